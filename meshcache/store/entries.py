@@ -30,6 +30,7 @@ count may be lost, which does no harm.
 from __future__ import annotations
 
 from mmap import mmap
+from struct import Struct
 from typing import Final, final
 
 from meshcache.codec.envelope import MAX_HEAD, tags_of
@@ -50,8 +51,8 @@ from meshcache.store.layout import (
 from meshcache.store.layout import Shared as Part
 from meshcache.store.partitions import floor_of
 from meshcache.store.record import (
+    FIXED,
     FIXED_BYTES,
-    HEAD,
     PAD,
     STAMP,
     STAMP_AT,
@@ -89,6 +90,8 @@ LARGE: Final = 4
 before they can prove themselves."""
 
 _FULL: Final = 1
+_PRINT: Final = Struct("=H").pack
+_TWICE: Final = range(2)
 _U64: Final = 2**64 - 1
 
 
@@ -104,8 +107,11 @@ class Entries:
         "_chances",
         "_end",
         "_prints",
+        "_prints_at",
         "_shared",
         "_tick_bytes",
+        "_total",
+        "_units_at",
         "first",
         "layout",
         "memory",
@@ -125,6 +131,8 @@ class Entries:
         self.torn = 0
         self.memory = memory
         self._shared = shared
+        self._prints_at, self._units_at = layout.prints_at, layout.units_at
+        self._total = layout.total
         uses_at, slots = layout.uses_at, layout.slots
         self.offsets = whole[OFFSETS_AT : OFFSETS_AT + 4 * slots].cast("I")
         self._prints = whole[layout.prints_at : uses_at].cast("H")
@@ -138,56 +146,47 @@ class Entries:
 
     # --- reading -----------------------------------------------------------------
 
-    def get(self, key: bytes, hashed: int, now: float) -> Entry | None:
-        """Return the living entry of *key*, or None; count the read."""
-        return self._get(key, hashed, now, leaving=False)
-
-    def get_left(self, key: bytes, hashed: int, now: float) -> Entry | None:
-        """Return the same, also if the key's partition is leaving this host."""
-        return self._get(key, hashed, now, leaving=True)
-
-    def _get(
-        self, key: bytes, hashed: int, now: float, *, leaving: bool
+    def get(
+        self, key: bytes, hashed: int, now: float, *, leaving: bool = False
     ) -> Entry | None:
-        for _ in range(2):
-            for slot in self._matches(hashed):
-                offset = self.offsets[slot]
-                if not offset or self.key_at(offset) != key:
-                    continue
-                entry = self.copy(offset, key)
-                if entry is None:
-                    break
-                floor = self._shared.floors[hashed >> PARTITION_SHIFT]
-                floor = floor_of(floor) if leaving else floor
-                counts = self.counts(entry.version, key, floor, entry.value)
-                if entry.expires <= now or not counts:
-                    return None
-                use = self.uses[slot]
-                if use < USE_MAX:
-                    self.uses[slot] = use + 1
-                return entry
-            else:
+        """Return the living entry of *key*, or None; count the read."""
+        floors, partition = self._shared.floors, hashed >> PARTITION_SHIFT
+        if floors[partition] >= LEAVING_BIT and not leaving:
+            return None
+        for _ in _TWICE:
+            slot, offset = self._find(key, hashed)
+            if not offset:
                 return None
+            entry = self.copy(offset, key)
+            if entry is None:
+                continue
+            value, version, expires = entry
+            floor = floor_of(floors[partition]) if leaving else floors[partition]
+            if expires <= now or not self.counts(version, key, floor, value):
+                return None
+            use = self.uses[slot]
+            if use < USE_MAX:
+                self.uses[slot] = use + 1
+            return entry
         self.torn += 1
         return None
 
+    def get_left(self, key: bytes, hashed: int, now: float) -> Entry | None:
+        """Return the same, also if the key's partition is leaving this host."""
+        return self.get(key, hashed, now, leaving=True)
+
     def copy(self, offset: int, key: bytes) -> Entry | None:
         """Return what lies at *offset* and has that key; None if it was torn."""
-        start = self.layout.units_at + UNIT * offset
-        meta = self.metas[offset]
-        end = start + FIXED_BYTES + len(key) + (meta >> 32)
-        record = self.memory[start:end]
-        value_at = FIXED_BYTES + len(key)
-        head, value = record[STAMP_AT:value_at], record[value_at:]
-        whole = len(record) == end - start and not meta & 0xFFFF
-        # The copy is judged, not what it was made of.
-        if (
-            not whole
-            or HEAD.unpack_from(record)[1] != checksum(meta, head, value)
-            or not head.endswith(key)
-        ):
+        start, meta = self._units_at + UNIT * offset, self.metas[offset]
+        value_at = start + FIXED_BYTES + len(key)
+        end = value_at + (meta >> 32)
+        if end > self._total or meta & 0xFFFF:
             return None
-        version, expires = STAMP.unpack_from(head)
+        # The copy is judged, not what it was made of.
+        head, value = self.memory[start:value_at], self.memory[value_at:end]
+        _, summed, version, expires = FIXED.unpack_from(head)
+        if summed != checksum(meta, head[STAMP_AT:], value) or not head.endswith(key):
+            return None
         return Entry(value, version, expires)
 
     def counts(self, version: int, key: bytes, floor: int, value: bytes) -> bool:
@@ -218,7 +217,7 @@ class Entries:
         _, offset = self._find(key, hashed)
         if not offset or not self._lives(offset, key, hashed, now):
             return None
-        at = self.layout.units_at + UNIT * offset + FIXED_BYTES + len(key)
+        at = self._units_at + UNIT * offset + FIXED_BYTES + len(key)
         return self.memory[at]
 
     # --- between hosts -----------------------------------------------------------
@@ -245,9 +244,15 @@ class Entries:
 
     def _matches(self, hashed: int) -> list[int]:
         """Return the slots of the hash's set with its fingerprint, living or not."""
-        first, mark = hashed % self.layout.sets * WAYS, hashed & 0xFFFF or 1
-        prints = self._prints[first : first + WAYS].tolist()
-        return [first + at for at, found in enumerate(prints) if found == mark]
+        first, mark = hashed % self.layout.sets * WAYS, _PRINT(hashed & 0xFFFF or 1)
+        start = self._prints_at + 2 * first
+        prints, slots = self.memory[start : start + 2 * WAYS], []
+        at = prints.find(mark)
+        while at >= 0:
+            if not at & 1:  # Else it is the halves of two.
+                slots.append(first + (at >> 1))
+            at = prints.find(mark, at + 1)
+        return slots
 
     def _find(self, key: bytes, hashed: int) -> tuple[int, int]:
         """Return the key's slot and offset: 0 is for a ghost, and -1 for no slot."""
@@ -264,19 +269,19 @@ class Entries:
         """Return the key of what lies at *offset*; empty if it cannot be an entry."""
         if offset >= self._end:
             return b""
-        start = self.layout.units_at + UNIT * offset + FIXED_BYTES
+        start = self._units_at + UNIT * offset + FIXED_BYTES
         end = start + (self.metas[offset] >> 16 & 0xFFFF)
-        return self.memory[start:end] if end <= self.layout.total else b""
+        return self.memory[start:end] if end <= self._total else b""
 
     def _stamp_at(self, offset: int) -> tuple[int, float]:
-        at = self.layout.units_at + UNIT * offset + STAMP_AT
+        at = self._units_at + UNIT * offset + STAMP_AT
         version, expires = STAMP.unpack_from(self.memory, at)
         return version, expires
 
     def _lives(self, offset: int, key: bytes, hashed: int, now: float) -> bool:
         """Whether the entry at *offset* counts, as a reader would find."""
         version, expires = self._stamp_at(offset)
-        start = self.layout.units_at + UNIT * offset + FIXED_BYTES + len(key)
+        start = self._units_at + UNIT * offset + FIXED_BYTES + len(key)
         head = self.memory[start : start + MAX_HEAD]
         return expires > now and self.counts(version, key, self.floor(hashed), head)
 
@@ -301,6 +306,8 @@ class Entries:
         """
         first = hashed % self.layout.sets * WAYS
         uses = self.uses[first : first + WAYS].tolist()
+        if 0 in uses:
+            return first + uses.index(0)
         ages = [self._age(use) for use in uses]
         if oldest := max(ages):
             return first + ages.index(oldest)
@@ -444,7 +451,7 @@ class Entries:
                 at, rest = head % whole, -head % whole
                 if at + UNIT > words[ring + Ring.ROOM]:
                     return RESERVE + ring
-                start = self.layout.units_at + UNIT * self.first[ring] + at
+                start = self._units_at + UNIT * self.first[ring] + at
                 self.memory[start : start + UNIT] = pad(rest)
                 words[ring + Ring.HEAD] = head + rest
             code = self._reclaim(ring, now)
@@ -456,7 +463,7 @@ class Entries:
         """Write *record*, which takes *size* bytes and fits; return its offset."""
         words, first = self.words, self.first[ring]
         whole, head = words[ring + Ring.SIZE], words[ring + Ring.HEAD]
-        start = self.layout.units_at + UNIT * first
+        start = self._units_at + UNIT * first
         if gap := self._gap(ring, size):
             at = start + head % whole
             self.memory[at : at + UNIT] = pad(gap)
@@ -564,5 +571,5 @@ class Entries:
         self._count(Counted.REINSERTED)
 
     def _record(self, offset: int, size: int) -> bytes:
-        at = self.layout.units_at + UNIT * offset
+        at = self._units_at + UNIT * offset
         return self.memory[at : at + size]

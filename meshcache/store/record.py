@@ -21,8 +21,8 @@ from xxhash import xxh3_64_intdigest
 from meshcache.hashing import PARTITION_SHIFT, PARTITIONS, key_hash
 
 __all__ = [
+    "FIXED",
     "FIXED_BYTES",
-    "HEAD",
     "MAX_KEY_BYTES",
     "PAD",
     "STAMP",
@@ -37,7 +37,10 @@ __all__ = [
     "parcel_key",
 ]
 
-FIXED_BYTES: Final = 28
+FIXED: Final = Struct("=QIQd")
+"""Meta, checksum, version and expiry."""
+
+FIXED_BYTES: Final = FIXED.size
 """What an entry takes beside its key and value, before alignment."""
 
 MAX_KEY_BYTES: Final = 0xFFFF
@@ -51,7 +54,7 @@ STAMP_AT: Final = 12
 PAD: Final = 1
 """The flag of what only fills a ring up to its end; its length stands as a value's."""
 
-HEAD: Final = Struct("=QI")
+_HEAD: Final = Struct("=QI")
 """Meta and checksum."""
 
 _META: Final = Struct("=Q")
@@ -100,7 +103,7 @@ def encode(key: bytes, value: bytes, version: int, expires: float) -> bytes:
     """Return the bytes of an entry: as long as `extent` says but for the padding."""
     head = STAMP.pack(version, expires) + key
     meta = len(key) << 16 | len(value) << 32
-    return HEAD.pack(meta, checksum(meta, head, value)) + head + value
+    return _HEAD.pack(meta, checksum(meta, head, value)) + head + value
 
 
 def pad(size: int) -> bytes:
