@@ -10,6 +10,7 @@ import errno
 import socket as network
 from _socket import socket as Socket  # noqa: N812 - gevent leaves it alone
 from contextlib import suppress
+from struct import Struct
 from typing import TYPE_CHECKING, Final, final
 
 from meshcache import native
@@ -26,7 +27,8 @@ ROOM: Final = 1 << 16
 RECORD: Final = 1 << 14
 """The most that TLS gives at once (RFC 8446, 5.1)."""
 
-_LENGTH: Final = 4
+_LENGTH: Final = Struct("<I")
+_HEAD: Final = _LENGTH.size
 _AT_ONCE: Final = int(getattr(network, "MSG_DONTWAIT", 0))
 
 
@@ -42,6 +44,8 @@ class Channel:
 
     Attributes:
         open: whether hands have been shaken.
+        begun: how many bytes of frames have come that are not complete, or not taken.
+        unsent: how many bytes the kernel had no room for yet.
 
     Raises:
         OSError: by all methods, when the connection is lost.
@@ -61,6 +65,7 @@ class Channel:
         self._left: bytes | memoryview = b""
         self._tls: ssl.SSLObject | None = None
         self.open = context is None
+        self.begun = self.unsent = 0
         if context is not None:
             import ssl  # noqa: PLC0415 - loaded already, with the context
 
@@ -68,21 +73,11 @@ class Channel:
             self._in, self._out = ssl.MemoryBIO(), ssl.MemoryBIO()
             self._tls = context.wrap_bio(self._in, self._out, server_side=server)
 
-    @property
-    def begun(self) -> int:
-        """How many bytes of frames have come that are not complete, or not taken."""
-        return len(self._buffer)
-
-    @property
-    def unsent(self) -> int:
-        """How many bytes the kernel had no room for yet."""
-        return len(self._left)
-
     # --- sending -----------------------------------------------------------------
 
     def send(self, frame: bytes, flags: int, /) -> None:
         """Send a frame; with *flags* what the kernel has no room for is left."""
-        data = len(frame).to_bytes(_LENGTH, "little") + frame
+        data = _LENGTH.pack(len(frame)) + frame
         if self._tls is not None:
             self._tls.write(data)
             data = self._out.read()
@@ -99,6 +94,8 @@ class Channel:
         except BlockingIOError:
             if not flags:
                 raise
+        finally:
+            self.unsent = len(self._left)
 
     # --- receiving ---------------------------------------------------------------
 
@@ -108,42 +105,52 @@ class Channel:
         Raises:
             BlockingIOError: nothing has come in time; with *flags*, nothing is there.
         """
-        self._buffer += self._take(flags)
+        data = self._take(flags)
+        size = len(data) - _HEAD
+        alone = not self.begun and 0 <= size <= self._most
+        if alone and _LENGTH.unpack_from(data)[0] == size:
+            return data[_HEAD:]  # One whole frame, as mostly: it needs no buffer.
+        self._buffer += data
         return self.next()
 
     def next(self) -> bytes | None:
         """Return the next frame of what was taken; None if not all of it was."""
         buffer = self._buffer
-        if len(buffer) < _LENGTH:
+        self.begun = len(buffer)
+        if self.begun < _HEAD:
             return None
-        size = int.from_bytes(buffer[:_LENGTH], "little")
+        (size,) = _LENGTH.unpack_from(buffer)
         if size > self._most:
             raise OSError(errno.EMSGSIZE, "a frame over the limit")
-        end = _LENGTH + size
-        if len(buffer) < end:
+        end = _HEAD + size
+        if self.begun < end:
             return None
-        frame = bytes(memoryview(buffer)[_LENGTH:end])
+        frame = bytes(memoryview(buffer)[_HEAD:end])
         del buffer[:end]
+        self.begun -= end
         return frame
 
     def _take(self, flags: int) -> bytes:
         """Return what the kernel has, or wait for it."""
-        data = self._socket.recv(ROOM, _AT_ONCE if flags else 0)
+        data, tls = self._socket.recv(ROOM, _AT_ONCE if flags else 0), self._tls
         if not data:
             raise ConnectionResetError(errno.ECONNRESET, "closed by the other end")
-        if self._tls is None:
+        if tls is None:
             return data
         self._in.write(data)
         if not self.open:
-            self._shake(self._tls)
-        return self._decrypted(self._tls) if self.open else b""
-
-    def _decrypted(self, tls: ssl.SSLObject) -> bytes:
-        data = b""
-        with suppress(self._wants):
-            while self._in.pending or tls.pending():
-                data += tls.read(RECORD)
-        return data
+            self._shake(tls)
+        plain = b""
+        try:
+            # Each read takes one whole record, so OpenSSL keeps nothing back.
+            while self.open and self._in.pending:
+                record = tls.read(RECORD)
+                if not record:
+                    raise ConnectionResetError(errno.ECONNRESET, "TLS was shut down")
+                plain += record
+        except self._wants:
+            pass  # The rest of a record is yet to come.
+        return plain
 
     def _shake(self, tls: ssl.SSLObject) -> None:
         """Go on with the handshake as far as it goes."""
@@ -159,6 +166,7 @@ class Channel:
             self._shake(self._tls)
         while not self.open:
             self._buffer += self._take(0)
+        self.begun = len(self._buffer)
 
     def close(self) -> None:
         """The socket itself knows that it is closed."""

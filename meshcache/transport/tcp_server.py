@@ -238,7 +238,7 @@ def _next(channel: Channel, events: int) -> bytes | None:
         channel.flush(1)
     if channel.unsent:
         return None
-    frame = channel.next()
+    frame = channel.next() if channel.begun else None
     return channel.take(1) if frame is None and not events & _OUT else frame
 
 

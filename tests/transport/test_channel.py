@@ -5,9 +5,11 @@ from __future__ import annotations
 import os
 import signal
 import socket
+import ssl
 import threading
 from _socket import socket as Socket  # noqa: N812 - as in tcp.py
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -15,6 +17,7 @@ import pytest
 from meshcache import native
 from meshcache.transport import channel as channels
 from meshcache.transport.channel import Channel, channel
+from meshcache.transport.identity import contexts
 
 KEY = b"k" * 32
 
@@ -105,3 +108,28 @@ def test_what_is_closed_touches_no_descriptor(make, sockets):
     for act in (lambda: end.send(b"x", 1), lambda: end.take(1)):
         with pytest.raises(OSError, match=os.strerror(9)):
             act()
+
+
+def test_frames_are_taken_one_by_one_however_they_come(make, sockets):
+    end = make(sockets[0], None, 9, server=False)
+    sockets[1].send(b"\1\0\0\0a\5\0\0\0")
+    assert (b"a", None, 4) == (end.take(0), end.next(), end.begun)
+    sockets[1].send(b"\1\0\0\0b")  # It looks like a frame, and is the rest of one.
+
+    assert (b"\1\0\0\0b", 0) == (end.take(0), end.begun)
+
+
+def test_a_member_that_ends_tls_and_talks_on_loses_its_connection(make, sockets):
+    end = make(sockets[0], KEY, 9, server=True)
+    other = Channel(sockets[1], contexts(KEY)[1], 9, server=False)
+    shaking = threading.Thread(target=other.shake)
+    shaking.start()
+    while not end.open:
+        end.take(0)
+    shaking.join()
+    with suppress(ssl.SSLWantReadError):
+        other._tls.unwrap()
+    sockets[1].send(other._out.read() + b"and more")
+
+    with pytest.raises(OSError):  # noqa: PT011 - each kind has its own words
+        end.take(0)
