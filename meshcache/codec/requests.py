@@ -140,9 +140,8 @@ class Terms(NamedTuple):
 def request(kind: int, number: int, epoch: int, strings: Sequence[bytes]) -> bytes:
     """Return a request, of at most `MAX_STRINGS` strings."""
     parts = [_HEAD.pack(kind, len(strings), number, epoch)]
-    pack = _LENGTH.pack
     for string in strings:
-        parts += (pack(len(string)), string)
+        parts += (_LENGTH.pack(len(string)), string)
     return b"".join(parts)
 
 
@@ -159,10 +158,9 @@ def request_of(frame: bytes) -> Request | None:
     try:
         kind, count, number, epoch = _HEAD.unpack_from(frame)
         at, strings = _HEAD.size, []
-        unpack, size = _LENGTH.unpack_from, _LENGTH.size
         for _ in range(count):
-            first = at + size
-            at = first + unpack(frame, at)[0]
+            first = at + _LENGTH.size
+            at = first + _LENGTH.unpack_from(frame, at)[0]
             strings.append(frame[first:at])
     except error:
         return None
@@ -174,11 +172,9 @@ def request_of(frame: bytes) -> Request | None:
 def answer(number: int, epoch: int, items: Iterable[Item]) -> bytes:
     """Return the answer to request *number*."""
     parts = [b""]
-    pack, count = _ITEM.pack, 0
     for status, value, version, generation, seconds in items:
-        count += 1
-        parts += (pack(status, len(value), version, generation, seconds), value)
-    parts[0] = _HEAD.pack(0, count, number, epoch)
+        parts += (_ITEM.pack(status, len(value), version, generation, seconds), value)
+    parts[0] = _HEAD.pack(0, len(parts) // 2, number, epoch)
     return b"".join(parts)
 
 

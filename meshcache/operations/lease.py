@@ -8,7 +8,8 @@ Where another host does, the engine asks that one.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final, NamedTuple
+from dataclasses import dataclass
+from typing import Any, Final
 
 from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.codec.envelope import unwrap
@@ -193,7 +194,8 @@ def _left_for(
     return Raised(unpacked(left.content)) if left.kind == FAILED else ALONE
 
 
-class Lease(NamedTuple):
+@dataclass(slots=True)
+class Lease:
     """A load that this caller was granted, and how it hands in what came of it."""
 
     region: Region
@@ -215,9 +217,9 @@ class Lease(NamedTuple):
         Raises:
             SerializationError, ValueTooLarge: that, where the node is `strict`.
         """
-        region, runtime, near_key, policy, granted, _, _ = self
+        region, runtime, granted = self.region, self.runtime, self.granted
         try:
-            policy = region.tagged(policy, told)
+            policy = region.tagged(self.policy, told)
             loaded = region.encode_loaded(value, policy, cost)
             region.check_size(runtime, self.op.key, loaded.value)
         except (SerializationError, ValueTooLarge) as error:
@@ -255,7 +257,7 @@ class Lease(NamedTuple):
                 self._end(loaded.value, loaded.ttl_ms, None)
         if stamp is not None and region.near_seconds:
             envelope = unwrap(loaded.value)
-            keep_near(region, runtime, near_key, value, got, envelope=envelope)
+            keep_near(region, runtime, self.near_key, value, got, envelope=envelope)
         return CachedValue(value, Age.FRESH, got)
 
     def failed(self, error: BaseException) -> None:

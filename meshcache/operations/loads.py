@@ -92,7 +92,10 @@ def _read(
             held = yield from _load_alone(region, wanted)
             region.counters.local()
             return held
-        return (yield from _load(region, runtime, wanted))
+        held = yield from _ask(region, runtime, wanted)
+        if held.age is Age.FRESH:
+            return _checked(region, held, wanted)
+        return (yield from _renew(region, runtime, wanted, held))
     except Absent:
         raise
     except Exception:
@@ -121,11 +124,11 @@ def check_circle(region: Region, op: LoadKey) -> None:
         )
 
 
-def _load(region: Region, runtime: Runtime, wanted: LoadRequest) -> Steps[CachedValue]:
-    held = yield from _ask(region, runtime, wanted)
+def _renew(
+    region: Region, runtime: Runtime, wanted: LoadRequest, held: CachedValue
+) -> Steps[CachedValue]:
+    """Answer with what is old, or with what takes its place, as its age allows."""
     match held.age:
-        case Age.FRESH:
-            return _checked(region, held, wanted)
         case Age.REFRESH_AHEAD | Age.STALE if held.failure is None:
             steps = partial(load_newer, region, runtime, wanted, held)
             yield Refresh(wanted.op.key, steps, 0.0)

@@ -7,8 +7,9 @@ what a reader may do with it.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from meshcache.clock import NEVER, monotonic
 from meshcache.codec.envelope import MARK, Envelope, Kind, unwrap
@@ -55,12 +56,14 @@ __all__ = [
 ABSENT: Final[Any] = object()
 """What `read_local` returns of a key that this host holds, and that is not stored."""
 
+_WITHIN_TTL: Final = Age.FRESH, Age.REFRESH_AHEAD
 
 UNSTORED: Final = Got(b"", NEVER, 0, Tier.LOCAL, None)
 """Where the value of a caller was found that has loaded it for itself."""
 
 
-class CachedValue(NamedTuple):
+@dataclass(slots=True)
+class CachedValue:
     """What was found of a key, decoded, and what it may be used for.
 
     Attributes:
@@ -78,8 +81,7 @@ class CachedValue(NamedTuple):
     @property
     def fresh(self) -> bool:
         """Whether it is a value whose ttl is not over."""
-        age = self.age
-        return self.failure is None and (age is Age.FRESH or age is Age.REFRESH_AHEAD)
+        return self.failure is None and self.age in _WITHIN_TTL
 
 
 def read_local(region: Region, runtime: Runtime | None, key: object) -> Any:
@@ -226,8 +228,8 @@ def classify(
     except SerializationError:
         return None
     if (
-        age is Age.FRESH
-        and region.near_seconds
+        region.near_seconds
+        and age is Age.FRESH
         and (hashed is None or runtime.near.admits(hashed))
     ):
         envelope = envelope or Envelope(body)
@@ -270,8 +272,8 @@ def read(
     region: Region, runtime: Runtime | None, key: object
 ) -> Steps[CachedValue | None]:
     """Return what is stored of *key*, counted as a read."""
-    located = region.full(runtime, key)
-    return look_up(region, runtime, region.near_key(key), *located)
+    full, hashed = region.full(runtime, key)
+    return look_up(region, runtime, region.near_key(key), full, hashed)
 
 
 def look_up(

@@ -4,12 +4,16 @@ An operation of the facade is a generator. It yields what it needs done: a quest
 another host, a loader to run, or some time to pass. It is sent what came of it. `run`
 does these steps by waiting, `arun` by awaiting, and neither knows what the operation is
 about; so the sync and the async face cannot differ.
+
+What each load or remote read makes and drops again is a class with slots. A named tuple
+takes twice as long to make and to read.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
+from dataclasses import dataclass
 from inspect import isawaitable, iscoroutine, iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 
@@ -42,14 +46,16 @@ __all__ = [
 Result = TypeVar("Result")
 
 
-class Answer(NamedTuple):
+@dataclass(slots=True)
+class Answer:
     """What came of an operation, and the ticket it was asked with."""
 
     ticket: Ticket
     outcome: Outcome
 
 
-class RunHere(NamedTuple):
+@dataclass(slots=True)
+class RunHere:
     """Run *loader* in the caller's own context, as the load of the chain's last key.
 
     An awaitable that takes longer than *timeout* seconds is cancelled; a plain
@@ -81,7 +87,8 @@ class Await(NamedTuple):
     seconds: float
 
 
-class AskHosts(NamedTuple):
+@dataclass(slots=True)
+class AskHosts:
     """Ask other hosts, all of them at once, for what their stores can answer.
 
     Sent back: what came of each part, which may end before its last key; None where no
@@ -144,14 +151,15 @@ def run(runtime: Runtime | None, steps: Steps[Result]) -> Result:
 
 
 def _do(runtime: Runtime | None, step: Step) -> Any:
+    if isinstance(step, AskHosts):
+        assert runtime is not None
+        return runtime.connections.ask(step.parts, step.until)
     if isinstance(step, RunHere):
         return _load_here(step)
     if isinstance(step, float):
         time.sleep(step)
         return None
     assert runtime is not None
-    if isinstance(step, AskHosts):
-        return runtime.connections.ask(*step)
     if isinstance(step, Refresh):
         return _refresh(runtime, step)
     if isinstance(step, Await):
@@ -207,7 +215,7 @@ async def arun(
 def _ado(runtime: Runtime | None, step: Step) -> Awaitable[Any]:
     if isinstance(step, AskHosts):
         assert runtime is not None
-        return runtime.connections.aask(*step)
+        return runtime.connections.aask(step.parts, step.until)
     if isinstance(step, RunHere):
         return _load_within(runtime, step)
     if isinstance(step, float):

@@ -30,7 +30,7 @@ from meshcache.codec.requests import (
     U32_MAX,
     WRITE,
     Item,
-    answer_of,
+    parse,
     request,
 )
 from meshcache.engine.requests.upstreams import Upstream
@@ -105,7 +105,8 @@ class Connections:
         done while other nodes are at theirs.
         """
         if len(parts) == 1:
-            return (self._finish(*self._start(parts[0], until), until),)
+            part, socket, number = self._start(parts[0], until)
+            return (self._finish(part, socket, number, until),)
         return self._ask_all(parts, until)
 
     def _ask_all(
@@ -168,19 +169,20 @@ class Connections:
         """Wait for the answer to request *number*, as long as there is hope."""
         while True:
             try:
-                found = answer_of(socket.recv(self._greenlets))
+                found = parse(socket.recv(self._greenlets))
             except BlockingIOError:
                 if upstream.gone or monotonic() >= until:
                     return None
                 if self._greenlets:
                     time.sleep(BREATH)
                 continue
-            if found is None or found.number != number:
+            if found is None or found[0] != number:
                 continue
-            if found.epoch != upstream.epoch:
+            _, epoch, items = found
+            if epoch != upstream.epoch:
                 upstream.gone = True  # Another process is there now, and did nothing.
                 return []
-            return found.items
+            return items
 
     def _abandon(self, part: Part, socket: TcpSocket | None, number: int) -> None:
         """Close a connection on which an answer may still come."""

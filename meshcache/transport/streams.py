@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from itertools import takewhile
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias, final
 
@@ -40,7 +41,8 @@ LOOK: Final = 0.02
 """Seconds between two looks whether it is worth waiting on."""
 
 
-class Part(NamedTuple):
+@dataclass(slots=True)
+class Part:
     """What one node is asked: a request of `codec.requests`, yet without a number."""
 
     upstream: Upstream
@@ -146,8 +148,9 @@ class Stream:
     def _send(self, sent: _Sent) -> None:
         number = next(self._numbers) & U32_MAX
         self._sent[number] = sent
-        upstream, kind, strings = sent.asked[0][0]
-        frame = request(kind, number, upstream.epoch, list(sent.keys) or strings)
+        part = sent.asked[0][0]
+        strings = list(sent.keys) or part.strings
+        frame = request(part.kind, number, part.upstream.epoch, strings)
         try:
             self._socket.channel.send(frame, 1)
         except OSError:  # It broke before, so nothing was done.

@@ -8,7 +8,7 @@ faster. `--check` fails where a ratio is above its bar. What a call needs to fin
 as the entry that it deletes, is stored before the clock starts.
 
 Redis has the other core, and values are bytes on both sides. Nothing is kept near but
-in the job that says so.
+in the jobs that say so.
 """
 
 from __future__ import annotations
@@ -93,6 +93,12 @@ def jobs(cache: meshcache.Cache, usual: meshcache.Cache, redis: Any) -> Iterator
         0.3,
         lambda key: cache.get_or_load("load " + key, lambda: VALUE),
         lambda key: redis_fill("load " + key),
+    )
+    yield Job(
+        "get_or_load, a miss, near",
+        0.3,
+        lambda key: usual.get_or_load("near " + key, lambda: 1),
+        lambda key: redis_fill("near " + key),
     )
     yield Job("set", 0.2, put, redis_put)
     yield Job(

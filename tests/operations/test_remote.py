@@ -29,6 +29,7 @@ from meshcache.operations.steps import Answer, AskHosts
 from meshcache.store.layout import CLOSED
 from meshcache.store.partitions import Event, moved
 from meshcache.testing import isolated, time_travel
+from meshcache.transport.streams import Part
 from tests.operations.conftest import away
 
 KEYS = [b"c\0a", b"c\0b", b"c\0c"]
@@ -68,7 +69,7 @@ def upstream(runtime):
 def test_many_keys_of_one_host_are_one_request(runtime):
     steps, asked = reading(runtime, *KEYS)
 
-    assert [(upstream(runtime), READ, KEYS)] == asked.parts
+    assert [Part(upstream(runtime), READ, KEYS)] == asked.parts
     missing = MISS, b"", 0, 1, 0.0
     assert [b"1", None, b"3"] == end(steps, [[hit(b"1"), missing, hit(b"3")]])
 

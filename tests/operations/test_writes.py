@@ -130,7 +130,7 @@ def writing():
         def begin(verb, *items):
             steps = changes.write(region, runtime, verb, items)
             (part,) = next(steps).parts
-            assert (upstream, WRITE) == part[:2]
+            assert (upstream, WRITE) == (part.upstream, part.kind)
             assert [bytes((verb,)), *map(change, items)] == part.strings
             return steps, upstream
 

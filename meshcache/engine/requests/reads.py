@@ -88,24 +88,28 @@ def read(  # noqa: PLR0917 - as the compiled one
     ends with the value by which it has grown beyond *most* bytes.
     """
     asked = request_of(frame)
-    if asked is None or asked.kind not in {READ, TAKE} or asked.epoch != epoch:
+    if asked is None:
         return None
-    takes, strings = asked.kind == TAKE, asked.strings
+    kind, number, meant, strings = asked
+    if kind > TAKE or meant != epoch:
+        return None
+    takes = kind == TAKE
     least = WANT_BYTES if takes else 0
-    if any(not least <= len(string) <= MAX_KEY_BYTES + least for string in strings):
-        return None
-    wants = map(want_of, strings[1:]) if takes else zip(repeat(0), strings)
+    for string in strings:
+        if not least <= len(string) <= MAX_KEY_BYTES + least:
+            return None
     items: list[Item] = []
-    counts = {HIT: 0, MISS: 0, AWAY: 0}
-    for newer_than, key in wants:
+    misses = away = 0
+    for string in strings[1:] if takes else strings:
         if most < 0:
             break
+        key = string[least:]
         hashed = key_hash(key)
         partition = hashed >> PARTITION_SHIFT
         # Before the value: a write in between shows by another generation.
         generation = shared.generations[partition]
         found = segments[hashed >> SEGMENT_SHIFT].get(key, hashed, now)
-        if takes and (found is None or found.version <= newer_than):
+        if takes and (found is None or found.version <= want_of(string)[0]):
             return None
         if found is not None:
             value, version, expires = found
@@ -113,11 +117,11 @@ def read(  # noqa: PLR0917 - as the compiled one
             most -= len(value)
         elif shared.floors[partition] & INCOMPLETE:
             items.append((AWAY, b"", 0, 0, 0.0))
+            away += 1
         else:
             items.append((MISS, b"", 0, generation, 0.0))
-        counts[items[-1][0]] += 1
-    answered = answer(asked.number, asked.epoch, items)
-    return answered, counts[HIT], counts[MISS], counts[AWAY]
+            misses += 1
+    return answer(number, epoch, items), len(items) - misses - away, misses, away
 
 
 @final
@@ -131,11 +135,13 @@ class Answers:
 
     def answer(self, route: Route, frame: bytes, now: float) -> bytes | None:
         """Return the answer to the request in *frame*; None if there is none in it."""
-        segments, mine, most, _ = self.shelf()
-        found = read(segments, self._core.store.shared, frame, mine, now, most)
+        core = self._core
+        store, mine, most = core.store, core.me.epoch, core.config.max_batch_bytes
+        found = read(store.segments, store.shared, frame, mine, now, most)
         if found is not None:
-            self.count(*found[1:], 0, 0)
-            return self._located(frame, found[0]) if found[3] else found[0]
+            answered, hits, misses, away = found
+            self.count(hits, misses, away, 0, 0)
+            return self._located(frame, answered) if away else answered
         head = head_of(frame)
         if head is None:
             return None
