@@ -1,10 +1,12 @@
 """What it costs to use a value that lies on another host, beside redis-py.
 
     python tests/benchmarks/bench_remote.py [--quick] [--json] [--only SERIES]
+        [--lab] [--tls]
 
 This process is a host of its own, and so are four others, which hold all keys that are
-asked for. They have the user's secret, as any cluster has by default, so all that goes
-between them is encrypted; Redis is read in plain text. Nothing is kept near.
+asked for. They have a secret, so all that goes between them is encrypted; Redis is read
+in plain text unless `--tls` is given. Nothing is kept near. All talk over loopback, or
+with `--lab` from a network namespace each, which needs root and iproute2.
 
 Both sides take turns, a batch of calls each, round after round. `ratio` is of the
 medians of their times within a round. `cpu` is of the processor time of everybody who
@@ -27,19 +29,30 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from itertools import count
+from pathlib import Path
 from select import select
 from statistics import median, quantiles
-from subprocess import Popen
+from subprocess import Popen, call
 from typing import Any, NamedTuple
 from uuid import uuid4
 
 from bench_reads import MANY, Measure, awaited, in_flight, machine, timed
 from msgpack import packb, unpackb
-from rivals import Absent, on_core, port_of, redis_process, running, shared_memory
+from rivals import (
+    HERE,
+    Absent,
+    Place,
+    on_core,
+    port_of,
+    redis_process,
+    running,
+    shared_memory,
+)
 
 import meshcache
 
 HOSTS = 4
+LOOPBACK = (HERE,) * (1 + HOSTS)
 ROUNDS = 25
 QUICK_ROUNDS = 3
 VALUE = {"id": 7, "name": "Ada Lovelace", "email": "ada@example.org", "tags": ["a", 1]}
@@ -116,31 +129,32 @@ def work() -> None:
                 sum(range(10_000))
 
 
-def hosts(stack: ExitStack) -> tuple[meshcache.Node, list[Popen[str]]]:
+def hosts(
+    stack: ExitStack, places: Sequence[Place]
+) -> tuple[meshcache.Node, list[Popen[str]]]:
     """Start a node here and on the other hosts; return it, and their processes."""
     runtime_dir = stack.enter_context(tempfile.TemporaryDirectory(dir=shared_memory()))
-    name = uuid4().hex
-    environ = {
-        "MESHCACHE_RUNTIME_DIR": runtime_dir,
-        "MESHCACHE_CLUSTER": name,
-        "MESHCACHE_HOST_LANE": "0",
-    }
-    command = [sys.executable, __file__, "--worker"]
-    others = [stack.enter_context(running(command, environ)) for _ in range(HOSTS)]
+    alike = {"cluster": uuid4().hex, "secret": uuid4().hex, "runtime_dir": runtime_dir}
     node = stack.enter_context(
-        meshcache.Node(cluster=name, runtime_dir=runtime_dir, host_lane=False)
+        meshcache.Node(bind=f"{places[0].address}:0", host_lane=False, **alike)
     )
+    others = []
+    for address, prefix in places[1:]:
+        settings = alike | {"bind": f"{address}:0", "host_lane": "0"}
+        environ = {f"MESHCACHE_{name.upper()}": to for name, to in settings.items()}
+        command = [*prefix, sys.executable, __file__, "--worker"]
+        others.append(stack.enter_context(running(command, environ)))
     node.wait_ready(peers=HOSTS, timeout=60)
     return node, others
 
 
-def jobs(stack: ExitStack) -> Iterator[Job]:
+def jobs(stack: ExitStack, places: Sequence[Place], *, tls: bool) -> Iterator[Job]:
     """Yield all that is compared."""
-    node, others = hosts(stack)
+    node, others = hosts(stack, places)
     pids = [process.pid for process in others]
-    server, redis = stack.enter_context(redis_process())
+    server, redis = stack.enter_context(redis_process(at=places[1], tls=tls))
     runner = stack.enter_context(asyncio.Runner())
-    aio = asyncio_client(redis)
+    aio = asyncio_client(places[1].address, port_of(redis), tls=tls)
     stack.callback(lambda: runner.run(aio.aclose()))
     cache = node.cache("bench", ttl=None, near_ttl=0)
     packed = packb(VALUE)
@@ -208,20 +222,26 @@ def jobs(stack: ExitStack) -> Iterator[Job]:
     )
 
 
-def asyncio_client(redis: Any) -> Any:
+def asyncio_client(address: str, port: int, *, tls: bool) -> Any:
     import redis.asyncio as aio
 
-    return aio.Redis(port=port_of(redis))
+    return aio.Redis(host=address, port=port, ssl=tls, ssl_cert_reqs="none")
 
 
-def run(*, quick: bool = False, only: str = "") -> dict[str, Any]:
+def run(
+    *,
+    quick: bool = False,
+    only: str = "",
+    places: Sequence[Place] = LOOPBACK,
+    tls: bool = False,
+) -> dict[str, Any]:
     """Measure everything whose name has *only* in it; plain data, fit for JSON."""
     series: dict[str, Any] = {}
     skipped: dict[str, str] = {}
     on_core(0)
     with ExitStack() as stack:
         try:
-            for job in jobs(stack):
+            for job in jobs(stack, places, tls=tls):
                 if only in job.name:
                     rounds = QUICK_ROUNDS if quick else ROUNDS
                     series[job.name] = compete(job, rounds)
@@ -244,17 +264,34 @@ def show(result: dict[str, Any]) -> None:
         print(f"without {rival}: {why}")
 
 
+def again_in_lab() -> int:
+    """Make the hosts, and run this very command on the first; return its exit code."""
+    sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
+    from tests.processes.namespaces import Network
+
+    with Network(1 + HOSTS) as network:
+        places = [(network.address(n), network.prefix(n)) for n in range(1, HOSTS + 2)]
+        command = sys.executable, *sys.argv, "--places", json.dumps(places)
+        return call([*network.prefix(1), *command])
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--quick", action="store_true", help="fewer rounds")
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--only", default="", metavar="SERIES", help="part of a name")
     parser.add_argument("--worker", action="store_true", help=argparse.SUPPRESS)
+    parser.add_argument("--lab", action="store_true", help="hosts are namespaces")
+    parser.add_argument("--tls", action="store_true", help="Redis encrypts too")
+    parser.add_argument("--places", type=json.loads, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.worker:
         work()
         return
-    result = run(quick=options.quick, only=options.only)
+    if options.lab and not options.places:
+        sys.exit(again_in_lab())
+    places = [Place(*each) for each in options.places or LOOPBACK]
+    result = run(quick=options.quick, only=options.only, places=places, tls=options.tls)
     print(json.dumps(result, indent=2)) if options.json else show(result)
 
 

@@ -10,13 +10,17 @@ from __future__ import annotations
 import os
 import shutil
 import socket
+import ssl
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
+
+from meshcache.transport.identity import identity
 
 START_TIMEOUT = 10.0
 ECHO = """
@@ -39,6 +43,16 @@ def shared_memory() -> str | None:
     """Return where stores lie by default: on a disk each page would be written out."""
     path = Path("/dev/shm")
     return str(path) if path.is_dir() else None
+
+
+class Place(NamedTuple):
+    """Where a process runs: its address, and what to put before its command."""
+
+    address: str = "127.0.0.1"
+    prefix: Sequence[str] = ()
+
+
+HERE = Place()
 
 
 class Absent(Exception):
@@ -126,17 +140,36 @@ def port_of(client: Any) -> int:
 
 
 @contextmanager
-def redis_process(*, pinned: bool = True) -> Iterator[tuple[int, Any]]:
+def redis_process(
+    *, pinned: bool = True, at: Place = HERE, tls: bool = False
+) -> Iterator[tuple[int, Any]]:
     """Yield an empty server's process id, and a client of it."""
     try:
         import redis
     except ImportError as error:
         raise Absent(str(error)) from error
-    command = ("--bind", "127.0.0.1", "--save", "", "--appendonly", "no")
-    with _server("redis-server", "--port", *command, pinned=pinned) as (port, pid):
-        client = redis.Redis(port=port)
-        yield pid, client
-        client.close()
+    command = ["--bind", at.address, "--save", "", "--appendonly", "no"]
+    command += ["--protected-mode", "no"]
+    with ExitStack() as stack:
+        if tls:
+            folder = stack.enter_context(tempfile.TemporaryDirectory())
+            pem = _certificate(Path(folder))
+            command += ["--port", "0", "--tls-auth-clients", "no"]
+            command += ["--tls-cert-file", pem, "--tls-key-file", pem]
+        option = "--tls-port" if tls else "--port"
+        port, pid = stack.enter_context(
+            _server("redis-server", option, *command, pinned=pinned, at=at)
+        )
+        client = redis.Redis(at.address, port, ssl=tls, ssl_cert_reqs="none")
+        yield pid, stack.enter_context(client)
+
+
+def _certificate(folder: Path) -> str:
+    """Write a new certificate and its key into one file, and return its path."""
+    certificate, key = map(ssl.DER_cert_to_PEM_cert, identity(os.urandom(32)))
+    file = folder / "server.pem"
+    file.write_text(certificate + key.replace("CERTIFICATE", "PRIVATE KEY"))
+    return str(file)
 
 
 @contextmanager
@@ -164,7 +197,7 @@ def memcached_process(*options: str, pinned: bool = True) -> Iterator[tuple[int,
 
 @contextmanager
 def _server(
-    name: str, port_option: str, *options: str, pinned: bool
+    name: str, port_option: str, *options: str, pinned: bool, at: Place = HERE
 ) -> Iterator[tuple[int, int]]:
     path = shutil.which(name)
     if path is None:
@@ -172,17 +205,17 @@ def _server(
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port: int = probe.getsockname()[1]
-    command = [path, port_option, str(port), *options]
+    command = [*at.prefix, path, port_option, str(port), *options]
     with running(command, pinned=pinned) as process:
-        _await_port(process, port)
+        _await_port(process, at.address, port)
         yield port, process.pid
 
 
-def _await_port(process: subprocess.Popen[str], port: int) -> None:
+def _await_port(process: subprocess.Popen[str], address: str, port: int) -> None:
     give_up = time.monotonic() + START_TIMEOUT
     while time.monotonic() < give_up and process.poll() is None:
         try:
-            socket.create_connection(("127.0.0.1", port), 1).close()
+            socket.create_connection((address, port), 1).close()
         except OSError:
             time.sleep(0.02)
         else:
