@@ -359,7 +359,7 @@ class Cache(Writing):
         region, timeout = self.region, patience(runtime, checked_timeout(load_timeout))
         policy = self._recipe(ttl, tags)
         full, hashed = region.full(runtime, key)
-        op = LoadKey(full, hashed, "", 0, b"", current(), timeout, tags=policy.tags)
+        op = LoadKey(full, hashed, "", 0, b"", current(), timeout, 0, policy.tags)
         wanted = LoadRequest(region.near_key(key), op, loader, policy, BUILTIN)
         return load(region, runtime, wanted)
 

@@ -9,6 +9,7 @@ ticket. What is listed under `Note` has no outcome.
 from __future__ import annotations
 
 from collections.abc import Hashable
+from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final, NamedTuple, TypeAlias
 
@@ -232,7 +233,8 @@ Operation: TypeAlias = Asked | Note
 # --- told ------------------------------------------------------------------------
 
 
-class Got(NamedTuple):
+@dataclass(slots=True)
+class Got:
     """A value, until when it is good, and the stamp a near entry of it may stand on.
 
     Without a stamp it must not be kept near.
@@ -255,7 +257,8 @@ class FetchedKeys(NamedTuple):
     found: tuple[Got | None, ...]
 
 
-class Granted(NamedTuple):
+@dataclass(slots=True)
+class Granted:
     """The caller shall run the loader, and hand in what it brings.
 
     Attributes:

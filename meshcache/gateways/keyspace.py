@@ -42,6 +42,7 @@ from meshcache.operations.writes import (
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.layout import SEGMENT_SHIFT
 from meshcache.store.listing import list_keys
+from meshcache.store.record import Entry
 from meshcache.store.segment import Code
 from meshcache.store.store import Stuck
 
@@ -176,21 +177,21 @@ class Keyspace:
         raw = yield from self._look(located)
         return [None if got is None else self._open(*got[:3]) for got in raw]
 
-    def _look(self, located: list[tuple[bytes, int]]) -> Steps[list[_Raw | None]]:
+    def _look(self, located: list[tuple[bytes, int]]) -> Steps[list[Entry | None]]:
         """Return the bytes, version and expiry of each key, be it fresh or old."""
         runtime, now = self.runtime(), monotonic()
-        found: list[_Raw | None] = []
+        found: list[Entry | None] = []
         elsewhere: list[int] = []
         for index, (full, hashed) in enumerate(located):
             entry = runtime.store.get(full, hashed, now)
             if entry is None and not runtime.store.holds(hashed):
                 elsewhere.append(index)
-            found.append(entry and _Raw(*entry))
+            found.append(entry)
         if elsewhere:
             # As any read: what cannot be reached is not there.
             answers = yield from read_remote(runtime, [located[i] for i in elsewhere])
             for index, got in zip(elsewhere, answers, strict=True):
-                found[index] = got and _raw(got)
+                found[index] = None if got is None else _raw(got)
         return found
 
     def _open(self, stored: bytes, version: int, expires: float) -> Stored | None:
@@ -436,16 +437,8 @@ _PLACE: Final = 36
 _HOSTS: Final = 27
 
 
-class _Raw(NamedTuple):
-    """The bytes that are stored, in the order of the store's entries."""
-
-    value: bytes
-    version: int
-    expires: float
-
-
-def _raw(got: Got) -> _Raw:
-    return _Raw(got.value, got.version, got.expires)
+def _raw(got: Got) -> Entry:
+    return Entry(got.value, got.version, got.expires)
 
 
 def _is_text(key: bytes) -> bool:

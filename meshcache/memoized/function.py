@@ -318,10 +318,10 @@ class Memo:
     ) -> Steps[None]:
         """Store *value* as if this call had returned it."""
         region = self.region
-        loaded = region.encode_loaded(value, self._recipe_for(args, kwargs), 0.0)
+        stored, ttl_ms = region.encode_loaded(value, self._recipe_for(args, kwargs), 0)
         _, full, _, _ = self._located(runtime, args, kwargs)
-        region.check_size(runtime, full, loaded.value)
-        yield from write_one(region, runtime, Verb.SET, Item(full, *loaded))
+        region.check_size(runtime, full, stored)
+        yield from write_one(region, runtime, Verb.SET, Item(full, stored, ttl_ms))
 
     def key_for(self, *args: Any, **kwargs: Any) -> bytes:
         """Return the key that the cluster knows this call by."""

@@ -8,11 +8,11 @@ Where another host does, the engine asks that one.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from meshcache.clock import NEVER, monotonic, time_ns
-from meshcache.codec.envelope import unwrap
+from meshcache.codec.envelope import MARK, unwrap
 from meshcache.codec.failure import Failure, packed, unpacked
 from meshcache.codec.fields import expiry_of
 from meshcache.codec.messages import Lease as StoreLease
@@ -135,7 +135,7 @@ def _wait_here(
             return Closed() if runtime.closed else TimedOut()
         found = yield from take_here(runtime, op, until, port)
         if isinstance(found, Got):
-            return found._replace(tier=Tier.FILL)
+            return replace(found, tier=Tier.FILL)
         if isinstance(found, Here):
             return found
         lease = found.lease if isinstance(found, Granted) else found
@@ -159,9 +159,11 @@ def take_here(
     """
     store, hashed, now = runtime.store, op.hashed, monotonic()
     stamp = store.stamp(hashed)
-    arguments = op.key, hashed, now, time_ns(), until, store.me
+    newer_than, me = op.newer_than, store.me
     try:
-        found = yield from store.take(hashed, *arguments, op.newer_than, op.tags, port)
+        found = yield from store.take(
+            hashed, op.key, hashed, now, time_ns(), until, me, newer_than, op.tags, port
+        )
     except Stuck:
         return ALONE
     if isinstance(found, Entry):
@@ -211,52 +213,49 @@ class Lease:
     ) -> Steps[CachedValue]:
         """Give what was loaded in *cost* seconds to all who wait, and to the store.
 
-        It bears the tags that its loader has *told*, too.
+        It bears the tags that its loader has *told*, too. What this host has stored is
+        kept near if a read from there would be (`Near.admits`).
         What cannot be stored is the caller's all the same, and each that waits loads.
 
         Raises:
             SerializationError, ValueTooLarge: that, where the node is `strict`.
         """
         region, runtime, granted = self.region, self.runtime, self.granted
+        key, hashed, lease = self.op.key, self.op.hashed, granted.lease
         try:
-            policy = region.tagged(self.policy, told)
-            loaded = region.encode_loaded(value, policy, cost)
-            region.check_size(runtime, self.op.key, loaded.value)
+            policy = region.tagged(self.policy, told) if told else self.policy
+            stored, ttl_ms = region.encode_loaded(value, policy, cost)
+            region.check_size(runtime, key, stored)
         except (SerializationError, ValueTooLarge) as error:
             if runtime.config.strict:
                 raise
             region.keep_out(error)
             self._end(None, 0, UNSHARED)
             return CachedValue(value, Age.FRESH, UNSTORED)
-        now = monotonic()
-        expires = expiry_of(loaded.ttl_ms, now)
-        stamp = granted.stamp if loaded.ttl_ms else None
-        parcel: bytes | None = pack(VALUE, self.op.key, loaded.value)
-        tags = runtime.store.shared.tags
-        if told and granted.lease and tags.covers(granted.lease.born, policy.tags):
-            # Who asked after that has joined this load, as nobody knew of its tags.
-            parcel = None
-        got = Got(loaded.value, expires, 0, granted.tier, stamp)
-        if granted.store == runtime.store.shared.host and granted.lease is not None:
-            load = granted.lease, self.op.key, self.op.hashed, loaded.value, expires
-            done = *load, now, time_ns(), parcel
+        store, now = runtime.store, monotonic()
+        expires, stamp = expiry_of(ttl_ms, now), granted.stamp if ttl_ms else None
+        if lease is not None and granted.store == store.shared.host:
+            # Who asked after such a tag fell has joined this load: nobody knew of it.
+            fell = told and store.shared.tags.covers(lease.born, policy.tags)
+            parcel = None if fell else pack(VALUE, key, stored)
             try:
-                code = yield from runtime.store.finish(self.op.hashed, *done)
+                code = yield from store.finish(
+                    hashed, lease, key, hashed, stored, expires, now, time_ns(), parcel
+                )
             except Stuck:
-                left = None if parcel is None else loaded.value
-                self._end(left, loaded.ttl_ms, parcel)
+                self._end(None if fell else stored, ttl_ms, parcel)
                 code = Code.NOTHING
-            if code == Code.NOTHING:  # Another value may be there by now.
-                return CachedValue(value, Age.FRESH, got._replace(stamp=None))
-        elif granted.lease is not None:
+            if code == Code.NOTHING:
+                stamp = None  # Another value may be there by now.
+            elif code >= Code.VERSION and region.near_seconds:
+                stamp = stamp if runtime.near.admits(hashed) else None
+        elif lease is not None:
             seconds = max(0.0, expires - now)
-            filled = yield from fill_remote(
-                runtime, granted, self.op.key, loaded.value, seconds
-            )
-            if not filled:
-                self._end(loaded.value, loaded.ttl_ms, None)
+            if not (yield from fill_remote(runtime, granted, key, stored, seconds)):
+                self._end(stored, ttl_ms, None)
+        got = Got(stored, expires, 0, granted.tier, stamp)
         if stamp is not None and region.near_seconds:
-            envelope = unwrap(loaded.value)
+            envelope = unwrap(stored) if stored[:1] == MARK else None
             keep_near(region, runtime, self.near_key, value, got, envelope=envelope)
         return CachedValue(value, Age.FRESH, got)
 
@@ -269,9 +268,8 @@ class Lease:
         if isinstance(error, LoadTimeout | Absent) or not isinstance(error, Exception):
             self._end(None, 0, None)
         elif self.policy.remembers(error):
-            loaded = self.region.encode_error(failure_of(error), self.policy)
-            parcel = pack(VALUE, self.op.key, loaded.value)
-            self._end(loaded.value, loaded.ttl_ms, parcel)
+            stored, ttl_ms = self.region.encode_error(failure_of(error), self.policy)
+            self._end(stored, ttl_ms, pack(VALUE, self.op.key, stored))
         else:
             failure = failure_of(error)
             parcel = pack(FAILED, self.op.key, packed(failure))

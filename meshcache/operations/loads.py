@@ -10,8 +10,9 @@ version that is newer than what is there.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from meshcache.clock import monotonic
 from meshcache.engine.ops import Got, Granted, LoadKey, Raised, TimedOut
@@ -41,7 +42,8 @@ ALONE_TIMEOUT: Final = 3600.0
 """Seconds for an awaitable loader where there is no node, and so no setting."""
 
 
-class LoadRequest(NamedTuple):
+@dataclass(slots=True)
+class LoadRequest:
     """A value that shall be loaded if nobody has it.
 
     Attributes:
@@ -71,36 +73,47 @@ def load(region: Region, runtime: Runtime | None, wanted: LoadRequest) -> Steps[
     Raises:
         LoadError, LoadTimeout, RecursiveLoad: see `Cache.get_or_load`.
     """
-    check_circle(region, wanted.op)
     tracer = tracing.tracer()
     if tracer is None:
-        return (yield from _read(region, runtime, wanted)).value
+        return _read(region, runtime, wanted)
+    return _traced(region, runtime, wanted, tracer)
+
+
+def _traced(
+    region: Region, runtime: Runtime | None, wanted: LoadRequest, tracer: tracing.Tracer
+) -> Steps[Any]:
     with tracer.read(region.name) as span:
         op = wanted.op
         if op.loader:
             op = op._replace(args=tracing.pack(span.headers(), op.args))
-        held = yield from _read(region, runtime, wanted._replace(op=op))
-        span.answered(held.got.tier.value)
-        return held.value
+        return (yield from _read(region, runtime, replace(wanted, op=op), span))
 
 
 def _read(
-    region: Region, runtime: Runtime | None, wanted: LoadRequest
-) -> Steps[CachedValue]:
+    region: Region,
+    runtime: Runtime | None,
+    wanted: LoadRequest,
+    span: tracing.Span | None = None,
+) -> Steps[Any]:
+    if wanted.op.chain:
+        check_circle(region, wanted.op)
     try:
         if runtime is None:
-            held = yield from _load_alone(region, wanted)
-            region.counters.local()
-            return held
-        held = yield from _ask(region, runtime, wanted)
-        if held.age is Age.FRESH:
-            return _checked(region, held, wanted)
-        return (yield from _renew(region, runtime, wanted, held))
+            held = counted(region, (yield from _load_alone(region, wanted)))
+        else:
+            held = yield from _ask(region, runtime, wanted)
+            if held.age is Age.FRESH and held.failure is None:
+                region.counters.at(held.got.tier)
+            else:
+                held = yield from _renew(region, runtime, wanted, held)
     except Absent:
         raise
     except Exception:
         region.counters.raised()
         raise
+    if span is not None:
+        span.answered(held.got.tier.value)
+    return held.value
 
 
 def check_circle(region: Region, op: LoadKey) -> None:
@@ -127,8 +140,10 @@ def check_circle(region: Region, op: LoadKey) -> None:
 def _renew(
     region: Region, runtime: Runtime, wanted: LoadRequest, held: CachedValue
 ) -> Steps[CachedValue]:
-    """Answer with what is old, or with what takes its place, as its age allows."""
+    """Answer with an error or an old value, or with what takes its place."""
     match held.age:
+        case Age.FRESH:
+            return _checked(region, held, wanted)
         case Age.REFRESH_AHEAD | Age.STALE if held.failure is None:
             steps = partial(load_newer, region, runtime, wanted, held)
             yield Refresh(wanted.op.key, steps, 0.0)
@@ -150,7 +165,7 @@ def load_newer(
     # Nobody waits for a refresh, so it closes no circle.
     newer = _newer(wanted, held)
     op = newer.op._replace(chain=())
-    newer = newer._replace(op=op, loader=around(newer.loader))
+    newer = replace(newer, op=op, loader=around(newer.loader))
     found = yield from _ask(region, runtime, newer)
     if found.failure is not None:
         raise error_of(found.failure, wanted.errors)
@@ -159,7 +174,7 @@ def load_newer(
 
 def _newer(wanted: LoadRequest, held: CachedValue) -> LoadRequest:
     """Return *wanted*, but for a value that is newer than what is there."""
-    return wanted._replace(op=wanted.op._replace(newer_than=held.got.version))
+    return replace(wanted, op=wanted.op._replace(newer_than=held.got.version))
 
 
 def _checked(region: Region, held: CachedValue, wanted: LoadRequest) -> CachedValue:
@@ -211,20 +226,30 @@ def _load_or(
 
 def _ask(region: Region, runtime: Runtime, wanted: LoadRequest) -> Steps[CachedValue]:
     """Return what the owner has or brings, or what this caller loads."""
-    near_key, op, _, _, errors = wanted
-    asked = monotonic()
+    near_key, op, asked = wanted.near_key, wanted.op, monotonic()
     answer = yield from acquire(region, runtime, op)
-    match answer.outcome:
+    outcome = answer.outcome
+    if isinstance(outcome, Granted):
+        ticket, policy = answer.ticket, wanted.policy
+        lease = Lease(region, runtime, near_key, policy, outcome, ticket, op)
+        region.counters.loads()
+        tags: list[str] = []
+        chain, began = (*op.chain, op.hashed), monotonic()
+        try:
+            value = yield RunHere(
+                wanted.loader, chain, op.timeout, began - asked, lease.give_up, tags
+            )
+            return (yield from lease.brought(value, monotonic() - began, tags))
+        except BaseException as error:
+            lease.failed(error)
+            raise
+    match outcome:
         case Got() as got:
             held = classify(region, runtime, near_key, got)
             if held is not None and (held.age is not Age.GONE or not op.newer_than):
                 return held
-        case Granted() as granted:
-            ticket, policy = answer.ticket, wanted.policy
-            lease = Lease(region, runtime, near_key, policy, granted, ticket, op)
-            return (yield from _load_leased(lease, wanted.loader, asked))
         case Raised(failure):
-            raise error_of(failure, errors)
+            raise error_of(failure, wanted.errors)
         case TimedOut():
             raise LoadTimeout(
                 "LoadTimeout",
@@ -241,20 +266,3 @@ def _load_alone(region: Region, wanted: LoadRequest) -> Steps[CachedValue]:
     chain = (*wanted.op.chain, wanted.op.hashed)
     value = yield RunHere(wanted.loader, chain, wanted.op.timeout, tags=[])
     return CachedValue(value, Age.FRESH, UNSTORED)
-
-
-def _load_leased(
-    lease: Lease, loader: Callable[[], Any], asked: float
-) -> Steps[CachedValue]:
-    """Run the loader under the lease that was *asked* for, and hand in its value."""
-    op, tags = lease.op, list[str]()
-    chain, timeout = (*op.chain, op.hashed), op.timeout
-    lease.region.counters.loads()
-    began = monotonic()
-    waited = began - asked
-    try:
-        value = yield RunHere(loader, chain, timeout, waited, lease.give_up, tags)
-        return (yield from lease.brought(value, monotonic() - began, tags))
-    except BaseException as error:
-        lease.failed(error)
-        raise

@@ -138,7 +138,8 @@ def _read_host(  # noqa: PLR0917 - the hot path
         return MISSING if runtime.floors[partition] & INCOMPLETE else ABSENT
     encoded, version, expires = found
     if encoded[:1] == MARK:
-        stamp = runtime.store.stamp(hashed)._replace(generation=generation)
+        tags = runtime.tags
+        stamp = Stamp(runtime.generations, partition, generation, tags, tags.moves)
         got = Got(encoded, expires, version, Tier.HOST, stamp)
         # A value that is old or may be refreshed takes the long way.
         held = classify(region, runtime, near_key, got, chance=EARLIEST, hashed=hashed)
@@ -216,7 +217,7 @@ def classify(
     now, body = monotonic(), got.value
     age, envelope = Age.FRESH, None  # As it is of a plain value.
     try:
-        if body.startswith(MARK) or got.expires <= now:
+        if body[:1] == MARK or got.expires <= now:
             drawn = region.random.random() if chance is None else chance
             envelope = unwrap(body)
             age = region.freshness.age(envelope, got.expires, now, drawn)
@@ -232,7 +233,6 @@ def classify(
         and age is Age.FRESH
         and (hashed is None or runtime.near.admits(hashed))
     ):
-        envelope = envelope or Envelope(body)
         keep_near(region, runtime, near_key, value, got, envelope=envelope)
     return CachedValue(value, age, got)
 
@@ -244,22 +244,22 @@ def keep_near(
     value: object,
     got: Got,
     *,
-    envelope: Envelope,
+    envelope: Envelope | None,
 ) -> None:
     """Keep a fresh value near, as long as it may be given unasked.
 
-    One with tags falls with each of them.
+    One with tags falls with each of them. A plain one has no *envelope*.
     """
-    stamp = got.stamp
-    if stamp is not None and envelope.tags:
-        stamp = stamp.tagged(envelope.tags)
+    stamp, body, until, now = got.stamp, got.value, got.expires, monotonic()
+    if stamp is not None and envelope is not None:
+        stamp = stamp.tagged(envelope.tags) if envelope.tags else stamp
+        until = region.freshness.near_until(envelope, until, now)
+        body = envelope.opened().body if region.copy else body
     if stamp is None:
         return
-    now = monotonic()
-    until = region.freshness.near_until(envelope, got.expires, now)
     runtime.near.put(
         near_key,
-        envelope.opened().body if region.copy else value,
+        body if region.copy else value,
         expires=min(until, now + region.near_seconds),
         stamp=stamp,
         weight=len(got.value),

@@ -288,7 +288,7 @@ class Region:
         compression = self.compression
         if compression:
             body, compression = compress(body, compression)
-        if not (keep_ms or tags or cost or compression) and not body.startswith(MARK):
+        if not (keep_ms or tags or cost or compression) and body[:1] != MARK:
             return body, ttl_ms
         cost_ms = int(cost * 1000)
         envelope = Envelope(body, keep_ms, cost_ms, tags, compression=compression)
@@ -327,7 +327,7 @@ class Region:
         body = self.codec.encode(value)
         paid = cost if self.freshness.early else 0.0
         ttl = policy.ttl_of(value)
-        return Loaded(*self.encode_value(body, ttl, policy.tags, paid))
+        return self.encode_value(body, ttl, policy.tags, paid)
 
     def keep_out(self, error: Exception) -> None:
         """Count a result that cannot be stored, and say once why."""
@@ -369,7 +369,7 @@ class Region:
         """Return what is stored of an error that a load ended with."""
         ttl_ms = self.ttl_ms(policy.error_ttl)
         envelope = Envelope(packed(failure), tags=policy.tags, kind=Kind.ERROR)
-        return Loaded(envelope.wrap(), ttl_ms)
+        return envelope.wrap(), ttl_ms
 
     def tag_hashes(self, tags: str | Iterable[str]) -> tuple[int, ...]:
         """Return what stands for *tags* in this cache, each once, in order.

@@ -12,7 +12,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, final
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, final
 
 from meshcache.codec.messages import LoaderName
 from meshcache.config import Config
@@ -39,11 +39,8 @@ class CannotRun(Exception):
     """
 
 
-class Loaded(NamedTuple):
-    """What a loader brought, encoded, and how long to keep it (0: not at all)."""
-
-    value: bytes
-    ttl_ms: int
+Loaded: TypeAlias = tuple[bytes, int]
+"""What a loader brought, encoded, and for how many ms to keep it (0: not at all)."""
 
 
 class Loader(Protocol):

@@ -18,14 +18,16 @@ of the marks of those tags (`Summed`). All other entries know nothing of it.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple, cast
+from dataclasses import dataclass
+from typing import cast
 
 from meshcache.store.tags import Summed, Tags
 
 __all__ = ["Stamp"]
 
 
-class Stamp(NamedTuple):
+@dataclass(slots=True)
+class Stamp:
     """Where a partition stood when a read or a load began. Thread-safe.
 
     Attributes:
@@ -59,4 +61,4 @@ class Stamp(NamedTuple):
         if not self.tags.quiet_since(self.seen):
             return None
         summed = cast("Sequence[int]", table)
-        return self._replace(table=summed, generation=total)
+        return Stamp(summed, self.partition, total, self.tags, self.seen)

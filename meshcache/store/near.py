@@ -161,7 +161,9 @@ class Near:
         entry.visited = 0
         entry.value = value
         entry.expires = expires
-        entry.table, entry.partition, entry.generation, _, _ = stamp
+        entry.table = stamp.table
+        entry.partition = stamp.partition
+        entry.generation = stamp.generation
         with self._lock:
             if self._busy:
                 return

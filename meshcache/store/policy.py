@@ -128,6 +128,8 @@ class S3Fifo:
         "_max_weight",
         "_shelves",
         "_small",
+        "_small_entries",
+        "_small_weight",
         "dropped",
         "evicted",
     )
@@ -140,6 +142,8 @@ class S3Fifo:
         self.evicted = 0
         self._max_entries = max_entries
         self._max_weight = max_weight
+        self._small_entries = max(1.0, _SMALL * max_entries)
+        self._small_weight = _SMALL * max_weight
         self._small, self._main = _Queue(), _Queue()
         # Each takes the place of another one. No key is expected to hash to 0.
         self._ghosts = array("q", bytes(8 * max_entries))
@@ -166,8 +170,7 @@ class S3Fifo:
         entry.shelf = shelf
         old = shelf.entries.get(entry.key)
         if old is None:
-            ghost = hash((shelf.name, entry.key))
-            known = self._ghosts[ghost % self._max_entries] == ghost
+            known = self.evicted and self._has_ghost(entry)
             self._make_room(entry.weight, now)
             full = self._filling and self._small_is_full(entry.weight)
             queue = self._main if known or full else self._small
@@ -181,6 +184,10 @@ class S3Fifo:
             self._make_room(entry.weight, now)
         self._push(entry, queue)
         shelf.entries[entry.key] = entry
+
+    def _has_ghost(self, entry: NearEntry) -> bool:
+        ghost = hash((entry.shelf.name, entry.key))
+        return self._ghosts[ghost % self._max_entries] == ghost
 
     def _push(self, entry: NearEntry, queue: _Queue) -> None:
         entry.queue = queue
@@ -205,8 +212,8 @@ class S3Fifo:
         """Return whether small would be over its share with one more of that weight."""
         small = self._small
         return (
-            len(small) >= max(1.0, _SMALL * self._max_entries)
-            or small.weight + weight > _SMALL * self._max_weight
+            len(small) >= self._small_entries
+            or small.weight + weight > self._small_weight
         )
 
     def _make_room(self, weight: int, now: float) -> None:

@@ -219,9 +219,7 @@ class Store:
             Stuck: it was not done.
         """
         arguments = key, hashed, value, expires, now, wall_ns, expected
-        code: int = yield from self._do(
-            hashed >> SEGMENT_SHIFT, lambda segment: segment.write(*arguments)
-        )
+        code: int = yield from self._do(hashed, "write", arguments)
         if self.shared.words[Part.WATCHED]:
             self.tell_watchers()
         return code
@@ -264,9 +262,7 @@ class Store:
         Raises:
             Stuck: no lease can be had.
         """
-        return self._do(
-            hashed >> SEGMENT_SHIFT, lambda segment: segment.take(*arguments)
-        )
+        return self._do(hashed, "take", arguments)
 
     def finish(self, hashed: int, *arguments: Any) -> Pauses[int]:
         """End a lease; see `store.segment.Segment.finish`.
@@ -276,15 +272,11 @@ class Store:
         """
         partition = hashed >> PARTITION_SHIFT
         generation = self.shared.generations[partition]
-        code: int = yield from self._do(
-            hashed >> SEGMENT_SHIFT, lambda segment: segment.finish(*arguments)
-        )
+        code: int = yield from self._do(hashed, "finish", arguments)
         if code == Code.TOO_LARGE:
             # There is no memory for it. Nobody is to wait for what does not come.
-            bare: Any = *arguments[:3], None, 0.0, *arguments[5:7], None
-            yield from self._do(
-                hashed >> SEGMENT_SHIFT, lambda segment: segment.finish(*bare)
-            )
+            bare = *arguments[:3], None, 0.0, *arguments[5:7], None
+            yield from self._do(hashed, "finish", bare)
         # Where nothing was stored before, nobody has anything near; but maybe a copy.
         moved = self.shared.generations[partition] != generation
         if moved or self.shared.words[Part.COPIER]:
@@ -302,9 +294,7 @@ class Store:
         key, value, version, expires = carried
         hashed = key_hash(key)
         arguments = key, hashed, value, version, expires, now, wall_ns
-        return self._do(
-            hashed >> SEGMENT_SHIFT, lambda segment: segment.merge(*arguments)
-        )
+        return self._do(hashed, "merge", arguments)
 
     def get_left(self, key: bytes, now: float) -> Entry | None:
         """Return the living entry of *key*, also if its partition leaves this host."""
@@ -378,11 +368,11 @@ class Store:
                     yield from self._wait(number, pauses)
                 slot = reached
 
-    def _do(self, number: int, change: Callable[[Segment], Any]) -> Pauses[Any]:
-        """Change a segment: try again until it is done or refused."""
-        pauses = None
+    def _do(self, hashed: int, change: str, arguments: Sequence[Any]) -> Pauses[Any]:
+        """Call a method of a key's segment again until it is done or refused."""
+        number, pauses = hashed >> SEGMENT_SHIFT, None
         while True:
-            code = change(self.segments[number])
+            code = getattr(self.segments[number], change)(*arguments)
             if type(code) is not int or code >= Code.VERSION or code in _DONE:
                 return code
             if code >= Code.RESERVE:
@@ -398,7 +388,7 @@ class Store:
         code = self._enter(number, lambda: grow(header, ring, reserve))
         return code != Code.TOO_LARGE
 
-    def _enter(self, number: int, change: Callable[[], int]) -> int:
+    def _enter(self, number: int, change: Callable[[], int | None]) -> int | None:
         """Change a segment in Python, under its lock; `BUSY` if that is taken."""
         segment, lock = self.segments[number], self._locks[number]
         if not segment.enter():
@@ -494,12 +484,9 @@ class Store:
         Raises:
             Stuck: it was not called.
         """
-
-        def once() -> int:
-            change()
-            return Code.NOTHING
-
-        yield from self._do(number, lambda _segment: self._enter(number, once))
+        pauses = self._pauses(number)
+        while self._enter(number, change) == Code.BUSY:
+            yield from self._wait(number, pauses)
 
     # --- loads that others are at ------------------------------------------------
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 import meshcache
@@ -106,7 +108,7 @@ def test_what_is_too_old_for_this_reader_is_asked_for_anew(region):
 def test_what_is_too_old_once_more_is_loaded_here(region):
     steps = loading(region)
     old = found(kept("old"), late=100.0)
-    step = answered(steps, old, old._replace(version=8))
+    step = answered(steps, old, replace(old, version=8))
 
     assert isinstance(step, RunHere)
     assert "new" == result(steps, step.loader())
@@ -286,12 +288,12 @@ def loaded_for_a_peer(request, runner):
             region = whole.part("f", settings.freshness)
             memo = Memo(aload if is_async else load, region, settings)
             key = memo.key_for(7)
-            stored = (
+            stored, ttl_ms = (
                 runner.run(memo.aload(key, b"")) if is_async else memo.load(key, b"")
             )
             return (
-                unwrap(stored.value),
-                stored.ttl_ms,
+                unwrap(stored),
+                ttl_ms,
                 region.counters.as_dict()["loads"],
             )
 
@@ -317,3 +319,14 @@ def test_an_error_that_is_remembered_is_what_a_peer_stores(loaded_for_a_peer):
 def test_any_other_error_is_raised_to_a_peer(loaded_for_a_peer, options):
     with pytest.raises(KeyError, match="nobody"):
         loaded_for_a_peer(KeyError("nobody"), **{"errors": LookupError} | options)
+
+
+def test_keys_that_are_loaded_and_never_read_push_nothing_out_of_a_full_near_cache():
+    with isolated(near_entries=10) as node:
+        cache = meshcache.Cache("c")
+        for key in range(100):
+            cache.get_or_load(key, lambda: "loaded")
+        assert 1 == node.stats()["near"]["evictions"]  # By which it knew it was full.
+
+        assert ["loaded"] * 2 == [cache.get(99), cache.get(99)]
+        assert [1, 1] == counted(cache.region, "host", "near")

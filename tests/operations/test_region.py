@@ -115,7 +115,7 @@ def test_a_value_with_nothing_to_say_is_stored_as_its_codec_made_it():
     plain = region()
 
     assert (b"v", 5_000) == plain.encode_value(b"v", 5)
-    assert plain.codec.encode("v") == plain.encode_loaded("v", StorePolicy(), 3.0).value
+    assert plain.codec.encode("v") == plain.encode_loaded("v", StorePolicy(), 3.0)[0]
     assert b"\xc1v" == unwrap(plain.encode_value(b"\xc1v", 5)[0]).body
 
 
@@ -132,7 +132,7 @@ def test_a_window_is_added_to_a_ttl_that_ends():
 def test_what_a_load_took_is_noted_where_it_can_be_early():
     eager = region(freshness=Freshness(early=1))
 
-    assert 3_000 == unwrap(eager.encode_loaded("v", StorePolicy(), 3.0).value).cost_ms
+    assert 3_000 == unwrap(eager.encode_loaded("v", StorePolicy(), 3.0)[0]).cost_ms
 
 
 def test_a_remembered_error_has_the_tags_of_the_value_and_a_ttl_of_its_own():

@@ -12,7 +12,7 @@ from meshcache.codec.messages import LoaderName
 from meshcache.config import Config
 from meshcache.engine.effects import RunLoader
 from meshcache.runtime.chain import current
-from meshcache.runtime.loaders import CannotRun, Loaded, Loaders
+from meshcache.runtime.loaders import CannotRun, Loaders
 from meshcache.runtime.loops import Loops
 from meshcache.testing import time_travel
 
@@ -27,10 +27,10 @@ class Fake:
         self._work = work
 
     def load(self, key, args):
-        return Loaded(self._work(key, args), 1000)
+        return self._work(key, args), 1000
 
     async def aload(self, key, args):
-        return Loaded(await self._work(key, args), 1000)
+        return await self._work(key, args), 1000
 
 
 @pytest.fixture
