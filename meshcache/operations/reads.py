@@ -319,10 +319,8 @@ def read_many(
                 values[key] = held.value
         if names:
             yield from _read_there(region, runtime, values, names, located)
-    if [*values] == keys:
-        return values
     if len(values) == len(keys):
-        return dict(zip(keys, map(values.__getitem__, keys), strict=True))
+        return values if [*values] == keys else {key: values[key] for key in keys}
     for key in keys:
         if key not in values:
             region.counters.miss()
@@ -367,8 +365,7 @@ def read_held(
     now, most, decode = monotonic(), runtime.max_key_bytes, region.codec.decode
     found = find(values, *where, left, now, most, near, decode)
     names, elsewhere, rest, count = found
-    for _ in range(count):
-        region.counters.host()
+    region.counters.add("host", count)
     old: list[object] = []
     for key in rest:
         value = read_local(region, runtime, key)
@@ -410,9 +407,7 @@ def _take_plain(  # noqa: PLR0917 - bound once for many
     """Take the values that need no more than decoding; return what else there is."""
     heard, decode = runtime.upstreams.heard, region.codec.decode
     rest = take(values, names, located, at, items, heard, decode)
-    count = region.counters.peer
-    for _ in range(len(items) - len(rest)):
-        count()
+    region.counters.add("peer", len(items) - len(rest))
     now = monotonic()
     until = now + region.near_seconds
     for place in set(range(len(items))).difference(rest) if until > now else ():
@@ -433,7 +428,7 @@ def _take_plain(  # noqa: PLR0917 - bound once for many
             now=now,
             shelf=region.shelf,
         )
-    return [(at[place], items[place]) for place in rest]
+    return [(at[place], items[place]) for place in rest] if rest else []
 
 
 def check_apart(region: Region, keys: Sequence[object]) -> None:

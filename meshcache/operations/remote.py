@@ -312,12 +312,13 @@ def _ask(
         for host in by_host.keys() - known.keys():
             nowhere += by_host[host][0]
         answers: Found = yield AskHosts([part for part, _ in parts], until)
-        again, soon = list[int](), list[int]()
+        again: list[int] = []
+        soon: list[int] = []
         for (part, at), items in zip(parts, answers, strict=True):
-            home = part.upstream.peer.member.home
             if items is not None:
                 for index, item in question.take(at, before, items):
                     if item[0] == AWAY:
+                        home = part.upstream.peer.member.home
                         moved = runtime.moved(keys[index][1], home, item[2])
                         # Between two hosts it may be neither's for a moment.
                         next_time = again if moved and first else soon
@@ -487,7 +488,8 @@ def _parts(
     runtime: Runtime, question: _Question, by_host: Shares
 ) -> list[tuple[Part, list[int]]]:
     """Return whom to ask for what. Hosts of which nobody answers are left out."""
-    parts = []
+    config, kind, terms, parts = runtime.config, question.kind, question.terms, []
+    most, size = min(config.max_batch_keys, MAX_STRINGS - 1), config.max_batch_bytes
     for host, (at, keys) in by_host.items():
         upstream = runtime.upstreams.by_host.get(host)
         if upstream is not None:
@@ -495,18 +497,17 @@ def _parts(
             strings = keys
             if question.strings is not None:
                 strings = [*map(question.strings.__getitem__, at)]
-            for piece in _pieces(runtime, strings):
-                asked = [*question.terms, *strings[piece]]
-                parts.append((Part(upstream, question.kind, asked), at[piece]))
+            if len(strings) <= most and sum(map(len, strings)) <= size:
+                parts.append((Part(upstream, kind, [*terms, *strings]), at))
+                continue
+            for piece in _pieces(strings, most, size):
+                asked = [*terms, *strings[piece]]
+                parts.append((Part(upstream, kind, asked), at[piece]))
     return parts
 
 
-def _pieces(runtime: Runtime, strings: list[bytes]) -> list[slice]:
-    """Cut what one node is asked for into requests of bounded size."""
-    most = min(runtime.config.max_batch_keys, MAX_STRINGS - 1)
-    size = runtime.config.max_batch_bytes
-    if len(strings) <= most and sum(map(len, strings)) <= size:
-        return [slice(None)]
+def _pieces(strings: list[bytes], most: int, size: int) -> list[slice]:
+    """Cut what one node is asked for into requests of *most* strings, *size* bytes."""
     pieces, first, left = [], 0, size
     for index, string in enumerate(strings):
         left -= len(string)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from itertools import count
+from itertools import count, islice
 from typing import Final, final
 
 from meshcache.counters import Counters, counter
@@ -91,6 +91,10 @@ class ReadCounters:
     def at(self, tier: str) -> None:
         """Count a read that *tier* answered."""
         next(self._counts[tier])
+
+    def add(self, tier: str, reads: int) -> None:
+        """Count so many *reads* that *tier* answered."""
+        next(islice(self._counts[tier], reads, reads), None)
 
     def as_dict(self) -> dict[str, int]:
         """Return what has been counted since the start or the last `reset`."""
