@@ -18,7 +18,7 @@ from typing import Any, Self
 
 from tests.processes.namespaces import Network
 
-__all__ = ["Host", "Lab"]
+__all__ = ["Host", "Lab", "Worker"]
 
 PORT = 7946
 WORKER = Path(__file__).with_name("worker.py")

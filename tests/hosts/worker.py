@@ -14,6 +14,7 @@ import signal
 import sys
 import threading
 import time
+from collections.abc import Callable
 
 import meshcache
 
@@ -31,9 +32,9 @@ def load(key: int) -> str:
 class Reader(threading.Thread):
     """Reads keys at random, so many a second, and keeps how long each read took."""
 
-    def __init__(self, keys: int, rate: float) -> None:
+    def __init__(self, read: Callable[[int], object], keys: int, rate: float) -> None:
         super().__init__(daemon=True)
-        self.keys, self.pause = keys, 1 / rate
+        self.read, self.keys, self.pause = read, keys, 1 / rate
         self.ended = threading.Event()
         self.took: list[float] = []
         self.failed = 0
@@ -42,7 +43,7 @@ class Reader(threading.Thread):
         while not self.ended.wait(self.pause):
             key, began = random.randrange(self.keys), time.perf_counter()
             try:
-                load(key)
+                self.failed += self.read(key) is None
             except Exception:  # noqa: BLE001 - whatever it is, a test counts it
                 self.failed += 1
             self.took.append(time.perf_counter() - began)
@@ -72,9 +73,19 @@ class Told:
     def get_all(self, keys: int) -> list[str | None]:
         return [shop.get(key) for key in range(keys)]
 
-    def read(self, keys: int, rate: float) -> None:
-        self.reader = Reader(keys, rate)
+    def fill(self, keys: int) -> None:
+        for at in range(0, keys, 1000):
+            shop.set_many(dict.fromkeys(range(at, min(at + 1000, keys)), bytes(100)))
+
+    def read(self, keys: int, rate: float, how: str = "load") -> None:
+        self.reader = Reader(load if how == "load" else shop.get, keys, rate)
         self.reader.start()
+
+    def times(self) -> list[float]:
+        return self.reader.took
+
+    def entries(self) -> int:
+        return meshcache.node().stats()["store"]["entries"]
 
     def end_reading(self) -> dict[str, float]:
         self.reader.ended.set()
