@@ -10,6 +10,7 @@ from meshcache.engine.handover.hosts import Hosts
 from meshcache.engine.partitions.routes import Routes
 from meshcache.engine.requests.upstreams import Upstreams
 from meshcache.membership.machine import Swim
+from meshcache.placement import sets
 from meshcache.placement.placement import Placement
 from meshcache.placement.table import Table
 from meshcache.store.store import Pauses
@@ -102,6 +103,7 @@ class Routing:
         if not core.holding.opened and others:
             return self._placement.table_of(others).homes
         homes, mine = core.routes.homes.copy(), core.me.home
-        for partition in core.holding.answering():
+        known = sets.held_by(homes, {mine})
+        for partition in sets.members(sets.without(core.holding.answering(), known)):
             homes[partition] = mine
         return homes

@@ -5,7 +5,7 @@ writes the segments of a host's store (`store.segment`), decodes plain msgpack
 (`codec.values`), encodes plain keys (`codec.keys`), finds many keys at once, for this
 process (`operations.lookups`) and for other hosts (`engine.requests.reads`), is the end
 of a connection between hosts (`transport.channel`), and goes through all partitions
-(`placement.choices`, `engine.partitions.sets`). Where nothing was compiled, the
+(`placement`, `engine.partitions.sets`). Where nothing was compiled, the
 code in Python serves, and only the time it takes is different. Both may share one store
 and one cluster: the bytes in memory and on the wire are the same.
 
@@ -32,20 +32,24 @@ __all__ = [
     "contest",
     "decoder",
     "desk",
+    "differing",
     "encoder",
     "find",
+    "held_by",
     "keys",
+    "members",
     "parse",
     "request",
     "segment",
     "take",
+    "tally",
     "tls",
 ]
 
 REFUSALS: Final = frozenset({"0", "no", "false", "off"})
 """What `MESHCACHE_NATIVE` is to be for no."""
 
-_INTERFACE: Final = 11
+_INTERFACE: Final = 12
 
 _compiled: Any = None
 if os.environ.get("MESHCACHE_NATIVE", "").strip().lower() not in REFUSALS:
@@ -109,6 +113,12 @@ contest: Final = _twin("contest")
 
 changed: Final = _twin("changed")
 """Finds words that differ: `engine.partitions.sets.changed`."""
+
+held_by: Final = _twin("held_by")
+differing: Final = _twin("differing")
+tally: Final = _twin("tally")
+members: Final = _twin("members")
+"""Make and read sets of partitions: those of `placement.sets`."""
 
 
 def segment() -> Callable[..., Any] | None:

@@ -113,7 +113,7 @@ fast_dealloc(fast *self)
     Py_DECREF(type);
 }
 
-static PyMemberDef fast_members[] = {
+static PyMemberDef fast_attributes[] = {
     {"__vectorcalloffset__", T_PYSSIZET, offsetof(fast, call), READONLY, NULL},
     {"__wrapped__", T_OBJECT_EX, offsetof(fast, otherwise), READONLY, NULL},
     {NULL, 0, 0, 0, NULL},
@@ -124,7 +124,7 @@ static PyType_Slot fast_slots[] = {
     {Py_tp_call, PyVectorcall_Call},
     {Py_tp_traverse, fast_traverse},
     {Py_tp_dealloc, fast_dealloc},
-    {Py_tp_members, fast_members},
+    {Py_tp_members, fast_attributes},
     {0, NULL},
 };
 

@@ -17,7 +17,7 @@
 #include "xxh3.h"
 
 /* What native/__init__.py knows how to use: raise both when functions change. */
-#define MESHCACHE_INTERFACE 11
+#define MESHCACHE_INTERFACE 12
 
 /* Of what the compiled file was made; the build gives it. */
 #ifndef MESHCACHE_SOURCE
@@ -48,6 +48,10 @@ MAKER(take)
 MAKER(share)
 MAKER(contest)
 MAKER(changed)
+MAKER(held_by)
+MAKER(differing)
+MAKER(tally)
+MAKER(members)
 
 static PyObject *
 xxh3_of(PyObject *module, PyObject *data)
@@ -72,6 +76,10 @@ static PyMethodDef functions[] = {
     {"share", make_share, METH_O, "Return what sorts keys by the hosts to ask."},
     {"contest", make_contest, METH_O, "Return what lets a node contest partitions."},
     {"changed", make_changed, METH_O, "Return what finds the words that differ."},
+    {"held_by", make_held_by, METH_O, "Return what finds the partitions of hosts."},
+    {"differing", make_differing, METH_O, "Return what finds partitions that moved."},
+    {"tally", make_tally, METH_O, "Return what counts each host's partitions."},
+    {"members", make_members, METH_O, "Return what lists a set of partitions."},
     {"tls", tls_context, METH_VARARGS, "Return what makes ends of TLS connections."},
     {"xxh3", xxh3_of, METH_O, "Return the 64-bit XXH3 of some bytes."},
     {NULL, NULL, 0, NULL},

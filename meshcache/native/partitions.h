@@ -46,6 +46,16 @@ fast_contest(PyObject *self, PyObject *const *given, size_t count, PyObject *nam
     return PyErr_Occurred() ? NULL : Py_NewRef(Py_None);
 }
 
+/* After an error the list is gone. */
+static void
+append_index(PyObject **list, Py_ssize_t at)
+{
+    PyObject *index = PyLong_FromSsize_t(at);
+    if (!index || PyList_Append(*list, index) < 0)
+        Py_CLEAR(*list);
+    Py_XDECREF(index);
+}
+
 /* (before, now) -> indexes of the words that differ, as engine/partitions/sets.py */
 static PyObject *
 fast_changed(PyObject *self, PyObject *const *given, size_t count, PyObject *names)
@@ -56,14 +66,126 @@ fast_changed(PyObject *self, PyObject *const *given, size_t count, PyObject *nam
     const char *before = PyBytes_AS_STRING(given[0]), *now = PyBytes_AS_STRING(given[1]);
     Py_ssize_t size = Py_MIN(PyBytes_GET_SIZE(given[0]), PyBytes_GET_SIZE(given[1]));
     PyObject *found = PyList_New(0);
-    for (Py_ssize_t at = 0; found && at + 8 <= size; at += 8) {
-        if (!memcmp(before + at, now + at, 8))
-            continue;
-        PyObject *index = PyLong_FromSsize_t(at / 8);
-        if (!index || PyList_Append(found, index) < 0)
+    for (Py_ssize_t at = 0; found && at + 8 <= size; at += 8)
+        if (memcmp(before + at, now + at, 8))
+            append_index(&found, at / 8);
+    return found;
+}
+
+/* The four below are those of placement/sets.py. A list of homes has the same few
+ * objects over and over, so what was found of each is remembered by its address. */
+#define HOMES_KNOWN 251
+
+static size_t
+home_place(const PyObject *home)
+{
+    return (uintptr_t)home / sizeof(PyObject *) % HOMES_KNOWN;
+}
+
+/* Whether it is a list of bytes: to hash or compare those runs no Python. */
+static int
+are_homes(PyObject *homes)
+{
+    if (!PyList_CheckExact(homes))
+        return 0;
+    for (Py_ssize_t at = 0; at < PyList_GET_SIZE(homes); at++)
+        if (!PyBytes_CheckExact(PyList_GET_ITEM(homes, at)))
+            return 0;
+    return 1;
+}
+
+/* (homes, hosts) -> set */
+static PyObject *
+fast_held_by(PyObject *self, PyObject *const *given, size_t count, PyObject *names)
+{
+    if (PyVectorcall_NARGS(count) != 2 || names || !are_homes(given[0]) ||
+        !PyAnySet_CheckExact(given[1]))
+        return fast_otherwise(self, given, count, names);
+    PyObject *known[HOMES_KNOWN] = {0};
+    int wanted[HOMES_KNOWN];
+    Py_ssize_t size = PyList_GET_SIZE(given[0]);
+    PyObject *found = PyBytes_FromStringAndSize(NULL, size);
+    for (Py_ssize_t at = 0; found && at < size; at++) {
+        PyObject *home = PyList_GET_ITEM(given[0], at);
+        size_t place = home_place(home);
+        if (known[place] != home) {
+            known[place] = home;
+            wanted[place] = PySet_Contains(given[1], home);
+        }
+        PyBytes_AS_STRING(found)[at] = (char)wanted[place];
+        if (wanted[place] < 0)
             Py_CLEAR(found);
-        Py_XDECREF(index);
     }
+    return found;
+}
+
+/* (old, new) -> set */
+static PyObject *
+fast_differing(PyObject *self, PyObject *const *given, size_t count, PyObject *names)
+{
+    if (PyVectorcall_NARGS(count) != 2 || names || !are_homes(given[0]) ||
+        !are_homes(given[1]))
+        return fast_otherwise(self, given, count, names);
+    Py_ssize_t size = Py_MIN(PyList_GET_SIZE(given[0]), PyList_GET_SIZE(given[1]));
+    PyObject *found = PyBytes_FromStringAndSize(NULL, size);
+    for (Py_ssize_t at = 0; found && at < size; at++) {
+        PyObject *old = PyList_GET_ITEM(given[0], at), *new = PyList_GET_ITEM(given[1], at);
+        Py_ssize_t length = PyBytes_GET_SIZE(old);
+        PyBytes_AS_STRING(found)[at] =
+            length != PyBytes_GET_SIZE(new) ||
+            memcmp(PyBytes_AS_STRING(old), PyBytes_AS_STRING(new), (size_t)length);
+    }
+    return found;
+}
+
+/* Add to what a host has in a dict, if there is a host; 0 with an error. */
+static int
+tally_add(PyObject *counts, PyObject *home, Py_ssize_t more)
+{
+    if (!home)
+        return 1;
+    PyObject *before = PyDict_GetItem(counts, home);
+    PyObject *sum = PyLong_FromSsize_t(more + (before ? PyLong_AsSsize_t(before) : 0));
+    int done = sum && PyDict_SetItem(counts, home, sum) == 0;
+    Py_XDECREF(sum);
+    return done;
+}
+
+/* (homes) -> dict */
+static PyObject *
+fast_tally(PyObject *self, PyObject *const *given, size_t count, PyObject *names)
+{
+    if (PyVectorcall_NARGS(count) != 1 || names || !are_homes(given[0]))
+        return fast_otherwise(self, given, count, names);
+    PyObject *known[HOMES_KNOWN] = {0}, *counts = PyDict_New();
+    Py_ssize_t seen[HOMES_KNOWN] = {0};
+    for (Py_ssize_t at = 0; counts && at < PyList_GET_SIZE(given[0]); at++) {
+        PyObject *home = PyList_GET_ITEM(given[0], at);
+        size_t place = home_place(home);
+        if (known[place] != home) {
+            if (!tally_add(counts, known[place], seen[place]))
+                Py_CLEAR(counts);
+            known[place] = home;
+            seen[place] = 0;
+        }
+        seen[place]++;
+    }
+    for (size_t place = 0; counts && place < HOMES_KNOWN; place++)
+        if (!tally_add(counts, known[place], seen[place]))
+            Py_CLEAR(counts);
+    return counts;
+}
+
+/* (set) -> list */
+static PyObject *
+fast_members(PyObject *self, PyObject *const *given, size_t count, PyObject *names)
+{
+    if (PyVectorcall_NARGS(count) != 1 || names || !PyBytes_CheckExact(given[0]))
+        return fast_otherwise(self, given, count, names);
+    PyObject *found = PyList_New(0);
+    for (Py_ssize_t at = 0; found && at < PyBytes_GET_SIZE(given[0]); at++)
+        if (PyBytes_AS_STRING(given[0])[at])
+            append_index(&found, at);
     return found;
 }
 

@@ -13,20 +13,20 @@ tables", SPAA'05).
 from __future__ import annotations
 
 from array import array
-from itertools import compress, islice, repeat
+from itertools import islice, repeat
 from typing import TYPE_CHECKING, Final, final
 
 from meshcache import native
 from meshcache.hashing import PARTITIONS
 from meshcache.model import NodeId
 from meshcache.placement.score import score
+from meshcache.placement.sets import EVERY, held_by, members
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 __all__ = ["Choices", "contest"]
 
-_ALL: Final = tuple(range(PARTITIONS))
 _NOBODY: Final = NodeId(b"")
 
 
@@ -68,7 +68,7 @@ class Choices:
         new = wanted.keys() - stayed.keys()
         for node in islice(new, most):
             self._weights[node] = wanted[node]
-            contest(node, _ALL, self.first, self._best, wanted[node])
+            contest(node, EVERY, self.first, self._best, wanted[node])
         self.nodes = frozenset(self._weights)
         return len(self.nodes) == len(weights)
 
@@ -92,7 +92,7 @@ class Choices:
         """Return the partitions that chose one of *gone*, now without a choice."""
         if not gone:
             return []
-        orphans = list(compress(_ALL, map(gone.__contains__, self.first)))
+        orphans = members(held_by(self.first, gone))
         for partition in orphans:
             self.first[partition] = _NOBODY
             self._best[partition] = 0

@@ -17,6 +17,7 @@ from math import isqrt
 from typing import TYPE_CHECKING, Final, final
 
 from meshcache.hashing import PARTITIONS
+from meshcache.placement.sets import held_by, members, tally
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -74,7 +75,7 @@ class _Seating:
         self._choices = choices
         self._nodes = choices.nodes
         self._seats = seats
-        self._held = Counter(choices.first)
+        self._held = Counter(tally(choices.first))
         self._lowest: dict[NodeId, list[tuple[int, int]]] = {}
         self._asks: dict[int, list[tuple[int, NodeId]]] = {}
         self.owners = choices.first.copy()
@@ -111,7 +112,7 @@ class _Seating:
         """Return the heap of *node*, which has just become full or was already."""
         lowest = self._lowest.get(node)
         if lowest is None:
-            held = [p for p, owner in enumerate(self.owners) if owner == node]
+            held = members(held_by(self.owners, {node}))
             lowest = list(zip(self._choices.scores(node, held), held, strict=True))
             heapify(lowest)
             self._lowest[node] = lowest

@@ -2,22 +2,18 @@
 
 from __future__ import annotations
 
-from itertools import compress
-from operator import ne
 from typing import TYPE_CHECKING, Final, final
 
 from meshcache.hashing import PARTITIONS, partition_of, set_hash
+from meshcache.placement.sets import differing, members
 
 if TYPE_CHECKING:
     from meshcache.model import Member, NodeId
 
-__all__ = ["EVERY", "NOBODY", "Table", "rehomed"]
+__all__ = ["NOBODY", "Table", "rehomed"]
 
 
 NOBODY: Final = b""
-
-EVERY: Final = tuple(range(PARTITIONS))
-"""All partitions. To make 16,384 numbers takes as long as to look at them."""
 
 
 @final
@@ -80,7 +76,7 @@ class Table:
 
 def rehomed(old: list[bytes], new: list[bytes]) -> list[int]:
     """Return the partitions that another host has in the *new* homes of a table."""
-    return [] if old is new else list(compress(EVERY, map(ne, old, new)))
+    return [] if old is new else members(differing(old, new))
 
 
 def _epoch_of(members: tuple[Member, ...]) -> int:

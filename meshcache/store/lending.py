@@ -52,9 +52,9 @@ def lent_for(store: Store, route: Hashable, number: int) -> Iterator[tuple[Lease
 
 def _find(store: Store, word: int, value: int) -> Iterator[tuple[Lease, int, int]]:
     for number, rows in enumerate(store.rows):
-        for row, found in enumerate(rows[word::ROW_WORDS].tolist()):
-            token = rows[row * ROW_WORDS + Row.TOKEN]
-            if found == value and token:
+        column = rows[word::ROW_WORDS].tolist()
+        for row, found in enumerate(column) if value in column else ():
+            if found == value and (token := rows[row * ROW_WORDS + Row.TOKEN]):
                 holder = rows[row * ROW_WORDS + Row.HOLDER]
                 yield Lease(row, token, 0), number << SEGMENT_SHIFT, holder
 

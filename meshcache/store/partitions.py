@@ -15,9 +15,10 @@ that they make anyway.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from enum import IntEnum
 from functools import lru_cache
+from struct import pack as pack_words
 from struct import unpack as unpack_words
 from typing import Final
 
@@ -160,9 +161,9 @@ def unpack(bits: bytes) -> list[int]:
     return [at << 3 | bit for at, byte in octets if byte for bit in _SET[byte]]
 
 
-def packed(words: Iterable[int]) -> bytes:
+def packed(words: Collection[int]) -> bytes:
     """Return something of each partition of a set as it goes along: 8 bytes each."""
-    return b"".join(word.to_bytes(8, "big") for word in words)
+    return pack_words(f">{len(words)}Q", *words)
 
 
 def paired(bits: bytes, words: bytes) -> dict[int, int]:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import random
 from array import array
 
-from meshcache.engine.partitions.sets import NONE, States, both, members, without
+from meshcache.engine.partitions.sets import States
 from meshcache.hashing import PARTITIONS
+from meshcache.placement.sets import NONE, both, members, without
 from meshcache.store.partitions import Event, State, moved, state_of
 
 WAYS = {

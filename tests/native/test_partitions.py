@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from array import array
 
 import pytest
@@ -11,6 +12,7 @@ from hypothesis import strategies as st
 from meshcache.engine.partitions.sets import changed
 from meshcache.hashing import PARTITIONS
 from meshcache.placement.choices import contest
+from meshcache.placement.sets import differing, held_by, members, tally
 
 NODES = st.binary(min_size=4, max_size=16)
 
@@ -71,3 +73,34 @@ def test_nothing_leaks(compiled, check_leaks):
         found(bytes(800), b"\1" * 800)
 
     check_leaks(work, first, best)
+
+
+@given(st.sampled_from([1, 3, 600]), st.integers(0, 2000), st.integers())
+def test_sets_are_made_and_read_alike(compiled, hosts, size, seed):
+    rng = random.Random(seed)
+    # Equal hosts that are not one object, and more of them than are remembered.
+    names = [b"", *(b"host %d" % (number // 2) for number in range(hosts))]
+    old, new = rng.choices(names, k=size), rng.choices(names, k=size)
+    for function, *arguments in (
+        (held_by, old, {*names[::3]}),
+        (held_by, [*old, None], frozenset(names)),
+        (differing, old, new),
+        (differing, tuple(old), new),
+        (differing, old, new[1:]),
+        (tally, old),
+        (members, differing(old, new)),
+    ):
+        made = getattr(compiled, plain(function).__name__)(plain(function))
+
+        assert plain(function)(*arguments) == made(*arguments)
+
+
+def test_sets_leak_nothing(compiled, check_leaks):
+    homes = [b"host %d" % (number % 300) for number in range(600)]
+
+    def work():
+        members(held_by(homes, {homes[0]}))
+        differing(homes, homes)
+        tally(homes)
+
+    check_leaks(work, homes, homes[0])

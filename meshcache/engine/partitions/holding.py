@@ -14,14 +14,13 @@ from __future__ import annotations
 from array import array
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
-from itertools import repeat
-from operator import eq
 from typing import Final, NamedTuple, final
 
-from meshcache.engine.partitions.sets import ALL, NONE, States, both, members, without
+from meshcache.engine.partitions.sets import States
 from meshcache.hashing import PARTITIONS
 from meshcache.model import NodeId, home_of
 from meshcache.placement.placement import Placement
+from meshcache.placement.sets import ALL, NONE, both, held_by, members, without
 from meshcache.placement.table import NOBODY
 from meshcache.store.layout import (
     ARRIVING_BIT,
@@ -192,15 +191,15 @@ class Holding:
         """Return the partitions that this host is to hold."""
         return members(self._owners().ours)
 
-    def answering(self) -> list[int]:
-        """Return the partitions that this host answers for."""
-        return members(without(ALL, States(self._store.shared.floors).closed))
+    def answering(self) -> bytes:
+        """Return the set of partitions that this host answers for."""
+        return without(ALL, States(self._store.shared.floors).closed)
 
     def _owners(self) -> _Owned:
         hosts = self.hosts()
         if self._owned.hosts != hosts:
             homes = self._place(hosts)
-            ours = bytes(map(eq, homes, repeat(self._me)))
+            ours = held_by(homes, {self._me})
             others = NONE if homes[0] == NOBODY else without(ALL, ours)
             self._owned = _Owned(hosts, homes, ours, others)
         return self._owned
@@ -371,7 +370,7 @@ class Holding:
         return {
             partition: shared.generations[partition]
             for partition in partitions
-            if state_of(shared.floors[partition]) is State.HELD
+            if not shared.floors[partition] & INCOMPLETE
         }
 
     def give_copied(self, copied: Mapping[int, int]) -> Pauses[dict[int, int]]:

@@ -10,11 +10,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from collections.abc import Set as AbstractSet
-from itertools import compress, repeat
-from operator import eq
 from typing import Final, final
 
-from meshcache.placement.table import EVERY, NOBODY
+from meshcache.placement.sets import both, differing, held_by, members, without
+from meshcache.placement.table import NOBODY
 
 __all__ = ["TOGETHER", "Routes", "together"]
 
@@ -60,15 +59,12 @@ class Routes:
         self._mine: Final = mine
         self.there: Final = there
         self.homes: Final = before.copy()
-        silent = {*before} - there
-        asked = compress(EVERY, map(silent.__contains__, before)) if silent else ()
-        self.changed: Final = [p for p in asked if before[p] != owners[p]]
+        moving = differing(before, owners)
+        self.changed: Final = members(without(moving, held_by(before, there)))
         for partition in self.changed:
             self.homes[partition] = owners[partition]
-        gone = silent - {mine, NOBODY}
-        still = [p for p in lost if before[p] == owners[p]]
-        now = [p for p in self.changed if before[p] in gone] if gone else []
-        self.lost: Final = frozenset(still + now)
+        now = members(without(moving, held_by(before, {*there, mine, NOBODY})))
+        self.lost: Final = frozenset([p for p in lost if not moving[p]] + now)
 
     def moved(self, partition: int, home: bytes, holder: bytes = NOBODY) -> list[int]:
         """Hear that a host does not hold a partition for which it was asked.
@@ -94,7 +90,8 @@ class Routes:
 
     def left(self, home: bytes) -> list[int]:
         """Hear that a host does not answer; return what is asked for elsewhere now."""
-        return self._follow(compress(EVERY, map(eq, self.homes, repeat(home))), home)
+        moving = differing(self.homes, self._owners)
+        return self._follow(members(both(moving, held_by(self.homes, {home}))), home)
 
     def _follow(self, partitions: Iterable[int], home: bytes) -> list[int]:
         owners, homes = self._owners, self.homes

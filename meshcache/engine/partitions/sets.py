@@ -1,8 +1,4 @@
-"""Sets of partitions as bytes, a 1 for each that is in it.
-
-A look at all 16,384 takes Python a millisecond, and while hosts come and go each node
-has dozens, in which nobody is answered. Bytes are compared, joined and searched in C.
-"""
+"""What the words of the store say of all partitions at once; see `placement.sets`."""
 
 from __future__ import annotations
 
@@ -12,14 +8,10 @@ from sys import byteorder
 from typing import Final, final
 
 from meshcache import native
-from meshcache.hashing import PARTITIONS
-from meshcache.placement.table import EVERY
+from meshcache.placement.sets import without
 from meshcache.store.layout import BACKUP_BIT, LEAVING_BIT
 
-__all__ = ["ALL", "NONE", "States", "both", "changed", "members", "without"]
-
-NONE: Final = bytes(PARTITIONS)
-ALL: Final = b"\1" * PARTITIONS
+__all__ = ["States", "changed"]
 
 _BLOCK: Final = 256
 """Words that are compared at once."""
@@ -45,25 +37,6 @@ def changed(before: bytes, now: bytes) -> list[int]:
         if before[8 * at : 8 * end] != now[8 * at : 8 * end]:
             found += compress(range(at, end), map(ne, then[at:end], words[at:end]))
     return found
-
-
-def both(some: bytes, others: bytes) -> bytes:
-    """Return the partitions that are in both sets."""
-    return _joined(int.from_bytes(some) & int.from_bytes(others))
-
-
-def without(some: bytes, others: bytes) -> bytes:
-    """Return the partitions of the first set that are not in the second."""
-    return _joined(int.from_bytes(some) & ~int.from_bytes(others))
-
-
-def members(partitions: bytes) -> list[int]:
-    """Return the partitions that are in a set, in order."""
-    return [] if partitions == NONE else list(compress(EVERY, partitions))
-
-
-def _joined(bits: int) -> bytes:
-    return bits.to_bytes(PARTITIONS)
 
 
 @final

@@ -16,8 +16,7 @@ from collections.abc import Callable, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from functools import partial
-from itertools import compress, islice, repeat
-from operator import eq
+from itertools import islice
 from typing import Final, final
 
 from meshcache.codec.mail import Route
@@ -28,7 +27,7 @@ from meshcache.engine.partitions.peers import Peer
 from meshcache.engine.requests.calls import Answer, Calls
 from meshcache.engine.requests.gather import Gather
 from meshcache.hashing import PARTITIONS
-from meshcache.placement.table import EVERY
+from meshcache.placement.sets import held_by, members
 
 __all__ = ["Upstream", "Upstreams"]
 
@@ -230,8 +229,7 @@ class Upstreams:
 
     def _held_by(self, host: bytes) -> list[int]:
         """Return the partitions that another host is asked for."""
-        homes = self._core.routes.homes
-        return [*compress(EVERY, map(eq, homes, repeat(host)))] if host in homes else []
+        return members(held_by(self._core.routes.homes, {host}))
 
     def give_up(self, peer: Peer) -> None:
         """Read from another node than *peer* from now on."""
