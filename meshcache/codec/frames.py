@@ -99,6 +99,22 @@ def _sequence(item: Check, bound: Bound) -> Check:
     return check
 
 
+def _integers(each: Bound, bound: Bound) -> Check:
+    """Check a list of integers at once: an invalidation may have thousands."""
+    one_by_one = _sequence(_integer(each), bound)
+
+    def check(value: Any) -> Any:
+        right = (
+            type(value) is tuple
+            and bound.low <= len(value) <= bound.high
+            and {*map(type, value)} == {int}
+            and each.low <= min(value) <= max(value) <= each.high
+        )
+        return value if right else one_by_one(value)
+
+    return check
+
+
 def _enum(kind: type[IntEnum]) -> Check:
     members = dict(kind._value2member_map_)
 
@@ -154,7 +170,10 @@ def _check_for(hint: Any) -> Check:
     if get_origin(hint) is Annotated:
         inner, bound = get_args(hint)[:2]
         if get_origin(inner) is tuple:
-            return _sequence(_check_for(get_args(inner)[0]), bound)
+            item = get_args(inner)[0]
+            if get_args(item)[:1] == (int,):
+                return _integers(get_args(item)[1], bound)
+            return _sequence(_check_for(item), bound)
         return _integer(bound) if inner is int else _sized(inner, bound)
     if hint is bool:
         return _boolean

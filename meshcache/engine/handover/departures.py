@@ -123,8 +123,8 @@ class Departures:
         core, store = self._core, self._core.store
         most = min(message.most, core.config.max_batch_bytes)
         wanted = message.partitions.ljust(PARTITIONS // 8, b"\0")
-        floors, some = store.shared.floors, unpack(wanted)
-        leaves = bool(some) and state_of(floors[some[0]]) is State.LEAVING
+        some = int.from_bytes(wanted, "little").bit_length() - 1
+        leaves = some >= 0 and state_of(store.shared.floors[some]) is State.LEAVING
         uses = MOST_READ_FIRST if leaves else ANY_USE
         cursor, found = store.walk(message.cursor, wanted, core.now, most, uses)
         entries = tuple(

@@ -386,21 +386,20 @@ class Holding:
 
         def change(partition: int, word: int) -> int:
             same = shared.generations[partition] == copied[partition]
-            held = state_of(word) is State.HELD
-            return moved(word, Event.GIVE) if held and same else word
+            return moved(word, Event.GIVE) if same and not word & INCOMPLETE else word
 
         given = yield from self._each(copied, change)
         return {partition: shared.removed[partition] for partition in given}
 
     def prepare(self, partitions: Iterable[int]) -> Pauses[list[int]]:
         """Begin to copy partitions that this host is to take over."""
-        removed = self._store.shared.removed
+        removed, begun = self._store.shared.removed, moved(CLOSED, Event.PRECOPY, 0)
 
         def change(partition: int, word: int) -> int:
             if word != CLOSED:
                 return word
             removed[partition] = 0
-            return moved(word, Event.PRECOPY, 0)
+            return begun
 
         return (yield from self._each(partitions, change))
 
