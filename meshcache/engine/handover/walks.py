@@ -26,8 +26,8 @@ node does nothing else."""
 BYTES_PER_SECOND: Final = 8_000_000
 """How fast entries are fetched from each host."""
 
-GENTLE_PART_BYTES: Final = 2_000
-GENTLE_BYTES_PER_SECOND: Final = 2_000_000
+GENTLE_PART_BYTES: Final = 8_000
+GENTLE_BYTES_PER_SECOND: Final = 1_300_000
 """The same where nobody waits for the entries. Readers of either host notice little."""
 
 TRIES: Final = 3
