@@ -1,10 +1,10 @@
 """What readers notice while hosts are replaced, and while a host joins a full cluster.
 
     python tests/benchmarks/bench_deploy.py [--quick] [--json] [--only deploy|join]
-        [--rounds 3] [--pause 6]
+        [--rounds 3] [--pause 6] [--crowded]
 
 Hosts are network namespaces with two workers each; that needs root and iproute2. Each
-worker of the hosts that stay reads 150 keys a second, at random.
+worker reads 150 keys a second, at random, from when its host is ready until it ends.
 
 **deploy**: three hosts hold 2,000 results of a memoized function. One ends in order,
 and after a pause a new one starts, with an empty store; after another pause the next.
@@ -13,8 +13,9 @@ Each replacement is followed by as long a time in which nothing happens (`calm`)
 **join**: two hosts hold a million entries of 100 bytes, and a third one joins. Calm
 are the times before and after that.
 
-All hosts share this machine's processors, so a process that starts or ends takes them
-from the others, as it would not on a host of its own. That is in the figures.
+All hosts share this machine's processors, and two interpreters that start would take
+both from all others, whatever they import. So until its nodes run, a new host gets only
+the time that is left over; with `--crowded` it competes from the first moment.
 """
 
 from __future__ import annotations
@@ -81,9 +82,9 @@ def three_hosts() -> Iterator[Lab]:
         yield lab
 
 
-def start(lab: Lab, *numbers: int) -> None:
+def start(lab: Lab, *numbers: int, aside: bool = False) -> None:
     """Start hosts, and wait until they have their share, as a readiness probe does."""
-    lab.start(*numbers, workers=WORKERS)
+    lab.start(*numbers, workers=WORKERS, aside=aside)
     end = time.monotonic() + PATIENCE
     while not all(w.do("ready") for n in numbers for w in lab.hosts[n].workers):
         if time.monotonic() > end:
@@ -91,12 +92,16 @@ def start(lab: Lab, *numbers: int) -> None:
         time.sleep(0.25)
 
 
-def deploy(keys: int, replacements: int, pause: float) -> dict[str, Any]:
+def deploy(
+    keys: int, replacements: int, pause: float, *, aside: bool
+) -> dict[str, Any]:
     """Replace one host after another."""
     calm, during = Reads(keys, "load"), Reads(keys, "load")
     with three_hosts() as lab:
         start(lab, 1, 2, 3)
         lab.workers[0].do("load_all", keys)
+        with Reads(keys, "load").by(lab.workers):  # Until near caches are as usual.
+            time.sleep(5 * pause)
         for step in range(replacements):
             print(f"\rhost {step + 1} of {replacements}", end="", file=sys.stderr)
             number, began = 1 + step % 3, time.monotonic()
@@ -105,9 +110,10 @@ def deploy(keys: int, replacements: int, pause: float) -> dict[str, Any]:
                 lab.end(number)
                 shutil.rmtree(lab.folder / f"host-{number}")
                 time.sleep(pause)
-                start(lab, number)
-                time.sleep(pause)
-            with calm.by(stay):
+                start(lab, number, aside=aside)
+                with during.by(lab.hosts[number].workers):
+                    time.sleep(pause)
+            with calm.by(lab.workers):
                 time.sleep(time.monotonic() - began)
         print(file=sys.stderr)
         lab.workers[0].do("load_all", keys)
@@ -115,7 +121,7 @@ def deploy(keys: int, replacements: int, pause: float) -> dict[str, Any]:
     return {"calm": calm.row(), "during": during.row(), "keys loaded again": again}
 
 
-def join(keys: int, pause: float) -> dict[str, Any]:
+def join(keys: int, pause: float, *, aside: bool) -> dict[str, Any]:
     """Let a third host take its share."""
     calm, during = Reads(keys, "get"), Reads(keys, "get")
     with three_hosts() as lab:
@@ -127,7 +133,7 @@ def join(keys: int, pause: float) -> dict[str, Any]:
             time.sleep(2 * pause)
         with during.by(stay):
             began = time.monotonic()
-            start(lab, 3)
+            start(lab, 3, aside=aside)
             took = time.monotonic() - began
         with calm.by(stay):
             time.sleep(2 * pause)
@@ -154,17 +160,19 @@ def main() -> None:
     parser.add_argument("--only", choices=("deploy", "join"))
     parser.add_argument("--rounds", type=int, default=3, help="deploys of all hosts")
     parser.add_argument("--pause", type=float, default=6.0, help="seconds after a step")
+    parser.add_argument("--crowded", action="store_true", help="starts compete too")
     options = parser.parse_args()
     reason = why_not()
     if reason is not None:
         sys.exit(reason)
     quick, results = options.quick, {}
+    aside = not (options.crowded or quick)  # On a busy machine no time is left over.
     pause = 0.2 if quick else options.pause
     if options.only != "join":
         sizes = (200, 1) if quick else (2000, 3 * options.rounds)
-        results["deploy"] = deploy(*sizes, pause)
+        results["deploy"] = deploy(*sizes, pause, aside=aside)
     if options.only != "deploy":
-        results["join"] = join(5000 if quick else 1_000_000, pause)
+        results["join"] = join(5000 if quick else 1_000_000, pause, aside=aside)
     if options.json:
         print(json.dumps(results))
         return

@@ -21,6 +21,7 @@ from tests.processes.namespaces import Network
 __all__ = ["Host", "Lab", "Worker"]
 
 PORT = 7946
+IDLE = "chrt", "--idle", "0"
 WORKER = Path(__file__).with_name("worker.py")
 
 
@@ -58,9 +59,15 @@ class Worker:
 
 
 class Host:
-    """One host of the lab, by its number, from 1."""
+    """One host of the lab, by its number, from 1.
 
-    def __init__(self, lab: Lab, number: int, workers: int) -> None:
+    One that starts *aside* gets only the processor time that nobody else wants, until
+    its nodes run: a real one would import its modules on processors of its own.
+    """
+
+    def __init__(
+        self, lab: Lab, number: int, workers: int, *, aside: bool = False
+    ) -> None:
         self.number = number
         memory = lab.folder / f"host-{number}"
         memory.mkdir(mode=0o700, exist_ok=True)
@@ -71,10 +78,13 @@ class Host:
             "MESHCACHE_ARENA_DIR": str(memory),
             "MESHCACHE_RUNTIME_DIR": str(memory),
         }
-        self.workers = [
-            Worker(lab.network.prefix(number), lab.settings | own)
-            for _ in range(workers)
-        ]
+        prefix = (*(IDLE if aside else ()), *lab.network.prefix(number))
+        self.workers = [Worker(prefix, lab.settings | own) for _ in range(workers)]
+        if aside:
+            for worker in self.workers:
+                worker.tell("step_in")
+            for worker in self.workers:
+                worker.hear()
 
     def signal(self, number: int) -> None:
         """Send all its processes a signal."""
@@ -116,10 +126,10 @@ class Lab:
         }
         self.hosts: dict[int, Host] = {}
 
-    def start(self, *numbers: int, workers: int = 1) -> None:
+    def start(self, *numbers: int, workers: int = 1, aside: bool = False) -> None:
         """Start hosts, and wait until all that run agree with them."""
         for number in numbers:
-            self.hosts[number] = Host(self, number, workers)
+            self.hosts[number] = Host(self, number, workers, aside=aside)
         new = [worker for number in numbers for worker in self.hosts[number].workers]
         for worker in new:
             worker.tell("start", len(self.workers) - 1)

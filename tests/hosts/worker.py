@@ -15,6 +15,8 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
 
 import meshcache
 
@@ -56,6 +58,14 @@ class Told:
 
     def start(self, peers: int) -> None:
         meshcache.start().wait_ready(peers=peers, timeout=60)
+
+    def step_in(self) -> None:
+        meshcache.start()
+        for thread in Path("/proc/self/task").iterdir():
+            with suppress(ProcessLookupError):  # It has just ended.
+                os.sched_setscheduler(
+                    int(thread.name), os.SCHED_OTHER, os.sched_param(0)
+                )
 
     def ready(self) -> bool:
         return meshcache.node().ready
