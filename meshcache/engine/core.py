@@ -21,10 +21,11 @@ from meshcache.engine.partitions.routes import Routes
 from meshcache.engine.timers import Timers
 from meshcache.hashing import partition_of
 from meshcache.model import Member, home_of
-from meshcache.placement.table import Table
+from meshcache.placement.table import NOBODY, Table
 from meshcache.store.changes import Clock
 from meshcache.store.generations import Stamp
 from meshcache.store.layout import LEAVING_BIT
+from meshcache.store.partitions import State, state_of
 from meshcache.store.store import Pauses, Store, Stuck
 
 __all__ = ["FOUNDER_FIRST", "Core", "EngineCounters"]
@@ -228,10 +229,15 @@ class Core:
         Returns:
             whether another one is to be asked now.
         """
-        partitions = self.routes.moved(partition_of(hashed), home, home_of(holder))
+        partition, named = partition_of(hashed), home_of(holder)
+        if named == self.me.home:
+            state = state_of(self.store.shared.floors[partition])
+            if state in {State.LEAVING, State.AWAY, State.BACKUP}:
+                named = NOBODY  # It has not heard yet that this host gave it up.
+        partitions = self.routes.moved(partition, home, named)
         # Where it was read, nobody tells of writes any more.
         self.renew(partitions)
-        return self.routes.homes[partition_of(hashed)] != home
+        return self.routes.homes[partition] != home
 
     def renew(self, partitions: Iterable[int]) -> None:
         """End what is near of *partitions*, as far as other hosts answer for them.

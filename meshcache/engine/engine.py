@@ -25,7 +25,7 @@ from collections.abc import Iterable
 from typing import Any, Final, final
 
 from meshcache.codec import messages
-from meshcache.codec.mail import Route
+from meshcache.codec.mail import Reply, Route
 from meshcache.codec.messages import (
     Ack,
     Cancel,
@@ -511,6 +511,10 @@ class Engine:
 
     def _follow(self, member: Member) -> None:
         core = self._core
+        if member.home == core.me.home and not member.weight:
+            # A handover may be over before gossip has told all who read here of it.
+            news = messages.Gossip(self.me, (member,))
+            core.out.extend(Reply(route, news) for route in core.readers)
         if member.node_id == core.me.node_id:
             core.me = member
             return

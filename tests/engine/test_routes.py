@@ -7,8 +7,9 @@ from collections.abc import Callable
 import pytest
 
 from meshcache.engine.partitions.routes import TOGETHER, Routes
-from meshcache.hashing import PARTITIONS
-from tests.engine.test_handover import filled, values
+from meshcache.hashing import PARTITIONS, partition_of
+from meshcache.placement.table import rehomed
+from tests.engine.test_handover import filled, join, values
 
 ANN, BOB, CLEO, ME = b"ann", b"bob", b"cleo", b"me"
 
@@ -102,3 +103,46 @@ def test_readers_are_told_but_once_that_partitions_have_moved(world):
 def sent(mesh) -> int:
     engines = [seat.machine for seat in mesh.simulator.running()]
     return sum(e.stats()["engine"]["invalidations_sent"] for e in engines)
+
+
+def test_a_host_that_tells_of_partitions_is_asked_for_those_that_it_is_to_hold():
+    routes = Routes(held(BOB, CLEO), held(ANN), {ANN, BOB, CLEO}, ME)
+    routes.told([0, PARTITIONS - 1], BOB)
+    routes.told([0], ANN)  # Late: it has given it up.
+
+    assert (BOB, ANN, ANN) == (*routes.homes[:2], routes.homes[-1])
+
+
+def test_readers_go_to_a_new_holder_without_asking_the_old_one(world):
+    mesh = world()
+    filled(mesh, 3, hosts=3)
+    join(mesh, hosts=4)
+    mesh.simulator.advance_until(mesh.settled, within=10.0)
+    mesh.simulator.advance(0.2)
+    reader = mesh.simulator.seats[0].machine
+
+    assert [] == rehomed(reader.routes, reader.table.homes)
+
+
+def test_a_host_that_names_this_one_is_believed_if_the_store_says_so_too(world):
+    mesh = world()
+    mesh.start(2, hosts=2)
+    mine, other = (seat.machine for seat in mesh.simulator.seats)
+    hashed = mesh.hash(mesh.key_on("host-1"))
+    assert not mine.moved(hashed, other.me.home, mine.me.store)
+    # As another process of this host would, which has heard of a change first.
+    assert [] == list(mine._core.holding.prepare([partition_of(hashed)]))
+
+    assert mine.moved(hashed, other.me.home, mine.me.store)
+
+
+def test_all_who_read_at_a_host_hear_at_once_that_it_retires(world):
+    mesh = world(gossip_fanout=1)
+    mesh.start(8, hosts=8)
+    seat, *readers = mesh.simulator.seats
+    for reader in readers:
+        mesh.do(reader.index, mesh.read, mesh.key_on(seat.host))
+    mesh._apply(seat, seat.machine.retire(mesh._now(seat)))
+    mesh.simulator.advance(0.006)  # One message's time.
+
+    assert {0} == {reader.swim.member(seat.me.node_id).weight for reader in readers}

@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import partial
-from itertools import groupby
+from itertools import chain, groupby
 from typing import Final, final
 
 from meshcache.clock import version_at
@@ -84,7 +84,7 @@ class Precopy:
             return
 
         def found(answers: tuple[dict[int, int], ...]) -> None:
-            holders = Counter(partition for answer in answers for partition in answer)
+            holders = Counter(chain(*answers))
             begun, walks = list[_Host](), self._walks
             for peer, answer in zip(peers, answers, strict=True):
                 alone = [partition for partition in answer if holders[partition] == 1]
@@ -222,8 +222,8 @@ class _Host:
         core = self._core
         core.counters.partitions_moved += len(taken)
         self._precopy.under_way.difference_update(taken)
-        for partition in taken:
-            core.routes.moved(partition, self._home)
+        core.routes.told(taken, core.me.home)
+        core.store.tell_watchers()  # Their readers ask here from now on.
         core.send(peer, PartitionsTaken(core.store.shared.host, pack(taken)))
         core.out.append(Retabled(core.table))
         self.go_on()

@@ -66,6 +66,9 @@ class Readers:
     def __len__(self) -> int:
         return len(self._readers)
 
+    def __iter__(self) -> Iterator[Route]:
+        return iter(self._readers)
+
     def add(self, route: Route, now: float) -> None:
         """Note that *route* reads.
 

@@ -2,14 +2,16 @@
 
 A host that comes or goes changes the table at once, and the partitions follow later:
 their new holders ask for them, and until then the old ones answer. So a partition is
-asked for where it was. The first that hears there that it has moved (`moved`) has this
-process go to its new holder with all that has gone with it.
+asked for where it was, until its new holder tells of it (`told`). A read that comes
+before that hears there that it has moved (`moved`), and has this process go to the new
+holder with all that has gone with it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from collections.abc import Set as AbstractSet
+from itertools import compress
 from typing import Final, final
 
 from meshcache.placement.sets import both, differing, held_by, members, without
@@ -80,13 +82,22 @@ class Routes:
             hold them and has not taken over yet.
         """
         first, owner = together(partition) * TOGETHER, self._owners[partition]
-        if owner == home == self.homes[partition] != holder and holder in self.there:
+        known = holder in self.there or holder == self._mine
+        if owner == home == self.homes[partition] != holder and known:
             self.homes[partition] = holder
             return [partition]
         if owner == self._mine:  # All that has come is found here in any case.
             return self._follow((partition,), home)
         near = range(first, first + TOGETHER)
-        return self._follow((p for p in near if self._owners[p] == owner), home)
+        theirs = held_by(self._owners[first : first + TOGETHER], {owner})
+        return self._follow(compress(near, theirs), home)
+
+    def told(self, partitions: Iterable[int], home: bytes) -> None:
+        """Hear a host tell of *partitions*: it has those that it is to hold."""
+        owners, homes = self._owners, self.homes
+        for partition in partitions:
+            if owners[partition] == home:
+                homes[partition] = home
 
     def left(self, home: bytes) -> list[int]:
         """Hear that a host does not answer; return what is asked for elsewhere now."""

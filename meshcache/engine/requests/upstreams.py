@@ -20,7 +20,7 @@ from itertools import islice
 from typing import Final, final
 
 from meshcache.codec.mail import Route
-from meshcache.codec.messages import Follow, Followed, Invalidate
+from meshcache.codec.messages import Follow, Followed, Invalidate, Refused
 from meshcache.engine.core import Core
 from meshcache.engine.ops import Done, FollowHosts, Ticket
 from meshcache.engine.partitions.peers import Peer
@@ -146,7 +146,7 @@ class Upstreams:
         upstream.gone = True
 
     def _follow(self, host: bytes, but: Peer | None = None, until: float = 0.0) -> None:
-        """Follow a node of a host; if it dies meanwhile, another, for one time-out."""
+        """Follow a node of a host; if it ends meanwhile, another, for one time-out."""
         core = self._core
         until = until or core.now + core.config.request_timeout
 
@@ -166,9 +166,11 @@ class Upstreams:
                 else:
                     use(upstream)
                 return
-            if peers and not peer.usable and core.now < until:
+            ends = isinstance(answer, Refused) and but is None
+            if peers and (ends or not peer.usable) and core.now < until:
                 self._follow(host, peer, until)
                 return
+            core.renew(core.routes.left(host))
             self._asked(host)
 
         def use(upstream: Upstream) -> None:
@@ -202,6 +204,8 @@ class Upstreams:
         core.counters.invalidations_received += 1
         gap = peer.has_missed(message, core.now)
         core.counters.invalidation_gaps += gap
+        # First: what was read elsewhere until now ends below.
+        core.routes.told(message.partitions, peer.member.home)
         if gap or message.everything:
             self.distrust(peer)
         elif message.partitions:
@@ -210,10 +214,11 @@ class Upstreams:
     def written(self, partitions: Sequence[int], generations: Sequence[int]) -> None:
         """End what is near of partitions that another host has written."""
         told = dict(zip(partitions, generations, strict=False))
-        known = {p for p, new in told.items() if self._wrote.get(p) == new}
-        self._core.renew(p for p in partitions if p not in known)
+        heard, wrote = self.heard, self._wrote
+        known = {p for p in filter(wrote.__contains__, told) if wrote[p] == told[p]}
+        self._core.renew({*partitions} - known if known else partitions)
         for partition, generation in told.items():
-            self.heard[partition] = generation
+            heard[partition] = generation
 
     def wrote(self, partition: int, generation: int) -> None:
         """Hear how a partition stands that this process has written. Thread-safe.
