@@ -52,3 +52,5 @@ def test_they_tell_the_states_that_the_words_have():
     assert having(State.LEAVING) == members(found.leaving)
     elsewhere = State.AWAY, State.LEAVING, State.BACKUP, State.PRECOPY
     assert having(*elsewhere) == members(found.closed)
+    assert having(State.HELD) == members(found.held)
+    assert having(State.BACKUP) == members(found.backups)

@@ -36,7 +36,9 @@ from meshcache.codec.messages import (
 )
 from meshcache.engine.core import Core
 from meshcache.engine.partitions.peers import Peer
+from meshcache.engine.partitions.sets import States
 from meshcache.engine.requests.calls import Answer, Calls, Loss
+from meshcache.placement.sets import members
 from meshcache.store.counters import Counted
 from meshcache.store.layout import INCOMPLETE, MAIN, SEGMENTS, SMALL, Ring, Words
 from meshcache.store.layout import Shared as Part
@@ -202,7 +204,8 @@ class Copying:
         shared = self._core.store.shared
         heirs = self._core.holding.heirs(self._core.me.home)
         wanted: dict[bytes, dict[int, int]] = {}
-        for partition, word in enumerate(shared.floors.tolist()):
+        for partition in members(States(shared.floors).held):
+            word = shared.floors[partition]
             if not word & INCOMPLETE and heirs[partition]:
                 wanted.setdefault(heirs[partition], {})[partition] = floor_of(word)
         for home in self._copies.keys() - wanted.keys():
@@ -272,7 +275,8 @@ class Copying:
             number
             for number, words in enumerate(self._core.store.headers)
             if words[Words.MOVED]
-            or any(copy.read.get((number, r)) != words[r + Ring.HEAD] for r in RINGS)
+            or copy.read.get((number, SMALL)) != words[SMALL + Ring.HEAD]
+            or copy.read.get((number, MAIN)) != words[MAIN + Ring.HEAD]
         ]
 
     def _rest(self, copy: _Copy, seconds: float) -> None:

@@ -31,8 +31,10 @@ from meshcache.codec.messages import (
     KeepCopies,
 )
 from meshcache.engine.core import Core
+from meshcache.engine.partitions.sets import States
 from meshcache.hashing import key_hash, partition_of
 from meshcache.model import home_of
+from meshcache.placement.sets import held_by, members
 from meshcache.store.partitions import State, pack, state_of, unpack
 from meshcache.store.record import Entry
 from meshcache.store.segment import Code
@@ -87,7 +89,7 @@ class Keeping:
     def _keep(self, route: Route, message: KeepCopies) -> None:
         core, home = self._core, home_of(message.store)
         wanted, fresh = {*unpack(message.partitions)}, {*unpack(message.fresh)}
-        theirs = {p for p, owner in enumerate(core.holding.homes()) if owner == home}
+        theirs = {*members(held_by(core.holding.homes(), {home}))}
 
         def steps() -> Pauses[None]:
             yield from core.holding.forget(theirs - wanted, State.BACKUP)
@@ -104,9 +106,8 @@ class Keeping:
         seen = floors.tobytes(), core.holding.hosts()
         if seen != self._seen:
             homes, copies = core.holding.homes(), dict[bytes, list[int]]()
-            for partition, word in enumerate(floors.tolist()):
-                if state_of(word) is State.BACKUP:
-                    copies.setdefault(homes[partition], []).append(partition)
+            for partition in members(States(floors).backups):
+                copies.setdefault(homes[partition], []).append(partition)
             self._kept = {o: _Copies(ps, pack(ps)) for o, ps in copies.items()}
             self._noted = {o: n for o, n in self._noted.items() if o in copies}
             self._seen = seen

@@ -138,8 +138,7 @@ class Holding:
             return False
         if not replicas or len(known) <= 1:
             return True
-        held = sum(not word & INCOMPLETE for word in shared.floors.tolist())
-        return shared.words[Part.COPIED] == held
+        return shared.words[Part.COPIED] == States(shared.floors).held.count(1)
 
     # --- who is to hold what -----------------------------------------------------
 
@@ -461,8 +460,7 @@ class Holding:
                 current[partition] = generations[partition]
             return word
 
-        known = current.tolist()
-        old = [p for p in copies if known[p] != generations[p]]
+        old = [p for p in copies if current[p] != generations[p]]
         yield from self._each(old, change)
-        latest = shared.generations.tolist()
+        latest = shared.generations
         return all(latest[p] == generations[p] for p in copies)

@@ -58,11 +58,12 @@ class Peer:
 class Peers:
     """All peers by identity, by either of their addresses, and by host."""
 
-    __slots__ = ("_by_address", "_by_id")
+    __slots__ = ("_by_address", "_by_home", "_by_id")
 
     def __init__(self) -> None:
         self._by_id: dict[NodeId, Peer] = {}
         self._by_address: dict[str, Peer] = {}
+        self._by_home: dict[bytes, list[Peer]] = {}  # Made anew after each change.
 
     def __iter__(self) -> Iterator[Peer]:
         return iter(list(self._by_id.values()))
@@ -80,7 +81,10 @@ class Peers:
 
     def of(self, home: bytes) -> list[Peer]:
         """Return the peers that share one store."""
-        return [peer for peer in self._by_id.values() if peer.member.home == home]
+        if not self._by_home:
+            for peer in self._by_id.values():
+                self._by_home.setdefault(peer.member.home, []).append(peer)
+        return [*self._by_home.get(home, ())]
 
     def learn(self, member: Member) -> Peer:
         """Take membership's word on a member and return its peer."""
@@ -91,6 +95,7 @@ class Peers:
         if known is not None and known.member[4:6] != member[4:6]:
             self._drop_addresses(known)
         peer.member = member
+        self._by_home.clear()
         self._by_address[member.address] = peer
         self._by_address[member.data_address] = peer
         return peer
@@ -100,6 +105,7 @@ class Peers:
         peer = self._by_id.pop(member.node_id, None)
         if peer is not None:
             self._drop_addresses(peer)
+            self._by_home.clear()
 
     def _drop_addresses(self, peer: Peer) -> None:
         for address in (peer.member.address, peer.member.data_address):

@@ -8,7 +8,7 @@ from sys import byteorder
 from typing import Final, final
 
 from meshcache import native
-from meshcache.placement.sets import without
+from meshcache.placement.sets import ALL, without
 from meshcache.store.layout import BACKUP_BIT, LEAVING_BIT
 
 __all__ = ["States", "changed"]
@@ -24,6 +24,7 @@ _IS_KEPT: Final = bytes(top in _KEPT for top in range(256))
 _IS_CLOSED: Final = bytes(top >= _LEAVING for top in range(256))
 _IS_LEAVING: Final = bytes(top & _COPY == _LEAVING for top in range(256))
 _IS_HERE: Final = bytes(top & _COPY != _COPY for top in range(256))
+_IS_COPY: Final = bytes(top & _COPY == _COPY for top in range(256))
 _IS_ODD: Final = bytes(low & 1 for low in range(256))
 
 
@@ -51,7 +52,7 @@ class States:
         here: how many this host answers for, or has answered for until now.
     """
 
-    __slots__ = ("arriving", "closed", "here", "kept", "leaving")
+    __slots__ = ("_odd", "_top", "arriving", "closed", "here", "kept", "leaving")
 
     def __init__(self, words: memoryview[int]) -> None:
         octets = words.tobytes()
@@ -60,4 +61,15 @@ class States:
         self.kept: Final = top.translate(_IS_KEPT)
         self.here: Final = top.translate(_IS_HERE).count(1)
         self.leaving: Final = top.translate(_IS_LEAVING)
-        self.arriving: Final = without(bottom.translate(_IS_ODD), self.closed)
+        self._top, self._odd = top, bottom.translate(_IS_ODD)
+        self.arriving: Final = without(self._odd, self.closed)
+
+    @property
+    def held(self) -> bytes:
+        """Those that this host answers for, and of which all is here."""
+        return without(without(ALL, self.closed), self._odd)
+
+    @property
+    def backups(self) -> bytes:
+        """Those of which it keeps a copy for another host."""
+        return without(self._top.translate(_IS_COPY), self._odd)

@@ -16,7 +16,6 @@ from collections.abc import Callable, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from functools import partial
-from itertools import islice
 from typing import Final, final
 
 from meshcache.codec.mail import Route
@@ -125,7 +124,8 @@ class Upstreams:
             if upstream is not None:
                 self.prepare(upstream)
 
-        for host in islice(hosts - self.by_host.keys() - self._asking.keys(), EXPECTED):
+        new = hosts - self.by_host.keys() - self._asking.keys()
+        for host in sorted(new)[:EXPECTED]:
             self._asking[host] = [partial(found, host)]
             self._follow(host)
 
