@@ -195,7 +195,7 @@ class World:
                 return None if end.value is None else end.value.value
             if isinstance(step, AskHosts):
                 yield 0.001
-                answer = [self._answer(part) for part in step.parts]
+                answer = [self._answer(seat, part) for part in step.parts]
             else:
                 answer = Answer(UNASKED, (yield step))
 
@@ -218,13 +218,13 @@ class World:
             silent=silent,
         )
 
-    def _answer(self, part: Part) -> Any:
+    def _answer(self, reader: Seat, part: Part) -> Any:
         """Return what the node of another host answers to a read."""
         upstream = part.upstream
         (seat,) = (
             s for s in self.simulator.seats if s.data_address == upstream.address
         )
-        if not seat.running:
+        if not seat.running or (reader.name, seat.name) in self.simulator.network._cut:
             return None
         asked = request(part.kind, 1, upstream.epoch, part.strings)
         frame = seat.machine.answers.answer(b"", asked, self._now(seat))
