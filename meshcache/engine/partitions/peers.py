@@ -63,7 +63,7 @@ class Peers:
     def __init__(self) -> None:
         self._by_id: dict[NodeId, Peer] = {}
         self._by_address: dict[str, Peer] = {}
-        self._by_home: dict[bytes, list[Peer]] = {}  # Made anew after each change.
+        self._by_home: dict[bytes, list[Peer]] = {}  # Made again after a change.
 
     def __iter__(self) -> Iterator[Peer]:
         return iter(list(self._by_id.values()))
