@@ -17,9 +17,9 @@ from meshcache.store.store import Pauses
 
 __all__ = ["Routing"]
 
-PAUSE: Final = 0.002
-"""Seconds for everything else between two steps to a new table: each takes some
-milliseconds, in which this process answers nobody."""
+PAUSE: Final = 0.002, 0.012
+"""Seconds between two steps to a new table, by chance. Each takes a millisecond, in
+which this process answers nobody, and all of a host hear of a change at once."""
 
 
 @final
@@ -65,15 +65,17 @@ class Routing:
         while self._stale:
             yield 0.0  # All messages of a turn have it done once.
             while not placement.ready(members := self._swim.owners()):
-                yield PAUSE
+                yield PAUSE[0]
             self._stale = False
             old, table = core.table, placement.update(members)
-            pauses = (PAUSE,) if table.homes is not old.homes else ()
-            yield from pauses
+            moves = table.homes is not old.homes
+            if moves:
+                yield core.rng.uniform(*PAUSE)
             self._ask_by(table)
             if table is not old:
                 core.out.append(Retabled(table))
-            yield from pauses
+            if moves:
+                yield core.rng.uniform(*PAUSE)
         core.retabling = False
 
     def _ask_by(self, table: Table) -> None:

@@ -45,6 +45,9 @@ SPREAD: Final = 5
 """Gossip intervals after which all members know one that has come. Until then they
 could not ask it for what it takes over."""
 
+RETABLING: Final = 0.04
+"""Seconds in which others make the new table. A holder gives up nothing before that."""
+
 
 @final
 class Precopy:
@@ -94,7 +97,7 @@ class Precopy:
             then()
             known = core.born + SPREAD * core.config.gossip_interval
             for host in begun:
-                core.timers.at(max(core.now, known), host.begin)
+                core.timers.at(max(core.now + RETABLING, known), host.begin)
 
         gather = Gather[dict[int, int]](len(peers), {}, found)
         for index, peer in enumerate(peers):
