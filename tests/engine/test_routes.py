@@ -146,3 +146,12 @@ def test_all_who_read_at_a_host_hear_at_once_that_it_retires(world):
     mesh.simulator.advance(0.006)  # One message's time.
 
     assert {0} == {reader.swim.member(seat.me.node_id).weight for reader in readers}
+
+
+@pytest.mark.parametrize("owner", [ME, CLEO])
+def test_a_reader_that_asks_the_wrong_host_goes_to_who_still_answers(owner):
+    """A new process has met one host first, and then another one retires."""
+    routes = Routes(held(owner), held(ANN), {ANN, BOB, CLEO}, ME)
+
+    assert [5] == routes.moved(5, ANN, BOB)
+    assert BOB == routes.homes[5]

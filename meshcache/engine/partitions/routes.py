@@ -75,7 +75,7 @@ class Routes:
             partition: of any key.
             home: the host.
             holder: the one that does, as far as that host knows. It may have heard of
-                a change before this node.
+                a change before this node, or know that the table is not true yet.
 
         Returns:
             the partitions that are asked for elsewhere from now on: none, if it is to
@@ -83,7 +83,7 @@ class Routes:
         """
         first, owner = together(partition) * TOGETHER, self._owners[partition]
         known = holder in self.there or holder == self._mine
-        if owner == home == self.homes[partition] != holder and known:
+        if known and holder not in {home, owner} and self.homes[partition] == home:
             self.homes[partition] = holder
             return [partition]
         if owner == self._mine:  # All that has come is found here in any case.
