@@ -167,7 +167,7 @@ def test_many_hosts_that_join_at_once_hold_up_no_turn_of_a_node(world):
     turns = 0
     while engine.table is before:
         turns += 1
-        engine.tick(now + turns * PAUSE)
+        engine.tick(now + turns * max(PAUSE))
     assert turns >= 10
     assert 42 == len(engine.table.members)
 
@@ -322,3 +322,19 @@ def test_a_peer_that_was_silent_once_is_asked_again_whoever_it_is(world):
     ours.simulator.advance(1.5)
 
     assert [] == [peer for peer in here.machine._core.peers if peer.avoided]
+
+
+def test_a_host_that_a_sibling_saw_go_is_not_entered_again_before_gossip_had_time(
+    world,
+):
+    mesh = world()
+    mesh.start(2, hosts=2)
+    mine, other = (seat.machine for seat in mesh.simulator.seats)
+    holding = mine._core.holding
+    assert [] == list(holding.change({}, {other.me.store}))
+    mesh.simulator.advance(1.5)
+    assert other.me.store not in holding.hosts()
+
+    # The sibling was wrong.
+    mesh.simulator.advance_until(mesh.settled, within=10.0)
+    assert other.me.store in holding.hosts()

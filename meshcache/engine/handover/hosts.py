@@ -24,6 +24,9 @@ SETTLE: Final = 0.02
 UNHEARD: Final = 10.0
 """Seconds after which a host is dropped of which the store knows and nobody else."""
 
+BEHIND: Final = 2.0
+"""Seconds by which a node may hear later than its siblings that a host has gone."""
+
 
 @final
 class Hosts:
@@ -46,6 +49,7 @@ class Hosts:
         self._began = core.now
         self._addresses: set[str] | None = None
         self._heard: set[int] = set()
+        self._dropped: dict[int, float] = {}
         self._changing = False
         core.timers.at(core.now, self._settle)
 
@@ -91,7 +95,13 @@ class Hosts:
         gone = {store for store in self._heard if store not in hosts}
         if core.now - self._began > UNHEARD:
             gone |= set(known) - set(hosts)
+        # To enter again what a sibling has dropped would end the handover from there.
+        dropped = (self._heard & hosts.keys()) - known.keys()
+        self._dropped = {store: self._dropped.get(store, core.now) for store in dropped}
         self._heard = set(hosts)
+        for store, since in self._dropped.items():
+            if core.now < since + BEHIND:
+                del hosts[store]
         come = {store: w for store, w in hosts.items() if known.get(store, 0) < w}
         if core.holding.opened and not come and not gone & set(known):
             self._arrivals.look()
@@ -105,7 +115,7 @@ class Hosts:
 
         def stuck() -> None:
             self._changing = False
-            self._heard |= gone
+            self._heard = (self._heard | gone) - come.keys()
             core.timers.at(core.now + BEAT, lambda _now: self.look())
 
         core.run(core.holding.change(hosts, gone), done, stuck)

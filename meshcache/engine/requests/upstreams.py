@@ -18,8 +18,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, final
 
-from meshcache.codec.mail import Route
-from meshcache.codec.messages import Follow, Followed, Invalidate, Refused
+from meshcache.codec.mail import Reply, Route
+from meshcache.codec.messages import Follow, Followed, Gossip, Invalidate, Refused
 from meshcache.engine.core import Core
 from meshcache.engine.ops import Done, FollowHosts, Ticket
 from meshcache.engine.partitions.peers import Peer
@@ -194,6 +194,8 @@ class Upstreams:
         core = self._core
         core.readers.add(route, core.now)
         core.reply(route, Followed(message.rid))
+        if not core.me.weight:  # Those who read here before were told when it retired.
+            core.out.append(Reply(route, Gossip(core.me, ())))
 
     def hear(self, message: Invalidate) -> None:
         """Take note of what another host has written."""
