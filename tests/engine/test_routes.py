@@ -97,7 +97,8 @@ def test_readers_are_told_but_once_that_partitions_have_moved(world):
     mesh.simulator.advance_until(lambda: not seat.machine.remaining, within=10.0)
     mesh.simulator.advance(1.0)
 
-    assert sent(mesh) - before < 7 * PARTITIONS // TOGETHER
+    # Each part goes to two hosts; its old and its new holder tell two readers each.
+    assert sent(mesh) - before <= 2 * 2 * 2 * PARTITIONS // TOGETHER
 
 
 def sent(mesh) -> int:

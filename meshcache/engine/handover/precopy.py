@@ -48,6 +48,9 @@ could not ask it for what it takes over."""
 RETABLING: Final = 0.04
 """Seconds in which others make the new table. A holder gives up nothing before that."""
 
+REST: Final = 0.01, 0.03
+"""Seconds after a part, by chance: all who read at either host take note of it then."""
+
 
 @final
 class Precopy:
@@ -159,7 +162,7 @@ class _Host:
         self._part: dict[int, int] = {}
 
     def begin(self, _now: float) -> None:
-        """Copy the first part."""
+        """Copy the next part."""
         self.go_on()
 
     def go_on(self) -> None:
@@ -229,4 +232,5 @@ class _Host:
         core.store.tell_watchers()  # Their readers ask here from now on.
         core.send(peer, PartitionsTaken(core.store.shared.host, pack(taken)))
         core.out.append(Retabled(core.table))
-        self.go_on()
+        rest = core.rng.uniform(*REST) if self._parts else 0.0
+        core.timers.at(core.now + rest, self.begin)
