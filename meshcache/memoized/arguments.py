@@ -164,9 +164,10 @@ def _signature(parameters: list[Parameter]) -> tuple[str, dict[str, Any]]:
     for parameter in parameters:
         bare = parameter.replace(annotation=Parameter.empty)
         if parameter.default is not Parameter.empty:
-            name = _Name(f"{RESERVED}default_of_{parameter.name}")
+            # An exact str: one other key among its globals slows all look-ups there.
+            name = f"{RESERVED}default_of_{parameter.name}"
             defaults[name] = parameter.default
-            bare = bare.replace(default=name)
+            bare = bare.replace(default=_Name(name))
         written.append(bare)
     return str(inspect.Signature(written))[1:-1], defaults
 
