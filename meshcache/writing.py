@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from meshcache.codec.counters import NUMBERS, start
+from meshcache.codec.keys import full_key
 from meshcache.codec.messages import Item, Status, Verb, When
 from meshcache.engine.ops import Unreached
 from meshcache.errors import ConfigError, KeyMissing, NotANumber, ValueTooLarge
@@ -70,15 +71,20 @@ class Writing:
         """
         region = self.region
         runtime = region.runtime or region.attached()
-        full, hashed = region.full(runtime, key)
+        full, hashed = full_key(region.prefix, key)
         hashes = region.tag_hashes(tags) if tags else ()
         stored, ttl_ms = region.encode_value(region.codec.encode(value), ttl, hashes)
+        # Mostly it is done at once, without a generator's detour.
+        if (
+            if_version is None
+            and runtime is not None
+            and runtime.set_now(full, hashed, stored, ttl_ms)
+        ):
+            return True
         when = When.ANYTHING if if_version is None else _checked_version(if_version)
+        region.checked_key(runtime, full)
         region.check_size(runtime, full, stored)
         item = Item(full, stored, ttl_ms, 0, when)
-        # Mostly it is done at once, without a generator's detour.
-        if if_version is None and runtime is not None and runtime.set_now(item, hashed):
-            return True
         return run(runtime, self._write(runtime, Verb.SET, item))
 
     async def aset(

@@ -55,11 +55,11 @@ class Counting:
         if self._ours and type(value) is int:
             return _MARK + NUMBERS.encode(value)
         data = self.inner.encode(value)
-        return _MARK + data if data.startswith(_MARK) else data
+        return _MARK + data if data[:1] == _MARK else data
 
     def decode(self, data: bytes) -> object:
         """Return the value whose bytes are *data*; see `Codec`."""
-        if not data.startswith(_MARK):
+        if data[:1] != _MARK:
             return self.inner.decode(data)
         # Behind the mark is a counter, or what another codec happens to begin so.
         rest = data[1:]

@@ -267,14 +267,16 @@ class Keyspace:
         Raises:
             ValueTooLarge: it is over `max_value_bytes`.
         """
-        item, hashed = self._item(key, value, ttl_ms, flags)
-        return self.runtime().set_now(item, hashed)
+        full, hashed = self.locate(key)
+        body = self._written(full, value, flags)
+        return self.runtime().set_now(full, hashed, body, ttl_ms)
 
     def put(
         self, key: bytes, value: object, ttl_ms: int = NO_EXPIRY, flags: int = 0
     ) -> Steps[None]:
         """Store a value, whatever is there."""
-        item, _ = self._item(key, value, ttl_ms, flags)
+        full = self.full(key)
+        item = Item(full, self._written(full, value, flags), ttl_ms, 0)
         yield from write_one(self.region, self.runtime(), Verb.SET, item)
 
     def add(
@@ -319,13 +321,6 @@ class Keyspace:
         item = Item(self.full(key), b"", ttl_ms, 0)
         result = yield from write_one(self.region, self.runtime(), Verb.TOUCH, item)
         return result.status is Status.HIT
-
-    def _item(
-        self, key: bytes, value: object, ttl_ms: int, flags: int
-    ) -> tuple[Item, int]:
-        full, hashed = self.locate(key)
-        body = self._written(full, value, flags)
-        return Item(full, body, ttl_ms, 0), hashed
 
     def change_now(
         self, key: bytes, decide: Callable[[Stored | None], Decision[Result]]

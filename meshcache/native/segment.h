@@ -129,7 +129,8 @@ typedef struct {
 static int
 as_word(PyObject *from, uint64_t *to)
 {
-    *to = PyLong_AsUnsignedLongLong(from);
+    _Static_assert(sizeof(unsigned long) == 8, "a word is a long");
+    *to = PyLong_AsUnsignedLong(from); /* That for long long goes byte by byte. */
     return *to != (uint64_t)-1 || !PyErr_Occurred();
 }
 
@@ -315,6 +316,24 @@ segment_change(segment *self, const request *of)
     return version;
 }
 
+/* Have what a write touches come from memory while the kernel gives the lock. A prefetch
+ * never faults, wherever a word of the store points. */
+static void
+segment_prefetch(const segment *self, uint64_t hashed)
+{
+    const entries *in = &self->entries;
+    size_t first = hashed % in->sets * WAYS;
+    __builtin_prefetch(in->prints + first, 1);
+    __builtin_prefetch(in->offsets + first, 1);
+    __builtin_prefetch(in->uses + first, 1);
+    for (int64_t way = 0; way < LEASE_WAYS; way++)
+        __builtin_prefetch(row_at(&self->leases, leases_first(hashed) + way) + ROW_KEY);
+    uint64_t size = load(in->words + SMALL + SIZE), head = load(in->words + SMALL + HEAD);
+    uintptr_t at = (uintptr_t)in->units + UNIT + (size ? head % size : 0);
+    for (uintptr_t line = 0; line < 4; line++)
+        __builtin_prefetch((const void *)(at + 64 * line), 1);
+}
+
 /* (key, hashed, value, expires, now, wall_ns, expected=ANY) -> version or code */
 static PyObject *
 segment_write(PyObject *object, PyObject *const *given, Py_ssize_t count)
@@ -327,6 +346,7 @@ segment_write(PyObject *object, PyObject *const *given, Py_ssize_t count)
         !as_time(given[4], &of.now) || !as_word(given[5], &of.wall) ||
         (count > 6 && !as_word(given[6], &expected)))
         return NULL;
+    segment_prefetch(self, of.hashed);
     if (!segment_enter(self))
         return PyLong_FromLong(BUSY);
     if (self->entries.floors[of.hashed >> PARTITION_SHIFT] >= LEAVING)

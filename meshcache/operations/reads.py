@@ -159,7 +159,7 @@ def _read_host(  # noqa: PLR0917 - the hot path
         runtime.near.put(
             near_key,
             encoded if region.copy else value,
-            expires=min(expires, until),
+            expires=until if until < expires else expires,  # noqa: FURB136 - faster
             stamp=Stamp(runtime.generations, partition, generation, runtime.tags, -1),
             weight=len(encoded),
             now=now,

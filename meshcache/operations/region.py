@@ -232,7 +232,7 @@ class Region:
             ValueTooLarge: it is over `max_key_bytes`.
         """
         located = full, _ = full_key(self.prefix, key)
-        if runtime is not None and len(full) <= runtime.config.max_key_bytes:
+        if runtime is not None and len(full) <= runtime.max_key_bytes:
             return located
         return self.checked_key(runtime, full)
 

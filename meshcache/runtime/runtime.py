@@ -15,9 +15,9 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple
 from uuid import uuid4
 
-from meshcache.clock import monotonic, time_ns
+from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.codec.fields import expiry_of
-from meshcache.codec.messages import Item, Publish
+from meshcache.codec.messages import Publish
 from meshcache.config import Config
 from meshcache.config.place import directory_path
 from meshcache.discovery.directory import Directory, Record
@@ -348,24 +348,19 @@ class Runtime:
 
     # --- this host's store -------------------------------------------------------
 
-    def set_now(self, item: Item, hashed: int) -> bool:
-        """Store an item, if this host holds its key and nobody is in the way.
+    def set_now(self, key: bytes, hashed: int, value: bytes, ttl_ms: int) -> bool:
+        """Store a value, if this host holds its key and nobody is in the way.
 
-        It is stored whatever is there.
+        It is stored whatever is there, unless it or its key is over a limit.
 
         Returns:
             whether it was done; if not, nothing was.
         """
-        key, value, ttl_ms, _, _ = item
-        now = monotonic()
-        code: int = self._writes[hashed >> SEGMENT_SHIFT](
-            key,
-            hashed,
-            value if ttl_ms else None,
-            expiry_of(ttl_ms, now),
-            now,
-            time_ns(),
-        )
+        if len(key) > self.max_key_bytes or len(value) > self.config.max_value_bytes:
+            return False
+        write, now = self._writes[hashed >> SEGMENT_SHIFT], monotonic()
+        expires = NEVER if ttl_ms < 0 else now + ttl_ms / 1000
+        code: int = write(key, hashed, value, expires, now, time_ns())
         if code < Code.VERSION:
             return False
         self.store.tell_watchers()

@@ -155,7 +155,7 @@ class Near:
         shelf: NearShelf,
     ) -> None:
         """Keep *value*, which was read under *stamp*; not if that no longer stands."""
-        entry = NearEntry()
+        entry, policy = NearEntry(), self._policy
         entry.key = key
         entry.weight = weight
         entry.visited = 0
@@ -165,28 +165,22 @@ class Near:
         entry.partition = stamp.partition
         entry.generation = stamp.generation
         with self._lock:
-            if self._busy:
+            if self._busy or stamp.table[stamp.partition] != stamp.generation:
                 return
             self._busy = True
             try:
-                self._put(entry, now, shelf)
+                if shelf.policy is not policy:
+                    # The caller's region has moved to another node meanwhile.
+                    shelf = policy.shelf(shelf.name)
+                if expires <= now or weight > self._max_bytes:
+                    # It is newer than what is here, though it cannot be kept itself.
+                    policy.remove(key, shelf)
+                else:
+                    policy.store(entry, now, shelf)
+                if policy.evicted and not self.door:
+                    self.door = array("Q", bytes(8 * self._door_size))
             except BaseException:
-                self._policy.clear()
+                policy.clear()
                 raise
             finally:
                 self._busy = False
-
-    def _put(self, entry: NearEntry, now: float, shelf: NearShelf) -> None:
-        policy = self._policy
-        if shelf.policy is not policy:
-            # The caller's region has moved to another node meanwhile.
-            shelf = policy.shelf(shelf.name)
-        stands = entry.table[entry.partition] == entry.generation
-        if not stands or entry.expires <= now or entry.weight > self._max_bytes:
-            if stands:
-                # It is newer than what is here, though it cannot be kept itself.
-                policy.remove(entry.key, shelf)
-            return
-        policy.store(entry, now, shelf)
-        if not self.door and policy.evicted:
-            self.door = array("Q", bytes(8 * self._door_size))

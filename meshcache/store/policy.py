@@ -181,7 +181,8 @@ class S3Fifo:
             entry.visited = old.visited
             if not old.lives(now):
                 self.dropped[False] += 1
-            self._make_room(entry.weight, now)
+            if entry.weight > old.weight:
+                self._make_room(entry.weight, now)
         self._push(entry, queue)
         shelf.entries[entry.key] = entry
 

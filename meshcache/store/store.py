@@ -220,8 +220,7 @@ class Store:
         """
         arguments = key, hashed, value, expires, now, wall_ns, expected
         code: int = yield from self._do(hashed, "write", arguments)
-        if self.shared.words[Part.WATCHED]:
-            self.tell_watchers()
+        self.tell_watchers()
         return code
 
     def write_many(
