@@ -490,3 +490,17 @@ def test_a_node_that_has_left_is_not_waited_for(world):
     mesh.simulator.advance(2.0)
 
     assert mesh.simulator.seats[0].machine.complete
+
+
+def test_what_is_not_this_host_s_any_more_when_its_turn_comes_is_not_copied(
+    world, slow_handover
+):
+    mesh = world()
+    filled(mesh, 1, hosts=1)
+    second = join(mesh, hosts=2).host
+    mesh.simulator.advance_until(lambda: mesh.held(second), within=10.0)
+    join(mesh, hosts=3)
+    mesh.simulator.advance_until(mesh.settled, within=60.0, every=0.5)
+
+    assert 0 == mesh.states(second)[State.PRECOPY]
+    assert [b"value"] * len(KEYS) == values(mesh, 0)

@@ -189,7 +189,9 @@ class _Host:
             walk.begin(ready)
             self._walks.go_on(walk)
 
-        core.run(core.holding.prepare(held), copy, self.go_on)
+        homes, mine = core.holding.homes(), core.me.home  # Hosts may have come since.
+        ours = [partition for partition in held if homes[partition] == mine]
+        core.run(core.holding.prepare(ours), copy, self.go_on)
 
     def _copied(self, whole: bool) -> None:  # noqa: FBT001
         """Take over what has not changed since it was copied."""
