@@ -20,7 +20,7 @@ from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Final, final
 
 from meshcache.clock import monotonic
-from meshcache.codec.keys import decode_key, encode_key
+from meshcache.codec.keys import decode_key, encode_key, full_key
 from meshcache.codec.messages import Item, LoaderName, Verb
 from meshcache.engine.ops import LoadKey
 from meshcache.errors import KeyRefused, SerializationError
@@ -35,7 +35,7 @@ from meshcache.operations.around import around
 from meshcache.operations.freshness import StorePolicy
 from meshcache.operations.loads import ALONE_TIMEOUT, LoadRequest, load, patience
 from meshcache.operations.options import Settings
-from meshcache.operations.reads import look_up, near_value, read_stored
+from meshcache.operations.reads import ABSENT, look_up, near_value, read_host
 from meshcache.operations.region import Region
 from meshcache.operations.steps import RunHere, Steps, arun, run
 from meshcache.operations.writes import clear, delete_many, write_one
@@ -138,8 +138,9 @@ class Memo:
                 parts = bound[0].__cache_key__(), *bound[1:]
                 if _PLAIN.issuperset(map(type, parts)):
                     return (type(bound[0]), *parts)
-        if not _PLAIN.issuperset(map(type, bound)):
-            return self.binder.encode(bound)
+        for argument in bound:
+            if type(argument) not in _PLAIN:
+                return self.binder.encode(bound)
         return bound[0] if len(bound) == 1 else bound
 
     def local(self, runtime: Runtime | None, bound: Bound, values: Bound) -> Any:
@@ -156,12 +157,14 @@ class Memo:
             near_key = self.near_key(bound)
         if type(near_key) is bytes:
             # It is the encoding, for which `_NEAR` has not looked.
-            encoded, value = near_key, near_value(region, runtime, near_key)
+            value = near_value(region, runtime, near_key)
             if value is not MISSING:
                 return value
+            full, hashed = region.checked_key(runtime, region.prefix + near_key)
         else:
-            encoded = self.binder.encode(bound)
-        return read_stored(region, runtime, near_key, region.prefix + encoded)
+            full, hashed = full_key(region.prefix, bound)
+        value = read_host(region, runtime, near_key, full, hashed, monotonic())
+        return MISSING if value is ABSENT else value
 
     def _keys(self, args: Bound, kwargs: dict[str, Any]) -> tuple[object, bytes, Bound]:
         """Return what a call goes by near and encoded, and its canonical tuple."""

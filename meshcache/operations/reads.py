@@ -48,9 +48,9 @@ __all__ = [
     "near_value",
     "read",
     "read_held",
+    "read_host",
     "read_local",
     "read_many",
-    "read_stored",
 ]
 
 ABSENT: Final[Any] = object()
@@ -112,16 +112,10 @@ def read_local(region: Region, runtime: Runtime | None, key: object) -> Any:
     else:
         full = region.prefix + encoded
         hashed = key_hash(full)
-    return _read_host(region, runtime, near_key, full, hashed, now)
+    return read_host(region, runtime, near_key, full, hashed, now)
 
 
-def read_stored(region: Region, runtime: Runtime, near_key: object, full: bytes) -> Any:
-    """Return the fresh value that this host's store has of a full key, or MISSING."""
-    value = _read_host(region, runtime, near_key, full, key_hash(full), monotonic())
-    return MISSING if value is ABSENT else value
-
-
-def _read_host(  # noqa: PLR0917 - the hot path
+def read_host(  # noqa: PLR0917 - the hot path
     region: Region,
     runtime: Runtime,
     near_key: object,
@@ -129,6 +123,7 @@ def _read_host(  # noqa: PLR0917 - the hot path
     hashed: int,
     now: float,
 ) -> Any:
+    """Return the fresh value in this host's store, or `ABSENT`, or MISSING."""
     if len(full) > runtime.max_key_bytes:
         return MISSING  # For the long way to refuse.
     partition = hashed >> PARTITION_SHIFT
