@@ -40,6 +40,9 @@ STOP_TIMEOUT: Final = 5.0
 EXIT_TIMEOUT: Final = 5.0
 """Seconds for the end of a process. Most of it is for handing over."""
 
+SUCCESSOR: Final = 3.0
+"""Seconds before that, in which the last of a host's processes waits for a new one."""
+
 FAREWELL: Final = 1.0
 """Seconds of a stop that are left for the farewell."""
 
@@ -233,6 +236,13 @@ class Lifecycle:
         self._events.rest(until=end)
         return left
 
+    def stop_at_exit(self) -> None:
+        """Stop as the process ends, which need not be the end of its host."""
+        runtime = self._runtime
+        if runtime is not None:
+            runtime.await_successor(SUCCESSOR)
+        self.stop(EXIT_TIMEOUT)
+
     def renew(self, timeout: float = STOP_TIMEOUT) -> None:
         """Stop this node, and let its next use start it again, as a new member."""
         self.stop(timeout)
@@ -321,7 +331,7 @@ def running() -> list[Lifecycle]:
 def _stop_all() -> None:
     """Say farewell at exit, so that peers need not find out."""
     for node in list(_running):
-        node.stop(timeout=EXIT_TIMEOUT)
+        node.stop_at_exit()
 
 
 def _stop_before_exit() -> None:

@@ -111,6 +111,7 @@ class Runtime:
         self._startup: BaseException | None = None
         self._started = False
         self._moving = False
+        self._relieved = False
         self._lonely = monotonic()
         self._loaders = Loaders(config, self.loops, self._run_ended)
         self._members: tuple[Member, ...] = ()
@@ -460,6 +461,23 @@ class Runtime:
             done.wait(GRACE)
         return found[0]
 
+    def await_successor(self, timeout: float) -> None:
+        """Go on to answer for this host until another of its nodes does.
+
+        A server may replace all its workers at nearly the same time. To the last of
+        them that looks like the end of the host, until one of the new ones is there.
+        One that has had no siblings lately does not wait.
+        """
+        me, end = self.me, monotonic() + timeout
+        while me.weight and not self.alone and monotonic() < end:
+            others = (m for m in self._members if m.node_id != me.node_id)
+            mates = [m for m in others if m.home == me.home]
+            stays = not self.place.retire()
+            self._relieved = stays and any(mate.routable for mate in mates)
+            if self._relieved or not mates:
+                return
+            self.news.wait(LOOK_AGAIN)
+
     def drain(self, timeout: float) -> int:
         """Hand over what this host holds, if this is its last process.
 
@@ -467,7 +485,7 @@ class Runtime:
             how many partitions others have not taken over within *timeout* seconds, or
             since they stopped to take any.
         """
-        last = self.place.retire()
+        last = self.place.retire() and not self._relieved
         if self.alone:
             return 0
         self._driver.post(Engine.retire)
@@ -476,6 +494,8 @@ class Runtime:
         end = monotonic() + timeout
         before, moved = -1, monotonic()
         while left := self._find_out(lambda engine: engine.remaining):
+            if not self.place.retire():
+                return 0  # A new process has come: the host stays.
             now = monotonic()
             if left != before:
                 before, moved = left, now

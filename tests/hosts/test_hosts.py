@@ -11,6 +11,8 @@ import time
 
 import pytest
 
+from tests.hosts.lab import Host
+
 LONG = bool(os.environ.get("TESTS_LONG"))
 KEYS = 2000 if LONG else 300
 WORKERS = 2 if LONG else 1
@@ -45,6 +47,24 @@ def test_hosts_are_replaced_one_by_one_and_hardly_a_key_is_loaded_again(lab):
 
     assert KEYS == before
     assert mesh.loads().total() - before <= KEYS // 100
+
+
+def test_all_workers_of_a_host_are_replaced_at_once_and_nothing_moves(lab):
+    mesh = lab(2)
+    mesh.start(1, workers=2)
+    mesh.start(2)
+    until(lambda: all(mesh.all("ready")))
+    old, (other,) = mesh.hosts[1], mesh.hosts[2].workers
+    other.do("load_all", 50)
+    before = other.do("moved")
+    mesh.hosts[0] = new = Host(mesh, 1, 1)
+    new.workers[0].do("load_all", 0)  # It has no node yet.
+    old.signal(signal.SIGTERM)
+    until(lambda: any(worker.process.poll() is not None for worker in old.workers))
+    new.workers[0].do("load_all", 50)
+    until(lambda: all(worker.process.poll() is not None for worker in old.workers))
+
+    assert (before, 50) == (other.do("moved"), mesh.loads().total())
 
 
 def test_a_host_that_is_killed_costs_its_own_share_once(lab):

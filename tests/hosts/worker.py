@@ -94,6 +94,9 @@ class Told:
     def times(self) -> list[float]:
         return self.reader.took
 
+    def moved(self) -> int:
+        return meshcache.node().stats()["engine"]["partitions_moved"]
+
     def entries(self) -> int:
         return meshcache.node().stats()["store"]["entries"]
 
