@@ -15,11 +15,13 @@ from __future__ import annotations
 import os
 import sys
 from _thread import allocate_lock, get_ident
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from struct import Struct
 from typing import Final, final
 
+from meshcache.clock import monotonic
 from meshcache.store.layout import PROCESSES, SEGMENTS
 
 try:
@@ -35,6 +37,7 @@ SHARED: Final = SEGMENTS
 GATE: Final = SEGMENTS + 1
 LIVES_AT: Final = 4096
 
+_MOMENT: Final = 0.1
 _FLOCK: Final = Struct("hhqqi0q")
 """The `struct flock` of Linux: kind, whence, start, length and the holder's pid."""
 
@@ -43,9 +46,10 @@ _FLOCK: Final = Struct("hhqqi0q")
 class Locks:
     """The open file. Thread-safe, but for threads that want the same byte."""
 
-    __slots__ = ("fd",)
+    __slots__ = ("_running", "fd")
 
     def __init__(self, fd: int) -> None:
+        self._running: dict[int, float] = {}
         self.fd = fd
 
     def take(self, byte: int, length: int = 1) -> bool:
@@ -75,14 +79,31 @@ class Locks:
         That is another process that waits for a processor; or, if no other has it, a
         thread of this one, as those that answer other hosts in C. Only Linux tells.
         """
-        if not sys.platform.startswith("linux") or self.fd < 0:
+        states = self._states(byte)
+        return states is None or b"R" in states
+
+    def is_stopped(self, byte: int) -> bool:
+        """Whether a signal has stopped the other process that has locked that byte.
+
+        Hundreds of threads may ask, so a no holds for a moment.
+        """
+        if monotonic() < self._running.get(byte, 0.0):
             return False
-        asked = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, byte, 1, 0)
-        with suppress(OSError):
-            answer = fcntl.fcntl(self.fd, fcntl.F_GETLK, asked)
-            kind, *_, pid = _FLOCK.unpack(answer)
-            return kind == fcntl.F_UNLCK or (pid > 0 and _is_at_work(pid))
-        return False
+        stopped = next(iter(self._states(byte) or ()), None) == b"T"
+        self._running[byte] = 0.0 if stopped else monotonic() + _MOMENT
+        return stopped
+
+    def _states(self, byte: int) -> Iterable[bytes] | None:
+        """Return the known states of its threads; None if there is no such process."""
+        if sys.platform.startswith("linux") and self.fd >= 0:
+            asked = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, byte, 1, 0)
+            with suppress(OSError):
+                answer = fcntl.fcntl(self.fd, fcntl.F_GETLK, asked)
+                kind, *_, pid = _FLOCK.unpack(answer)
+                if kind == fcntl.F_UNLCK:
+                    return None
+                return map(_state, [*Path(f"/proc/{pid}/task").iterdir()])
+        return ()
 
     def anybody(self) -> bool:
         """Whether another process lives in the store; only if this one does not."""
@@ -100,14 +121,12 @@ class Locks:
             os.close(fd)
 
 
-def _is_at_work(pid: int) -> bool:
-    """Whether a thread of that process runs, or would if a processor were free."""
-    for task in Path(f"/proc/{pid}/task").iterdir():
-        with suppress(OSError):  # The thread has ended.
-            # The state follows the name, which stands in brackets and may have some.
-            if task.joinpath("stat").read_bytes().rpartition(b") ")[2][:1] == b"R":
-                return True
-    return False
+def _state(thread: Path) -> bytes:
+    """Return R if it runs or would on a free processor, T if it was stopped."""
+    with suppress(OSError):  # The thread has ended.
+        # The state follows the name, which stands in brackets and may have some.
+        return thread.joinpath("stat").read_bytes().rpartition(b") ")[2][:1]
+    return b""
 
 
 @final

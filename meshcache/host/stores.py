@@ -52,6 +52,7 @@ from meshcache.store.layout import (
     SMALL,
     WATCHERS,
     Layout,
+    Row,
     Words,
 )
 from meshcache.store.layout import Shared as Part
@@ -214,6 +215,12 @@ class Place:
         """Sleep until somebody's lease has ended, for so long at most."""
         sleepers = self._sleepers[hashed >> SEGMENT_SHIFT]
         sleepers.sleep(ROWS_AT + 8 * ROW_WORDS * lease.row, lease.token, seconds)
+
+    def is_stopped(self, lease: Lease, hashed: int) -> bool:
+        """Whether the process that has a lease was stopped, as by SIGSTOP."""
+        rows = self.store.rows[hashed >> SEGMENT_SHIFT]
+        slot = rows[lease.row * ROW_WORDS + Row.HOLDER] & 0xFFFF
+        return self.locks is not None and self.locks.is_stopped(LIVES_AT + slot)
 
     @property
     def weight(self) -> int:

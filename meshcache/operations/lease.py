@@ -59,6 +59,9 @@ NAP: Final = 0.02, 0.5
 """Seconds of the first sleep, and of the longest, of a caller that is woken otherwise:
 it looks whether the process that loads still lives."""
 
+BRIEF: Final = 0.1
+"""Once its sleeps are longer, it also ends the lease of a process that was stopped."""
+
 
 class Absent(Exception):
     """A loader of many keys brought nothing for this one.
@@ -133,6 +136,9 @@ def _wait_here(
             nap = min(2 * nap, NAP[1])
         if runtime.closed or monotonic() >= until:
             return Closed() if runtime.closed else TimedOut()
+        if nap > BRIEF and runtime.place.is_stopped(waited, op.hashed):
+            host = runtime.store.shared.host
+            runtime.finish(EndLoad(UNASKED, host, waited, op.key, op.hashed), None)
         found = yield from take_here(runtime, op, until, port)
         if isinstance(found, Got):
             return replace(found, tier=Tier.FILL)

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import os
 import signal
+import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+import meshcache
 from meshcache.hashing import key_hash
 from meshcache.host.stores import enter, enter_private
 from meshcache.store.layout import SEGMENT_SHIFT
@@ -114,3 +118,31 @@ def test_a_load_that_could_not_be_handed_in_is_once_the_lock_is_free(make_node):
 
     # Else its lease would stand for as long as a load may take.
     assert "Ada" == users.get_or_load("k", lambda: "Eve")
+
+
+STOPS_IN_A_LOAD = """
+import os, signal, sys, meshcache
+meshcache.start(cluster="stops", runtime_dir=sys.argv[1], arena_dir=sys.argv[1])
+meshcache.Cache("c").get_or_load("k", lambda: os.kill(os.getpid(), signal.SIGSTOP))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells who is stopped")
+def test_the_load_of_a_process_that_was_stopped_passes_on(tmp_path):
+    command = [sys.executable, "-c", STOPS_IN_A_LOAD, tmp_path]
+    with (
+        meshcache.Node(
+            cluster="stops", runtime_dir=tmp_path, arena_dir=tmp_path
+        ) as node,
+        subprocess.Popen(command) as other,
+    ):
+        cache = node.cache("c", near_ttl=0)
+        os.waitpid(other.pid, os.WUNTRACED)
+        try:
+            assert "mine" == cache.get_or_load("k", lambda: "mine", load_timeout=5)
+        finally:
+            other.send_signal(signal.SIGCONT)
+        other.wait(30)
+
+        assert "mine" == cache.get("k")

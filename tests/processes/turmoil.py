@@ -20,6 +20,7 @@ import sys
 import time
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import partial
 from mmap import mmap
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -105,7 +106,10 @@ class Worker:
 
     def load(self, key: int) -> None:
         at_least = self.truth[2 * key + 1]
-        found = self.cache.get_or_load(key, lambda: [self.truth[2 * key], "loaded"])
+        load = partial(
+            self.cache.get_or_load, key, lambda: [self.truth[2 * key], "loaded"]
+        )
+        found = self.measured(SLOWEST_WRITE, load)
         self.check(key, at_least, found)
 
     def invalidate(self, _key: int) -> None:
@@ -195,8 +199,8 @@ def turmoil(
             else [],
             "segments emptied": store["resets"],
             "slowest get ms": max(each[SLOWEST_GET] for each in told) / 1e6,
-            "slowest write ms": max(each[SLOWEST_WRITE] for each in told) / 1e6,
-            "writes over 0.3 s": sum(each[SLOW_WRITES] for each in told),
+            "slowest write or load ms": max(each[SLOWEST_WRITE] for each in told) / 1e6,
+            "those over 0.3 s": sum(each[SLOW_WRITES] for each in told),
         }
 
 
