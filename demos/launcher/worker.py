@@ -169,6 +169,8 @@ def _or_end(errand: Callable[[], None]) -> None:
         errand()
     except BrokenPipeError:
         pass  # The launcher is gone. The main thread hears of it, and ends the node.
+    except meshcache.NodeClosed:
+        pass  # The main thread is ending it, and has yet to remove the store.
     except BaseException:  # noqa: BLE001 - told in the log, and ended
         traceback.print_exc()
         os._exit(1)
