@@ -15,7 +15,6 @@ from __future__ import annotations
 import os
 import sys
 from _thread import allocate_lock, get_ident
-from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from struct import Struct
@@ -79,8 +78,12 @@ class Locks:
         That is another process that waits for a processor; or, if no other has it, a
         thread of this one, as those that answer other hosts in C. Only Linux tells.
         """
-        states = self._states(byte)
-        return states is None or b"R" in states
+        pid = self._holder(byte)
+        with suppress(OSError):
+            return pid is None or b"R" in map(
+                _state, Path(f"/proc/{pid}/task").iterdir()
+            )
+        return False
 
     def is_stopped(self, byte: int) -> bool:
         """Whether a signal has stopped the other process that has locked that byte.
@@ -89,21 +92,20 @@ class Locks:
         """
         if monotonic() < self._running.get(byte, 0.0):
             return False
-        stopped = next(iter(self._states(byte) or ()), None) == b"T"
+        pid = self._holder(byte)
+        stopped = bool(pid) and _state(Path(f"/proc/{pid}")) == b"T"
         self._running[byte] = 0.0 if stopped else monotonic() + _MOMENT
         return stopped
 
-    def _states(self, byte: int) -> Iterable[bytes] | None:
-        """Return the known states of its threads; None if there is no such process."""
+    def _holder(self, byte: int) -> int | None:
+        """Return the other process that has a byte: None if none has, 0 if unknown."""
         if sys.platform.startswith("linux") and self.fd >= 0:
             asked = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, byte, 1, 0)
             with suppress(OSError):
                 answer = fcntl.fcntl(self.fd, fcntl.F_GETLK, asked)
                 kind, *_, pid = _FLOCK.unpack(answer)
-                if kind == fcntl.F_UNLCK:
-                    return None
-                return map(_state, [*Path(f"/proc/{pid}/task").iterdir()])
-        return ()
+                return None if kind == fcntl.F_UNLCK else int(pid)
+        return 0
 
     def anybody(self) -> bool:
         """Whether another process lives in the store; only if this one does not."""
