@@ -32,7 +32,7 @@ from meshcache.runtime.runtime import Runtime
 from meshcache.store.changes import current
 from meshcache.store.generations import Stamp
 from meshcache.store.layout import INCOMPLETE, SEGMENT_SHIFT
-from meshcache.store.policy import VISITED_MAX
+from meshcache.store.near import VISITED_MAX
 from meshcache.store.record import Entry
 
 __all__ = [
@@ -150,16 +150,10 @@ def read_host(  # noqa: PLR0917 - the hot path
     region.counters.host()
     near_ttl = region.near_seconds
     if near_ttl and runtime.near.admits(hashed):
-        until = now + near_ttl
-        runtime.near.put(
-            near_key,
-            encoded if region.copy else value,
-            expires=until if until < expires else expires,  # noqa: FURB136 - faster
-            stamp=Stamp(runtime.generations, partition, generation, runtime.tags, -1),
-            weight=len(encoded),
-            now=now,
-            shelf=region.shelf,
-        )
+        until = now + near_ttl if now + near_ttl < expires else expires  # noqa: FURB136 - faster
+        stamp = Stamp(runtime.generations, partition, generation, runtime.tags, -1)
+        kept = encoded if region.copy else value
+        runtime.near.put(near_key, kept, until, stamp, len(encoded), now, region.shelf)
     return value
 
 
@@ -252,15 +246,8 @@ def keep_near(
         body = envelope.opened().body if region.copy else body
     if stamp is None:
         return
-    runtime.near.put(
-        near_key,
-        body if region.copy else value,
-        expires=min(until, now + region.near_seconds),
-        stamp=stamp,
-        weight=len(got.value),
-        now=now,
-        shelf=region.shelf,
-    )
+    kept, until = body if region.copy else value, min(until, now + region.near_seconds)
+    runtime.near.put(near_key, kept, until, stamp, len(got.value), now, region.shelf)
 
 
 def read(
@@ -407,22 +394,11 @@ def _take_plain(  # noqa: PLR0917 - bound once for many
     until = now + region.near_seconds
     for place in set(range(len(items))).difference(rest) if until > now else ():
         index, (_, encoded, _, _, seconds) = at[place], items[place]
-        key = names[index]
-        runtime.near.put(
-            region.near_key(key),
-            encoded if region.copy else values[key],
-            expires=min(now + seconds, until),
-            stamp=Stamp(
-                runtime.generations,
-                located[index][1] >> PARTITION_SHIFT,
-                before[index],
-                runtime.tags,
-                -1,
-            ),
-            weight=len(encoded),
-            now=now,
-            shelf=region.shelf,
-        )
+        key, partition = names[index], located[index][1] >> PARTITION_SHIFT
+        stamp = Stamp(runtime.generations, partition, before[index], runtime.tags, -1)
+        kept, end = encoded if region.copy else values[key], min(now + seconds, until)
+        near_key = region.near_key(key)
+        runtime.near.put(near_key, kept, end, stamp, len(encoded), now, region.shelf)
     return [(at[place], items[place]) for place in rest] if rest else []
 
 

@@ -42,7 +42,7 @@ class NoLock:
 
 
 class OneShelf:
-    """A near cache, or its policy, whose entries lie on one shelf if none is said."""
+    """A near cache whose entries lie on one shelf if none is said."""
 
     def __init__(self, cache: Any) -> None:
         self.cache = cache
@@ -60,12 +60,6 @@ class OneShelf:
 
     def put(self, key: Any, value: Any, *, shelf: Any = None, **kept: Any) -> None:
         self.cache.put(key, value, shelf=shelf or self.only, **kept)
-
-    def store(self, entry: Any, now: float, shelf: Any = None) -> None:
-        self.cache.store(entry, now, shelf or self.only)
-
-    def remove(self, key: Any, shelf: Any = None) -> None:
-        self.cache.remove(key, shelf or self.only)
 
 
 class Bench:

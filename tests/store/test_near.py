@@ -165,6 +165,33 @@ def test_a_finalizer_may_call_the_cache_while_it_evicts(generations):
     assert 1 == len(near)
 
 
+def test_nobody_finds_a_stale_entry_that_is_half_replaced(near, generations):
+    found = []
+
+    def look():
+        found.append(near.get("key", 7.0))
+
+    keep(near, "key", Last(look), generations.stamp(3))
+    generations.bump(3)
+
+    keep(near, "key", "new", generations.stamp(3), expires=5.0)
+
+    assert [MISSING] == found
+    assert ("new", MISSING) == (near.get("key", 4.0), near.get("key", 7.0))
+
+
+def test_what_replaces_a_stale_entry_goes_by_its_own_stamp(near, generations):
+    others = Generations()
+    others.bump(3)
+    keep(near, "key", "old", generations.stamp(3))
+    generations.bump(3)
+    keep(near, "key", "new", others.stamp(3))
+
+    others.bump(3)
+
+    assert MISSING is near.get("key", 0.0)
+
+
 def test_what_is_put_on_the_shelf_of_another_cache_stays_in_this_one(near, generations):
     other = OneShelf(Near(MAX_ENTRIES, MAX_BYTES))
     kept = {"expires": 1.0, "stamp": generations.stamp(3), "weight": 1, "now": 0.0}

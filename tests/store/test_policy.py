@@ -1,3 +1,5 @@
+"""What a near cache keeps when there is no room."""
+
 from __future__ import annotations
 
 import gc
@@ -5,19 +7,20 @@ from random import Random
 
 import pytest
 
-from meshcache.store.policy import VISITED_MAX, NearEntry, S3Fifo
-from tests.store.conftest import OneShelf
+from meshcache.store.near import VISITED_MAX, Near
+from tests.store.conftest import Generations, OneShelf
+
+STAMP = Generations().stamp(0)
 
 
-def Thing(key, weight=1, expires=1e9):  # noqa: N802 - what is kept, of any value
-    thing = NearEntry()
-    thing.key, thing.weight, thing.expires, thing.visited = key, weight, expires, 0
-    thing.table, thing.partition, thing.generation = [0], 0, 0
-    return thing
+def keep(policy, key, *, weight=1, expires=1e9, now=0.0, shelf=None):
+    policy.put(
+        key, None, expires=expires, stamp=STAMP, weight=weight, now=now, shelf=shelf
+    )
 
 
 def make(max_entries=10, max_weight=1_000_000):
-    return OneShelf(S3Fifo(max_entries, max_weight))
+    return OneShelf(Near(max_entries, max_weight))
 
 
 def with_many_ghosts():
@@ -29,7 +32,7 @@ def ask(policy, key):
     """Read *key*, store it if it is missing, and return whether it was there."""
     thing = policy.entries.get(key)
     if thing is None:
-        policy.store(Thing(key), 0.0)
+        keep(policy, key)
         return False
     thing.visited = min(VISITED_MAX, thing.visited + 1)
     return True
@@ -70,7 +73,7 @@ def test_each_round_in_main_costs_a_mark():
     oldest.visited = 2
 
     for lap in range(40):
-        policy.store(Thing(("new", lap)), 0.0)
+        keep(policy, ("new", lap))
         policy.entries["new", lap].visited = 2
 
     assert oldest.key not in policy.entries
@@ -98,7 +101,7 @@ def test_a_replacement_keeps_its_queue_and_its_marks():
     old = policy.entries[0]
     old.visited = 2
 
-    policy.store(Thing(0), 0.0)
+    keep(policy, 0)
 
     assert policy.entries[0] is not old
     assert 2 == policy.entries[0].visited
@@ -109,9 +112,9 @@ def test_a_replacement_keeps_its_queue_and_its_marks():
 def test_a_replacement_that_grew_makes_its_own_room(grown):
     policy = make(max_entries=100, max_weight=100)
     for key in range(10):
-        policy.store(Thing(key, weight=10), 0.0)
+        keep(policy, key, weight=10)
 
-    policy.store(Thing(3, weight=grown), 0.0)
+    keep(policy, 3, weight=grown)
 
     assert grown == policy.entries[3].weight
     assert policy.weight <= 100
@@ -121,7 +124,7 @@ def test_a_heavy_newcomer_empties_small_before_main_and_is_next_to_leave():
     policy = make(max_entries=1000, max_weight=1000)
     hits(policy, range(1000))
 
-    policy.store(Thing("heavy", weight=300), 0.0)
+    keep(policy, "heavy", weight=300)
 
     assert 1 == len(policy._small)
     assert 700 == len(policy._main)
@@ -135,16 +138,15 @@ def test_a_heavy_newcomer_empties_small_before_main_and_is_next_to_leave():
 def test_the_dead_are_not_spared():
     policy = make(max_entries=3)
     for key in range(3):
-        policy.store(Thing(key, expires=5.0), 0.0)
+        keep(policy, key, expires=5.0)
         policy.entries[key].visited = VISITED_MAX
 
     for key in "abc":
-        policy.store(Thing(key), 6.0)
+        keep(policy, key, now=6.0)
         policy.entries[key].visited = VISITED_MAX
 
     assert set("abc") == set(policy.entries)
-    assert [3, 0] == policy.dropped
-    assert 3 == policy.evicted
+    assert 3 == policy.stats()["evictions"] == policy.stats()["stale_dropped"]
 
 
 def test_an_eviction_spares_only_so_many():
@@ -154,7 +156,7 @@ def test_an_eviction_spares_only_so_many():
     for thing in policy.entries.values():
         thing.visited = VISITED_MAX
 
-    policy.store(Thing("new"), 0.0)
+    keep(policy, "new")
 
     lowered = sum(thing.visited < VISITED_MAX for thing in policy.entries.values())
 
@@ -165,7 +167,7 @@ def test_clearing_starts_over():
     policy = make(max_entries=10)
     hits(policy, range(20))
 
-    policy.clear()
+    policy._clear()
 
     assert 0 == policy.weight
     assert 0 == hits(policy, range(10))
@@ -179,9 +181,9 @@ def test_both_bounds_hold_and_the_books_balance(seed):
     for _ in range(2000):
         key = rng.randrange(200)
         if rng.random() < 0.1:
-            policy.remove(key)
+            keep(policy, key, expires=0.0)
         else:
-            policy.store(Thing(key, weight=rng.choice([1, 5, 50, 400, 1000])), 0.0)
+            keep(policy, key, weight=rng.choice([1, 5, 50, 400, 1000]))
             things = policy.entries.values()
 
             assert len(policy.entries) <= 50
@@ -192,19 +194,19 @@ def test_both_bounds_hold_and_the_books_balance(seed):
 def test_shelves_keep_their_keys_apart_and_share_the_room():
     policy = make(max_entries=10)
     left, right = policy.shelf("left"), policy.shelf("right")
-    policy.store(Thing("key"), 0.0, right)
-    policy.store(Thing("key"), 0.0, left)
+    keep(policy, "key", shelf=right)
+    keep(policy, "key", shelf=left)
 
     assert left.entries["key"] is not right.entries["key"]
     assert 2 == len(policy)
 
-    policy.remove("key", left)
+    keep(policy, "key", expires=0.0, shelf=left)
 
     assert {} == left.entries
     assert ["key"] == list(right.entries)
 
     for key in range(10):
-        policy.store(Thing(key), 0.0, left)
+        keep(policy, key, shelf=left)
 
     assert {} == right.entries
     assert 10 == len(policy)
@@ -214,14 +216,14 @@ def test_a_ghost_is_of_its_shelf():
     policy = with_many_ghosts()
     left, right = policy.shelf("left"), policy.shelf("right")
     for key in range(12):
-        policy.store(Thing(key), 0.0, left)
+        keep(policy, key, shelf=left)
     gone = next(key for key in range(12) if key not in left.entries)
 
-    policy.store(Thing(gone), 0.0, right)
+    keep(policy, gone, shelf=right)
 
     assert right.entries[gone].queue is policy._small
 
-    policy.store(Thing(gone), 0.0, left)
+    keep(policy, gone, shelf=left)
 
     assert left.entries[gone].queue is policy._main
 
@@ -229,14 +231,14 @@ def test_a_ghost_is_of_its_shelf():
 def test_a_shelf_lives_as_long_as_a_reader_or_an_entry_of_it():
     policy = make()
     shelf = policy.shelf("kept")
-    policy.store(Thing("key"), 0.0, shelf)
+    keep(policy, "key", shelf=shelf)
     entries = shelf.entries
     del shelf
     gc.collect()
 
     assert policy.shelf("kept").entries is entries
 
-    policy.clear()
+    policy._clear()
     gc.collect()
 
     assert policy.shelf("kept").entries is not entries
@@ -245,10 +247,10 @@ def test_a_shelf_lives_as_long_as_a_reader_or_an_entry_of_it():
 def test_clearing_empties_every_shelf():
     policy = make()
     shelf = policy.shelf("other")
-    policy.store(Thing("key"), 0.0, shelf)
-    policy.store(Thing("key"), 0.0)
+    keep(policy, "key", shelf=shelf)
+    keep(policy, "key")
 
-    policy.clear()
+    policy._clear()
 
     assert {} == shelf.entries
     assert {} == policy.entries
