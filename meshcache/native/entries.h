@@ -728,6 +728,9 @@ entries_look(const entries *self, const uint8_t *key, size_t length, uint64_t ha
 {
     size_t first = hashed % self->sets * WAYS;
     uint16_t print = print_of(hashed);
+    /* A hit needs these next, and so does the write that follows a miss. */
+    __builtin_prefetch(self->offsets + first);
+    __builtin_prefetch(self->uses + first);
     for (size_t slot = first; slot < first + WAYS; slot++) {
         if (__atomic_load_n(self->prints + slot, __ATOMIC_ACQUIRE) != print)
             continue;

@@ -184,24 +184,29 @@ has_count(Py_ssize_t count, Py_ssize_t least, Py_ssize_t most)
     return 0;
 }
 
-/* An entry of a VALUE that is this function's now. */
+/* A named tuple of three, which are this function's now; any of them may be NULL. */
+static PyObject *
+as_triple(PyTypeObject *type, PyObject *first, PyObject *second, PyObject *third)
+{
+    PyObject *made = first && second && third ? type->tp_alloc(type, 3) : NULL;
+    PyObject *items[] = {first, second, third};
+    for (int each = 0; each < 3; each++)
+        if (made)
+            PyTuple_SET_ITEM(made, each, items[each]);
+        else
+            Py_XDECREF(items[each]);
+#if PY_VERSION_HEX >= 0x030E0000
+    if (made)
+        ((PyTupleObject *)made)->ob_hash = -1; /* tp_alloc leaves 0, which is a hash. */
+#endif
+    return made;
+}
+
 static PyObject *
 as_entry(const segment *self, const found *from, PyObject *value)
 {
-    PyObject *entry = self->entry->tp_alloc(self->entry, 3);
-    if (!entry) {
-        Py_DECREF(value);
-        return NULL;
-    }
-#if PY_VERSION_HEX >= 0x030E0000
-    ((PyTupleObject *)entry)->ob_hash = -1; /* tp_alloc leaves 0, which is a hash. */
-#endif
-    PyTuple_SET_ITEM(entry, 0, value);
-    PyTuple_SET_ITEM(entry, 1, PyLong_FromUnsignedLongLong(from->version));
-    PyTuple_SET_ITEM(entry, 2, PyFloat_FromDouble(from->expires));
-    if (!PyTuple_GET_ITEM(entry, 1) || !PyTuple_GET_ITEM(entry, 2))
-        Py_CLEAR(entry);
-    return entry;
+    return as_triple(self->entry, value, PyLong_FromUnsignedLongLong(from->version),
+                     PyFloat_FromDouble(from->expires));
 }
 
 /* --- operations ----------------------------------------------------------------- */
@@ -316,24 +321,6 @@ segment_change(segment *self, const request *of)
     return version;
 }
 
-/* Have what a write touches come from memory while the kernel gives the lock. A prefetch
- * never faults, wherever a word of the store points. */
-static void
-segment_prefetch(const segment *self, uint64_t hashed)
-{
-    const entries *in = &self->entries;
-    size_t first = hashed % in->sets * WAYS;
-    __builtin_prefetch(in->prints + first, 1);
-    __builtin_prefetch(in->offsets + first, 1);
-    __builtin_prefetch(in->uses + first, 1);
-    for (int64_t way = 0; way < LEASE_WAYS; way++)
-        __builtin_prefetch(row_at(&self->leases, leases_first(hashed) + way) + ROW_KEY);
-    uint64_t size = load(in->words + SMALL + SIZE), head = load(in->words + SMALL + HEAD);
-    uintptr_t at = (uintptr_t)in->units + UNIT + (size ? head % size : 0);
-    for (uintptr_t line = 0; line < 4; line++)
-        __builtin_prefetch((const void *)(at + 64 * line), 1);
-}
-
 /* (key, hashed, value, expires, now, wall_ns, expected=ANY) -> version or code */
 static PyObject *
 segment_write(PyObject *object, PyObject *const *given, Py_ssize_t count)
@@ -346,7 +333,6 @@ segment_write(PyObject *object, PyObject *const *given, Py_ssize_t count)
         !as_time(given[4], &of.now) || !as_word(given[5], &of.wall) ||
         (count > 6 && !as_word(given[6], &expected)))
         return NULL;
-    segment_prefetch(self, of.hashed);
     if (!segment_enter(self))
         return PyLong_FromLong(BUSY);
     if (self->entries.floors[of.hashed >> PARTITION_SHIFT] >= LEAVING)
@@ -430,26 +416,6 @@ segment_write_many(PyObject *object, PyObject *const *given, Py_ssize_t count)
     return done ? segment_left(self, (uint64_t)at) : PyLong_FromSsize_t(at);
 }
 
-static PyObject *
-as_lease(const segment *self, int64_t row, uint64_t token, uint64_t born)
-{
-    PyObject *lease = self->lease->tp_alloc(self->lease, 3);
-    if (!lease)
-        return NULL;
-#if PY_VERSION_HEX >= 0x030E0000
-    ((PyTupleObject *)lease)->ob_hash = -1;
-#endif
-    PyTuple_SET_ITEM(lease, 0, PyLong_FromLongLong(row));
-    PyTuple_SET_ITEM(lease, 1, PyLong_FromUnsignedLongLong(token));
-    PyTuple_SET_ITEM(lease, 2, PyLong_FromUnsignedLongLong(born));
-    for (int each = 0; each < 3; each++)
-        if (!PyTuple_GET_ITEM(lease, each)) {
-            Py_DECREF(lease);
-            return NULL;
-        }
-    return lease;
-}
-
 static uint64_t
 sum_of(const uint64_t *tags, Py_ssize_t tagged)
 {
@@ -531,23 +497,11 @@ segment_take(PyObject *object, PyObject *const *given, Py_ssize_t count)
     if (self->entries.floors[partition] >= LEAVING)
         return segment_left(self, AWAY);
     enum look look = segment_look_up(self, &of, 0, &to, &value);
-    if (look == LOOK_ERROR) {
-        PyObject *type, *error, *trace;
-        PyErr_Fetch(&type, &error, &trace);
-        segment_leave(self);
-        PyErr_Restore(type, error, trace);
-        return NULL;
+    if (look == LOOK_ERROR || (look == LOOK_FOUND && to.version > newer)) {
+        segment_unlock(self); /* No lease has ended, so nobody is to be woken. */
+        return value ? as_entry(self, &to, value) : NULL;
     }
-    if (look == LOOK_FOUND) {
-        if (to.version > newer) {
-            if (segment_leave(self) < 0) {
-                Py_DECREF(value);
-                return NULL;
-            }
-            return as_entry(self, &to, value);
-        }
-        Py_DECREF(value);
-    }
+    Py_XDECREF(value);
     leases *all = &self->leases;
     uint64_t now = (uint64_t)(of.now * 1e9), token, born = 0;
     int64_t row = leases_find(all, of.hashed);
@@ -564,7 +518,10 @@ segment_take(PyObject *object, PyObject *const *given, Py_ssize_t count)
                         : segment_begin(self, row, &of, until, holder, born,
                                         sum_of(tags, tagged));
     }
-    return segment_leave(self) < 0 ? NULL : as_lease(self, row, token, born);
+    if (segment_leave(self) < 0)
+        return NULL;
+    return as_triple(self->lease, PyLong_FromLongLong(row),
+                     PyLong_FromUnsignedLongLong(token), PyLong_FromUnsignedLongLong(born));
 }
 
 static uint64_t
