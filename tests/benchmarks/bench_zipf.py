@@ -1,25 +1,26 @@
 """Four processes that read and write the same keys, as workers of one application do.
 
     python tests/benchmarks/bench_zipf.py [--seconds S] [--keys N] [--quick] [--json]
+        [--cold]
 
 Each process draws keys from Zipf 0.99 and reads 99 % or 95 % of the time; the rest are
 writes of 200 bytes. All goes through plain `get` and `set`, as the other systems offer
 them: redis-py and pymemcache to one server each, on loopback. meshcache has near
-caches of 1 % of the keys. Everything is stored before the clock starts; with `--cold`
-nothing is, and each process does 20,000 operations: what it misses it stores.
+caches of 1 % of the keys. Everything is stored before the clock starts. With `--cold`
+each round begins with nothing, and a process stores what it misses. Two times are taken
+then: of its first 20,000 operations, and of the four seconds after them.
 
 The systems take turns, a slice of each, round after round, and a slice runs in all
 four processes at once: all cores are in use, servers included, so nothing is pinned.
 The ratio is meshcache's operations a second by the other's within a round: the median
-of those, and the lowest and highest. Bars: 15 and 8 times (redis-py, pymemcache) at
-99 % reads, 6 and 4 times at 95 %.
+of those, and the lowest and highest. Bars when cold: 20 and 10 times (redis-py,
+pymemcache) at 99 % reads, 12 and 6 times at 95 %.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
-import os
 import sys
 import tempfile
 from bisect import bisect
@@ -27,6 +28,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from itertools import accumulate
+from math import inf
 from random import Random
 from statistics import median
 from time import perf_counter
@@ -59,8 +61,15 @@ DRAWN = 200_000
 QUICK_DRAWN = 20_000
 CLOCK_EVERY = 32
 COLD = 20_000
+COLD_SECONDS = 4.0 * ROUNDS
+# More than a process gets through: the second time round nothing would be missing.
+COLD_DRAWN = 2_500_000
 BYTES_PER_KEY = 500
 LEAST_BYTES = 32 << 20
+
+Rows = dict[str, dict[str, float]]
+Rounds = dict[str, list[list[dict[str, float]]]]
+"""By system: of each round, what each process has told."""
 
 
 # --- a worker ----------------------------------------------------------------
@@ -74,7 +83,7 @@ class Client:
         self.set: dict[str, Callable[[str, bytes], Any]] = {}
         self.many: dict[str, Callable[[dict[str, bytes]], Any]] = {}
         self.wipe: dict[str, Callable[[], Any]] = {}
-        self.misses = 0
+        self.at = 0
         self.drawn: list[str] = []
         self.number = 0
         self.node = meshcache.Node().__enter__()
@@ -124,45 +133,32 @@ class Client:
             self.many[system]({f"key:{number}": VALUE for number in some})
         return len(mine)
 
-    def run(self, system: str, reads: float, seconds: float) -> dict[str, float]:
-        get, put, keys = self.get[system], self.set[system], self.drawn
-        rng = Random(os.urandom(8))
-        writes = [rng.random() >= reads for _ in range(len(keys))]
-        at = rng.randrange(len(keys))
-        done = misses = 0
-        start = now = perf_counter()
-        end = start + seconds
-        while now < end:
-            for _ in range(CLOCK_EVERY):
-                if writes[at]:
-                    put(keys[at], VALUE)
-                elif get(keys[at]) is None:
-                    misses += 1
-                at = at + 1 if at + 1 < len(keys) else 0
-            done += CLOCK_EVERY
-            now = perf_counter()
-        return {"rate": done / (now - start), "missed": misses / done}
-
-    def clear(self, system: str) -> bool:
-        """Forget everything that a system has."""
-        self.wipe[system]()
+    def begin(self, system: str, *, cold: bool) -> bool:
+        """Go on from anywhere among the keys that were drawn."""
+        self.at = Random().randrange(len(self.drawn))
+        if cold and not self.number:
+            self.wipe[system]()
         return True
 
-    def cold(self, system: str, reads: float, operations: int) -> dict[str, float]:
-        """Go through so many operations, and store what is missing, as users do."""
+    def run(
+        self, system: str, reads: float, seconds: float = inf, operations: float = inf
+    ) -> dict[str, float]:
+        """Read and write until either is over; store what is missing, as users do."""
         get, put, keys = self.get[system], self.set[system], self.drawn
-        rng = Random(os.urandom(8))
-        at, misses, start = rng.randrange(len(keys)), 0, perf_counter()
-        for _ in range(operations):
-            key = keys[at]
-            if rng.random() >= reads:
-                put(key, VALUE)
-            elif get(key) is None:
-                misses += 1
-                put(key, VALUE)
-            at = at + 1 if at + 1 < len(keys) else 0
-        took = perf_counter() - start
-        return {"rate": operations / took, "missed": misses / operations}
+        chance, done, misses = Random().random, 0, 0
+        start = now = perf_counter()
+        while now < start + seconds and done < operations:
+            some = keys[self.at : self.at + CLOCK_EVERY]
+            for key in some:
+                if chance() >= reads:
+                    put(key, VALUE)
+                elif get(key) is None:
+                    misses += 1
+                    put(key, VALUE)
+            done += len(some)
+            self.at = (self.at + len(some)) % len(keys)
+            now = perf_counter()
+        return {"rate": done / (now - start), "missed": misses / done}
 
 
 # --- the rounds --------------------------------------------------------------
@@ -193,30 +189,38 @@ def compete(
     slice_: float,
     *,
     cold: bool,
-) -> dict[str, dict[str, float]]:
-    rates: dict[str, list[float]] = {name: [] for name in systems}
-    missed: dict[str, list[float]] = {name: [] for name in systems}
-    turn = {"do": "run", "reads": reads, "seconds": slice_}
+) -> dict[str, Rows]:
+    """Return a series, or two when cold, by their names."""
+    name = f"{reads:.0%} reads"
+    turns: dict[str, dict[str, float]] = {name: {"seconds": slice_}}
     if cold:
-        turn = {"do": "cold", "reads": reads, "operations": COLD}
+        turns = {f"{name}, the first operations": {"operations": COLD}} | turns
     else:
         for system in systems:
             ask_all(workers, do="run", system=system, reads=reads, seconds=slice_ / 2)
+    done: dict[str, Rounds] = {turn: {each: [] for each in systems} for turn in turns}
     for number in range(rounds):
         at = number % len(systems)
         for system in systems[at:] + systems[:at]:
-            if cold:
-                workers[0].ask(do="clear", system=system)
-            done = ask_all(workers, system=system, **turn)
-            rates[system].append(sum(each["rate"] for each in done))
-            missed[system].append(sum(each["missed"] for each in done) / len(done))
+            ask_all(workers, do="begin", system=system, cold=cold)
+            for turn, until in turns.items():
+                told = ask_all(workers, do="run", system=system, reads=reads, **until)
+                done[turn][system].append(told)
+    return {turn: rows_of(done[turn]) for turn in turns}
+
+
+def rows_of(done: Rounds) -> Rows:
+    rates = {
+        system: [sum(each["rate"] for each in told) for told in rounds]
+        for system, rounds in done.items()
+    }
     rows = {}
-    for system in systems:
+    for system, rounds in done.items():
         pairs = zip(rates["meshcache"], rates[system], strict=True)
         ratios = [ours / theirs for ours, theirs in pairs]
         rows[system] = {
             "per second": median(rates[system]),
-            "missed": median(missed[system]),
+            "missed": median(each["missed"] for told in rounds for each in told),
             "ratio": median(ratios),
             "ratio_low": min(ratios),
             "ratio_high": max(ratios),
@@ -246,12 +250,10 @@ def run(
             worker.hear()
         for system in () if cold else systems:
             ask_all(workers, do="load", system=system, keys=keys)
-        series = {
-            f"{reads:.0%} reads": compete(
-                workers, list(systems), reads, rounds, seconds / rounds, cold=cold
-            )
-            for reads in READS
-        }
+        series: dict[str, Rows] = {}
+        for reads in READS:
+            turn = reads, rounds, seconds / rounds
+            series |= compete(workers, list(systems), *turn, cold=cold)
     return {"keys": keys, "rounds": rounds, "series": series, "skipped": skipped}
 
 
@@ -273,7 +275,7 @@ def show(result: dict[str, Any]) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--keys", type=int, default=KEYS)
-    parser.add_argument("--seconds", type=float, default=SECONDS, help="for a system")
+    parser.add_argument("--seconds", type=float, help="for a system")
     parser.add_argument("--quick", action="store_true", help=f"{QUICK_KEYS} keys")
     parser.add_argument("--cold", action="store_true", help="begin with nothing")
     parser.add_argument("--json", action="store_true")
@@ -285,7 +287,8 @@ def main() -> None:
     if asked.quick:
         result = run(QUICK_KEYS, QUICK_SECONDS, QUICK_DRAWN, cold=asked.cold)
     else:
-        result = run(asked.keys, asked.seconds, DRAWN, cold=asked.cold)
+        seconds, drawn = (COLD_SECONDS, COLD_DRAWN) if asked.cold else (SECONDS, DRAWN)
+        result = run(asked.keys, asked.seconds or seconds, drawn, cold=asked.cold)
     print(json.dumps(result, indent=2)) if asked.json else show(result)
 
 
