@@ -23,7 +23,6 @@ from meshcache.hashing import partition_of
 from meshcache.model import Member, home_of
 from meshcache.placement.table import NOBODY, Table
 from meshcache.store.changes import Clock
-from meshcache.store.generations import Stamp
 from meshcache.store.layout import LEAVING_BIT
 from meshcache.store.partitions import State, state_of
 from meshcache.store.store import Pauses, Store, Stuck
@@ -247,10 +246,6 @@ class Core:
         """
         floors = self.store.shared.floors
         self.store.renew([p for p in partitions if floors[p] >= LEAVING_BIT])
-
-    def stamp(self, hashed: int) -> Stamp:
-        """Return the stamp of this moment, to be taken before a value is asked for."""
-        return self.store.stamp(hashed)
 
     # --- times -------------------------------------------------------------------
 

@@ -168,7 +168,7 @@ def take_here(
     newer_than, me = op.newer_than, store.me
     try:
         found = yield from store.take(
-            hashed, op.key, hashed, now, time_ns(), until, me, newer_than, op.tags, port
+            op.key, hashed, now, time_ns(), until, me, newer_than, op.tags, port
         )
     except Stuck:
         return ALONE
@@ -246,7 +246,7 @@ class Lease:
             parcel = None if fell else pack(VALUE, key, stored)
             try:
                 code = yield from store.finish(
-                    hashed, lease, key, hashed, stored, expires, now, time_ns(), parcel
+                    lease, key, hashed, stored, expires, now, time_ns(), parcel
                 )
             except Stuck:
                 self._end(None if fell else stored, ttl_ms, parcel)

@@ -255,15 +255,15 @@ class Store:
             self.tell_watchers()
         return outcomes
 
-    def take(self, hashed: int, *arguments: Any) -> Pauses[Entry | Lease | int]:
+    def take(self, key: bytes, hashed: int, *terms: Any) -> Pauses[Entry | Lease | int]:
         """Return an entry or a lease; see `store.segment.Segment.take`.
 
         Raises:
             Stuck: no lease can be had.
         """
-        return self._do(hashed, "take", arguments)
+        return self._do(hashed, "take", (key, hashed, *terms))
 
-    def finish(self, hashed: int, *arguments: Any) -> Pauses[int]:
+    def finish(self, lease: Lease, key: bytes, hashed: int, *end: Any) -> Pauses[int]:
         """End a lease; see `store.segment.Segment.finish`.
 
         Raises:
@@ -271,10 +271,10 @@ class Store:
         """
         partition = hashed >> PARTITION_SHIFT
         generation = self.shared.generations[partition]
-        code: int = yield from self._do(hashed, "finish", arguments)
+        code: int = yield from self._do(hashed, "finish", (lease, key, hashed, *end))
         if code == Code.TOO_LARGE:
             # There is no memory for it. Nobody is to wait for what does not come.
-            bare = *arguments[:3], None, 0.0, *arguments[5:7], None
+            bare = lease, key, hashed, None, 0.0, *end[2:4], None
             yield from self._do(hashed, "finish", bare)
         # Where nothing was stored before, nobody has anything near; but maybe a copy.
         moved = self.shared.generations[partition] != generation

@@ -269,7 +269,7 @@ class World:
                 now = self._now(seat)
                 wall = self._clock(seat).wall_ns
                 asked = key, hashed, now, wall, now + 30, store.me
-                found = yield from store.take(hashed, *asked)
+                found = yield from store.take(*asked)
             if isinstance(found, Entry | Got):
                 return bytes(found.value)
             if isinstance(found, Lease) and not found.born:
@@ -285,7 +285,7 @@ class World:
         if isinstance(found, Lease):
             clock = self._clock(seat)
             done = found, key, hashed, value, NEVER, *clock, None
-            yield from store.finish(hashed, *done)
+            yield from store.finish(*done)
             self._wake()
         elif isinstance(found, Granted) and found.lease is not None:
             at = found.store, found.lease, key, hashed

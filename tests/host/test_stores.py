@@ -253,12 +253,12 @@ def test_a_load_ends_though_there_is_no_memory_for_what_it_brings(
 
     def take():
         asked = key, hashed, now, time_ns(), now + 60, place.store.me
-        return done(place.store.take(hashed, *asked, 0, (), 0))
+        return done(place.store.take(*asked, 0, (), 0))
 
     lease = take()
     assert not take().born
     brought = lease, key, hashed, value, NEVER, now, time_ns(), b"!why"
-    done(place.store.finish(hashed, *brought))
+    done(place.store.finish(*brought))
 
     assert take().born
     place.leave()
@@ -310,8 +310,8 @@ def test_a_load_wakes_nodes_with_readers_where_it_takes_the_place_of_a_value(
         place.store.watch(0, port.number)
         now, wall = monotonic(), time_ns()
         asked = key, hashed, now, wall, now + 60, place.store.me, version, (), 0
-        brought = done(place.store.take(hashed, *asked)), key, hashed, b"new", NEVER
-        assert version < done(place.store.finish(hashed, *brought, now, wall, None))
+        brought = done(place.store.take(*asked)), key, hashed, b"new", NEVER
+        assert version < done(place.store.finish(*brought, now, wall, None))
         woken, _, _ = select.select([port.socket], [], [], 0)
     place.leave()
 

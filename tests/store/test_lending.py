@@ -28,7 +28,7 @@ def take(store, key):
     hashed, now = key_hash(key), monotonic()
     asked = key, hashed, now, time_ns(), now + 60, store.me
     with pytest.raises(StopIteration) as taken:
-        next(store.take(hashed, *asked))
+        next(store.take(*asked))
     return hashed, taken.value.value
 
 
@@ -54,7 +54,7 @@ def test_what_is_over_is_lent_to_nobody(store):
     hashed, lease = take(store, KEYS[0])
     lend(store, hashed, lease, ONE, b"route", 1)
     ended = lease, KEYS[0], hashed, None, 0.0, monotonic(), time_ns(), None
-    assert [] == list(store.finish(hashed, *ended))
+    assert [] == list(store.finish(*ended))
 
     assert set() == tokens(lent_to(store, ONE))
     take(store, KEYS[0])

@@ -84,7 +84,7 @@ class _Search(Scatter[bytes, tuple[Got, ...]]):
         self, item: bytes, hashed: int, done: Callable[[tuple[Got, ...]], None]
     ) -> None:
         core = self.core
-        stamp = core.stamp(hashed)
+        stamp = core.store.stamp(hashed)
         entry = core.store.get(item, hashed, core.now)
         if entry is None:
             done(())

@@ -143,7 +143,7 @@ class _Asking:
             self._again(but)
             return
         peer.follow(core.now)
-        self._stamp = core.stamp(op.hashed)
+        self._stamp = core.store.stamp(op.hashed)
         message = Load(
             0,
             peer.member.epoch,

@@ -133,18 +133,8 @@ class LoadServer:
         def refuse() -> None:
             core.reply(request.route, Refused(message.rid, Reason.OVERLOADED))
 
-        steps = core.store.take(
-            hashed,
-            message.key,
-            hashed,
-            core.now,
-            core.wall_ns,
-            request.deadline,
-            core.store.me,
-            message.newer_than,
-            message.tags,
-            self.port,
-        )
+        terms = request.deadline, core.store.me, message.newer_than, message.tags
+        steps = core.store.take(message.key, hashed, *core.clock, *terms, self.port)
         core.run(steps, lambda found: self._taken(request, found), refuse)
 
     def _taken(self, request: _Request, found: Entry | Lease | int) -> None:
@@ -302,7 +292,7 @@ class LoadServer:
 
         def end(_now: float) -> None:
             clock, load = core.clock, (lease, key, hashed, value, expires)
-            steps = core.store.finish(hashed, *load, *clock, parcel)
+            steps = core.store.finish(*load, *clock, parcel)
             core.run(steps, lambda _code: self.look(), rest)
 
         def rest() -> None:

@@ -210,7 +210,7 @@ class Answers:
             times = now, self._wall_ns(now), now + seconds
             who = store.me, newer_than, tags
             if store.holds(hashed):
-                found = _at_once(store.take(hashed, key, hashed, *times, *who))
+                found = _at_once(store.take(key, hashed, *times, *who))
             else:
                 # What has come already will do. The engine knows where the rest is.
                 found = store.get(key, hashed, now)
@@ -242,7 +242,7 @@ class Answers:
             return
         times = now + seconds if seconds else 0.0, now, self._wall_ns(now)
         parcel = pack(VALUE, key, value)
-        steps = core.store.finish(hashed, lease, key, hashed, value, *times, parcel)
+        steps = core.store.finish(lease, key, hashed, value, *times, parcel)
         if _at_once(steps) is not None:
             yield HIT, b"", 0, 0, NEVER
 
