@@ -43,24 +43,25 @@ class Counting:
     counted.
     """
 
-    __slots__ = ("_ours", "inner", "name")
+    __slots__ = ("_ours", "_raw", "inner", "name")
 
     def __init__(self, inner: Codec) -> None:
         self.inner: Final = inner
         self.name: Final = inner.name
         self._ours = isinstance(inner, JsonCodec | BytesCodec)
+        self._raw = isinstance(inner, BytesCodec)
 
     def encode(self, value: object) -> bytes:
         """Return the bytes of *value*; see `Codec`."""
         if self._ours and type(value) is int:
             return _MARK + NUMBERS.encode(value)
-        data = self.inner.encode(value)
+        data = value if self._raw and type(value) is bytes else self.inner.encode(value)
         return _MARK + data if data[:1] == _MARK else data
 
     def decode(self, data: bytes) -> object:
         """Return the value whose bytes are *data*; see `Codec`."""
         if data[:1] != _MARK:
-            return self.inner.decode(data)
+            return data if self._raw else self.inner.decode(data)
         # Behind the mark is a counter, or what another codec happens to begin so.
         rest = data[1:]
         return (self.inner if rest.startswith(_MARK) else NUMBERS).decode(rest)

@@ -20,7 +20,7 @@ from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Final, final
 
 from meshcache.clock import monotonic
-from meshcache.codec.keys import decode_key, encode_key, full_key
+from meshcache.codec.keys import decode_key, encode_key
 from meshcache.codec.messages import Item, LoaderName, Verb
 from meshcache.engine.ops import LoadKey
 from meshcache.errors import KeyRefused, SerializationError
@@ -65,10 +65,10 @@ _IS_PLAIN: Final = (
 )
 
 
-# The near hit of a memoized function, written out in the signature of the function
+# The hits of a memoized function, written out in the signature of the function
 # itself: so the interpreter names the arguments and applies defaults, which it does
-# faster than `*args` are looked through. The budget is in tests/benchmarks. It takes
-# no lock and allocates nothing, with several arguments a tuple.
+# faster than `*args` are looked through. The budget is in tests/benchmarks. A near hit
+# takes no lock and allocates nothing, with several arguments a tuple.
 _NEAR: Final = """\
     {told}if {plain}:
         _mesh_entry = _mesh_region.entries.get({near_key})
@@ -81,6 +81,12 @@ _NEAR: Final = """\
                 _mesh_entry.visited += 1
             _mesh_hit()
             return {value}
+        if (_mesh_runtime := _mesh_region.runtime) is not None:
+            _mesh_value = _mesh_read_host(
+                _mesh_region, _mesh_runtime, {near_key}, ({bound}), _mesh_now()
+            )
+            if _mesh_value is not _mesh_absent and _mesh_value is not _mesh_missing:
+                return _mesh_value
 """
 
 
@@ -160,10 +166,7 @@ class Memo:
             value = near_value(region, runtime, near_key)
             if value is not MISSING:
                 return value
-            full, hashed = region.checked_key(runtime, region.prefix + near_key)
-        else:
-            full, hashed = full_key(region.prefix, bound)
-        value = read_host(region, runtime, near_key, full, hashed, monotonic())
+        value = read_host(region, runtime, near_key, bound, monotonic())
         return MISSING if value is ABSENT else value
 
     def _keys(self, args: Bound, kwargs: dict[str, Any]) -> tuple[object, bytes, Bound]:
@@ -410,6 +413,9 @@ def _wrapper(memo: Memo) -> Callable[..., Any]:
         "str": str,
         "region": memo.region,
         "now": monotonic,
+        "read_host": read_host,
+        "absent": ABSENT,
+        "missing": MISSING,
         "visited_max": VISITED_MAX,
         "hit": memo.region.counters.near,
         "decode": memo.region.codec.decode,
@@ -430,6 +436,7 @@ def _near(memo: Memo) -> str:
         parts = f"_mesh_type_of({parts[0]})", *plain
     return _NEAR.format(
         told=told,
+        bound=memo.binder.bound,
         plain=" and ".join(_IS_PLAIN.format(name=name) for name in plain) or "True",
         near_key=parts[0] if len(parts) == 1 else f"({', '.join(parts)})",
         value=f"_mesh_decode({value})" if memo.region.copy else value,

@@ -35,6 +35,7 @@ __all__ = [
     "differing",
     "encoder",
     "find",
+    "find_one",
     "held_by",
     "keys",
     "members",
@@ -49,7 +50,7 @@ __all__ = [
 REFUSALS: Final = frozenset({"0", "no", "false", "off"})
 """What `MESHCACHE_NATIVE` is to be for no."""
 
-_INTERFACE: Final = 12
+_INTERFACE: Final = 13
 
 _compiled: Any = None
 if os.environ.get("MESHCACHE_NATIVE", "").strip().lower() not in REFUSALS:
@@ -91,7 +92,8 @@ keys: Final = _twin("keys")
 """Makes the full keys of what `encoder` encodes."""
 
 find: Final = _twin("find")
-"""Looks for many such keys in compiled segments: `operations.lookups.find`."""
+find_one: Final = _twin("find_one")
+"""Look for such keys in compiled segments: those of `operations.lookups`."""
 
 answer: Final = _twin("answer")
 """Answers one that reads, from compiled segments: `engine.requests.reads.read`."""

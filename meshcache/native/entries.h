@@ -43,7 +43,7 @@ enum {
     OFFSETS_AT = ROWS_AT + 8 * ROWS * ROW_WORDS,
 };
 enum { SHARED_ID = 1, SHARED_VOID = 5, SHARED_CLEARED = 6, SHARED_TAGGED = 9 };
-enum { SHARED_WATCHED = 13, SHARED_COPIER = 16, SHARED_ASKED = 27 };
+enum { SHARED_TAG_MOVES = 10, SHARED_WATCHED = 13, SHARED_COPIER = 16, SHARED_ASKED = 27 };
 enum {
     WORD_SETS = 1,
     WORD_SMALL = 2,
@@ -735,6 +735,8 @@ entries_look(const entries *self, const uint8_t *key, size_t length, uint64_t ha
         if (__atomic_load_n(self->prints + slot, __ATOMIC_ACQUIRE) != print)
             continue;
         uint32_t offset = __atomic_load_n(self->offsets + slot, __ATOMIC_ACQUIRE);
+        for (uintptr_t line = 64; line <= 256; line += 64) /* A prefetch never faults. */
+            __builtin_prefetch((void *)((uintptr_t)self->units + UNIT * (size_t)offset + line));
         if (!entries_is_key(self, offset, key, length))
             continue;
         enum look look = entries_copy(self, offset, key, length, to);

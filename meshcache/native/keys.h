@@ -177,8 +177,8 @@ key_value(key_writer *writer, PyObject *value, int depth)
     return 0;
 }
 
-/* Write PREFIX and the key in one; 0 without an error: Python knows. `key_end` is next,
- * whatever came of it. */
+/* Write PREFIX and the key, if any, in one; 0 without an error: Python knows. `key_end` is
+ * next, whatever came of it. */
 static int
 key_begin(key_writer *writer, const char *prefix, Py_ssize_t size, PyObject *key)
 {
@@ -188,7 +188,7 @@ key_begin(key_writer *writer, const char *prefix, Py_ssize_t size, PyObject *key
         return 0;
     memcpy(writer->at, prefix, (size_t)size);
     writer->at += size;
-    if (key_value(writer, key, 0) && writer->at - writer->start - size <= KEY_BYTES)
+    if (!key || (key_value(writer, key, 0) && writer->at - writer->start - size <= KEY_BYTES))
         return 1;
     PyErr_Clear();
     return 0;

@@ -17,7 +17,7 @@
 #include "xxh3.h"
 
 /* What native/__init__.py knows how to use: raise both when functions change. */
-#define MESHCACHE_INTERFACE 12
+#define MESHCACHE_INTERFACE 13
 
 /* Of what the compiled file was made; the build gives it. */
 #ifndef MESHCACHE_SOURCE
@@ -41,6 +41,7 @@ MAKER(decode)
 MAKER(encode)
 MAKER(key)
 MAKER(find)
+MAKER(find_one)
 MAKER(answer)
 MAKER(request)
 MAKER(parse)
@@ -69,6 +70,7 @@ static PyMethodDef functions[] = {
     {"encoder", make_encode, METH_O, "Return an encoder of keys (value) -> bytes."},
     {"keys", make_key, METH_O, "Return a maker of full keys (prefix, key) -> pair."},
     {"find", make_find, METH_O, "Return what looks for many keys in a host's store."},
+    {"find_one", make_find_one, METH_O, "Return what looks for one key there."},
     {"answer", make_answer, METH_O, "Return what answers a request that reads."},
     {"request", make_request, METH_O, "Return a maker of requests."},
     {"parse", make_parse, METH_O, "Return what parses an answer."},

@@ -373,22 +373,24 @@ fast_answer(PyObject *self, PyObject *const *given, size_t nargs, PyObject *name
     return answer;
 }
 
+enum { CHEAP = 256, SOONER = 16 };
+
 /* Whether a value is to be kept near, as store/near.py. Without a DOOR none is. */
 static int
-door_admits(const Py_buffer *door, uint64_t hashed)
+door_admits(const Py_buffer *door, uint64_t asked, size_t size)
 {
-    if (!door->obj || door->len < 8)
+    size_t all = (size_t)door->len / 8;
+    if (!all)
         return door->obj != NULL;
-    uint64_t *slot = (uint64_t *)door->buf + hashed % ((size_t)door->len / 8);
-    if (load(slot) == hashed)
+    uint64_t *slot = (uint64_t *)door->buf + asked % (size < CHEAP ? all / SOONER + 1 : all);
+    if (load(slot) == asked)
         return 1;
-    store(slot, hashed);
+    store(slot, asked);
     return 0;
 }
 
-/* What this host knows of a key: the bytes of its value, None, the full key and its hash
- * if others may have it, or True if it is to be kept near. NULL without an error: Python
- * knows. */
+/* What this host knows of a key, as `find_one` in operations/lookups.py. NULL without an
+ * error: Python knows. */
 static PyObject *
 find_one(PyObject *segments, PyObject *prefix, PyObject *key, double now, long long most,
          const Py_buffer *door)
@@ -402,23 +404,44 @@ find_one(PyObject *segments, PyObject *prefix, PyObject *key, double now, long l
                       .now = now};
         of.hashed = key_hash(of.key, of.length);
         segment *in = (segment *)PyTuple_GET_ITEM(segments, of.hashed >> SEGMENT_SHIFT);
-        const uint64_t *floor = in->entries.floors + (of.hashed >> PARTITION_SHIFT);
+        unsigned long long hashed = of.hashed, partition = hashed >> PARTITION_SHIFT;
+        unsigned long long generation = load(in->entries.generations + partition);
+        unsigned long long moves = load(in->entries.shared + SHARED_TAG_MOVES);
+        const uint64_t *floor = in->entries.floors + partition;
         found one;
         /* Of a closed partition nothing is here, so what is cold is left alone. */
         int closed = load(floor) == UINT64_MAX;
-        int kept = !closed && door_admits(door, of.hashed);
-        enum look look = closed || kept ? LOOK_NONE
-                                        : segment_look_up(in, &of, 0, &one, &answer);
-        if (kept)
-            answer = Py_NewRef(Py_True);
-        else if (look == LOOK_NONE)
-            answer = load(floor) & (LEAVING | ARRIVING)
-                         ? Py_BuildValue("(NK)", key_written(&writer),
-                                         (unsigned long long)of.hashed)
+        enum look look = closed ? LOOK_NONE : segment_look_up(in, &of, 0, &one, &answer);
+        if (look == LOOK_NONE)
+            answer = closed || load(floor) & (LEAVING | ARRIVING)
+                         ? Py_BuildValue("(NK)", key_written(&writer), hashed)
                          : Py_NewRef(Py_None);
+        else if (answer && ((one.size && *one.value == ENVELOPE) ||
+                            door_admits(door, hashed ^ generation, one.size)))
+            answer = Py_BuildValue("(NKKK)", as_entry(in, &one, answer), hashed, generation,
+                                   moves);
     }
     key_end(&writer);
     return answer;
+}
+
+/* (segments, shared, prefix, key, now, most, door) -> the same */
+static PyObject *
+fast_find_one(PyObject *self, PyObject *const *given, size_t nargs, PyObject *named)
+{
+    if (PyVectorcall_NARGS(nargs) != 7 || named || !PyBytes_CheckExact(given[2]) ||
+        !are_segments(PyType_GetModuleState(Py_TYPE(self)), given[0]))
+        return fast_otherwise(self, given, nargs, named);
+    double now;
+    uint64_t most;
+    Py_buffer door = {0};
+    if (!as_time(given[4], &now) || !as_word(given[5], &most) ||
+        (given[6] != Py_None && PyObject_GetBuffer(given[6], &door, PyBUF_WRITABLE) < 0))
+        return NULL;
+    PyObject *key = given[3] == Py_None ? NULL : given[3];
+    PyObject *one = find_one(given[0], given[2], key, now, (long long)most, &door);
+    PyBuffer_Release(&door);
+    return one || PyErr_Occurred() ? one : fast_otherwise(self, given, nargs, named);
 }
 
 /* Put a key and what this host KNOWS of it where it belongs; 0 if there was an error. */
@@ -428,10 +451,9 @@ find_sort(PyObject *key, PyObject *knows, PyObject *decode, PyObject *values, Py
 {
     if (knows == Py_None)
         return 1;
-    if (PyTuple_CheckExact(knows))
+    if (PyTuple_CheckExact(knows) && PyTuple_GET_SIZE(knows) == 2)
         return !PyList_Append(names, key) && !PyList_Append(elsewhere, knows);
-    if (PyBytes_CheckExact(knows) &&
-        !(PyBytes_GET_SIZE(knows) && (uint8_t)*PyBytes_AS_STRING(knows) == ENVELOPE)) {
+    if (PyBytes_CheckExact(knows)) {
         PyObject *value = PyObject_CallOneArg(decode, knows);
         int put = value && !PyDict_SetItem(values, key, value);
         Py_XDECREF(value);
@@ -444,7 +466,7 @@ find_sort(PyObject *key, PyObject *knows, PyObject *decode, PyObject *values, Py
     return !PyList_Append(rest, key);
 }
 
-/* (values, segments, shared, prefix, keys, now, most, near, decode)
+/* (values, segments, shared, prefix, keys, now, most, door, decode)
  * -> ([key, ...], [(full key, hash), ...], [key, ...], count), as operations/lookups.py */
 static PyObject *
 fast_find(PyObject *self, PyObject *const *given, size_t nargs, PyObject *named)
@@ -455,13 +477,8 @@ fast_find(PyObject *self, PyObject *const *given, size_t nargs, PyObject *named)
         !PyList_CheckExact(given[4]))
         return fast_otherwise(self, given, nargs, named);
     Py_buffer door = {0};
-    if (given[7] != Py_None) {
-        PyObject *array = PyObject_GetAttrString(given[7], "door");
-        int got = array ? PyObject_GetBuffer(array, &door, PyBUF_WRITABLE) : -1;
-        Py_XDECREF(array);
-        if (got < 0)
-            return NULL;
-    }
+    if (given[7] != Py_None && PyObject_GetBuffer(given[7], &door, PyBUF_WRITABLE) < 0)
+        return NULL;
     double now = PyFloat_AsDouble(given[5]);
     long long most = PyLong_AsLongLong(given[6]);
     PyObject *names = PyList_New(0), *elsewhere = PyList_New(0), *rest = PyList_New(0);

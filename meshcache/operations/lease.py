@@ -45,6 +45,7 @@ from meshcache.operations.steps import Answer, Await, Steps
 from meshcache.runtime.failures import failure_of
 from meshcache.runtime.runtime import Runtime
 from meshcache.runtime.tickets import SyncTicket, Ticket
+from meshcache.store.near import admits
 from meshcache.store.record import Entry
 from meshcache.store.segment import UNSHARED, Code
 from meshcache.store.store import Stuck
@@ -220,7 +221,7 @@ class Lease:
         """Give what was loaded in *cost* seconds to all who wait, and to the store.
 
         It bears the tags that its loader has *told*, too. What this host has stored is
-        kept near if a read from there would be (`Near.admits`).
+        kept near if a read from there would be (`admits`).
         What cannot be stored is the caller's all the same, and each that waits loads.
 
         Raises:
@@ -253,8 +254,9 @@ class Lease:
                 code = Code.NOTHING
             if code == Code.NOTHING:
                 stamp = None  # Another value may be there by now.
-            elif code >= Code.VERSION and region.near_seconds:
-                stamp = stamp if runtime.near.admits(hashed) else None
+            elif code >= Code.VERSION and stamp and region.near_seconds:
+                worth = admits(runtime.near.door, hashed, stamp.generation, len(stored))
+                stamp = stamp if worth else None
         elif lease is not None:
             seconds = max(0.0, expires - now)
             if not (yield from fill_remote(runtime, granted, key, stored, seconds)):

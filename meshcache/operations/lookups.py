@@ -1,4 +1,4 @@
-"""What reading many keys takes for each, in one call where that is compiled."""
+"""What reading takes for each key, in one call where that is compiled."""
 
 from __future__ import annotations
 
@@ -8,23 +8,70 @@ from typing import Any, TypeAlias
 
 from meshcache import native
 from meshcache.codec.envelope import MARK
-from meshcache.codec.keys import full_key
+from meshcache.codec.keys import encode_key, full_key
 from meshcache.codec.requests import HIT, Item
 from meshcache.errors import SerializationError
-from meshcache.hashing import PARTITION_SHIFT
+from meshcache.hashing import PARTITION_SHIFT, key_hash
 from meshcache.operations.region import too_long
-from meshcache.store.layout import CLOSED, INCOMPLETE, SEGMENT_SHIFT
-from meshcache.store.near import Near
+from meshcache.store.layout import INCOMPLETE, SEGMENT_SHIFT
+from meshcache.store.near import admits
+from meshcache.store.record import Entry
 from meshcache.store.segment import Segment
 from meshcache.store.shared import Shared
 
-__all__ = ["Keys", "Shares", "find", "share", "take"]
+__all__ = ["Keys", "Shares", "Stamped", "find", "find_one", "share", "take"]
 
 Keys: TypeAlias = Sequence[tuple[bytes, int]]
 """Full keys with their hashes."""
 
+Stamped: TypeAlias = tuple[Entry, int, int, int]
+"""An entry, its key's hash, and the generation and `Tags.moves` before it was read."""
+
 Shares: TypeAlias = dict[bytes, tuple[list[int], list[bytes]]]
 """For each host the indexes of its keys, and these."""
+
+
+@native.find_one
+def find_one(  # noqa: PLR0917 - as the compiled one
+    segments: tuple[Segment, ...],
+    shared: Shared,
+    prefix: bytes,
+    key: object,
+    now: float,
+    most: int,
+    door: array[int] | None,
+) -> bytes | tuple[bytes, int] | Stamped | None:
+    """Return what this host's store knows of a key.
+
+    Args:
+        segments: of the store, all of them.
+        shared: what they share.
+        prefix: of the keys of one region.
+        key: as the application has it; None if *prefix* is the full key.
+        now: monotonic seconds.
+        most: the greatest length of a full key.
+        door: that of the near cache; None if nothing is kept.
+
+    Returns:
+        the bytes of its value, or None for a miss. If another host may have it, the
+        full key and its hash. `Stamped` if it has an envelope or is to be kept near.
+
+    Raises:
+        KeyRefused: it has no stable encoding.
+        ValueTooLarge: it is too long.
+    """
+    full, hashed = (prefix, key_hash(prefix)) if key is None else full_key(prefix, key)
+    if len(full) > most:
+        raise too_long(full, most)
+    partition = hashed >> PARTITION_SHIFT
+    generation, moves = shared.generations[partition], shared.tags.moves
+    entry = segments[hashed >> SEGMENT_SHIFT].get(full, hashed, now)
+    if entry is None:
+        return (full, hashed) if shared.floors[partition] & INCOMPLETE else None
+    asked = hashed, generation, len(entry.value)
+    if entry.value[:1] == MARK or (door is not None and admits(door, *asked)):
+        return entry, hashed, generation, moves
+    return entry.value
 
 
 @native.find
@@ -36,55 +83,33 @@ def find(  # noqa: PLR0913, PLR0917 - as the compiled one
     keys: list[object],
     now: float,
     most: int,
-    near: Near | None,
+    door: array[int] | None,
     decode: Callable[[bytes], object],
 ) -> tuple[list[object], list[tuple[bytes, int]], list[object], int]:
-    """Put into *values* what this host has stored of *keys*.
-
-    Args:
-        values: by key.
-        segments: of the store, all of them.
-        shared: what they share.
-        prefix: of the keys of one region.
-        keys: as the application has them.
-        now: monotonic seconds.
-        most: the greatest length of a full key.
-        near: where values are kept that it admits; None for nowhere.
-        decode: the codec's.
+    """Put into *values* what this host has stored of *keys*, decoded; see `find_one`.
 
     Returns:
         the keys that other hosts may have; the same, as the cluster knows them, with
         their hashes; those that are to be read alone, as they are worth keeping near
         or take more than decoding; and how many were put into *values*.
-
-    Raises:
-        KeyRefused: one has no stable encoding.
-        ValueTooLarge: one is too long.
     """
     names: list[object] = []
     elsewhere: list[tuple[bytes, int]] = []
     rest: list[object] = []
     count = 0
     for key in keys:
-        full, hashed = full_key(prefix, key)
-        if len(full) > most:
-            raise too_long(full, most)
-        floor = shared.floors[hashed >> PARTITION_SHIFT]
-        if floor != CLOSED and near is not None and near.admits(hashed):
-            rest.append(key)
-            continue
-        entry = segments[hashed >> SEGMENT_SHIFT].get(full, hashed, now)
-        if entry is None:
-            if floor & INCOMPLETE:
+        full = prefix + encode_key(key)
+        match find_one(segments, shared, full, None, now, most, door):
+            case bytes(encoded):
+                try:
+                    values[key] = decode(encoded)
+                    count += 1
+                except SerializationError:
+                    rest.append(key)
+            case (_, hashed):
                 names.append(key)
                 elsewhere.append((full, hashed))
-        elif entry.value[:1] == MARK:
-            rest.append(key)
-        else:
-            try:
-                values[key] = decode(entry.value)
-                count += 1
-            except SerializationError:
+            case tuple():
                 rest.append(key)
     return names, elsewhere, rest, count
 

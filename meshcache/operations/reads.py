@@ -14,25 +14,21 @@ from typing import Any, Final
 from meshcache.clock import NEVER, monotonic
 from meshcache.codec.envelope import MARK, Envelope, Kind, unwrap
 from meshcache.codec.failure import Failure, unpacked
-from meshcache.codec.keys import encode_key, full_key
+from meshcache.codec.keys import encode_key
 from meshcache.codec.requests import Item
 from meshcache.engine.ops import Got, Tier
 from meshcache.errors import KeyRefused, SerializationError
-from meshcache.hashing import (
-    PARTITION_SHIFT,
-    key_hash,
-)
+from meshcache.hashing import PARTITION_SHIFT
 from meshcache.model import MISSING
 from meshcache.operations.freshness import EARLIEST, Age
-from meshcache.operations.lookups import find, take
+from meshcache.operations.lookups import Stamped, find, find_one, take
 from meshcache.operations.region import Region
 from meshcache.operations.remote import Came, read_one, read_remote
 from meshcache.operations.steps import Steps
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.changes import current
 from meshcache.store.generations import Stamp
-from meshcache.store.layout import INCOMPLETE, SEGMENT_SHIFT
-from meshcache.store.near import VISITED_MAX
+from meshcache.store.near import VISITED_MAX, admits
 from meshcache.store.record import Entry
 
 __all__ = [
@@ -93,8 +89,7 @@ def read_local(region: Region, runtime: Runtime | None, key: object) -> Any:
     if runtime is None:
         return MISSING
     kind = type(key)
-    encoded = None if kind is str or kind is int else encode_key(key)
-    near_key = key if encoded is None else encoded
+    near_key = key if kind is str or kind is int else encode_key(key)
     now = monotonic()
     entry = region.entries.get(near_key)
     if (
@@ -107,53 +102,50 @@ def read_local(region: Region, runtime: Runtime | None, key: object) -> Any:
         region.counters.near()
         value = entry.value
         return region.codec.decode(value) if region.copy else value
-    if encoded is None:
-        full, hashed = full_key(region.prefix, key)
-    else:
-        full = region.prefix + encoded
-        hashed = key_hash(full)
-    return read_host(region, runtime, near_key, full, hashed, now)
+    return read_host(region, runtime, near_key, key, now)
 
 
-def read_host(  # noqa: PLR0917 - the hot path
-    region: Region,
-    runtime: Runtime,
-    near_key: object,
-    full: bytes,
-    hashed: int,
-    now: float,
+def read_host(
+    region: Region, runtime: Runtime, near_key: object, key: object, now: float
 ) -> Any:
     """Return the fresh value in this host's store, or `ABSENT`, or MISSING."""
-    if len(full) > runtime.max_key_bytes:
-        return MISSING  # For the long way to refuse.
-    partition = hashed >> PARTITION_SHIFT
-    generation = runtime.generations[partition]  # Before the read: see `Stamp`.
-    found = runtime.gets[hashed >> SEGMENT_SHIFT](full, hashed, now)
+    store, prefix, most = runtime.store, region.prefix, runtime.max_key_bytes
+    if type(near_key) is bytes:
+        prefix, key = prefix + near_key, None  # It is encoded already.
+    door = runtime.near.door if region.near_seconds else None
+    found = find_one(store.segments, store.shared, prefix, key, now, most, door)
     if found is None:
-        return MISSING if runtime.floors[partition] & INCOMPLETE else ABSENT
-    encoded, version, expires = found
+        return ABSENT
+    try:
+        if isinstance(found, bytes):
+            value = region.codec.decode(found)
+        elif len(found) == 2:  # noqa: PLR2004 - another host may have it
+            return MISSING
+        else:
+            value = _kept(region, runtime, near_key, found, now)
+    except SerializationError:
+        return MISSING  # Stored by other code, with another codec.
+    if value is not MISSING:
+        region.counters.host()
+    return value
+
+
+def _kept(
+    region: Region, runtime: Runtime, near_key: object, found: Stamped, now: float
+) -> Any:
+    """Return a value and keep it near; MISSING if it is old or may be refreshed."""
+    entry, hashed, generation, moves = found
+    encoded, expires, partition = entry.value, entry.expires, hashed >> PARTITION_SHIFT
+    stamp = Stamp(runtime.generations, partition, generation, runtime.tags, moves)
     if encoded[:1] == MARK:
-        tags = runtime.tags
-        stamp = Stamp(runtime.generations, partition, generation, tags, tags.moves)
-        got = Got(encoded, expires, version, Tier.HOST, stamp)
-        # A value that is old or may be refreshed takes the long way.
+        got = Got(encoded, expires, entry.version, Tier.HOST, stamp)
         held = classify(region, runtime, near_key, got, chance=EARLIEST, hashed=hashed)
         if held is None or held.failure is not None or held.age is not Age.FRESH:
             return MISSING
-        region.counters.host()
         return held.value
-    # Another version of the application may have stored it, with another codec.
-    try:
-        value = region.codec.decode(encoded)
-    except SerializationError:
-        return MISSING
-    region.counters.host()
-    near_ttl = region.near_seconds
-    if near_ttl and runtime.near.admits(hashed):
-        until = now + near_ttl if now + near_ttl < expires else expires  # noqa: FURB136 - faster
-        stamp = Stamp(runtime.generations, partition, generation, runtime.tags, -1)
-        kept = encoded if region.copy else value
-        runtime.near.put(near_key, kept, until, stamp, len(encoded), now, region.shelf)
+    value, until = region.codec.decode(encoded), min(expires, now + region.near_seconds)
+    kept = encoded if region.copy else value
+    runtime.near.put(near_key, kept, until, stamp, len(encoded), now, region.shelf)
     return value
 
 
@@ -220,7 +212,11 @@ def classify(
     if (
         region.near_seconds
         and age is Age.FRESH
-        and (hashed is None or runtime.near.admits(hashed))
+        and got.stamp is not None
+        and (
+            hashed is None
+            or admits(runtime.near.door, hashed, got.stamp.generation, len(body))
+        )
     ):
         keep_near(region, runtime, near_key, value, got, envelope=envelope)
     return CachedValue(value, age, got)
@@ -343,9 +339,9 @@ def read_held(
     """
     left = _read_near(region, runtime, keys, values)
     where = runtime.store.segments, runtime.store.shared, region.prefix
-    near = runtime.near if region.near_seconds else None
+    door = runtime.near.door if region.near_seconds else None
     now, most, decode = monotonic(), runtime.max_key_bytes, region.codec.decode
-    found = find(values, *where, left, now, most, near, decode)
+    found = find(values, *where, left, now, most, door, decode)
     names, elsewhere, rest, count = found
     region.counters.add("host", count)
     old: list[object] = []

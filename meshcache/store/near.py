@@ -36,7 +36,7 @@ from meshcache.counters import Counters, counter, gauge
 from meshcache.model import MISSING, Missing
 from meshcache.store.generations import Stamp
 
-__all__ = ["VISITED_MAX", "Near", "NearCounters", "NearEntry", "NearShelf"]
+__all__ = ["VISITED_MAX", "Near", "NearCounters", "NearEntry", "NearShelf", "admits"]
 
 VISITED_MAX: Final = 3
 """Where `visited` stops. More would let an entry that was once popular stay long."""
@@ -48,6 +48,8 @@ _CHANCES_MAX: Final = 1000
 bound, one insertion after a busy time would walk all of main three times."""
 _DOOR: Final = 2
 """Keys that were asked for lately and are remembered, for each entry that is kept."""
+_CHEAP, _SOONER = 256, 16
+"""A value below so many bytes is soon decoded: it must be asked for so much sooner."""
 
 
 @dataclass(slots=True)
@@ -158,26 +160,6 @@ class Near:
         """Return the counters by name."""
         return self._counters.as_dict() | {"entries": len(self), "bytes": self.weight}
 
-    def admits(self, hashed: int) -> bool:
-        """Return whether what is cheap to read again is worth keeping.
-
-        While there is room, always; after that when it was asked for not long ago. Most
-        keys that are read once are not read again soon, and to keep one costs as much
-        as to read it from another process's memory (TinyLFU's doorkeeper, TOS'17,
-        section 3.4.2). Threads that ask at once may both be told either.
-
-        Args:
-            hashed: the hash of the key as the cluster knows it.
-        """
-        door = self.door
-        if not door:
-            return True
-        slot = hashed % len(door)
-        if door[slot] == hashed:
-            return True
-        door[slot] = hashed
-        return False
-
     def shelf(self, name: str) -> NearShelf:
         """Return the shelf of that name. It exists as long as somebody holds it."""
         with self._lock:
@@ -265,7 +247,7 @@ class Near:
             len(small) + len(main) >= self._max_entries
             or small.weight + main.weight + weight > self._max_bytes
         ):
-            self.door = self.door or array("Q", bytes(8 * _DOOR * self._max_entries))
+            self.door = self.door or array("Q", [0]) * (_DOOR * self._max_entries)
             is_next = not main or (small and self._small_is_full(weight))
             queue = small if is_next else main
             entry, _ = queue.popitem(last=False)
@@ -284,3 +266,19 @@ class Near:
             if alive and queue is small:
                 ghost = hash((entry.shelf.name, entry.key))
                 self._ghosts[ghost % self._max_entries] = ghost
+
+
+def admits(door: array[int], hashed: int, generation: int, size: int) -> bool:
+    """Return whether a value of this host's store is worth keeping, by `Near.door`.
+
+    While there is room, always. After that, if the key was asked for not long ago and
+    in the same *generation*: a copy would have been of use by now. To keep one costs
+    several reads of the store (TinyLFU's doorkeeper, TOS'17, section 3.4.2). Threads
+    that ask at once may both be told either.
+    """
+    asked = hashed ^ generation
+    places = len(door) // _SOONER + 1 if size < _CHEAP else len(door)
+    if not door or door[slot := asked % places] == asked:
+        return True
+    door[slot] = asked
+    return False

@@ -9,14 +9,14 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from meshcache.clock import NEVER, monotonic, time_ns
+from meshcache.codec.envelope import MARK
 from meshcache.codec.requests import HIT, READ, TAKE, answer_of, request, terms, want
 from meshcache.engine.requests.reads import read
 from meshcache.errors import KeyRefused, SerializationError, ValueTooLarge
 from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.host.stores import enter_private
-from meshcache.operations.lookups import find
+from meshcache.operations.lookups import find, find_one
 from meshcache.store.layout import ARRIVING_BIT, BACKUP_BIT, CLOSED, LEAVING_BIT
-from meshcache.store.near import Near
 
 NAMES = [str(number) for number in range(40)]
 KEYS = [b"c\0s%d" % number for number in range(40)]
@@ -36,8 +36,10 @@ def store():
     shared.floors[:] = array("Q", [0]) * PARTITIONS
     for number, key in enumerate(KEYS[::2]):
         expires = (NEVER, NOW + 60, NOW - 1)[number % 3]
-        stored = key, key_hash(key), key * number, expires, NOW - 2, time_ns()
+        value = MARK * (number % 5 == 4) + key * number + bytes(300 * (number > 11))
+        stored = key, key_hash(key), value, expires, NOW - 2, time_ns()
         assert [] == list(place.store.write(*stored))
+    shared.tags.mark([1], 1)
     precopy = LEAVING_BIT | BACKUP_BIT | ARRIVING_BIT
     words = CLOSED, ARRIVING_BIT, LEAVING_BIT, precopy
     for word, key in zip(words, KEYS, strict=False):
@@ -128,11 +130,11 @@ def unpacked(stored):
     return stored.decode()
 
 
-def looked(function, store, keys, near=None):
+def looked(function, store, keys, door=None):
     values = {}
     where = store.segments, store.shared, b"c\0"
     try:
-        found = function(values, *where, keys, NOW, 1000, near, unpacked)
+        found = function(values, *where, keys, NOW, 1000, door, unpacked)
     except (KeyRefused, ValueTooLarge) as error:
         return type(error), str(error)
     return *found, values, [*values]
@@ -153,13 +155,33 @@ def test_what_is_found_is_the_same(store, keys):
 
 @given(st.lists(st.sampled_from(NAMES), max_size=60), st.integers(0, 30))
 def test_what_is_kept_near_is_the_same(store, keys, size):
-    one, other = Near(1, 1), Near(1, 1)
-    one.door, other.door = array("Q", bytes(8 * size)), array("Q", bytes(8 * size))
+    one, other = array("Q", bytes(8 * size)), array("Q", bytes(8 * size))
 
     assert looked(find.__wrapped__, store, keys, one) == looked(
         find, store, keys, other
     )
-    assert one.door == other.door
+    assert one == other
+
+
+def each_alone(function, store, keys, door):
+    where = store.segments, store.shared
+    named = [(key, None) if key in KEYS else (b"c\0", key) for key in keys]
+    try:
+        return [function(*where, *name, NOW, 1000, door) for name in named], door
+    except (KeyRefused, ValueTooLarge) as error:
+        return type(error), str(error)
+
+
+@given(st.lists(PLAIN | st.sampled_from(KEYS) | st.dates()), st.integers(-1, 30))
+@example([*NAMES, *KEYS], 30)
+@example(["x" * 1000], 0)
+@example([object()], 0)
+def test_what_is_found_of_one_key_is_the_same(store, keys, size):
+    def found(function):
+        door = None if size < 0 else array("Q", bytes(8 * size))
+        return each_alone(function, store, keys, door)
+
+    assert found(find_one.__wrapped__) == found(find_one)
 
 
 def test_of_each_key_there_is_a_value_or_none_or_who_to_ask(store):
@@ -173,14 +195,14 @@ def test_of_each_key_there_is_a_value_or_none_or_who_to_ask(store):
 
 
 def test_what_is_asked_for_again_is_worth_keeping_near(store):
-    near = Near(1, 1)
+    door = array("Q")
 
-    assert "6" in looked(find, store, NAMES, near)[2]
+    assert "6" in looked(find, store, NAMES, door)[2]
 
-    near.door = array("Q", bytes(8000))
+    door = array("Q", bytes(8000))
 
-    assert "6" in looked(find, store, NAMES, near)[4]
-    assert "6" in looked(find, store, NAMES, near)[2]
+    assert "6" in looked(find, store, NAMES, door)[4]
+    assert "6" in looked(find, store, NAMES, door)[2]
 
 
 def test_what_ends_a_program_ends_the_looking(store):
@@ -193,7 +215,8 @@ def test_what_ends_a_program_ends_the_looking(store):
 
 
 def test_looking_leaks_nothing(store, check_leaks):
-    near = Near(1, 1)
-    check_leaks(lambda: looked(find, store, NAMES, near))
+    door = array("Q")
+    check_leaks(lambda: looked(find, store, NAMES, door))
     check_leaks(lambda: looked(find, store, [*NAMES, ("x" * 600, 1), 7]))
     check_leaks(lambda: looked(find, store, [*NAMES, "x" * 2000]))
+    check_leaks(lambda: each_alone(find_one, store, [*NAMES, *KEYS], door))

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
+from itertools import count
 
 import pytest
 
@@ -42,6 +44,35 @@ def test_it_takes_what_is_near_too(users):
     users.invalidate_tags("red")
 
     assert None is users.get("k")
+
+
+def interrupted(act, line, interruption):
+    """Call *interruption* before that line of all that *act* runs, if there is one."""
+    lines, before = count(), sys.gettrace()
+
+    def trace(_frame, event, _argument):
+        if event == "line" and next(lines) == line:
+            interruption()
+        return trace
+
+    sys.settrace(trace)
+    try:
+        act()
+    finally:
+        sys.settrace(before)
+    return next(lines) > line
+
+
+def test_a_tag_that_falls_at_any_moment_of_a_read_leaves_nothing_near(users):
+    for line in range(1000):
+        users.set(1, "Ada", tags="red")
+        if not interrupted(
+            lambda: users.get(1), line, lambda: users.invalidate_tags("red")
+        ):
+            break
+        assert None is users.get(1), line
+
+    assert 20 < line < 999
 
 
 def test_a_tagged_value_stays_near_while_other_tags_are_invalidated(users):

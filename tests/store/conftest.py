@@ -17,6 +17,7 @@ from meshcache.codec.messages import Lease
 from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.store.generations import Stamp
 from meshcache.store.layout import SHARED_BYTES, Layout
+from meshcache.store.near import admits
 from meshcache.store.record import Entry
 from meshcache.store.segment import ANY, Segment, format_segment
 from meshcache.store.shared import Shared
@@ -54,6 +55,9 @@ class OneShelf:
 
     def __len__(self) -> int:
         return len(self.cache)
+
+    def admits(self, hashed: int, generation: int = 0, size: int = 1000) -> bool:
+        return admits(self.cache.door, hashed, generation, size)
 
     def get(self, key: Any, now: float, shelf: Any = None) -> Any:
         return self.cache.get(key, now, shelf or self.only)

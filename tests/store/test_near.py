@@ -142,8 +142,25 @@ def test_when_it_is_full_a_key_is_admitted_that_was_asked_for_lately(near, gener
         keep(near, key, key, generations.stamp(3))
 
     assert [False, True, True] == [near.admits(7) for _ in range(3)]
-    assert not near.admits(7 + 2 * MAX_ENTRIES)
+    assert not near.admits(7 + len(near.door))
     assert not near.admits(7)
+
+
+def test_a_key_is_not_admitted_while_writes_come_between_its_reads(near, generations):
+    for key in range(MAX_ENTRIES + 1):
+        keep(near, key, key, generations.stamp(3))
+
+    assert [False, False, False, True] == [near.admits(7, at) for at in (1, 2, 3, 3)]
+
+
+@pytest.mark.parametrize(("size", "admitted"), [(255, False), (256, True)])
+def test_a_small_value_has_to_be_asked_for_sooner(near, generations, size, admitted):
+    for key in range(MAX_ENTRIES + 1):
+        keep(near, key, key, generations.stamp(3))
+    for hashed in range(1, MAX_ENTRIES):
+        near.admits(hashed, size=size)
+
+    assert admitted is near.admits(1, size=size)
 
 
 def test_one_scan_of_strangers_is_not_admitted(near, generations):
