@@ -197,7 +197,9 @@ def test_a_newcomer_is_ready_when_its_host_has_its_share(make_node, tmp_path, un
     two = make_node(arena_dir=tmp_path / "two")
     until(lambda: len(two.members()) == 2 and two.ready)
 
-    held = [state_of(word) for word in two._runtime.floors].count(Partition.HELD)
+    held = [state_of(word) for word in two._runtime.store.shared.floors].count(
+        Partition.HELD
+    )
     assert held == sum(
         two.table().owner_of(partition << PARTITION_SHIFT) == two.me
         for partition in range(PARTITIONS)

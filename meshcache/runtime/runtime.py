@@ -91,7 +91,7 @@ class Runtime:
     """A node that runs. Thread-safe, except where a method says otherwise.
 
     Attributes:
-        gets, generations, floors, tags: of the store, for the hot path of reads.
+        gets, generations, tags: of the store, for the hot path of reads.
         upstreams: whom to read from on other hosts.
 
     Raises:
@@ -119,7 +119,6 @@ class Runtime:
         self.store = self.place.store
         self.gets = self.store.gets
         self.generations = self.store.shared.generations
-        self.floors = self.store.shared.floors
         self.tags = self.store.shared.tags
         self._writes = self.store.writes
         self._transport: ZmqTransport
@@ -232,26 +231,27 @@ class Runtime:
         fit(place)
         self.store.follow()
         self.connections.sweep(self._upstream_addresses())
-        if self.store.shared.host != self.me.store or self._moving:
+        if self.store.shared.host != self.me.store:
             return
         mates = [m for m in self._members if m.home == self.me.home]
         if place.founder or len(mates) > 1 or len(place.processes()) == 1:
             self._lonely = monotonic()
         if monotonic() > self._lonely + UNREACHABLE:
-            _log.warning(
-                "the other processes that share the store of this host do not answer, "
-                "so this one goes on with a store of its own"
+            why = "the other processes that share the store of this host do not answer"
+            self._move(
+                f"{why}, so this one goes on with a store of its own", alone=True
             )
-            self._moving = True
-            self._told(Moving(alone=True))
         elif not place.stands:
-            _log.warning("%s was removed; going on with a new store", place.path)
-            self._moving = True
-            self._told(Moving(alone=False))
+            self._move(f"{place.path} was removed; going on with a new store")
         elif not self._transport.key.stands():
-            _log.warning("this host has another key now; going on with that")
+            self._move("this host has another key now; going on with that")
+
+    def _move(self, why: str, *, alone: bool = False) -> None:
+        """Have the node started again, once."""
+        if not self._moving:
+            _log.warning("%s", why)
             self._moving = True
-            self._told(Moving(alone=False))
+            self._told(Moving(alone))
 
     def _run_ended(self, ended: Operation) -> None:
         self._driver.submit(None, ended)
@@ -263,12 +263,7 @@ class Runtime:
         if isinstance(news, Changed):
             _log_change(self.me, news)
         if isinstance(news, Outbid):
-            if not self._moving:
-                _log.warning(
-                    "somebody speaks for this node; it goes on as a new member"
-                )
-                self._moving = True
-                self._told(Moving(alone=False))
+            self._move("somebody speaks for this node; it goes on as a new member")
             return
         self.news.tell()
         self._told(news)
@@ -435,16 +430,9 @@ class Runtime:
 
     def catch_up(self) -> None:
         """Have done what is due by now, and wait for that: time has been moved."""
-        done = SyncTicket()
-
-        def tell(_engine: Engine, _now: float) -> list[Effect]:
-            return [Complete(done, Closed())]
-
-        # The second time for what the first has put on the timers.
-        for post in (Engine.tick, Engine.tick, tell):
-            self._driver.post(post)
-        if not self.closed:
-            done.wait(GRACE)
+        self._driver.post(Engine.tick)
+        self._driver.post(Engine.tick)  # For what the first has put on the timers.
+        self._find_out(lambda _engine: 0)
 
     # --- ending ------------------------------------------------------------------
 

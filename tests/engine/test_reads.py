@@ -103,7 +103,7 @@ def test_a_write_shows_by_another_generation(host):
 
 
 def test_what_is_held_elsewhere_is_away(host):
-    host.runtime.floors[:] = array("Q", [CLOSED]) * PARTITIONS
+    host.runtime.store.shared.floors[:] = array("Q", [CLOSED]) * PARTITIONS
 
     assert (AWAY, b"") == host.read()
     assert (AWAY, b"") == host.take()
@@ -203,13 +203,13 @@ def test_a_write_is_not_done_of_what_is_held_elsewhere_or_too_large():
         large = Item(KEY, bytes(70_000), -1)
 
         assert [(Status.TOO_LARGE, b"")] == host.write(Verb.SET, large)
-        host.runtime.floors[:] = array("Q", [CLOSED]) * PARTITIONS
+        host.runtime.store.shared.floors[:] = array("Q", [CLOSED]) * PARTITIONS
         assert [(Status.NOT_OWNER, b"")] == host.write(Verb.SET, Item(KEY, b"v", -1))
 
 
 def test_what_has_come_of_a_partition_is_given_before_all_has(host):
     host.write(Verb.SET, Item(KEY, b"v", -1))
-    host.runtime.floors[:] = array("Q", [ARRIVING_BIT]) * PARTITIONS
+    host.runtime.store.shared.floors[:] = array("Q", [ARRIVING_BIT]) * PARTITIONS
 
     assert (HIT, b"v") == host.take()
     assert AWAY == host.take(newer_than=2**63)[0]

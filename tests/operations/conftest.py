@@ -18,7 +18,7 @@ from meshcache.store.layout import CLOSED
 def away(region: Region) -> Any:
     """Return its runtime, in which another host holds everything."""
     runtime: Any = region.bind()
-    runtime.floors[:] = array("Q", [CLOSED]) * PARTITIONS
+    runtime.store.shared.floors[:] = array("Q", [CLOSED]) * PARTITIONS
     other = runtime.me._replace(node_id=NodeId(b"o" * 16), store=1)
     engine = runtime._engine
     table = Table((other,), [other.home] * PARTITIONS)
