@@ -15,7 +15,8 @@ are the times before and after that.
 
 All hosts share this machine's processors, and two interpreters that start would take
 both from all others, whatever they import. So until its nodes run, a new host gets only
-the time that is left over; with `--crowded` it competes from the first moment.
+the time that is left over; with `--crowded` it competes from the first moment. The
+calm times of a deploy have such a start then, too: of a host that joins nobody.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ from rivals import shared_memory
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from tests.hosts.lab import Lab, Worker
+from tests.hosts.lab import Host, Lab, Worker
 from tests.processes.namespaces import why_not
 
 WORKERS = 2
@@ -92,6 +93,14 @@ def start(lab: Lab, *numbers: int, aside: bool = False) -> None:
         time.sleep(0.25)
 
 
+def stranger(lab: Lab) -> None:
+    """Start and end the processes of a host, which never start a node."""
+    host = Host(lab, 1, WORKERS)
+    for worker in host.workers:
+        worker.do("nothing")
+    host.end()
+
+
 def deploy(
     keys: int, replacements: int, pause: float, *, aside: bool
 ) -> dict[str, Any]:
@@ -114,7 +123,10 @@ def deploy(
                 with during.by(lab.hosts[number].workers):
                     time.sleep(pause)
             with calm.by(lab.workers):
-                time.sleep(time.monotonic() - began)
+                end = 2 * time.monotonic() - began
+                if not aside:
+                    stranger(lab)
+                time.sleep(max(0.0, end - time.monotonic()))
         print(file=sys.stderr)
         lab.workers[0].do("load_all", keys)
         again = lab.loads().total() - keys

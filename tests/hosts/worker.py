@@ -59,6 +59,9 @@ class Told:
     def start(self, peers: int) -> None:
         meshcache.start().wait_ready(peers=peers, timeout=60)
 
+    def nothing(self) -> None:
+        """Answer, which shows that all is imported."""
+
     def step_in(self) -> None:
         meshcache.start()
         for thread in Path("/proc/self/task").iterdir():
