@@ -107,6 +107,24 @@ def test_clocks_that_differ_drop_no_write_and_no_clear(world, skew):
         assert b"after" == mesh.do(forgetful, mesh.read, b"c\0%d" % 5)
 
 
+@pytest.mark.parametrize("skew", [-2.0, 2.0])
+@pytest.mark.parametrize("writer", [0, 1])
+def test_a_clock_that_is_set_back_drops_no_write_and_no_clear(world, skew, writer):
+    mesh = world(skew={"host-1": skew})
+    mesh.start(2, hosts=2)
+    keys = [b"c\0%d" % number for number in range(20)]
+
+    for value in (b"first", b"second", None, b"after the clear"):
+        mesh.skew["host-1"] -= 1.0
+        mesh.simulator.seats[1].machine._core.wall_offset_ns -= 10**9
+        if value is None:
+            mesh.do(writer, mesh.clear, "c")
+        for key in keys if value else ():
+            mesh.do(writer, mesh.write, key, value)
+
+        assert {value} == {mesh.do(i, mesh.read, key) for key in keys for i in (0, 1)}
+
+
 def test_a_count_is_kept_by_one_host_for_all(world):
     mesh = world()
     mesh.start(4, hosts=2)

@@ -1,7 +1,7 @@
 """Processes that write, load, invalidate and read, while some are killed or stopped.
 
     python tests/processes/turmoil.py --kills 500
-    python tests/processes/turmoil.py --stops 200
+    python tests/processes/turmoil.py --stops 200 --seconds 1
 
 Each key has one writer, who counts. In a memory that all share he notes what he is
 about to write, and what has been confirmed. Whoever reads a key may find nothing, but
@@ -147,12 +147,16 @@ def resize(folder: Path, times: int) -> None:
 
 
 def turmoil(
-    kills: int = 0, stops: int = 0, sizes: int = 0, meanwhile: int = 1000
+    kills: int = 0,
+    stops: int = 0,
+    sizes: int = 0,
+    meanwhile: int = 1000,
+    seconds: float = 0.0,
 ) -> dict[str, Any]:
     """Kill or stop a process at so many random moments; return what came of it.
 
-    Who was stopped stands still until each other has done so much *meanwhile*. Or give
-    the store so many other *sizes*.
+    Who was stopped stands still until each other has done so much *meanwhile*, and so
+    many *seconds* more. Or give the store so many other *sizes*.
     """
     rng = random.Random()
     with TemporaryDirectory() as place:
@@ -174,6 +178,7 @@ def turmoil(
                 workers[number].send_signal(signal.SIGSTOP)
                 others = [worker for worker in range(WORKERS) if worker != number]
                 await_progress(truth, workers, others, meanwhile)
+                time.sleep(seconds)
                 workers[number].send_signal(signal.SIGCONT)
             if sizes:
                 resize(folder, sizes)
@@ -243,11 +248,11 @@ if __name__ == "__main__":
     parser.add_argument("--kills", type=int, default=0)
     parser.add_argument("--stops", type=int, default=0)
     parser.add_argument("--sizes", type=int, default=0)
+    parser.add_argument("--seconds", type=float, default=0.0, help="of each stop")
     options = parser.parse_args()
     if options.worker:
         with suppress(KeyboardInterrupt):
             Worker(int(options.worker[0]), Path(options.worker[1])).run()
     else:
-        print(
-            json.dumps(turmoil(options.kills, options.stops, options.sizes), indent=2)
-        )
+        counts = options.kills, options.stops, options.sizes
+        print(json.dumps(turmoil(*counts, seconds=options.seconds), indent=2))

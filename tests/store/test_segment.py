@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools as it
+import os
 import random
 import sys
 from array import array
@@ -654,7 +655,7 @@ def test_a_writer_that_is_killed_at_any_line_leaves_a_segment_that_is_right(othe
     assert lines[0] > 200
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", range(1000 if os.environ.get("TESTS_LONG") else 10))
 def test_words_that_were_overwritten_bring_no_error_and_no_wrong_value(make, seed):
     rng = random.Random(seed)
     bench = make()
