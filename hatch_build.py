@@ -75,6 +75,8 @@ def compiled(root: Path, aside: Path, *, inplace: bool) -> Path:
         NAME,
         [str(FOLDER / "module.c")],
         define_macros=[("MESHCACHE_SOURCE", f'"{source_digest(root / FOLDER)}"')],
+        # With the -O2 of Debian's Python, a read of 1 MB takes half as long again.
+        extra_compile_args=["-O3"],
     )
     command = build_ext(Distribution({"name": "meshcache", "ext_modules": [extension]}))
     command.build_temp = str(aside / "objects")
