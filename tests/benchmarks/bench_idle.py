@@ -5,7 +5,7 @@ send and receive is counted at the interfaces, headers included; a packet betwee
 hosts counts for both. Needs root and iproute2.
 
     python tests/benchmarks/bench_idle.py [--quick] [--json] [--hosts 6] [--workers 4]
-        [--seconds 30]
+        [--seconds 30] [--settling 195]
 """
 
 from __future__ import annotations
@@ -21,12 +21,14 @@ from statistics import median
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
+from meshcache.engine.partitions.readers import READER_IDLE
+from meshcache.engine.requests.upstreams import RENEW
 from tests.hosts.lab import Lab
 from tests.processes.namespaces import why_not
 
-SETTLING = 45.0
-"""Seconds until the connections of the start are closed, which is `link_idle`, and
-some."""
+SETTLING = RENEW + READER_IDLE + 45.0
+"""Seconds until the connections of the start are closed. A new member expects to read,
+and is told of writes until it has not for long; then comes `link_idle`, and some."""
 
 TICKS = os.sysconf("SC_CLK_TCK")
 
@@ -92,6 +94,7 @@ def main() -> None:
     parser.add_argument("--hosts", type=int, default=6)
     parser.add_argument("--workers", type=int, default=4)
     parser.add_argument("--seconds", type=float, default=30.0)
+    parser.add_argument("--settling", type=float, default=SETTLING, help="seconds")
     options = parser.parse_args()
     reason = why_not()
     if reason is not None:
@@ -99,7 +102,7 @@ def main() -> None:
     if options.quick:
         row = measure(2, 1, seconds=1.0, settling=1.0)
     else:
-        row = measure(options.hosts, options.workers, options.seconds)
+        row = measure(options.hosts, options.workers, options.seconds, options.settling)
     print(json.dumps({"results": [row]}) if options.json else row)
 
 
