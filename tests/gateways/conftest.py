@@ -57,6 +57,8 @@ class Wire:
             assert more, f"the connection ended after {line!r}"
             line += more
         kind, rest = line[:1], line[1:-2]
+        if line in {b"_\r\n", b"*-1\r\n"}:
+            return None
         if kind == b"$":
             return None if rest == b"-1" else self.read(int(rest) + 2)[:-2]
         if kind in {b"*", b">"}:

@@ -331,3 +331,11 @@ def test_each_get_of_a_pipeline_has_its_own_answer(redis, python, member):
     assert redis.reply() is None
     assert [b"1", "OK", "QUEUED", "QUEUED"] == [redis.reply() for _ in range(4)]
     assert [b"1", b"1"] == redis.reply()
+
+
+@pytest.mark.parametrize(("protocol", "null"), [(2, b"$-1\r\n"), (3, b"_\r\n")])
+def test_null_is_encoded_in_the_protocol_of_the_connection(redis, protocol, null):
+    redis.call("HELLO", protocol)
+    redis.ask(b"GET k\r\n", null)
+    redis.ask(b"GET k\r\nGET k\r\nSET k 1 XX\r\n", 3 * null)
+    redis.ask(b"MGET k\r\n", b"*1\r\n" + null)

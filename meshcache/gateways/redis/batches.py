@@ -9,7 +9,7 @@ from __future__ import annotations
 from meshcache.errors import MeshCacheError
 from meshcache.gateways.pipeline import Answer, Refusal
 from meshcache.gateways.redis.commands import Keys, command
-from meshcache.gateways.redis.replies import NIL, OK, array, error
+from meshcache.gateways.redis.replies import OK, array, error
 from meshcache.gateways.redis.requests import Request
 from meshcache.gateways.redis.session import Batch, Session
 from meshcache.operations.steps import Steps
@@ -44,7 +44,7 @@ def exec_(session: Session, request: Request) -> Steps[bytes]:
         raise Refusal("EXECABORT Transaction discarded because of previous errors.")
     for (database, key), version in watched.items():
         if (yield from _version(session, database, key)) != version:
-            return NIL
+            return session.null if session.resp3 else b"*-1\r\n"
     replies = []
     for found, queued in batch.requests:
         try:

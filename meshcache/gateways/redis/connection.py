@@ -19,7 +19,6 @@ from meshcache.gateways.redis.gateway import DATABASES, VERSION
 from meshcache.gateways.redis.patterns import matcher
 from meshcache.gateways.redis.replies import (
     EMPTY,
-    NIL,
     OK,
     array,
     bulk,
@@ -195,7 +194,7 @@ def _describe(session: Session) -> bytes:
 
 
 _ABOUT_CLIENTS: Final[dict[bytes, Callable[[Session], bytes]]] = {
-    b"GETNAME": lambda session: bulk(session.name) if session.name else NIL,
+    b"GETNAME": lambda session: bulk(session.name) if session.name else session.null,
     b"ID": lambda session: integer(session.id),
     b"INFO": lambda session: bulk(_describe(session)),
     b"LIST": lambda session: bulk(b"\n".join(map(_describe, _sessions(session)))),
@@ -253,7 +252,7 @@ def command_(session: Session, request: Request) -> Answer:
             return texts(name.encode() for name in entries)
         case b"INFO", _:
             wanted = [entries.get(name) for name in asked or entries]
-            return array(NIL if one is None else _entry(one) for one in wanted)
+            return array(session.null if one is None else _entry(one) for one in wanted)
         case b"DOCS", _:
             return mapping({}, resp3=session.resp3)
         case word, _:

@@ -10,7 +10,6 @@ from meshcache.gateways.redis.commands import Keys, command, number, then
 from meshcache.gateways.redis.gateway import DATABASES
 from meshcache.gateways.redis.patterns import matcher
 from meshcache.gateways.redis.replies import (
-    NIL,
     OK,
     ONE,
     ZERO,
@@ -61,7 +60,7 @@ def object_(session: Session, request: Request) -> Steps[bytes]:
         raise Refusal("ERR OBJECT has ENCODING, REFCOUNT and IDLETIME, each with a key")
     found = yield from session.space.find(request[2])
     if found is None:
-        return NIL
+        return session.null
     if word != b"ENCODING":
         return ONE if word == b"REFCOUNT" else ZERO
     value = as_bytes(found.value)

@@ -7,7 +7,6 @@ from typing import Final
 
 __all__ = [
     "EMPTY",
-    "NIL",
     "OK",
     "ONE",
     "QUEUED",
@@ -25,8 +24,6 @@ __all__ = [
 
 OK: Final = b"+OK\r\n"
 QUEUED: Final = b"+QUEUED\r\n"
-NIL: Final = b"$-1\r\n"
-"""Nothing. Clients that speak RESP 3 take it as well as its own `_`."""
 ZERO: Final = b":0\r\n"
 ONE: Final = b":1\r\n"
 EMPTY: Final = b"*0\r\n"
@@ -36,9 +33,9 @@ WRONG_TYPE: Final = (
 )
 
 
-def bulk(value: bytes | None) -> bytes:
-    """Return bytes of any kind, or `NIL`."""
-    return NIL if value is None else b"$%d\r\n%b\r\n" % (len(value), value)
+def bulk(value: bytes) -> bytes:
+    """Return a bulk string."""
+    return b"$%d\r\n%b\r\n" % (len(value), value)
 
 
 def integer(number: int) -> bytes:
@@ -62,7 +59,7 @@ def array(replies: Iterable[bytes]) -> bytes:
     return b"*%d\r\n%b" % (len(replies), b"".join(replies))
 
 
-def texts(values: Iterable[bytes | None]) -> bytes:
+def texts(values: Iterable[bytes]) -> bytes:
     """Return a list of bytes."""
     return array(map(bulk, values))
 

@@ -19,7 +19,6 @@ from meshcache.gateways.redis.commands import Keys, command, number
 from meshcache.gateways.redis.keys import delete_matching
 from meshcache.gateways.redis.lives import GONE, life
 from meshcache.gateways.redis.replies import (
-    NIL,
     OK,
     ONE,
     ZERO,
@@ -116,7 +115,7 @@ def count_if_there(session: Session, key: bytes, args: list[bytes]) -> Steps[byt
     """Add to a number, and to nothing else."""
     add = add_to(number(args[0]), integer)
     return session.space.change(
-        key, lambda old: (old, NIL) if old is None else add(old)
+        key, lambda old: (old, session.null) if old is None else add(old)
     )
 
 
@@ -197,7 +196,7 @@ def evaluate(session: Session, request: Request) -> Answer:
 
 def _clear(session: Session, pattern: bytes) -> Steps[bytes]:
     yield from delete_matching(session, pattern)
-    return NIL
+    return session.null
 
 
 def _digest(text: bytes) -> bytes:

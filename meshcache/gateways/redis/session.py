@@ -82,6 +82,11 @@ class Session(Pipeline[Request]):
         self.patterns: set[bytes] = set()
         self._requests = Requests(gateway.limits if self.trusted else STRANGER)
 
+    @property
+    def null(self) -> bytes:
+        """The null reply in this connection's protocol version."""
+        return b"_\r\n" if self.resp3 else b"$-1\r\n"
+
     def too_many(self) -> bytes:
         """Return what a client is told who is one too many."""
         return failure("ERR max number of clients reached")
@@ -176,7 +181,7 @@ class Session(Pipeline[Request]):
         shown = as_bytes(value)
         if shown is None and value is not None:
             return self.told(Refusal(WRONG_TYPE))
-        return bulk(shown)
+        return self.null if shown is None else bulk(shown)
 
     def _track(self, command: Command, request: Request) -> Steps[bytes]:
         """Do a command that reads, and watch what the client may keep of it."""

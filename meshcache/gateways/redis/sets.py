@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from meshcache.gateways.keyspace import Decision, Stored
 from meshcache.gateways.pipeline import Answer, Refusal
 from meshcache.gateways.redis.commands import command, number
-from meshcache.gateways.redis.replies import NIL, array, bulk, integer, texts
+from meshcache.gateways.redis.replies import array, bulk, integer, texts
 from meshcache.gateways.redis.requests import Request
 from meshcache.gateways.redis.session import Session
 from meshcache.operations.steps import Steps
@@ -62,7 +62,7 @@ def spop(session: Session, request: Request) -> Answer:
         old = _members(before)
         taken = random.sample(sorted(old), min(len(old), 1 if many is None else many))
         if many is None:
-            reply = bulk(taken[0]) if taken else NIL
+            reply = bulk(taken[0]) if taken else session.null
         else:
             reply = _shown(session, taken)
         return (_kept(before, old - set(taken)) if taken else before), reply

@@ -7,7 +7,6 @@ from meshcache.gateways.redis.channels import MAX_CHANNELS
 from meshcache.gateways.redis.commands import Keys, command
 from meshcache.gateways.redis.patterns import matcher
 from meshcache.gateways.redis.replies import (
-    NIL,
     array,
     bulk,
     integer,
@@ -58,7 +57,7 @@ def _count(session: Session) -> int:
 
 
 def _told(session: Session, word: bytes, name: bytes | None) -> bytes:
-    shown = NIL if name is None else bulk(name)
+    shown = session.null if name is None else bulk(name)
     return push([bulk(word), shown, integer(_count(session))], resp3=session.resp3)
 
 

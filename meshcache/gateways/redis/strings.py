@@ -13,14 +13,13 @@ from meshcache.gateways.pipeline import Answer, Refusal
 from meshcache.gateways.redis.commands import Keys, command, number, then
 from meshcache.gateways.redis.lives import GONE, life
 from meshcache.gateways.redis.replies import (
-    NIL,
     OK,
     ONE,
     WRONG_TYPE,
     ZERO,
+    array,
     bulk,
     integer,
-    texts,
 )
 from meshcache.gateways.redis.requests import Request
 from meshcache.gateways.redis.session import Session
@@ -46,7 +45,7 @@ def bytes_of(value: object) -> bytes:
 def get(session: Session, request: Request) -> Answer:
     value = session.space.peek(request[1])
     if value is None:
-        return NIL
+        return session.null
     if value is ELSEWHERE:
         return _get(session, request[1])
     return bulk(value if type(value) is bytes else bytes_of(value))
@@ -54,13 +53,14 @@ def get(session: Session, request: Request) -> Answer:
 
 def _get(session: Session, key: bytes) -> Steps[bytes]:
     found = yield from session.space.find(key)
-    return NIL if found is None else bulk(bytes_of(found.value))
+    return session.null if found is None else bulk(bytes_of(found.value))
 
 
 @command("mget", -2, "readonly fast", ALL_KEYS)
 def mget(session: Session, request: Request) -> Steps[bytes]:
     found = yield from session.space.values(request[1:])
-    return texts(map(as_bytes, found))
+    values = map(as_bytes, found)
+    return array(session.null if value is None else bulk(value) for value in values)
 
 
 @command("strlen", 2, "readonly fast")
@@ -129,12 +129,12 @@ def set_(session: Session, request: Request) -> Answer:
 
 def _set_new(session: Session, key: bytes, value: bytes, ttl_ms: int) -> Steps[bytes]:
     done = yield from session.space.add(key, value, ttl_ms)
-    return OK if done else NIL
+    return OK if done else session.null
 
 
 def _set(session: Session, key: bytes, value: bytes, how: _How) -> Answer:
     def decide(before: Stored | None) -> Decision[bytes]:
-        old = bulk(bytes_of(before.value)) if how.returns and before else NIL
+        old = bulk(bytes_of(before.value)) if how.returns and before else session.null
         if (how.only_new and before) or (how.only_old and not before):
             return before, old
         expires = expiry_of(how.ttl_ms, monotonic())
@@ -189,7 +189,7 @@ def getset(session: Session, request: Request) -> Answer:
 @command("getdel", 2, "write fast")
 def getdel(session: Session, request: Request) -> Answer:
     def decide(before: Stored | None) -> Decision[bytes]:
-        return None, NIL if before is None else bulk(bytes_of(before.value))
+        return None, session.null if before is None else bulk(bytes_of(before.value))
 
     return session.change(request[1], decide)
 
@@ -208,7 +208,7 @@ def getex(session: Session, request: Request) -> Answer:
 
     def decide(before: Stored | None) -> Decision[bytes]:
         if before is None:
-            return None, NIL
+            return None, session.null
         value = bulk(bytes_of(before.value))
         if ttl_ms == GONE:
             return None, value
