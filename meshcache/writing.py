@@ -26,6 +26,7 @@ from meshcache.operations.writes import (
     write_many,
     write_one,
 )
+from meshcache.redaction import redact_key
 from meshcache.runtime.runtime import Runtime
 
 __all__ = ["Writing"]
@@ -269,8 +270,8 @@ class Writing:
         result = yield from write_one(region, runtime, Verb.INCR, item)
         if result.status is Status.MISS:
             raise KeyMissing(
-                f"nothing is stored under {key!r:.200} in {region.name!r}, and "
-                "initial=None; give a number to count from"
+                f"nothing is stored under {redact_key(key)} in {region.name!r}, "
+                "and initial=None; give a number to count from"
             )
         counted = NUMBERS.decode(result.number)
         assert isinstance(counted, int)

@@ -155,7 +155,7 @@ def test_a_codec_of_the_application_s_keeps_its_integers_to_itself(spot, do):
 def test_without_an_initial_only_what_is_there_counts(spot, do):
     cache, key = spot.cache(), spot.key()
 
-    with pytest.raises(KeyMissing, match=rf"^nothing is stored under {key} in") as got:
+    with pytest.raises(KeyMissing, match=r"^nothing is stored under #\w+ in") as got:
         do(cache, "incr", key, initial=None)
 
     assert isinstance(got.value, KeyError)

@@ -41,6 +41,7 @@ from meshcache.codec.scalars import SCALARS, Scalar
 from meshcache.codec.types import class_named, key_name
 from meshcache.errors import KeyRefused, ValueTooLarge
 from meshcache.hashing import key_hash
+from meshcache.redaction import redact_key
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -114,9 +115,9 @@ def decode_key(data: bytes) -> object:
     except Exception as error:  # a registered class may raise anything
         if not comes_again(error, _decode, data, 0):
             raise
-        raise KeyRefused(f"{brief(data)} is no key: {in_short(error)}") from error
+        raise KeyRefused(f"{redact_key(data)} is no key: {in_short(error)}") from error
     if not canonical:
-        raise KeyRefused(f"{brief(data)} is not how this key is written.")
+        raise KeyRefused(f"{redact_key(data)} is not how this key is written.")
     return value
 
 

@@ -45,6 +45,7 @@ from meshcache.operations.reads import (
 from meshcache.operations.region import Region
 from meshcache.operations.remote import ALONE, give_back, take_remote
 from meshcache.operations.steps import PENDING, Refresh, RunHere, Steps
+from meshcache.redaction import describe_callable
 from meshcache.runtime.chain import MAX_DEPTH, current
 from meshcache.runtime.failures import BUILTIN
 from meshcache.runtime.runtime import Runtime
@@ -388,6 +389,7 @@ def _checked(loader: Loader, brought: object) -> Mapping[Any, Any]:
     if isinstance(brought, Mapping):
         return brought
     raise TypeError(
-        f"{loader!r} returned {type(brought).__name__}; a loader of many keys returns "
+        f"{describe_callable(loader)} returned {type(brought).__name__}; "
+        "a loader of many keys returns "
         "a dict from those keys to their values"
     )

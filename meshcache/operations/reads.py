@@ -25,6 +25,7 @@ from meshcache.operations.lookups import Stamped, find, find_one, take
 from meshcache.operations.region import Region
 from meshcache.operations.remote import Came, read_one, read_remote
 from meshcache.operations.steps import Steps
+from meshcache.redaction import redact_key
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.changes import current
 from meshcache.store.generations import Stamp
@@ -408,8 +409,8 @@ def check_apart(region: Region, keys: Sequence[object]) -> None:
         first, other = known.setdefault(key, (key, near_key))
         if other != near_key:
             raise KeyRefused(
-                f"{first!r} and {key!r} are two keys, and one in the dict that is "
-                "returned; ask for one of them alone"
+                f"{redact_key(first)} and {redact_key(key)} are two keys, and one in "
+                "the dict that is returned; ask for one of them alone"
             )
 
 

@@ -21,6 +21,7 @@ from meshcache.codec.messages import Lease
 from meshcache.codec.requests import Item
 from meshcache.engine.ops import Asked, Outcome
 from meshcache.errors import LoadTimeout
+from meshcache.redaction import describe_callable
 from meshcache.runtime.chain import loading
 from meshcache.runtime.runtime import Runtime
 from meshcache.runtime.tickets import Ticket
@@ -175,7 +176,8 @@ def _load_here(step: RunHere) -> Any:
         if iscoroutine(value):
             value.close()
         raise TypeError(
-            f"{step.loader!r} is async, and this call is not: await the a-prefixed "
+            f"{describe_callable(step.loader)} is async, and this call is not: "
+            "await the a-prefixed "
             "twin of this call, or, to memoize it, write it as `async def`"
         )
     return value
@@ -269,8 +271,8 @@ async def _load_within(runtime: Runtime | None, step: RunHere) -> Any:
             raise
         raise LoadTimeout(
             "LoadTimeout",
-            f"{step.loader!r} took longer than {step.timeout} s and was cancelled; "
-            "raise load_timeout= if it needs so long",
+            f"{describe_callable(step.loader)} took longer than {step.timeout} s and "
+            "was cancelled; raise load_timeout= if it needs so long",
         ) from None
     finally:
         if runtime is not None and work is not None:
@@ -296,4 +298,6 @@ def _plainly(loader: Callable[[], Any]) -> Any:
         return loader()
     except StopIteration as error:
         # No future takes this one: its caller would wait for ever.
-        raise RuntimeError(f"{loader!r} raised StopIteration") from error
+        raise RuntimeError(
+            f"{describe_callable(loader)} raised StopIteration"
+        ) from error

@@ -35,6 +35,7 @@ from meshcache.operations.lookups import Keys
 from meshcache.operations.region import Region
 from meshcache.operations.remote import write_remote
 from meshcache.operations.steps import Answer, Steps
+from meshcache.redaction import redact_key
 from meshcache.runtime.lifecycle import NodeState
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.changes import (
@@ -225,7 +226,7 @@ def untag(region: Region, runtime: Runtime | None, tags: Iterable[str]) -> Steps
         return
     hashes = tuple(tag_hash(region.name, name) for name in names)
     yield from runtime.store.invalidate_tags(hashes, time_ns())
-    what = f"invalidate_tags of {names!r:.200} in {region.name!r}"
+    what = f"invalidate_tags of {redact_key(names)} in {region.name!r}"
     yield from _tell_all(region, runtime, ClearTags(hashes, not region.lenient), what)
 
 

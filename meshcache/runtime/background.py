@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias, final
 from meshcache.clock import monotonic
 from meshcache.config import Config
 from meshcache.counters import Counters, counter, gauge
+from meshcache.redaction import redact_key
 from meshcache.runtime.loops import Loops, Work, forget
 from meshcache.transport.threads import (
     is_patched,
@@ -195,8 +196,8 @@ class Background:
             self._counters.failed += 1
             self._rest(key)
         _log.warning(
-            "%r could not be refreshed, and stays as it is: %s: %s",
-            key[:200],
+            "key %s could not be refreshed, and stays as it is: %s: %s",
+            redact_key(key),
             type(error).__name__,
             error,
         )
