@@ -39,6 +39,7 @@ from meshcache.operations.writes import (
     write_many,
     write_one,
 )
+from meshcache.redaction import redact_key
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.layout import SEGMENT_SHIFT
 from meshcache.store.listing import list_keys
@@ -406,9 +407,9 @@ class Keyspace:
                 full, hashed, value, expires, now, time_ns(), version
             )
         except Stuck:
-            raise _stands_still(f"{key!r:.200} was not written") from None
+            raise _stands_still(f"{redact_key(key)} was not written") from None
         if code == Code.TOO_LARGE:
-            raise ValueTooLarge(f"{key!r:.200}: this host has no room for its value")
+            raise ValueTooLarge(f"no memory for the value of {redact_key(key)}")
         return code not in {Code.CHANGED, Code.AWAY}
 
 

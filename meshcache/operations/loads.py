@@ -23,6 +23,7 @@ from meshcache.operations.lease import Absent, Lease, acquire
 from meshcache.operations.reads import UNSTORED, CachedValue, classify
 from meshcache.operations.region import Region
 from meshcache.operations.steps import PENDING, Refresh, RunHere, Steps
+from meshcache.redaction import redact_key
 from meshcache.runtime import tracing
 from meshcache.runtime.chain import MAX_DEPTH
 from meshcache.runtime.failures import error_of
@@ -132,7 +133,7 @@ def check_circle(region: Region, op: LoadKey) -> None:
         raise RecursiveLoad(
             "RecursiveLoad",
             f"a loader of {region.name!r} asked for the key it is loading, "
-            f"{op.key!r:.200}, and would wait for itself; have it compute the "
+            f"{redact_key(op.key)}, and would wait for itself; have it compute the "
             "value without asking the cache for the same key",
         )
 
@@ -253,8 +254,8 @@ def _ask(region: Region, runtime: Runtime, wanted: LoadRequest) -> Steps[CachedV
         case TimedOut():
             raise LoadTimeout(
                 "LoadTimeout",
-                f"no value for {op.key!r:.200} within {op.timeout} s; the loader may "
-                "still be running; raise load_timeout= if it needs so long",
+                f"no value for {redact_key(op.key)} within {op.timeout} s; the loader "
+                "may still be running; raise load_timeout= if it needs so long",
             )
     # Nobody could answer, or what came cannot be read: this caller loads alone.
     return (yield from _load_alone(region, wanted))

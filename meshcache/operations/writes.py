@@ -276,12 +276,12 @@ def checked(item: Item, result: WriteResult | Unreached) -> WriteResult:
         raise _unreached(item, result)
     if result.status is Status.TOO_LARGE:
         raise ValueTooLarge(
-            f"the value of {item.key!r:.200} takes {len(item.value)} bytes, over "
+            f"the value of {redact_key(item.key)} takes {len(item.value)} bytes, over "
             "its owner's max_value_bytes; raise that, or store less under one key"
         )
     if result.status is Status.NOT_A_NUMBER:
         raise NotANumber(
-            f"{item.key!r:.200} holds something that is no integer to count; "
+            f"{redact_key(item.key)} holds something that is no integer to count; "
             "delete it, or count under another key"
         )
     return result
@@ -312,7 +312,7 @@ def _results(answer: Answer, length: int) -> tuple[WriteResult | Unreached, ...]
 
 def _unreached(item: Item, result: Unreached) -> PeerUnavailable:
     """Return the error of a write whose owner did not do it."""
-    what = f"{item.key!r:.200}"
+    what = f"key {redact_key(item.key)}"
     where = result.address or "its owner"
     if result.unknown:
         return PeerTimeout(
