@@ -409,8 +409,8 @@ def check_apart(region: Region, keys: Sequence[object]) -> None:
         first, other = known.setdefault(key, (key, near_key))
         if other != near_key:
             raise KeyRefused(
-                f"{redact_key(first)} and {redact_key(key)} are two keys, and one in "
-                "the dict that is returned; ask for one of them alone"
+                f"two keys, {redact_key(first)} and {redact_key(key)}, are equal in "
+                "the returned dict, as 1 and True are; request them separately"
             )
 
 
