@@ -22,10 +22,11 @@ class Capacity(Membership):
 
     max_bytes: int = size(
         "64MB",
-        "2MB",
+        "256KiB",
         "32GiB",
         "Memory for all that the processes of this host hold together.",
-        "The hosts together hold the sum of theirs. It is taken in steps, as needed.",
+        "The hosts together hold the sum of theirs. It is taken in steps, as needed. "
+        "Less than 2MB is rounded up to 2MB.",
     )
     max_value_bytes: int = size(
         None,

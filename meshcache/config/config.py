@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple, final
 
 from meshcache.config import address, seed, units
 from meshcache.config.address import Address
+from meshcache.config.deprecated import warn_about_deprecated
 from meshcache.config.gateways import Gateways, check_gateways, read_secret
 from meshcache.config.seed import Seed
 from meshcache.config.setting import Setting, Unit, count, flag, refuse, setting
@@ -28,6 +29,7 @@ PREFIX: Final = "MESHCACHE_"
 _DISABLE: Final = "DISABLE"
 _NATIVE: Final = "NATIVE"  # Obeyed where it is imported, see `meshcache.native`.
 _PRESET: Final = "PRESET"
+_MIN_STORE_BYTES: Final = 2_000_000
 _MAX_VALUE_SHARE: Final = 8
 _MAX_VALUE_BYTES: Final = 2**30
 _LIST: Final = "`python -m meshcache.config` lists them"
@@ -217,6 +219,10 @@ class Config(Gateways):
             spec.name: Setting.of(spec).read(spec.name, getattr(self, spec.name))
             for spec in fields(self)
         }
+        values["max_bytes"] = max(values["max_bytes"], _MIN_STORE_BYTES)
+        if values["heartbeat_interval"] is None:
+            timeout = values["heartbeat_timeout"]
+            values["heartbeat_interval"] = 1.0 if timeout > 1 else timeout / 2
         if values["max_value_bytes"] is None:
             share = values["max_bytes"] // _MAX_VALUE_SHARE
             values["max_value_bytes"] = min(share, _MAX_VALUE_BYTES)
@@ -226,6 +232,7 @@ class Config(Gateways):
         _check_ports(self)
         _check_exposure(self)
         check_gateways(self, insecure=self.insecure)
+        warn_about_deprecated(self)
 
     @classmethod
     def load(cls, environ: Mapping[str, str], **overrides: Any) -> Config:

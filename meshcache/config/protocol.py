@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from meshcache.config.capacity import Capacity
-from meshcache.config.setting import count, seconds
+from meshcache.config.setting import SECONDS, count, seconds, setting
 
 __all__ = ["Transport"]
 
@@ -32,13 +32,15 @@ class Transport(Capacity):
         "Data messages that wait for one peer.",
         "Over the limit frames are dropped, and requests end by time-out.",
     )
-    heartbeat_interval: float = seconds(
-        1.0,
-        0.05,
-        60,
-        "Quiet after which the kernel asks if the other host is there, in whole "
+    heartbeat_interval: float = setting(
+        None,
+        unit=SECONDS,
+        low=0.05,
+        high=60,
+        none="1s, or half of a heartbeat_timeout of up to 1s",
+        meaning="Idle time after which the kernel probes the other host, in whole "
         "seconds; on data connections, half as often.",
-        "It finds a dead host or path, not a stopped process or a busy interpreter.",
+        choose="It finds a dead host or path, not a stopped or busy process.",
     )
     heartbeat_timeout: float = seconds(
         1.5,

@@ -9,6 +9,7 @@ from typing import Final
 
 from meshcache.config.capacity import Capacity
 from meshcache.config.config import ORDERS, PRESETS, Config, default
+from meshcache.config.deprecated import Deprecated
 from meshcache.config.gateways import Gateways
 from meshcache.config.membership import Membership
 from meshcache.config.protocol import Transport
@@ -49,10 +50,10 @@ def reference() -> str:
 def _sections() -> Iterator[str]:
     listed: set[str] = set()
     sections = {}
-    for section in (Membership, Capacity, Transport, Gateways, Config):
+    for section in (Deprecated, Membership, Capacity, Transport, Gateways, Config):
         sections[section] = [f for f in fields(section) if f.name not in listed]
         listed.update(f.name for f in fields(section))
-    for section in (Config, Capacity, Membership, Transport, Gateways):
+    for section in (Config, Capacity, Membership, Transport, Gateways, Deprecated):
         title, _, rest = cleandoc(section.__doc__ or "").partition(".\n\n")
         yield f"## {title}\n"
         if rest and section is not Config:

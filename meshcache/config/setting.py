@@ -14,7 +14,17 @@ from typing import Any, Final, NamedTuple, final
 from meshcache.config import units
 from meshcache.errors import ConfigError
 
-__all__ = ["Setting", "Unit", "count", "flag", "refuse", "seconds", "setting", "size"]
+__all__ = [
+    "SECONDS",
+    "Setting",
+    "Unit",
+    "count",
+    "flag",
+    "refuse",
+    "seconds",
+    "setting",
+    "size",
+]
 
 _KEY: Final = "setting"
 _SHOWN: Final = 80

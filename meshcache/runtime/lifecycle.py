@@ -25,6 +25,7 @@ from meshcache.engine.ops import ReportMade
 from meshcache.errors import ConfigError
 from meshcache.runtime.attached import Attached
 from meshcache.runtime.counters import OTHERS, TIERS, ReadCounters
+from meshcache.runtime.deprecated_stats import add_deprecated_stats
 from meshcache.runtime.driver import Told
 from meshcache.runtime.events import Events
 from meshcache.runtime.fork import watch
@@ -173,7 +174,7 @@ class Lifecycle:
         counted.append(self._counted)
         reads = {tier: sum(c[tier] for c in counted) for tier in TIERS}
         others = {what: sum(c[what] for c in counted) for what in OTHERS}
-        return {
+        stats = {
             "state": self.state.value,
             "native": native.built,
             "reads": reads,
@@ -182,6 +183,7 @@ class Lifecycle:
             "gateways": self._gateways.stats(),
             **parts,
         }
+        return add_deprecated_stats(stats) if parts else stats
 
     def _report(self) -> None:
         """Find out what somebody wants to know of this node, and tell."""

@@ -18,6 +18,7 @@ crashes. Time is what the caller says it is; nothing here waits.
 from __future__ import annotations
 
 import random
+import warnings
 from collections import Counter, deque
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
@@ -224,8 +225,11 @@ class MemoryNetwork:
                 self._report_lost(peer, owner, address, now)
         self._review(self._lines_of(owner), now)
 
-    def pause(self, owner: str) -> None:
-        """Let a process stand still, as under SIGSTOP; what comes waits for it."""
+    def pause(self, owner: str, now: float | None = None) -> None:
+        """Pause a process, as SIGSTOP does; frames queue up. *now* is deprecated."""
+        if now is not None:
+            message = "The argument `now` of pause() has no effect; remove it."
+            warnings.warn(message, DeprecationWarning, stacklevel=2)
         self._hold(owner)
 
     def block(self, owner: str) -> None:

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from inspect import cleandoc
 from typing import Final
 
+from meshcache.runtime.deprecated_stats import DEPRECATED_STATS
 from meshcache.runtime.metrics import SECTIONS
 
 __all__ = ["page"]
@@ -26,7 +27,7 @@ compiled functions are in use.
 
 def page() -> str:
     """Return the page of the reference, in Markdown."""
-    return "\n".join([_INTRODUCTION, *_sections()])
+    return "\n".join([_INTRODUCTION, *_sections(), *_deprecated_keys()])
 
 
 def _sections() -> Iterator[str]:
@@ -40,6 +41,20 @@ def _sections() -> Iterator[str]:
             kind = f"{metric.kind}, {metric.unit}" if metric.unit else metric.kind
             yield f"| `{metric.name}` | {kind} | {metric.meaning} |"
         yield ""
+
+
+def _deprecated_keys() -> Iterator[str]:
+    yield "## Deprecated keys\n"
+    yield "These keys of earlier releases stay readable. The exporters omit them.\n"
+    yield "| key | now holds |"
+    yield "|---|---|"
+    yield "| `transport.garbage` | the counters of `garbage` that are not 0 |"
+    for section, keys in DEPRECATED_STATS.items():
+        for key in filter(keys.get, keys):
+            yield f"| `{section}.{key}` | `{' + '.join(keys[key])}` |"
+        unused = ", ".join(f"`{section}.{key}`" for key in keys if not keys[key])
+        yield f"| {unused} | always 0 |"
+    yield ""
 
 
 if __name__ == "__main__":

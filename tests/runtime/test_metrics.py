@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from meshcache.runtime.deprecated_stats import DEPRECATED_STATS
 from meshcache.runtime.metrics import SECTIONS
 from tests.runtime.describe import page
 
@@ -22,6 +23,8 @@ def test_every_number_of_a_running_node_is_declared(solo):
         name: {metric.name for metric in section.metrics()}
         for name, section in SECTIONS.items()
     }
+    for name, keys in (DEPRECATED_STATS | {"transport": ["garbage"]}).items():
+        declared.setdefault(name, set()).update(keys)
     top = {name for name, value in stats.items() if isinstance(value, int)}
 
     assert top - {"native"} == declared.pop("")
