@@ -16,8 +16,9 @@ from pathlib import Path
 from typing import Final
 
 from meshcache.clock import monotonic, time_ns
+from meshcache.host.files import create, pass_gate
 from meshcache.host.locks import GATE
-from meshcache.host.stores import Place, create, pass_gate
+from meshcache.host.stores import Place
 from meshcache.store.entries import Entries
 from meshcache.store.layout import (
     MAIN,

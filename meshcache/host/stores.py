@@ -20,7 +20,6 @@ import errno
 import logging
 import os
 import random
-import stat
 import time
 from array import array
 from contextlib import suppress
@@ -34,8 +33,19 @@ from meshcache.codec.messages import Lease
 from meshcache.config.place import is_secure, secure
 from meshcache.errors import ConfigError
 from meshcache.hashing import PARTITIONS
+from meshcache.host.files import (
+    GATE_TIMEOUT,
+    create,
+    is_same_file,
+    map_existing,
+    open_locks,
+    pass_gate,
+    remove_if_unused,
+    remove_other_layouts,
+    remove_store,
+)
 from meshcache.host.locks import GATE, LIVES_AT, SHARED, SUPPORTED, ByteLock, Locks
-from meshcache.host.memory import boot, map_file, private, reserve, reserver, room
+from meshcache.host.memory import boot, private, reserver
 from meshcache.host.wakes import Sleepers, Waker
 from meshcache.store.layout import (
     CLOSED,
@@ -66,14 +76,9 @@ __all__ = [
     "NoStore",
     "Place",
     "clean",
-    "create",
     "enter",
     "enter_private",
-    "pass_gate",
 ]
-
-GATE_PATIENCE: Final = 5.0
-"""Seconds to wait while others enter or leave."""
 
 WEIGHT_BYTES: Final = 16_000_000
 """Bytes of a store for each unit of a host's weight."""
@@ -81,9 +86,6 @@ WEIGHT_BYTES: Final = 16_000_000
 _RETIRED: Final = 2
 """The word of a process's row that says that it is about to leave."""
 
-_MODE: Final = stat.S_IRUSR | stat.S_IWUSR
-_OPEN: Final = os.O_RDWR | getattr(os, "O_NOFOLLOW", 0)
-_OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
 _NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.ENOMEM})
 
 _log = logging.getLogger("meshcache.store")
@@ -159,7 +161,7 @@ class Place:
     def memory(self, number: int) -> mmap:
         """Return the memory of a segment, as it lies in its file."""
         assert self.path is not None
-        return _map(self.path / str(number))
+        return map_existing(self.path / str(number))
 
     def _reopen(self, number: int) -> Parts:
         """Return the segment that has taken the place of one that was there."""
@@ -252,10 +254,13 @@ class Place:
                 self.locks.free(GATE)
 
     def beat(self, linger: float) -> None:
-        """Say that somebody lives here, and for how long it is kept afterwards."""
+        """Record that this store is in use, and supersedes those of other layouts."""
         words = self.store.shared.words
         words[Part.LIVED] = int(time.time())
         words[Part.LINGER] = int(linger)
+        if self.path is not None:
+            with _guard:
+                remove_other_layouts(self.path)
 
     def leave(self) -> None:
         """Leave the store; the last one to leave removes it, unless it lingers."""
@@ -277,8 +282,8 @@ class Place:
             words = self.store.shared.words
             words[Part.LIVED] = int(time.time())
             last = gated and not words[Part.LINGER] and not locks.anybody()
-            if last and _is_at(path / "locks", locks.fd):
-                _remove(path)
+            if last and is_same_file(path / "locks", locks.fd):
+                remove_store(path)
         finally:
             self.close()
 
@@ -306,7 +311,7 @@ class Place:
             return not any(header[Words.MOVED] for header in self.store.headers)
         except OSError:
             return False
-        return _is_at(self.path / "locks", self.locks.fd)
+        return is_same_file(self.path / "locks", self.locks.fd)
 
 
 def enter_private(
@@ -377,15 +382,15 @@ def _enter(
     max_bytes: int,
     greenlets: bool,  # noqa: FBT001 - passed on
 ) -> Place:
-    end = time.monotonic() + GATE_PATIENCE
+    end = time.monotonic() + GATE_TIMEOUT
     while time.monotonic() < end:
         try:
             secure(path, "arena_dir")
-            locks = Locks(os.open(path / "locks", _OPEN | os.O_CREAT, _MODE))
+            locks = open_locks(path, os.O_CREAT)
         except FileNotFoundError:
             continue  # The last to leave has removed the folder just now.
         try:
-            if pass_gate(locks) and _is_at(path / "locks", locks.fd):
+            if pass_gate(locks) and is_same_file(path / "locks", locks.fd):
                 return _enter_gated(path, locks, layout, max_bytes, greenlets)
         except BaseException:
             locks.close()
@@ -408,10 +413,10 @@ def _enter_gated(
         found = _revive(path, layout)
         if found is None:
             _make(path, layout, max_bytes)
-    shared = _map(path / "shared", SHARED_BYTES)
+    shared = map_existing(path / "shared", SHARED_BYTES)
     if not Shared.is_whole(shared, boot()):
         raise ValueError("what lies there is no store of this boot")
-    memories = [_map(path / str(number)) for number in range(SEGMENTS)]
+    memories = [map_existing(path / str(number)) for number in range(SEGMENTS)]
     slot = _free_slot(locks)
     me = random.SystemRandom().getrandbits(47) + 1 << 16 | slot
     row = array("Q", [me, max_bytes if layout else 0, 0, 0])
@@ -433,7 +438,7 @@ def _free_slot(locks: Locks) -> int:
 def _revive(path: Path, layout: Layout) -> array[int] | None:
     """Return the floors of a store in which nobody lives, if it may go on."""
     try:
-        memory = _map(path / "shared", SHARED_BYTES)
+        memory = map_existing(path / "shared", SHARED_BYTES)
     except (OSError, ValueError):
         return None
     if not Shared.is_whole(memory, boot()):
@@ -455,7 +460,9 @@ def _revive(path: Path, layout: Layout) -> array[int] | None:
 
 def _fits(path: Path, layout: Layout) -> bool:
     """Whether the segments that lie there have that layout."""
-    memories = (memoryview(_map(path / str(number))) for number in range(SEGMENTS))
+    memories = (
+        memoryview(map_existing(path / str(number))) for number in range(SEGMENTS)
+    )
     return all(Layout.of(memory[:PAGE].cast("Q")) == layout for memory in memories)
 
 
@@ -472,63 +479,6 @@ def _make(path: Path, layout: Layout, max_bytes: int) -> None:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     memory = create(path / "shared", SHARED_BYTES, SHARED_BYTES)
     Shared.format(memory, host=_new_id(), boot=boot(), max_bytes=max_bytes)
-
-
-def create(path: Path, size: int, reserved: int) -> mmap:
-    """Make a file that this user alone can read, and return its memory."""
-    fd = os.open(path, _OPEN | os.O_CREAT | os.O_EXCL, _MODE)
-    try:
-        os.fchmod(fd, _MODE)  # whatever the umask took away
-        reserve(fd, 0, reserved, room())
-        os.ftruncate(fd, size)
-        return map_file(fd, size)
-    finally:
-        os.close(fd)
-
-
-def _map(path: Path, size: int | None = None) -> mmap:
-    """Return the memory of a file that this user alone has made."""
-    fd = os.open(path, _OPEN)
-    try:
-        found = os.fstat(fd)
-        ours = stat.S_ISREG(found.st_mode) and found.st_uid == os.geteuid()
-        if not ours or found.st_mode & _OTHERS:
-            raise ValueError(f"{path.name}: not a file of this user alone")
-        if size not in (None, found.st_size):
-            raise ValueError(f"{path.name}: not of the size of this layout")
-        return map_file(fd, found.st_size)
-    finally:
-        os.close(fd)
-
-
-def pass_gate(locks: Locks) -> bool:
-    """Take the gate; False if others have it for too long."""
-    end = time.monotonic() + GATE_PATIENCE
-    while not locks.take(GATE):
-        if time.monotonic() > end:
-            return False
-        time.sleep(0.001)
-    return True
-
-
-def _is_at(path: Path, fd: int) -> bool:
-    """Whether a path leads to an open file."""
-    with suppress(OSError):
-        return os.path.samestat(path.lstat(), os.fstat(fd))
-    return False
-
-
-def _remove(path: Path) -> None:
-    """Remove a store, from within its gate.
-
-    `locks` goes last: from then on the path is another's, who may wait at the gate.
-    """
-    others = [each for each in path.iterdir() if each.name != "locks"]
-    for each in (*others, path / "locks"):
-        with suppress(OSError):
-            each.unlink()
-    with suppress(OSError):
-        path.rmdir()
 
 
 def _new_id() -> int:
@@ -555,29 +505,9 @@ def clean(user: Path, *, now: float | None = None) -> list[Path]:
             if path in _places or not ours:
                 continue
             with suppress(OSError, ValueError):
-                if _is_left(path, time.time() if now is None else now):
+                if remove_if_unused(path, time.time() if now is None else now):
                     removed.append(path)
     return removed
-
-
-def _is_left(path: Path, now: float) -> bool:
-    """Remove a store if nobody lives there any more; return whether that is so."""
-    locks = Locks(os.open(path / "locks", _OPEN))
-    try:
-        if not locks.take(GATE) or locks.anybody():
-            return False
-        if not _is_at(path / "locks", locks.fd):
-            return False  # Somebody has removed it, and another one is making the next.
-        with suppress(OSError, ValueError):
-            shared = _map(path / "shared", SHARED_BYTES)
-            words = memoryview(shared)[:PAGE].cast("Q")
-            lives = words[Part.BOOT] == boot()
-            if lives and now <= words[Part.LIVED] + words[Part.LINGER]:
-                return False
-        _remove(path)
-        return True
-    finally:
-        locks.close()
 
 
 def _explain(error: Exception) -> str:

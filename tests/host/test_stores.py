@@ -15,7 +15,7 @@ import pytest
 
 from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.hashing import PARTITIONS, key_hash
-from meshcache.host import memory, stores
+from meshcache.host import files, memory
 from meshcache.host.stores import NoStore, clean, enter, enter_private
 from meshcache.host.wakes import Port
 from meshcache.store.layout import LAYOUT, SEGMENT_SHIFT, Shared
@@ -224,7 +224,7 @@ def test_without_room_there_is_no_store_and_nothing_is_left(path, monkeypatch):
     def full(*_):
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(stores, "reserve", full)
+    monkeypatch.setattr(files, "reserve", full)
     with pytest.raises(NoStore, match=r"no room .*lower max_bytes"):
         enter(path, SIZE)
 
@@ -362,3 +362,15 @@ def test_processes_that_come_and_go_all_the_time_never_part(path):
         place = enter(path, SIZE)
         assert 5 == len(place.processes())
         place.leave()
+
+
+def test_a_start_removes_only_this_clusters_store_of_another_layout(path):
+    for name in ("cluster", "neighbour"):
+        place = enter(path.with_name(name), SIZE, linger=600)
+        place.leave()
+        other = place.path.rename(place.path.with_suffix(".99"))
+        os.truncate(other / "shared", 8192)
+
+    assert [] == clean(path.parent)
+    enter(path, SIZE).leave()
+    assert ["neighbour.99"] == [each.name for each in path.parent.iterdir()]

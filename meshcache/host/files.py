@@ -1,0 +1,136 @@
+"""Create, map and remove the files of a store.
+
+Every layout keeps the `locks` file and the header words `BOOT`, `LIVED` and `LINGER` in
+the same place, so any release can tell whether another release's store is still needed.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import time
+from contextlib import suppress
+from mmap import mmap
+from pathlib import Path
+from typing import Final
+
+from meshcache.config.place import is_secure
+from meshcache.host.locks import GATE, Locks
+from meshcache.host.memory import boot, map_file, reserve, room
+from meshcache.store.layout import PAGE, Shared
+
+__all__ = [
+    "GATE_TIMEOUT",
+    "create",
+    "is_same_file",
+    "map_existing",
+    "open_locks",
+    "pass_gate",
+    "remove_if_unused",
+    "remove_other_layouts",
+    "remove_store",
+]
+
+GATE_TIMEOUT: Final = 5.0
+"""Seconds to wait while other processes enter or leave a store."""
+
+_MODE: Final = stat.S_IRUSR | stat.S_IWUSR
+_OPEN: Final = os.O_RDWR | getattr(os, "O_NOFOLLOW", 0)
+_OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
+
+
+def open_locks(store: Path, flags: int = 0) -> Locks:
+    """Open a store's lock file. Closing it releases all of this process's locks."""
+    return Locks(os.open(store / "locks", _OPEN | flags, _MODE))
+
+
+def create(path: Path, size: int, reserved: int) -> mmap:
+    """Create and map a file that only this user can read."""
+    fd = os.open(path, _OPEN | os.O_CREAT | os.O_EXCL, _MODE)
+    try:
+        os.fchmod(fd, _MODE)  # The umask may have removed bits.
+        reserve(fd, 0, reserved, room())
+        os.ftruncate(fd, size)
+        return map_file(fd, size)
+    finally:
+        os.close(fd)
+
+
+def map_existing(path: Path, size: int | None = None) -> mmap:
+    """Map a file after checking its owner, permissions and size."""
+    fd = os.open(path, _OPEN)
+    try:
+        found = os.fstat(fd)
+        ours = stat.S_ISREG(found.st_mode) and found.st_uid == os.geteuid()
+        if not ours or found.st_mode & _OTHERS:
+            raise ValueError(f"{path.name}: not a file of this user alone")
+        if size not in (None, found.st_size):
+            raise ValueError(f"{path.name}: not of the size of this layout")
+        return map_file(fd, found.st_size)
+    finally:
+        os.close(fd)
+
+
+def pass_gate(locks: Locks) -> bool:
+    """Acquire the lock for entering and leaving a store; False on timeout."""
+    end = time.monotonic() + GATE_TIMEOUT
+    while not locks.take(GATE):
+        if time.monotonic() > end:
+            return False
+        time.sleep(0.001)
+    return True
+
+
+def is_same_file(path: Path, fd: int) -> bool:
+    """Return whether *path* still names the open file *fd*."""
+    with suppress(OSError):
+        return os.path.samestat(path.lstat(), os.fstat(fd))
+    return False
+
+
+def remove_store(path: Path) -> None:
+    """Remove a store. The caller holds its gate.
+
+    `locks` is removed last: after that, another process may create a store there.
+    """
+    others = [each for each in path.iterdir() if each.name != "locks"]
+    for each in (*others, path / "locks"):
+        with suppress(OSError):
+            each.unlink()
+    with suppress(OSError):
+        path.rmdir()
+
+
+def remove_if_unused(path: Path, now: float) -> bool:
+    """Remove a store that has no process and whose linger ended before *now*.
+
+    This process must not be using the store; see `open_locks`.
+    """
+    locks = open_locks(path)
+    try:
+        if not locks.take(GATE) or locks.anybody():
+            return False
+        if not is_same_file(path / "locks", locks.fd):
+            return False  # Already removed, and another process is creating the next.
+        with suppress(OSError, ValueError, TypeError, IndexError):
+            words = memoryview(map_existing(path / "shared"))[:PAGE].cast("Q")
+            expiry = words[Shared.LIVED] + words[Shared.LINGER]
+            if words[Shared.BOOT] == boot() and now <= expiry:
+                return False
+        remove_store(path)
+        return True
+    finally:
+        locks.close()
+
+
+def remove_other_layouts(path: Path) -> None:
+    """Remove this cluster's lingering stores of other layouts than that at *path*.
+
+    They miss every invalidation from now on, so a rollback must not find them.
+    """
+    with suppress(OSError):
+        for other in path.parent.iterdir():
+            if other.stem == path.stem and other != path and other.suffix[1:].isdigit():
+                with suppress(OSError):
+                    if is_secure(other):
+                        remove_if_unused(other, float("inf"))
