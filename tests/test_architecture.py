@@ -115,7 +115,7 @@ with meshcache.Node(cluster="alone", runtime_dir=sys.argv[1]) as node:
     cache.set("a", 1)
     assert cache.get("a") == 1
     assert cache.get_or_load("b", lambda: 2) == 2
-heavy = {"asyncio", "ssl", "hashlib", "_hashlib", "encodings.idna"}
+heavy = {"asyncio", "cryptography", "ssl", "hashlib", "_hashlib", "encodings.idna"}
 print(*sorted(heavy & set(sys.modules)))
 """
 

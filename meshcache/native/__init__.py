@@ -142,18 +142,21 @@ def desk(poller: Any) -> Any:
     return None if made is None else made(poller.fileno())
 
 
-def tls(path: str | None, certificate: bytes, key: bytes) -> object | None:
-    """Return what makes channels that show a certificate, and accept no other.
+def tls(
+    path: str | None, certificate: bytes, key: bytes, authority: bytes
+) -> object | None:
+    """Return a TLS context for compiled channels.
 
     Args:
         path: of a module that is linked with OpenSSL.
         certificate: in DER, as the key is.
         key: of the certificate.
+        authority: the only certificate to trust.
 
     Returns:
         None if there is no such module, or not all that it takes.
     """
     if _compiled is None or path is None:
         return None
-    made: object | None = _compiled.tls(path, certificate, key)
+    made: object | None = _compiled.tls(path, certificate, key, authority)
     return made

@@ -94,45 +94,51 @@ tls_free(PyObject *capsule)
     openssl.SSL_CTX_free(PyCapsule_GetPointer(capsule, TLS));
 }
 
-/* Have a context show a certificate, and go on with nobody who has another. */
+/* Present a certificate, and accept only peers that the authority has signed. */
 static int
 tls_prepare(SSL_CTX *context, const unsigned char *shown, Py_ssize_t size,
-            const unsigned char *secret, Py_ssize_t length)
+            const unsigned char *secret, Py_ssize_t length,
+            const unsigned char *trusted, Py_ssize_t trusted_size)
 {
+    void *authority = openssl.d2i_X509(NULL, &trusted, (long)trusted_size);
     void *certificate = openssl.d2i_X509(NULL, &shown, (long)size);
     void *key = openssl.d2i_AutoPrivateKey(NULL, &secret, (long)length);
-    int done = certificate && key &&
+    int done = certificate && key && authority &&
                openssl.SSL_CTX_ctrl(context, SSL_SET_LEAST_VERSION, SSL_1_3, NULL) &&
                openssl.SSL_CTX_ctrl(context, SSL_SET_GROUPS, 0, "prime256v1") &&
                openssl.SSL_CTX_set_num_tickets(context, 0) &&
                openssl.SSL_CTX_use_certificate(context, certificate) == 1 &&
                openssl.SSL_CTX_use_PrivateKey(context, key) == 1 &&
                openssl.X509_STORE_add_cert(openssl.SSL_CTX_get_cert_store(context),
-                                           certificate) == 1;
+                                           authority) == 1;
     openssl.SSL_CTX_set_verify(context, SSL_PEER_MUST_SHOW, NULL);
     openssl.SSL_CTX_ctrl(context, SSL_SET_CACHE, 0, NULL);
     openssl.SSL_CTX_ctrl(context, SSL_SET_MODE, SSL_RELEASE_BUFFERS, NULL);
     if (certificate)
         openssl.X509_free(certificate);
+    if (authority)
+        openssl.X509_free(authority);
     if (key)
         openssl.EVP_PKEY_free(key);
     openssl.ERR_clear_error();
     return done;
 }
 
-/* (path, certificate, key) -> what makes both ends of connections, or None */
+/* (path, certificate, key, authority) -> what makes both ends of connections, or None */
 static PyObject *
 tls_context(PyObject *module, PyObject *arguments)
 {
     const char *path;
-    const unsigned char *shown, *secret;
-    Py_ssize_t size, length;
+    const unsigned char *shown, *secret, *trusted;
+    Py_ssize_t size, length, trusted_size;
     (void)module;
-    if (!PyArg_ParseTuple(arguments, "sy#y#:tls", &path, &shown, &size, &secret, &length))
+    if (!PyArg_ParseTuple(arguments, "sy#y#y#:tls", &path, &shown, &size, &secret,
+                          &length, &trusted, &trusted_size))
         return NULL;
     SSL_CTX *context =
         openssl_find(path) ? openssl.SSL_CTX_new(openssl.TLS_method()) : NULL;
-    if (context && !tls_prepare(context, shown, size, secret, length)) {
+    if (context &&
+        !tls_prepare(context, shown, size, secret, length, trusted, trusted_size)) {
         openssl.SSL_CTX_free(context);
         context = NULL;
     }

@@ -47,7 +47,7 @@ def test_where_openssl_is_not_found_python_does_it(monkeypatch, sockets):
 
 
 def test_only_a_module_that_is_linked_with_openssl_leads_to_it():
-    identity = b"no certificate", b"no key"
+    identity = b"no certificate", b"no key", b"no authority"
 
     assert native.tls(None, *identity) is None
     assert native.tls("/nonexistent/module.so", *identity) is None

@@ -9,12 +9,13 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
+from cryptography import x509
 
 from meshcache.transport import tcp, tcp_server
 from meshcache.transport.arrivals import Traffic
 from meshcache.transport.channel import Channel, channel
 from meshcache.transport.descriptors import Descriptors
-from meshcache.transport.identity import contexts, identity
+from meshcache.transport.identity import contexts, load_identity
 from meshcache.transport.inflow import TOGETHER
 from meshcache.transport.tcp import TcpSocket, connect, drop_inherited
 from meshcache.transport.tcp_server import TcpServer
@@ -230,14 +231,17 @@ def test_members_know_each_other_by_the_key_alone():
             shake(server, client)
 
 
-def test_one_key_makes_one_certificate():
-    assert identity(KEY) == identity(KEY)
-    assert identity(KEY).certificate != identity(b"t" * 32).certificate
+def test_the_certificate_is_valid_der():
+    certificate = x509.load_der_x509_certificate(load_identity(KEY).certificate)
+
+    assert "CN=meshcache" == certificate.issuer.rfc4514_string()
 
 
-def test_the_public_key_is_that_of_the_standard():
-    """The first test vector of RFC 8032, 7.1."""
-    seed = "9d61b19deffd5a60ba844af492ec2cc44449c5697b326919703bac031cae7f60"
-    public = "d75a980182b10ab7d54bfed3c964073a0ee172f3daa62325af021a68f707511a"
+def test_the_authority_is_the_certificate_that_release_0_1_presents():
+    """The signature covers every field; 164860c produced this one."""
+    signature = (
+        "582857cd5968e53587e6447f36ebfa6845241543ea1d4ed79fb802920d7de0ff"
+        "e70d4c53808705f76b65efcbdca1b47f0e4530f25f1f4bf85535bb0b4bdf130b"
+    )
 
-    assert bytes.fromhex(public) in identity(bytes.fromhex(seed)).certificate
+    assert signature == load_identity(KEY).authority[-64:].hex()
