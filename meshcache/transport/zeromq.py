@@ -591,9 +591,8 @@ def _note_refusal(link: _Link) -> None:
     """Say what a second failed handshake means; the first may meet a dying process."""
     link.refusals += 1
     if link.refusals == _REFUSALS and not link.known:
-        _log.warning(
-            "%s refused the handshake: another secret or cluster", link.address
-        )
+        causes = "another secret or cluster name, or a release with wire protocol 1"
+        _log.warning("%s refused the handshake: it has %s", link.address, causes)
 
 
 def _ms(seconds: float) -> int:
