@@ -473,7 +473,7 @@ class Engine:
             case FindKeys():
                 list_keys_of(self._core, self._calls, ticket, op)
             case GetTables():
-                self._tables.ask(ticket)
+                self._tables.ask(ticket, op.nodes)
             case GetReports():
                 self._reports.ask(ticket)
             case _:

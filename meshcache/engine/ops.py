@@ -163,7 +163,13 @@ class FindKeys(NamedTuple):
 
 
 class GetTables(NamedTuple):
-    """Which table each living member that owns something goes by."""
+    """Ask `nodes`, by default all live owners, for their partition table's epoch.
+
+    The outcome has this node's epoch first, then those of `nodes` in order. A peer
+    reads its messages in order, so its reply also acknowledges all earlier ones.
+    """
+
+    nodes: tuple[NodeId, ...] = ()
 
 
 class GetReports(NamedTuple):

@@ -30,6 +30,8 @@ class ClientCounters(Counters):
     requests: int = counter("requests that were answered")
     garbage: int = counter("connections closed for what they sent")
     slow: int = counter("connections closed because they did not read")
+    unsupported: int = counter("commands and scripts refused as unsupported")
+    unconfirmed: int = counter("times a member did not acknowledge published messages")
 
 
 class Gateway(Protocol):

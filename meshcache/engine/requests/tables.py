@@ -13,6 +13,7 @@ from meshcache.engine.ops import Ticket
 from meshcache.engine.partitions.peers import Peer
 from meshcache.engine.requests.calls import Answer, Calls
 from meshcache.engine.requests.gather import Gather
+from meshcache.model import NodeId
 
 __all__ = ["Tables"]
 
@@ -27,15 +28,19 @@ class Tables:
         self._core = core
         self._calls = calls
 
-    def ask(self, ticket: Ticket) -> None:
-        """Ask every living owner of something for its table's epoch."""
+    def ask(self, ticket: Ticket, nodes: tuple[NodeId, ...] = ()) -> None:
+        """Ask *nodes*, by default all live owners, for their table's epoch."""
         core = self._core
-        peers = [peer for peer in core.peers if peer.member.routable]
+        owners = (peer for peer in core.peers if peer.member.routable)
+        peers = list(map(core.peers.get, nodes) if nodes else owners)
         gather = Gather[int | None](
             1 + len(peers), None, lambda epochs: core.complete(ticket, Compared(epochs))
         )
         for index, peer in enumerate(peers, 1):
-            self._calls.ask(peer, GetTableEpoch, partial(_take, gather, index))
+            if peer is None:
+                gather.put(index, None)
+            else:
+                self._calls.ask(peer, GetTableEpoch, partial(_take, gather, index))
         gather.put(0, core.table.epoch)
 
     def try_again(self, peer: Peer) -> None:
