@@ -183,6 +183,12 @@ class Swim:
         record = self._core.roster.get(node_id)
         return record.member if record else None
 
+    def reached_addresses(self) -> set[str]:
+        """Return the addresses of live members, and the seeds at which one answered."""
+        live = {m.node_id: m.address for m in (self.me, *self._core.roster.live())}
+        responders = self._seeds.responders.items()
+        return {*live.values(), *(seed for seed, node in responders if node in live)}
+
     # --- inputs -----------------------------------------------------------------
 
     def join(self, seeds: Iterable[str], now: float) -> list[Effect]:
@@ -378,7 +384,8 @@ class Swim:
         if isinstance(message, Ping):
             core.acknowledge(route, message.seq, self.me.node_id, ())
         elif isinstance(message, Ack) and message.seq in core.contacts:
-            self._seeds.answered(core.contacts.pop(message.seq), core.now)
+            seed = core.contacts.pop(message.seq)
+            self._seeds.answered(seed, core.now, self.me.node_id)
 
     def _on_ping(self, ping: Ping, route: Route) -> None:
         me, core = self.me, self._core
@@ -392,7 +399,7 @@ class Swim:
         core = self._core
         contact = core.contacts.pop(ack.seq, None)
         if contact is not None and ack.subject == ack.sender.node_id:
-            self._seeds.answered(contact, core.now)
+            self._seeds.answered(contact, core.now, ack.sender.node_id)
             self._strangers.answered(contact)
             self._belief.lives_at(contact, ack.sender)
         self._detector.answered(ack)
@@ -433,10 +440,17 @@ class Swim:
     def _contact_seeds(self) -> None:
         core = self._core
         for address in self._seeds.due(core.now, alone=not core.roster.live()):
-            if self._living_at(address):
+            if self._living_at(address) or self._is_port_of_a_member(address):
                 continue  # Its watchers ask.
             core.counters.seed_contacts += 1
             core.ask(address)
+
+    def _is_port_of_a_member(self, seed: str) -> bool:
+        # A seed with another IP address may be a load balancer in front of many.
+        record = self._core.roster.get(self._seeds.responders.get(seed, NodeId(b"")))
+        if record is None or not record.live:
+            return False
+        return record.member.address.rpartition(":")[0] == seed.rpartition(":")[0]
 
     def _replace_seeds(self, addresses: Iterable[str]) -> None:
         own = self.me.address

@@ -12,6 +12,8 @@ import random
 from collections.abc import Iterable
 from typing import Final, final
 
+from meshcache.model import NodeId
+
 __all__ = ["MAX_SEEDS", "Seeds"]
 
 MAX_SEEDS: Final = 256
@@ -24,9 +26,14 @@ _SPREAD: Final = 0.1
 
 @final
 class Seeds:
-    """When to contact which address. Confined to the driver thread."""
+    """When to contact which address. Confined to the driver thread.
 
-    __slots__ = ("_deadline", "_interval", "_next", "_retry", "_rng")
+    Attributes:
+        responders: the node that last answered at each seed. Its own address may
+            differ, as when it has taken over the fixed port of its host.
+    """
+
+    __slots__ = ("_deadline", "_interval", "_next", "_retry", "_rng", "responders")
 
     def __init__(self, interval: float, rng: random.Random) -> None:
         self._interval = interval
@@ -34,6 +41,7 @@ class Seeds:
         self._next: dict[str, float] = {}
         self._retry: dict[str, float] = {}
         self._deadline: float | None = None
+        self.responders: dict[str, NodeId] = {}
 
     def replace(self, addresses: Iterable[str], now: float) -> None:
         """Take *addresses* for the seeds from now on. New ones are due at once."""
@@ -43,6 +51,7 @@ class Seeds:
         self._retry = {
             address: self._retry.get(address, _FIRST_RETRY) for address in wanted
         }
+        self.responders = {a: n for a, n in self.responders.items() if a in self._next}
         self._deadline = min(self._next.values(), default=None)
 
     def due(self, now: float, *, alone: bool) -> list[str]:
@@ -56,9 +65,11 @@ class Seeds:
             self._plan(address, now, min(delay, _ALONE_RETRY) if alone else delay)
         return due
 
-    def answered(self, address: str, now: float) -> None:
-        """Note that somebody lives at *address*: the next contact can wait."""
+    def answered(self, address: str, now: float, node: NodeId | None = None) -> None:
+        """Note that *node* answered at *address*: the next contact can wait."""
         if address in self._next:
+            if node is not None:
+                self.responders[address] = node
             self._retry[address] = self._interval
             self._plan(address, now, self._interval)
 

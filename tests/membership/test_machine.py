@@ -98,6 +98,18 @@ def test_a_seed_is_not_asked_while_it_is_a_member(story, ann, bob, sent):
     assert [] != sent(tale.until(tale.now + 16.5), Ping, to=ann)
 
 
+def test_a_member_may_answer_at_a_seed_other_than_its_address(story, ann, bob, sent):
+    tale = story(ann, bob)
+    [ping] = sent(tale.calls("seeds", ["tcp://fixed"]), Ping)
+    assert "tcp://fixed" not in tale.swim.reached_addresses()
+
+    tale.hears(ack(ping, ann))
+    assert "tcp://fixed" in tale.swim.reached_addresses()
+
+    tale.buries(ann, by=bob)
+    assert "tcp://fixed" not in tale.swim.reached_addresses()
+
+
 def test_a_ping_that_knows_only_the_address_is_answered(story, ann, replied):
     tale = story()
 
