@@ -39,6 +39,7 @@ from meshcache.runtime.lifecycle import (
     NodeState,
     running,
 )
+from meshcache.runtime.readiness import has_joined, is_settled
 from meshcache.runtime.runtime import Runtime
 
 __all__ = [
@@ -122,15 +123,23 @@ class Node(Lifecycle):
 
     @property
     def ready(self) -> bool:
-        """Whether this node has met all others, and its host has all that is its.
+        """Whether this node should receive traffic. Use it for readiness probes.
 
-        While hosts are replaced one after another, the next one may be stopped when
-        this is true on the last that came. A node that is disabled waits for nothing.
+        Reading it starts the node. It becomes true once the host has `settled`, and
+        stays true until the node drains or stops. A disabled node is always ready.
         """
-        runtime = self._runtime
-        if self._disabled or runtime is None:
-            return self._disabled
-        return _settled(runtime, 0) and runtime.complete
+        runtime = self._running()
+        return self._disabled if runtime is None else self._readiness.check(runtime)
+
+    @property
+    def settled(self) -> bool:
+        """Whether no partition is moving to or from this host, and it is backed up.
+
+        Reading it starts the node. It is false for a while on every host whenever one
+        joins or leaves, so do not use it for readiness probes.
+        """
+        runtime = self._running()
+        return self._disabled if runtime is None else is_settled(runtime)
 
     def wait_ready(self, peers: int = 0, timeout: float = 10.0) -> Self:
         """Wait until at least *peers* others are alive and all agree on one table.
@@ -150,8 +159,7 @@ class Node(Lifecycle):
             runtime = self._need()  # It may have moved to another store.
             # Not all that is waited for is told: entries arrive without news.
             patience = min(left, AGREE_INTERVAL)
-            settled = runtime.news.wait_for(partial(_settled, runtime, peers), patience)
-            if settled:
+            if runtime.news.wait_for(partial(has_joined, runtime, peers), patience):
                 if _agreed(runtime):
                     return self
                 time.sleep(min(pause, max(0.0, end - monotonic())))
@@ -233,20 +241,6 @@ class Node(Lifecycle):
 def _located(cache: str, key: object) -> tuple[bytes, int]:
     """Return the key as the cluster knows it, and its hash."""
     return full_key(cache.encode() + b"\0", key)
-
-
-def _settled(runtime: Runtime, peers: int) -> bool:
-    """Whether everybody known is in the table, and everybody to be known is known."""
-    members = runtime.members()
-    alive = {m.address for m in members if m.state is State.ALIVE}
-    owners = {m.node_id for m in members if m.routable}
-    counted = {m.node_id for m in runtime.table.members}
-    if runtime.siblings is None:
-        return False
-    # A node that is known to be gone is in the directory for a moment longer.
-    gone = {m.address for m in members if m.state >= State.DEAD}
-    met = runtime.siblings - gone <= alive
-    return met and runtime.settled and len(alive) > peers and counted == owners
 
 
 def _agreed(runtime: Runtime) -> bool:

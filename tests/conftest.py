@@ -145,7 +145,7 @@ def make_standing(tmp_path_factory) -> Iterator[Callable[..., tuple[Any, ...]]]:
                 stack.enter_context(node)
             for node in nodes:
                 node.wait_ready(peers=len(nodes) - 1)
-            while not all(node.ready for node in nodes):
+            while not all(node.settled for node in nodes):
                 time.sleep(0.01)  # Each is to hold what is its.
             stack.enter_context(_standing_nodes())
             return nodes

@@ -85,6 +85,7 @@ NODE = [
     "members",
     "table",
     "ready",
+    "settled",
     "wait_ready",
     "owner",
     "explain",

@@ -181,7 +181,7 @@ def test_a_pair_agrees_on_members_and_owners(pair, until):
     names = {one.me.name, two.me.name}
 
     for node in pair:
-        until(lambda node=node: node.ready)  # What each is to hold may be coming still.
+        until(lambda node=node: node.settled)
         assert names == {m.name for m in node.members()}
         assert {State.ALIVE} == {m.state for m in node.members()}
         assert isinstance(node.table(), Table)
@@ -227,7 +227,7 @@ def test_a_farewell_is_heard_and_its_keys_move(make_pair, until):
     two.stop()
 
     until(lambda: len(one.table().members) == 1)
-    until(lambda: one.ready)
+    until(lambda: one.settled)
     assert all(one.owner("c", key) == one.me for key in range(20))
 
 

@@ -31,6 +31,7 @@ from meshcache.runtime.events import Events
 from meshcache.runtime.fork import watch
 from meshcache.runtime.gateways import Gateways
 from meshcache.runtime.loaders import Loader
+from meshcache.runtime.readiness import Readiness
 from meshcache.runtime.runtime import Moving, Runtime
 from meshcache.transport.threads import start_thread
 
@@ -84,6 +85,7 @@ class Lifecycle:
         self._counted: dict[str, int] = dict.fromkeys((*TIERS, *OTHERS), 0)
         self._events = Events()
         self._gateways = Gateways()
+        self._readiness = Readiness()
         watch(self)
 
     def __repr__(self) -> str:
@@ -207,7 +209,10 @@ class Lifecycle:
             *timeout* seconds. 0 also if there is no other host.
         """
         runtime = self._runtime
-        return 0 if runtime is None else runtime.drain(timeout)
+        if runtime is None:
+            return 0
+        self._readiness.mark_draining()
+        return runtime.drain(timeout)
 
     def stop(self, timeout: float = STOP_TIMEOUT) -> int:
         """Say farewell to the cluster and close everything, within *timeout* seconds.
@@ -231,6 +236,7 @@ class Lifecycle:
         with self._lock:
             runtime, self._runtime = self._runtime, None
             self._stopped = True
+            self._readiness = Readiness()
             self._rebind()
             _running.discard(self)
         if runtime is not None and not (runtime.stop(end - monotonic()) and ended):
@@ -261,6 +267,7 @@ class Lifecycle:
         """Let go of what belongs to the parent; the next use starts a node here."""
         runtime, self._runtime = self._runtime, None
         self._lock = RLock()
+        self._readiness = Readiness()
         self._events.after_fork_in_child()
         self._gateways.abandon_after_fork()
         self._rebind()

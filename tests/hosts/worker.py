@@ -71,7 +71,7 @@ class Told:
                 )
 
     def ready(self) -> bool:
-        return meshcache.node().ready
+        return meshcache.node().settled
 
     def load_all(self, keys: int) -> None:
         for key in range(keys):

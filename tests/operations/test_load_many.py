@@ -811,7 +811,7 @@ def test_old_values_of_owners_elsewhere_are_no_reason_to_wait(tmp_path, until):
     with meshcache.Node(**shared) as ann, meshcache.Node(**shared) as bob:
         ann.wait_ready(peers=1)
         bob.wait_ready(peers=1)
-        until(lambda: ann.ready and bob.ready)
+        until(lambda: ann.settled and bob.settled)
         here, there = (meshcache.Cache("c", node=n, **options) for n in (ann, bob))
         there.set_many(dict.fromkeys(range(20), "old"))
         sleep(0.25)  # Hosts answer each other by a clock that no test can move.

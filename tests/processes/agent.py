@@ -103,7 +103,7 @@ def about() -> dict:
             if m.state <= meshcache.State.SUSPECT
         ),
         "states": {m.node_id.hex(): m.state.name for m in node.members()},
-        "ready": node.ready,
+        "ready": node.settled,
     }
 
 

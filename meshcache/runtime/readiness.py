@@ -1,0 +1,77 @@
+"""Readiness for traffic, and whether a host's data is in place.
+
+*Settled* is the live state, and is false whenever partitions move. *Ready* means that
+the host has been settled once. A probe reaches any worker of a pod, including one that
+has just started, so readiness is recorded in the host store.
+"""
+
+from __future__ import annotations
+
+from typing import Final, final
+
+from meshcache.model import State
+from meshcache.runtime.runtime import Runtime
+from meshcache.store.layout import Shared
+
+__all__ = ["Readiness", "has_joined", "is_settled"]
+
+READY_BIT: Final = 2
+"""Set in the store's `OPENED` word, which is cleared when the whole host restarts."""
+
+JOIN_TIMEOUT: Final = 0.5
+"""Seconds that the first probe of a new worker on a ready host waits for it to join.
+
+Kubernetes fails a probe after one second by default.
+"""
+
+
+@final
+class Readiness:
+    """The readiness of one node, from its start until it stops. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._ready = False
+        self._draining = False
+
+    def check(self, runtime: Runtime) -> bool:
+        """Return whether the node should receive traffic."""
+        if self._ready or self._draining:
+            return not self._draining
+        words = runtime.store.shared.words
+        if words[Shared.OPENED] & READY_BIT:
+            runtime.news.wait_for(lambda: has_joined(runtime), JOIN_TIMEOUT)
+        elif is_settled(runtime):
+            words[Shared.OPENED] |= READY_BIT
+        else:
+            return False
+        self._ready = True
+        return not self._draining
+
+    def mark_draining(self) -> None:
+        """Report the node as not ready from now on."""
+        self._draining = True
+
+
+def is_settled(runtime: Runtime) -> bool:
+    """Return whether no partition is moving and this host's backups are complete."""
+    return has_joined(runtime) and runtime.complete
+
+
+def has_joined(runtime: Runtime, peers: int = 0) -> bool:
+    """Return whether the node has met its siblings and at least *peers* members.
+
+    Its partition table must include every member that it knows.
+    """
+    siblings, members = runtime.siblings, runtime.members()
+    if siblings is None:
+        return False
+    alive = {m.address for m in members if m.state is State.ALIVE}
+    # A node stays in the directory for a moment after it has left.
+    gone = {m.address for m in members if m.state >= State.DEAD}
+    owners = {m.node_id for m in members if m.routable}
+    return (
+        siblings - gone <= alive
+        and runtime.settled
+        and len(alive) > peers
+        and owners == {m.node_id for m in runtime.table.members}
+    )
