@@ -10,6 +10,7 @@ that reads the arguments by their names.
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Callable, Iterable, Mapping
 from inspect import Parameter
 from typing import Any, Final, TypeAlias, final
@@ -18,7 +19,7 @@ from meshcache.clock import compiled
 from meshcache.codec.keys import encode_key
 from meshcache.errors import ConfigError, KeyRefused
 
-__all__ = ["OBJECTS", "POSITIONAL", "RESERVED", "Binder", "Bound"]
+__all__ = ["OBJECTS", "POSITIONAL", "RESERVED", "Binder", "Bound", "signature_of"]
 
 RESERVED: Final = "_mesh_"
 """What the names begin with that a function made by `Binder.define` uses itself."""
@@ -143,9 +144,19 @@ class Binder:
         return compiled(defined)
 
 
+def signature_of(function: Callable[..., Any]) -> inspect.Signature:
+    """Return a signature even if its annotations name something undefined."""
+    options: dict[str, Any] = {}
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format  # noqa: PLC0415 - new in 3.14
+
+        options["annotation_format"] = Format.FORWARDREF
+    return inspect.signature(function, **options)
+
+
 def _parameters(function: Callable[..., Any]) -> Mapping[str, Parameter]:
     try:
-        return inspect.signature(function).parameters
+        return signature_of(function).parameters
     except ValueError:
         return _ANYTHING.parameters
 

@@ -39,7 +39,7 @@ from meshcache.operations.reads import ABSENT, look_up, near_value, read_host
 from meshcache.operations.region import Region
 from meshcache.operations.steps import RunHere, Steps, arun, run
 from meshcache.operations.writes import clear, delete_many, write_one
-from meshcache.runtime.chain import current
+from meshcache.runtime.chain import current, inherit_tags, loading
 from meshcache.runtime.failures import failure_of, known
 from meshcache.runtime.loaders import CannotRun, Loaded
 from meshcache.runtime.runtime import Runtime
@@ -79,6 +79,8 @@ _NEAR: Final = """\
         ):
             if _mesh_entry.visited < _mesh_visited_max:
                 _mesh_entry.visited += 1
+            if _mesh_entry.tags:
+                _mesh_inherit_tags(_mesh_entry.tags)
             _mesh_hit()
             return {value}
         if (_mesh_runtime := _mesh_region.runtime) is not None:
@@ -163,7 +165,7 @@ class Memo:
             near_key = self.near_key(bound)
         if type(near_key) is bytes:
             # It is the encoding, for which `_NEAR` has not looked.
-            value = near_value(region, runtime, near_key)
+            value = near_value(region, near_key)
             if value is not MISSING:
                 return value
         value = read_host(region, runtime, near_key, bound, monotonic())
@@ -284,20 +286,21 @@ class Memo:
 
     def _serve(self, key: bytes, args: bytes) -> Steps[Loaded]:
         positional, named, trace = self._arguments(key, args)
-        policy, tags = self._recipe_for(positional, named), list[str]()
+        policy = self._recipe_for(positional, named)
         self.region.counters.loads()
         began = monotonic()
         function = partial(around(self.function), *positional, **named)
         chain = current() or (key_hash(key),)
+        scope = loading(chain, cache=self.region.name, declared=policy.tags)
         try:
             with trace:
-                value = yield RunHere(function, chain, ALONE_TIMEOUT, tags=tags)
+                value = yield RunHere(function, scope, ALONE_TIMEOUT)
         except policy.errors as error:
             if not policy.remembers(error):
                 raise
             return self.region.encode_error(failure_of(error), policy)
         try:
-            policy = self.region.tagged(policy, tags)
+            policy = policy._replace(tags=scope.stored_tags())
             return self.region.encode_loaded(value, policy, monotonic() - began)
         except SerializationError as error:
             raise CannotRun(str(error)) from error  # The caller has it anyway.
@@ -414,6 +417,7 @@ def _wrapper(memo: Memo) -> Callable[..., Any]:
         "region": memo.region,
         "now": monotonic,
         "read_host": read_host,
+        "inherit_tags": inherit_tags,
         "absent": ABSENT,
         "missing": MISSING,
         "visited_max": VISITED_MAX,

@@ -14,11 +14,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from functools import update_wrapper
-from inspect import Parameter, iscoroutinefunction, signature
+from inspect import Parameter, iscoroutinefunction
 from typing import Any, Generic, TypeVar, cast, final
 
 from meshcache.errors import ConfigError
-from meshcache.memoized.arguments import POSITIONAL
+from meshcache.memoized.arguments import POSITIONAL, signature_of
 from meshcache.memoized.function import Whole, region_of
 from meshcache.operations.load_many import Batch, load_many
 from meshcache.operations.options import Settings
@@ -111,7 +111,7 @@ def _check_one_list(function: Callable[..., Any]) -> None:
             f"{function!r} is no function to memoize; options go by name, as in "
             "@cache.memoize_many(ttl=60)"
         )
-    known = list(signature(function).parameters.values())
+    known = list(signature_of(function).parameters.values())
     needed = [p for p in known if p.default is Parameter.empty]
     if len(needed) != 1 or needed[0] is not known[0] or known[0].kind not in POSITIONAL:
         raise ConfigError(

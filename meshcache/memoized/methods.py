@@ -15,7 +15,7 @@ from functools import partial, update_wrapper
 from types import MethodType
 from typing import Any, Final, TypeAlias, final
 
-from meshcache.memoized.arguments import OBJECTS, POSITIONAL
+from meshcache.memoized.arguments import OBJECTS, POSITIONAL, signature_of
 
 __all__ = ["OF_A_CALL", "OF_A_VALUE", "Wrapped", "method", "rewrap"]
 
@@ -65,7 +65,7 @@ class Bound(partial[Any]):
 
     @property
     def __signature__(self) -> inspect.Signature:
-        signature = inspect.signature(self.func)
+        signature = signature_of(self.func)
         parameters = list(signature.parameters.values())
         if parameters and parameters[0].kind in POSITIONAL:
             del parameters[0]

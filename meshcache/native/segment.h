@@ -510,9 +510,13 @@ segment_take(PyObject *object, PyObject *const *given, Py_ssize_t count)
         token = row_at(all, row)[ROW_TOKEN];
     }
     else {
-        if (row >= 0)
+        if (row >= 0) {
+            if (segment_stands(self, row, &of, 0, tags, tagged))
+                born = row_at(all, row)[ROW_BORN]; /* Only overdue: see Leases.successor. */
             leases_end(all, row);
-        born = segment_stamp(self, partition, of.wall);
+        }
+        if (!born)
+            born = segment_stamp(self, partition, of.wall);
         row = leases_free_row(all, of.hashed, now);
         token = row < 0 ? self->entries.generations[partition]
                         : segment_begin(self, row, &of, until, holder, born,
@@ -598,8 +602,13 @@ segment_finish(PyObject *object, PyObject *const *given, Py_ssize_t count)
     if (!segment_enter(self))
         return PyLong_FromLong(BUSY);
     const uint64_t *words = row < 0 ? NULL : row_at(&self->leases, row);
-    if (words && words[ROW_TOKEN] != token)
-        return segment_left(self, NOTHING);
+    int overdue = words && words[ROW_TOKEN] != token;
+    if (overdue) {
+        row = leases_find(&self->leases, of.hashed);
+        words = row < 0 ? NULL : row_at(&self->leases, row);
+        if (!words || words[ROW_BORN] != born)
+            return segment_left(self, NOTHING);
+    }
     int wanted = words ? words[ROW_KEY] == (of.hashed ? of.hashed : 1)
                        : self->entries.generations[of.hashed >> PARTITION_SHIFT] == token;
     if (of.value && of.expires > of.now && wanted) {
@@ -607,8 +616,10 @@ segment_finish(PyObject *object, PyObject *const *given, Py_ssize_t count)
         if (RESERVE <= code && code < VERSION)
             return segment_left(self, code);
     }
-    if (words) {
-        if (code < VERSION && is_waited_for(words) && left.value) {
+    if (words && (code >= VERSION || !overdue)) {
+        if (code < VERSION && is_waited_for(words) && left.value &&
+            (!of.value || entries_counts(&self->entries, born, of.key, of.length, 0,
+                                         of.value, of.valued))) {
             int put = segment_leave_parcel(self, &of, token, left.value, left.valued);
             if (put >= RESERVE)
                 return segment_left(self, (uint64_t)put);

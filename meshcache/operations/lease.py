@@ -7,7 +7,6 @@ Where another host does, the engine asks that one.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
@@ -42,6 +41,7 @@ from meshcache.operations.remote import (
     take_one,
 )
 from meshcache.operations.steps import Answer, Await, Steps
+from meshcache.runtime.chain import loading
 from meshcache.runtime.failures import failure_of
 from meshcache.runtime.runtime import Runtime
 from meshcache.runtime.tickets import SyncTicket, Ticket
@@ -215,9 +215,7 @@ class Lease:
     ticket: Ticket
     op: LoadKey
 
-    def brought(
-        self, value: Any, cost: float, told: Sequence[str]
-    ) -> Steps[CachedValue]:
+    def brought(self, value: Any, cost: float, scope: loading) -> Steps[CachedValue]:
         """Give what was loaded in *cost* seconds to all who wait, and to the store.
 
         It bears the tags that its loader has *told*, too. What this host has stored is
@@ -227,10 +225,13 @@ class Lease:
         Raises:
             SerializationError, ValueTooLarge: that, where the node is `strict`.
         """
-        region, runtime, granted = self.region, self.runtime, self.granted
-        key, hashed, lease = self.op.key, self.op.hashed, granted.lease
+        region, runtime = self.region, self.runtime
+        key = self.op.key
+        if scope.private:
+            self._end(None, 0, None)
+            return CachedValue(value, Age.FRESH, UNSTORED)
         try:
-            policy = region.tagged(self.policy, told) if told else self.policy
+            policy = self.policy._replace(tags=scope.stored_tags())
             stored, ttl_ms = region.encode_loaded(value, policy, cost)
             region.check_size(runtime, key, stored)
         except (SerializationError, ValueTooLarge) as error:
@@ -239,18 +240,21 @@ class Lease:
             region.keep_out(error)
             self._end(None, 0, UNSHARED)
             return CachedValue(value, Age.FRESH, UNSTORED)
+        return (yield from self._store(value, stored, ttl_ms))
+
+    def _store(self, value: Any, stored: bytes, ttl_ms: int) -> Steps[CachedValue]:
+        region, runtime, granted = self.region, self.runtime, self.granted
+        key, hashed, lease = self.op.key, self.op.hashed, granted.lease
         store, now = runtime.store, monotonic()
         expires, stamp = expiry_of(ttl_ms, now), granted.stamp if ttl_ms else None
         if lease is not None and granted.store == store.shared.host:
-            # Who asked after such a tag fell has joined this load: nobody knew of it.
-            fell = told and store.shared.tags.covers(lease.born, policy.tags)
-            parcel = None if fell else pack(VALUE, key, stored)
+            parcel = pack(VALUE, key, stored)
             try:
                 code = yield from store.finish(
                     lease, key, hashed, stored, expires, now, time_ns(), parcel
                 )
             except Stuck:
-                self._end(None if fell else stored, ttl_ms, parcel)
+                self._end(stored, ttl_ms, parcel)
                 code = Code.NOTHING
             if code == Code.NOTHING:
                 stamp = None  # Another value may be there by now.
@@ -267,13 +271,17 @@ class Lease:
             keep_near(region, runtime, self.near_key, value, got, envelope=envelope)
         return CachedValue(value, Age.FRESH, got)
 
-    def failed(self, error: BaseException) -> None:
+    def failed(self, error: BaseException, scope: loading) -> None:
         """Tell all who wait how the load failed.
 
         A raised error is the answer to all of them. A caller that was stopped
         (cancelled, interrupted, out of time) has none, and the next one loads.
         """
-        if isinstance(error, LoadTimeout | Absent) or not isinstance(error, Exception):
+        if (
+            scope.private
+            or isinstance(error, LoadTimeout | Absent)
+            or not isinstance(error, Exception)
+        ):
             self._end(None, 0, None)
         elif self.policy.remembers(error):
             stored, ttl_ms = self.region.encode_error(failure_of(error), self.policy)

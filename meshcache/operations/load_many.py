@@ -46,7 +46,7 @@ from meshcache.operations.region import Region
 from meshcache.operations.remote import ALONE, give_back, take_remote
 from meshcache.operations.steps import PENDING, Refresh, RunHere, Steps
 from meshcache.redaction import describe_callable
-from meshcache.runtime.chain import MAX_DEPTH, current
+from meshcache.runtime.chain import MAX_DEPTH, current, loading
 from meshcache.runtime.failures import BUILTIN
 from meshcache.runtime.runtime import Runtime
 
@@ -247,18 +247,18 @@ class _Loading:
         chain = (*self.chain, *(key.op.hashed for key in keys))[: MAX_DEPTH // 2]
         run = batch.loader if self.read else around(batch.loader)
         loader = partial(run, [key.key for key in keys])
-        tags: list[str] = []
+        scope = loading(chain, cache=self.region.name, declared=batch.policy.tags)
         began = monotonic()
         # What the loader brings nothing for is dropped, for others to try.
         failed: BaseException = Absent()
         try:
-            step = RunHere(loader, chain, batch.timeout, tags=tags)
+            step = RunHere(loader, scope, batch.timeout)
             brought = _checked(batch.loader, (yield step))
             cost = monotonic() - began
             for key in (key.key for key in keys if key.key in brought):
                 held = CachedValue(brought[key], Age.FRESH, UNSTORED)
                 if key in leases:
-                    held = yield from leases[key].brought(held.value, cost, tags)
+                    held = yield from leases[key].brought(held.value, cost, scope)
                     del leases[key]
                 self.found[key] = held
         except BaseException as error:
@@ -267,7 +267,7 @@ class _Loading:
                 raise
         finally:
             for lease in leases.values():
-                lease.failed(failed)
+                lease.failed(failed, scope)
 
     def _fall_back(self, keys: list[_Key]) -> bool:
         """Take the old values of keys whose load failed; False if some have none."""

@@ -25,7 +25,7 @@ from meshcache.operations.region import Region
 from meshcache.operations.steps import PENDING, Refresh, RunHere, Steps
 from meshcache.redaction import redact_key
 from meshcache.runtime import tracing
-from meshcache.runtime.chain import MAX_DEPTH
+from meshcache.runtime.chain import MAX_DEPTH, loading
 from meshcache.runtime.failures import error_of
 from meshcache.runtime.runtime import Runtime
 
@@ -227,22 +227,19 @@ def _load_or(
 
 def _ask(region: Region, runtime: Runtime, wanted: LoadRequest) -> Steps[CachedValue]:
     """Return what the owner has or brings, or what this caller loads."""
-    near_key, op, asked = wanted.near_key, wanted.op, monotonic()
+    near_key, op = wanted.near_key, wanted.op
     answer = yield from acquire(region, runtime, op)
     outcome = answer.outcome
     if isinstance(outcome, Granted):
         ticket, policy = answer.ticket, wanted.policy
         lease = Lease(region, runtime, near_key, policy, outcome, ticket, op)
         region.counters.loads()
-        tags: list[str] = []
-        chain, began = (*op.chain, op.hashed), monotonic()
+        scope, began = _scope(region, op), monotonic()
         try:
-            value = yield RunHere(
-                wanted.loader, chain, op.timeout, began - asked, lease.give_up, tags
-            )
-            return (yield from lease.brought(value, monotonic() - began, tags))
+            value = yield RunHere(wanted.loader, scope, op.timeout, lease.give_up)
+            return (yield from lease.brought(value, monotonic() - began, scope))
         except BaseException as error:
-            lease.failed(error)
+            lease.failed(error, scope)
             raise
     match outcome:
         case Got() as got:
@@ -264,6 +261,9 @@ def _ask(region: Region, runtime: Runtime, wanted: LoadRequest) -> Steps[CachedV
 def _load_alone(region: Region, wanted: LoadRequest) -> Steps[CachedValue]:
     """Load for this caller, and nobody else."""
     region.counters.loads()
-    chain = (*wanted.op.chain, wanted.op.hashed)
-    value = yield RunHere(wanted.loader, chain, wanted.op.timeout, tags=[])
+    value = yield RunHere(wanted.loader, _scope(region, wanted.op), wanted.op.timeout)
     return CachedValue(value, Age.FRESH, UNSTORED)
+
+
+def _scope(region: Region, op: LoadKey) -> loading:
+    return loading((*op.chain, op.hashed), cache=region.name, declared=op.tags)

@@ -26,6 +26,7 @@ from meshcache.operations.region import Region
 from meshcache.operations.remote import Came, read_one, read_remote
 from meshcache.operations.steps import Steps
 from meshcache.redaction import redact_key
+from meshcache.runtime.chain import inherit_tags
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.changes import current
 from meshcache.store.generations import Stamp
@@ -100,6 +101,8 @@ def read_local(region: Region, runtime: Runtime | None, key: object) -> Any:
     ):
         if entry.visited < VISITED_MAX:
             entry.visited += 1
+        if entry.tags:
+            inherit_tags(entry.tags)
         region.counters.near()
         value = entry.value
         return region.codec.decode(value) if region.copy else value
@@ -150,13 +153,17 @@ def _kept(
     return value
 
 
-def near_value(region: Region, runtime: Runtime, near_key: object) -> Any:
-    """Return what this process holds decoded by its near key, or MISSING."""
-    found = runtime.near.get(near_key, monotonic(), region.shelf)
-    if found is MISSING:
+def near_value(region: Region, near_key: object) -> Any:
+    """Return the near cache's value for *near_key*, or MISSING."""
+    entry = region.shelf.entries.get(near_key)
+    if entry is None or not entry.lives(monotonic()):
         return MISSING
+    if entry.visited < VISITED_MAX:
+        entry.visited += 1
+    if entry.tags:
+        inherit_tags(entry.tags)
     region.counters.near()
-    return region.codec.decode(found) if region.copy else found
+    return region.codec.decode(entry.value) if region.copy else entry.value
 
 
 def host_value(
@@ -202,6 +209,7 @@ def classify(
         if body[:1] == MARK or got.expires <= now:
             drawn = region.random.random() if chance is None else chance
             envelope = unwrap(body)
+            inherit_tags(envelope.tags)
             age = region.freshness.age(envelope, got.expires, now, drawn)
             if envelope.kind is Kind.ERROR:
                 return CachedValue(None, age, got, unpacked(envelope.body))
@@ -244,7 +252,8 @@ def keep_near(
     if stamp is None:
         return
     kept, until = body if region.copy else value, min(until, now + region.near_seconds)
-    runtime.near.put(near_key, kept, until, stamp, len(got.value), now, region.shelf)
+    size, tags = len(got.value), () if envelope is None else envelope.tags
+    runtime.near.put(near_key, kept, until, stamp, size, now, region.shelf, tags)
 
 
 def read(

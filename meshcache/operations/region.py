@@ -350,21 +350,6 @@ class Region:
             self._quiet_until = now + QUIET
             _log.warning("%s (ignored, and so are others like it)", error)
 
-    def tagged(self, policy: StorePolicy, told: Iterable[str]) -> StorePolicy:
-        """Return *policy* for a value that bears the tags in *told*, too.
-
-        Raises:
-            ValueTooLarge: there are too many.
-        """
-        if not told:
-            return policy
-        tags = {*policy.tags, *(tag_hash(self.name, name) for name in told)}
-        if len(tags) > MAX_TAGS:
-            raise ValueTooLarge(
-                f"{len(tags)} tags are over the {MAX_TAGS} of one value"
-            )
-        return policy._replace(tags=tuple(sorted(tags)))
-
     def encode_error(self, failure: Failure, policy: StorePolicy) -> Loaded:
         """Return what is stored of an error that a load ended with."""
         ttl_ms = self.ttl_ms(policy.error_ttl)

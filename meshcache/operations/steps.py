@@ -57,21 +57,17 @@ class Answer:
 
 @dataclass(slots=True)
 class RunHere:
-    """Run *loader* in the caller's own context, as the load of the chain's last key.
+    """Run *loader* in the caller's own context, inside *scope*.
 
     An awaitable that takes longer than *timeout* seconds is cancelled; a plain
-    function cannot be. The seconds that the caller has *waited* for its turn are taken
-    off: its lease is over with its time. If others wait, and the caller's event loop
-    stands still, it is told to *give_up* its lease, and says whether it has. What the
-    loader tells of its value by `meshcache.tag` is put into *tags*.
+    function cannot be. If the caller's event loop stalls, *give_up* is called to
+    release the lease, and returns whether it did.
     """
 
     loader: Callable[[], Any]
-    chain: tuple[int, ...]
+    scope: loading
     timeout: float
-    waited: float = 0.0
     give_up: Callable[[], bool] | None = None
-    tags: list[str] | None = None
 
 
 class Await(NamedTuple):
@@ -170,7 +166,7 @@ def _do(runtime: Runtime | None, step: Step) -> Any:
 
 
 def _load_here(step: RunHere) -> Any:
-    with loading(step.chain, step.tags):
+    with step.scope:
         value = step.loader()
     if hasattr(value, "__await__"):
         if iscoroutine(value):
@@ -263,8 +259,8 @@ async def _load_within(runtime: Runtime | None, step: RunHere) -> Any:
     if runtime is not None and step.give_up is not None:
         work = runtime.loops.begin(asyncio.get_running_loop(), step.give_up)
     try:
-        with loading(step.chain, step.tags):
-            async with asyncio.timeout(step.timeout - step.waited) as limit:
+        with step.scope:
+            async with asyncio.timeout(step.timeout) as limit:
                 return await _load(step.loader)
     except TimeoutError:
         if not limit.expired():

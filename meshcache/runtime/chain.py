@@ -1,79 +1,189 @@
-"""Which keys the running code is loading, innermost last.
+"""The loads in progress around the running code, innermost last.
 
-A loader that asks for its own key would wait for itself for ever. The chain follows a
-load through threads, tasks and, inside requests, through nodes, so that such a call
-is refused wherever it closes the circle.
+Each load has a scope in a context variable, so it follows the loader into tasks and
+into threads that copy the context. The scope records
 
-A task that a loader starts and leaves behind inherits the chain and outlives the
-load, so the chain says whether that is still going on.
+- the keys being loaded, to detect a loader that would wait for itself;
+- the tags of the result, including those of the cached values that the loader read;
+- whether the result is private to its caller.
+
+A task that outlives the loader which started it still sees the scope, but closed.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 from typing import Final, final
 
-from meshcache.errors import ConfigError
+from meshcache.codec.envelope import tag_hash
+from meshcache.codec.fields import MAX_TAGS
+from meshcache.errors import ConfigError, ValueTooLarge
 
-__all__ = ["MAX_DEPTH", "current", "loading", "tag", "told"]
+__all__ = [
+    "MAX_DEPTH",
+    "current",
+    "inherit_tags",
+    "is_loading_other_variant",
+    "loading",
+    "must_skip_store",
+    "skip_store",
+    "skip_store_if",
+    "tag",
+    "told",
+]
 
 MAX_DEPTH: Final = 1000
-"""Loaders within loaders; more are refused. Plain functions end at Python's own limit
-before that, at about 150."""
-
+"""How deep loaders may nest. Plain functions hit Python's own limit at about 150."""
 
 _chain: ContextVar[loading | None] = ContextVar("meshcache_chain", default=None)
+_skip_conditions: Final[list[Callable[[], bool]]] = []
 
 
 def current() -> tuple[int, ...]:
     """Return the hashes of the keys being loaded around the caller."""
-    load = _chain.get()
-    return load.hashes if load is not None and load.open else ()
+    scope = _chain.get()
+    return scope.hashes if scope is not None and scope.open else ()
+
+
+def is_loading_other_variant(key: bytes, hashed: int) -> bool:
+    """Whether the enclosing loads with this hash are all of other variants of *key*."""
+    scope, keys = _chain.get(), set()
+    while scope is not None and scope.open:
+        if scope.key and scope.hashes[-1] == hashed:
+            keys.add(scope.key)
+        scope = scope.outer
+    return bool(keys) and key not in keys
 
 
 def tag(*tags: str) -> None:
-    """Let the value that is being loaded bear *tags*, besides those it has anyway.
+    """Add *tags* to the value that is being loaded.
 
-    For a function whose query tells what its result depends on. `invalidate_tags` of
-    its cache then forgets the result, also if it is called before the function ends.
-    Of loaders within each other it is the innermost; outside of all it does nothing, so
-    that the function can be called without its cache.
+    Use it when only the query reveals what a result depends on. `invalidate_tags` on
+    the loader's cache then invalidates the result, even if it is called before the
+    loader returns. Enclosing loads inherit the tags. Outside a load this does nothing,
+    so the function can also be called without its cache.
 
     Raises:
-        ConfigError: one is no text.
+        ConfigError: a tag is not a non-empty string.
     """
     for name in tags:
         if type(name) is not str or not name:
             raise ConfigError(f"tag({name!r}): a tag is a word of text")
-    load = _chain.get()
-    if load is not None and load.open:
-        load.tags.extend(tags)
+    scope = _chain.get()
+    if scope is not None and scope.open:
+        scope.tags.extend(tags)
+        inherit_tags(tag_hash(scope.cache, name) for name in tags)
 
 
 def told() -> tuple[str, ...]:
-    """Return what `tag` has told of the value that is being loaded."""
-    load = _chain.get()
-    return () if load is None else tuple(load.tags)
+    """Return the names that the innermost loader has passed to `tag`."""
+    scope = _chain.get()
+    return () if scope is None else tuple(scope.tags)
+
+
+def inherit_tags(hashes: Iterable[int]) -> None:
+    """Add the tags of a cached value to the load that reads it, if there is one."""
+    scope = _chain.get()
+    if scope is not None and scope.open and len(scope.tag_hashes) <= MAX_TAGS:
+        scope.tag_hashes.update(hashes)
+
+
+def skip_store() -> None:
+    """Keep the outcome of this load and of all enclosing loads private.
+
+    The result or exception goes to the loader's own caller. It is neither stored nor
+    passed to waiters. Outside a load this does nothing.
+    """
+    scope = _chain.get()
+    while scope is not None and scope.open:
+        scope.private = True
+        scope = scope.outer
+
+
+def skip_store_if(condition: Callable[[], bool]) -> None:
+    """Call `skip_store` in every load that begins or ends while *condition* holds."""
+    if condition not in _skip_conditions:
+        _skip_conditions.append(condition)
+
+
+def must_skip_store() -> bool:
+    """Whether a condition registered with `skip_store_if` holds for the caller."""
+    return bool(_skip_conditions) and any(holds() for holds in _skip_conditions)
 
 
 @final
-class loading:  # noqa: N801 - used as `contextlib`'s are, but every load pays for it
-    """Run the body as the loader of the last of *hashes*, inside of the others.
+class loading:  # noqa: N801 - used like a `contextlib` manager, but cheaper
+    """The scope of one load; the loader runs in its `with` block.
 
-    What `tag` tells of its value is put into *tags*.
+    Args:
+        hashes: the keys being loaded, this load's last.
+        tags: a list that receives the names passed to `tag`.
+        cache: the name of the cache that those tags belong to.
+        declared: hashes of the tags that are known before the load.
+        key: the full key, if the load has only one.
+
+    Attributes:
+        tag_hashes: declared, added and inherited tags. Stops growing above `MAX_TAGS`.
+        private: whether `skip_store` applies.
     """
 
-    __slots__ = ("_around", "hashes", "open", "tags")
+    __slots__ = (
+        "cache",
+        "hashes",
+        "key",
+        "open",
+        "outer",
+        "private",
+        "tag_hashes",
+        "tags",
+    )
 
-    def __init__(self, hashes: tuple[int, ...], tags: list[str] | None = None) -> None:
+    def __init__(
+        self,
+        hashes: tuple[int, ...],
+        tags: list[str] | None = None,
+        *,
+        cache: str = "",
+        declared: tuple[int, ...] = (),
+        key: bytes = b"",
+    ) -> None:
         self.hashes = hashes
         self.tags = [] if tags is None else tags
+        self.cache = cache
+        self.key = key
+        self.tag_hashes = set(declared)
+        self.private = False
         self.open = True
+        self.outer: loading | None = None
 
     def __enter__(self) -> None:
-        self._around = _chain.get()
+        private = must_skip_store()
+        self.outer = _chain.get()
         _chain.set(self)
+        if private:
+            skip_store()
 
     def __exit__(self, *_: object) -> None:
-        self.open = False
-        _chain.set(self._around)
+        try:
+            if must_skip_store():
+                skip_store()
+        finally:
+            self.open = False
+            _chain.set(self.outer)
+            self.outer = None
+        if self.tag_hashes:
+            inherit_tags(self.tag_hashes)
+
+    def stored_tags(self) -> tuple[int, ...]:
+        """Return the tags to store with the result.
+
+        Raises:
+            ValueTooLarge: there are more than one entry can have.
+        """
+        if len(self.tag_hashes) > MAX_TAGS:
+            raise ValueTooLarge(
+                f"the result has more than {MAX_TAGS} tags, counting those of the "
+                "cached values it was computed from; use fewer, broader tags"
+            )
+        return tuple(sorted(self.tag_hashes))

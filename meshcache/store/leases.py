@@ -161,6 +161,21 @@ class Leases:
         """Whether *lease* is not over."""
         return self._rows[lease.row * ROW_WORDS + Row.TOKEN] == lease.token
 
+    def version_of(self, row: int) -> int:
+        """Return the version under which the load in *row* will be stored."""
+        return self._rows[row * ROW_WORDS + Row.BORN]
+
+    def successor(self, lease: Lease, hashed: int) -> Lease | None:
+        """Return the lease that replaced an overdue one, if no write came since.
+
+        A successor inherits the version of the overdue lease, and whichever of the
+        two loads finishes first stores its value.
+        """
+        row = self.find(hashed)
+        if row < 0 or self.version_of(row) != lease.born:
+            return None
+        return Lease(row, self._rows[row * ROW_WORDS + Row.TOKEN], lease.born)
+
     def is_wanted(self, lease: Lease, hashed: int) -> bool:
         """Whether the key was not written since its load began."""
         if lease.row < 0:

@@ -85,6 +85,7 @@ class NearEntry:
     weight: int
     shelf: NearShelf
     queue: _Queue
+    tags: tuple[int, ...] = ()
     visited: int = 0
 
     def lives(self, now: float) -> bool:
@@ -183,6 +184,7 @@ class Near:
         weight: int,
         now: float,
         shelf: NearShelf,
+        tags: tuple[int, ...] = (),
     ) -> None:
         """Keep *value*, which was read under *stamp*; not if that no longer stands."""
         table, partition, generation = stamp.table, stamp.partition, stamp.generation
@@ -201,11 +203,12 @@ class Near:
                     # is, and is stale until the last of these.
                     old.value = value
                     old.expires = expires
+                    old.tags = tags
                     old.generation = generation
                     self._counters.stale_dropped += 1
                 else:
                     read = key, value, expires, table, partition, generation, weight
-                    self._store(NearEntry(*read, shelf, self._small), old, now)
+                    self._store(NearEntry(*read, shelf, self._small, tags), old, now)
             except BaseException:
                 self._clear()
                 raise

@@ -493,12 +493,14 @@ class Segment:
         if found is not None and found.version > newer_than:
             return found
         leases, now_ns = self._leases, int(now * 1e9)
-        row = leases.find(hashed)
+        row, born = leases.find(hashed), 0
         if row >= 0:
             if leases.stands(row, key, hashed, now_ns, tags):
                 return leases.join(row, port)
+            if leases.stands(row, key, hashed, 0, tags):
+                born = leases.version_of(row)  # Only overdue: see `Leases.successor`.
             leases.end(row)
-        born = self._stamp(partition, wall_ns)
+        born = born or self._stamp(partition, wall_ns)
         return leases.begin(hashed, now_ns, int(until * 1e9), holder, born, tags)
 
     @_under_lock
@@ -529,15 +531,20 @@ class Segment:
             the value's version if it was stored, else a `Code`.
         """
         leases = self._leases
-        if lease.row >= 0 and not leases.holds(lease):
-            return Code.NOTHING
+        if overdue := lease.row >= 0 and not leases.holds(lease):
+            if (successor := leases.successor(lease, hashed)) is None:
+                return Code.NOTHING
+            lease = successor
         code = Code.NOTHING
         if value is not None and expires > now and leases.is_wanted(lease, hashed):
             code = self._fill(lease.born, key, hashed, value, expires, now, wall_ns)
             if RESERVE <= code < Code.VERSION:
                 return code
-        if lease.row >= 0:
+        if lease.row >= 0 and (code >= Code.VERSION or not overdue):
             left = code < Code.VERSION and leases.is_waited_for(lease.row)
+            # A waiter may have joined after one of the value's tags was invalidated.
+            if left and value is not None:
+                left = self._entries.counts(lease.born, key, 0, value)
             if left and parcel is not None:
                 put = self._leave_parcel(lease.token, hashed, parcel, now, wall_ns)
                 if put >= RESERVE:

@@ -30,7 +30,7 @@ from meshcache.testing import isolated, time_travel
 
 
 def near_of(region, runtime, key):
-    return near_value(region, runtime, region.near_key(key))
+    return near_value(region, region.near_key(key))
 
 
 @pytest.fixture
