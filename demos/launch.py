@@ -64,7 +64,10 @@ def _parser() -> argparse.ArgumentParser:
     add("--hosts", type=int, default=2, metavar="H", help="hosts (default 2)")
     add("--seconds", type=float, default=20.0, metavar="S", help="replay (default 20)")
     add(
-        "--trace", type=Path, metavar="FILE", help="replay its keys, one a line; or .gz"
+        "--trace",
+        type=Path,
+        metavar="FILE",
+        help="replay its keys, one per line; may be gzipped",
     )
     add(
         "--rate",
@@ -92,8 +95,19 @@ def _refuse_nonsense(
         parser.error(f"--seconds must be between 1 and {_MAX_SECONDS:.0f}")
     if options.rate < 0:
         parser.error("--rate must not be negative")
-    if options.trace is not None and not options.trace.is_file():
-        parser.error(f"--trace: there is no file {options.trace}")
+    if options.trace is not None:
+        _check_trace(parser, options.trace)
+
+
+def _check_trace(parser: argparse.ArgumentParser, path: Path) -> None:
+    from airports.trace import TraceError, read_trace
+
+    if not path.is_file():
+        parser.error(f"--trace: there is no file {path}")
+    try:
+        read_trace(path)
+    except TraceError as error:
+        parser.error(f"--trace: {error}")
 
 
 def _work(job: str) -> int:

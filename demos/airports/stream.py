@@ -7,22 +7,17 @@ trace file replaces this: each distinct line becomes a distinct request.
 
 from __future__ import annotations
 
-import gzip
 import random
-from itertools import accumulate, cycle, islice
+from itertools import accumulate, cycle
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
-    from pathlib import Path
 
-__all__ = ["SEED", "Request", "catalogue", "from_trace", "read_trace", "zipf"]
+__all__ = ["SEED", "Request", "catalogue", "from_trace", "zipf"]
 
 SEED: Final = 1906
 """Of the catalogue's order, and with the slot of each process's own order."""
-
-TRACE_LINES: Final = 2_000_000
-"""Longest trace that is read; what comes after is left out."""
 
 _CATALOGUE: Final = 2000
 _EXPONENT: Final = 0.95
@@ -69,14 +64,6 @@ def zipf(requests: Sequence[Request], slot: int) -> Iterator[Request]:
     )
     while True:
         yield from rng.choices(requests, cum_weights=weights, k=_CHUNK)
-
-
-def read_trace(path: Path) -> list[str]:
-    """Return the keys of a trace, one a line, in order; `.gz` is unpacked."""
-    opener = gzip.open if path.suffix == ".gz" else open
-    with opener(path, "rt", encoding="utf-8", errors="replace") as lines:
-        keys = [line.strip() for line in islice(lines, TRACE_LINES)]
-    return [key for key in keys if key]
 
 
 def from_trace(

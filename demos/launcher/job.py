@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Self
 
 from airports.database import codes, countries
-from airports.stream import catalogue, from_trace, read_trace, zipf
+from airports.stream import catalogue, from_trace, zipf
+from airports.trace import read_trace
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

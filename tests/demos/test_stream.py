@@ -1,10 +1,9 @@
 from __future__ import annotations
 
-import gzip
 from collections import Counter
 from itertools import islice
 
-from airports.stream import Request, catalogue, from_trace, read_trace, zipf
+from airports.stream import Request, catalogue, from_trace, zipf
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -40,15 +39,6 @@ def test_popular_requests_come_in_the_proportion_that_zipf_says():
     seen = Counter(islice(zipf(CATALOGUE, 0), 20_000))
 
     assert 1.7 < seen[CATALOGUE[0]] / seen[CATALOGUE[1]] < 2.2
-
-
-def test_trace_is_read_packed_or_plain_and_blank_lines_are_left_out(tmp_path):
-    plain, packed = tmp_path / "keys.txt", tmp_path / "keys.txt.gz"
-    plain.write_text("a\nb b\n\na\n")
-    packed.write_bytes(gzip.compress(plain.read_bytes()))
-
-    assert ["a", "b b", "a"] == read_trace(plain)
-    assert ["a", "b b", "a"] == read_trace(packed)
 
 
 @given(st.lists(st.text(min_size=1), min_size=1, max_size=60), st.integers(0, 3))
