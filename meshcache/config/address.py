@@ -7,10 +7,14 @@ canonical spelling, so that equal addresses are equal strings.
 from __future__ import annotations
 
 import re
+from collections.abc import Container
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Final, NamedTuple
 
-__all__ = ["Address", "host_name", "parse"]
+__all__ = ["DEFAULT_PORT", "Address", "host_name", "normalize", "parse"]
+
+DEFAULT_PORT: Final = 7946
+"""The port of the preset `lan`, and of a seed that names none."""
 
 _PORT_MAX: Final = 65_535
 _NAME_MAX: Final = 253
@@ -53,14 +57,42 @@ class Address(NamedTuple):
         return getattr(address, "ipv4_mapped", None) or address
 
 
+def normalize(text: str, *, likely_ports: Container[int] = range(1024, 10_000)) -> str:
+    """Prepare a typed address for `parse`: drop `tcp://` and bracket bare IPv6.
+
+    Raises:
+        ValueError: a bare IPv6 address ends in one of *likely_ports*, and would also
+            be valid without it.
+    """
+    text = text.strip()
+    if text.lower().startswith("tcp://"):
+        text = text.partition("//")[2].removesuffix("/")
+    if not _is_ipv6(text):
+        return text
+    host, _, last = text.rpartition(":")
+    if last.isdigit() and int(last) in likely_ports and _is_ipv6(host):
+        raise ValueError(
+            f"ambiguous without brackets; write [{host}]:{last} or [{text}]"
+        )
+    return f"[{text}]"
+
+
+def _is_ipv6(text: str) -> bool:
+    try:
+        IPv6Address(text)
+    except ValueError:
+        return False
+    return True
+
+
 def parse(
     text: str, *, any_port: bool = False, default_port: int | None = None
 ) -> Address:
     """Read `host:port`, or raise `ValueError` with what is wrong and what to write.
 
     Args:
-        text: what somebody wrote.
-        any_port: whether port 0, any free port, is an answer.
+        text: the address.
+        any_port: whether port 0, any free port, is allowed.
         default_port: the port of a host that stands alone; None makes one required.
     """
     if "/" in text:
@@ -69,7 +101,8 @@ def parse(
     if not port and default_port is not None:
         return Address(host_name(host, ipv6=bracket), default_port)
     if not port:
-        raise ValueError(f"no port; write {host or 'host'}:7946, for example")
+        example = Address(host or "host", DEFAULT_PORT)
+        raise ValueError(f"no port; write {example}, for example")
     return Address(host_name(host, ipv6=bracket), _port(port, any_port=any_port))
 
 

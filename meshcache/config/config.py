@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import operator
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from pathlib import Path
 from types import MappingProxyType
@@ -18,21 +18,41 @@ from typing import Any, Final, NamedTuple, final
 from meshcache.config import address, seed, units
 from meshcache.config.address import Address
 from meshcache.config.deprecated import warn_about_deprecated
+from meshcache.config.environment import (
+    PREFIX,
+    read_variable,
+    suggest_name,
+    warn_about_unknown,
+)
 from meshcache.config.gateways import Gateways, check_gateways, read_secret
 from meshcache.config.seed import Seed
-from meshcache.config.setting import Setting, Unit, count, flag, refuse, setting
+from meshcache.config.setting import (
+    Setting,
+    Unit,
+    check_expanded,
+    count,
+    flag,
+    refuse,
+    setting,
+)
 from meshcache.errors import ConfigError
 
-__all__ = ["ORDERS", "PREFIX", "PRESETS", "Config", "Order", "default", "disabled"]
+__all__ = [
+    "ORDERS",
+    "PREFIX",
+    "PRESETS",
+    "Config",
+    "Order",
+    "default",
+    "disabled",
+    "preset_values",
+]
 
-PREFIX: Final = "MESHCACHE_"
-_DISABLE: Final = "DISABLE"
-_NATIVE: Final = "NATIVE"  # Obeyed where it is imported, see `meshcache.native`.
-_PRESET: Final = "PRESET"
+_SWITCHES: Final = ("disable", "native")
+"""Variables that apply to the whole process, and so are not fields of `Config`."""
 _MIN_STORE_BYTES: Final = 2_000_000
 _MAX_VALUE_SHARE: Final = 8
 _MAX_VALUE_BYTES: Final = 2**30
-_LIST: Final = "`python -m meshcache.config` lists them"
 
 PRESETS: Final[Mapping[str, Mapping[str, Any]]] = MappingProxyType(
     {
@@ -69,18 +89,20 @@ _SIGNS: Final = {"<": operator.lt, "<=": operator.le}
 
 
 def _read_cluster(value: object) -> str:
-    name = units.text(value)
+    name = units.text(value).strip("\r\n")
     if "/" in name or not name.isprintable():
         raise ValueError("a name is printable and has no slash")
     return name
 
 
 def _read_bind(value: object) -> str:
-    return str(address.parse(units.text(value), any_port=True))
+    return str(address.parse(address.normalize(units.text(value)), any_port=True))
 
 
 def _read_advertise(value: object) -> str:
-    found = address.parse(units.text(value), default_port=0)
+    # Usually status.podIP, whose last group may look like a port by chance.
+    text = address.normalize(units.text(value), likely_ports={address.DEFAULT_PORT})
+    found = address.parse(text, default_port=0)
     if found.wildcard:
         raise ValueError("no peer can connect to that; name this host as peers see it")
     return str(found).removesuffix(":0")
@@ -244,20 +266,22 @@ class Config(Gateways):
             **overrides: settings by name, and `preset`.
 
         Raises:
-            ConfigError: a setting is unknown or out of its bounds.
+            ConfigError: a keyword is unknown, or a value is invalid or ambiguous.
         """
         settings = {spec.name: Setting.of(spec) for spec in fields(cls)}
-        chosen = dict(overrides)
-        found = _environment(environ)
-        _flag(environ, _NATIVE)
-        _check_known(chosen, [*settings, _PRESET.lower()])
-        _check_known(found, [*map(_variable, settings), PREFIX + _PRESET])
-        preset = chosen.pop("preset", found.pop(PREFIX + _PRESET, "host"))
-        values = dict(_preset(preset))
+        keywords = [*settings, "preset"]
+        for name in overrides:
+            if name not in keywords:
+                advice = suggest_name(name, keywords)
+                raise ConfigError(f"{name}: no such setting; {advice}")
+        warn_about_unknown(environ, [*keywords, *_SWITCHES])
+        _read_switch(environ, "native")  # Only checked: `meshcache.native` obeys it.
+        preset = overrides.pop("preset", read_variable(environ, "preset") or "host")
+        values = dict(preset_values(preset))
         for name, known in settings.items():
-            if _variable(name) in found:
-                values[name] = known.read(_variable(name), found[_variable(name)])
-        return cls(**(values | chosen))
+            if name not in overrides and (text := read_variable(environ, name)):
+                values[name] = known.read(PREFIX + name.upper(), text)
+        return cls(**(values | overrides))
 
     @property
     def bind_address(self) -> Address:
@@ -291,42 +315,22 @@ def default(name: str) -> str:
 
 def disabled(environ: Mapping[str, str]) -> bool:
     """Return whether MESHCACHE_DISABLE says that no node is to be started."""
-    return _flag(environ, _DISABLE)
+    return _read_switch(environ, "disable")
 
 
-def _flag(environ: Mapping[str, str], name: str) -> bool:
-    variable = PREFIX + name
+def _read_switch(environ: Mapping[str, str], name: str) -> bool:
+    variable, text = PREFIX + name.upper(), read_variable(environ, name)
+    check_expanded(variable, text)
     try:
-        return units.flag(environ.get(variable) or False)
+        return units.flag(text or False)
     except ValueError as error:
-        raise refuse(variable, environ[variable], str(error)) from None
+        raise refuse(variable, text, str(error)) from None
 
 
-def _variable(name: str) -> str:
-    return PREFIX + name.upper()
-
-
-def _environment(environ: Mapping[str, str]) -> dict[str, str]:
-    ours = {key: text for key, text in environ.items() if key.startswith(PREFIX)}
-    apart = {PREFIX + _DISABLE, PREFIX + _NATIVE}
-    return {key: text for key, text in ours.items() if text and key not in apart}
-
-
-def _check_known(names: Iterable[str], known: list[str]) -> None:
-    for name in names:
-        if name not in known:
-            raise ConfigError(f"{name}: no such setting; {_suggest(name, known)}")
-
-
-def _suggest(name: str, known: Iterable[str]) -> str:
-    from difflib import get_close_matches  # noqa: PLC0415 - only errors need it
-
-    near = get_close_matches(name, known, n=1)
-    return f"did you mean {near[0]}?" if near else f"{_LIST}."
-
-
-def _preset(name: object) -> Mapping[str, Any]:
-    found = PRESETS.get(name) if isinstance(name, str) else None
+def preset_values(name: object) -> Mapping[str, Any]:
+    """Return the settings of a preset, or raise `ConfigError`."""
+    check_expanded("preset", name)
+    found = PRESETS.get(name.strip().lower()) if isinstance(name, str) else None
     if found is None:
         raise refuse("preset", name, f"no such preset; choose {' or '.join(PRESETS)}")
     return found

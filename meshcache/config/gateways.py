@@ -16,7 +16,7 @@ _LOOPBACK: Final = "127.0.0.1"
 
 
 def _read_listener(value: object) -> str:
-    text = str(value) if type(value) is int else units.text(value)
+    text = str(value) if type(value) is int else address.normalize(units.text(value))
     if text.isascii() and text.isdigit():
         text = f"{_LOOPBACK}:{text}"
     return str(address.parse(text, any_port=True))

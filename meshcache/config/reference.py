@@ -25,19 +25,35 @@ _INTRODUCTION: Final = """\
 Each setting is a keyword of `meshcache.start()` and `meshcache.Node()`, and an
 environment variable: `MESHCACHE_` and its name in capitals, as in
 `MESHCACHE_MAX_BYTES=256MB`. The keyword wins over the variable, the variable over the
-preset, the preset over the default. An empty variable counts as not set. A setting
-that is unknown or out of its bounds is a `ConfigError`, and nothing is started.
+preset, the preset over the default. An invalid value or an unknown keyword raises
+`ConfigError`, and nothing is started.
 
 | kind | how to write it |
 |---|---|
-| size | bytes, or with a unit: `64MB` is 64,000,000, `1GiB` is 2^30 |
-| duration | seconds, or with a unit: `500ms`, `2s`, `5m`, `1h`, `1d` |
+| size | bytes; decimal `64M`, `64MB`; binary `256Mi`, `1.5GiB` |
+| duration | seconds, or with units: `500ms`, `2s`, `5min`, `1h30m`, `1d` |
 | yes or no | `true`, `yes`, `on`, `1`, or `false`, `no`, `off`, `0` |
-| list | separated by commas |
+| address | `host:port`, `tcp://host:port`, `[fd00::7]:port` |
+| seeds | addresses separated by commas or whitespace; the port defaults to 7946 |
 
-Three variables are no settings. `MESHCACHE_PRESET` names a preset, as the keyword
-`preset` does. `MESHCACHE_DISABLE` set to yes turns meshcache off: no node is started.
-`MESHCACHE_NATIVE` set to no leaves the compiled functions aside: all runs in Python.
+Units, presets and host names ignore letter case. `256m` and `256mb` are 256,000,000
+bytes, slightly less than in Docker. An IPv6 address without a port needs no brackets.
+
+## Environment variables
+
+- Surrounding whitespace and line endings are dropped. A blank variable counts as unset.
+- Ambiguous text raises `ConfigError`: enclosing quotes, a trailing `# comment`, or
+  spaces around the cluster name. To use such a value literally, pass it as a keyword.
+- An unexpanded placeholder (`${NAME}`, `$(NAME)`, `{{ name }}`) raises `ConfigError`,
+  in a keyword too.
+- Variables that Kubernetes injects for a Service named `meshcache` or `meshcache-*` are
+  ignored. Other unknown `MESHCACHE_*` variables are logged in one warning.
+
+| further variable | effect |
+|---|---|
+| `MESHCACHE_PRESET` | names a preset, like the keyword `preset` |
+| `MESHCACHE_DISABLE=yes` | turns meshcache off: no node starts, and every loader runs |
+| `MESHCACHE_NATIVE=no` | uses pure Python instead of the compiled extension |
 """
 
 

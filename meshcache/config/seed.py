@@ -1,11 +1,12 @@
 """Seeds: where a node looks for its first peers, as the application writes them.
 
-A seed is `host:port`, `dns://name:port` or a callable that returns an iterable of
-those. This module reads and checks them; `meshcache.discovery` does the looking.
+A seed is `host[:port]`, `dns://name[:port]` or a callable that returns an iterable of
+those. This module reads and checks them; `meshcache.discovery` resolves them.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable
 from typing import Final, TypeAlias
 
@@ -20,35 +21,37 @@ SEEDS_MAX: Final = 1024
 
 
 def canonical(text: str) -> str:
-    """Return the one spelling of a seed, or raise `ValueError` naming it."""
+    """Return the canonical spelling of a seed, or raise `ValueError` naming it."""
+    text = text.strip()
     prefix = DNS if text.lower().startswith(DNS) else ""
     try:
-        return prefix + str(address.parse(text[len(prefix) :]))
+        rest = address.normalize(text[len(prefix) :])
+        return prefix + str(address.parse(rest, default_port=address.DEFAULT_PORT))
     except ValueError as error:
         raise ValueError(
-            f"{text!r:.80} is no seed: {error}; write host:port or dns://name:port"
+            f"{text!r:.80} is not a valid seed: {error}; write host:port or dns://name:port"
         ) from None
 
 
 def read(value: object) -> tuple[Seed, ...]:
-    """Read seeds: a comma-separated string, a callable, or an iterable of both.
+    """Read seeds: a string that lists them, a callable, or an iterable of both.
 
-    At most `SEEDS_MAX + 1` are looked at, which is enough to be refused.
+    At most `SEEDS_MAX + 1` items are read, so an endless iterable fails the bound.
     """
     seeds: list[Seed] = []
     for item in _items(value):
         if len(seeds) > SEEDS_MAX:
             break
         if isinstance(item, str):
-            found = [
-                canonical(part.strip()) for part in item.split(",") if part.strip()
-            ]
+            if re.search("[\"']", item):
+                raise ValueError("seeds are listed without quotes, as in a:7946,b:7946")
+            found = [canonical(part) for part in re.findall(r"[^\s,;]+", item)]
             seeds.extend(text for text in found if text not in seeds)
         elif callable(item):
             seeds.append(item)
         else:
             raise ValueError(  # noqa: TRY004 - one error for every reader
-                f"{item!r:.80} is no seed: neither a string nor a callable"
+                f"{item!r:.80} is not a valid seed: neither a string nor a callable"
             )
     return tuple(seeds)
 

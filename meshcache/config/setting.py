@@ -7,6 +7,7 @@ checks, the error messages and the reference; so the three cannot disagree.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from dataclasses import Field, dataclass, field
 from typing import Any, Final, NamedTuple, final
@@ -18,6 +19,7 @@ __all__ = [
     "SECONDS",
     "Setting",
     "Unit",
+    "check_expanded",
     "count",
     "flag",
     "refuse",
@@ -29,6 +31,14 @@ __all__ = [
 _KEY: Final = "setting"
 _SHOWN: Final = 80
 """Characters of a refused value that its error repeats."""
+
+# The syntax of shells, Compose, Kubernetes, Helm and cmd.exe. A random secret may
+# contain "$AB" or "$(a)", so only the first pattern applies to hidden settings.
+_CERTAIN_PLACEHOLDER: Final = re.compile(
+    r"^(\$\{.*\}|\$\([\w ./<|-]+\)|\{\{.*\}\}|\$[A-Z][A-Z0-9_]+|%[A-Z][A-Z0-9_]+%)$"
+    r"|\$\{[A-Z_]{4}\w*\}|\$\([A-Z_]{4}\w*\)"
+)
+_LIKELY_PLACEHOLDER: Final = re.compile(r"\$\{.*\}|\$\(.*\)|\{\{.*\}\}|\$[A-Z_]{2}")
 
 
 class Unit(NamedTuple):
@@ -90,6 +100,7 @@ class Setting:
         """
         if value is None and self.none:
             return None
+        check_expanded(name, value, hidden=self.hidden)
         try:
             result = self.unit.read(value)
         except ValueError as error:
@@ -120,6 +131,20 @@ class Setting:
 
     def _refusal(self, name: str, value: object, problem: str) -> ConfigError:
         return refuse(name, "..." if self.hidden else value, problem)
+
+
+def check_expanded(name: str, value: object, *, hidden: bool = False) -> None:
+    """Raise `ConfigError` if *value* still contains a placeholder such as ${NAME}."""
+    if isinstance(value, str) and (
+        _CERTAIN_PLACEHOLDER.search(value.strip())
+        or (not hidden and _LIKELY_PLACEHOLDER.search(value))
+    ):
+        raise refuse(
+            name,
+            "..." if hidden else value,
+            "contains an unexpanded placeholder; define the variable that it refers "
+            "to, or write the value itself",
+        )
 
 
 def refuse(name: str, value: object, problem: str) -> ConfigError:

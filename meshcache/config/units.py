@@ -1,14 +1,14 @@
 """Sizes, durations, counts and flags, as people write them.
 
-A reader takes what a caller or an environment variable gave, and returns the value
-or raises `ValueError` with a sentence that says what would have been understood. A
-`show_` function is its inverse, for the reference and for error messages.
+Each reader converts an argument or the text of a variable, or raises `ValueError` with
+an example of valid input. The `show_` functions format values for docs and errors.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Container
+from contextlib import suppress
 from datetime import timedelta
 from fractions import Fraction
 from math import inf
@@ -16,26 +16,20 @@ from typing import Final
 
 __all__ = ["count", "flag", "seconds", "show_seconds", "show_size", "size", "text"]
 
-_SIZES: Final = {
-    "": 1,
-    "b": 1,
-    "kb": 10**3,
-    "mb": 10**6,
-    "gb": 10**9,
-    "tb": 10**12,
-    "kib": 2**10,
-    "mib": 2**20,
-    "gib": 2**30,
-    "tib": 2**40,
+# A bare letter is decimal, as in Kubernetes and Redis. Docker reads it as binary, so
+# a value copied from there errs towards less memory.
+_SIZES: Final = {"": 1, "b": 1} | {
+    prefix + suffix: base**power
+    for power, prefix in enumerate("kmgt", 1)
+    for suffix, base in (("", 1000), ("b", 1000), ("i", 1024), ("ib", 1024))
 }
 _SIZE_NAMES: Final = ("TiB", "TB", "GiB", "GB", "MiB", "MB", "KiB", "kB")
 _DURATIONS: Final = {
-    "": Fraction(1),
-    "ms": Fraction(1, 1000),
-    "s": Fraction(1),
-    "m": Fraction(60),
-    "h": Fraction(3600),
-    "d": Fraction(86_400),
+    **dict.fromkeys(("ms", "msec", "millisecond", "milliseconds"), Fraction(1, 1000)),
+    **dict.fromkeys(("", "s", "sec", "secs", "second", "seconds"), Fraction(1)),
+    **dict.fromkeys(("m", "min", "mins", "minute", "minutes"), Fraction(60)),
+    **dict.fromkeys(("h", "hr", "hrs", "hour", "hours"), Fraction(3600)),
+    **dict.fromkeys(("d", "day", "days"), Fraction(86_400)),
 }
 _FLAGS: Final = {
     "1": True,
@@ -47,35 +41,38 @@ _FLAGS: Final = {
     "no": False,
     "off": False,
 }
-_QUANTITY: Final = re.compile(r"([0-9][0-9_]*(?:\.[0-9]+)?)\s*([a-z]*)", re.ASCII)
-_LONGEST: Final = 40
-"""Characters of a number and its unit; Python's own limit on digits is far above."""
+_NUMBER: Final = r"(?:[0-9][0-9_]*(?:\.[0-9]+)?|\.[0-9]+)(?:e[+-]?[0-9]{1,2})?"
+_TERM: Final = re.compile(rf"({_NUMBER})\s*([a-z]*)\s*")
+_MAX_LENGTH: Final = 40
+"""Characters in a quantity, including its units."""
 
 
 def count(value: object) -> int:
-    """Read a whole number: `8`, `"8"` or `"10_000"`."""
+    """Read a whole number: `8`, `"8"`, `"10_000"`, or `"1e+06"` as Helm prints it."""
     if isinstance(value, int) and not isinstance(value, bool):
         return value
-    if isinstance(value, str) and len(value) <= _LONGEST:
-        try:
+    if isinstance(value, str) and len(value) <= _MAX_LENGTH:
+        with suppress(ValueError):
             return int(value)
-        except ValueError:
-            pass
+        match _split_terms(value, {"": 1}):
+            # Without an exponent, "10.000" could mean ten thousand.
+            case [(number, _)] if number.denominator == 1 and "e" in value.lower():
+                return int(number)
     raise ValueError("not a whole number; write one such as 8 or 10_000")
 
 
 def size(value: object) -> int:
-    """Read a number of bytes: `1000`, `"64MB"` (10^6) or `"1GiB"` (2^30)."""
+    """Read bytes, rounding down: `1000`, `"64M"` (10^6) or `"1.2GiB"` (2^30)."""
     if isinstance(value, int) and not isinstance(value, bool):
         return value
-    scaled = _scaled(value, _SIZES)
-    if scaled is None or scaled.denominator != 1:
-        raise ValueError("not a size; write bytes, or a unit such as 64MB or 1GiB")
-    return scaled.numerator
+    match _split_terms(value, _SIZES):
+        case [(number, unit)] if _SIZES[unit] > 1 or number.denominator == 1:
+            return int(number * _SIZES[unit])
+    raise ValueError("not a size; write bytes, or a unit such as 64MB or 1GiB")
 
 
 def seconds(value: object) -> float:
-    """Read a duration: `1.5`, `"500ms"`, `"2s"`, `"5m"` or a `timedelta`."""
+    """Read a duration: `1.5`, `"500ms"`, `"2s"`, `"1h30m"` or a `timedelta`."""
     if isinstance(value, timedelta):
         return value.total_seconds()
     try:
@@ -83,10 +80,10 @@ def seconds(value: object) -> float:
             return float(value)
     except OverflowError:
         return inf
-    scaled = _scaled(value, _DURATIONS)
-    if scaled is None:
+    terms = _split_terms(value, _DURATIONS)
+    if not terms or (len(terms) > 1 and not all(unit for _, unit in terms)):
         raise ValueError("not a duration; write seconds, or a unit such as 500ms or 5m")
-    return float(scaled)
+    return float(sum(number * _DURATIONS[unit] for number, unit in terms))
 
 
 def flag(value: object) -> bool:
@@ -100,20 +97,23 @@ def flag(value: object) -> bool:
 
 
 def text(value: object) -> str:
-    """Read a string. Nothing else is one, whatever `str()` would make of it."""
+    """Read a string; other types are not converted."""
     if not isinstance(value, str):
         raise ValueError("not a string")  # noqa: TRY004 - one error for every reader
     return value
 
 
-def _scaled(value: object, units: Mapping[str, Fraction | int]) -> Fraction | None:
-    """Return number times unit, exactly: 35ms is the float 0.035 and no other."""
-    if not isinstance(value, str) or len(value) > _LONGEST:
-        return None
-    match = _QUANTITY.fullmatch(value.strip().lower())
-    if match is None or match[2] not in units:
-        return None
-    return Fraction(match[1].replace("_", "")) * units[match[2]]
+def _split_terms(value: object, units: Container[str]) -> list[tuple[Fraction, str]]:
+    """Return the exact numbers and units in "1h30m", or nothing if it is invalid."""
+    if not isinstance(value, str) or len(value) > _MAX_LENGTH:
+        return []
+    if re.search(r"\d,\d", value):
+        raise ValueError("ambiguous because of its comma; write 1.5 or 1500")
+    quantity = value.strip().lower()
+    terms = _TERM.findall(quantity)
+    if _TERM.sub("", quantity) or any(unit not in units for _, unit in terms):
+        return []
+    return [(Fraction(number.replace("_", "")), unit) for number, unit in terms]
 
 
 def show_size(value: int) -> str:

@@ -14,7 +14,8 @@ from threading import Lock
 from typing import Any, Final, Unpack, final
 
 from meshcache.codec.messages import LoaderName
-from meshcache.config import PRESETS, Config, Keywords
+from meshcache.config import Config, Keywords
+from meshcache.config.config import preset_values
 from meshcache.config.setting import Setting
 from meshcache.errors import ConfigError
 from meshcache.runtime.attached import Attached
@@ -128,7 +129,7 @@ def stand_in(stand: Node) -> Iterator[list[Attached]]:
 
 def _check_same(config: Config, settings: dict[str, Any]) -> None:
     """Refuse to go on as if *settings* were in force where they are not."""
-    preset = PRESETS.get(str(settings.get("preset")), {})
+    preset = preset_values(settings.get("preset", "host"))
     held = {f.name: getattr(config, f.name) for f in fields(config)}
     # All that is not asked about stays as it is: one setting bounds another.
     rest = {name: value for name, value in held.items() if name not in preset}

@@ -191,7 +191,7 @@ def test_a_host_may_be_advertised_with_or_without_a_port(written, expected):
     assert expected == config.advertise
 
 
-@pytest.mark.parametrize("written", ["0.0.0.0", "[::]:7946", "", "::1"])
+@pytest.mark.parametrize("written", ["0.0.0.0", "[::]:7946", "", "::"])
 def test_what_no_peer_can_connect_to_is_not_advertised(written):
     with pytest.raises(ConfigError, match=r"^advertise="):
         Config(advertise=written)
@@ -243,9 +243,9 @@ def test_seeds_are_addresses_names_and_callables(written, expected):
 @pytest.mark.parametrize(
     ("written", "reason"),
     [
-        ("10.0.0.7", "'10.0.0.7' is no seed: no port"),
-        (["a:1", "srv://b:1"], "'srv://b:1' is no seed.*dns://name:port"),
-        (["a:1", 7946], "7946 is no seed"),
+        ("10.0.0.7:x", "'10.0.0.7:x' is not a valid seed: the port"),
+        (["a:1", "srv://b:1"], "'srv://b:1' is not a valid seed.*dns://name:port"),
+        (["a:1", 7946], "7946 is not a valid seed"),
         (7946, "not seeds"),
         ([f"h{i}:1" for i in range(1025)], "0 to 1,024 seeds"),
     ],
@@ -328,13 +328,6 @@ def test_an_unknown_preset_is_refused(preset):
 def test_an_unknown_keyword_is_refused_with_the_nearest_name():
     with pytest.raises(ConfigError, match=r"^max_byte: .*did you mean max_bytes\?"):
         Config.load({}, max_byte=1)
-
-
-def test_an_unknown_variable_is_refused_with_the_nearest_name():
-    with pytest.raises(ConfigError, match=r"did you mean MESHCACHE_SECRET\?") as caught:
-        Config.load({"MESHCACHE_SECRT": SECRET})
-
-    assert SECRET not in str(caught.value)
 
 
 def test_a_name_like_no_other_is_told_where_the_names_are():

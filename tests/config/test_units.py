@@ -32,7 +32,8 @@ def test_a_size_is_bytes_with_or_without_a_unit(written, expected):
 
 
 @pytest.mark.parametrize(
-    "written", ["", "MB", "64M", "1 2", "-1", "1.2B", "1e3", 1.5, True, None, "9" * 99]
+    "written",
+    ["", "MB", "64X", "1G5M", "1 2", "-1", "1.2B", "1e999", 1.5, True, None, "9" * 99],
 )
 def test_what_is_no_size_is_refused(written):
     with pytest.raises(ValueError, match="not a size"):
@@ -61,7 +62,7 @@ def test_a_duration_is_seconds_with_or_without_a_unit(written, expected):
     assert expected == found
 
 
-@pytest.mark.parametrize("written", ["", "s", "5 minutes", "1us", True, None, [1]])
+@pytest.mark.parametrize("written", ["", "s", "5 months", "1us", True, None, [1]])
 def test_what_is_no_duration_is_refused(written):
     with pytest.raises(ValueError, match="not a duration"):
         units.seconds(written)

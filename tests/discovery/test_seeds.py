@@ -91,7 +91,7 @@ def test_one_address_is_given_once():
 @pytest.mark.parametrize(
     ("item", "reason"),
     [
-        ("10.0.0.7", "'10.0.0.7' is no seed: no port"),
+        ("10.0.0.7:x", "'10.0.0.7:x' is not a valid seed: the port"),
         (7946, "7946, which is no string"),
         (["a:1"], r"\['a:1'\], which is no string"),
     ],

@@ -1,0 +1,96 @@
+"""Read MESHCACHE_* variables as manifests and env files deliver them.
+
+Surrounding whitespace and line endings are dropped. Quotes and comments that an env
+file left in a value are errors: either guess could put a node into another cluster.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Collection, Iterable, Mapping
+from functools import lru_cache
+from typing import Final
+
+from meshcache.errors import ConfigError
+
+__all__ = ["PREFIX", "read_variable", "suggest_name", "warn_about_unknown"]
+
+PREFIX: Final = "MESHCACHE_"
+
+# Kubernetes injects these for each Service named meshcache or meshcache-something.
+_SERVICE_NAME: Final = re.compile(
+    r"\w+_(SERVICE_(HOST|PORT(_\w+)?)|PORT_\d+_(TCP|UDP|SCTP)(_PROTO|_PORT|_ADDR)?)"
+)
+_SERVICE_SCHEMES: Final = ("tcp://", "udp://", "sctp://")
+_LEFTOVERS: Final = {
+    r"""(?s)^(["']).*\1$|^[\u2018\u201c\u201e].*[\u2019\u201c\u201d]$""": (
+        "is enclosed in quotes, which `docker --env-file` and ConfigMaps keep; "
+        "remove the quotes"
+    ),
+    r"\s#\s": "ends in a comment; put the comment on a line of its own",
+    r"^\ufeff": "starts with a byte order mark; save its file as UTF-8 without one",
+}
+
+_log = logging.getLogger("meshcache.config")
+
+
+def read_variable(environ: Mapping[str, str], setting: str) -> str | None:
+    """Return the text of a setting's variable, or None if it is unset or blank.
+
+    Raises:
+        ConfigError: the text is ambiguous. The message omits it, as it may be secret.
+    """
+    variable = PREFIX + setting.upper()
+    raw = environ.get(variable, "")
+    text = raw.strip()
+    if not text or _is_service_link(variable, text):
+        return None
+    for pattern, problem in _LEFTOVERS.items():
+        if re.search(pattern, text):
+            raise ConfigError(f"{variable}: the value {problem}")
+    # Version 0.1 counts these spaces as part of the name. Trimming them would split
+    # a cluster silently during a rolling upgrade.
+    if setting == "cluster" and raw != text and raw.isprintable():
+        raise ConfigError(
+            f"{variable}={raw!r:.80}: the name starts or ends with a space; remove it"
+        )
+    return text
+
+
+def warn_about_unknown(environ: Mapping[str, str], settings: Collection[str]) -> None:
+    """Log one warning per process for variables that look like misspelled settings."""
+    known = tuple(PREFIX + name.upper() for name in settings)
+    unknown = [
+        variable
+        for variable, text in environ.items()
+        if variable.upper().startswith(PREFIX)
+        and variable not in known
+        and text
+        and not _is_service_link(variable, text)
+    ]
+    if unknown:
+        _warn_once(tuple(sorted(unknown)), known)
+
+
+def suggest_name(name: str, known: Iterable[str]) -> str:
+    """Return advice for an unknown *name*: the closest known one, if there is one."""
+    from difflib import get_close_matches  # noqa: PLC0415 - only errors need it
+
+    # The common prefix would make any two variables look alike.
+    names = {each.upper().removeprefix(PREFIX): each for each in known}
+    if close := get_close_matches(name.upper().removeprefix(PREFIX), names, n=1):
+        return f"did you mean {names[close[0]]}?"
+    return "`python -m meshcache.config` lists the settings"
+
+
+def _is_service_link(variable: str, text: str) -> bool:
+    # A Service named meshcache-data even sets MESHCACHE_DATA_PORT, to a URL.
+    is_url = variable.endswith("_PORT") and text.startswith(_SERVICE_SCHEMES)
+    return is_url or _SERVICE_NAME.fullmatch(variable) is not None
+
+
+@lru_cache(maxsize=64)
+def _warn_once(unknown: tuple[str, ...], known: tuple[str, ...]) -> None:
+    listed = ", ".join(f"{name!r} ({suggest_name(name, known)})" for name in unknown)
+    _log.warning("Ignoring unknown environment variables: %s", listed)
