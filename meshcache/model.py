@@ -7,6 +7,7 @@ from typing import Final, Literal, NamedTuple, NewType
 
 __all__ = [
     "MISSING",
+    "REVISION",
     "UNSET",
     "Member",
     "Missing",
@@ -14,10 +15,29 @@ __all__ = [
     "State",
     "Unset",
     "home_of",
+    "make_node_id",
 ]
 
 NodeId = NewType("NodeId", bytes)
-"""16 random bytes, made when a node starts and never used again."""
+"""16 bytes, made when a node starts and never used again; see `make_node_id`."""
+
+REVISION: Final = 1
+"""The additions to wire protocol 2 that this release understands, from 0 to 15."""
+
+_UUID_VERSION_BYTE: Final = 6
+_CUSTOM_UUID: Final = 0x80
+
+
+def make_node_id(entropy: bytes, revision: int = REVISION) -> NodeId:
+    """Return a node id, made from 16 random bytes, that announces *revision*.
+
+    Nodes of revision 0 reject a member record with an extra field, but they relay any
+    id. Their own ids are version 4 UUIDs. Later ids carry version 8, followed by the
+    revision, so every node knows a peer's revision as soon as it knows the peer.
+    """
+    node_id = bytearray(entropy)
+    node_id[_UUID_VERSION_BYTE] = _CUSTOM_UUID | revision
+    return NodeId(bytes(node_id))
 
 
 class State(IntEnum):
@@ -57,6 +77,12 @@ class Member(NamedTuple):
     def name(self) -> str:
         """The first eight hex digits of the node id, for people."""
         return self.node_id[:4].hex()
+
+    @property
+    def revision(self) -> int:
+        """The member's `REVISION`. It must not be sent messages of a later one."""
+        marker = self.node_id[_UUID_VERSION_BYTE]
+        return marker & 0x0F if marker & 0xF0 == _CUSTOM_UUID else 0
 
     @property
     def home(self) -> bytes:

@@ -36,7 +36,7 @@ from meshcache.engine.requests.upstreams import Upstream, Upstreams
 from meshcache.errors import ConfigError
 from meshcache.host.resize import fit
 from meshcache.host.stores import Place
-from meshcache.model import Member, NodeId, State
+from meshcache.model import Member, State, make_node_id
 from meshcache.placement.table import Table
 from meshcache.runtime.background import Background
 from meshcache.runtime.discovery import DiscoveryThread
@@ -522,7 +522,7 @@ class Runtime:
 def member_of(config: Config, place: Place, address: str, data_address: str) -> Member:
     """Return this node as its peers shall see it."""
     return Member(
-        NodeId(uuid4().bytes),
+        make_node_id(uuid4().bytes),
         time_ns(),
         0,
         State.ALIVE,

@@ -27,7 +27,7 @@ from meshcache.codec.mail import Reply, Route, Send
 from meshcache.membership.effects import Changed
 from meshcache.membership.machine import Swim
 from meshcache.membership.settings import Settings
-from meshcache.model import Member, NodeId, State
+from meshcache.model import Member, NodeId, State, make_node_id
 from meshcache.testing.invariants import InvariantBroken, Invariants
 from meshcache.transport.memory import Arrival, Conditions, Lost, MemoryNetwork
 
@@ -357,7 +357,7 @@ class Simulator:
         self._lives += 1
         rng = random.Random(f"{self.seed} node {index} life {self._lives}")
         me = Member(
-            node_id=node_id or NodeId(rng.randbytes(16)),
+            node_id=node_id or make_node_id(rng.randbytes(16)),
             epoch=_EPOCH_NS + int(self.now * 1e9) + self._lives,
             incarnation=0,
             state=State.ALIVE,
