@@ -1,0 +1,80 @@
+"""An application that runs on any release and evaluates one expression per line."""
+
+import json
+import logging
+import sys
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from decimal import Decimal
+from uuid import UUID
+
+import meshcache
+
+
+@meshcache.register
+@dataclass(frozen=True)
+class Point:
+    x: int
+    y: int
+
+
+SAMPLES = [
+    *(None, True, -(2**70), 1.5, "tea", b"\0" * 100_000, (1, [2]), {"a": {1, 2}}),
+    *(Decimal("1.10"), UUID(int=7), datetime(2020, 1, 2, tzinfo=UTC), Point(1, 2)),
+]
+database = {}
+
+
+def cache(name, **options):
+    return meshcache.Cache(name, ttl=3600, jitter=0, **options)
+
+
+caches = {name: cache(name) for name in ("kept", "set", "deleted", "tagged", "cleared")}
+
+
+@cache("functions").memoize
+def price(number, options, **keywords):
+    return globals()["database"]["price"]
+
+
+def call_prices(function):
+    return [function(key, {"b": 1, "a": 2}, y=1, x=2) for key in range(20)]
+
+
+def write(name, value, count=60, **options):
+    for key in range(count):
+        caches[name].set(key, value, **options)
+
+
+def read(name, count=60):
+    return [caches[name].get(key) for key in range(count)]
+
+
+def sample_caches():
+    return cache("plain"), cache("zlib", compress="zlib"), cache("p", codec="pickle")
+
+
+def write_samples():
+    for each in sample_caches():
+        each.set_many(dict(enumerate(SAMPLES)))
+
+
+def count_wrong_samples():
+    return sum(
+        repr(each.get(key, "missing")) != repr(value)
+        for each in sample_caches()
+        for key, value in enumerate(SAMPLES)
+    )
+
+
+def is_settled(members):
+    alive = sum(member.state.name == "ALIVE" for member in node.members())
+    return alive == members and getattr(node, "settled", node.ready)
+
+
+if __name__ == "__main__":
+    logging.basicConfig(level=logging.WARNING)
+    node = meshcache.start(**json.loads(sys.argv[1]))
+    for line in sys.stdin:
+        print(json.dumps(eval(line), default=repr), flush=True)
+    node.stop(30)

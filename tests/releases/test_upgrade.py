@@ -1,0 +1,246 @@
+"""The checkout runs beside the previous release, which is built from git history."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
+
+CHECKOUT = Path(__file__).parents[2]
+PREVIOUS = "164860c"
+PROTOCOL_1 = "4b2a38f"
+SECRET = "0123456789abcdef0123"
+
+
+def install(commit: str, folder: Path) -> Path:
+    """Install *commit* under *folder*, once; return the directory to import from."""
+    target, source = folder / "installed", folder / "source"
+    if not target.exists():
+        archive = subprocess.run(
+            ["git", "archive", commit], cwd=CHECKOUT, capture_output=True, check=False
+        )
+        if archive.returncode:
+            pytest.skip(f"needs a clone with commit {commit} in its history")
+        source.mkdir(exist_ok=True)
+        subprocess.run(["tar", "-x"], cwd=source, input=archive.stdout, check=True)
+        options = "--quiet", "--no-deps", "--no-index", "--no-build-isolation"
+        pip = sys.executable, "-m", "pip", "install", *options
+        subprocess.run([*pip, "--target", target, source], check=True)
+    return target
+
+
+@pytest.fixture(scope="module")
+def previous(pytestconfig):
+    folder = pytestconfig.cache.mkdir(f"{PREVIOUS}-{sys.implementation.cache_tag}")
+    return install(PREVIOUS, folder)
+
+
+class Application:
+    """A process of `application.py`; call it to evaluate an expression there."""
+
+    def __init__(self, release: Path, log: Path, settings: dict, native: str) -> None:
+        script = Path(__file__).with_name("application.py")
+        environ = {k: v for k, v in os.environ.items() if "MESHCACHE" not in k}
+        self.log = log
+        with log.open("w") as errors:
+            self.process = subprocess.Popen(
+                [sys.executable, script, json.dumps(settings)],
+                env=environ | {"PYTHONPATH": str(release), "MESHCACHE_NATIVE": native},
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=errors,
+                text=True,
+            )
+
+    def __call__(self, expression: str):
+        print(expression, file=self.process.stdin, flush=True)
+        line = self.process.stdout.readline()
+        assert line, self.log.read_text()
+        return json.loads(line)
+
+    def expect(self, expression: str, expected, timeout: float = 3.0) -> None:
+        """Wait for a result: near caches on other hosts are invalidated later."""
+        end = time.monotonic() + timeout
+        while (found := self(expression)) != expected and time.monotonic() < end:
+            time.sleep(0.05)
+        assert expected == found, f"{expression}\n{self.log.read_text()}"
+
+    def stop(self) -> None:
+        self.process.communicate(timeout=60)
+        assert 0 == self.process.returncode, self.log.read_text()
+
+
+@pytest.fixture
+def start(tmp_path):
+    """Start a release on the one default host, or on a new host with seeds."""
+    started = []
+
+    def start_application(release, *, own_host=False, native="yes", **settings):
+        number = len(started)
+        folder = tmp_path / (f"host{number}" if own_host else "host")
+        folder.mkdir(exist_ok=True)
+        settings["runtime_dir"] = str(folder)
+        if own_host:
+            running = [each for each in started if each.process.poll() is None]
+            settings["seeds"] = [each("node.me.address") for each in running]
+            settings |= {} if "insecure" in settings else {"secret": SECRET}
+        application = Application(release, tmp_path / f"{number}.log", settings, native)
+        started.append(application)
+        assert release == Path(application("meshcache.__file__")).parents[1]
+        return application
+
+    yield start_application
+    for application in started:
+        with application.process as process:
+            process.kill()
+
+
+def settle(*applications: Application) -> None:
+    for application in applications:
+        application(f"node.wait_ready({len(applications) - 1}, 60)")
+    for application in applications:
+        application.expect(f"is_settled({len(applications)})", True, 60)
+
+
+def populate(application: Application) -> None:
+    application("write('kept', 'old', tags=['kept']), write_samples()")
+    application("write('set', 'old'), write('deleted', 'old'), write('cleared', 'old')")
+    application("write('tagged', 'old', tags=['tag'])")
+
+
+def invalidate(application: Application) -> None:
+    application("write('set', 'new'), caches['deleted'].delete_many(range(60))")
+    application("caches['tagged'].invalidate_tags('tag'), caches['cleared'].clear()")
+
+
+def expect_populated(application: Application) -> None:
+    application.expect("[read(name) for name in caches]", [["old"] * 60] * 5)
+
+
+def expect_invalidated(application: Application) -> None:
+    for name in ("deleted", "tagged", "cleared"):
+        application.expect(f"read({name!r})", [None] * 60)
+    application.expect("read('set')", ["new"] * 60)
+    application.expect("read('kept')", ["old"] * 60)
+    application.expect("count_wrong_samples()", 0)
+
+
+@pytest.mark.parametrize(
+    ("own_host", "native"), [(False, "yes"), (True, "yes"), (True, "no")]
+)
+def test_reads_and_invalidations_cross_both_ways(start, previous, own_host, native):
+    # The long near_ttl keeps expiry from hiding a lost invalidation.
+    options = {"own_host": own_host, "native": native, "near_ttl": 60}
+    both = start(previous, **options), start(CHECKOUT, **options)
+    settle(*both)
+
+    for writer, other in (both, both[::-1]):
+        populate(writer)
+        for application in both * 2:
+            expect_populated(application)
+        invalidate(other)
+        for application in both:
+            expect_invalidated(application)
+
+        for value in (1, 2):
+            writer(f"database.update(price={value})")
+            other("call_prices(price.invalidate)")
+            writer.expect("call_prices(price)", [value] * 20)
+        writer("database.update(price=3)")
+        assert [2] * 20 == writer("call_prices(price)")
+
+    increment = "[cache('counters').incr(key) for key in range(20)]"
+    assert [[1] * 20, [2] * 20] == [application(increment) for application in both]
+    for application in both:
+        assert 0 == application("sum(node.stats()['garbage'].values())")
+
+
+@pytest.mark.parametrize(("own_host", "replicas"), [(False, 0), (True, 0), (True, 1)])
+def test_a_rolling_upgrade_and_rollback_keep_the_entries(
+    start, previous, own_host, replicas
+):
+    options = {"own_host": own_host, "replicas": replicas}
+    running = [start(previous, **options) for _ in range(2)]
+    settle(*running)
+    populate(running[0])
+
+    steps = [
+        (CHECKOUT, expect_populated, invalidate),
+        (CHECKOUT, expect_invalidated, populate),
+        (previous, expect_populated, invalidate),
+        (previous, expect_invalidated, populate),
+    ]
+    for release, check, change in steps:
+        running.append(start(release, **options))
+        settle(*running)
+        running.pop(0).stop()
+        settle(*running)
+        for application in running:
+            check(application)
+        change(running[-1])
+
+
+@pytest.mark.parametrize("native", ["yes", "no"])
+def test_a_lingering_store_opens_with_its_entries_ttls_and_tags(
+    start, previous, native
+):
+    old = start(previous)
+    populate(old)
+    invalidate(old)
+    old("cache('ttl').set('short', 1, 500), cache('ttl').set('endless', 1, None)")
+    old("cache('many').set_many({key: bytes(1000) for key in range(30_000)})")
+    old.stop()
+
+    new = start(CHECKOUT, native=native)
+
+    expect_invalidated(new)
+    assert 30_000 == new("len(cache('many').get_many(range(30_000)))")
+    assert 400 < new("cache('ttl').get_entry('short').ttl") < 500
+    assert new("cache('ttl').get_entry('endless').ttl") is None
+    new("caches['kept'].invalidate_tags('kept')")
+    assert [None] * 60 == new("read('kept')")
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+@pytest.mark.parametrize("direction", [1, -1], ids=["back", "forward again"])
+def test_switching_releases_never_revives_a_value(start, previous, direction, overlap):
+    first, second = (previous, CHECKOUT)[::direction]
+    before = start(first)
+    populate(before)
+    if not overlap:
+        before.stop()
+    between = start(second)
+    if overlap:
+        settle(before, between)
+        before.stop()
+    invalidate(between)
+    between.stop()
+
+    after = start(first)
+
+    for name in ("set", "deleted", "tagged", "cleared"):
+        assert "old" not in after(f"read({name!r})")
+
+
+@pytest.mark.parametrize(
+    ("options", "reason"),
+    [
+        ({}, "run a meshcache release with wire protocol 1"),
+        ({"own_host": True}, "a release with wire protocol 1"),
+        ({"own_host": True, "insecure": True}, "the peer speaks protocols 1 to 1"),
+    ],
+)
+def test_a_peer_that_is_too_old_is_named_in_the_log(
+    start, pytestconfig, until, options, reason
+):
+    start(install(PROTOCOL_1, pytestconfig.cache.mkdir(PROTOCOL_1)), **options)
+    new = start(CHECKOUT, **options)
+
+    until(lambda: reason in new.log.read_text(), 30)
