@@ -56,7 +56,8 @@ class NativeHook(BuildHookInterface):
 def wanted() -> bool:
     """Whether this Python would gain by it, and nobody has said no."""
     asked = os.environ.get("MESHCACHE_NATIVE", "").strip().lower()
-    return sys.implementation.name == "cpython" and asked not in REFUSALS
+    supported = sys.implementation.name == "cpython" and os.name == "posix"
+    return supported and asked not in REFUSALS
 
 
 def forget(root: Path) -> None:

@@ -21,6 +21,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
+from importlib.metadata import version
 from pathlib import Path
 from runpy import run_path
 from threading import Event, Thread
@@ -38,6 +39,7 @@ from meshcache.host.stores import clean
 from meshcache.model import MISSING, UNSET, Member, State
 from meshcache.nodes import Node, NodeState
 from meshcache.operations.ttl import Ttl
+from meshcache.runtime.platforms import describe_extension
 from meshcache.runtime.stores import store_path
 
 try:
@@ -81,8 +83,23 @@ class _Group(click.Group):
             raise click.ClickException(str(error)) from error
 
 
+def _print_version(context: click.Context, _option: object, wanted: object) -> None:
+    if wanted and not context.resilient_parsing:
+        click.echo(f"{context.info_name}, version {version('meshcache')}")
+        if note := describe_extension():
+            click.echo(note)
+        context.exit()
+
+
 @click.group(cls=_Group, context_settings={"help_option_names": ["-h", "--help"]})
-@click.version_option(package_name="meshcache")
+@click.option(
+    "--version",
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    callback=_print_version,
+    help="Show the version and exit.",
+)
 def main() -> None:
     """Look at, try out and repair a meshcache cluster.
 
@@ -265,8 +282,11 @@ def status(*, as_json: bool, **place: Any) -> None:
     with _observer(**place) as here:
         name, table = here.config.cluster, here.table()
         others = [m for m in here.members() if m.node_id != here.me.node_id]
+        reports = here.reports()
     others.sort(key=lambda m: (m.state, -m.weight, m.host, m.address))
     rows = [_row(member, table.count(member.node_id)) for member in others]
+    for member, row in zip(others, rows, strict=True):
+        row["native"] = reports.get(member.node_id, {}).get("stats", {}).get("native")
     if as_json:
         epoch = f"{table.epoch:016x}"
         click.echo(json.dumps({"cluster": name, "table": epoch, "members": rows}))
@@ -277,6 +297,8 @@ def status(*, as_json: bool, **place: Any) -> None:
         row["share"] = f"{row['share']:.1%}"
         shown.add_row(*(str(row[heading]) for heading in headings))
     _show(shown)
+    if slow := ", ".join(row["name"] for row in rows if row["native"] is False):
+        click.echo(f"Running in pure Python, without the compiled extension: {slow}")
 
 
 def _row(member: Member, partitions: int) -> dict[str, Any]:

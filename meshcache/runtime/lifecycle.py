@@ -31,6 +31,8 @@ from meshcache.runtime.events import Events
 from meshcache.runtime.fork import watch
 from meshcache.runtime.gateways import Gateways
 from meshcache.runtime.loaders import Loader
+from meshcache.runtime.local import LocalRuntime
+from meshcache.runtime.platforms import create_runtime
 from meshcache.runtime.readiness import Readiness
 from meshcache.runtime.runtime import Moving, Runtime
 from meshcache.transport.threads import start_thread
@@ -68,7 +70,9 @@ def _add(counted: dict[str, int], read: Callable[[], dict[str, int]]) -> None:
 class Lifecycle:
     """One participant in a cluster, as its caches see it. Thread-safe."""
 
-    make_runtime: Callable[[Config, Callable[[Told | Moving], None]], Runtime] = Runtime
+    make_runtime: Callable[[Config, Callable[[Told | Moving], None]], Runtime] = (
+        staticmethod(create_runtime)
+    )
     """What it runs on; `meshcache.testing` has one without threads and sockets."""
 
     def __init__(self, **settings: Unpack[Keywords]) -> None:
@@ -133,7 +137,8 @@ class Lifecycle:
             runtime.register(loader)
         self._runtime = runtime
         try:
-            self._gateways.open(self, self.config)
+            if not isinstance(runtime, LocalRuntime):
+                self._gateways.open(self, self.config)
         except ConfigError:
             self._runtime = None
             runtime.stop(0.0)
