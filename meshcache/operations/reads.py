@@ -273,7 +273,9 @@ def look_up(
         if runtime.store.holds(hashed):
             held = host_value(region, runtime, near_key, full, hashed)
         else:
-            got = yield from read_one(runtime, full, hashed)
+            got = yield from read_one(
+                runtime, full, hashed, ask_owner=region.near_ttl == 0
+            )
             held = None if got is None else classify(region, runtime, near_key, got)
     if held is None or not held.fresh:
         region.counters.miss()
@@ -373,7 +375,9 @@ def _read_there(
 ) -> Steps[None]:
     """Add to *values* what other hosts have of some keys."""
     plainly = partial(_take_plain, region, runtime, values, names, located)
-    found = yield from read_remote(runtime, located, plainly)
+    found = yield from read_remote(
+        runtime, located, plainly, ask_owner=region.near_ttl == 0
+    )
     for key, got in zip(names, found, strict=True) if any(found) else ():
         if got is not None:
             held = classify(region, runtime, region.near_key(key), got)
@@ -430,6 +434,6 @@ def contains(region: Region, runtime: Runtime | None, key: object) -> Steps[bool
         return False
     found = runtime.store.get(full, hashed, monotonic())
     if found is None and not runtime.store.holds(hashed):
-        got = yield from read_one(runtime, full, hashed)
+        got = yield from read_one(runtime, full, hashed, ask_owner=region.near_ttl == 0)
         found = None if got is None else Entry(got.value, got.version, got.expires)
     return current(found, monotonic()) is not None

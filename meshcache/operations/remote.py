@@ -121,18 +121,24 @@ class _Question(NamedTuple):
     lost: Outcome
     take: Take = _take_nothing
     newer_than: Sequence[int] = ()
+    ask_owner: bool = False
 
 
-def read_one(runtime: Runtime, key: bytes, hashed: int) -> Steps[Got | None]:
-    """Return what another host has stored of one key; None if it cannot be had."""
-    copy = _copied(runtime, key, hashed)
+def read_one(
+    runtime: Runtime, key: bytes, hashed: int, *, ask_owner: bool = False
+) -> Steps[Got | None]:
+    """Read one key of another host; None for a miss or a failure.
+
+    With *ask_owner*, skip this host's replica, which lags behind the owner.
+    """
+    copy = None if ask_owner else _copied(runtime, key, hashed)
     if copy is not None:
         return copy
     until = monotonic() + runtime.config.request_timeout
     came = yield from _ask_one(runtime, READ, (key,), hashed, until)
     if came is not None:
         return cast("Got | None", _outcome(runtime, *came))
-    question = _Question(READ, (), None, None)
+    question = _Question(READ, (), None, None, ask_owner=ask_owner)
     found: list[Outcome] = []
     yield from _ask(runtime, question, ((key, hashed),), until, found)
     return cast("Got | None", found[0])
@@ -190,14 +196,14 @@ def _ask_one(
 
 
 def read_remote(
-    runtime: Runtime, keys: Keys, take: Take = _take_nothing
+    runtime: Runtime, keys: Keys, take: Take = _take_nothing, *, ask_owner: bool = False
 ) -> Steps[list[Got | None]]:
     """Return what other hosts have stored of *keys*.
 
     None for what cannot be had, and for what *take* has taken.
     """
     until = monotonic() + runtime.config.request_timeout
-    question = _Question(READ, (), None, None, take)
+    question = _Question(READ, (), None, None, take, ask_owner=ask_owner)
     found: list[Outcome] = []
     yield from _ask(runtime, question, keys, until, found)
     return cast("list[Got | None]", found)
@@ -393,7 +399,7 @@ def _look_at_copies(
     runtime: Runtime, question: _Question, keys: Keys, found: list[Outcome]
 ) -> list[int]:
     """Look for keys in the copies that this host keeps; return those that are left."""
-    if not runtime.config.replicas:
+    if question.ask_owner or not runtime.config.replicas:
         return list(range(len(keys)))
     left = []
     for index, key in enumerate(keys):
