@@ -22,6 +22,9 @@ from meshcache.errors import (
     KeyRefused,
     LoadError,
     LoadTimeout,
+    LockError,
+    LockNotHeld,
+    LockTimeout,
     MeshCacheError,
     NodeClosed,
     NotANumber,
@@ -39,6 +42,7 @@ from meshcache.nodes import Explanation, Node, NodeState, node, start
 from meshcache.operations.around import around_loads
 from meshcache.operations.bypass import bypass
 from meshcache.operations.entry import CacheEntry
+from meshcache.operations.lock import Lock
 from meshcache.runtime.chain import tag
 from meshcache.runtime.default import stop
 
@@ -64,6 +68,10 @@ __all__ = [
     "KeyRefused",
     "LoadError",
     "LoadTimeout",
+    "Lock",
+    "LockError",
+    "LockNotHeld",
+    "LockTimeout",
     "Member",
     "Memoized",
     "MeshCacheError",

@@ -7,6 +7,9 @@
     ├── ValueTooLarge (ValueError)      a value or key over its limit
     ├── NotANumber (TypeError)          incr or decr on something else
     ├── KeyMissing (KeyError)           incr or decr on nothing, with initial=None
+    ├── LockError
+    │   ├── LockTimeout (TimeoutError)  `with lock:` waited longer than its timeout
+    │   └── LockNotHeld                 the lock expired, or was never acquired
     ├── NodeClosed                      the node was stopped
     ├── NotReady (TimeoutError)         wait_ready gave up
     ├── PeerUnavailable                 a write that did not reach its owner
@@ -30,6 +33,9 @@ __all__ = [
     "LoadError",
     "LoadTimeout",
     "LocalProtocolError",
+    "LockError",
+    "LockNotHeld",
+    "LockTimeout",
     "MeshCacheError",
     "NodeClosed",
     "NotANumber",
@@ -73,6 +79,18 @@ class KeyMissing(MeshCacheError, KeyError):
 
     # That of KeyError is made for a bare key: it puts quotes around the message.
     __str__ = Exception.__str__
+
+
+class LockError(MeshCacheError):
+    """A lock from `Cache.lock` could not be acquired, extended or released."""
+
+
+class LockTimeout(LockError, TimeoutError):
+    """A `with` block timed out waiting for another caller to release a lock."""
+
+
+class LockNotHeld(LockError):
+    """A lock was extended or released after it expired, or before it was acquired."""
 
 
 class NodeClosed(MeshCacheError):

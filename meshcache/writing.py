@@ -7,6 +7,7 @@ has an a-prefixed async twin.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from functools import cached_property
 from typing import Any, Final
 
 from meshcache.codec.counters import NUMBERS, start
@@ -15,10 +16,11 @@ from meshcache.codec.messages import Item, Status, Verb, When
 from meshcache.engine.ops import Unreached
 from meshcache.errors import ConfigError, KeyMissing, NotANumber, ValueTooLarge
 from meshcache.model import UNSET
+from meshcache.operations.lock import Lock, make_lock_region
 from meshcache.operations.options import Tags
 from meshcache.operations.region import Region
 from meshcache.operations.steps import Steps, arun, run
-from meshcache.operations.ttl import Ttl
+from meshcache.operations.ttl import Seconds, Ttl
 from meshcache.operations.writes import (
     clear,
     delete_many,
@@ -276,6 +278,29 @@ class Writing:
         counted = NUMBERS.decode(result.number)
         assert isinstance(counted, int)
         return counted
+
+    def lock(
+        self,
+        name: object,
+        ttl: Seconds | None = 30.0,
+        *,
+        timeout: Seconds | None = None,
+    ) -> Lock:
+        """Return a cluster-wide lock for `with` or `async with`, not yet acquired.
+
+        Locks are separate from the cache's keys: `delete` and `clear` leave them held.
+
+        Args:
+            name: identifies the lock within this cache; anything that can be a key.
+            ttl: seconds after which the lock expires unless it is extended. With None,
+                a holder that crashes keeps the lock until `release(force=True)`.
+            timeout: seconds to wait for another holder; None waits without limit.
+        """
+        return Lock(self._lock_region, (self.region.name, name), ttl, timeout)
+
+    @cached_property
+    def _lock_region(self) -> Region:
+        return make_lock_region(self.region)
 
     # --- many at once ------------------------------------------------------------
 

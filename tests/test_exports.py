@@ -34,6 +34,10 @@ PUBLIC = [
     "KeyRefused",
     "LoadError",
     "LoadTimeout",
+    "Lock",
+    "LockError",
+    "LockNotHeld",
+    "LockTimeout",
     "Member",
     "Memoized",
     "MeshCacheError",
@@ -165,7 +169,7 @@ def test_every_error_is_one_of_ours():
     errors = [getattr(meshcache, name) for name in PUBLIC]
     ours = [e for e in errors if inspect.isclass(e) and issubclass(e, Exception)]
 
-    assert 14 == len(ours)
+    assert 17 == len(ours)
     assert all(issubclass(e, MeshCacheError) for e in ours)
 
 

@@ -1,0 +1,289 @@
+"""A cluster-wide lock with a TTL and a fencing token.
+
+A held lock is an entry in a reserved cache that the store does not evict. Its value is
+a random id of the holder, so extending and releasing are conditional writes. The
+entry's version at acquisition is the fencing token.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import threading
+from collections.abc import Iterator
+from contextlib import nullcontext, suppress
+from typing import Final, NamedTuple, Self, final
+
+from meshcache.clock import NEVER, monotonic, time_ns, version_at
+from meshcache.codec.messages import Status, Verb, When
+from meshcache.codec.values import codec
+from meshcache.errors import (
+    ConfigError,
+    LockNotHeld,
+    LockTimeout,
+    MeshCacheError,
+    PeerUnavailable,
+)
+from meshcache.model import UNSET, Unset
+from meshcache.operations.entry import CacheEntry, entry
+from meshcache.operations.region import Region
+from meshcache.operations.steps import Steps, arun, run
+from meshcache.operations.ttl import Seconds, Ttl, checked_ttl
+from meshcache.operations.writes import write_one
+from meshcache.redaction import redact_key
+from meshcache.runtime.runtime import Runtime
+
+__all__ = ["Lock", "make_lock_region"]
+
+LOCK_CACHE: Final = "meshcache.locks"
+FIRST_RETRY_DELAY: Final = 0.002
+MAX_RETRY_DELAY: Final = 0.1
+"""Seconds between attempts to acquire a held lock; the delay doubles up to this."""
+
+
+class _Grant(NamedTuple):
+    holder: bytes
+    token: int
+
+
+def make_lock_region(cache: Region) -> Region:
+    """Return the reserved region for locks, on the node that *cache* uses."""
+    return Region(
+        LOCK_CACHE,
+        codec=codec("msgpack"),
+        ttl=None,
+        near_ttl=0.0,
+        jitter=0.0,
+        copy=False,
+        home=lambda: cache.node,
+    )
+
+
+@final
+class Lock:
+    """A lock shared by the whole cluster; create one with `Cache.lock`.
+
+    Use it in `with` or `async with`, or call `acquire` and `release`. It is not
+    reentrant. Threads and tasks may share one object, which then admits the next caller
+    only after `release`, even if the TTL has passed.
+
+    Methods that change the lock raise `PeerUnavailable` if its host cannot be reached.
+    """
+
+    def __init__(
+        self, region: Region, key: object, ttl: Seconds | None, timeout: Seconds | None
+    ) -> None:
+        region.full(None, key)  # Reject an unusable name now.
+        self._region = region
+        self._key = key
+        self._ttl = _check_ttl(ttl)
+        self._timeout = checked_ttl(timeout, "timeout")
+        self._in_use = threading.Lock()
+        self._grant: _Grant | None = None
+
+    def __repr__(self) -> str:
+        return f"<Lock {redact_key(self._key)}>"
+
+    @property
+    def token(self) -> int | None:
+        """The fencing token, greater for each new holder; None unless acquired."""
+        grant = self._grant
+        return None if grant is None else grant.token
+
+    def acquire(self, *, blocking: bool = True, timeout: Ttl = UNSET) -> bool:
+        """Acquire the lock; return False if another caller still holds it.
+
+        Args:
+            blocking: whether to wait for the current holder.
+            timeout: seconds to wait, or None for no limit. Defaults to the lock's.
+        """
+        for delay in self._retry_delays(timeout if blocking else 0):
+            runtime = self._region.attached()
+            if run(runtime, self._try_acquire(runtime, delay)):
+                return True
+        return False
+
+    async def aacquire(self, *, blocking: bool = True, timeout: Ttl = UNSET) -> bool:  # noqa: ASYNC109
+        """Async version of `acquire`. A cancelled call leaves the lock free."""
+        for delay in self._retry_delays(timeout if blocking else 0):
+            runtime = self._region.attached()
+            if await arun(runtime, self._try_acquire(runtime, delay)):
+                return True
+        return False
+
+    def extend(self, ttl: Ttl = UNSET) -> None:
+        """Set the remaining time to *ttl* seconds, by default the lock's own TTL.
+
+        Raises:
+            LockNotHeld: the lock was not acquired, has expired or was lost.
+        """
+        runtime = self._region.attached()
+        run(runtime, self._extend(runtime, ttl))
+
+    async def aextend(self, ttl: Ttl = UNSET) -> None:
+        """Async version of `extend`."""
+        runtime = self._region.attached()
+        await arun(runtime, self._extend(runtime, ttl))
+
+    def release(self, *, force: bool = False) -> None:
+        """Release the lock. With *force*, release it for any holder.
+
+        Raises:
+            LockNotHeld: the lock was not acquired, has expired or was lost.
+        """
+        runtime = self._region.attached()
+        run(runtime, self._release(runtime, force=force))
+
+    async def arelease(self, *, force: bool = False) -> None:
+        """Async version of `release`."""
+        runtime = self._region.attached()
+        await arun(runtime, self._release(runtime, force=force))
+
+    def locked(self) -> bool:
+        """Return whether any caller holds the lock; False if its host is down."""
+        runtime = self._region.attached()
+        return run(runtime, self._read(runtime)) is not None
+
+    async def alocked(self) -> bool:
+        """Async version of `locked`."""
+        runtime = self._region.attached()
+        return await arun(runtime, self._read(runtime)) is not None
+
+    def remaining(self) -> float | None:
+        """Return the seconds left: 0 unless this object holds it, None without TTL."""
+        runtime = self._region.attached()
+        return self._time_left(run(runtime, self._read(runtime)))
+
+    async def aremaining(self) -> float | None:
+        """Async version of `remaining`."""
+        runtime = self._region.attached()
+        return self._time_left(await arun(runtime, self._read(runtime)))
+
+    def __enter__(self) -> Self:
+        if not self.acquire():
+            raise self._timeout_error()
+        return self
+
+    async def __aenter__(self) -> Self:
+        if not await self.aacquire():
+            raise self._timeout_error()
+        return self
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        # A failed release must not replace the exception that the body raised.
+        with suppress(MeshCacheError) if kind else nullcontext():
+            self.release()
+
+    async def __aexit__(self, kind: object, *_: object) -> None:
+        with suppress(MeshCacheError) if kind else nullcontext():
+            await self.arelease()
+
+    def _timeout_error(self) -> LockTimeout:
+        return LockTimeout(
+            f"{self!r} is still held by another caller after {self._timeout} s; "
+            "try again later, or pass a longer timeout"
+        )
+
+    def _time_left(self, found: CacheEntry | None) -> float | None:
+        grant = self._grant
+        return found.ttl if found and grant and found.value == grant.holder else 0.0
+
+    def _retry_delays(self, timeout: Ttl) -> Iterator[float]:
+        """Yield the seconds to wait before each attempt."""
+        if isinstance(timeout, Unset):
+            timeout = self._timeout
+        seconds = checked_ttl(timeout, "timeout")
+        deadline = NEVER if seconds is None else monotonic() + seconds
+        yield 0.0
+        delay = FIRST_RETRY_DELAY
+        while (left := deadline - monotonic()) > 0:
+            yield min(left, random.uniform(delay / 2, delay))
+            delay = min(2 * delay, MAX_RETRY_DELAY)
+
+    def _try_acquire(self, runtime: Runtime | None, delay: float) -> Steps[bool]:
+        if delay:
+            yield delay
+        if not self._in_use.acquire(blocking=False):
+            return False
+        holder, grant = os.urandom(16), None
+        try:
+            self._grant = grant = yield from self._request_grant(runtime, holder)
+        except BaseException as error:
+            # After a timeout or a cancellation the entry may have been written.
+            if type(error) not in {GeneratorExit, PeerUnavailable}:
+                with suppress(MeshCacheError):
+                    yield from self._write(runtime, Verb.DELETE, When.SAME, holder)
+            raise
+        finally:
+            if grant is None:
+                self._in_use.release()
+        return grant is not None
+
+    def _request_grant(
+        self, runtime: Runtime | None, holder: bytes
+    ) -> Steps[_Grant | None]:
+        add = self._write(runtime, Verb.SET, When.NOTHING, holder, self._ttl)
+        if not (yield from add):
+            return None
+        if runtime is None:  # MESHCACHE_DISABLE is set.
+            return _Grant(holder, version_at(time_ns()))
+        found = yield from self._read(runtime)
+        if found is not None and found.value == holder:
+            return _Grant(holder, found.version)
+        # The lock has expired already, or the read failed.
+        yield from self._write(runtime, Verb.DELETE, When.SAME, holder)
+        return None
+
+    def _extend(self, runtime: Runtime | None, ttl: Ttl) -> Steps[None]:
+        seconds = self._ttl if isinstance(ttl, Unset) else _check_ttl(ttl)
+        return self._write_if_held(runtime, self._grant, Verb.TOUCH, seconds)
+
+    def _release(self, runtime: Runtime | None, *, force: bool) -> Steps[None]:
+        grant, self._grant = self._grant, None
+        if grant is not None:
+            self._in_use.release()
+        if force:
+            # Conditional, or the outbox could deliver it late, to the next holder.
+            yield from self._write(runtime, Verb.DELETE, When.SOMETHING, b"")
+        else:
+            yield from self._write_if_held(runtime, grant, Verb.DELETE, 0)
+
+    def _write_if_held(
+        self,
+        runtime: Runtime | None,
+        grant: _Grant | None,
+        verb: Verb,
+        ttl: float | None,
+    ) -> Steps[None]:
+        if grant is None:
+            raise LockNotHeld(f"{self!r} is not acquired; call acquire() first")
+        held = yield from self._write(runtime, verb, When.SAME, grant.holder, ttl)
+        if not held and runtime is not None:
+            raise LockNotHeld(
+                f"{self!r} expired or was lost with its host, and another caller may "
+                "have acquired it; use a longer ttl, or call extend() sooner"
+            )
+
+    def _read(self, runtime: Runtime | None) -> Steps[CacheEntry | None]:
+        return entry(self._region, runtime, self._key)
+
+    def _write(
+        self,
+        runtime: Runtime | None,
+        verb: Verb,
+        when: int,
+        holder: bytes,
+        ttl: float | None = 0,
+    ) -> Steps[bool]:
+        region = self._region
+        value = region.codec.encode(holder)
+        item = region.item(runtime, self._key, value, region.ttl_ms(ttl))
+        result = yield from write_one(region, runtime, verb, item._replace(when=when))
+        return result.status is Status.HIT
+
+
+def _check_ttl(ttl: Seconds | None) -> float | None:
+    seconds = checked_ttl(ttl, "ttl")
+    if seconds == 0:
+        raise ConfigError("a lock's ttl must be above 0 seconds, or None for no expiry")
+    return seconds
