@@ -763,11 +763,12 @@ def test_a_sync_caller_gets_any_error_of_its_loader_as_it_is(cache, error):
     assert error is caught.value
 
 
+class Mine(Exception):
+    pass
+
+
 def test_every_waiter_hears_of_an_error_and_the_next_loads_again(spot, together, until):
     caches, key, loads = [spot.cache(), spot.far()], spot.key(), []
-
-    class Mine(Exception):
-        pass
 
     def broken(leader):
         loads.append(1)
@@ -781,8 +782,8 @@ def test_every_waiter_hears_of_an_error_and_the_next_loads_again(spot, together,
     results = together(6, ask)
 
     assert [1] == loads
-    assert [Mine] == [type(r) for r in results if not isinstance(r, LoadError)]
-    others = [r for r in results if isinstance(r, LoadError)]
+    assert {Mine} == set(map(type, results))
+    others = [r.__cause__ for r in results if isinstance(r.__cause__, LoadError)]
     assert 5 == len(others)
     for error in others:
         assert error.type_name.endswith("Mine")

@@ -1,8 +1,7 @@
-"""Asking for a value or for the lease to load it, and handing in what the load brought.
+"""Acquiring the lease to load a key, and completing the load.
 
-Where this host holds the key, the lease lies in its store, and no message is needed: a
-caller finds the value, takes the lease, or waits until the caller that has it is done.
-Where another host does, the engine asks that one.
+If this host owns the key, the lease is in its store and no message is needed: a caller
+finds the value, takes the lease, or waits for its holder. Otherwise it asks the owner.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.codec.envelope import MARK, unwrap
 from meshcache.codec.failure import Failure, packed, unpacked
 from meshcache.codec.fields import expiry_of
-from meshcache.codec.messages import Lease as StoreLease
+from meshcache.codec.messages import Lease
 from meshcache.engine.ops import (
     Busy,
     Closed,
@@ -30,7 +29,7 @@ from meshcache.engine.ops import (
 )
 from meshcache.errors import LoadTimeout, SerializationError, ValueTooLarge
 from meshcache.operations.freshness import Age, StorePolicy
-from meshcache.operations.reads import UNSTORED, CachedValue, keep_near
+from meshcache.operations.reads import UNSTORED, CachedValue, classify, keep_near
 from meshcache.operations.region import Region
 from meshcache.operations.remote import (
     ALONE,
@@ -51,41 +50,41 @@ from meshcache.store.segment import UNSHARED, Code
 from meshcache.store.store import Stuck
 from meshcache.store.waits import AGAIN, FAILED, VALUE, look, pack
 
-__all__ = ["UNASKED", "Absent", "Lease", "acquire", "take_here"]
+__all__ = ["UNASKED", "Absent", "PendingLoad", "acquire", "take_here"]
 
 UNASKED: Final = SyncTicket()
-"""The ticket of what this host's store answers; nobody settles it."""
+"""The ticket of an answer that did not go through the engine."""
 
-NAP: Final = 0.02, 0.5
-"""Seconds of the first sleep, and of the longest, of a caller that is woken otherwise:
-it looks whether the process that loads still lives."""
+MIN_POLL_INTERVAL: Final = 0.02
+MAX_POLL_INTERVAL: Final = 0.5
+"""Seconds between a waiter's checks that the lease holder's process is alive."""
 
-BRIEF: Final = 0.1
-"""Once its sleeps are longer, it also ends the lease of a process that was stopped."""
+STALL_CHECK_INTERVAL: Final = 0.1
+"""From this poll interval on, a waiter also takes over from a paused process."""
+
+MAX_TAKEOVER_DELAY: Final = 0.1
+"""Seconds that the oldest waiters let newer ones go first for an abandoned lease."""
 
 
 class Absent(Exception):
-    """A loader of many keys brought nothing for this one.
-
-    Nothing is stored, and who waits for it loads for itself.
-    """
+    """A batch loader returned no value for this key, so a waiter loads it next."""
 
 
 def acquire(region: Region, runtime: Runtime, op: LoadKey) -> Steps[Answer]:
-    """Return the value of a key as it is stored, the lease to load it, or an error."""
+    """Return the stored value of a key, the lease to load it, or an error."""
     until = monotonic() + op.timeout
     here = runtime.store.holds(op.hashed)
     while not runtime.closed:
         if here:
-            found: Outcome | StoreLease = yield from take_here(runtime, op, until)
-            if isinstance(found, StoreLease):
+            found: Outcome | Lease = yield from take_here(runtime, op)
+            if isinstance(found, Lease):
                 found = yield from _wait_here(region, runtime, op, until, found)
             answer = Answer(UNASKED, found)
         else:
             answer = yield from _acquire_there(runtime, op, until)
         if type(answer.outcome) is not Here:
             return answer
-        # The engine says that it is here, or the store that it is not.
+        # The partition has moved to or from this host.
         here = not here
     return Answer(UNASKED, Closed())
 
@@ -93,7 +92,7 @@ def acquire(region: Region, runtime: Runtime, op: LoadKey) -> Steps[Answer]:
 def _acquire_there(runtime: Runtime, op: LoadKey, until: float) -> Steps[Answer]:
     """Take the lease from another host's store, or have the engine wait for it there.
 
-    A loader that may run there is the engine's to ask for, too.
+    The engine also sends the requests whose loader may run on the owner.
     """
     found: Got | Granted | Busy | None
     if not op.loader:
@@ -101,7 +100,7 @@ def _acquire_there(runtime: Runtime, op: LoadKey, until: float) -> Steps[Answer]
             runtime,
             op.key,
             op.hashed,
-            until - monotonic(),
+            op.timeout,
             op.tags,
             op.newer_than,
         )
@@ -125,22 +124,25 @@ def _acquire_there(runtime: Runtime, op: LoadKey, until: float) -> Steps[Answer]
 
 
 def _wait_here(
-    region: Region, runtime: Runtime, op: LoadKey, until: float, waited: StoreLease
+    region: Region, runtime: Runtime, op: LoadKey, until: float, waited: Lease
 ) -> Steps[Outcome]:
-    """Wait for the caller that has the lease, for what it brings or the next lease."""
+    """Wait for the lease holder's outcome, or for the next lease."""
     region.counters.waited()
-    port, nap = 0, NAP[0]
+    port, interval = 0, MIN_POLL_INTERVAL
     while True:
         left = max(0.0, until - monotonic())
-        known, port = port, (yield Await(waited, op.hashed, port, min(nap, left)))
-        if port == known:  # Else nobody has waited: see `Await`.
-            nap = min(2 * nap, NAP[1])
+        known, port = port, (yield Await(waited, op.hashed, port, min(interval, left)))
+        if port == known:  # Otherwise the step returned at once: see `Await`.
+            interval = min(2 * interval, MAX_POLL_INTERVAL)
+        yield from _defer_to_newer_waiters(runtime, op, waited, until)
         if runtime.closed or monotonic() >= until:
             return Closed() if runtime.closed else TimedOut()
-        if nap > BRIEF and runtime.place.is_stopped(waited, op.hashed):
+        if interval > STALL_CHECK_INTERVAL and runtime.place.is_stopped(
+            waited, op.hashed
+        ):
             host = runtime.store.shared.host
             runtime.finish(EndLoad(UNASKED, host, waited, op.key, op.hashed), None)
-        found = yield from take_here(runtime, op, until, port)
+        found = yield from take_here(runtime, op, port)
         if isinstance(found, Got):
             return replace(found, tier=Tier.FILL)
         if isinstance(found, Here):
@@ -148,7 +150,7 @@ def _wait_here(
         lease = found.lease if isinstance(found, Granted) else found
         if lease is None:
             return ALONE
-        parcel = _left_for(runtime, op, waited, lease)
+        parcel = _collect_parcel(runtime, op, waited, lease)
         if parcel is not None:
             return parcel
         if isinstance(found, Granted):
@@ -156,17 +158,35 @@ def _wait_here(
         waited = lease
 
 
-def take_here(
-    runtime: Runtime, op: LoadKey, until: float, port: int = 0
-) -> Steps[Got | Granted | StoreLease | Here]:
-    """Return what this host's store has of a key: its value, or a lease to load it.
+def _defer_to_newer_waiters(
+    runtime: Runtime, op: LoadKey, lease: Lease, until: float
+) -> Steps[None]:
+    """If the load was abandoned, pause for longer the longer this caller has waited.
 
-    That is somebody else's if it is not granted. `Here` is that another host holds the
-    key by now, and `ALONE` that the store cannot be asked.
+    So the newest caller, which is furthest from its deadline, takes over. The oldest
+    would be cancelled in mid-load, and pass the lease on to the next oldest.
+    """
+    store, now = runtime.store, monotonic()
+    parcel = None if runtime.closed else look(store, lease, op.key, op.hashed, now)
+    if parcel is None or parcel.kind != AGAIN or now >= until:
+        return
+    entry = store.get(op.key, op.hashed, now)
+    if entry is None or entry.version <= op.newer_than:
+        age = max(0.0, op.timeout - (until - now))
+        yield min(MAX_TAKEOVER_DELAY * age / (age + 1), (until - now) / 2)
+
+
+def take_here(
+    runtime: Runtime, op: LoadKey, port: int = 0
+) -> Steps[Got | Granted | Lease | Here]:
+    """Return a key's value from this host's store, or a lease for `op.timeout`.
+
+    A bare `Lease` belongs to another caller. `Here` means that the key has moved to
+    another host, and `ALONE` that the store is blocked.
     """
     store, hashed, now = runtime.store, op.hashed, monotonic()
     stamp = store.stamp(hashed)
-    newer_than, me = op.newer_than, store.me
+    newer_than, me, until = op.newer_than, store.me, now + op.timeout
     try:
         found = yield from store.take(
             op.key, hashed, now, time_ns(), until, me, newer_than, op.tags, port
@@ -180,13 +200,12 @@ def take_here(
     return Granted(found, store.shared.host, Tier.FILL, stamp) if found.born else found
 
 
-def _left_for(
-    runtime: Runtime, op: LoadKey, waited: StoreLease, found: StoreLease
+def _collect_parcel(
+    runtime: Runtime, op: LoadKey, waited: Lease, found: Lease
 ) -> Outcome | None:
-    """Return what the load that this caller waited for left, where it stored nothing.
+    """Return the unstored outcome of the load that this caller waited for.
 
-    By then the caller may have been granted the lease of the next load: it gives that
-    back.
+    If there is one, and the caller was granted the next lease, that lease is released.
     """
     if waited.token == found.token:
         return None
@@ -204,8 +223,8 @@ def _left_for(
 
 
 @dataclass(slots=True)
-class Lease:
-    """A load that this caller was granted, and how it hands in what came of it."""
+class PendingLoad:
+    """A load whose lease this caller holds; `LoadRequest` describes the options."""
 
     region: Region
     runtime: Runtime
@@ -214,33 +233,41 @@ class Lease:
     granted: Granted
     ticket: Ticket
     op: LoadKey
+    strict: bool = False
+    copy_result: bool = False
 
-    def brought(self, value: Any, cost: float, scope: loading) -> Steps[CachedValue]:
-        """Give what was loaded in *cost* seconds to all who wait, and to the store.
+    def complete(
+        self, value: Any, seconds: float, scope: loading
+    ) -> Steps[CachedValue]:
+        """Pass a value that took *seconds* to load to the store and the waiters.
 
-        It bears the tags that its loader has *told*, too. What this host has stored is
-        kept near if a read from there would be (`admits`).
-        What cannot be stored is the caller's all the same, and each that waits loads.
+        A value that cannot be stored is still returned, and each waiter loads its own.
 
         Raises:
-            SerializationError, ValueTooLarge: that, where the node is `strict`.
+            SerializationError, ValueTooLarge: in that case, if strict.
         """
         region, runtime = self.region, self.runtime
-        key = self.op.key
-        if scope.private:
-            self._end(None, 0, None)
-            return CachedValue(value, Age.FRESH, UNSTORED)
-        try:
-            policy = self.policy._replace(tags=scope.stored_tags())
-            stored, ttl_ms = region.encode_loaded(value, policy, cost)
-            region.check_size(runtime, key, stored)
-        except (SerializationError, ValueTooLarge) as error:
-            if runtime.config.strict:
-                raise
-            region.keep_out(error)
-            self._end(None, 0, UNSHARED)
-            return CachedValue(value, Age.FRESH, UNSTORED)
-        return (yield from self._store(value, stored, ttl_ms))
+        if not scope.private:
+            try:
+                stored, ttl_ms = region.encode_loaded(
+                    value, self._policy_for(scope), seconds
+                )
+                region.check_size(runtime, self.op.key, stored)
+            except (SerializationError, ValueTooLarge) as error:
+                if runtime.config.strict or (
+                    self.strict and not scope.has_too_many_tags
+                ):
+                    raise
+                region.keep_out(error)
+            else:
+                return (yield from self._store(value, stored, ttl_ms))
+        self._end(None, 0, UNSHARED)
+        return CachedValue(value, Age.FRESH, UNSTORED)
+
+    def _policy_for(self, scope: loading) -> StorePolicy:
+        if len(scope.tag_hashes) == len(self.policy.tags):
+            return self.policy
+        return self.policy._replace(tags=scope.stored_tags())
 
     def _store(self, value: Any, stored: bytes, ttl_ms: int) -> Steps[CachedValue]:
         region, runtime, granted = self.region, self.runtime, self.granted
@@ -267,41 +294,45 @@ class Lease:
                 self._end(stored, ttl_ms, None)
         got = Got(stored, expires, 0, granted.tier, stamp)
         if stamp is not None and region.near_seconds:
-            envelope = unwrap(stored) if stored[:1] == MARK else None
-            keep_near(region, runtime, self.near_key, value, got, envelope=envelope)
+            if self.copy_result:
+                classify(region, runtime, self.near_key, got)  # Keeps a decoded copy.
+            else:
+                envelope = unwrap(stored) if stored[:1] == MARK else None
+                keep_near(region, runtime, self.near_key, value, got, envelope=envelope)
         return CachedValue(value, Age.FRESH, got)
 
-    def failed(self, error: BaseException, scope: loading) -> None:
-        """Tell all who wait how the load failed.
+    def fail(self, error: BaseException, scope: loading) -> None:
+        """Pass the loader's exception to the waiters.
 
-        A raised error is the answer to all of them. A caller that was stopped
-        (cancelled, interrupted, out of time) has none, and the next one loads.
+        If this caller was cancelled, interrupted or timed out, a waiter loads next.
         """
-        if (
-            scope.private
-            or isinstance(error, LoadTimeout | Absent)
-            or not isinstance(error, Exception)
-        ):
+        if isinstance(error, LoadTimeout | Absent) or not isinstance(error, Exception):
             self._end(None, 0, None)
-        elif self.policy.remembers(error):
-            stored, ttl_ms = self.region.encode_error(failure_of(error), self.policy)
+        elif scope.private:
+            self._end(None, 0, UNSHARED)
+        elif self.policy.remembers(error) and not scope.has_too_many_tags:
+            policy = self._policy_for(scope)
+            stored, ttl_ms = self.region.encode_error(failure_of(error), policy)
             self._end(stored, ttl_ms, pack(VALUE, self.op.key, stored))
+        elif self._may_have_waiters():
+            failure = failure_of(error, scope.tag_hashes)
+            self._end(None, 0, pack(FAILED, self.op.key, packed(failure)), failure)
         else:
-            failure = failure_of(error)
-            parcel = pack(FAILED, self.op.key, packed(failure))
-            self._end(None, 0, parcel, failure)
+            self._end(None, 0, None)  # A caller that joins just now loads next.
 
     def give_up(self) -> bool:
-        """Let somebody else load, if anybody waits: this caller does not get on.
-
-        What it brings all the same is for itself.
-        """
-        lease, store = self.granted.lease, self.runtime.store
-        here = lease if self.granted.store == store.shared.host else None
-        if here is not None and not store.is_waited_for(here, self.op.hashed):
+        """Release the lease of a stalled caller if others wait; return whether done."""
+        if self.granted.lease is not None and not self._may_have_waiters():
             return False
         self._end(None, 0, None)
         return True
+
+    def _may_have_waiters(self) -> bool:
+        lease, store = self.granted.lease, self.runtime.store
+        if lease is None or lease.row < 0:
+            return False
+        is_remote = self.granted.store != store.shared.host
+        return is_remote or store.is_waited_for(lease, self.op.hashed)
 
     def _end(
         self,
@@ -310,7 +341,7 @@ class Lease:
         parcel: bytes | None,
         failure: Failure | None = None,
     ) -> None:
-        """Hand in a value, or what is left for those who wait, without waiting."""
+        """End the lease without blocking, with a value or a parcel for the waiters."""
         granted, op = self.granted, self.op
         if granted.lease is not None:
             lease = self.ticket, granted.store, granted.lease, op.key, op.hashed

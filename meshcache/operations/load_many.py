@@ -25,14 +25,15 @@ from meshcache.engine.ops import Busy, Got, Granted, Here, LoadKey
 from meshcache.errors import RecursiveLoad
 from meshcache.operations.around import around
 from meshcache.operations.freshness import Age, StorePolicy
-from meshcache.operations.lease import UNASKED, Absent, Lease, take_here
+from meshcache.operations.lease import UNASKED, Absent, PendingLoad, take_here
 from meshcache.operations.loads import (
     LoadRequest,
-    check_circle,
-    counted,
+    RefreshDiscarded,
+    check_recursion,
     load,
     load_newer,
     patience,
+    record_read,
 )
 from meshcache.operations.reads import (
     UNSTORED,
@@ -139,7 +140,7 @@ class _Loading:
         elif missing:
             yield from self._load(missing, {})
         for key, held in self.found.items():
-            values[key] = counted(region, held).value
+            values[key] = record_read(region, held).value
         for _ in range(len(keys) - len(values)):
             region.counters.miss()
         return {key: values[key] for key in keys if key in values}
@@ -190,7 +191,7 @@ class _Loading:
             if not self.region.freshness.soft_timeout or not key.is_late:
                 others.append(key)
                 continue
-            check_circle(self.region, key.op)
+            check_recursion(self.region, key.op)
             if not runtime.background.is_backing_off(key.op.key):
                 late.append(key)
             elif key.old is not None:
@@ -220,25 +221,31 @@ class _Loading:
         region, policy = self.region, self.batch.policy
         outcomes = yield from _take(runtime, self.batch, keys)
         mine: list[_Key] = []
-        leases: dict[Any, Lease] = {}
+        leases: dict[Any, PendingLoad] = {}
         others: list[_Key] = []
+        undecodable: list[_Key] = []
         for key, outcome in zip(keys, outcomes, strict=True):
             match outcome:
                 case Got():
                     held = classify(region, runtime, key.near_key, outcome)
-                    if not self._use(key, held):
+                    if held is None and key.old is None:
+                        gone = CachedValue(None, Age.GONE, outcome)
+                        undecodable.append(key._replace(old=gone))
+                    elif not self._use(key, held):
                         others.append(key._replace(old=held or key.old))
                 case Busy():
                     others.append(key)
                 case Granted():
                     mine.append(key)
                     place = region, runtime, key.near_key, policy
-                    leases[key.key] = Lease(*place, outcome, UNASKED, key.op)
+                    leases[key.key] = PendingLoad(*place, outcome, UNASKED, key.op)
         if mine:
             yield from self._load(mine, leases)
+        if undecodable:
+            others += yield from self._from_owners(runtime, undecodable)
         return others
 
-    def _load(self, keys: list[_Key], leases: dict[Any, Lease]) -> Steps[None]:
+    def _load(self, keys: list[_Key], leases: dict[Any, PendingLoad]) -> Steps[None]:
         """Call the loader for *keys*, and hand in what it brings for the leased."""
         batch = self.batch
         self.region.counters.loads()
@@ -254,11 +261,12 @@ class _Loading:
         try:
             step = RunHere(loader, scope, batch.timeout)
             brought = _checked(batch.loader, (yield step))
+            self._check_shareable(scope)
             cost = monotonic() - began
             for key in (key.key for key in keys if key.key in brought):
                 held = CachedValue(brought[key], Age.FRESH, UNSTORED)
                 if key in leases:
-                    held = yield from leases[key].brought(held.value, cost, scope)
+                    held = yield from leases[key].complete(held.value, cost, scope)
                     del leases[key]
                 self.found[key] = held
         except BaseException as error:
@@ -267,7 +275,11 @@ class _Loading:
                 raise
         finally:
             for lease in leases.values():
-                lease.failed(failed, scope)
+                lease.fail(failed, scope)
+
+    def _check_shareable(self, scope: loading) -> None:
+        if scope.private and not self.read:
+            raise RefreshDiscarded
 
     def _fall_back(self, keys: list[_Key]) -> bool:
         """Take the old values of keys whose load failed; False if some have none."""
@@ -346,7 +358,7 @@ def _take(
     for index, key in enumerate(keys):
         if runtime.store.holds(key.op.hashed):
             op = key.op._replace(newer_than=versions[index])
-            found = yield from take_here(runtime, op, monotonic() + batch.timeout)
+            found = yield from take_here(runtime, op)
             if not isinstance(found, Here):
                 outcomes[index] = Busy() if isinstance(found, StoreLease) else found
                 continue

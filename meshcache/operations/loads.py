@@ -1,10 +1,9 @@
-"""How a region loads what is missing, and what is old.
+"""Loading one key that is missing or expired.
 
-One question finds the value where it is stored, or brings the lease to load it
-(`lease.acquire`). What is found may be old. Then it is given at once and refreshed
-behind its reader (stale), or given only if the load fails or takes long (stale if
-error); `freshness` has the rules. A refresh goes the same way as a load, and asks for a
-version that is newer than what is there.
+One request returns the stored value or the lease to load it (`lease.acquire`). An
+expired value may be served during a background refresh (`stale`), or only if the load
+fails or is slow (`stale_if_error`); `freshness` has the rules. A background refresh is
+a load that asks for a version newer than the stored one.
 """
 
 from __future__ import annotations
@@ -15,44 +14,67 @@ from functools import partial
 from typing import Any, Final
 
 from meshcache.clock import monotonic
+from meshcache.codec.envelope import tags_of
+from meshcache.codec.failure import Failure
 from meshcache.engine.ops import Got, Granted, LoadKey, Raised, TimedOut
-from meshcache.errors import LoadTimeout, RecursiveLoad
+from meshcache.errors import LoadError, LoadTimeout, MeshCacheError, RecursiveLoad
 from meshcache.operations.around import around
 from meshcache.operations.freshness import Age, StorePolicy
-from meshcache.operations.lease import Absent, Lease, acquire
+from meshcache.operations.lease import Absent, PendingLoad, acquire
 from meshcache.operations.reads import UNSTORED, CachedValue, classify
 from meshcache.operations.region import Region
 from meshcache.operations.steps import PENDING, Refresh, RunHere, Steps
 from meshcache.redaction import redact_key
 from meshcache.runtime import tracing
-from meshcache.runtime.chain import MAX_DEPTH, loading
-from meshcache.runtime.failures import error_of
+from meshcache.runtime.chain import (
+    MAX_DEPTH,
+    inherit_tags,
+    is_loading_other_variant,
+    loading,
+)
+from meshcache.runtime.failures import error_of, tags_of_failure
 from meshcache.runtime.runtime import Runtime
+from meshcache.runtime.tickets import Ticket
 
 __all__ = [
     "ALONE_TIMEOUT",
     "LoadRequest",
-    "check_circle",
-    "counted",
+    "RefreshDiscarded",
+    "check_recursion",
     "load",
+    "load_alone",
     "load_newer",
+    "load_with_lease",
     "patience",
+    "record_read",
 ]
 
 ALONE_TIMEOUT: Final = 3600.0
-"""Seconds for an awaitable loader where there is no node, and so no setting."""
+"""Seconds that an async loader may take when there is no node, and so no setting."""
+
+
+class RefreshDiscarded(MeshCacheError):
+    """A background refresh had a private result. Readers keep the expired value."""
+
+    def __str__(self) -> str:
+        return "its arguments changed meanwhile, or it read uncommitted data"
 
 
 @dataclass(slots=True)
 class LoadRequest:
-    """A value that shall be loaded if nobody has it.
+    """A value to load unless it is cached.
 
     Attributes:
-        near_key: under which it is kept near.
-        op: what to ask the engine.
-        loader: run here if this caller is the one to load.
-        policy: what is stored of what it brings.
-        errors: classes of errors raised elsewhere that may be raised here, by name.
+        near_key: its key in the near cache.
+        op: the request for the value or its lease.
+        loader: runs here if this caller gets the lease.
+        policy: how the result is stored.
+        errors: exception classes whose constructors may be called, by name.
+        matches_key: checks that the loader's mutable arguments still have this key.
+        snapshot: returns this request with copies of the mutable arguments.
+        copy_result: the result may contain objects that the caller goes on changing.
+        in_background: the caller has moved on.
+        strict: raise if the result cannot be stored.
     """
 
     near_key: object
@@ -60,53 +82,64 @@ class LoadRequest:
     loader: Callable[[], Any]
     policy: StorePolicy
     errors: Mapping[str, type[Exception]]
+    matches_key: Callable[[], bool] | None = None
+    snapshot: Callable[[LoadRequest], LoadRequest] | None = None
+    copy_result: bool = False
+    in_background: bool = False
+    strict: bool = False
 
 
 def patience(runtime: Runtime | None, timeout: float) -> float:
-    """Return for how many seconds a load is waited for; 0 is the node's setting."""
-    usual = ALONE_TIMEOUT if runtime is None else runtime.config.load_timeout
-    return timeout or usual
+    """Return the load timeout in seconds; a *timeout* of 0 means the node's setting."""
+    default = ALONE_TIMEOUT if runtime is None else runtime.config.load_timeout
+    return timeout or default
 
 
-def load(region: Region, runtime: Runtime | None, wanted: LoadRequest) -> Steps[Any]:
-    """Answer from the host, the owner or a load.
+def load(region: Region, runtime: Runtime | None, request: LoadRequest) -> Steps[Any]:
+    """Return the value from this host, from its owner or from a load.
 
     Raises:
-        LoadError, LoadTimeout, RecursiveLoad: see `Cache.get_or_load`.
+        LoadTimeout, RecursiveLoad: see `Cache.get_or_load`.
     """
     tracer = tracing.tracer()
     if tracer is None:
-        return _read(region, runtime, wanted)
-    return _traced(region, runtime, wanted, tracer)
+        return _read(region, runtime, request)
+    return _read_traced(region, runtime, request, tracer)
 
 
-def _traced(
-    region: Region, runtime: Runtime | None, wanted: LoadRequest, tracer: tracing.Tracer
+def _read_traced(
+    region: Region,
+    runtime: Runtime | None,
+    request: LoadRequest,
+    tracer: tracing.Tracer,
 ) -> Steps[Any]:
     with tracer.read(region.name) as span:
-        op = wanted.op
+        op = request.op
         if op.loader:
             op = op._replace(args=tracing.pack(span.headers(), op.args))
-        return (yield from _read(region, runtime, replace(wanted, op=op), span))
+        return (yield from _read(region, runtime, replace(request, op=op), span))
 
 
 def _read(
     region: Region,
     runtime: Runtime | None,
-    wanted: LoadRequest,
+    request: LoadRequest,
     span: tracing.Span | None = None,
 ) -> Steps[Any]:
-    if wanted.op.chain:
-        check_circle(region, wanted.op)
+    op = request.op
+    if op.hashed in op.chain and is_loading_other_variant(op.key, op.hashed):
+        runtime = None  # Variants share one lease, which an enclosing load holds.
+    elif op.chain:
+        check_recursion(region, op)
     try:
         if runtime is None:
-            held = counted(region, (yield from _load_alone(region, wanted)))
+            held = record_read(region, (yield from load_alone(region, request)))
         else:
-            held = yield from _ask(region, runtime, wanted)
+            held = yield from _fetch_or_load(region, runtime, request)
             if held.age is Age.FRESH and held.failure is None:
                 region.counters.at(held.got.tier)
             else:
-                held = yield from _renew(region, runtime, wanted, held)
+                held = yield from _apply_freshness(region, runtime, request, held)
     except Absent:
         raise
     except Exception:
@@ -117,17 +150,17 @@ def _read(
     return held.value
 
 
-def check_circle(region: Region, op: LoadKey) -> None:
-    """Refuse a load that would wait for itself.
+def check_recursion(region: Region, op: LoadKey) -> None:
+    """Reject a load that would wait for itself.
 
     Raises:
-        RecursiveLoad: its own loader has asked for it, or it is within too many.
+        RecursiveLoad: its own loader requested it, or loaders nest too deeply.
     """
     if len(op.chain) >= MAX_DEPTH:
         raise RecursiveLoad(
             "RecursiveLoad",
-            f"a loader of {region.name!r} is within {MAX_DEPTH} others; load some of "
-            "what they ask for before",
+            f"a loader of {region.name!r} is nested within {MAX_DEPTH} others; load "
+            "some of the inner keys first",
         )
     if op.hashed in op.chain:
         raise RecursiveLoad(
@@ -138,132 +171,190 @@ def check_circle(region: Region, op: LoadKey) -> None:
         )
 
 
-def _renew(
-    region: Region, runtime: Runtime, wanted: LoadRequest, held: CachedValue
-) -> Steps[CachedValue]:
-    """Answer with an error or an old value, or with what takes its place."""
-    match held.age:
-        case Age.FRESH:
-            return _checked(region, held, wanted)
-        case Age.REFRESH_AHEAD | Age.STALE if held.failure is None:
-            steps = partial(load_newer, region, runtime, wanted, held)
-            yield Refresh(wanted.op.key, steps, 0.0)
-            return _checked(region, held, wanted)
-        case Age.STALE_IF_ERROR if held.failure is None:
-            return (yield from _load_or(region, runtime, wanted, held))
-    newer = yield from _ask(region, runtime, _newer(wanted, held))
-    return _checked(region, newer, wanted)
-
-
-def load_newer(
-    region: Region, runtime: Runtime, wanted: LoadRequest, held: CachedValue
-) -> Steps[CachedValue]:
-    """Load what is newer than *held*, for nobody who waits to the end of it.
-
-    Raises:
-        LoadError, LoadTimeout: see `Cache.get_or_load`.
-    """
-    # Nobody waits for a refresh, so it closes no circle.
-    newer = _newer(wanted, held)
-    op = newer.op._replace(chain=())
-    newer = replace(newer, op=op, loader=around(newer.loader))
-    found = yield from _ask(region, runtime, newer)
-    if found.failure is not None:
-        raise error_of(found.failure, wanted.errors)
-    return found
-
-
-def _newer(wanted: LoadRequest, held: CachedValue) -> LoadRequest:
-    """Return *wanted*, but for a value that is newer than what is there."""
-    return replace(wanted, op=wanted.op._replace(newer_than=held.got.version))
-
-
-def _checked(region: Region, held: CachedValue, wanted: LoadRequest) -> CachedValue:
-    """Return what was found, counted as a read, or raise the error that it is."""
-    if held.failure is not None:
-        raise error_of(held.failure, wanted.errors)
-    return counted(region, held)
-
-
-def counted(region: Region, held: CachedValue) -> CachedValue:
-    """Return what a read is answered with, counted."""
+def record_read(region: Region, held: CachedValue) -> CachedValue:
+    """Count a read, pass its tags to the enclosing load, and return *held*."""
     if not held.fresh:
         region.counters.stale()
     region.counters.at(held.got.tier)
+    inherit_tags(tags_of(held.got.value))
     return held
 
 
-# --- old values ------------------------------------------------------------------
+# --- expired values and cached errors ----------------------------------------------
 
 
-def _load_or(
-    region: Region, runtime: Runtime, wanted: LoadRequest, held: CachedValue
+def _apply_freshness(
+    region: Region, runtime: Runtime, request: LoadRequest, held: CachedValue
 ) -> Steps[CachedValue]:
-    """Load, but give the old value if that fails or takes too long.
+    """Answer a read that found a cached error or a value that is due for a reload."""
+    match held.age:
+        case Age.FRESH:
+            pass
+        case Age.REFRESH_AHEAD | Age.STALE if held.failure is None:
+            yield _plan_refresh(region, runtime, request, held, 0.0)
+        case Age.STALE_IF_ERROR if held.failure is None:
+            return (yield from _load_or_serve_stale(region, runtime, request, held))
+        case _:
+            held = yield from _fetch_or_load(
+                region, runtime, _newer_than(request, held.got)
+            )
+    if held.failure is not None:
+        held = yield from _raise_or_load(region, request, held.failure)
+    return record_read(region, held)
 
-    Or has failed just now: an origin in trouble is not asked by every read.
-    """
-    key, background = wanted.op.key, runtime.background
-    if not background.is_backing_off(key):
-        try:
-            soft = region.freshness.soft_timeout
-            if soft:
-                steps = partial(load_newer, region, runtime, wanted, held)
-                newer = yield Refresh(key, steps, soft)
-            else:
-                newer = yield from _ask(region, runtime, _newer(wanted, held))
-            if newer is not PENDING:
-                return _checked(region, newer, wanted)
-        except RecursiveLoad:
-            raise
-        except Exception:  # noqa: BLE001 - what is old is given in its place
-            region.counters.raised()
-            background.failed(key)
-    return counted(region, held)
+
+def _plan_refresh(
+    region: Region,
+    runtime: Runtime,
+    request: LoadRequest,
+    held: CachedValue,
+    wait: float,
+) -> Refresh:
+    if request.snapshot is not None:
+        request = request.snapshot(request)
+    return Refresh(
+        request.op.key, partial(load_newer, region, runtime, request, held), wait
+    )
+
+
+def load_newer(
+    region: Region, runtime: Runtime, request: LoadRequest, held: CachedValue
+) -> Steps[CachedValue]:
+    """Load a value newer than *held*, as a background refresh."""
+    # No enclosing loader waits indefinitely for this one, so it starts a new chain.
+    op = request.op._replace(newer_than=held.got.version, chain=())
+    request = replace(request, op=op, loader=around(request.loader), in_background=True)
+    found = yield from _fetch_or_load(region, runtime, request)
+    if found.failure is not None:
+        raise error_of(found.failure, request.errors)
+    return found
+
+
+def _newer_than(request: LoadRequest, got: Got) -> LoadRequest:
+    return replace(request, op=request.op._replace(newer_than=got.version))
+
+
+def _load_or_serve_stale(
+    region: Region, runtime: Runtime, request: LoadRequest, held: CachedValue
+) -> Steps[CachedValue]:
+    """Load, but serve *held* if the load fails, is slow, or failed a moment ago."""
+    key, background = request.op.key, runtime.background
+    if background.is_backing_off(key):
+        return record_read(region, held)
+    try:
+        if soft_timeout := region.freshness.soft_timeout:
+            newer = yield _plan_refresh(region, runtime, request, held, soft_timeout)
+        else:
+            newer = yield from _fetch_or_load(
+                region, runtime, _newer_than(request, held.got)
+            )
+        if newer is PENDING or newer.failure is None:
+            return record_read(region, held if newer is PENDING else newer)
+    except RecursiveLoad:
+        raise
+    except Exception:  # noqa: BLE001, S110 - counted below
+        pass
+    region.counters.raised()
+    background.failed(key)
+    return record_read(region, held)
 
 
 # --- the load itself -------------------------------------------------------------
 
 
-def _ask(region: Region, runtime: Runtime, wanted: LoadRequest) -> Steps[CachedValue]:
-    """Return what the owner has or brings, or what this caller loads."""
-    near_key, op = wanted.near_key, wanted.op
+def _fetch_or_load(
+    region: Region, runtime: Runtime, request: LoadRequest
+) -> Steps[CachedValue]:
+    """Return the stored entry, another caller's outcome, or this caller's own."""
+    op = request.op
     answer = yield from acquire(region, runtime, op)
-    outcome = answer.outcome
-    if isinstance(outcome, Granted):
-        ticket, policy = answer.ticket, wanted.policy
-        lease = Lease(region, runtime, near_key, policy, outcome, ticket, op)
-        region.counters.loads()
-        scope, began = _scope(region, op), monotonic()
-        try:
-            value = yield RunHere(wanted.loader, scope, op.timeout, lease.give_up)
-            return (yield from lease.brought(value, monotonic() - began, scope))
-        except BaseException as error:
-            lease.failed(error, scope)
-            raise
-    match outcome:
+    match answer.outcome:
+        case Granted() as granted:
+            return (
+                yield from load_with_lease(
+                    region, runtime, request, granted, answer.ticket
+                )
+            )
         case Got() as got:
-            held = classify(region, runtime, near_key, got)
+            held = classify(region, runtime, request.near_key, got)
             if held is not None and (held.age is not Age.GONE or not op.newer_than):
                 return held
+            if got.version and not op.newer_than:
+                # The entry no longer decodes, so replace it.
+                return (
+                    yield from _fetch_or_load(
+                        region, runtime, _newer_than(request, got)
+                    )
+                )
         case Raised(failure):
-            raise error_of(failure, wanted.errors)
+            return CachedValue(None, Age.FRESH, UNSTORED, failure)
         case TimedOut():
             raise LoadTimeout(
                 "LoadTimeout",
                 f"no value for {redact_key(op.key)} within {op.timeout} s; the loader "
-                "may still be running; raise load_timeout= if it needs so long",
+                "may still be running; raise load_timeout= if it needs more time",
             )
-    # Nobody could answer, or what came cannot be read: this caller loads alone.
-    return (yield from _load_alone(region, wanted))
+    return (yield from load_alone(region, request))
 
 
-def _load_alone(region: Region, wanted: LoadRequest) -> Steps[CachedValue]:
-    """Load for this caller, and nobody else."""
+def _raise_or_load(
+    region: Region, request: LoadRequest, failure: Failure
+) -> Steps[CachedValue]:
+    """Raise a copy of another caller's exception; without a copy, run the loader."""
+    error = error_of(failure, request.errors)
+    if type(error) is LoadError:
+        return (yield from load_alone(region, request))
+    inherit_tags(tags_of_failure(failure))
+    raise error
+
+
+def load_with_lease(
+    region: Region,
+    runtime: Runtime,
+    request: LoadRequest,
+    granted: Granted,
+    ticket: Ticket,
+) -> Steps[CachedValue]:
+    """Run the loader, and pass its outcome to the store and the waiters."""
+    op = request.op
+    pending = PendingLoad(
+        region, runtime, request.near_key, request.policy, granted, ticket, op
+    )
+    pending.strict, pending.copy_result = request.strict, request.copy_result
+    scope, started = _create_scope(region, op), monotonic()
+    try:
+        _check_arguments(request, scope)  # They may have changed during the wait.
+        region.counters.loads()
+        try:
+            value = yield RunHere(request.loader, scope, op.timeout, pending.give_up)
+        finally:
+            if request.in_background:
+                _check_arguments(request, scope)
+        return (yield from pending.complete(value, monotonic() - started, scope))
+    except BaseException as error:
+        pending.fail(error, scope)
+        raise
+
+
+def load_alone(region: Region, request: LoadRequest) -> Steps[CachedValue]:
+    """Run the loader for this caller only, without a lease."""
     region.counters.loads()
-    value = yield RunHere(wanted.loader, _scope(region, wanted.op), wanted.op.timeout)
+    scope = _create_scope(region, request.op)
+    value = yield RunHere(request.loader, scope, request.op.timeout)
+    if request.in_background:
+        _check_arguments(request, scope)
     return CachedValue(value, Age.FRESH, UNSTORED)
 
 
-def _scope(region: Region, op: LoadKey) -> loading:
-    return loading((*op.chain, op.hashed), cache=region.name, declared=op.tags)
+def _create_scope(region: Region, op: LoadKey) -> loading:
+    return loading(
+        (*op.chain, op.hashed), cache=region.name, declared=op.tags, key=op.key
+    )
+
+
+def _check_arguments(request: LoadRequest, scope: loading) -> None:
+    """Keep the result private if the arguments no longer match the key."""
+    if request.matches_key is not None and not request.matches_key():
+        scope.private = True
+    if scope.private and request.in_background:
+        raise RefreshDiscarded

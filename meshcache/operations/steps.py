@@ -142,8 +142,9 @@ def run(runtime: Runtime | None, steps: Steps[Result]) -> Result:
         return result
     except RuntimeError as error:
         # What a loader's StopIteration becomes on its way out of a generator (PEP 479).
-        if isinstance(raised, StopIteration) and error.__cause__ is raised:
-            raise raised from None
+        stop = error.__cause__
+        if isinstance(stop, StopIteration) and error is not raised:
+            raise stop from None
         raise
 
 

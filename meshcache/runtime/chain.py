@@ -175,13 +175,18 @@ class loading:  # noqa: N801 - used like a `contextlib` manager, but cheaper
         if self.tag_hashes:
             inherit_tags(self.tag_hashes)
 
+    @property
+    def has_too_many_tags(self) -> bool:
+        """Whether the result has more tags than one entry can have."""
+        return len(self.tag_hashes) > MAX_TAGS
+
     def stored_tags(self) -> tuple[int, ...]:
         """Return the tags to store with the result.
 
         Raises:
             ValueTooLarge: there are more than one entry can have.
         """
-        if len(self.tag_hashes) > MAX_TAGS:
+        if self.has_too_many_tags:
             raise ValueTooLarge(
                 f"the result has more than {MAX_TAGS} tags, counting those of the "
                 "cached values it was computed from; use fewer, broader tags"

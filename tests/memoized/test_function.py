@@ -747,16 +747,15 @@ def test_a_single_class_of_errors_may_stand_alone(mesh):
 
 
 @pytest.mark.parametrize("error", [OutOfStock("tea", 3), Stubborn()])
-def test_an_error_the_caller_did_not_list_arrives_as_a_load_error(mesh, error):
+def test_an_error_the_caller_did_not_list_arrives_as_itself(mesh, error):
     errors = [Stubborn] if isinstance(error, Stubborn) else []
     made, _ = mesh.memoize(failing(error), errors=errors, fill="owner")
 
-    with pytest.raises(LoadError) as caught:
+    with pytest.raises(type(error)) as caught:
         made(mesh.number_of(1, made))
 
-    assert caught.value.type_name.endswith(type(error).__name__)
-    assert str(error) == caught.value.remote_message
-    assert "in plain" in str(caught.value)
+    assert error.args == caught.value.args
+    assert "in plain" in str(caught.value.__cause__)
 
 
 def test_an_error_is_not_kept_and_the_next_call_loads_again(mesh, call):
@@ -786,7 +785,7 @@ def test_a_call_that_stops_its_thread_does_not_stop_the_owner(mesh):
     theirs = mesh.number_of(1, made)
 
     for _ in range(8):
-        with pytest.raises(LoadError, match="SystemExit"):
+        with pytest.raises(SystemExit):
             made(theirs)
 
 

@@ -140,9 +140,9 @@ def test_a_refresh_that_finds_an_error_has_failed():
         assert "old" == result(steps, PENDING)
 
 
-def test_what_cannot_be_read_is_loaded_here(region):
+def test_what_cannot_be_read_twice_is_loaded_here(region):
     steps = loading(region)
-    step = answered(steps, found(MARK + b"junk"))
+    step = answered(steps, found(MARK + b"junk"), found(MARK + b"junk", version=8))
 
     assert isinstance(step, RunHere)
     assert "new" == result(steps, step.loader())
@@ -193,7 +193,6 @@ def test_the_wait_for_a_lease_is_not_taken_off_its_time():
         time.advance(3)
         step = steps.send(Answer(SyncTicket(), Granted(None, 0, Tier.FILL, None)))
 
-        assert TIMEOUT == step.timeout
         assert TIMEOUT == step.timeout
         steps.close()
 

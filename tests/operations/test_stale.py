@@ -29,7 +29,7 @@ from meshcache.operations.writes import write_one
 from meshcache.testing import isolated, time_travel
 
 
-def near_of(region, runtime, key):
+def near_of(region, _runtime, key):
     return near_value(region, region.near_key(key))
 
 

@@ -14,8 +14,8 @@ from meshcache.engine.ops import Failure
 from meshcache.errors import LoadError, LoadTimeout, RecursiveLoad
 from meshcache.runtime.failures import (
     BUILTIN,
-    MAX_ARGS,
     MAX_MESSAGE,
+    MAX_STATE_BYTES,
     MAX_TRACEBACK,
     error_of,
     failure_of,
@@ -57,8 +57,8 @@ def test_a_builtin_error_arrives_as_itself_with_its_arguments(kind, arguments):
     assert "in raised" in error.__cause__.remote_traceback
 
 
-def test_a_class_that_is_listed_arrives_as_itself_and_no_other():
-    failure = sent(failure_of(raised(Mine("x", 7))))
+def test_a_failure_from_an_earlier_release_needs_a_listed_class():
+    failure = sent(failure_of(raised(Mine("x", 7))))._replace(traceback="Traceback")
 
     assert Mine is type(error_of(failure, known([Mine])))
     other = error_of(failure, known([Unspeakable]))
@@ -81,7 +81,7 @@ def test_what_would_end_the_caller_s_thread_arrives_as_a_load_error(kind):
 
 
 def test_an_error_with_arguments_that_cannot_travel_arrives_as_a_load_error():
-    for argument in (object(), "x" * (MAX_ARGS + 1)):
+    for argument in (object(), "x" * (MAX_STATE_BYTES + 1)):
         error = error_of(sent(failure_of(raised(ValueError(argument)))))
 
         assert LoadError is type(error)
@@ -99,7 +99,9 @@ def test_texts_are_cut_and_the_end_of_a_traceback_is_kept():
     failure = failure_of(caught.value)
 
     assert MAX_MESSAGE == len(failure.message)
-    assert MAX_TRACEBACK == len(failure.traceback)
+    text = error_of(failure).remote_traceback
+    assert len(text) <= MAX_TRACEBACK
+    assert "raise ValueError" in text
     sent(failure)
 
 
@@ -107,7 +109,7 @@ def test_an_error_that_cannot_describe_itself_still_travels():
     failure = sent(failure_of(raised(Unspeakable("x"))))
 
     assert "its __str__ raised KeyError" in failure.message
-    assert LoadError is type(error_of(failure))
+    assert Unspeakable is type(error_of(failure))
 
 
 @pytest.mark.parametrize("kind", [RecursiveLoad, LoadTimeout])

@@ -133,7 +133,8 @@ class LoadServer:
         def refuse() -> None:
             core.reply(request.route, Refused(message.rid, Reason.OVERLOADED))
 
-        terms = request.deadline, core.store.me, message.newer_than, message.tags
+        until = core.now + message.budget_ms / 1000
+        terms = until, core.store.me, message.newer_than, message.tags
         steps = core.store.take(message.key, hashed, *core.clock, *terms, self.port)
         core.run(steps, lambda found: self._taken(request, found), refuse)
 
@@ -187,7 +188,8 @@ class LoadServer:
         """Serve those whose load has ended."""
         core = self._core
         waiting, self._waiting = self._waiting, []
-        for request in waiting:
+        # An abandoned lease goes to the caller that has the most time left.
+        for request in sorted(waiting, key=lambda request: -request.deadline):
             assert request.lease is not None
             if core.now >= request.deadline:
                 refused = Refused(request.message.rid, Reason.TIMED_OUT)

@@ -1,0 +1,96 @@
+"""An explicit refresh: a write to what came before it, a load to what comes after.
+
+Like a write, it overrides loads that began earlier and removes the key's other
+variants. Like a load, it runs under a lease, so an invalidation meanwhile wins. Readers
+get the previous value until the new one is stored, and keep it if the loader fails.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any, Final
+
+from meshcache.clock import monotonic
+from meshcache.codec.fields import U64_MAX, ttl_of
+from meshcache.codec.messages import Item, Status, Verb
+from meshcache.engine.ops import ALONE, EndLoad, Got, Granted, LoadKey
+from meshcache.hashing import partition_of
+from meshcache.operations.lease import acquire
+from meshcache.operations.loads import LoadRequest, load_alone, load_with_lease
+from meshcache.operations.region import Region
+from meshcache.operations.remote import read_one
+from meshcache.operations.steps import Steps
+from meshcache.operations.writes import delete_many, write_one
+from meshcache.runtime.runtime import Runtime
+from meshcache.store.record import Entry
+
+__all__ = ["refresh"]
+
+MAX_ATTEMPTS: Final = 8
+"""Races with other refreshes that one may lose before it deletes the entry instead."""
+
+
+def refresh(
+    region: Region, runtime: Runtime | None, request: LoadRequest
+) -> Steps[Any]:
+    """Run the loader here and return its result. The previous value is gone by then.
+
+    Raises:
+        NodeClosed, PeerUnavailable, SerializationError, ValueTooLarge: as a write does.
+    """
+    op = request.op._replace(loader="", args=b"")
+    request = replace(request, op=op, strict=True)
+    if runtime is None:
+        yield from delete_many(region, None, [op.key])  # Raises if the node stopped.
+        return (yield from load_alone(region, request)).value
+    previous = yield from _override_earlier_loads(region, runtime, op)
+    answer = yield from acquire(region, runtime, op._replace(newer_than=U64_MAX))
+    granted = answer.outcome if isinstance(answer.outcome, Granted) else ALONE
+    loaded = yield from load_with_lease(
+        region, runtime, request, granted, answer.ticket
+    )
+    outdated = None if previous == loaded.got.value else previous
+    if not (yield from _await_replacement(region, runtime, op, outdated)):
+        yield from delete_many(region, runtime, [op.key])
+    elif not runtime.store.holds(op.hashed):
+        # This host's near caches must not wait for the owner's notification.
+        runtime.store.renew((partition_of(op.hashed),))
+    return loaded.value
+
+
+def _override_earlier_loads(
+    region: Region, runtime: Runtime, op: LoadKey
+) -> Steps[bytes | None]:
+    """Write the entry back unchanged, or delete an absent one; return its bytes."""
+    entry: Entry | Got | None
+    for _ in range(MAX_ATTEMPTS):
+        if runtime.store.holds(op.hashed):
+            entry = runtime.store.get(op.key, op.hashed, monotonic())
+        else:
+            entry = yield from read_one(runtime, op.key, op.hashed)
+        if entry is None:
+            break
+        ttl_ms = ttl_of(entry.expires, monotonic())
+        item = Item(op.key, entry.value, ttl_ms, when=entry.version)
+        if (yield from write_one(region, runtime, Verb.SET, item)).status is Status.HIT:
+            return entry.value
+    yield from delete_many(region, runtime, [op.key])
+    return None
+
+
+def _await_replacement(
+    region: Region, runtime: Runtime, op: LoadKey, outdated: bytes | None
+) -> Steps[bool]:
+    """Return whether a new value is stored, by this refresh or one that overrode it."""
+    for _ in range(MAX_ATTEMPTS):
+        answer = yield from acquire(region, runtime, op)
+        found = answer.outcome
+        if isinstance(found, Granted) and found.lease is not None:
+            unused = EndLoad(answer.ticket, found.store, found.lease, op.key, op.hashed)
+            runtime.finish(unused, None)
+        if not isinstance(found, Got) or not found.version:
+            break
+        if found.value != outdated:
+            return True
+        op = op._replace(newer_than=found.version)
+    return False
