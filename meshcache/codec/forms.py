@@ -26,6 +26,8 @@ __all__ = [
     "enum_token",
     "enumeration",
     "field_names",
+    "is_frozen_model",
+    "is_named_tuple",
     "like_built_in",
     "structure",
     "structured",
@@ -167,7 +169,8 @@ def _nothing_but(cls: type[Any], names: Iterable[str]) -> Callable[[Any], None]:
         return lambda _instance: None
 
     def check(instance: Any) -> None:
-        extra = getattr(instance, "__dict__", {}).keys() - kept
+        attributes = getattr(instance, "__dict__", {})
+        extra = {"__dict__"} if attributes is instance else attributes.keys() - kept
         extra |= {slot for slot in slots if hasattr(instance, slot)}
         if extra:
             raise ValueError(
@@ -207,9 +210,14 @@ def _is_model(cls: type[Any]) -> bool:
     return base in cls.__mro__ and hasattr(base, "__pydantic_fields_set__")
 
 
+def is_frozen_model(cls: type[Any]) -> bool:
+    """Return whether *cls* is a pydantic model that is configured as frozen."""
+    return _is_model(cls) and bool(cls.model_config.get("frozen"))
+
+
 def _model(cls: type[Any], name: str, fields: frozenset[str]) -> Known:
     """Return how a model travels: by the state that pydantic pickles, unvalidated."""
-    cached = _cached_properties(cls)
+    cached, order = _cached_properties(cls), tuple(cls.__pydantic_fields__)
     base = sys.modules["pydantic"].BaseModel
     new: Callable[[type[Any]], Any] = base.__new__
 
@@ -230,6 +238,8 @@ def _model(cls: type[Any], name: str, fields: frozenset[str]) -> Known:
         values, given, extra, private = payload
         if values.keys() != fields:
             raise ValueError(f"not the fields of {name_of(cls)}")
+        if tuple(values) != order:  # Another release declares them in another order.
+            values = {field: values[field] for field in order}
         instance = new(cls)
         state = {
             "__dict__": values,
@@ -246,7 +256,13 @@ def _model(cls: type[Any], name: str, fields: frozenset[str]) -> Known:
 # --- subclasses of what is built in ----------------------------------------------
 
 _HEAP_TYPE: Final = 1 << 9
-"""The flag of classes that Python code defines; others may keep state out of sight."""
+_IMMUTABLE_TYPE: Final = 1 << 8
+
+
+def _is_python_class(cls: type[Any]) -> bool:
+    """Return whether Python code defines *cls*. A C class may have hidden state."""
+    flags = cls.__flags__ & (_HEAP_TYPE | _IMMUTABLE_TYPE)
+    return flags == _HEAP_TYPE and "n_sequence_fields" not in vars(cls)
 
 
 class _Base(NamedTuple):
@@ -277,7 +293,7 @@ def _datetime(value: datetime) -> datetime:
 
 
 def _again(cls: type[date], plain: date) -> object:
-    arguments = plain.__reduce__()[1]
+    arguments = plain.__reduce_ex__(4)[1]  # Earlier protocols drop `fold`.
     return type(plain).__new__(cls, *arguments)
 
 
@@ -291,7 +307,10 @@ _BASES: Final[dict[type[Any], _Base]] = {
         list, lambda value: [*frozenset.__iter__(value)], frozenset.__new__
     ),
     list: _Base(list, list.copy, _filled(list, list.extend)),
-    dict: _Base(dict, dict.copy, _filled(dict, dict.update)),
+    # `dict.copy` would call the `__getitem__` of a subclass that overrides `__iter__`.
+    dict: _Base(
+        dict, lambda value: dict(dict.items(value)), _filled(dict, dict.update)
+    ),
     set: _Base(list, lambda value: [*set.__iter__(value)], _filled(set, set.update)),
     datetime: _Base(datetime, _datetime, _again),
     date: _Base(date, _date, _again),
@@ -307,11 +326,12 @@ def like_built_in(cls: type[Any], name: str) -> Known | None:
     if built_in is None or built_in is cls:
         return None
     above = cls.__mro__[: cls.__mro__.index(built_in)]
-    if not all(base.__flags__ & _HEAP_TYPE for base in above):
+    if not all(map(_is_python_class, above)):
         return None
     expected, plain, again = _BASES[built_in]
     check = _nothing_but(cls, ())
-    fields = getattr(cls, "_fields", None) if built_in is tuple else None
+    if is_named_tuple(cls):
+        return _named_tuple(cls, name, check)
 
     def take(instance: Any) -> object:
         check(instance)
@@ -320,8 +340,30 @@ def like_built_in(cls: type[Any], name: str) -> Known | None:
     def make(content: Any) -> object:
         if type(content) is not expected:
             raise ValueError(f"not the content of a {name_of(cls)}")
-        if fields is not None and len(content) != len(fields):
-            raise ValueError(f"not the fields of {name_of(cls)}")
         return again(cls, content)
+
+    return Known(cls, name, Kind.CUSTOM, take, make)
+
+
+def is_named_tuple(cls: type[Any]) -> bool:
+    """Return whether *cls* is a tuple class with named fields."""
+    return issubclass(cls, tuple) and type(getattr(cls, "_fields", None)) is tuple
+
+
+def _named_tuple(cls: type[Any], name: str, check: Callable[[Any], None]) -> Known:
+    """Encode a named tuple by field name, so that a release may reorder the fields."""
+    fields, names = cls._fields, frozenset(cls._fields)
+
+    def take(instance: Any) -> object:
+        check(instance)
+        return dict(zip(fields, tuple.__iter__(instance), strict=True))
+
+    def make(payload: Any) -> object:
+        if type(payload) is dict and payload.keys() == names:
+            return tuple.__new__(cls, map(payload.__getitem__, fields))
+        # Earlier releases stored the fields by position.
+        if type(payload) is list and len(payload) == len(fields):
+            return tuple.__new__(cls, payload)
+        raise ValueError(f"not the fields of {name_of(cls)}")
 
     return Known(cls, name, Kind.CUSTOM, take, make)

@@ -14,6 +14,8 @@ it can be decoded, so that an owner can run a loader from the key alone.
     set        <  elements, sorted            frozenset  |  elements, sorted
     Enum       E  class, member               dataclass  @  class, names and values
     a class    Y  its name, as a str's content
+    named tuple, frozen pydantic model, path, numpy scalar, a library's time zone
+               V  class, the payload that it has as a value
     any class  K  class, what its `__cache_key__` says; cannot be decoded
 
 `n`, `F` and `T` are None, False and True; the other letters are those of `scalars`.
@@ -30,11 +32,22 @@ cluster.
 from __future__ import annotations
 
 from enum import Enum
+from functools import lru_cache
 from struct import Struct
 from typing import TYPE_CHECKING, Any, Final
 
 from meshcache import native
-from meshcache.codec.forms import Kind, enum_token, field_names
+from meshcache.codec.forms import (
+    Kind,
+    Known,
+    enum_token,
+    field_names,
+    is_frozen_model,
+    is_named_tuple,
+    like_built_in,
+    structure,
+)
+from meshcache.codec.library import in_library, is_immutable
 from meshcache.codec.refusal import brief, called, in_short
 from meshcache.codec.retry import comes_again
 from meshcache.codec.scalars import SCALARS, Scalar
@@ -231,8 +244,30 @@ def _encode_object(cls: type[Any], value: Any, depth: int) -> bytes:
         return _elements(b"E", (_name(cls), _token(value)), depth, _index)
     names = field_names(cls)
     if names is None or not cls.__dataclass_params__.frozen:
-        raise _Refusal(*_why_not(cls))
+        return _encode_payload(cls, value, depth)
     return _encode_dataclass(cls, value, sorted(names), depth)
+
+
+@lru_cache(maxsize=256)
+def _find_form(cls: type[Any]) -> Known | None:
+    """Return the value encoding of an immutable class; None for any other class."""
+    if is_named_tuple(cls):
+        return like_built_in(cls, _name(cls))
+    if is_frozen_model(cls):
+        return structure(cls, _name(cls))
+    known = in_library(cls)
+    return known if known is not None and is_immutable(known.name) else None
+
+
+def _encode_payload(cls: Any, value: Any, depth: int) -> bytes:
+    form = _find_form(cls)
+    if form is None:
+        raise _Refusal(*_why_not(cls))
+    try:
+        payload = form.take(value)
+    except ValueError as error:
+        raise _Refusal(f"has no stable encoding: {error}", "") from None
+    return _elements(b"V", (form.name, payload), depth, lambda _: "")
 
 
 def _encode_opaque(cls: type[Any], token: object, depth: int) -> bytes:
@@ -300,6 +335,9 @@ def _why_not(cls: type[Any]) -> tuple[str, str]:
     if field_names(cls) is not None:
         remedy = "Make it @dataclass(frozen=True) or define __cache_key__(self) on it."
         return why + "a dataclass that can change", remedy
+    if hasattr(cls, "__pydantic_fields__"):
+        remedy = "Configure it with frozen=True or define __cache_key__(self) on it."
+        return why + "a model that can change", remedy
     base = next((base for base in cls.__mro__ if base in _ENCODERS), None)
     if base is not None:
         plain = base.__name__
@@ -374,6 +412,16 @@ def _decode_dataclass(data: bytes, depth: int) -> object:
     return _make(Kind.DATACLASS, name, fields)
 
 
+def _decode_payload(data: bytes, depth: int) -> object:
+    name, payload = _parts(data, depth)
+    known = class_named(name) if isinstance(name, str) else None
+    cls: Any = known and known.cls
+    form = cls and _find_form(cls)
+    if form is None:
+        raise KeyRefused(_unknown(name, "class"))
+    return form.make(payload)
+
+
 def _decode_class(data: bytes, _depth: int) -> object:
     name = data.decode("utf-8", "surrogatepass")
     known = class_named(name)
@@ -423,6 +471,7 @@ _DECODERS: Final[dict[bytes, Callable[[bytes, int], object]]] = {
     b"|": lambda data, depth: frozenset(_parts(data, depth)),
     b"E": _decode_enum,
     b"@": _decode_dataclass,
+    b"V": _decode_payload,
     b"Y": _decode_class,
     b"K": _decode_opaque,
     **{bytes([scalar.code]): _decode_scalar(scalar) for scalar in SCALARS},

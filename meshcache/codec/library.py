@@ -11,11 +11,16 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from meshcache.codec.forms import Kind, Known
+from meshcache.codec.zones import (
+    is_library_zone,
+    pack_library_zone,
+    unpack_library_zone,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-__all__ = ["bring_in", "in_library", "named_in_library"]
+__all__ = ["bring_in", "in_library", "is_immutable", "named_in_library"]
 
 _BROUGHT_IN: Final = frozenset({"http", "markupsafe"})
 """Modules whose classes are like built-in ones, and may be needed before anything in
@@ -34,6 +39,13 @@ def _spread(take: Callable[[Any], list[object]]) -> _Form:
 
 
 _TEXT: Final = _Form(str, lambda cls, text: cls(text))
+_ZONE: Final = "datetime:tzinfo"
+
+
+def _take_ordered(value: Any) -> object:
+    if vars(value):
+        raise ValueError(f"the attribute {min(vars(value))!r} would be lost")
+    return dict(value)
 
 
 # --- defaultdict -----------------------------------------------------------------
@@ -109,7 +121,7 @@ def _make_number(_cls: type[Any], parts: Any) -> object:
 _FORMS: Final[dict[str, _Form]] = {
     "builtins:bytearray": _Form(bytes, lambda cls, data: cls(data)),
     "builtins:range": _spread(lambda value: [value.start, value.stop, value.step]),
-    "collections:OrderedDict": _Form(dict, lambda cls, items: cls(items)),
+    "collections:OrderedDict": _Form(_take_ordered, lambda cls, items: cls(items)),
     "collections:defaultdict": _Form(_take_defaults, _make_defaults),
     "collections:deque": _spread(lambda value: [list(value), value.maxlen]),
     "fractions:Fraction": _spread(lambda value: [value.numerator, value.denominator]),
@@ -130,6 +142,7 @@ _FORMS: Final[dict[str, _Form]] = {
         ],
         _TEXT,
     ),
+    _ZONE: _Form(pack_library_zone, lambda _cls, data: unpack_library_zone(data)),
     _ARRAY: _Form(_take_array, _make_array),
     _NUMBER: _Form(_take_number, _make_number),
 }
@@ -140,10 +153,18 @@ def in_library(cls: type[Any]) -> Known | None:
     module = cls.__module__
     if module == "numpy" and sys.modules[module].generic in cls.__mro__:
         return _known(cls, _NUMBER)
+    if is_library_zone(cls):
+        return _known(cls, _ZONE)
     # Since 3.13 the classes of pathlib have another module, and they may move again.
     name = f"{module.partition('.')[0]}:{cls.__qualname__}"
     known = _known(cls, name) if name in _FORMS else None
     return known if known is None or _class(name) is cls else None
+
+
+def is_immutable(name: str) -> bool:
+    """Return whether *name* is an immutable class of the table, usable in a key."""
+    mutable = _ARRAY, "builtins:bytearray", "collections:"
+    return name in _FORMS and not name.startswith(mutable)
 
 
 def named_in_library(name: str) -> Known | None:

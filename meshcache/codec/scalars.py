@@ -11,13 +11,19 @@ The bytes are part of every key, so a change here orphans what a running cluster
 
 from __future__ import annotations
 
-import re
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from struct import Struct
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from uuid import UUID
 from zoneinfo import ZoneInfo
+
+from meshcache.codec.zones import (
+    ZONE_NAME,
+    is_library_zone,
+    pack_library_zone,
+    unpack_library_zone,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -42,9 +48,6 @@ _OFFSET: Final = Struct(">q")
 _COMPLEX: Final = Struct(">dd")
 
 _MICROSECOND: Final = timedelta(microseconds=1)
-_ZONE_KEY: Final = re.compile(r"(?=.{1,255}\Z)[A-Za-z0-9_+-]+(/[A-Za-z0-9_+-]+)*")
-"""IANA's zone names. `ZoneInfo` looks for a file and a module of the name it is given,
-so a name from elsewhere must not hold dots."""
 
 
 # --- time zones ------------------------------------------------------------------
@@ -69,14 +72,14 @@ def _unpack_offset(data: bytes) -> timezone:
 
 def _pack_region(zone: ZoneInfo) -> bytes:
     # A zone made by ZoneInfo.from_file has None for a key, whatever typeshed says.
-    if not _ZONE_KEY.fullmatch(zone.key or ""):
+    if not ZONE_NAME.fullmatch(zone.key or ""):
         raise ValueError(f"{zone!r} has no IANA name that other processes could find")
     return zone.key.encode()
 
 
 def _unpack_region(data: bytes) -> ZoneInfo:
     key = data.decode("ascii")
-    if not _ZONE_KEY.fullmatch(key):
+    if not ZONE_NAME.fullmatch(key):
         raise ValueError("not an IANA zone name")
     return ZoneInfo(key)
 
@@ -90,9 +93,11 @@ def _pack_zone(zone: tzinfo | None) -> bytes:
     if type(zone) is ZoneInfo:
         return b"Z" + _pack_region(zone)
     cls = type(zone)
+    if is_library_zone(cls):
+        return b"L" + pack_library_zone(zone)
     raise ValueError(
-        f"its zone is a {cls.__module__}.{cls.__qualname__}; only datetime.timezone "
-        "and zoneinfo.ZoneInfo come back the same"
+        f"its zone is a {cls.__module__}.{cls.__qualname__}; only the zones of "
+        "datetime, pydantic, pytz and dateutil, and ZoneInfo, come back the same"
     )
 
 
@@ -103,6 +108,8 @@ def _unpack_zone(data: bytes) -> tzinfo | None:
         return _unpack_offset(data[1:])
     if data[:1] == b"Z":
         return _unpack_region(data[1:])
+    if data[:1] == b"L":
+        return unpack_library_zone(data[1:])
     raise ValueError("not a time zone")
 
 

@@ -168,7 +168,7 @@ def test_safe_text_of_templates_is_safe_still():
 
 def test_a_row_of_another_shape_is_no_value():
     data = MSGPACK.encode(Plain(1, 2))
-    longer = MSGPACK.encode(Plain(1, 2)).replace(b"\x92\x01\x02", b"\x93\x01\x02\x03")
+    longer = MSGPACK.encode(Plain(1, 2)).replace(b"\x82\xa1a", b"\x83\xa1c\x03\xa1a")
 
     assert data != longer
     with pytest.raises(SerializationError, match="not the fields"):

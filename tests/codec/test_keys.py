@@ -6,7 +6,7 @@ import http
 import os
 import subprocess
 import sys
-from collections import OrderedDict, namedtuple
+from collections import OrderedDict
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal, localcontext
 from io import BytesIO
@@ -193,7 +193,7 @@ def test_an_old_key_is_read_as_it_always_was(source, expected, meaning):
 
 def test_every_letter_means_one_thing():
     # A letter given twice would leave one entry fewer in the table.
-    assert len(keys._DECODERS) == 16 + len(SCALARS)
+    assert len(keys._DECODERS) == 17 + len(SCALARS)
 
 
 @pytest.mark.slow
@@ -379,7 +379,9 @@ def test_every_process_writes_the_same(seed):
 
 # --- what is refused -------------------------------------------------------------
 
-Named = namedtuple("Named", "a b")  # noqa: PYI024 - a plain one is what is tested
+
+class Named(tuple):
+    __slots__ = ()
 
 
 @pytest.mark.parametrize(
@@ -395,7 +397,7 @@ Named = namedtuple("Named", "a b")  # noqa: PYI024 - a plain one is what is test
         (bytearray(b"a"), r"key is of type bytearray, which can change\. Pass bytes"),
         (memoryview(b"a"), r"key is of type memoryview, .*Pass bytes"),
         (UserId(1), r"UserId, a subclass .* plain int .*__cache_key__"),
-        (Named(1, 2), r"Named, a subclass .*Pass a plain tuple"),
+        (Named((1, 2)), r"Named, a subclass .*Pass a plain tuple"),
         (OrderedDict(), r"OrderedDict, a subclass .*Pass a plain dict"),
         (Mutable(1), r"Mutable, a dataclass that can change.*frozen=True"),
         ([0, object()], r"key\[1\] is of type object"),
