@@ -66,7 +66,7 @@ def _darwin_boot() -> bytes:  # pragma: no cover - macOS
 
 def private(size: int) -> mmap.mmap:
     """Return zeroed memory of this process alone."""
-    if sys.platform == "win32":
+    if not hasattr(mmap, "MAP_PRIVATE"):  # Windows
         return mmap.mmap(-1, size)
     return mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
 
@@ -167,9 +167,25 @@ def room() -> int:
     for folder, most, used in _limits():
         with suppress(OSError, ValueError):
             limit = int((folder / most).read_text())
-            taken = int((folder / used).read_text())
-            least = min(least, limit - limit // _KEPT_FREE - taken)
+            taken = int((folder / used).read_text()) - _reclaimable_bytes(folder)
+            least = min(least, limit - limit // _KEPT_FREE - max(0, taken))
     return max(0, least)
+
+
+def _reclaimable_bytes(folder: Path) -> int:
+    """Return the clean page cache of a cgroup, which the kernel frees on demand.
+
+    The file lists exclude shared memory, and therefore the store itself.
+    """
+    try:
+        stat = dict(map(str.split, (folder / "memory.stat").read_text().splitlines()))
+        # cgroup v1 reports the sums over all children as "total_".
+        sizes = {name.removeprefix("total_"): int(size) for name, size in stat.items()}
+    except (OSError, ValueError):
+        return 0
+    cached = sizes.get("inactive_file", 0) + sizes.get("active_file", 0)
+    unwritten = "file_dirty", "file_writeback", "dirty", "writeback"
+    return max(0, cached - sum(sizes.get(name, 0) for name in unwritten))
 
 
 def _limits() -> list[tuple[Path, str, str]]:
