@@ -23,6 +23,7 @@ from meshcache.runtime.fork import watch
 from meshcache.runtime.lifecycle import STOP_TIMEOUT
 from meshcache.runtime.lifecycle import Lifecycle as Node
 from meshcache.runtime.loaders import Loader
+from meshcache.runtime.standalone import STANDALONE, is_django_test_run
 
 __all__ = ["node", "register", "stand_in", "start", "stop"]
 
@@ -36,6 +37,7 @@ class _Default:
         self.make: type[Node] = Node
         self.node: Node | None = None
         self.stands_in = False
+        self.overrides: Keywords = {}
         self.loaders: dict[LoaderName, Loader] = {}
         watch(self)
 
@@ -46,11 +48,12 @@ class _Default:
     def ensure(self, settings: Keywords) -> Node:
         with self.lock:
             if self.node is None:
-                self.node = self.make(**settings)
+                self.overrides = STANDALONE if is_django_test_run() else {}
+                self.node = self.make(**(settings | self.overrides))
                 for loader in self.loaders.values():
                     self.node.register(loader)
             elif settings and not self.stands_in:
-                _check_same(self.node.config, dict(settings))
+                _check_same(self.node.config, dict(settings | self.overrides))
             return self.node
 
 

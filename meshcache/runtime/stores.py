@@ -10,6 +10,7 @@ from typing import Final
 
 from meshcache.config import Config
 from meshcache.config.place import directory_path
+from meshcache.host.projects import register_project
 from meshcache.host.stores import NoStore, Place, clean, enter, enter_private
 from meshcache.transport.keys import stretch
 from meshcache.transport.threads import is_patched
@@ -63,7 +64,7 @@ def enter_host(config: Config) -> Place:
         for left in clean(path.parent):
             _log.info("removed a store in which nobody lived any more: %s", left)
         try:
-            return enter(
+            place = enter(
                 path,
                 config.max_bytes,
                 linger=config.linger,
@@ -77,4 +78,8 @@ def enter_host(config: Config) -> Place:
                     "no shared memory for this node, so it is a host of its own: %s",
                     error,
                 )
+        else:
+            if config.cluster == "default" and place.path is not None:
+                register_project(place.path, place.store.shared.host)
+            return place
     return enter_private(config.max_bytes, greenlets=greenlets)
