@@ -24,7 +24,7 @@ from meshcache.codec.keys import decode_key, encode_key
 from meshcache.codec.messages import Item, LoaderName, Verb
 from meshcache.engine.ops import LoadKey
 from meshcache.errors import KeyRefused, SerializationError
-from meshcache.hashing import VARIANT_BYTES, bare, key_hash
+from meshcache.hashing import bare, key_hash
 from meshcache.memoized.arguments import OBJECTS, RESERVED, Binder, Bound
 from meshcache.memoized.handles import CacheInfo
 from meshcache.memoized.methods import method, rewrap
@@ -133,9 +133,8 @@ class Memo:
 
     @property
     def loader_name(self) -> LoaderName:
-        """What peers have it run by: only one of the same source is."""
-        name = f"{self.region.name}|{self.region.prefix[:VARIANT_BYTES].hex()}"
-        return LoaderName(name, self._settings.version)
+        """The name by which peers run this function. Their key identifies the code."""
+        return LoaderName(self.region.name, self._settings.version)
 
     # --- keys --------------------------------------------------------------------
 
@@ -268,6 +267,9 @@ class Memo:
         self, key: bytes, args: bytes
     ) -> tuple[Bound, dict[str, Any], AbstractContextManager[object]]:
         """Return the arguments of a peer's call, and what belongs around its load."""
+        self.region.resolve_variant()
+        if not key.startswith(self.region.prefix):
+            raise CannotRun("this process has another version of the function")
         try:
             headers, args = unpack(args)
             bound = decode_key(args or bare(key).partition(b"\0")[2])
@@ -375,7 +377,7 @@ def region_of(
 ) -> Region:
     """Return the region of a function's own, within *cache*."""
     name = loader_name(function, settings.name)
-    variant = variant_of(function, named=settings.name is not None)
+    variant = partial(variant_of, function, settings)
     part, codec = f"{name}|{settings.version}", codec_for(function, cache.codec)
     return cache.part(part, settings.freshness, variant, codec)
 

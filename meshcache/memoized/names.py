@@ -25,8 +25,9 @@ from meshcache.codec.keys import encode_key
 from meshcache.errors import ConfigError, KeyRefused, ValueTooLarge
 from meshcache.hashing import VARIANT
 from meshcache.memoized.arguments import Binder
-from meshcache.memoized.fingerprint import fingerprint, home_of
+from meshcache.memoized.fingerprint import compute_fingerprint
 from meshcache.memoized.methods import Wrapped
+from meshcache.memoized.sources import home_of
 from meshcache.operations.options import Settings
 
 __all__ = ["check_kind", "code_of", "loader_name", "variant_of", "wraps"]
@@ -108,23 +109,23 @@ def loader_name(function: Callable[..., Any], name: object) -> str:
     return f"{module}:{qualified}"
 
 
-def variant_of(function: Callable[..., Any], *, named: bool) -> bytes:
-    """Return the variant of a function's keys: which code its values are of.
+def variant_of(function: Callable[..., Any], settings: Settings) -> bytes:
+    """Return the variant of a function's keys, which identifies its code.
 
-    Two projects may have a function of one name each, even of the same source, which
-    means their own data to each. So where the project lies counts too, unless *named*:
-    then the application has said who shares.
+    Call it at the function's first use, when the rest of its module has been defined.
+    Two projects may have identical functions that read different data, so the project's
+    folder counts too, unless `name=` declares which functions share.
     """
+    callables: list[object] = [function, settings.key, settings.tags]
     while (inner := _inside(function)) is not None:
         function = inner
     kind = function if hasattr(function, "__qualname__") else type(function)
     file = _file_of(kind)
-    code = getattr(code_of(function), "__code__", None)
-    found = fingerprint(file, code, kind.__qualname__)
-    if not named:
+    fingerprint = compute_fingerprint(callables, kind, file)
+    if settings.name is None:
         root = Path.cwd() if file is None else home_of(file).root
-        found = xxh3_64_digest(found + os.fsencode(root))
-    return VARIANT + found
+        fingerprint = xxh3_64_digest(fingerprint + os.fsencode(root))
+    return VARIANT + fingerprint
 
 
 def _inside(function: Any) -> Any:

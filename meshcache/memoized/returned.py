@@ -37,6 +37,7 @@ from meshcache.codec.forms import Known, structure, structured
 from meshcache.codec.retry import comes_again
 from meshcache.codec.types import no_more_than_content
 from meshcache.codec.values import Codec, MsgpackCodec
+from meshcache.memoized.inspection import read_annotations
 
 __all__ = ["Returned", "codec_for"]
 
@@ -113,15 +114,7 @@ def _hints(thing: Any) -> dict[str, Any]:
             raise
         module = sys.modules.get(thing.__module__)
         scope = getattr(thing, "__globals__", None) or vars(module)
-    return {name: _hint(hint, scope) for name, hint in _written(thing).items()}
-
-
-def _written(thing: Any) -> dict[str, Any]:
-    """Return the annotations of *thing* as they are written, if that can be had."""
-    # Since 3.14 they are made when they are asked for, of what there is by then.
-    with suppress(AttributeError, NameError):
-        return dict(thing.__annotations__)
-    return {}
+    return {name: _hint(hint, scope) for name, hint in read_annotations(thing).items()}
 
 
 def _hint(written: object, scope: dict[str, Any]) -> object:

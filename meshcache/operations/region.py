@@ -87,12 +87,14 @@ class Region:
         copy: bool,
         home: Home,
         freshness: Freshness = PLAIN,
-        variant: bytes = b"",
+        variant: Callable[[], bytes] | None = None,
         lenient: bool = False,
         compression: Compression = Compression.NONE,
     ) -> None:
         self.name: Final = name
-        self.prefix: Final = variant + name.encode() + b"\0"
+        self.prefix = name.encode() + b"\0"
+        self._compute_variant = variant
+        self._identities: list[tuple[bytes, str]] = []
         self.codec: Final = countable(codec)
         self.ttl: Final = ttl
         self.near_ttl: Final = near_ttl
@@ -101,7 +103,7 @@ class Region:
         self.compression: Final = compression
         self.freshness: Final = freshness
         self._keep_ms: Final = freshness.keep_ms
-        self.id: Final = _identity(self.prefix, codec, near_ttl, copy=copy)
+        self.id = _identity(self.prefix, codec, near_ttl, copy=copy)
         self.counters: Final = ReadCounters()
         self.runtime: Runtime | None = None
         # The runtime's near entries, or none: what a memoized call looks at first.
@@ -120,7 +122,7 @@ class Region:
         self,
         name: str,
         freshness: Freshness = PLAIN,
-        variant: bytes = b"",
+        variant: Callable[[], bytes] | None = None,
         codec: Codec | None = None,
     ) -> Region:
         """Return a region within this one: cleared with it, or alone.
@@ -128,7 +130,7 @@ class Region:
         Args:
             name: what it is called in this one.
             freshness: how old its values may be.
-            variant: that of its keys; see `hashing`.
+            variant: returns the variant of its keys, at the first use; see `hashing`.
             codec: one of its own; None is this one's.
 
         Raises:
@@ -163,11 +165,22 @@ class Region:
             return home
         return default.node() if home is None else home()
 
+    def resolve_variant(self) -> None:
+        """Complete `prefix` and `id` with the variant. `bind` and `attached` do so."""
+        if (compute := self._compute_variant) is not None:
+            prefix = compute() + self.name.encode() + b"\0"
+            near_id = _identity(prefix, self.codec, self.near_ttl, copy=self.copy)
+            # Threads that race here all use the first result.
+            self._identities.append((prefix, near_id))
+            self.prefix, self.id = self._identities[0]
+            self._compute_variant = None
+
     def bind(self) -> Runtime | None:
         """Return the runtime to read and load by; None inside `bypass`."""
         runtime = self.runtime
-        if runtime is None and not bypassed():
-            runtime = self.attached()
+        if runtime is None:
+            self.resolve_variant()
+            runtime = None if bypassed() else self.attached()
         return runtime
 
     def attached(self) -> Runtime | None:
@@ -178,6 +191,7 @@ class Region:
         """
         runtime = self.runtime
         if runtime is None:
+            self.resolve_variant()
             node = self.node
             if isinstance(self.codec, PickleCodec) and not node.config.trusted:
                 raise ConfigError(_OPEN_TO_PICKLES.format(name=self.name))

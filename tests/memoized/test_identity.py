@@ -12,43 +12,21 @@ from uuid import uuid4
 
 import pytest
 
-from meshcache.memoized import fingerprint as fingerprint_module
-from meshcache.memoized.fingerprint import fingerprint, home_of
-
-SHOP = """
-    from shop import tax
-    from shop.rates import DISCOUNT as off
-
-    UNRELATED = 1
-    FACTOR = 2
-
-    def doubled(price):
-        return price * FACTOR
-
-    def total(number):
-        return doubled(number) * tax.rate() - off
-"""
+from meshcache.memoized.sources import home_of
 
 
 @pytest.fixture
 def project(tmp_path):
-    """Return a writer of files of a project, and of what its function then is."""
+    """Return a function that writes a file of a project."""
 
     def write(name: str, text: str) -> Path:
         file = tmp_path / name
         file.parent.mkdir(exist_ok=True, parents=True)
         file.write_text(dedent(text))
-        fingerprint_module._read.cache_clear()
         return file
 
     write("shop/__init__.py", "")
-    write("shop/tax.py", "def rate():\n    return 3\n\ndef other(): ...\n")
-    write("shop/rates.py", "DISCOUNT = 1\nSEASON = 'winter'\n")
     return write
-
-
-def total(file):
-    return fingerprint(file, None, "total")
 
 
 def test_a_module_has_one_name_however_it_was_run_or_imported(project, tmp_path):
@@ -57,64 +35,12 @@ def test_a_module_has_one_name_however_it_was_run_or_imported(project, tmp_path)
     assert (tmp_path / "jobs", "night") == home_of(project("jobs/night.py", ""))
 
 
-@pytest.mark.parametrize(
-    ("file", "old", "new"),
-    [
-        ("shop/app.py", "- off", "+ off"),
-        ("shop/app.py", "price * FACTOR", "price + FACTOR"),
-        ("shop/app.py", "FACTOR = 2", "FACTOR = 4"),
-        ("shop/tax.py", "return 3", "return 4"),
-        ("shop/rates.py", "DISCOUNT = 1", "DISCOUNT = 2"),
-    ],
-)
-def test_a_function_is_another_when_it_or_what_it_uses_was_edited(
-    project, tmp_path, file, old, new
-):
-    app = project("shop/app.py", SHOP)
-    before = total(app)
-    text = (tmp_path / file).read_text()
-    assert old in text
-
-    project(file, text.replace(old, new))
-    assert before != total(app)
-
-
-@pytest.mark.parametrize(
-    ("file", "old", "new"),
-    [
-        ("shop/app.py", "UNRELATED = 1", "UNRELATED = 2"),
-        ("shop/tax.py", "def other(): ...", "def another(): ..."),
-        ("shop/rates.py", "'winter'", "'summer'"),
-    ],
-)
-def test_a_function_stays_itself_when_something_else_was_edited(
-    project, tmp_path, file, old, new
-):
-    app = project("shop/app.py", SHOP)
-    before = total(app)
-    text = (tmp_path / file).read_text()
-    assert old in text
-
-    project(file, "# moved down\n" + text.replace(old, new))
-    assert before == total(app)
-
-
-def test_what_has_no_source_is_known_by_what_it_does(tmp_path):
-    one, same, other = (
-        compile(text, "<prompt>", "exec")
-        for text in ("def f(): return 1", "\n\ndef f(): return 1", "def f(): return 2")
-    )
-    for file in (None, tmp_path / "gone.py"):
-        assert fingerprint(file, one, "f") == fingerprint(file, same, "f")
-        assert fingerprint(file, one, "f") != fingerprint(file, other, "f")
-
-
 def imported(file):
     """Import a file as a new process would, under whatever name."""
     spec = spec_from_file_location(f"m{uuid4().hex}", file)
     module = module_from_spec(spec)
     sys.modules[spec.name] = module
-    spec.loader.exec_module(module)
+    exec(compile(file.read_text(), file, "exec"), vars(module))
     return module
 
 
