@@ -164,6 +164,7 @@ class When:
     """What must be there for an `Item` to be done; any other number is a version."""
 
     NOTHING: Final = 0
+    PROGRAM: Final = U64_MAX - 3
     SAME: Final = U64_MAX - 2  # `value`, for which TOUCH and DELETE have no other use.
     SOMETHING: Final = U64_MAX - 1
     ANYTHING: Final = U64_MAX
@@ -326,6 +327,7 @@ class Item(NamedTuple):
 
     It is done `when` that version is there. 0 stands for nothing, and the greatest
     numbers for anything (2^64 - 1), any value (2^64 - 2) and `value` (2^64 - 3).
+    With 2^64 - 4, `value` holds gateway commands to run: see `atomic.program`.
 
     `ttl_ms` 0 means "do not keep" and `NO_EXPIRY` never. `delta` is read by INCR
     alone, which keeps the expiry of what is there and uses `value` as its start.

@@ -15,6 +15,7 @@ from meshcache.codec.fields import expiry_of
 from meshcache.codec.messages import Item, Status, Verb, When
 from meshcache.errors import SerializationError
 from meshcache.hashing import partition_of
+from meshcache.store.programs import serve_program
 from meshcache.store.record import Entry
 from meshcache.store.segment import ANY, LEFT, REMOVED, Code
 from meshcache.store.segment import DONE as DONE_SO
@@ -64,6 +65,9 @@ def change(
     Raises:
         Stuck: it was not done, and not even what was there before could be ended.
     """
+    if item.when == When.PROGRAM:
+        served = yield from serve_program(store, item.key, hashed, item.value, clock)
+        return WriteResult(*served)
     blind = verb is Verb.SET and item.when == When.ANYTHING
     while True:
         entry = None if blind else store.get(item.key, hashed, clock.now)

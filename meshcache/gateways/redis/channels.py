@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from typing import Final, Protocol, final
 
-from meshcache.gateways.redis.patterns import matcher
 from meshcache.gateways.redis.replies import bulk, push
+from meshcache.patterns import compile_glob
 
 __all__ = ["MAX_CHANNELS", "Channels", "Listener"]
 
@@ -41,7 +41,7 @@ class Channels:
             return
         session.patterns.add(name)
         if name not in self._patterns:
-            self._patterns[name] = matcher(name), set()
+            self._patterns[name] = compile_glob(name), set()
         self._patterns[name][1].add(session)
 
     def part(self, session: Listener, name: bytes, *, pattern: bool) -> None:

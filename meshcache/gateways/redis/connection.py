@@ -16,7 +16,6 @@ from meshcache.gateways.redis.commands import (
     number,
 )
 from meshcache.gateways.redis.gateway import DATABASES, VERSION
-from meshcache.gateways.redis.patterns import matcher
 from meshcache.gateways.redis.replies import (
     EMPTY,
     OK,
@@ -29,6 +28,7 @@ from meshcache.gateways.redis.replies import (
 )
 from meshcache.gateways.redis.requests import Request
 from meshcache.gateways.redis.session import Session
+from meshcache.patterns import compile_glob
 
 __all__: list[str] = []
 
@@ -222,7 +222,7 @@ def config(session: Session, request: Request) -> Answer:
     match request[1].upper(), request[2:]:
         case b"GET", [_, *_] as names:
             known = session.gateway.settings()
-            wanted = [matcher(name.lower()).fullmatch for name in names]
+            wanted = [compile_glob(name.lower()).fullmatch for name in names]
             found = {
                 name: value
                 for name, value in known.items()

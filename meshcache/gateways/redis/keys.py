@@ -8,7 +8,6 @@ from meshcache.gateways.keyspace import as_bytes
 from meshcache.gateways.pipeline import Answer, Refusal
 from meshcache.gateways.redis.commands import Keys, command, number, then
 from meshcache.gateways.redis.gateway import DATABASES
-from meshcache.gateways.redis.patterns import matcher
 from meshcache.gateways.redis.replies import (
     OK,
     ONE,
@@ -23,6 +22,7 @@ from meshcache.gateways.redis.requests import Request
 from meshcache.gateways.redis.session import Session
 from meshcache.gateways.redis.slots import slot_of
 from meshcache.operations.steps import Steps
+from meshcache.patterns import compile_glob
 
 __all__ = ["delete_matching"]
 
@@ -93,7 +93,7 @@ def keys_(session: Session, request: Request) -> Steps[bytes]:
 
 
 def _matching(session: Session, pattern: bytes) -> Steps[list[bytes]]:
-    matches = matcher(pattern).fullmatch
+    matches = compile_glob(pattern).fullmatch
     found = yield from session.space.list_all()
     return [key for key in _shown(session, found) if matches(key)]
 
@@ -120,7 +120,7 @@ def scan(session: Session, request: Request) -> Steps[bytes]:
         raise Refusal("ERR syntax error")
     if number(options.get(b"COUNT", b"1")) < 1:
         raise Refusal("ERR syntax error")
-    matches = matcher(options.get(b"MATCH", b"*")).fullmatch
+    matches = compile_glob(options.get(b"MATCH", b"*")).fullmatch
     cursor, found = yield from session.space.list_some(cursor)
     if options.get(b"TYPE", b"string").lower() != b"string":
         found = []

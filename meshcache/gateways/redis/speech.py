@@ -5,7 +5,6 @@ from __future__ import annotations
 from meshcache.gateways.pipeline import Answer, Refusal
 from meshcache.gateways.redis.channels import MAX_CHANNELS
 from meshcache.gateways.redis.commands import Keys, command
-from meshcache.gateways.redis.patterns import matcher
 from meshcache.gateways.redis.replies import (
     array,
     bulk,
@@ -15,6 +14,7 @@ from meshcache.gateways.redis.replies import (
 )
 from meshcache.gateways.redis.requests import Request
 from meshcache.gateways.redis.session import Session
+from meshcache.patterns import compile_glob
 
 __all__: list[str] = []
 
@@ -66,7 +66,7 @@ def pubsub(session: Session, request: Request) -> Answer:
     channels = session.gateway.channels
     match request[1].upper(), request[2:]:
         case b"CHANNELS", [] | [_] as patterns:
-            matches = matcher(patterns[0] if patterns else b"*").fullmatch
+            matches = compile_glob(patterns[0] if patterns else b"*").fullmatch
             return texts(name for name in channels.named() if matches(name))
         case b"NUMSUB", names:
             known = channels.named()

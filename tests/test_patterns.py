@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshcache.gateways.redis.patterns import matcher
+from meshcache.patterns import compile_glob
 
 
 @pytest.mark.parametrize(
@@ -26,7 +26,7 @@ from meshcache.gateways.redis.patterns import matcher
     ],
 )
 def test_a_pattern_matches_as_in_redis(pattern, matches, others):
-    matches_all = matcher(pattern).fullmatch
+    matches_all = compile_glob(pattern).fullmatch
 
     assert all(map(matches_all, matches))
     assert not any(map(matches_all, others))
@@ -47,8 +47,8 @@ def plainly(pattern: bytes, text: bytes) -> bool:
     st.lists(st.sampled_from([b"a", b"b"]), max_size=8).map(b"".join),
 )
 def test_stars_match_as_the_plainest_way_says(pattern, text):
-    assert plainly(pattern, text) == bool(matcher(pattern).fullmatch(text))
+    assert plainly(pattern, text) == bool(compile_glob(pattern).fullmatch(text))
 
 
 def test_many_stars_take_no_longer_than_one():
-    assert not matcher(b"*a" * 50 + b"b").fullmatch(b"a" * 5000)
+    assert not compile_glob(b"*a" * 50 + b"b").fullmatch(b"a" * 5000)

@@ -1,0 +1,124 @@
+"""A list of commands that run atomically on one key, and its wire format.
+
+A program travels as the value of a write whose condition is `When.PROGRAM`, and its
+result as that write's result. Both are msgpack arrays of their fields. An owner that
+cannot run the program answers "condition not met" without changing anything. Releases
+that predate programs do the same, because they take the condition for a version.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from msgpack import packb, unpackb
+
+from meshcache.atomic.memcached import meta, text
+from meshcache.atomic.record import CommandError, Context, Record, Reply
+from meshcache.atomic.redis import hashes, keys, resp, scripts, sets, strings
+from meshcache.atomic.table import CommandTable, matches_arity
+
+__all__ = ["MEMCACHED", "MEMCACHED_COMMANDS", "REDIS_COMMANDS", "Program", "Result"]
+
+MEMCACHED: Final = 0
+"""The `Context.protocol` of Memcached clients."""
+
+REDIS_COMMANDS: Final = CommandTable(
+    strings.COMMANDS | keys.COMMANDS | hashes.COMMANDS | sets.COMMANDS
+)
+MEMCACHED_COMMANDS: Final = CommandTable(text.COMMANDS | meta.COMMANDS)
+_RESP_TABLE: Final = REDIS_COMMANDS | scripts.COMMANDS
+_TABLES: Final = {MEMCACHED: MEMCACHED_COMMANDS, 2: _RESP_TABLE, 3: _RESP_TABLE}
+
+
+class Result(NamedTuple):
+    """The outcome of a program.
+
+    Attributes:
+        revision: identifies the key's state before the program ran.
+        replies: one for each command; none if the revision was not the expected one.
+    """
+
+    revision: int
+    replies: list[bytes]
+
+    @staticmethod
+    def render(revision: int, replies: list[Reply]) -> Result:
+        """Build the result, after the record has been given its new version."""
+        return Result(revision, [r if isinstance(r, bytes) else r() for r in replies])
+
+    def encode(self) -> bytes:
+        """Return the wire format."""
+        return bytes(packb(self))
+
+    @staticmethod
+    def decode(data: bytes) -> Result | None:
+        """Parse the wire format; return None if it is malformed."""
+        match _unpack(data):
+            case [int(revision), list(replies)] if _are_bytes(replies):
+                return Result(revision, replies)
+        return None
+
+
+class Program(NamedTuple):
+    """Commands for one key.
+
+    Attributes:
+        context: the client's protocol and the gateway's clock and limit.
+        commands: each is a lowercase name, the key and the arguments.
+        expected: run only if the key still has this `Result.revision` (WATCH).
+    """
+
+    context: Context
+    commands: Sequence[list[bytes]]
+    expected: int | None = None
+
+    def apply(self, record: Record, revision: int) -> list[Reply]:
+        """Run the commands on *record*. One that fails does not stop the others."""
+        if self.expected is not None and self.expected != revision:
+            return []
+        protocol = self.context.protocol
+        table, replies = _TABLES[protocol], []
+        for request in self.commands:
+            try:
+                replies.append(table[request[0]].run(record, request))
+            except CommandError as error:
+                encode = text.encode_error if protocol == MEMCACHED else resp.error
+                replies.append(encode(str(error)))
+        return replies
+
+    def encode(self) -> bytes:
+        """Return the wire format."""
+        return bytes(packb(self))
+
+    @staticmethod
+    def decode(data: bytes) -> Program | None:
+        """Parse the wire format; return None if this release cannot run it."""
+        match _unpack(data):
+            case [
+                [int(protocol), int(wall_ms), int(max_bytes)],
+                list(commands),
+                int() | None as expected,
+            ] if protocol in _TABLES:
+                if all(_is_valid(protocol, request) for request in commands):
+                    context = Context(protocol, wall_ms, max_bytes)
+                    return Program(context, commands, expected)
+        return None
+
+
+def _is_valid(protocol: int, request: object) -> bool:
+    if not isinstance(request, list) or not request or not _are_bytes(request):
+        return False
+    command = _TABLES[protocol].get(request[0])
+    return command is not None and matches_arity(command.arity, request)
+
+
+def _are_bytes(items: list[object]) -> bool:
+    return {*map(type, items)} <= {bytes}
+
+
+def _unpack(data: bytes) -> object:
+    try:
+        return unpackb(data)
+    except ValueError:
+        return None

@@ -1,0 +1,1 @@
+"""Single-key Redis commands. Replies and errors are those of Redis 7.0."""

@@ -1,0 +1,78 @@
+"""Lists the keys of the whole cluster, one page and one host at a time.
+
+A cursor combines a number for the host with a position in that host's store. It stays
+below 2**53, because JavaScript clients of the Redis gateway parse it as a number.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from xxhash import xxh3_64_intdigest
+
+from meshcache.clock import monotonic
+from meshcache.engine.ops import FindKeys, Listing
+from meshcache.errors import PeerUnavailable
+from meshcache.operations.steps import Answer, Steps
+from meshcache.runtime.runtime import Runtime
+from meshcache.store.listing import list_keys
+from meshcache.store.store import Stuck
+
+__all__ = ["scan_keys"]
+
+_POSITION_BITS: Final = 34
+_HOST_HASH_BITS: Final = 18
+"""One more bit is left free for resolving collisions."""
+
+
+def scan_keys(
+    runtime: Runtime, prefix: bytes, cursor: int
+) -> Steps[tuple[int, list[bytes]]]:
+    """Return the next cursor and a page of the full keys that start with *prefix*.
+
+    A scan starts and ends with cursor 0, and a page may be empty. It finds every key
+    that exists on the same host throughout the scan.
+
+    Raises:
+        PeerUnavailable: a host did not respond.
+    """
+    hosts = _number_hosts(m.home for m in runtime.members() if m.routable)
+    first, position = divmod(cursor, 1 << _POSITION_BITS)
+    remaining = [number for number in hosts if number >= first]
+    if not remaining:
+        return 0, []
+    host = remaining[0]
+    position = position if host == first else 0
+    position, keys = yield from _scan_host(runtime, hosts[host], prefix, position)
+    if position:
+        return host << _POSITION_BITS | position, keys
+    return (host + 1 << _POSITION_BITS if remaining[1:] else 0), keys
+
+
+def _number_hosts(homes: Iterable[bytes]) -> dict[int, bytes]:
+    """Number hosts by hash, so that a cursor stays valid when others join or leave."""
+    numbered, number = {}, 0
+    for hashed, home in sorted({(xxh3_64_intdigest(home), home) for home in homes}):
+        number = max(number + 1, hashed >> 64 - _HOST_HASH_BITS)
+        numbered[number] = home
+    return numbered
+
+
+def _scan_host(
+    runtime: Runtime, home: bytes, prefix: bytes, position: int
+) -> Steps[tuple[int, list[bytes]]]:
+    if home == runtime.me.home:
+        try:
+            return (yield from list_keys(runtime.store, prefix, position, monotonic()))
+        except Stuck:
+            raise PeerUnavailable(
+                "cannot list keys: a paused process on this host holds a store lock; "
+                "retry when it has resumed or exited"
+            ) from None
+    answer: Answer = yield FindKeys(home, prefix, position)
+    if not isinstance(answer.outcome, Listing):
+        raise PeerUnavailable(
+            "cannot list keys: a host did not respond; retry when it is reachable"
+        )
+    return answer.outcome.cursor, list(answer.outcome.keys)

@@ -1,0 +1,48 @@
+"""Redis glob patterns: `*`, `?`, `[a-z]` and `[^a]`."""
+
+from __future__ import annotations
+
+import re
+from itertools import groupby
+from typing import Final
+
+__all__ = ["compile_glob"]
+
+_TOKEN: Final = rb"(?s)\\.|\[(?:\\.|[^\]])*\]?|."
+_CLASS_ITEM: Final = rb"(?s)\\.|.-.|."
+
+
+def compile_glob(pattern: bytes) -> re.Pattern[bytes]:
+    """Return a regular expression whose `fullmatch` is equivalent to *pattern*.
+
+    The parts between stars are atomic groups, which rules out exponential backtracking.
+    """
+    tokens = re.findall(_TOKEN, pattern)
+    groups = [list(group) for star, group in groupby(tokens, b"*".__eq__) if not star]
+    parts = [b"".join(map(_translate_token, group)) for group in groups]
+    if b"*" not in tokens:
+        return re.compile(b"".join(parts), re.DOTALL)
+    first = b"" if tokens[0] == b"*" else parts.pop(0)
+    last = b"" if tokens[-1] == b"*" else parts.pop()
+    middle = b"".join(b"(?>.*?%b)" % part for part in parts)
+    return re.compile(first + middle + b".*" + last, re.DOTALL)
+
+
+def _translate_token(token: bytes) -> bytes:
+    if token == b"?":
+        return b"."
+    if token.startswith(b"[") and len(token) > 1:
+        inner = token[1:].removesuffix(b"]")
+        negated, inner = inner.startswith(b"^"), inner.removeprefix(b"^")
+        items = b"".join(map(_translate_class_item, re.findall(_CLASS_ITEM, inner)))
+        if not items:
+            return b"." if negated else b"(?!)"
+        return b"[" + b"^" * negated + items + b"]"
+    return re.escape(token[-1:])
+
+
+def _translate_class_item(item: bytes) -> bytes:
+    if len(item) == len(b"a-z"):
+        low, high = sorted((item[:1], item[2:]))
+        return re.escape(low) + b"-" + re.escape(high)
+    return re.escape(item[-1:])

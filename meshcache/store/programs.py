@@ -1,0 +1,84 @@
+"""Runs a program of gateway commands atomically on a key that this host owns."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from meshcache.atomic.program import Program, Result
+from meshcache.atomic.record import Record
+from meshcache.codec.messages import Status
+from meshcache.hashing import PARTITION_SHIFT
+from meshcache.store.segment import Code
+from meshcache.store.store import Pauses, Store
+
+__all__ = ["run_program", "serve_program"]
+
+_REPLY_OVERHEAD_BYTES: Final = 1024
+_FAILURES: Final[dict[int, Status]] = {
+    Code.AWAY: Status.NOT_OWNER,
+    Code.TOO_LARGE: Status.TOO_LARGE,
+}
+
+
+def run_program(
+    store: Store,
+    key: bytes,
+    hashed: int,
+    program: Program,
+    clock: tuple[float, int],
+    *,
+    max_reply_bytes: int = 0,
+) -> Pauses[Result | Status]:
+    """Apply *program* to the entry, and retry if another writer changes it first.
+
+    Returns:
+        the result, or `NOT_OWNER` or `TOO_LARGE` if nothing was done.
+
+    Raises:
+        Stuck: a paused process holds the segment's lock. Nothing was done.
+    """
+    now, wall_ns = clock
+    while True:
+        entry = store.get(key, hashed, now)
+        if not store.takes(hashed):
+            return Status.NOT_OWNER
+        record = Record(entry, now, program.context)
+        revision = record.version
+        if record.value is None:
+            # A missing key has no version. The partition's last removal lets WATCH
+            # notice that the key was created and deleted again.
+            revision = -max(revision, store.shared.removed[hashed >> PARTITION_SHIFT])
+        replies = program.apply(record, revision)
+        if max_reply_bytes and max_reply_bytes < sum(
+            len(reply) for reply in replies if isinstance(reply, bytes)
+        ):
+            return Status.TOO_LARGE
+        if record.changed:
+            value, expires = record.encode()
+            if value is not None and len(value) > program.context.max_bytes:
+                return Status.TOO_LARGE
+            code = yield from store.write(
+                key, hashed, value, expires, now, wall_ns, record.version
+            )
+            if code in _FAILURES:
+                return _FAILURES[code]
+            if code == Code.CHANGED:
+                continue
+            record.version = code
+        return Result.render(revision, replies)
+
+
+def serve_program(
+    store: Store, key: bytes, hashed: int, encoded: bytes, clock: tuple[float, int]
+) -> Pauses[tuple[Status, bytes]]:
+    """Run another host's program. `MISS` means that this release cannot run it."""
+    program = Program.decode(encoded)
+    if program is None:
+        return Status.MISS, b""
+    limit = program.context.max_bytes + _REPLY_OVERHEAD_BYTES  # It must fit a frame.
+    result = yield from run_program(
+        store, key, hashed, program, clock, max_reply_bytes=limit
+    )
+    return (
+        (Status.HIT, result.encode()) if isinstance(result, Result) else (result, b"")
+    )
