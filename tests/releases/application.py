@@ -11,7 +11,7 @@ from uuid import UUID
 import meshcache
 
 
-@meshcache.register
+@meshcache.register(name="point")
 @dataclass(frozen=True)
 class Point:
     x: int
