@@ -1,36 +1,37 @@
-"""A cache for Django: `"BACKEND": "meshcache.integrations.django.MeshCache"`.
+"""A Django cache backend: `"BACKEND": "meshcache.integrations.django.MeshCache"`.
 
-It does all that Django's documentation promises of a backend, its `a` methods on the
-event loop and in no thread. Beyond that, `get_or_set` calls its default once in the
-whole cluster.
-
-**A cluster in trouble is an empty cache**, as Django's `DummyCache` is one: reads find
-nothing, writes seem to succeed, and a warning is logged for each that was lost. Pages
-are served.
+It implements Django's cache API and the common extensions of django-redis. When a host
+is unreachable, reads miss, and writes are logged and report that they were not done.
 """
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterable, Mapping
+import time
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from functools import lru_cache
+from datetime import datetime, timedelta
+from functools import partial
+from hashlib import sha256
+from itertools import islice
 from typing import Any, Final, TypeAlias
 
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
 from meshcache.cache import Cache
-from meshcache.errors import KeyMissing, LoadError
+from meshcache.errors import KeyMissing, LoadError, PeerUnavailable
+from meshcache.integrations.django_keys import escape_glob, find_keys, shorten_key
+from meshcache.integrations.django_lock import RedisStyleLock
+from meshcache.integrations.django_options import open_caches
 from meshcache.integrations.django_orm import depends_on
 from meshcache.integrations.habits import (
-    accustomed,
     astore,
     astore_many,
     lossy,
     store,
     store_many,
 )
-from meshcache.operations.ttl import MAX_TTL
+from meshcache.operations.ttl import MAX_TTL, Seconds
 from meshcache.redaction import redact_key
 
 __all__ = ["MeshCache", "depends_on"]
@@ -39,39 +40,56 @@ __all__ = ["MeshCache", "depends_on"]
 Timeout: TypeAlias = Any
 """Seconds, None for ever, or Django's mark for the cache's default."""
 
-_DEFAULT_NAME: Final = "django"
-_MAX_CACHES: Final = 64
-_OF_OTHER_BACKENDS: Final = {"MAX_ENTRIES", "CULL_FREQUENCY"}
-"""Options that every backend of Django's takes. The node bounds what is kept here."""
+_SESSION_PREFIX: Final = "django.contrib.sessions.cache"
+"""The start of the keys of both the `cache` and the `cached_db` session engines."""
+
+_MAX_SESSION_FAILURES: Final = 16
+_SHORT_KEY_LENGTH: Final = 250
+_DELETE_BATCH: Final = 1000
 
 
 class MeshCache(BaseCache):
     """Django's cache, on the default node of this process. Thread-safe.
 
     Args:
-        location: `LOCATION`, the name of the cache: settings with equal ones share
-            their data, and `clear` forgets all of it. By default "django".
+        location: `LOCATION`, the name of the cache, by default "django". Aliases with
+            the same name share their data.
         params: the other settings. `OPTIONS` are those of `meshcache.Cache`.
     """
 
     def __init__(self, location: str, params: dict[str, Any]) -> None:
         super().__init__(params)
-        options = params.get("OPTIONS", {})
-        chosen = ((k, v) for k, v in options.items() if k not in _OF_OTHER_BACKENDS)
-        self._cache = _shared(location or _DEFAULT_NAME, tuple(sorted(chosen)))
+        self._cache, self._direct = open_caches(location, params.get("OPTIONS", {}))
+        self._session_failures = 0
+
+    def make_and_validate_key(self, key: Any, version: int | None = None) -> str:
+        """Return the stored form of *key*. Any length and character is allowed."""
+        full = self.make_key(key, version)
+        self.validate_key(full)
+        is_long = isinstance(full, str) and len(full) > _SHORT_KEY_LENGTH
+        return shorten_key(self._cache, full) if is_long else full
+
+    def validate_key(self, key: str) -> None:
+        """Accept every key, without Django's warning about Memcached's limits."""
+
+    def _cache_for(self, key: Any) -> Cache:
+        """Return the cache to read from. Sessions are always read from their owner."""
+        return self._direct if _is_session(key) else self._cache
 
     # --- reading -----------------------------------------------------------------
 
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
         """Return the value under *key*, else *default*."""
-        return self._cache.get(self.make_and_validate_key(key, version), default)
+        return self._cache_for(key).get(
+            self.make_and_validate_key(key, version), default
+        )
 
     async def aget(
         self, key: Any, default: Any = None, version: int | None = None
     ) -> Any:
         """Return the value under *key*, else *default*."""
         full = self.make_and_validate_key(key, version)
-        return await self._cache.aget(full, default)
+        return await self._cache_for(key).aget(full, default)
 
     def get_many(
         self, keys: Iterable[Any], version: int | None = None
@@ -95,11 +113,13 @@ class MeshCache(BaseCache):
 
     def has_key(self, key: Any, version: int | None = None) -> bool:
         """Return whether something is stored under *key*."""
-        return self.make_and_validate_key(key, version) in self._cache
+        return self.make_and_validate_key(key, version) in self._cache_for(key)
 
     async def ahas_key(self, key: Any, version: int | None = None) -> bool:
         """Return whether something is stored under *key*."""
-        return await self._cache.acontains(self.make_and_validate_key(key, version))
+        return await self._cache_for(key).acontains(
+            self.make_and_validate_key(key, version)
+        )
 
     def get_or_set(
         self,
@@ -111,11 +131,11 @@ class MeshCache(BaseCache):
         """Return the value under *key*, stored from *default* if there is none.
 
         Args:
-            key: where.
+            key: the cache key.
             default: the value, or what returns it, which is called once in the whole
                 cluster while others wait for what it returns.
             timeout: seconds to live.
-            version: that of the key.
+            version: the key's version.
         """
         full, ttl = self.make_and_validate_key(key, version), self._ttl(timeout)
         load = default if callable(default) else lambda: default
@@ -165,10 +185,24 @@ class MeshCache(BaseCache):
         value: Any,
         timeout: Timeout = DEFAULT_TIMEOUT,
         version: int | None = None,
-    ) -> None:
-        """Store *value* under *key*."""
-        full = self.make_and_validate_key(key, version)
-        store(self._cache, full, value, self._ttl(timeout))
+        *,
+        nx: bool = False,
+        xx: bool = False,
+    ) -> bool:
+        """Store *value* and return whether it was stored.
+
+        With *nx* the key must be absent, and with *xx* it must exist.
+        """
+        if nx:
+            return self.add(key, value, timeout, version)
+        full, ttl = self.make_and_validate_key(key, version), self._ttl(timeout)
+        if not xx:
+            return store(self._cache, full, value, ttl)
+        with lossy:
+            while found := self._direct.get_entry(full):
+                if self._cache.set(full, value, ttl, if_version=found.version):
+                    return True
+        return False
 
     async def aset(
         self,
@@ -191,8 +225,10 @@ class MeshCache(BaseCache):
         """Store *value* if nothing is stored under *key*; return whether it was."""
         full = self.make_and_validate_key(key, version)
         with lossy:
-            return self._cache.add(full, value, self._ttl(timeout))
-        return True
+            added = self._cache.add(full, value, self._ttl(timeout))
+            self._session_failures = 0
+            return added
+        return self._report_failed_add(key)
 
     async def aadd(
         self,
@@ -204,13 +240,29 @@ class MeshCache(BaseCache):
         """Store *value* if nothing is stored under *key*; return whether it was."""
         full = self.make_and_validate_key(key, version)
         with lossy:
-            return await self._cache.aadd(full, value, self._ttl(timeout))
-        return True
+            added = await self._cache.aadd(full, value, self._ttl(timeout))
+            self._session_failures = 0
+            return added
+        return self._report_failed_add(key)
+
+    def _report_failed_add(self, key: Any) -> bool:
+        """Return False, but stop Django from trying 10,000 new session keys.
+
+        A few retries help, because the next key may belong to a reachable host.
+        """
+        self._session_failures += _is_session(key)
+        if self._session_failures >= _MAX_SESSION_FAILURES:
+            self._session_failures = 0
+            raise PeerUnavailable(
+                f"a new session could not be stored in {_MAX_SESSION_FAILURES} "
+                "attempts; the meshcache.integrations log has the cause"
+            )
+        return False
 
     def touch(
         self, key: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
-        """Give what is under *key* a new timeout; return whether there was any."""
+        """Set a new timeout for *key*; return whether the key exists."""
         full = self.make_and_validate_key(key, version)
         with lossy:
             return self._cache.touch(full, self._ttl(timeout))
@@ -219,22 +271,30 @@ class MeshCache(BaseCache):
     async def atouch(
         self, key: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
-        """Give what is under *key* a new timeout; return whether there was any."""
+        """Set a new timeout for *key*; return whether the key exists."""
         full = self.make_and_validate_key(key, version)
         with lossy:
             return await self._cache.atouch(full, self._ttl(timeout))
         return False
 
-    def incr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
+    def incr(
+        self,
+        key: Any,
+        delta: int = 1,
+        version: int | None = None,
+        *,
+        ignore_key_check: bool = False,
+    ) -> int:
         """Add *delta* to the integer under *key*, atomically; return the sum.
 
         Raises:
-            ValueError: nothing is stored there.
-            TypeError: it is no integer.
+            ValueError: the key is missing. With *ignore_key_check* it starts at 0.
+            TypeError: the stored value is not an integer.
         """
         full = self.make_and_validate_key(key, version)
+        initial = 0 if ignore_key_check else None
         with lossy, suppress(KeyMissing):
-            return self._cache.incr(full, delta, initial=None)
+            return self._cache.incr(full, delta, initial=initial, ttl=None)
         raise _not_found(key)
 
     async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
@@ -270,24 +330,24 @@ class MeshCache(BaseCache):
         failed = await astore_many(self._cache, values, self._ttl(timeout))
         return [names[full] for full in failed]
 
-    # --- forgetting --------------------------------------------------------------
+    # --- deleting ----------------------------------------------------------------
 
     def delete(self, key: Any, version: int | None = None) -> bool:
-        """Forget *key*; return whether anything was stored under it."""
+        """Delete *key*; return whether anything was stored under it."""
         full = self.make_and_validate_key(key, version)
         with lossy:
             return self._cache.delete(full)
         return False
 
     async def adelete(self, key: Any, version: int | None = None) -> bool:
-        """Forget *key*; return whether anything was stored under it."""
+        """Delete *key*; return whether anything was stored under it."""
         full = self.make_and_validate_key(key, version)
         with lossy:
             return await self._cache.adelete(full)
         return False
 
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
-        """Forget all of *keys*."""
+        """Delete all of *keys*."""
         names = self._names(keys, version)
         with lossy:
             self._cache.delete_many(names)
@@ -295,26 +355,132 @@ class MeshCache(BaseCache):
     async def adelete_many(
         self, keys: Iterable[Any], version: int | None = None
     ) -> None:
-        """Forget all of *keys*."""
+        """Delete all of *keys*."""
         names = self._names(keys, version)
         with lossy:
             await self._cache.adelete_many(names)
 
     def clear(self) -> None:
-        """Forget everything under this cache's `LOCATION`."""
+        """Delete everything under this cache's `LOCATION`."""
         with lossy:
             self._cache.clear()
 
     async def aclear(self) -> None:
-        """Forget everything under this cache's `LOCATION`."""
+        """Delete everything under this cache's `LOCATION`."""
         with lossy:
             await self._cache.aclear()
 
+    # --- extensions of django-redis ----------------------------------------------
 
-@lru_cache(maxsize=_MAX_CACHES)
-def _shared(name: str, options: tuple[tuple[str, Any], ...]) -> Cache:
-    """Return one cache for all that Django makes: one a thread, or a request."""
-    return accustomed(name, dict(options))
+    def lock(  # noqa: PLR0917 - the signature of django-redis
+        self,
+        key: Any,
+        version: int | None = None,
+        timeout: float | None = None,
+        sleep: float = 0.1,
+        blocking: bool = True,  # noqa: FBT001, FBT002
+        blocking_timeout: float | None = None,
+        *,
+        thread_local: bool = True,
+    ) -> RedisStyleLock:
+        """Return a lock that expires after *timeout* seconds; *sleep* is ignored."""
+        # Hashed, because lock names have the same size limit as keys.
+        full = str(self.make_key(key, version)).encode(errors="surrogatepass")
+        name, ttl = sha256(full).digest(), timeout or None
+        make_lock = partial(self._cache.lock, name, ttl, timeout=blocking_timeout)
+        return RedisStyleLock(make_lock, blocking=blocking, thread_local=thread_local)
+
+    def ttl(self, key: Any, version: int | None = None) -> int | None:
+        """Return the seconds until *key* expires: 0 if missing, None for never."""
+        milliseconds = self.pttl(key, version)
+        return None if milliseconds is None else round(milliseconds / 1000)
+
+    def pttl(self, key: Any, version: int | None = None) -> int | None:
+        """Return `ttl` in milliseconds."""
+        found = self._cache.get_entry(self.make_and_validate_key(key, version))
+        if found is None or found.stale:
+            return 0
+        return None if found.ttl is None else int(found.ttl * 1000)
+
+    def expire(self, key: Any, timeout: Timeout, version: int | None = None) -> bool:
+        """Expire *key* after seconds or a `timedelta`; return whether it exists."""
+        if isinstance(timeout, timedelta):
+            timeout = timeout.total_seconds()
+        return self.touch(key, timeout, version)
+
+    def pexpire(self, key: Any, timeout: Seconds, version: int | None = None) -> bool:
+        """Like `expire`, with a number counted in milliseconds."""
+        if not isinstance(timeout, timedelta):
+            timeout /= 1000
+        return self.expire(key, timeout, version)
+
+    def expire_at(
+        self, key: Any, when: datetime | float, version: int | None = None
+    ) -> bool:
+        """Expire *key* at a `datetime` or Unix time; return whether it exists."""
+        end = when.timestamp() if isinstance(when, datetime) else when
+        return self.touch(key, end - time.time(), version)
+
+    def pexpire_at(
+        self, key: Any, when: datetime | float, version: int | None = None
+    ) -> bool:
+        """Like `expire_at`, with a number counted in milliseconds."""
+        if not isinstance(when, datetime):
+            when /= 1000
+        return self.expire_at(key, when, version)
+
+    def persist(self, key: Any, version: int | None = None) -> bool:
+        """Remove the expiry of *key*; return whether it had one."""
+        return bool(self.pttl(key, version)) and self.touch(key, None, version)
+
+    def keys(self, search: str, version: int | None = None) -> list[str]:
+        """Return the keys that match a Redis glob pattern; see `iter_keys`."""
+        return list(dict.fromkeys(self.iter_keys(search, version=version)))
+
+    def iter_keys(
+        self, search: str, itersize: int | None = None, *, version: int | None = None
+    ) -> Iterator[str]:
+        """Scan all hosts for keys that match a glob pattern; *itersize* is ignored.
+
+        Raises:
+            PeerUnavailable: a host did not respond.
+        """
+        start = self.make_key("", version)
+        for full in find_keys(self._cache, self._make_pattern(search, version)):
+            yield full.removeprefix(start)
+
+    def delete_pattern(
+        self,
+        pattern: str,
+        version: int | None = None,
+        prefix: str | None = None,
+        *,
+        itersize: int | None = None,
+    ) -> int:
+        """Delete the keys that match a glob pattern; return how many there were.
+
+        Raises:
+            PeerUnavailable: a host did not respond, so some keys may remain.
+        """
+        full, deleted = self._make_pattern(pattern, version, prefix), 0
+        runtime = self._cache.region.attached()
+        # One scan misses a key that moves to a host which it has already passed.
+        for _ in range(1 if runtime is None or runtime.alone else 2):
+            keys = find_keys(self._cache, full, doubtful=True)
+            while batch := list(islice(keys, _DELETE_BATCH)):
+                deleted += self._cache.delete_many(batch)
+        return deleted
+
+    def _make_pattern(
+        self, pattern: str, version: int | None, prefix: str | None = None
+    ) -> str:
+        prefix = self.key_prefix if prefix is None else prefix
+        version = self.version if version is None else version
+        return str(self.key_func(pattern, escape_glob(prefix), version))
+
+
+def _is_session(key: object) -> bool:
+    return isinstance(key, str) and key.startswith(_SESSION_PREFIX)
 
 
 def _not_found(key: object) -> ValueError:

@@ -6,10 +6,10 @@ makes the next. Its mutex is a lease here, so that this is one in the whole clus
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
 from typing import Any, Final, final
-from uuid import uuid4
 
 from dogpile.cache.api import (
     NO_VALUE,
@@ -19,14 +19,13 @@ from dogpile.cache.api import (
 )
 
 from meshcache.cache import Cache
+from meshcache.errors import LockNotHeld
 from meshcache.integrations.habits import accustomed, lossy, store, store_many
 from meshcache.model import UNSET
 
 __all__ = ["Lease", "MeshCache"]
 
 LOCK_TIMEOUT: Final = 60.0
-NAP: Final = 0.001, 0.05
-"""Seconds of the first sleep, and of the longest, of who waits for a lease."""
 
 
 @final
@@ -88,39 +87,30 @@ class MeshCache(BytesBackend):
 
 @final
 class Lease(CacheMutex):
-    """The right to create one value, held by one caller in the whole cluster.
+    """dogpile's mutex for creating one value, backed by `Cache.lock`.
 
-    It may be released by another thread than the one that acquired it. Where the
-    cluster cannot be asked, everybody gets it.
+    Any thread may release it. It only guards a load, and reads fail open: if its host
+    is unreachable, every caller goes ahead and creates the value.
     """
 
     def __init__(self, cache: Cache, key: str, timeout: float) -> None:
-        self._cache = cache
-        # No string is equal to it, so it is in nobody's way.
-        self._key = ("lease", key)
-        self._timeout = timeout
-        self._token = b""
+        self._make_lock = partial(cache.lock, key, timeout)
+        self._lock = self._make_lock()
 
     def acquire(self, wait: bool = True) -> bool:  # noqa: FBT001, FBT002 - dogpile's
-        """Take the lease; return whether that was done. Unless *wait*, it may not be.
-
-        A caller that waits, waits until the lease is released or its time is over.
-        """
-        token, nap = uuid4().bytes, NAP[0]
+        """Acquire the mutex; without *wait*, return False if it is held."""
+        lock = self._make_lock()
         with lossy:
-            while not self._cache.add(self._key, token, self._timeout):
-                if not wait:
-                    return False
-                time.sleep(nap)
-                nap = min(2 * nap, NAP[1])
-        self._token = token
+            if not lock.acquire(blocking=wait):
+                return False
+        self._lock = lock
         return True
 
     def release(self) -> None:
-        """Let the next caller have it, unless somebody does already."""
-        with lossy:
-            self._cache.delete(self._key, if_value=self._token)
+        """Release the mutex, unless it has expired."""
+        with lossy, suppress(LockNotHeld):
+            self._lock.release()
 
     def locked(self) -> bool:
-        """Return whether anybody holds it."""
-        return self._key in self._cache
+        """Return whether any caller holds the mutex."""
+        return self._lock.locked()

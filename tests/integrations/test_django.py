@@ -150,7 +150,7 @@ def test_a_cache_that_cannot_be_written_looks_empty(node, cache, caplog):
     cache.set("a", 2)
     cache.clear()
 
-    assert cache.add("b", 1)
+    assert not cache.add("b", 1)
     assert not cache.touch("a")
     assert not cache.delete("a")
     assert ["a"] == cache.set_many({"a": 1})
@@ -177,7 +177,7 @@ def test_a_cache_that_cannot_be_written_looks_empty_to_tasks(node, cache):
 
     node.stop()
 
-    assert [True, False, False, ["a"], 5, None] == asyncio.run(use())
+    assert [False, False, False, ["a"], 5, None] == asyncio.run(use())
 
 
 def test_a_process_that_has_no_settings_refreshes_behind_its_readers(node, monkeypatch):
@@ -196,3 +196,27 @@ def test_a_process_that_has_no_settings_refreshes_behind_its_readers(node, monke
     load()
     while not again.wait(0.02):
         assert load() == 1
+
+
+def test_session_creation_gives_up_early_when_no_host_can_store_it(node, cache):
+    node.stop()
+    keys = (f"django.contrib.sessions.cache{number}" for number in range(20))
+
+    with pytest.raises(meshcache.PeerUnavailable, match="new session"):
+        any(cache.add(key, {}) for key in keys)
+
+
+@pytest.mark.parametrize("replicas", [0, 1])
+def test_sessions_read_their_own_writes_across_hosts(make_pair, until, replicas):
+    nodes = make_pair(host_lane=False, replicas=replicas)
+    until(lambda: all(node.settled for node in nodes), 30)
+    writer, reader = (MeshCache("", {"OPTIONS": {"node": node}}) for node in nodes)
+
+    for value in range(10):
+        for number in range(20):
+            key = f"django.contrib.sessions.cache{number}"
+            reader.get(key), reader.get(key)
+            writer.set(key, value)
+
+            assert value == reader.get(key)
+        until(lambda: all(node.settled for node in nodes), 30)

@@ -1,0 +1,115 @@
+"""`meshcache.Lock` behind the interface of the lock that django-redis returns."""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import lru_cache
+from types import SimpleNamespace
+from typing import Self, final
+
+from meshcache.errors import LockError, LockNotHeld, LockTimeout
+from meshcache.model import UNSET
+from meshcache.operations.lock import Lock
+
+__all__ = ["RedisStyleLock"]
+
+
+@final
+class RedisStyleLock:
+    """A lock with the methods of `redis.lock.Lock`. Thread-safe.
+
+    Args:
+        make_lock: returns a new `Lock` for each acquisition.
+        thread_local: whether only the thread that acquired the lock can release it.
+    """
+
+    def __init__(
+        self, make_lock: Callable[[], Lock], *, blocking: bool, thread_local: bool
+    ) -> None:
+        self._make_lock = make_lock
+        self._blocking = blocking
+        self._state = threading.local() if thread_local else SimpleNamespace()
+
+    @property
+    def _lock(self) -> Lock:
+        return getattr(self._state, "lock", None) or self._make_lock()
+
+    def acquire(
+        self,
+        sleep: float | None = None,
+        blocking: bool | None = None,  # noqa: FBT001 - positional in redis-py
+        blocking_timeout: float | None = None,
+        token: object = None,
+    ) -> bool:
+        """Acquire the lock and return whether that worked; ignore *sleep*, *token*."""
+        lock = self._make_lock()
+        acquired = lock.acquire(
+            blocking=self._blocking if blocking is None else blocking,
+            timeout=UNSET if blocking_timeout is None else blocking_timeout,
+        )
+        if acquired:
+            self._state.lock = lock
+        return acquired
+
+    def release(self, *, force: bool = False) -> None:
+        """Release the lock. With *force*, release it for any holder."""
+        with _raise_as_redis_errors():
+            self._lock.release(force=force)
+
+    def extend(self, additional_time: float, replace_ttl: bool = False) -> bool:  # noqa: FBT001, FBT002
+        """Add seconds to the lock's remaining time, or replace that time."""
+        with _raise_as_redis_errors():
+            left = self._lock.remaining()
+            if left is None:
+                raise LockError("a lock without a timeout cannot be extended")
+            self._lock.extend(additional_time + (0 if replace_ttl else left))
+        return True
+
+    def reacquire(self) -> bool:
+        """Reset the remaining time to the lock's timeout."""
+        with _raise_as_redis_errors():
+            self._lock.extend()
+        return True
+
+    def locked(self) -> bool:
+        """Return whether any caller holds the lock."""
+        return self._lock.locked()
+
+    def owned(self) -> bool:
+        """Return whether this caller holds the lock."""
+        return self._lock.remaining() != 0
+
+    def __enter__(self) -> Self:
+        with _raise_as_redis_errors():
+            if not self.acquire():
+                raise LockTimeout(
+                    f"{self._lock!r} is held by another caller; try again later, or "
+                    "pass a longer blocking_timeout"
+                )
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.release()
+
+
+@contextmanager
+def _raise_as_redis_errors() -> Iterator[None]:
+    """Keep `except redis.exceptions.LockError` working where redis-py is imported."""
+    try:
+        yield
+    except LockError as error:
+        redis = sys.modules.get("redis.exceptions")
+        if redis is None:
+            raise
+        lost = isinstance(error, LockNotHeld)
+        theirs = redis.LockNotOwnedError if lost else redis.LockError
+        ours: type = type(error)
+        raise _combine_errors(ours, theirs)(str(error)) from None
+
+
+@lru_cache(maxsize=8)
+def _combine_errors(ours: type, theirs: type) -> type[Exception]:
+    return type(ours.__name__, (theirs, ours), {"__module__": ours.__module__})

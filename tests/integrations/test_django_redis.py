@@ -1,0 +1,118 @@
+"""The Django backend on two hosts answers as django-redis does on a real Redis."""
+
+from __future__ import annotations
+
+import random
+import shutil
+import subprocess
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from meshcache import ConfigError
+
+pytest.importorskip("django_redis")
+
+from django.conf import UserSettingsHolder, global_settings, settings
+from django_redis.cache import RedisCache
+from redis.exceptions import LockError
+
+from meshcache.integrations.django import MeshCache
+
+pytestmark = pytest.mark.slow
+
+KEYS = [f"{kind}:{n}" for kind in ("user", "a b", "thé", "x*") for n in range(4)]
+PATTERNS = ["user:*", "*:1", "a?b:[0-2]", "th*[^3]", r"x\*:*", "none"]
+PARAMS = {"KEY_PREFIX": "shop[1]", "TIMEOUT": 3000}
+
+
+@pytest.fixture
+def oracle(tmp_path, until, monkeypatch):
+    if not shutil.which("redis-server"):
+        pytest.skip("redis-server is not installed")
+    monkeypatch.setitem(vars(settings), "_wrapped", UserSettingsHolder(global_settings))
+    socket = tmp_path / "r"
+    command = ["redis-server", "--port", "0", "--unixsocket", socket, "--save", ""]
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as server:
+        until(socket.exists)
+        cache = RedisCache(f"unix://{socket}", dict(PARAMS))
+        yield cache
+        cache.client.get_client().connection_pool.disconnect()
+        server.kill()
+
+
+@pytest.fixture(scope="module")
+def pair(make_standing):
+    return make_standing(*[{"host_lane": False, "max_bytes": "8MB"}] * 2)
+
+
+@pytest.fixture
+def backend(pair, name):
+    return MeshCache(name, PARAMS | {"OPTIONS": {"node": pair[0]}})
+
+
+def run_commands(cache, seed):
+    """Yield the results of a seeded sequence. TTLs are rounded to 1000 seconds."""
+    choose = random.Random(seed).choice
+    locks = [cache.lock(name, timeout=3000, blocking=False) for name in "LLM"]
+
+    def hold_lock():
+        with choose(locks) as lock:
+            return lock.owned()
+
+    commands = [
+        lambda k: cache.set(k, choose([1, 7]), choose([None, 1000])),
+        lambda k: cache.set(k, 2, nx=True),
+        lambda k: cache.set(k, 3, xx=True),
+        lambda k: cache.set(k, 4, version=2),
+        lambda k: (cache.get(k), cache.get(k, version=2)),
+        lambda k: cache.incr(k, ignore_key_check=choose([True, False])),
+        lambda k: (ttl := cache.ttl(k)) and round(ttl, -3),
+        lambda k: (ttl := cache.pttl(k)) and round(ttl, -6),
+        lambda k: cache.expire(k, choose([0, 2000, timedelta(seconds=5000)])),
+        lambda k: cache.pexpire(k, 4_000_000),
+        lambda k: cache.expire_at(k, datetime.now(UTC) + timedelta(seconds=6000)),
+        lambda k: cache.pexpire_at(k, 1000),
+        cache.persist,
+        lambda _: sorted(cache.keys(choose(PATTERNS))),
+        lambda _: sorted(cache.iter_keys(choose(PATTERNS), version=2)),
+        lambda _: cache.delete_pattern(choose(PATTERNS)),
+        lambda _: getattr(choose(locks), choose(["acquire", "release", "reacquire"]))(),
+        lambda _: [(lock.locked(), lock.owned()) for lock in locks],
+        lambda _: choose(locks).extend(1000),
+        lambda _: hold_lock(),
+    ]
+    for _ in range(500):
+        command = choose(commands)
+        try:
+            result = command(choose(KEYS))
+        except ValueError as error:
+            result = LockError if isinstance(error, LockError) else ValueError
+        yield commands.index(command), result
+
+
+def test_generated_commands_have_the_same_results(oracle, backend):
+    assert list(run_commands(oracle, 1)) == list(run_commands(backend, 1))
+
+
+def test_long_keys_stay_distinct_and_match_patterns(backend):
+    first, second, other = (f"{a}:{'é' * 50_000}:{b}" for a, b in ("p1", "p2", "q1"))
+    backend.set_many({first: 1, second: 2, other: 3})
+
+    assert [1, 2] == [backend.get(first), backend.get(second)]
+    assert [1, 2] == sorted(backend.get_many(backend.keys("p:*")).values())
+    assert backend.lock(first).acquire()
+    backend.delete_pattern("p:*:1")
+    assert {other: 3} == backend.get_many([first, other])
+
+
+def test_leftover_settings_are_explained_once_without_their_secrets(caplog):
+    options = {"PASSWORD": "hunter2", "CONNECTION_POOL_KWARGS": {"max_connections": 9}}
+    for _ in range(2):
+        MeshCache("redis://:hunter2@localhost/1", {"OPTIONS": options})
+
+    assert 3 == len(caplog.records)
+    assert "PASSWORD in CACHES is ignored: set MESHCACHE_SECRET" in caplog.text
+    assert "hunter2" not in caplog.text
+    with pytest.raises(ConfigError, match="MESHCACHE_SEEDS"):
+        MeshCache(["redis://a", "redis://b"], {})
