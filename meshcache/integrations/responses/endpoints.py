@@ -1,0 +1,227 @@
+"""The `cached` decorator: decides, when an endpoint is called, whether it has to run."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import sys
+from collections.abc import Callable
+from functools import wraps
+from threading import BoundedSemaphore
+from typing import Any, Final, ParamSpec, TypeVar, cast, final
+from weakref import WeakSet
+
+from meshcache.codec.keys import encode_key
+from meshcache.errors import ConfigError
+from meshcache.integrations.responses.exchange import (
+    Exchange,
+    Permit,
+    SkipEndpoint,
+    current_exchange,
+)
+from meshcache.integrations.responses.routes import WRAPPER_ATTRIBUTE
+from meshcache.integrations.responses.rules import Headers
+from meshcache.operations.freshness import checked_seconds
+from meshcache.redaction import describe_callable
+
+__all__ = ["cached", "has_opted_in_endpoints"]
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+_log = logging.getLogger("meshcache.integrations")
+
+_MAX_WAITING_THREADS: Final = 256
+_waiting_threads: Final = BoundedSemaphore(_MAX_WAITING_THREADS)
+_opted_in: Final[WeakSet[_Endpoint]] = WeakSet()
+
+
+def cached(
+    ttl: float,
+    *,
+    max_age: int = 0,
+    public: bool = False,
+    key: Callable[..., object] | None = None,
+) -> Callable[[Callable[P, R]], Callable[P, R]]:
+    """Let `ResponseCache` store an endpoint's responses.
+
+    Put it directly below the route's decorator. Middleware and dependencies run for
+    every request; a hit skips only the endpoint. Requests with cookies or credentials,
+    and routes with guards, bypass the cache unless *public* or *key* is given. Calls
+    from other code are never cached.
+
+    Args:
+        ttl: seconds for which the cluster keeps a response.
+        max_age: seconds for which a browser may reuse it. By default the browser
+            revalidates each time, which costs a 304, and so sees invalidations.
+        public: the page is the same for every caller that passes the guards.
+        key: returns the identity that a page is stored for, or None to bypass the
+            cache. It receives the endpoint's arguments that it names, as in
+            `key=lambda user: user.id`.
+
+    Raises:
+        ConfigError: a time is invalid, both *public* and *key* are given, or *key*
+            names a parameter that the endpoint does not have.
+    """
+    seconds = checked_seconds(ttl or 0, "ttl")
+    browser_seconds = int(checked_seconds(max_age, "max_age"))
+    if key is not None and (public or not callable(key)):
+        raise ConfigError("cached() takes either public=True or a function as key=")
+
+    def decorate(function: Callable[P, R]) -> Callable[P, R]:
+        endpoint = _Endpoint(function, seconds, browser_seconds, key, public=public)
+        return cast("Callable[P, R]", endpoint.wrapper)
+
+    return decorate
+
+
+def has_opted_in_endpoints() -> bool:
+    """Whether any endpoint of this process caches requests with credentials."""
+    return bool(_opted_in)
+
+
+@final
+class _Endpoint:
+    """A decorated function with its options."""
+
+    def __init__(
+        self,
+        function: Callable[..., Any],
+        ttl: float,
+        max_age: int,
+        key: Callable[..., object] | None,
+        *,
+        public: bool,
+    ) -> None:
+        self._name = describe_callable(function)
+        self._ttl = ttl
+        self._max_age = max_age
+        self._key = key
+        self._opts_in = public or key is not None
+        self._has_warned = False
+        self._signature = inspect.signature(function)
+        self._key_names = tuple(inspect.signature(key).parameters) if key else ()
+        if unknown := set(self._key_names) - self._signature.parameters.keys():
+            raise ConfigError(
+                f"key= takes {min(unknown)!r}, which is not a parameter of "
+                f"{self._name}; use the names of the endpoint's parameters"
+            )
+        if self._opts_in:
+            _opted_in.add(self)
+        self._is_generator = inspect.isgeneratorfunction(
+            function
+        ) or inspect.isasyncgenfunction(function)
+        self.wrapper: Final = self._wrap(function)
+        setattr(self.wrapper, WRAPPER_ATTRIBUTE, self.wrapper)
+
+    def _wrap(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        async def call_async(*args: Any, **kwargs: Any) -> Any:
+            exchange = current_exchange.get()
+            permit = self._grant(exchange, args, kwargs) if exchange else None
+            if exchange and permit and await exchange.find_page(permit):
+                return self._skip(exchange, args)
+            return await function(*args, **kwargs)
+
+        def call_sync(*args: Any, **kwargs: Any) -> Any:
+            exchange = current_exchange.get()
+            permit = self._grant(exchange, args, kwargs) if exchange else None
+            if exchange and permit and self._find_from_thread(exchange, permit):
+                return self._skip(exchange, args)
+            return function(*args, **kwargs)
+
+        if inspect.iscoroutinefunction(function):
+            return wraps(function)(call_async)
+        return wraps(function)(call_sync)
+
+    def _grant(
+        self, exchange: Exchange, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Permit | None:
+        """Return the permit for this call, or None if it bypasses the cache."""
+        if exchange.reached_endpoint or not self._ttl:
+            return None
+        route = exchange.route
+        if self.wrapper not in route.functions and not _is_asgi_call(exchange, args):
+            return None
+        exchange.reached_endpoint = True
+        obstacle, guard = route.obstacle, exchange.find_guard()
+        if self._is_generator:
+            obstacle = "it is a generator; return a streaming response"
+        elif guard and not obstacle and not self._opts_in:
+            obstacle = (
+                f"{guard}; pass public=True to cached() if all callers get the same "
+                "page, or key= to store a page for each user"
+            )
+        if obstacle:
+            self._warn_once(obstacle)
+            return None
+        if exchange.request.has_credentials and not self._opts_in:
+            return None
+        user = b""
+        if self._key is not None:
+            bound = self._signature.bind(*args, **kwargs)
+            bound.apply_defaults()
+            identity = self._key(**{n: bound.arguments[n] for n in self._key_names})
+            if identity is None:
+                return None
+            user = encode_key(identity)
+        return Permit(self._ttl, user, self._build_headers(private=bool(user or guard)))
+
+    def _build_headers(self, *, private: bool) -> Headers:
+        """Return the headers that instruct browsers and proxies, which run no guard."""
+        control = b"max-age=%d" % self._max_age if self._max_age else b"no-cache"
+        headers = [(b"cache-control", b"private, " + control if private else control)]
+        if self._max_age and (private or not self._opts_in):
+            headers.append((b"vary", b"Cookie, Authorization"))
+        return tuple(headers)
+
+    def _find_from_thread(self, exchange: Exchange, permit: Permit) -> bool:
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:
+            lookup = _find_with_spare_thread(exchange, permit)
+            return asyncio.run_coroutine_threadsafe(lookup, exchange.loop).result()
+        self._warn_once("it is a plain function on the event loop; make it async")
+        return False
+
+    def _skip(self, exchange: Exchange, args: tuple[Any, ...]) -> Any:
+        """Leave the endpoint after a hit.
+
+        Starlette gets an empty response, so that dependencies exit normally. Other
+        callers could try to use a return value, so they are unwound.
+        """
+        if _is_asgi_call(exchange, args):
+            return None
+        if "endpoint" in exchange.scope and exchange.route.functions[0] is self.wrapper:
+            return sys.modules["starlette.responses"].Response()
+        raise SkipEndpoint
+
+    def _warn_once(self, reason: str) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            _log.warning("responses of %s are not cached: %s", self._name, reason)
+
+
+def _is_asgi_call(exchange: Exchange, args: tuple[Any, ...]) -> bool:
+    """Whether the function is an ASGI application that sends this response itself."""
+    return bool(args) and inspect.ismethod(args[-1]) and args[-1].__self__ is exchange
+
+
+async def _find_with_spare_thread(exchange: Exchange, permit: Permit) -> bool:
+    """Look up a page for a blocked worker thread, with the pool one thread larger.
+
+    Otherwise waiters could fill the pool, which the request that renders their page
+    needs again to serialise it.
+    """
+    if not _waiting_threads.acquire(blocking=False):
+        return False
+    threads = sys.modules.get("anyio.to_thread")
+    limiter = threads.current_default_thread_limiter() if threads else None
+    try:
+        if limiter is not None:
+            limiter.total_tokens += 1
+        return await exchange.find_page(permit)
+    finally:
+        _waiting_threads.release()
+        if limiter is not None:
+            limiter.total_tokens -= 1

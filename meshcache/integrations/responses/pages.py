@@ -1,0 +1,173 @@
+"""Storage of responses.
+
+Each URL has an index record with a random generation, which is part of the key of all
+its variants. An unsafe request replaces the record, so one write invalidates them all.
+A request reads the record before the application runs, so a page that was rendered
+during such a write is stored under a generation that is no longer read.
+
+Dependencies run before the lease on a page is taken. Tags and clears are therefore
+compared with a snapshot from the start of the request, too.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from typing import Any, Final, NamedTuple, final
+
+from meshcache.cache import Cache, Options
+from meshcache.clock import monotonic, time_ns
+from meshcache.errors import MeshCacheError
+from meshcache.integrations.responses.rules import Page
+from meshcache.operations.ttl import MAX_TTL
+from meshcache.store.layout import Part
+from meshcache.store.shared import Shared
+
+__all__ = ["Index", "PageStore", "RenderFailed", "Snapshot"]
+
+_log = logging.getLogger("meshcache.integrations")
+
+_WRITE_MARKER_TTL: Final = 60.0
+"""Seconds for which an unsafe request is remembered, for renderings in progress."""
+_MIN_INDEX_TTL: Final = 3600.0
+_UPDATE_ATTEMPTS: Final = 3
+
+
+class RenderFailed(MeshCacheError):
+    """The application raised or answered 5xx, so `stale_if_error` applies."""
+
+
+class Index(NamedTuple):
+    """The record of one URL.
+
+    Attributes:
+        generation: part of the key of each variant.
+        follows_write: whether an unsafe request began this generation.
+        in_use: whether pages are stored under it. If not, it expires soon.
+        skips_app: whether its pages are served without calling the application.
+        vary: further request headers that select a variant.
+    """
+
+    generation: bytes
+    follows_write: bool = False
+    in_use: bool = False
+    skips_app: bool = False
+    vary: tuple[bytes, ...] = ()
+
+
+class Snapshot(NamedTuple):
+    """A URL's record and this host's newest invalidations when a request began."""
+
+    url: bytes
+    record: Index | None
+    taken: float
+    shared: Shared
+    tag_version: int
+    clear_version: int
+
+
+@final
+class PageStore:
+    """The pages and index records of one cache. An unreachable cluster is a miss."""
+
+    def __init__(self, name: str, options: Options) -> None:
+        self.name: Final = name
+        self._pages = Cache(name, **options)
+        self._records = Cache(
+            name,
+            node=dict[str, Any](options).get("node"),
+            near_ttl=options.get("near_ttl"),
+            jitter=0.0,
+            on_unreachable="ignore",
+        )
+        self._stale_seconds = self._pages.region.freshness.keep_ms / 1000
+
+    async def take_snapshot(self, url: bytes) -> Snapshot | None:
+        """Read the record of a URL. Returns None if caching is off."""
+        region = self._pages.region
+        runtime = region.runtime or region.bind()
+        if runtime is None:
+            return None
+        shared, now = runtime.store.shared, monotonic()
+        versions = shared.words[Part.TAGGED], shared.words[Part.CLEARED]
+        found = await self._records.aget(url)
+        return Snapshot(url, Index(*found) if found else None, now, shared, *versions)
+
+    def is_invalidated(self, snapshot: Snapshot, tags: Iterable[int]) -> bool:
+        """Whether the cache or one of *tags* was invalidated since *snapshot*."""
+        region, shared = self._pages.region, snapshot.shared
+        runtime = region.runtime or region.bind()
+        return (
+            runtime is None
+            or runtime.store.shared is not shared
+            or shared.tags.covers(snapshot.tag_version, tags)
+            or shared.covers_key(snapshot.clear_version, self.name.encode())
+        )
+
+    async def invalidate_url(self, url: bytes) -> None:
+        """Invalidate all variants of a URL, including those being rendered."""
+        marker = tuple(Index(os.urandom(16), follows_write=True))
+        try:
+            if not await self._records.aset(url, marker, _WRITE_MARKER_TTL):
+                await self._records.adelete(url)
+        except MeshCacheError as error:
+            _log.warning("a cached page could not be invalidated: %s", error)
+
+    async def update_index(
+        self, snapshot: Snapshot, vary: set[bytes], ttl: float, *, skips_app: bool
+    ) -> Index | None:
+        """Return the URL's record, created or extended so that a page can be stored.
+
+        Returns None if the URL may have been written since *snapshot*.
+        """
+
+        def extend(record: Index) -> Index:
+            names = tuple(sorted(vary.union(record.vary)))
+            return record._replace(in_use=True, skips_app=skips_app, vary=names)
+
+        seen, url = snapshot.record, snapshot.url
+        if seen is not None and seen == extend(seen):
+            return seen
+        if seen is None and monotonic() - snapshot.taken >= _WRITE_MARKER_TTL:
+            return None
+        ttl = min(MAX_TTL, max(_MIN_INDEX_TTL, 4 * (ttl + self._stale_seconds)))
+        with suppress(MeshCacheError):
+            for _ in range(_UPDATE_ATTEMPTS):
+                entry = await self._records.aget_entry(url)
+                found = Index(*entry.value) if entry else Index(os.urandom(16))
+                if found.generation != seen.generation if seen else found.follows_write:
+                    break
+                wanted, version = extend(found), entry.version if entry else 0
+                if wanted == found or await self._records.aset(
+                    url, tuple(wanted), ttl, if_version=version
+                ):
+                    return wanted
+        return None
+
+    async def fetch(
+        self, key: bytes, render: Callable[[], Awaitable[Page | None]]
+    ) -> Page | None:
+        """Return the page under *key*; one caller in the cluster runs *render*."""
+
+        async def load() -> tuple[Any, ...] | None:
+            page = await render()
+            if page is not None and _compute_ttl(page) > 0:
+                return tuple(page)
+            if self._stale_seconds:
+                await self._pages.adelete(key)  # The stale page is obsolete.
+            return None
+
+        try:
+            found = await self._pages.aget_or_load(key, load, ttl=_compute_ttl)
+        except MeshCacheError:
+            return None
+        return None if found is None else Page(*found)
+
+
+def _compute_ttl(stored: tuple[Any, ...] | None) -> float:
+    if stored is None:
+        return 0.0
+    page = Page(*stored)
+    return max(0.0, min(MAX_TTL, page.created + page.lifetime - time_ns() / 1e9))

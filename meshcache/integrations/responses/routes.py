@@ -1,0 +1,256 @@
+"""Finds the guards and middleware of the route that a request has matched.
+
+Starlette, FastAPI and Litestar are recognised by their attributes, so none of them is
+imported. Code that is not recognised counts as a guard: doubt costs a miss.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterator
+from typing import Any, Final, NamedTuple, final
+
+from meshcache.integrations.responses.rules import App, Scope, is_incidental
+
+__all__ = ["WRAPPER_ATTRIBUTE", "Route", "Routes", "find_innermost_middleware"]
+
+WRAPPER_ATTRIBUTE: Final = "_meshcache_cached"
+"""Set on the wrapper that `cached` returns, to that wrapper."""
+
+_MAX_DEPTH: Final = 64
+_MAX_ROUTES: Final = 4096
+_STACK_ENDS: Final = frozenset({"ExceptionMiddleware", "ExceptionHandlerMiddleware"})
+"""The layer that Starlette and Litestar put below an application's middleware."""
+_PER_USER_MODULES: Final = (".base", ".authentication", ".sessions")
+_LITESTAR_INPUTS: Final = frozenset({"request", "scope", "headers", "cookies"})
+
+
+class Route(NamedTuple):
+    """What the response cache needs to know about a route.
+
+    Attributes:
+        functions: the endpoint and the functions that it wraps, outermost first.
+        obstacle: why its responses can never be stored, with the remedy.
+        guard: why its responses may depend on the caller.
+        has_dependencies: whether the framework runs other code before the endpoint.
+        sees_request: whether the endpoint receives the request object.
+        vary: request headers that the endpoint is known to read.
+    """
+
+    functions: tuple[Any, ...] = ()
+    obstacle: str = ""
+    guard: str = ""
+    has_dependencies: bool = False
+    sees_request: bool = True
+    vary: frozenset[bytes] = frozenset()
+
+
+def find_innermost_middleware(app: App) -> Any:
+    """Return the last middleware in the stack *app* that must see every request.
+
+    Returns None if there is none, or if *app* is not a framework's middleware stack.
+    """
+    layer: Any = app
+    found = None
+    for _ in range(_MAX_DEPTH):
+        if type(layer).__name__ in _STACK_ENDS:
+            return found
+        if hasattr(layer, "routes") or not hasattr(layer, "app"):
+            break
+        if not _is_transparent(layer):
+            found = layer
+        layer = layer.app
+    return None
+
+
+def _is_transparent(layer: Any) -> bool:
+    """Whether a layer treats all requests with the same cache key alike."""
+    if hasattr(layer, "routes") or type(layer).__name__ in _STACK_ENDS:
+        return True
+    module = (layer if inspect.isroutine(layer) else type(layer)).__module__ or ""
+    known = module.startswith(("starlette.", "fastapi.", "litestar.routes."))
+    return known and not module.endswith(_PER_USER_MODULES)
+
+
+def _trace_paths(layer: Any, endpoint: Any, path: tuple[Any, ...]) -> Iterator[bool]:
+    """Yield, for each path from *layer* to *endpoint*, whether it is transparent."""
+    if layer is None or len(path) > _MAX_DEPTH or any(layer is seen for seen in path):
+        return
+    if layer is endpoint:
+        yield all(map(_is_transparent, path))
+        return
+    path = (*path, layer)
+    if getattr(layer, "endpoint", None) is endpoint:
+        # A route's own middleware ends in a function that calls the endpoint.
+        while hasattr(layer, "app") and layer.app is not endpoint:
+            layer = layer.app
+            if inspect.isroutine(layer) or len(path) > _MAX_DEPTH:
+                break
+            path = (*path, layer)
+        yield all(map(_is_transparent, path))
+        return
+    children = getattr(getattr(layer, "__self__", None), "routes", None)
+    if children is None:
+        names = "middleware_stack", "original_router", "app"
+        children = [getattr(layer, name) for name in names if hasattr(layer, name)][:1]
+    for child in children:
+        yield from _trace_paths(child, endpoint, path)
+
+
+@final
+class Routes:
+    """Describes the routes of the application below the cache."""
+
+    def __init__(self, app: App) -> None:
+        self._app = app
+        # The objects are kept with the result, so that their ids are not reused.
+        self._known: dict[tuple[int, ...], tuple[Route, object]] = {}
+
+    def describe_matched(self, scope: Scope) -> Route:
+        """Describe the route that the router has recorded in *scope*."""
+        handler, endpoint = scope.get("route_handler"), scope.get("endpoint")
+        route = scope.get("route")
+        # The dependencies given to `include_router` are not on the route itself.
+        included = scope.get("fastapi", {}).get("effective_route_context")
+        if getattr(included, "original_route", None) is route:
+            route = included
+        parts = handler, endpoint, route, scope.get("app")
+        identity = tuple(map(id, parts))
+        known = self._known.get(identity)
+        if known is None:
+            if len(self._known) >= _MAX_ROUTES:
+                self._known.clear()
+            known = self._known[identity] = self._inspect(*parts), parts
+        return known[0]
+
+    def _inspect(
+        self, handler: Any, endpoint: Any, route: Any, framework: Any
+    ) -> Route:
+        if handler is not None and endpoint is None:
+            found = _inspect_litestar(handler)
+            wraps_app = hasattr(self._app, "routes")
+            direct = _is_transparent(self._app) and not (
+                wraps_app and handler.resolve_middleware()
+            )
+        elif endpoint is not None:
+            found = _inspect_starlette(endpoint, getattr(route, "dependant", None))
+            direct = set(_trace_paths(self._app, endpoint, ())) == {True}
+        else:
+            found = Route(_unwrap_endpoint(self._app))
+            # A layer that copies the scope hides the route from this one.
+            direct = framework is None and not hasattr(self._app, "app")
+        if not direct:
+            return found._replace(
+                obstacle="a middleware or a custom route class runs between "
+                "ResponseCache and the endpoint; add ResponseCache to the middleware "
+                "of the application or route that owns the endpoint"
+            )
+        return _inspect_code(found)
+
+
+def _unwrap_endpoint(endpoint: Any) -> tuple[Any, ...]:
+    functions = []
+    for _ in range(_MAX_DEPTH):
+        if inspect.isclass(endpoint) and hasattr(endpoint, "get"):
+            endpoint = endpoint.get
+        elif inspect.ismethod(endpoint):
+            endpoint = endpoint.__func__
+        elif hasattr(endpoint, "func"):
+            endpoint = endpoint.func
+        elif endpoint is not None:
+            functions.append(endpoint)
+            endpoint = getattr(endpoint, "__wrapped__", None)
+    return tuple(functions)
+
+
+def _inspect_code(route: Route) -> Route:
+    """Add what the endpoint's decorators and its own code reveal."""
+    *wrappers, function = route.functions
+    if any(getattr(each, WRAPPER_ATTRIBUTE, None) is not each for each in wrappers):
+        route = route._replace(guard="it has another decorator")
+    code = getattr(function, "__code__", None)
+    if code is None or not route.sees_request:
+        return route
+    if "client" in (*code.co_names, *code.co_consts):
+        route = route._replace(guard="it may read the client's address")
+    names = {
+        (text.encode(errors="replace") if isinstance(text, str) else text).lower()
+        for text in code.co_consts
+        if isinstance(text, str | bytes)
+    }
+    read = {
+        name
+        for name in names
+        if is_incidental(name) and not name.startswith((b"if-", b"cache-"))
+    }
+    return route._replace(vary=route.vary | read)
+
+
+def _inspect_starlette(endpoint: Any, dependant: Any) -> Route:
+    route = Route(_unwrap_endpoint(endpoint))
+    if dependant is None:
+        dispatch = getattr(endpoint, "dispatch", None)
+        if dispatch is not None and not _is_transparent(dispatch):
+            return route._replace(guard="it overrides dispatch()")
+        return route
+    dependencies = list(dependant.dependencies)
+    for dependency in dependencies:
+        dependencies.extend(dependency.dependencies)
+    if any(_reads_caller(dependency) for dependency in dependencies):
+        route = route._replace(
+            guard="a dependency reads headers, cookies or the request"
+        )
+    if any(dependency.response_param_name for dependency in dependencies):
+        route = route._replace(
+            obstacle="a dependency takes the Response and may set headers for one "
+            "caller; set them in a middleware"
+        )
+    vary = {name for field in dependant.header_params for name in _list_names(field)}
+    if dependant.cookie_params:
+        vary.add(b"cookie")
+    return route._replace(
+        has_dependencies=bool(dependencies),
+        sees_request=_takes_request(dependant),
+        vary=frozenset(vary),
+    )
+
+
+def _list_names(field: Any) -> Iterator[bytes]:
+    """Yield the header names of a FastAPI parameter, which may be a model."""
+    members = getattr(getattr(field.field_info, "annotation", None), "model_fields", {})
+    for name, info in (members or {field.name: field}).items():
+        for spelling in (name, info.alias, getattr(info, "validation_alias", None)):
+            if isinstance(spelling, str):
+                yield spelling.lower().encode()
+                yield spelling.lower().replace("_", "-").encode()
+
+
+def _takes_request(dependant: Any) -> bool:
+    return bool(dependant.request_param_name or dependant.http_connection_param_name)
+
+
+def _reads_caller(dependant: Any) -> bool:
+    return bool(
+        _takes_request(dependant) or dependant.header_params or dependant.cookie_params
+    )
+
+
+def _inspect_litestar(handler: Any) -> Route:
+    parameters = handler.parsed_fn_signature.parameters
+    guarded = (
+        handler.resolve_guards()
+        or parameters.keys() & handler.resolve_dependencies().keys()
+        or getattr(handler, "resolve_before_request", lambda: None)()
+    )
+    vary = set()
+    for field in (*parameters.values(), *handler.resolve_layered_parameters().values()):
+        if header := getattr(field.kwarg_definition, "header", None):
+            vary.add(header.lower().encode())
+        if getattr(field.kwarg_definition, "cookie", None):
+            vary.add(b"cookie")
+    return Route(
+        _unwrap_endpoint(handler.fn),
+        guard="it has guards, dependencies or a before_request hook" if guarded else "",
+        sees_request=not _LITESTAR_INPUTS.isdisjoint(parameters),
+        vary=frozenset(vary),
+    )

@@ -1,0 +1,283 @@
+"""HTTP caching rules, without I/O. Section numbers refer to RFC 9111."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable, Collection, Iterable, MutableMapping
+from email.utils import mktime_tz, parsedate_tz
+from functools import lru_cache
+from hashlib import sha256
+from http import HTTPStatus
+from typing import Any, Final, NamedTuple, TypeAlias, final
+
+from xxhash import xxh3_128_hexdigest
+
+__all__ = [
+    "App",
+    "Headers",
+    "Message",
+    "Page",
+    "Receive",
+    "Request",
+    "Scope",
+    "Send",
+    "build_page",
+    "build_reply",
+    "compute_lifetime",
+    "is_incidental",
+    "list_values",
+    "normalize_headers",
+]
+
+Message: TypeAlias = MutableMapping[str, Any]
+Scope: TypeAlias = MutableMapping[str, Any]
+Receive: TypeAlias = Callable[[], Awaitable[Message]]
+Send: TypeAlias = Callable[[Message], Awaitable[None]]
+App: TypeAlias = Callable[[Scope, Receive, Send], Awaitable[None]]
+Headers: TypeAlias = tuple[tuple[bytes, bytes], ...]
+
+_MAX_SECONDS: Final = 2**31
+_CREDENTIAL: Final = re.compile(
+    rb"auth|cookie|token|key|secret|session|user|pass|sign|cert|jwt|credential|oidc"
+)
+_INCIDENTAL: Final = re.compile(
+    rb"user-agent|referer|connection|keep-alive|te|dnt|priority|pragma|cache-control"
+    rb"|upgrade-insecure-requests|if-none-match|if-modified-since|content-length"
+    rb"|sec-(fetch-.*|ch-ua.*|gpc)|via|x-forwarded-for|x-real-ip|cdn-loop"
+    rb"|cf-(ray|connecting-ip)|x-(request|correlation|amzn-trace|amz-cf)-id"
+    rb"|x-request-start|trace(parent|state)|baggage|sentry-trace|b3"
+    rb"|x-(b3|datadog|envoy)-.*|x-cloud-trace-context"
+)
+_DIRECTIVE: Final = re.compile(rb'([^\s,=]+)(?:\s*=\s*("(?:[^"\\]|\\.)*"?|[^\s,]*))?')
+_FOR_ORIGIN: Final = (
+    b"range",
+    b"if-match",
+    b"if-unmodified-since",
+    b"transfer-encoding",
+)
+_NEVER_STORED: Final = frozenset({b"private", b"no-store", b"no-cache"})
+_NEVER_STALE: Final = frozenset({b"must-revalidate", b"proxy-revalidate", b"s-maxage"})
+_HOP_BY_HOP: Final = re.compile(
+    rb"connection|keep-alive|te|transfer-encoding|upgrade|proxy-(auth.*|connection)"
+)
+_BODY_HEADERS: Final = frozenset(
+    {b"content-length", b"content-type", b"content-encoding"}
+)
+
+
+class Page(NamedTuple):
+    """A stored response with status 200.
+
+    Attributes:
+        headers: without `Age` and hop-by-hop headers.
+        body: the complete body.
+        created: the Unix time at which its age was zero.
+        lifetime: the age in seconds at which it becomes stale.
+        must_revalidate: whether it may never be served stale.
+        reads_session: whether the endpoint read the session to render it.
+    """
+
+    headers: Headers
+    body: bytes
+    created: float
+    lifetime: float
+    must_revalidate: bool
+    reads_session: bool = False
+
+
+@lru_cache(maxsize=256)
+def is_incidental(name: bytes) -> bool:
+    """Whether a request header describes the transport, the browser or a trace."""
+    return _INCIDENTAL.fullmatch(name) is not None
+
+
+@lru_cache(maxsize=256)
+def _is_credential(name: bytes) -> bool:
+    return not is_incidental(name) and _CREDENTIAL.search(name) is not None
+
+
+@final
+class Request:
+    """The parts of a request that select a response, read before routing.
+
+    Args:
+        scope: the ASGI scope.
+        ignored: names of further headers that do not affect responses.
+    """
+
+    def __init__(self, scope: Scope, ignored: Collection[bytes]) -> None:
+        self._ignored = ignored
+        self._headers: dict[bytes, list[bytes]] = {}
+        for name, value in scope["headers"]:
+            self._headers.setdefault(name.lower(), []).append(value)
+        self._directives = _parse_directives(self._get(b"cache-control"))
+        self._raw_path = scope.get("raw_path")
+        self._state_names = sorted(map(str, scope.get("state") or ()))
+        self.url_digest: Final = _digest(
+            scope.get("scheme", "http"),
+            self._get(b"host").lower() or scope.get("server"),
+            scope.get("root_path", ""),
+            scope["path"],
+            scope.get("query_string", b""),
+        )
+        self.has_credentials: Final = _is_identified(scope) or any(
+            _is_credential(name) and name not in ignored for name in self._headers
+        )
+
+    def _get(self, name: bytes) -> bytes:
+        return b",".join(self._headers.get(name, ()))
+
+    def needs_origin(self) -> bool:
+        """Whether only the application may answer (4.3.2, 5.2.1)."""
+        return (
+            any(name in self._headers for name in _FOR_ORIGIN)
+            or self._get(b"content-length") not in {b"", b"0"}
+            or b"no-store" in self._directives
+            or b"no-cache" in self._directives
+        )
+
+    def is_always_keyed(self, name: bytes) -> bool:
+        """Whether a header is part of the key even if `Vary` does not list it.
+
+        Unknown headers are: any of them could select a tenant or identify a caller.
+        """
+        return not (
+            name in self._ignored or is_incidental(name) or _is_credential(name)
+        )
+
+    def digest_variant(self, vary: Collection[bytes], user: bytes) -> bytes:
+        """Return what tells this request from others for the same URL (4.1)."""
+        headers = sorted(
+            item
+            for item in self._headers.items()
+            if item[0] in vary or self.is_always_keyed(item[0])
+        )
+        return _digest(headers, sorted(vary), user, self._raw_path, self._state_names)
+
+    def accepts(self, page: Page, now: float) -> bool:
+        """Whether a stored page is fresh enough for this request (4.2.4, 5.2.1)."""
+        age, asked = now - page.created, self._directives
+        if b"max-age" in asked and age >= _parse_seconds(asked[b"max-age"]):
+            return False
+        if page.must_revalidate or b"min-fresh" in asked or b"max-age" in asked:
+            return age + _parse_seconds(asked.get(b"min-fresh", b"")) < page.lifetime
+        return True
+
+    def has_current_copy(self, page: Page) -> bool:
+        """Whether the client's validators match the page (4.3.2)."""
+        if b"if-none-match" in self._headers:
+            tags = re.findall(rb'"[^"]*"|[^\s,"]+', self._get(b"if-none-match"))
+            etag = _join_values(page.headers, b"etag").removeprefix(b"W/")
+            return b"*" in tags or etag in tags
+        since = _parse_date(self._get(b"if-modified-since"))
+        if since is None:
+            return False
+        modified = _parse_date(_join_values(page.headers, b"last-modified"))
+        return modified is not None and modified <= since
+
+
+def _is_identified(scope: Scope) -> bool:
+    """Whether the server or a middleware has identified the caller."""
+    user = scope.get("user")
+    tls = (scope.get("extensions") or {}).get("tls") or {}
+    return bool(
+        (user is not None and getattr(user, "is_authenticated", True))
+        or scope.get("session")
+        or tls.get("client_cert_chain")
+    )
+
+
+def _digest(*parts: object) -> bytes:
+    # Clients choose the input, so the hash has to resist collisions.
+    return sha256(ascii(parts).encode()).digest()
+
+
+def normalize_headers(headers: Iterable[Iterable[bytes]]) -> Headers:
+    """Return ASGI headers as tuples with lower-case names."""
+    return tuple((bytes(name).lower(), bytes(value)) for name, value in headers)
+
+
+def _join_values(headers: Headers, name: bytes) -> bytes:
+    return b",".join(value for key, value in headers if key == name)
+
+
+def list_values(headers: Headers, name: bytes) -> set[bytes]:
+    """Return the members of a comma-separated header, in lower case."""
+    return set(_join_values(headers, name).lower().replace(b",", b" ").split())
+
+
+def _parse_directives(value: bytes) -> dict[bytes, bytes]:
+    """Parse `Cache-Control`. The first of repeated directives counts (4.2.1)."""
+    found = reversed(_DIRECTIVE.findall(value.lower()))
+    return {name: argument.strip(b'"') for name, argument in found}
+
+
+def _parse_seconds(value: bytes) -> float:
+    return min(float(value), _MAX_SECONDS) if value.isdigit() else 0.0
+
+
+def _parse_date(value: bytes) -> float | None:
+    try:
+        parsed = parsedate_tz(value.decode("latin-1"))
+        return None if parsed is None else float(mktime_tz(parsed))
+    except (ValueError, OverflowError):
+        return None
+
+
+def compute_lifetime(headers: Headers, ttl: float | None, now: float) -> float:
+    """Return a response's freshness lifetime, or 0 if it must not be stored (3, 4.2.1).
+
+    Args:
+        headers: those of the response.
+        ttl: the TTL from `cached`, which the response's own headers can only shorten.
+        now: the Unix time.
+    """
+    directives = _parse_directives(_join_values(headers, b"cache-control"))
+    if (
+        not _NEVER_STORED.isdisjoint(directives)
+        or _join_values(headers, b"set-cookie")
+        or b"*" in list_values(headers, b"vary")
+        or _join_values(headers, b"content-type").startswith(b"text/event-stream")
+    ):
+        return 0.0
+    for name in (b"s-maxage", b"max-age"):
+        if name in directives:
+            seconds = _parse_seconds(directives[name])
+            return seconds if ttl is None else min(ttl, seconds)
+    if ttl and (expires := _join_values(headers, b"expires")):
+        sent = _parse_date(_join_values(headers, b"date")) or now
+        return max(0.0, min(ttl, (_parse_date(expires) or 0.0) - sent))
+    return ttl or 0.0
+
+
+def build_page(
+    headers: Headers, body: bytes, lifetime: float, requested: float, now: float
+) -> Page:
+    """Return the stored form of a response to a request made at *requested*."""
+    # An age from upstream grew while the response was in transit (4.2.3).
+    age = _join_values(headers, b"age").partition(b",")[0].strip()
+    created = requested - _parse_seconds(age) if age else now
+    created = min(created, _parse_date(_join_values(headers, b"date")) or created)
+    dropped = list_values(headers, b"connection") | {b"age"}
+    kept = tuple(
+        (name, value)
+        for name, value in headers
+        if name not in dropped and not _HOP_BY_HOP.fullmatch(name)
+    )
+    if not _join_values(kept, b"etag"):
+        kept += ((b"etag", f'"{xxh3_128_hexdigest(body)}"'.encode()),)
+    directives = _parse_directives(_join_values(headers, b"cache-control"))
+    return Page(kept, body, created, lifetime, not _NEVER_STALE.isdisjoint(directives))
+
+
+def build_reply(page: Page, request: Request, now: float) -> tuple[Message, Message]:
+    """Return the ASGI messages that answer *request* with *page*, or with a 304."""
+    status, body = HTTPStatus.OK, page.body
+    headers = [*page.headers, (b"age", b"%d" % max(0, now - page.created))]
+    if request.has_current_copy(page):
+        status, body = HTTPStatus.NOT_MODIFIED, b""
+        headers = [pair for pair in headers if pair[0] not in _BODY_HEADERS]
+    return (
+        {"type": "http.response.start", "status": status.value, "headers": headers},
+        {"type": "http.response.body", "body": body},
+    )
