@@ -10,7 +10,7 @@ import os
 from functools import partial
 from typing import Final
 
-__all__ = ["describe_callable", "hash_key", "redact_key", "show_keys"]
+__all__ = ["are_keys_shown", "describe_callable", "redact_key", "show_keys"]
 
 _MAX_SHOWN_CHARS: Final = 200
 _DIGEST_BYTES: Final = 8
@@ -29,7 +29,12 @@ def show_keys(enabled: bool = True) -> None:  # noqa: FBT001, FBT002 - a switch
     _keys_shown = enabled
 
 
-def hash_key(key: object) -> str:
+def are_keys_shown() -> bool:
+    """Whether `show_keys` is in effect."""
+    return _keys_shown
+
+
+def _hash_key(key: object) -> str:
     """Return a keyed hash of *key*, which is stable for the life of this process."""
     from hashlib import blake2b  # noqa: PLC0415 - slow to import, and rarely needed
 
@@ -39,7 +44,7 @@ def hash_key(key: object) -> str:
 
 def redact_key(key: object) -> str:
     """Return `#` and the hash of a key or tag, or its repr after `show_keys()`."""
-    return _format_key(key)[:_MAX_SHOWN_CHARS] if _keys_shown else f"#{hash_key(key)}"
+    return _format_key(key)[:_MAX_SHOWN_CHARS] if _keys_shown else f"#{_hash_key(key)}"
 
 
 def describe_callable(function: object) -> str:

@@ -31,8 +31,7 @@ TO_OTHERS: Final = """\
 The dashboard answers this machine alone, as it has no login.
 
 From elsewhere, forward the port: ssh -L 7950:localhost:7950 HOST
-Or say that others may see it: `meshcache dashboard --insecure --bind ...`, and
-`Dashboard(public=True)` where it is mounted behind a login of your own.
+Or say that others may see it: `meshcache dashboard --insecure --bind ...`.
 """
 
 
@@ -108,24 +107,27 @@ class Pages:
             client: the address that it comes from; None if that is not known.
         """
         if not self._public and not is_local(client, headers):
-            return self._text(HTTPStatus.FORBIDDEN, TO_OTHERS)
+            return self.answer_text(HTTPStatus.FORBIDDEN, TO_OTHERS)
         if method not in _READING:
-            return self._text(HTTPStatus.METHOD_NOT_ALLOWED, "It only looks.\n")
+            return self.answer_text(HTTPStatus.METHOD_NOT_ALLOWED, "It only looks.\n")
         if path in {"", "/"}:
             return self._answer(HTTPStatus.OK, "text/html", self._page)
         if path != "/data":
-            return self._text(HTTPStatus.NOT_FOUND, "There is one page: /\n")
+            return self.answer_text(HTTPStatus.NOT_FOUND, "There is one page: /\n")
         asked = parse_qs(query)
         try:
             after = float(asked.get("after", ["0"])[0])
         except ValueError:
-            return self._text(HTTPStatus.BAD_REQUEST, "after= is a time in seconds.\n")
+            return self.answer_text(
+                HTTPStatus.BAD_REQUEST, "after= is a time in seconds.\n"
+            )
         epoch = asked.get("table", [""])[0]
         shown = self._watch.look(after, epoch, names=self._names)
         body = json.dumps(shown, separators=(",", ":")).encode()
         return self._answer(HTTPStatus.OK, "application/json", body)
 
-    def _text(self, status: HTTPStatus, text: str) -> Answer:
+    def answer_text(self, status: HTTPStatus, text: str) -> Answer:
+        """Return a plain-text response with the dashboard's security headers."""
         return self._answer(status, "text/plain", text.encode())
 
     def _answer(self, status: HTTPStatus, kind: str, body: bytes) -> Answer:

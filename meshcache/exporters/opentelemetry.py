@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
-from typing import final
+from typing import Any, final
 
 from opentelemetry.metrics import (
     CallbackOptions,
@@ -24,6 +24,7 @@ from opentelemetry.propagate import extract, inject
 from opentelemetry.trace import (
     Span,
     SpanKind,
+    StatusCode,
     Tracer,
     TracerProvider,
     get_tracer_provider,
@@ -31,6 +32,7 @@ from opentelemetry.trace import (
 
 from meshcache.counters import Metric
 from meshcache.nodes import Node, node
+from meshcache.redaction import are_keys_shown
 from meshcache.runtime.metrics import READS, SECTIONS
 from meshcache.runtime.tracing import title, trace_with
 
@@ -116,9 +118,25 @@ class _Spans:
         self._tracer = tracer
 
     @contextmanager
+    def _start_span(self, name: str, **options: Any) -> Iterator[Span]:
+        """Record only the type of an exception, whose text often quotes the key."""
+        shown = are_keys_shown()
+        with self._tracer.start_as_current_span(
+            name, record_exception=shown, set_status_on_exception=shown, **options
+        ) as span:
+            try:
+                yield span
+            except Exception as error:
+                if not shown:
+                    kind = type(error).__qualname__
+                    span.add_event("exception", {"exception.type": kind})
+                    span.set_status(StatusCode.ERROR, kind)
+                raise
+
+    @contextmanager
     def read(self, region: str) -> Iterator[_Waiting]:
         name = title(region)
-        with self._tracer.start_as_current_span(
+        with self._start_span(
             f"get {name}", attributes={"meshcache.cache": name}
         ) as span:
             yield _Waiting(span)
@@ -127,9 +145,9 @@ class _Spans:
         self, region: str, headers: Mapping[str, str]
     ) -> AbstractContextManager[Span]:
         name = title(region)
-        return self._tracer.start_as_current_span(
+        return self._start_span(
             f"load {name}",
-            extract(headers),
-            SpanKind.SERVER,
+            context=extract(headers),
+            kind=SpanKind.SERVER,
             attributes={"meshcache.cache": name},
         )

@@ -19,6 +19,7 @@ from sentry_sdk.traces import Span
 
 from meshcache.cache import Cache
 from meshcache.model import MISSING
+from meshcache.redaction import are_keys_shown, redact_key
 from meshcache.runtime.tracing import title, trace_with
 
 __all__ = ["trace"]
@@ -36,6 +37,8 @@ def trace() -> None:
     It has `cache.key` and `cache.hit`, so that Sentry knows the miss rate. A memoized
     function makes a span when a call waits for a load, and none when memory answers:
     that would take many times as long as the answer.
+
+    Keys are sent as a keyed hash, unless `meshcache.show_keys()` was called.
     """
     trace_with(_Spans())
     for name, around in _AROUND.items():
@@ -54,7 +57,8 @@ def _reading(cache: Cache, *keys: object) -> Iterator[Callable[[bool], None]]:
     if outer is None or not outer.sampled or _is_of_sentry(outer):
         yield lambda _found: None
         return
-    written = [f"{cache.name}:{key}" for key in keys]
+    show = str if are_keys_shown() else redact_key
+    written = [f"{cache.name}:{show(key)}" for key in keys]
     attributes = _READ | {"cache.key": written}
     with sentry_sdk.start_span(name=", ".join(written), attributes=attributes) as span:
         yield lambda found: span.set_attribute("cache.hit", found)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
+from base64 import b64encode
 from pathlib import Path
 
 import pytest
 
+from meshcache import ConfigError
 from meshcache.dashboard.asgi import Dashboard
 from meshcache.dashboard.pages import Pages, is_local
 from meshcache.dashboard.watch import Watch
@@ -73,7 +75,8 @@ def test_the_page_may_load_nothing_but_itself_and_its_data(pages):
     assert len(answer.body) < 40_000
 
 
-def test_it_can_be_mounted_anywhere(runner):
+def ask_mounted(runner, dashboard, authorization=b"", path="/cache/"):
+    """Send a request as a proxy on this machine forwards it."""
     sent = []
 
     async def send(message):
@@ -83,15 +86,63 @@ def test_it_can_be_mounted_anywhere(runner):
         "type": "http",
         "method": "GET",
         "root_path": "/cache",
-        "path": "/cache/",
-        "query_string": b"",
-        "headers": [(b"host", b"localhost")],
+        "path": path,
+        "query_string": b"after=soon",
+        "headers": [(b"host", b"localhost"), (b"Authorization", authorization)],
         "client": ("127.0.0.1", 1234),
     }
-    runner.run(Dashboard()(scope, None, send))
+    runner.run(dashboard(scope, None, send))
+    return sent[0] | sent[1]
 
-    assert 200 == sent[0]["status"]
-    assert sent[1]["body"].startswith(b"<!doctype html>")
+
+def test_it_can_be_mounted_anywhere(runner):
+    dashboard = Dashboard(public=True)
+
+    assert ask_mounted(runner, dashboard)["body"].startswith(b"<!doctype html>")
+    # Litestar strips the mount point and appends a slash.
+    assert b"after=" in ask_mounted(runner, dashboard, path="/data/")["body"]
+
+
+def test_a_mounted_dashboard_does_not_trust_loopback(runner):
+    answer = ask_mounted(runner, Dashboard())
+
+    assert 403 == answer["status"]
+    assert b"token=" in answer["body"]
+
+
+@pytest.mark.parametrize(
+    ("authorization", "status"),
+    [
+        (b"Bearer s3:cret", 200),
+        (b"basic " + b64encode(b"anyone:s3:cret"), 200),
+        (b"Basic " + b64encode(b"s3:cret"), 401),
+        (b"Bearer s3", 401),
+        (b"Basic \xff=a", 401),
+        (b"", 401),
+    ],
+)
+def test_a_token_is_a_bearer_token_or_a_password(runner, authorization, status):
+    answer = ask_mounted(runner, Dashboard(token="s3:cret"), authorization)
+
+    assert status == answer["status"]
+    assert (status == 401) == (b"www-authenticate" in dict(answer["headers"]))
+
+
+@pytest.mark.parametrize(("allowed", "status"), [(True, 200), (False, 403)])
+def test_a_callback_authorizes_requests(runner, allowed, status):
+    async def authorize(scope):
+        return allowed
+
+    for callback in (authorize, lambda scope: allowed):
+        assert status == ask_mounted(runner, Dashboard(authorize=callback))["status"]
+
+
+@pytest.mark.parametrize(
+    "options", [{"token": ""}, {"token": "t", "public": True}, {"authorize": True}]
+)
+def test_unclear_access_options_are_refused(options):
+    with pytest.raises(ConfigError):
+        Dashboard(**options)
 
 
 # --- colours ---------------------------------------------------------------------

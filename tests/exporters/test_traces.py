@@ -9,6 +9,7 @@ import pytest
 from meshcache.cache import Cache
 from meshcache.engine.ops import GetTables
 from meshcache.hashing import key_hash
+from meshcache.redaction import redact_key, show_keys
 from meshcache.runtime.tracing import trace_with
 
 trace_sdk = pytest.importorskip("opentelemetry.sdk.trace")
@@ -87,6 +88,15 @@ def test_what_memory_answers_makes_no_span(remote, spans):
     assert before == len(spans())
 
 
+def test_a_span_leaves_out_an_error_text_that_quotes_the_key(solo, spans, name):
+    with pytest.raises(KeyError):
+        solo.cache(name).get_or_load("session-77", lambda: {}["session-77"])
+
+    (span,) = spans()
+    assert "KeyError" in span.to_json()
+    assert "session-77" not in span.to_json()
+
+
 def test_a_load_that_fails_is_an_error_of_its_span(solo, spans, name):
     cache = solo.cache(name)
     with pytest.raises(ZeroDivisionError):
@@ -156,12 +166,12 @@ def test_sentry_sees_each_read_with_its_key_and_whether_it_was_a_hit(solo, told,
 
     assert "a page" == page["name"]
     assert [
-        ("cache.get", [f"{name}:k"], False),
-        ("cache.get", [f"{name}:k"], True),
-        ("cache.get", [f"{name}:k", f"{name}:l"], True),
-        ("cache.get", [f"{name}:m"], False),
-        ("cache.get", [f"{name}:m"], True),
-        ("cache.get", [f"{name}:m"], True),
+        ("cache.get", [f"{name}:{redact_key('k')}"], False),
+        ("cache.get", [f"{name}:{redact_key('k')}"], True),
+        ("cache.get", [f"{name}:{redact_key('k')}", f"{name}:{redact_key('l')}"], True),
+        ("cache.get", [f"{name}:{redact_key('m')}"], False),
+        ("cache.get", [f"{name}:{redact_key('m')}"], True),
+        ("cache.get", [f"{name}:{redact_key('m')}"], True),
     ] == [facts(span) for span in reads]
 
 
@@ -184,6 +194,16 @@ def test_a_read_that_sentry_sees_through_django_is_told_once(solo, told, name):
         solo.cache(name).get("k")
 
     assert 1 == len(told())
+
+
+@pytest.mark.parametrize("shown", [False, True])
+def test_sentry_gets_keys_only_on_request(solo, told, name, shown, request):
+    request.addfinalizer(lambda: show_keys(enabled=False))
+    show_keys(shown)
+    with sentry_sdk.start_span(name="a page"):
+        solo.cache(name).get("session-77")
+
+    assert shown == ("session-77" in repr(told()))
 
 
 def test_outside_of_a_transaction_sentry_is_told_nothing(solo, told, name):

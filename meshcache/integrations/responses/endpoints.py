@@ -1,4 +1,4 @@
-"""The `cached` decorator: decides, when an endpoint is called, whether it has to run."""
+"""The `cached` decorator, which decides whether an endpoint has to run."""
 
 from __future__ import annotations
 

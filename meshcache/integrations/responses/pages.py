@@ -22,7 +22,7 @@ from meshcache.clock import monotonic, time_ns
 from meshcache.errors import MeshCacheError
 from meshcache.integrations.responses.rules import Page
 from meshcache.operations.ttl import MAX_TTL
-from meshcache.store.layout import Part
+from meshcache.store.layout import Shared as Part
 from meshcache.store.shared import Shared
 
 __all__ = ["Index", "PageStore", "RenderFailed", "Snapshot"]
@@ -110,8 +110,7 @@ class PageStore:
         """Invalidate all variants of a URL, including those being rendered."""
         marker = tuple(Index(os.urandom(16), follows_write=True))
         try:
-            if not await self._records.aset(url, marker, _WRITE_MARKER_TTL):
-                await self._records.adelete(url)
+            await self._records.aset(url, marker, _WRITE_MARKER_TTL)
         except MeshCacheError as error:
             _log.warning("a cached page could not be invalidated: %s", error)
 

@@ -1,0 +1,301 @@
+"""The response cache among the routers, threads and dependencies of frameworks."""
+
+import asyncio
+import threading
+from contextlib import asynccontextmanager
+from typing import Annotated
+
+import pytest
+
+import meshcache
+from meshcache.testing import isolated, time_travel
+
+pytest.importorskip("fastapi")
+pytest.importorskip("httpx")
+pytest.importorskip("litestar")
+
+import httpx
+import litestar
+from fastapi import APIRouter, Depends, FastAPI, Header, Request, Response
+from litestar.exceptions import PermissionDeniedException
+from starlette.applications import Starlette
+from starlette.endpoints import HTTPEndpoint
+from starlette.middleware import Middleware
+from starlette.middleware.base import BaseHTTPMiddleware
+from starlette.routing import Mount, Route
+
+from meshcache.integrations.asgi import ResponseCache, cached
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def _node():
+    with isolated():
+        yield
+
+
+@pytest.fixture
+def app():
+    return FastAPI(middleware=[Middleware(ResponseCache)])
+
+
+async def ask(app, path="/", **headers):
+    transport = httpx.ASGITransport(app, raise_app_exceptions=False)
+    async with httpx.AsyncClient(transport=transport, base_url="http://x") as client:
+        return await client.get(path, headers=headers)
+
+
+@pytest.fixture
+def get(runner):
+    return lambda *args, **headers: runner.run(ask(*args, **headers))
+
+
+@pytest.mark.parametrize(
+    ("options", "rendered"),
+    [({}, "abab"), ({"public": True}, "a"), ({"key": lambda user: user}, "ab")],
+)
+def test_a_guarded_route_must_opt_in(app, get, options, rendered):
+    calls, commits, router = [], [], APIRouter()
+
+    async def identify(authorization: Annotated[str, Header()]):
+        yield authorization
+        commits.append(authorization)
+
+    @router.get("/")
+    @cached(60, **options)
+    async def page(user: Annotated[str, Depends(identify)]):
+        calls.append(user)
+
+    app.include_router(router)
+    answers = [get(app, authorization=user) for user in "abab"]
+    get(app, authorization="a", range="bytes=0-")
+
+    assert (f"{rendered}a", "ababa") == ("".join(calls), "".join(commits))
+    assert 422 == get(app).status_code
+    if options:
+        assert "private, no-cache" == answers[-1].headers["cache-control"]
+
+
+def test_a_route_that_is_not_cached_says_why_once(app, get, caplog):
+    def guard(request: Request): ...
+
+    app.get("/", dependencies=[Depends(guard)])(cached(60)(lambda: 1))
+    get(app)
+    get(app)
+
+    assert 1 == caplog.text.count("pass public=True")
+
+
+def test_an_invalidation_after_a_dependency_has_read_wins(app, get):
+    prices = [1]
+
+    async def read_price():
+        price = prices[-1]
+        if price == 1:
+            prices.append(2)
+            await meshcache.Cache("responses").ainvalidate_tags("price")
+        return price
+
+    @app.get("/")
+    @cached(60)
+    async def page(price: Annotated[int, Depends(read_price)]):
+        meshcache.tag("price")
+        return price
+
+    assert [1, 2] == [get(app).json(), get(app).json()]
+    prices.append(3)
+    assert 2 == get(app).json()
+
+
+def test_more_waiters_than_worker_threads_share_one_rendering(app, runner):
+    calls, arrived, full = [], [], threading.Event()
+
+    def arrive():
+        arrived.append(1)
+        if len(arrived) == 100:
+            full.set()
+
+    @app.get("/", dependencies=[Depends(arrive)])
+    @cached(60)
+    def page() -> int:
+        calls.append(full.wait(20))
+        return 7
+
+    async def rush():
+        return await asyncio.gather(*(ask(app) for _ in range(100)))
+
+    assert {7} == {answer.json() for answer in runner.run(rush())}
+    assert [True] == calls
+
+
+def test_a_cancelled_request_does_not_fail_its_waiters(app, runner):
+    began = asyncio.Event()
+
+    @app.get("/")
+    @cached(60)
+    async def page():
+        if not began.is_set():
+            began.set()
+            await asyncio.Event().wait()
+        return 7
+
+    async def visit():
+        first = asyncio.create_task(ask(app))
+        await began.wait()
+        second = asyncio.create_task(ask(app))
+        await asyncio.wait([second], timeout=0.05)
+        first.cancel()
+        return await second
+
+    assert 7 == runner.run(visit()).json()
+
+
+def test_lifespan_state_is_not_a_guard(get, runner):
+    calls, state, events = [], {}, asyncio.Queue()
+
+    @asynccontextmanager
+    async def lifespan(app):
+        yield {"pool": object()}
+
+    app = FastAPI(lifespan=lifespan, middleware=[Middleware(ResponseCache)])
+
+    @app.get("/")
+    @cached(60)
+    async def page(request: Request):
+        calls.append(request.state.pool)
+
+    async def server(scope, receive, send):
+        await app(scope | {"state": dict(state)}, receive, send)
+
+    events.put_nowait({"type": "lifespan.startup"})
+    runner.run(app({"type": "lifespan", "state": state}, events.get, events.put))
+
+    assert [200, 200] == [get(server).status_code for _ in range(2)]
+    assert 1 == len(calls)
+
+
+@pytest.mark.parametrize("wrapped", [False, True])
+@pytest.mark.parametrize(
+    ("path", "renderings"), [("/a", 1), ("/view", 1), ("/b/", 1), ("/c", 2), ("/d/", 2)]
+)
+def test_starlette_routes(get, wrapped, path, renderings):
+    calls = []
+
+    async def page(*args):
+        calls.append(1)
+        return Response("tea")
+
+    class View(HTTPEndpoint):
+        get = cached(60)(page)
+
+    guard = [Middleware(BaseHTTPMiddleware, dispatch=lambda request, go: go(request))]
+    routes = [
+        Route("/a", cached(60)(page)),
+        Route("/view", View),
+        Mount("/b", Starlette(routes=[Route("/", cached(60)(page))])),
+        Route("/c", cached(60)(page), middleware=guard),
+        Mount("/d", routes=[Route("/", cached(60)(page))], middleware=guard),
+    ]
+    app = Starlette(routes=routes, middleware=[Middleware(ResponseCache), *guard])
+    if wrapped:
+        app = ResponseCache(Starlette(routes=routes))
+
+    assert ["tea", "tea"] == [get(app, path).text for _ in range(2)]
+    assert renderings == len(calls)
+
+
+@pytest.mark.parametrize("wrapped", [False, True])
+def test_litestar_routes(get, wrapped):
+    calls, closed = [], []
+
+    def guard(connection, handler):
+        if closed:
+            raise PermissionDeniedException
+
+    async def page() -> str:
+        calls.append("async")
+        return "tea"
+
+    def threaded() -> str:
+        calls.append("thread")
+        return "tea"
+
+    control = {"Cache-Control": "max-age=60"}
+    handlers = [
+        litestar.get("/a", sync_to_thread=True)(cached(60)(threaded)),
+        litestar.get("/b", guards=[guard])(cached(60, public=True)(page)),
+        litestar.get("/c", guards=[guard], response_headers=control)(page),
+    ]
+    middleware = [] if wrapped else [ResponseCache]
+    app = litestar.Litestar(handlers, middleware=middleware, logging_config=None)
+    app = ResponseCache(app) if wrapped else app
+
+    assert {"tea"} == {get(app, f"/{path}").text for path in "aabbcc"}
+    assert ["thread", "async", "async", "async"] == calls
+    closed.append(True)
+    assert [200, 403, 403] == [get(app, f"/{path}").status_code for path in "abc"]
+
+
+@pytest.fixture
+def expired(get):
+    """Return an application whose page has expired, and is now rendered by *then*."""
+
+    def build(then, control="", **options):
+        app, calls = FastAPI(middleware=[Middleware(ResponseCache, **options)]), []
+
+        @app.get("/")
+        @cached(100)
+        async def page():
+            calls.append(1)
+            if len(calls) > 1:
+                return await then()
+            return Response(
+                "old", headers={"Cache-Control": control} if control else {}
+            )
+
+        get(app)
+        time.advance(101)
+        return app
+
+    with time_travel() as time:
+        yield build
+
+
+@pytest.mark.parametrize("status", [200, 404])
+def test_a_stale_page_is_replaced_in_the_background(expired, get, until, status):
+    app = expired(lambda: asyncio.sleep(0, Response("new", status)), stale=600)
+
+    assert "old" == get(app).text
+    until(lambda: get(app).text == "new")
+    assert status == get(app).status_code
+
+
+@pytest.mark.parametrize(
+    "then", [lambda: 1 / 0, lambda: asyncio.sleep(0, Response("", 500))]
+)
+@pytest.mark.parametrize(("control", "status"), [("", 200), ("must-revalidate", 500)])
+def test_a_stale_page_replaces_an_error_if_allowed(expired, get, then, control, status):
+    assert status == get(expired(then, control, stale_if_error=600)).status_code
+
+
+def test_a_stale_page_is_sent_after_the_soft_timeout(expired, get, until):
+    answered, finished = asyncio.Event(), []
+
+    async def render():
+        await answered.wait()
+        finished.append(1)
+        return Response("new")
+
+    app = expired(render, stale_if_error=600, soft_timeout=0.01)
+
+    async def server(scope, receive, send):
+        async def watch(message):
+            await send(message)
+            answered.set()
+
+        await app(scope, receive, watch)
+
+    assert "old" == get(server).text
+    until(lambda: get(app).text == "new")
+    assert [1] == finished
