@@ -43,6 +43,7 @@ from meshcache.operations.around import around_loads
 from meshcache.operations.bypass import bypass
 from meshcache.operations.entry import CacheEntry
 from meshcache.operations.lock import Lock
+from meshcache.redaction import show_keys
 from meshcache.runtime.chain import tag
 from meshcache.runtime.default import stop
 
@@ -92,6 +93,7 @@ __all__ = [
     "memoize_many",
     "node",
     "register",
+    "show_keys",
     "start",
     "stop",
     "tag",

@@ -58,6 +58,7 @@ PUBLIC = [
     "memoize_many",
     "node",
     "register",
+    "show_keys",
     "start",
     "stop",
     "tag",

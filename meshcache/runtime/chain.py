@@ -29,12 +29,14 @@ __all__ = [
     "must_skip_store",
     "skip_store",
     "skip_store_if",
+    "skip_store_unless",
     "tag",
     "told",
 ]
 
 MAX_DEPTH: Final = 1000
 """How deep loaders may nest. Plain functions hit Python's own limit at about 150."""
+_MAX_CONDITIONS: Final = 16
 
 _chain: ContextVar[loading | None] = ContextVar("meshcache_chain", default=None)
 _skip_conditions: Final[list[Callable[[], bool]]] = []
@@ -107,6 +109,17 @@ def skip_store_if(condition: Callable[[], bool]) -> None:
         _skip_conditions.append(condition)
 
 
+def skip_store_unless(condition: Callable[[], bool]) -> None:
+    """Keep this load private unless *condition* holds when it ends."""
+    scope = _chain.get()
+    if scope is not None and scope.open and condition not in scope.conditions:
+        unmet = (holds for holds in scope.conditions if not holds())
+        scope.conditions = (*unmet, condition)
+        if len(scope.conditions) > _MAX_CONDITIONS:
+            scope.conditions = ()
+            skip_store()
+
+
 def must_skip_store() -> bool:
     """Whether a condition registered with `skip_store_if` holds for the caller."""
     return bool(_skip_conditions) and any(holds() for holds in _skip_conditions)
@@ -130,6 +143,7 @@ class loading:  # noqa: N801 - used like a `contextlib` manager, but cheaper
 
     __slots__ = (
         "cache",
+        "conditions",
         "hashes",
         "key",
         "open",
@@ -154,6 +168,7 @@ class loading:  # noqa: N801 - used like a `contextlib` manager, but cheaper
         self.key = key
         self.tag_hashes = set(declared)
         self.private = False
+        self.conditions: tuple[Callable[[], bool], ...] = ()
         self.open = True
         self.outer: loading | None = None
 
@@ -166,7 +181,7 @@ class loading:  # noqa: N801 - used like a `contextlib` manager, but cheaper
 
     def __exit__(self, *_: object) -> None:
         try:
-            if must_skip_store():
+            if must_skip_store() or (self.conditions and self.has_unmet_condition()):
                 skip_store()
         finally:
             self.open = False
@@ -179,6 +194,10 @@ class loading:  # noqa: N801 - used like a `contextlib` manager, but cheaper
     def has_too_many_tags(self) -> bool:
         """Whether the result has more tags than one entry can have."""
         return len(self.tag_hashes) > MAX_TAGS
+
+    def has_unmet_condition(self) -> bool:
+        """Whether a condition given to `skip_store_unless` does not hold."""
+        return not all(holds() for holds in self.conditions)
 
     def stored_tags(self) -> tuple[int, ...]:
         """Return the tags to store with the result.

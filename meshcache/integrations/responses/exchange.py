@@ -245,6 +245,7 @@ class Exchange:
         if (
             self._page is None
             or self._load.private
+            or self._load.has_unmet_condition()
             or self._snapshot.record != record
             or self._site.pages.is_invalidated(self._snapshot, tags)
         ):
