@@ -378,7 +378,7 @@ class Simulator:
             data_address=me.data_address,
             host=host,
             label=label,
-            me=me,
+            me=me if swim is None else me._replace(node_id=swim.me.node_id),
             machine=machine,
             swim=swim,
             clock=self.clock_of(host, rng),
@@ -432,7 +432,9 @@ class Simulator:
             return
         seat = self.seats[int(event.owner)]
         now = self._local(seat)
-        if isinstance(event, Arrival):
+        if isinstance(event, Arrival) and isinstance(event.message, bytes):
+            effects: Sequence[Any] = [event]  # Direct requests bypass the machine.
+        elif isinstance(event, Arrival):
             effects = seat.machine.receive(event.message, event.route, now)
         elif isinstance(event, Lost):
             effects = seat.machine.connection_lost(event.address, now)

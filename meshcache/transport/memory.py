@@ -70,10 +70,13 @@ class Conditions:
 
 
 class Arrival(NamedTuple):
-    """A message has come to *owner*; answers go along *route*."""
+    """A message has come to *owner*; answers go along *route*.
+
+    It is bytes if it was sent by `MemoryNetwork.send_direct`.
+    """
 
     owner: str
-    message: Message
+    message: Message | bytes
     route: Route
 
 
@@ -91,6 +94,8 @@ class Made(NamedTuple):
     address: str
 
 
+_DIRECT_LINE: Final = "direct:"
+
 Event: TypeAlias = Arrival | Lost | Made
 
 
@@ -105,6 +110,7 @@ class _Frame(NamedTuple):
     to: Way
     sender: Way
     data: bytes
+    direct: bool
 
 
 class _Reset(NamedTuple):
@@ -287,6 +293,13 @@ class MemoryNetwork:
         frame = self._encode(owner, message)
         self._post(_Outgoing(owner, "", cast("Way", route), frame), now)
 
+    def send_direct(self, owner: str, target: str, frame: bytes, now: float) -> None:
+        """Send a frame of `codec.requests` to a process, on a separate connection."""
+        if target in self._codecs:
+            self._carry(owner, target, _DIRECT_LINE + target, frame, now)
+        else:
+            self.lost += 1
+
     # --- arriving ---------------------------------------------------------------
 
     def deadline(self) -> float | None:
@@ -320,6 +333,8 @@ class MemoryNetwork:
     ) -> Arrival | None:
         self._transcript.update(flying.data)
         self._transcript.update(f"{now!r} {owner}".encode())
+        if flying.direct:
+            return Arrival(owner, flying.data, flying.sender)
         try:
             return Arrival(owner, codec.decode(flying.data), flying.sender)
         except RemoteProtocolError as error:
@@ -368,7 +383,10 @@ class MemoryNetwork:
     ) -> None:
         pair = (source, target)
         frame = _Frame(
-            Way(target, self._lives[target]), Way(source, self._lives[source]), data
+            Way(target, self._lives[target]),
+            Way(source, self._lives[source]),
+            data,
+            line.startswith(_DIRECT_LINE),
         )
         if self._cut and pair in self._cut:
             self._stop(pair, frame)

@@ -86,8 +86,8 @@ def find(mesh, index, keys):
     """Return what a node gets of keys whose host does not answer."""
 
     def ask(_seat):
-        outcome = yield FetchCopies(tuple((key, mesh.hash(key)) for key in keys))
-        return [None if got is None else got.value for got in outcome.found]
+        answer = yield FetchCopies(tuple((key, mesh.hash(key)) for key in keys))
+        return [None if got is None else got.value for got in answer.outcome.found]
 
     return mesh.do(index, ask)
 

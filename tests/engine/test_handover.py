@@ -14,7 +14,6 @@ from meshcache.engine.partitions.holding import Holding
 from meshcache.engine.partitions.routes import TOGETHER
 from meshcache.hashing import PARTITIONS
 from meshcache.host.stores import enter_private
-from meshcache.operations import remote
 from meshcache.placement.placement import Placement
 from meshcache.store.layout import LEAVING_BIT
 from meshcache.store.layout import Shared as Part
@@ -116,7 +115,6 @@ def test_who_reads_when_a_partition_moves_finds_it_without_the_engine(
     mesh = world()
     filled(mesh, 2, hosts=2)
     join(mesh, hosts=3)
-    monkeypatch.setattr(remote, "monotonic", lambda: mesh.simulator.now)
     found = []
     while not mesh.settled():
         found += [mesh.begin(0, mesh.read, key) for key in KEYS[::5]]

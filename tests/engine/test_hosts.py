@@ -323,6 +323,7 @@ def test_who_is_to_be_read_from_and_dies_is_replaced_by_another_node_of_its_host
     for known in list(upstreams.by_host.values()):
         upstreams.give_up(known.peer)
     found = mesh.begin(reader.index, mesh.read, key)
+    mesh.simulator.advance(0.0)
     (call,) = reader.machine._calls._by_rid.values()
     asked = call.peer.member.node_id
     mesh.simulator.crash(next(s.index for s in seats if s.me.node_id == asked))

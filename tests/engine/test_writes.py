@@ -76,7 +76,7 @@ def test_no_clear_fails_because_a_member_leaves_or_dies(world, dies):
 
     came = ask(mesh, lambda _: mesh.begin(0, mesh.clear, "c"), trouble)
 
-    assert [] == [c for c in came if any(isinstance(r, Unreached) for r in c.results)]
+    assert [None] * 400 == came
 
 
 @pytest.mark.parametrize(
@@ -94,9 +94,11 @@ def test_only_what_does_no_harm_twice_is_repeated_if_it_may_have_been_done(
     mesh = world()
     mesh.start(4, hosts=2)
     key = mesh.key_on("host-1")
-    owner = mesh.simulator.seats[0].machine.table.owner_of(mesh.hash(key))
-    (index,) = (s.index for s in mesh.simulator.seats if s.me.address == owner.address)
     mesh.do(0, mesh.write, key, ONE)
+    (owner,) = mesh.simulator.seats[0].machine.upstreams.by_host.values()
+    (index,) = (
+        s.index for s in mesh.simulator.seats if s.data_address == owner.address
+    )
     mesh.simulator.worsen([index], [0], DEAF)
 
     asked = mesh.begin(0, mesh.write, key, ONE, verb)
@@ -117,8 +119,8 @@ def test_only_what_does_no_harm_twice_is_repeated_if_it_may_have_been_done(
 def hastily(seat, key):
     """Write as a cache does that ignores what it cannot reach."""
     item = Item(key, ONE, NO_EXPIRY)
-    outcome = yield WriteKeys(Verb.SET, ((item, key_hash(key)),), patient=False)
-    return outcome.results[0]
+    answer = yield WriteKeys(Verb.SET, ((item, key_hash(key)),), patient=False)
+    return answer.outcome.results[0]
 
 
 def test_who_ignores_a_silent_owner_does_not_wait_for_it(world):

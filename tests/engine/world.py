@@ -1,0 +1,490 @@
+"""A simulated cluster that runs the production code of caches, operations and engines.
+
+Only the edges are replaced: the clocks, the I/O thread, the sockets and the event loop.
+Every step that an operation yields is carried out on the simulated network, so direct
+requests and their replies can be late or lost like any other message.
+"""
+
+from __future__ import annotations
+
+import random
+import time
+import types
+from collections import Counter
+from collections.abc import Callable, Generator, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import lru_cache, partial
+from itertools import count
+from threading import local
+from typing import Any, Final
+from unittest.mock import patch
+
+from meshcache import Cache
+from meshcache.codec.fields import NO_EXPIRY
+from meshcache.codec.messages import Cancel, Item, Verb, When
+from meshcache.codec.requests import TAKE, answer_of, request
+from meshcache.config import Config
+from meshcache.engine.effects import Complete, RunLoader
+from meshcache.engine.engine import Engine
+from meshcache.engine.ops import LoadKey
+from meshcache.hashing import PARTITIONS, key_hash
+from meshcache.host.stores import Place, enter_private
+from meshcache.membership.settings import Settings
+from meshcache.model import Member, make_node_id
+from meshcache.operations import loads, steps, writes
+from meshcache.operations.freshness import StorePolicy
+from meshcache.operations.remote import read_one
+from meshcache.operations.steps import Answer, AskHosts, Await, RunHere
+from meshcache.placement.placement import Placement
+from meshcache.runtime.runtime import Runtime
+from meshcache.store.layout import Shared
+from meshcache.store.near import Near
+from meshcache.store.partitions import State, state_of
+from meshcache.testing.simulator import Seat, Simulator
+from meshcache.testing.timetravel import _exchange
+from meshcache.transport.memory import Arrival, Conditions
+from meshcache.transport.streams import LOOK, Part, lost
+
+EPOCH_NS: Final = 1_700_000_000_000_000_000
+STEADY: Final = Conditions(delay=0.001, jitter=0.004)
+MAX_BYTES: Final = 2_000_000
+
+
+@lru_cache
+def _states(floors: bytes) -> Counter[State]:
+    states = Counter[State]()
+    for word, partitions in Counter(memoryview(floors).cast("Q")).items():
+        states[state_of(word)] += partitions
+    return states
+
+
+class _Clocks(local):
+    """The clocks of the node whose code is running. Real ones outside a simulation."""
+
+    readings: tuple[float, int] | None = None
+
+    def monotonic(self) -> float:
+        return self.readings[0] if self.readings else time.monotonic()
+
+    def time_ns(self) -> int:
+        return self.readings[1] if self.readings else time.time_ns()
+
+
+_clocks: Final = _Clocks()
+
+
+@types.coroutine
+def _yield_step(_runtime: Runtime, step: Any) -> Generator[Any, Any, Any]:
+    return (yield step)
+
+
+@contextmanager
+def simulated_runtime() -> Iterator[None]:
+    """Put the package on simulated clocks, and its coroutines under a `World`."""
+    real = time.monotonic, time.time_ns
+    simulated = _clocks.monotonic, _clocks.time_ns
+    # Placement is a pure function of the hosts, so all nodes can share its results.
+    assign, shared = Placement._assign, Placement()
+    place = lru_cache(256)(lambda hosts: assign(shared, dict(hosts)))
+    _exchange(real, simulated)
+    try:
+        with (
+            patch.object(steps, "_ado", _yield_step),
+            patch.object(
+                Placement, "_assign", lambda _, h: place(frozenset(h.items()))
+            ),
+        ):
+            yield
+    finally:
+        _exchange(simulated, real)
+
+
+@dataclass
+class _Driver:
+    """Stands in for a node's I/O thread."""
+
+    world: World
+    seat: Seat
+    closed: bool = False
+
+    def post(self, post: Callable[[Engine, float], Any]) -> None:
+        world, seat = self.world, self.seat
+        world._later(
+            seat, 0.0, lambda: world._apply(seat, post(seat.machine, world._now(seat)))
+        )
+
+    def submit(self, ticket: object, operation: Any) -> bool:
+        self.post(lambda engine, now: engine.request(ticket, operation, now))
+        return True
+
+
+class _Runtime(Runtime):
+    """A runtime around a simulated engine, without threads or sockets."""
+
+    def __init__(self, world: World, seat: Seat) -> None:
+        self.config = config = world.config
+        self.near = Near(config.near_entries, config.near_bytes)
+        self.max_key_bytes = config.max_key_bytes
+        self.place = world.places[seat.host]
+        self.store = store = self.place.store
+        self.gets, self._writes = store.gets, store.writes
+        self.generations, self.tags = store.shared.generations, store.shared.tags
+        self.upstreams = seat.machine.upstreams
+        self._engine = seat.machine
+        self._driver = _Driver(world, seat)
+
+    @property
+    def _members(self) -> tuple[Member, ...]:
+        return self._engine.members()
+
+
+@dataclass
+class Loader:
+    """A loader that reads *origin* when it starts, and then takes some seconds."""
+
+    origin: Callable[[], Any]
+    seconds: float
+
+    def __call__(self) -> Any:
+        return self.origin()
+
+
+class World:
+    """Nodes of several hosts. Confined to one thread.
+
+    An application operation is a generator of steps, or a coroutine that awaits the
+    methods of a `cache`. `do` runs one to its end, and `begin` only starts it.
+
+    Attributes:
+        hidden: a host whose nodes advertise an unreachable address.
+        old_hosts: hosts whose nodes announce wire revision 0.
+        requests: how many direct requests of each kind were sent.
+    """
+
+    def __init__(
+        self,
+        seed: int = 1,
+        conditions: Conditions = STEADY,
+        skew: dict[str, float] | None = None,
+        hidden: str = "",
+        **settings: Any,
+    ) -> None:
+        self.config = Config(cluster="simulated", **settings)
+        self.places: dict[str, Place] = {}
+        self.skew = skew or {}
+        self.hidden = hidden
+        self.old_hosts: set[str] = set()
+        self.requests: Counter[int] = Counter()
+        self._waiting: dict[object, Callable[[Any], None]] = {}
+        self._numbers = count(1)
+        self._runtimes: dict[Seat, _Runtime] = {}
+        self._caches: dict[tuple[Any, ...], Cache] = {}
+        self.loads: Counter[bytes] = Counter()
+        self.simulator = Simulator(
+            seed,
+            settings=Settings.of(self.config),
+            conditions=conditions,
+            make=self._make,
+            membership_of=lambda engine: engine.swim,
+            on_effect=self._take,
+        )
+        self.simulator._apply = self._apply
+
+    def _make(self, me: Member, rng: Any) -> Engine:
+        founder = me.host not in self.places
+        if founder:
+            store = rng.getrandbits(63) + 1
+            self.places[me.host] = enter_private(MAX_BYTES, host=store)
+        place = self.places[me.host]
+        home = place.store.shared.host
+        clock = self.simulator.clock_of(me.host, rng)
+        if me.host == self.hidden:
+            me = me._replace(address="sim://nowhere/control")
+        if me.host in self.old_hosts:
+            me = me._replace(node_id=make_node_id(me.node_id, 0))
+        offset = EPOCH_NS - int((clock - self.skew.get(me.host, 0.0)) * 1e9)
+        return Engine(
+            me._replace(store=home, weight=me.weight and place.weight),
+            self.config,
+            rng,
+            self.simulator.now + clock,
+            offset,
+            store=place.store,
+            founder=founder,
+            expecting=True,
+        )
+
+    # --- who takes part -----------------------------------------------------------
+
+    def start(self, nodes: int, hosts: int) -> None:
+        """Start nodes on so many hosts, in turn, and wait until all agree."""
+        self.simulator.start(nodes, hosts=hosts)
+        self.find_each_other()
+        self.simulator.advance_until(self.settled, within=10.0)
+
+    def add_worker(self, host: str) -> Seat:
+        """Start another node on a host."""
+        simulator = self.simulator
+        seat = simulator._seat(len(simulator.seats), host, 1, self.config.cluster)
+        simulator.seats.append(seat)
+        simulator._join(seat, ())
+        self.find_each_other()
+        return seat
+
+    def find_each_other(self) -> None:
+        """Do what discovery does: tell all nodes where the others are."""
+        running = self.simulator.running()
+        for seat in running:
+            others = {other.address for other in running}
+            near = {other.address for other in running if other.host == seat.host}
+            now = self.simulator.now + seat.clock
+            self._apply(seat, seat.machine.seeds(sorted(others), now, near))
+
+    def settled(self) -> bool:
+        """Whether all agree, and each partition is held by the host that is to."""
+        running = self.simulator.running()
+        if not self.simulator.agreed():
+            return False
+        if len({seat.machine.table.epoch for seat in running}) > 1:
+            return False
+        if not all(seat.machine.complete for seat in running):
+            return False
+        hosts = {seat.host for seat in running}
+        states = sum((self.states(host) for host in hosts), Counter())
+        return states[State.HELD] == PARTITIONS and states.keys() <= {
+            State.HELD,
+            State.AWAY,
+            State.BACKUP,
+        }
+
+    def states(self, host: str) -> Counter[State]:
+        """Return how many partitions a host holds, copies, and so on."""
+        return _states(self.places[host].store.shared.floors.tobytes())
+
+    def held(self, host: str) -> int:
+        """Return how many partitions a host holds."""
+        return self.states(host)[State.HELD]
+
+    def host_of(self, key: bytes) -> str:
+        """Return the host that holds a key."""
+        hosts = {seat.host for seat in self.simulator.running()}
+        (found,) = (h for h in hosts if self.places[h].store.holds(key_hash(key)))
+        return found
+
+    def key_on(self, host: str, start: int = 0) -> bytes:
+        """Return a key that a host holds."""
+        keys = (b"c\0%d" % number for number in range(start, start + 1000))
+        return next(key for key in keys if self.host_of(key) == host)
+
+    @staticmethod
+    def hash(key: bytes) -> int:
+        return key_hash(key)
+
+    def node_on(self, host: str) -> int:
+        """Return a node that runs on a host."""
+        return next(s.index for s in self.simulator.running() if s.host == host)
+
+    def stop_host(self, host: str, *, silent: bool = False) -> None:
+        """Kill all nodes of a host, and with them its store."""
+        for seat in self.simulator.running():
+            if seat.host == host:
+                self.simulator.crash(seat.index, silent=silent)
+        del self.places[host]
+
+    # --- what applications do -----------------------------------------------------
+
+    def runtime(self, seat: Seat) -> _Runtime:
+        if seat not in self._runtimes:
+            self._runtimes[seat] = _Runtime(self, seat)
+        return self._runtimes[seat]
+
+    def cache(self, seat: Seat, name: str, **options: Any) -> Cache:
+        """Return a node's cache. Await its async methods in an operation."""
+        identity = seat, name, *options.items()
+        if identity not in self._caches:
+            self._caches[identity] = cache = Cache(name, **options)
+            cache.region.rebind(self.runtime(seat))
+            cache.region.random = random.Random(seat.life)
+        return self._caches[identity]
+
+    def _raw(self, seat: Seat, name: str = "c") -> tuple[Any, _Runtime]:
+        cache = self.cache(seat, name, codec="bytes", ttl=None, near_ttl=0)
+        return cache.region, self.runtime(seat)
+
+    def read(self, seat: Seat, key: bytes) -> Generator[Any, Any, bytes | None]:
+        """Return the stored bytes of a full key, without using the near cache."""
+        store, hashed = self.places[seat.host].store, key_hash(key)
+        found = store.get(key, hashed, self._now(seat))
+        if found is None and not store.holds(hashed):
+            found = yield from read_one(self.runtime(seat), key, hashed)
+        return None if found is None else found.value
+
+    def write(
+        self,
+        seat: Seat,
+        key: bytes,
+        value: bytes,
+        verb: Verb = Verb.SET,
+        when: int = When.ANYTHING,
+    ) -> Generator[Any, Any, Any]:
+        item = Item(key, value, NO_EXPIRY, 1, when)
+        (result,) = yield from writes.write(*self._raw(seat), verb, [item])
+        return result
+
+    def load(
+        self, seat: Seat, key: bytes, origin: Callable[[], bytes], seconds: float = 0.1
+    ) -> Generator[Any, Any, bytes]:
+        """Return the stored value, or what *origin* has when the load begins."""
+
+        def read_origin() -> bytes:
+            self.loads[key] += 1
+            return origin()
+
+        op = LoadKey(key, key_hash(key), "", 0, b"", (), 30.0)
+        loader = Loader(read_origin, seconds)
+        wanted = loads.LoadRequest(key, op, loader, StorePolicy(), {})
+        return (yield from loads.load(*self._raw(seat), wanted))
+
+    def clear(self, seat: Seat, cache: str) -> Generator[Any, Any, None]:
+        return writes.clear(*self._raw(seat, cache))
+
+    # --- running operations -------------------------------------------------------
+
+    def begin(self, index: int, make: Callable[..., Any], *args: Any) -> list[Any]:
+        """Start an operation on a node; its result is appended to the returned list."""
+        seat, results = self.simulator.seats[index], []
+        if not seat.running:
+            return results
+        operation = make(seat, *args)
+
+        def resume(answer: Any) -> None:
+            wall = self.simulator.now + self.skew.get(seat.host, 0.0)
+            _clocks.readings = self._now(seat), EPOCH_NS + int(wall * 1e9)
+            try:
+                step = operation.send(answer)
+            except StopIteration as end:
+                results.append(end.value)
+            else:
+                self._start_step(seat, step, resume)
+            finally:
+                _clocks.readings = None
+            self._wake_watchers(seat.host)
+
+        resume(None)
+        return results
+
+    def do(self, index: int, make: Callable[..., Any], *args: Any) -> Any:
+        """Run an operation on a node, and let time pass until it is done."""
+        results = self.begin(index, make, *args)
+        self.simulator.advance_until(lambda: bool(results), within=60.0, every=0.005)
+        return results[0]
+
+    def _start_step(self, seat: Seat, step: Any, resume: Callable[[Any], None]) -> None:
+        def finish(answer: Any, seconds: float = 0.0) -> None:
+            self._later(seat, seconds, lambda: resume(answer))
+
+        match step:
+            case float():
+                finish(None, step)
+            case Await():
+                finish(0, min(step.seconds, 0.01))
+            case RunHere():
+                with step.scope:
+                    finish(step.loader(), getattr(step.loader, "seconds", 0.0))
+            case AskHosts():
+                self._ask_hosts(seat, step, finish)
+            case _:
+                ticket = object()
+                self._waiting[ticket] = lambda outcome: finish(Answer(ticket, outcome))
+                self.runtime(seat)._driver.submit(ticket, step)
+
+    def _later(self, seat: Seat, seconds: float, action: Callable[[], None]) -> None:
+        """Run *action* in a node's process: not while paused, or after its end."""
+
+        def run() -> None:
+            if seat.paused_until > self.simulator.now:
+                self._later(seat, seat.paused_until - self.simulator.now + 1e-6, action)
+            elif seat.running:
+                action()
+
+        self.simulator.after(seconds, run)
+
+    def _wake_watchers(self, host: str) -> None:
+        """Wake a host's engines if its store has reported a write."""
+        words = self.places[host].store.shared.words
+        if words[Shared.WATCHED]:
+            return
+        words[Shared.WATCHED] = 1
+        for seat in self.simulator.running():
+            if seat.host == host and seat.machine.watching:
+                self.runtime(seat)._driver.post(Engine.woken)
+
+    # --- direct requests ----------------------------------------------------------
+
+    def _ask_hosts(
+        self, seat: Seat, step: AskHosts, finish: Callable[..., None]
+    ) -> None:
+        answers: dict[int, Any] = {}
+
+        def collect(index: int, items: Any) -> None:
+            answers[index] = items
+            if len(answers) == len(step.parts):
+                finish([answers[index] for index in sorted(answers)])
+
+        if not step.parts:
+            finish([])
+        for index, part in enumerate(step.parts):
+            self._ask_host(seat, part, step.until, partial(collect, index))
+
+    def _ask_host(
+        self, seat: Seat, part: Part, until: float, done: Callable[[Any], None]
+    ) -> None:
+        """Send one request and wait for its reply, as `Connections.ask` does."""
+        simulator, upstream, number = self.simulator, part.upstream, next(self._numbers)
+        server = next(s for s in simulator.seats if s.data_address == upstream.address)
+        network, connected = simulator.network, server.running
+
+        def receive(answer: Any) -> None:
+            upstream.gone |= answer.epoch != upstream.epoch
+            done(answer.items)
+
+        def check_timeout() -> None:
+            if number not in self._waiting:
+                return
+            closed = not server.running and upstream.address not in network._dark
+            reset = connected and closed
+            if not (reset or upstream.gone or self._now(seat) >= until):
+                self._later(seat, LOOK, check_timeout)
+                return
+            del self._waiting[number]
+            if part.kind == TAKE:
+                network.send(seat.name, upstream.address, Cancel(number), simulator.now)
+            done(lost(part) if reset else None)
+
+        self.requests[part.kind] += 1
+        self._waiting[number] = receive
+        frame = request(part.kind, number, upstream.epoch, part.strings)
+        network.send_direct(seat.name, server.name, frame, simulator.now)
+        self._later(seat, LOOK, check_timeout)
+
+    def _take(self, seat: Seat, effect: Any, now: float) -> None:
+        assert not isinstance(effect, RunLoader)
+        if isinstance(effect, Complete) and effect.ticket in self._waiting:
+            self._waiting.pop(effect.ticket)(effect.outcome)
+        elif isinstance(effect, Arrival):
+            _, frame, route = effect
+            answer = answer_of(frame)
+            if answer is None:
+                reply = seat.machine.answers.answer(route, frame, self._now(seat))
+                self.simulator.network.send_direct(seat.name, route.owner, reply, now)
+            elif answer.number in self._waiting:
+                self._waiting.pop(answer.number)(answer)
+
+    def _apply(self, seat: Seat, effects: Any) -> None:
+        Simulator._apply(self.simulator, seat, effects)
+        if seat.running:
+            self._wake_watchers(seat.host)
+
+    def _now(self, seat: Seat) -> float:
+        return self.simulator.now + seat.clock
