@@ -1,418 +1,304 @@
-"""Hit ratios of near and of the store beside their peers', over traces of keys.
+"""Loads of an aged host store beside Redis and Memcached at equal memory.
 
-    python tests/benchmarks/bench_hit_ratio.py [--traces DIR] [--quick] [--json]
-    python tests/benchmarks/bench_hit_ratio.py --trace web07.txt.gz --share 0.01 0.1
+    python tests/benchmarks/bench_hit_ratio.py [--traces DIR] [--baseline FILE]
+    python tests/benchmarks/bench_hit_ratio.py --only "cluster 19" --fresh
 
-Each key is asked for in turn and stored when it is missing. A size is a share of the
-trace's distinct keys. The generated traces are always run: plain Zipf, Zipf whose
-popular keys shift ten times, and Zipf with scans of keys that come once. The store's
-logs get the bytes that so many of its entries take.
+Every cache gets the same requests, cache-aside. The servers run side by side in real
+time, three minutes by default: Redis tracks recency in whole seconds, so a replay at
+full speed would make its LRU nearly random. The store follows the same schedule on a
+simulated clock, with the near cache off. `--baseline` saves the servers' results, and
+reuses them while a workload is unchanged.
 
-Rows of fewer than 500 entries are printed and not judged: some peers exceed a small
-capacity by much. The bars of near are a mean half a point below the best peer's, and no
-row more than 9 points below the best; of the store no row more than 1 point below
-libCacheSim's S3-FIFO. Of a few dozen entries libCacheSim's W-TinyLFU and S3-FIFO keep
-none, as their window or small queue rounds to nothing. A peer that is not installed is
-left out, and the output says why.
+The store's memory includes all of its tables. Redis gets that much on top of its idle
+usage, and Memcached gets it for items alone. Only the store is aged.
 """
 
 from __future__ import annotations
 
 import argparse
-import gzip
 import json
+import shutil
+import socket
+import tempfile
 import time
-from collections import OrderedDict
-from collections.abc import Callable, Hashable, Sequence
-from itertools import accumulate
-from mmap import mmap
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from getpass import getuser
 from pathlib import Path
-from random import Random
 from statistics import mean
 from typing import Any
 
-from meshcache import native
-from meshcache.codec.messages import Lease
-from meshcache.hashing import PARTITIONS, key_hash
-from meshcache.model import MISSING
-from meshcache.store.generations import Stamp
-from meshcache.store.layout import SHARED_BYTES, SLOT_BYTES, UNIT, WAYS, Layout
-from meshcache.store.near import Near
-from meshcache.store.record import Entry
-from meshcache.store.segment import Segment, format_segment
-from meshcache.store.shared import Shared
-from meshcache.store.tags import Tags
+from rivals import running
+from workloads import (
+    CLUSTERS,
+    MIB,
+    Batch,
+    Item,
+    Workload,
+    generate_workload,
+    load_workloads,
+)
+from xxhash import xxh3_64_hexdigest
 
-SEED = 20_130_703
-SHARES = (0.001, 0.01, 0.1)
-VALUE_BYTES = 100
-ENTRY_BYTES = 28  # What the store adds to a key and its value; both padded to 8.
-JUDGED_FROM = 500
-WORST = -9.0
-STORE_WORST = -1.0
-STORE_PEERS = ("libcachesim S3-FIFO", "libcachesim LRU", "warp-cache")
-STORE_BAR = ("libcachesim S3-FIFO",)
+import meshcache
+from meshcache.testing import Time, isolated, time_travel
 
-Trace = Sequence[Hashable]
-Count = Callable[[Trace, int], int]
-"""Returns the hits of a trace in a cache of so many entries."""
-
-
-def zipf(requests: int, keys: int, *, shifts: int = 0, scan: int = 0) -> list[str]:
-    """Return a Zipf(0.99) trace; *shifts* and *scan* as in the module docstring."""
-    rng = Random(SEED)
-    weights = list(accumulate(1 / rank**0.99 for rank in range(1, keys + 1)))
-    draws = rng.choices(range(keys), cum_weights=weights, k=requests)
-    if shifts:
-        span = -(-requests // shifts)
-        offset = keys // 10
-        return [str((key + at // span * offset) % keys) for at, key in enumerate(draws)]
-    trace = [str(key) for key in draws]
-    if scan:
-        for number, at in enumerate(range(0, requests, 10 * scan)):
-            trace[at : at + scan] = [f"scan-{number}-{i}" for i in range(scan)]
-    return trace
-
-
-def read_trace(path: Path) -> list[str]:
-    """Return the keys of a trace, one a line, plain or gzip."""
-    opener = gzip.open if path.suffix == ".gz" else open
-    with opener(path, "rt", encoding="utf-8") as lines:
-        return [line.rstrip("\n") for line in lines]
-
-
-def lru(trace: Trace, size: int) -> int:
-    """Return the hits of the reference: least recently used, as functools does it."""
-    kept: OrderedDict[Hashable, None] = OrderedDict()
-    hits = 0
-    for key in trace:
-        if key in kept:
-            hits += 1
-            kept.move_to_end(key)
-            continue
-        if len(kept) >= size:
-            kept.popitem(last=False)
-        kept[key] = None
-    return hits
-
-
-def near(trace: Trace, size: int) -> int:
-    """Return the hits of a near cache bounded by entries."""
-    cache = Near(size, size * VALUE_BYTES)
-    stamp = Stamp([0], 0, 0, Tags([0, 0], [0]), 0)
-    shelf = cache.shelf("trace")
-    hits = 0
-    for key in trace:
-        if cache.get(key, 0.0, shelf) is not MISSING:
-            hits += 1
-            continue
-        cache.put(
-            key,
-            key,
-            expires=1.0,
-            stamp=stamp,
-            weight=VALUE_BYTES,
-            now=0.0,
-            shelf=shelf,
-        )
-    return hits
-
-
-def store(trace: Trace, size: int) -> int:
-    """Return the hits of a segment whose rings have room for *size* entries."""
-    full = {key: b"trace\0" + str(key).encode() for key in set(trace)}
-    each = mean(
-        len(name) + ENTRY_BYTES + VALUE_BYTES + 7 & ~7 for name in full.values()
-    )
-    segment = _segment_with_room(int(size * each))
-    value = bytes(VALUE_BYTES)
-    hits = 0
-    for wall, key in enumerate(trace, start=1):
-        name = full[key]
-        hashed = key_hash(name)
-        if segment.get(name, hashed, 0.0) is not None:
-            hits += 1
-            continue
-        segment.write(name, hashed, value, 1.0, 0.0, wall)
-    return hits
-
-
-def _segment_with_room(room: int) -> Any:
-    # By hand, as the tables of a small one would leave no room in `for_bytes`.
-    small = max(1024, room // 10) // UNIT * UNIT
-    main = max(1024, room - small) // UNIT * UNIT
-    layout = Layout(room // (WAYS * SLOT_BYTES) | 1, small, main)
-    memory, part = mmap(-1, layout.total), mmap(-1, SHARED_BYTES)
-    format_segment(memory, layout, reserved=True)
-    shared = Shared.format(part, host=1, boot=1, max_bytes=room)
-    for partition in range(PARTITIONS):
-        shared.floors[partition] = 0
-    if not native.built:
-        return Segment(
-            shared, memory, lock=_Free(), alive=lambda _: True, wake=lambda *_: None
-        )
-    return native.segment()(  # type: ignore[misc]
-        part,
-        memory,
-        number=0,
-        fd=-1,
-        me=1,
-        wake=lambda *_: None,
-        entry=Entry,
-        lease=Lease,
-    )
-
-
-class _Free:
-    """The lock of a memory that nobody else has."""
-
-    def take(self) -> bool:
-        return True
-
-    def free(self) -> None:
-        """Do nothing."""
-
-
-# --- peers: each function returns its `Count`, or raises ImportError ----------
-
-
-def warp() -> Count:
-    from warp_cache import cache
-
-    def count(trace: Trace, size: int) -> int:
-        asked = cache(max_size=size)(lambda key: key)
-        for key in trace:
-            asked(key)
-        hits: int = asked.cache_info().hits
-        return hits
-
-    return count
-
-
-def moka() -> Count:
-    from moka_py import Moka
-
-    def count(trace: Trace, size: int) -> int:
-        kept = Moka(size)
-        hits = 0
-        for key in trace:
-            if kept.get(key) is None:
-                kept.set(key, key)
-            else:
-                hits += 1
-        return hits
-
-    return count
-
-
-def theine() -> Count:
-    from theine import Cache
-
-    def count(trace: Trace, size: int) -> int:
-        kept = Cache(size)
-        hits = 0
-        for key in trace:
-            if kept.get(key)[1]:
-                hits += 1
-            else:
-                kept.set(key, key)
-        kept.close()
-        return hits
-
-    return count
-
-
-def s3fifo() -> Count:
-    from s3fifo import Cache
-
-    def count(trace: Trace, size: int) -> int:
-        kept = Cache(size)
-        hits = 0
-        for key in trace:
-            if kept.get(key) is None:
-                kept.put(key, key)
-            else:
-                hits += 1
-        return hits
-
-    return count
-
-
-def simulated(policy: str) -> Count:
-    import libcachesim
-
-    make = getattr(libcachesim, policy)
-
-    def count(trace: Trace, size: int) -> int:
-        # Below ten it aborts the process: a tenth of it is the small queue.
-        kept = make(max(size, 10), hashpower=max(10, size.bit_length() + 1))
-        numbers: dict[Hashable, int] = {}
-        request = libcachesim.Request(obj_size=1, op=libcachesim.ReqOp.OP_GET)
-        hits = 0
-        for key in trace:
-            request.obj_id = numbers.setdefault(key, len(numbers) + 1)
-            hits += kept.get(request)
-        return hits
-
-    return count
-
-
-MAKERS: dict[str, Callable[[], Count]] = {
-    "near": lambda: near,
-    "store": lambda: store,
-    "lru": lambda: lru,
-    "theine": theine,
-    "moka-py": moka,
-    "warp-cache": warp,
-    "s3fifo-cache": s3fifo,
-    "libcachesim S3-FIFO": lambda: simulated("S3FIFO"),
-    "libcachesim W-TinyLFU": lambda: simulated("WTinyLFU"),
-    "libcachesim LRU": lambda: simulated("LRU"),
+SERVERS = {
+    "Redis LRU": "redis-server",
+    "Redis LFU": "redis-server",
+    "Memcached": "memcached",
 }
-OURS = ("near", "store")
+MAX_RATIO = 1.02
+MAX_SERVERS = 60
+SERVER_TIMEOUT = 60
 
 
-def policies(wanted: Sequence[str] = ()) -> tuple[dict[str, Count], dict[str, str]]:
-    """Return what there is to compare, and why the rest is not there."""
-    found: dict[str, Count] = {}
-    skipped: dict[str, str] = {}
-    for name, make in MAKERS.items():
-        if wanted and name not in wanted:
-            continue
-        try:
-            found[name] = make()
-        except ImportError as error:
-            skipped[name] = str(error)
-    return found, skipped
+class Store:
+    def __init__(self) -> None:
+        self.cache = meshcache.Cache("c", codec="bytes", near_ttl=0, jitter=0)
+
+    def find_missing(self, items: Sequence[Item]) -> list[Item]:
+        get = self.cache.get
+        return [item for item in items if get(item.key) is None]
+
+    def write(self, items: Sequence[Item], deletes: Sequence[Item]) -> None:
+        for key, size, ttl in items:
+            self.cache.set(key, bytes(size), ttl or None)
+        for item in deletes:
+            self.cache.delete(item.key)
 
 
-def traces_of(paths: Sequence[Path], requests: int, keys: int) -> dict[str, Trace]:
-    everything: dict[str, Trace] = {
-        "zipf": zipf(requests, keys),
-        "zipf-shift": zipf(requests, keys, shifts=10),
-        "zipf-scan": zipf(requests, keys, scan=max(1, keys // 50)),
-    }
-    return everything | {path.name.split(".")[0]: read_trace(path) for path in paths}
+class Server:
+    """A pipelining client. Its reads count as accesses, but transfer no values."""
 
+    read_command: bytes
+    delete_command: bytes
+    miss_reply: bytes
 
-def run(
-    paths: Sequence[Path] = (),
-    *,
-    shares: Sequence[float] = SHARES,
-    requests: int = 300_000,
-    keys: int = 50_000,
-    wanted: Sequence[str] = (),
-) -> dict[str, Any]:
-    """Return hit ratios in percent by "trace share" and policy, and how we stand."""
-    counts, skipped = policies(wanted)
-    rows: dict[str, dict[str, float]] = {}
-    judged: list[str] = []
-    for name, trace in traces_of(paths, requests, keys).items():
-        distinct = len(set(trace))
-        for share in shares:
-            size = max(1, round(distinct * share))
-            row = f"{name} {share:.1%}"
-            rows[row] = {
-                policy: 100 * count(trace, size) / len(trace)
-                for policy, count in counts.items()
-            }
-            if size >= JUDGED_FROM:
-                judged.append(row)
-    return {
-        "rows": rows,
-        "judged": judged,
-        "means": _means(rows, judged, counts),
-        "verdicts": _verdicts(rows, judged),
-        "skipped": skipped,
-    }
+    def __init__(self, connection: socket.socket) -> None:
+        self.connection = connection
+        self.replies = connection.makefile("rb")
 
+    def encode_write(self, key: bytes, size: int, ttl: int) -> bytes:
+        raise NotImplementedError
 
-def _means(
-    rows: dict[str, dict[str, float]], judged: list[str], counts: dict[str, Count]
-) -> dict[str, float]:
-    if not judged:
-        return {}
-    return {policy: mean(rows[row][policy] for row in judged) for policy in counts}
+    def execute(self, commands: list[bytes]) -> list[bytes]:
+        self.connection.sendall(b"".join(commands))
+        replies = [self.replies.readline() for _ in commands]
+        for reply in set(replies):
+            # Memcached may fail to evict from a small slab class: that is a later miss.
+            accepted = b"+", b":", b"$", b"HD", b"EN", b"NF", b"SERVER_ERROR out of mem"
+            if not reply.startswith(accepted):
+                raise RuntimeError(f"{type(self).__name__} replied {reply!r}")
+        return replies
 
-
-def _verdicts(rows: dict[str, dict[str, float]], judged: list[str]) -> dict[str, Any]:
-    """Return how far ours are above the best mean, and their worst rows."""
-    found: dict[str, Any] = {}
-    for policy in OURS:
-        if not judged or policy not in rows[judged[0]]:
-            continue
-        present = [p for p in rows[judged[0]] if p not in OURS]
-        among = present if policy == "near" else STORE_PEERS
-        bar = present if policy == "near" else STORE_BAR
-        peers = [peer for peer in present if peer in among]
-        rivals = [peer for peer in present if peer in bar]
-        if not rivals:
-            continue
-        leads = [
-            (rows[row][policy] - max(rows[row][peer] for peer in rivals), row)
-            for row in judged
-        ]
-        best = max(mean(rows[row][peer] for row in judged) for peer in peers)
-        found[policy] = {
-            "mean above the best mean": mean(rows[r][policy] for r in judged) - best,
-            "worst row": min(leads)[1],
-            "points there": min(leads)[0],
-            "allowed": WORST if policy == "near" else STORE_WORST,
-        }
-    return found
-
-
-def show(result: dict[str, Any]) -> None:
-    rows = result["rows"]
-    names = list(next(iter(rows.values())))
-    print(f"{'hit ratio %':24}" + "".join(f"{_short(n):>10}" for n in names))
-    for row, ratios in rows.items():
-        mark = "" if row in result["judged"] else " *"
-        print(f"{row + mark:24}" + "".join(f"{ratios[n]:10.1f}" for n in names))
-    if result["means"]:
-        means = result["means"]
-        print(f"{'mean':24}" + "".join(f"{means[n]:10.1f}" for n in names))
-    print(f"* fewer than {JUDGED_FROM} entries, not judged")
-    for policy, verdict in result["verdicts"].items():
-        facts = (
-            f"{k} {v:+.1f}" if isinstance(v, float) else f"{k} {v}"
-            for k, v in verdict.items()
+    def find_missing(self, items: Sequence[Item]) -> list[Item]:
+        replies = self.execute(
+            [self.read_command % item.key.encode() for item in items]
         )
-        print(f"{policy}: " + ", ".join(facts))
-    for name, why in result["skipped"].items():
-        print(f"without {name}: {why}")
+        pairs = zip(items, replies, strict=True)
+        return [item for item, reply in pairs if reply.startswith(self.miss_reply)]
+
+    def write(self, items: Sequence[Item], deletes: Sequence[Item]) -> None:
+        commands = [self.encode_write(k.encode(), size, ttl) for k, size, ttl in items]
+        self.execute(commands + [self.delete_command % d.key.encode() for d in deletes])
 
 
-def _short(name: str) -> str:
-    return name.replace("libcachesim ", "sim ")[:9]
+class Redis(Server):
+    read_command, delete_command, miss_reply = b"STRLEN %s\r\n", b"DEL %s\r\n", b":0"
+
+    def encode_write(self, key: bytes, size: int, ttl: int) -> bytes:
+        words = [b"SET", key, bytes(size), *([b"EX", b"%d" % ttl] if ttl else [])]
+        parts = [b"$%d\r\n%s\r\n" % (len(word), word) for word in words]
+        return b"".join([b"*%d\r\n" % len(words), *parts])
+
+    def limit_memory(self, memory: int) -> None:
+        (header,) = self.execute([b"INFO memory\r\n"])
+        info = self.replies.read(int(header[1:]) + 2)
+        idle = int(info.partition(b"used_memory:")[2].split()[0])
+        self.execute([b"CONFIG SET maxmemory %d\r\n" % (idle + memory)])
+
+
+class Memcached(Server):
+    read_command, delete_command, miss_reply = b"mg %s\r\n", b"md %s\r\n", b"EN"
+
+    def encode_write(self, key: bytes, size: int, ttl: int) -> bytes:
+        return b"ms %s %d T%d\r\n%s\r\n" % (key, size, ttl, bytes(size))
+
+
+@contextmanager
+def start_server(name: str, memory: int) -> Iterator[Server]:
+    with tempfile.TemporaryDirectory() as folder:
+        path = f"{folder}/socket"
+        if name == "Memcached":
+            options = ["-s", path, "-m", str(memory // MIB), "-t", "1", "-u", getuser()]
+        else:
+            options = ["--port", "0", "--unixsocket", path, "--dir", folder]
+            options += (
+                "--save",
+                "",
+                "--maxmemory-policy",
+                f"allkeys-{name[-3:].lower()}",
+            )
+        with (
+            running([SERVERS[name], *options], pinned=False),
+            socket.socket(socket.AF_UNIX) as connection,
+        ):
+            deadline = time.monotonic() + SERVER_TIMEOUT
+            while connection.connect_ex(path):
+                if time.monotonic() > deadline:
+                    raise TimeoutError(f"{name} did not start")
+                time.sleep(0.05)
+            connection.settimeout(SERVER_TIMEOUT)
+            server = (Memcached if name == "Memcached" else Redis)(connection)
+            if isinstance(server, Redis):
+                server.limit_memory(memory)
+            with server.replies:
+                yield server
+
+
+def count_loads(cache: Store | Server, batch: Batch) -> int:
+    missing = dict.fromkeys(cache.find_missing(batch.reads))
+    cache.write([*missing, *batch.writes], batch.deletes)
+    return len(missing)
+
+
+def replay_on_server(name: str, workload: Workload, seconds: float) -> dict[str, float]:
+    """Return the loads, and the seconds by which the replay fell behind at worst."""
+    loads, lag = 0, 0.0
+    with start_server(name, workload.memory) as server:
+        start, interval = time.monotonic(), seconds / len(workload.batches)
+        for index, batch in enumerate(workload.batches):
+            early = start + index * interval - time.monotonic()
+            time.sleep(max(0.0, early))
+            lag = max(lag, -early)
+            loads += count_loads(server, batch)
+    return {"loads": loads, "lag": lag}
+
+
+def age_store(memory: int, clock: Time) -> None:
+    """Fill the store three times over with entries that are popular for a while.
+
+    A quarter each then expire, are cleared, lose their tag, or stay and are never read.
+    """
+    caches = [
+        meshcache.Cache(f"old-{index}", ttl=ttl, near_ttl=0)
+        for index, ttl in enumerate([600, None, None, None])
+    ]
+    for key in range(3 * memory // 2000):
+        cache = caches[key % 4]
+        cache.set(key, bytes(2000), tags=["old"] if cache is caches[2] else [])
+        for _ in range(3):
+            cache.get(key)
+    caches[1].clear()
+    caches[2].invalidate_tags("old")
+    clock.advance(3600)
+
+
+def replay_on_store(workload: Workload, seconds: float, *, aged: bool) -> int:
+    with isolated(max_bytes=workload.memory), time_travel() as clock:
+        if aged:
+            age_store(workload.memory, clock)
+        store, loads = Store(), 0
+        start, interval = clock.monotonic(), seconds / len(workload.batches)
+        for index, batch in enumerate(workload.batches):
+            clock.advance(max(0.0, start + index * interval - clock.monotonic()))
+            loads += count_loads(store, batch)
+        return loads
+
+
+def measure_servers(
+    workloads: list[Workload], seconds: float, baseline: Path | None
+) -> list[dict[str, Any]]:
+    """Return each workload's results by server."""
+    saved = json.loads(baseline.read_text()) if baseline and baseline.exists() else {}
+    results, pending = [], []
+    with ThreadPoolExecutor(MAX_SERVERS) as pool:
+        for workload in workloads:
+            sample = repr((workload.memory, seconds, workload.batches[::100])).encode()
+            row = saved.setdefault(f"{workload.name} {xxh3_64_hexdigest(sample)}", {})
+            results.append(row)
+            pending += [
+                (row, name, pool.submit(replay_on_server, name, workload, seconds))
+                for name, program in SERVERS.items()
+                if name not in row and shutil.which(program)
+            ]
+    for row, name, future in pending:
+        row[name] = future.result()
+    if baseline and pending:
+        baseline.write_text(json.dumps(saved, indent=1))
+    return results
+
+
+def run(workloads: list[Workload], options: argparse.Namespace) -> dict[str, Any]:
+    servers = measure_servers(workloads, options.seconds, options.baseline)
+    rows = {}
+    for workload, results in zip(workloads, servers, strict=True):
+        loads = replay_on_store(workload, options.seconds, aged=not options.fresh)
+        rows[workload.name] = {
+            "memory": workload.memory,
+            "reads": sum(len(batch.reads) for batch in workload.batches),
+            "loads": loads,
+            "servers": results,
+            "ratios": {name: loads / each["loads"] for name, each in results.items()},
+        }
+    return rows
+
+
+def print_table(rows: dict[str, Any]) -> None:
+    names = [n for n in SERVERS if all(n in row["ratios"] for row in rows.values())]
+    table = [
+        ["workload", "MiB", "hit ratio", "loads", *(f"/ {name}" for name in names)]
+    ]
+    table.append(["---", *["---:"] * (3 + len(names))])
+    for workload, row in rows.items():
+        cells = [workload, str(row["memory"] // MIB)]
+        cells += f"{1 - row['loads'] / row['reads']:.1%}", f"{row['loads']:,}"
+        ratios = (row["ratios"][name] for name in names)
+        cells += (f"**{r:.3f}**" if r > MAX_RATIO else f"{r:.3f}" for r in ratios)
+        table.append(cells)
+    means = (mean(row["ratios"][name] for row in rows.values()) for name in names)
+    table.append(["mean", "", "", "", *(f"{ratio:.3f}" for ratio in means)])
+    for cells in table:
+        print(f"| {' | '.join(cells)} |")
+    lags = [each["lag"] for row in rows.values() for each in row["servers"].values()]
+    print(f"The servers fell behind schedule by at most {max(lags, default=0):.1f} s.")
+    for name in SERVERS.keys() - names:
+        print(f"Without {name}: {SERVERS[name]} is not installed.")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--trace", type=Path, nargs="*", default=[])
     parser.add_argument("--traces", type=Path, help="a directory of .txt.gz traces")
-    parser.add_argument("--share", type=float, nargs="*", default=list(SHARES))
-    parser.add_argument("--only", nargs="*", default=[], metavar="POLICY")
-    parser.add_argument("--requests", type=int, default=300_000)
-    parser.add_argument("--keys", type=int, default=50_000)
-    parser.add_argument("--quick", action="store_true", help="a tenth of everything")
+    parser.add_argument("--share", type=float, nargs="*", default=[0.1, 0.4])
+    parser.add_argument("--only", nargs="+", default=[""], metavar="WORKLOAD")
+    parser.add_argument("--seconds", type=float, default=180.0, help="of each replay")
+    parser.add_argument("--baseline", type=Path, help="a file for the servers' results")
+    parser.add_argument("--fresh", action="store_true", help="do not age the store")
+    parser.add_argument("--quick", action="store_true", help="only check that it runs")
     parser.add_argument("--json", action="store_true")
-    asked = parser.parse_args()
-    started = time.monotonic()
-    less = 10 if asked.quick else 1
-    found = sorted(asked.traces.glob("*.txt.gz")) if asked.traces else []
-    result = run(
-        [*asked.trace, *found],
-        shares=asked.share,
-        requests=asked.requests // less,
-        keys=asked.keys // less,
-        wanted=asked.only,
-    )
-    if asked.json:
-        print(json.dumps(result, indent=2))
-        return
-    show(result)
-    print(f"seed {SEED}, {time.monotonic() - started:.0f} s")
+    options = parser.parse_args()
+    if options.quick:
+        options.seconds, options.only = 1.0, ["cluster 14"]
+    prefixes, paths = tuple(options.only), options.trace
+    paths += sorted(options.traces.glob("*.txt.gz")) if options.traces else []
+    workloads = [
+        generate_workload(number, options.seconds, 0.02 if options.quick else 1.0)
+        for number in CLUSTERS
+        if f"cluster {number}".startswith(prefixes)
+    ]
+    for path in paths:
+        if path.name.startswith(prefixes):
+            workloads += load_workloads(path, options.share)
+    if not workloads:
+        parser.error("--only matches no cluster and no trace file")
+    rows = run(workloads, options)
+    if options.json:
+        print(json.dumps(rows, indent=2))
+    else:
+        print_table(rows)
 
 
 if __name__ == "__main__":
