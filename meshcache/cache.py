@@ -285,8 +285,7 @@ class Cache(Writing):
                 setting.
 
         Raises:
-            LoadError: the loader raised for somebody else, and this caller waited.
-                Built-in exceptions are raised as themselves.
+            Exception: the loader's own, also in a caller that waited for it.
             LoadTimeout: a load took too long.
             RecursiveLoad: called by the loader of the same key.
             SerializationError: the value would not come back the same.
@@ -428,10 +427,17 @@ class Cache(Writing):
     @overload
     def memoize(self, function: Callable[P, R], /) -> Memoized[P, R]: ...
     @overload
-    def memoize(self, /, **options: Unpack[MemoizeOptions]) -> Memoizer: ...
     def memoize(
         self,
-        function: Callable[..., Any] | None = None,
+        size: int | None = ...,
+        _typed: bool = ...,  # noqa: FBT001
+        /,
+        **options: Unpack[MemoizeOptions],
+    ) -> Memoizer: ...
+    def memoize(
+        self,
+        function: Callable[..., Any] | int | None = None,
+        _typed: bool = False,  # noqa: FBT001, FBT002 - as `lru_cache` takes it
         /,
         **options: Unpack[MemoizeOptions],
     ) -> Any:
@@ -464,12 +470,10 @@ class Cache(Writing):
                     cache's own.
                 none_ttl: seconds to live for `None`; unset, the cache's own, else as
                     for any other value.
-                errors: exception classes that callers shall see as themselves when the
-                    loader raised them in another process. Built-in ones need no
-                    mention for that.
-                error_ttl: seconds for which an error of one of these classes is
-                    remembered, and raised without a load. An error never takes the
-                    place of a value.
+                errors, error_ttl: exceptions of these classes are cached for so many
+                    seconds. A cached error never replaces a value.
+                maxsize, typed: accepted as by `lru_cache`, also by position. A maxsize
+                    of 0 stores nothing; other values have no effect.
                 cache_if: takes a value and returns whether to store it.
                 load_timeout: seconds to wait for a load elsewhere; None is the node's.
 
@@ -477,6 +481,8 @@ class Cache(Writing):
             ConfigError: the function cannot be memoized, or an option is wrong.
         """
         region = self.region
+        if isinstance(function, int):
+            function, options["maxsize"] = None, function
         settings = settings_of(options, region.freshness, self._none_ttl)
         if function is None:
             return lambda loader: memoized(loader, region, settings)

@@ -110,11 +110,9 @@ class PeerTimeout(PeerUnavailable, TimeoutError):
 
 
 class LoadError(MeshCacheError):
-    """A loader raised in another process, or for another waiter of the same load.
+    """A load failed for another caller, possibly in another process.
 
-    Nothing was stored. Built-in exceptions and those a memoized function lists in
-    `errors=` are raised as themselves with the `LoadError` as their `__cause__`;
-    all others arrive as this class.
+    A waiter raises a copy of the loader's exception, with this as its `__cause__`.
 
     Attributes:
         type_name: the exception's `module.qualname` where it was raised.

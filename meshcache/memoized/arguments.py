@@ -12,6 +12,7 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Callable, Iterable, Mapping
+from functools import cached_property
 from inspect import Parameter
 from typing import Any, Final, TypeAlias, final
 
@@ -46,6 +47,7 @@ class Binder:
     Attributes:
         bind: takes a call's arguments and returns the canonical tuple, without the
             ignored ones; raises the TypeError that the call itself would.
+        takes_keywords: whether the tuple ends with the pairs of `**kwargs`.
         whole: whether a call can be made again from its tuple.
         bound, values: the source of that tuple, and of one of all arguments' values.
         named: whether each argument has a name, and none a reserved one.
@@ -57,7 +59,7 @@ class Binder:
         self._function = function
         parameters = _parameters(function)
         self._parameters = list(parameters.values())
-        ignored = frozenset(ignore)
+        self._ignored = ignored = frozenset(ignore)
         if unknown := ignored - set(parameters):
             raise ConfigError(
                 f"ignore={sorted(unknown)} names no argument of {_name(function)}; "
@@ -69,11 +71,29 @@ class Binder:
         self.first: Final = next(iter(parameters), None)
         self.bound: Final = "".join(f"{_canonical(p)}, " for p in self._kept)
         self.values: Final = "".join(f"{name}, " for name in parameters)
-        self.named: Final = not any(
-            p.kind in _SEVERAL or p.name.startswith(RESERVED) for p in self._parameters
-        )
+        self.has_reserved_names: Final = any(n.startswith(RESERVED) for n in parameters)
+        is_variadic = any(p.kind in _SEVERAL for p in self._parameters)
+        self.named: Final = not is_variadic and not self.has_reserved_names
+        self.takes_keywords: Final = any(p.kind is p.VAR_KEYWORD for p in self._kept)
         self._words, self._defaults = _signature(self._parameters)
         self.bind: Final = self.define(f"    return ({self.bound})", {}, is_async=False)
+
+    @cached_property
+    def bind_all(self) -> Callable[..., Bound]:
+        """Like `bind`, but returns the value of every parameter, for `spread`."""
+        return self.define(f"    return ({self.values})", {}, is_async=False)
+
+    def bind_loosely(self, args: Bound, kwargs: dict[str, Any]) -> Bound:
+        """Return a canonical tuple for a call that a decorator will complete.
+
+        The parameters of positional arguments are unknown. So the tuple lists the
+        values in signature order, and ignores only keywords and a leading `self`.
+        """
+        if self.first in OBJECTS and self.first in self._ignored - kwargs.keys():
+            args = args[1:]
+        names = [name for name in self.kept if name in kwargs]
+        names += sorted(kwargs.keys() - self.kept - self._ignored)
+        return *args, *(kwargs[name] for name in names)
 
     def encode(self, bound: Bound) -> bytes:
         """Return the encoding of a canonical tuple.
@@ -84,7 +104,8 @@ class Binder:
         try:
             return encode_key(bound)
         except KeyRefused:
-            self._explain(bound)
+            if len(bound) == len(self._kept):
+                self._explain(bound)
             raise
 
     def _explain(self, bound: Bound) -> None:

@@ -19,7 +19,7 @@ from typing import Any, Generic, TypeVar, cast, final
 
 from meshcache.errors import ConfigError
 from meshcache.memoized.arguments import POSITIONAL, signature_of
-from meshcache.memoized.function import Whole, region_of
+from meshcache.memoized.function import RegionHandles, region_of
 from meshcache.operations.load_many import Batch, load_many
 from meshcache.operations.options import Settings
 from meshcache.operations.region import Region
@@ -33,7 +33,7 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 
-class _Many(Whole, Generic[K]):
+class _Many(RegionHandles, Generic[K]):
     """What both kinds have: the region, and how to forget."""
 
     def __init__(

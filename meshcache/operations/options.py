@@ -77,6 +77,8 @@ class MemoizeOptions(_Memoized, total=False):
     fill: Literal["owner", "caller"]
     errors: Errors
     error_ttl: Seconds | None
+    maxsize: int | None
+    typed: bool
 
 
 class ManyOptions(_Memoized, total=False):
@@ -160,6 +162,11 @@ def _recipe(options: MemoizeOptions, none_ttl: Ttl) -> StorePolicy:
     if not callable(ttl):
         _checked_ttl(ttl, "ttl")
     cache_if = options.get("cache_if")
+    maxsize: object = options.get("maxsize")
+    if not isinstance(maxsize, int | None):
+        raise ConfigError(f"maxsize={maxsize!r} must be an integer or None")
+    if maxsize is not None and maxsize <= 0:
+        return StorePolicy(ttl=0)  # As with `lru_cache`, nothing is cached.
     if cache_if is not None and not callable(cache_if):
         raise ConfigError(f"cache_if={cache_if!r} cannot be called with a value")
     return StorePolicy(

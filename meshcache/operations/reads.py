@@ -109,12 +109,22 @@ def read_local(region: Region, runtime: Runtime | None, key: object) -> Any:
     return read_host(region, runtime, near_key, key, now)
 
 
-def read_host(
-    region: Region, runtime: Runtime, near_key: object, key: object, now: float
+def read_host(  # noqa: PLR0917 - the hot path
+    region: Region,
+    runtime: Runtime,
+    near_key: object,
+    key: object,
+    now: float,
+    full: bytes = b"",
 ) -> Any:
-    """Return the fresh value in this host's store, or `ABSENT`, or MISSING."""
+    """Return the fresh value in this host's store, or `ABSENT`, or MISSING.
+
+    A key whose variant is not the region's is passed as *full*.
+    """
     store, prefix, most = runtime.store, region.prefix, runtime.max_key_bytes
-    if type(near_key) is bytes:
+    if full:
+        prefix, key = full, None
+    elif type(near_key) is bytes:
         prefix, key = prefix + near_key, None  # It is encoded already.
     door = runtime.near.door if region.near_seconds else None
     found = find_one(store.segments, store.shared, prefix, key, now, most, door)

@@ -184,7 +184,8 @@ def test_equal_calls_meet_and_unequal_ones_never_do(cache, calls, call):
         [((1, 0, 5), {})],
         [((1, 0, 5, 6), {})],
         [((1, 0, (5, 6)), {})],
-        [((1,), {"x": 1, "y": 2}), ((1,), {"y": 2, "x": 1})],
+        [((1,), {"x": 1, "y": 2})],
+        [((1,), {"y": 2, "x": 1})],
         [((1,), {"c": 1})],
         [(([1],), {})],
         [(({1: (2,)},), {})],
@@ -241,7 +242,7 @@ SIGNATURES = [
     (lambda *, a: (a,), [((), {"a": 1})]),
     (lambda a, /, b, *, c=3: (a, b, c), [((1, 2), {}), ((1,), {"b": 2, "c": 3})]),
     (lambda *a: a, [((1, 2), {})]),
-    (lambda **a: sorted(a.items()), [((), {"x": 1, "y": 2}), ((), {"y": 2, "x": 1})]),
+    (lambda **a: sorted(a.items()), [((), {"x": 1, "y": 2})]),
     (lambda _mesh_entry=1: _mesh_entry, [((), {}), ((1,), {})]),
     (lambda a=1, _default_of_a=2: (a, _default_of_a), [((), {}), ((1, 2), {})]),
 ]
@@ -507,8 +508,8 @@ def test_an_object_that_is_called_is_of_the_kind_of_its_call(cache, runner):
 
 
 def test_an_option_passed_as_the_function_says_so(cache):
-    with pytest.raises(ConfigError, match="60 is no function"):
-        cache.memoize(60)
+    with pytest.raises(ConfigError, match="is no function"):
+        cache.memoize(60.0)
 
 
 def test_what_turns_out_to_be_async_is_no_plain_function(cache):
@@ -1077,8 +1078,7 @@ LRU = """
         print(fib.cache_info()[:2], fib(3), fib.cache_info().misses)
 """
 REPLACED = """
-    def lru_cache(function=None, maxsize=0):
-        return meshcache.memoize(function) if function else meshcache.memoize()
+    lru_cache = meshcache.memoize
 """
 
 

@@ -19,7 +19,7 @@ from meshcache.engine.ops import (
     Tier,
 )
 from meshcache.errors import LoadError, RecursiveLoad
-from meshcache.memoized.function import Memo
+from meshcache.memoized.memo import Memo
 from meshcache.operations.freshness import Freshness, StorePolicy
 from meshcache.operations.load_many import Batch, load_many
 from meshcache.operations.loads import ALONE_TIMEOUT, LoadRequest, load, patience

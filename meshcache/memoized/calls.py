@@ -1,0 +1,202 @@
+"""The cache key of a call.
+
+A key has two parts. The *canonical arguments* (`arguments`) say where the entry is
+stored and what `invalidate` removes. The *spelling* is whatever else the function can
+observe: the order of dicts and keywords and, beneath another decorator, which arguments
+were passed and how. The spelling goes into the key's variant (`hashing`). So each
+spelling has its own result, and deleting one deletes all, in earlier releases too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from inspect import unwrap
+from itertools import count
+from types import FunctionType, MethodType
+from typing import Any, Final, TypeAlias, final
+from weakref import WeakKeyDictionary
+
+from xxhash import xxh3_64_digest
+
+from meshcache.codec.keys import encode_key
+from meshcache.errors import KeyRefused, ValueTooLarge
+from meshcache.hashing import VARIANT, bare
+from meshcache.memoized.arguments import OBJECTS, Binder, Bound
+from meshcache.memoized.contents import list_dict_orders, snapshot
+from meshcache.operations.options import Settings
+
+__all__ = ["NO_KEY_METHOD", "PLAIN_TYPES", "Call", "CallKeys"]
+
+Spelling: TypeAlias = tuple[int | str | bytes, ...]
+
+PLAIN_TYPES: Final = frozenset({int, str, type(None)})
+"""Types that need no encoding in the near cache. `True == 1 == 1.0` rules out more."""
+
+NO_KEY_METHOD: Final = (AttributeError, TypeError)
+"""What calling `__cache_key__` raises if it is missing or a plain attribute."""
+
+_DICT_MARK: Final = encode_key({})[0]
+
+_wrapper_counts: Final[WeakKeyDictionary[object, Iterator[int]]] = WeakKeyDictionary()
+_wrapper_numbers: Final[WeakKeyDictionary[object, int]] = WeakKeyDictionary()
+
+
+@dataclass(slots=True)
+class Call:
+    """The arguments of one call, and what identifies them.
+
+    Attributes:
+        args, kwargs: as the function receives them.
+        bound: the canonical arguments.
+        canonical: those as a dict key: plain values, or their encoding.
+        spelling: empty if the canonical arguments say everything.
+        near_key: both together.
+    """
+
+    args: Bound
+    kwargs: dict[str, Any]
+    bound: Bound
+    canonical: object
+    spelling: Spelling
+    near_key: object
+
+    def copy_arguments(self) -> tuple[Bound, dict[str, Any]]:
+        """Return a snapshot of the arguments. Ignored ones are not copied."""
+        copies: dict[int, Any] = {}
+        snapshot(self.bound, copies)
+        args = tuple(copies.get(id(value), value) for value in self.args)
+        return args, {k: copies.get(id(v), v) for k, v in self.kwargs.items()}
+
+
+@final
+class CallKeys:
+    """Computes the keys of one function's calls. Thread-safe.
+
+    Attributes:
+        needs_original_call: whether a decorator or `key=` can see how the arguments
+            were passed, so that they must not be bound to the signature first.
+    """
+
+    def __init__(self, function: Callable[..., Any], settings: Settings) -> None:
+        self.binder: Final = Binder(function, settings.ignore)
+        self._make_key = settings.key
+        self._is_wrapped = not _has_own_signature(function)
+        self.needs_original_call: Final = self._is_wrapped or settings.key is not None
+        kept = self.binder.kept
+        self.is_method: Final = bool(kept) and kept[0] in OBJECTS
+        number = _number_wrapper(function) if settings.name is None else 0
+        self._wrapper: Spelling = (f"#{number}",) if number else ()
+
+    def canonical_key(self, bound: Bound) -> object:
+        """Return canonical arguments as a key for the near cache."""
+        if self.is_method and bound:
+            try:
+                parts = bound[0].__cache_key__(), *bound[1:]
+            except NO_KEY_METHOD:
+                pass  # The encoding raises, with advice.
+            else:
+                if PLAIN_TYPES.issuperset(map(type, parts)):
+                    return (type(bound[0]), *parts)
+        for argument in bound:
+            if type(argument) not in PLAIN_TYPES:
+                return self.binder.encode(bound)
+        return bound[0] if len(bound) == 1 else bound
+
+    def spell(self, bound: Bound, encoded: bytes, keywords: dict[str, Any]) -> Spelling:
+        """Return the order of a call's dicts and of its `**kwargs`."""
+        orders = list_dict_orders(bound, []) if _DICT_MARK in encoded else ()
+        if self.binder.takes_keywords and len(bound[-1]) > 1:
+            extra = dict(bound[-1])
+            return *orders, *(name for name in keywords if name in extra)
+        return tuple(orders)
+
+    def identify(self, args: Bound, kwargs: dict[str, Any]) -> Call:
+        """Return a call with its keys.
+
+        Raises:
+            TypeError: the arguments do not fit the function.
+            KeyRefused: one of them has no stable encoding.
+        """
+        try:
+            bound = self.binder.bind(*args, **kwargs)
+        except TypeError:
+            if not self._is_wrapped:
+                raise
+            bound = self.binder.bind_loosely(args, kwargs)
+        spelling, keyed = self._wrapper, bound
+        canonical: object
+        if self._make_key is not None:
+            keyed = (self._make_key(*args, **kwargs),)
+            canonical = encode_key(keyed[0], name="what key= returned")
+        else:
+            canonical = self.canonical_key(bound)
+            if self._is_wrapped:
+                spelling += len(args), *kwargs
+                if not self.binder.whole:
+                    spelling += tuple(self._encode_if_shiftable(args, kwargs))
+        if type(canonical) is bytes:
+            if not self.needs_original_call:
+                spelling = self.spell(bound, canonical, kwargs)
+            elif _DICT_MARK in canonical:
+                spelling += tuple(list_dict_orders(keyed, []))
+        near_key = (canonical, spelling) if spelling else canonical
+        return Call(args, kwargs, bound, canonical, spelling, near_key)
+
+    def _encode_if_shiftable(
+        self, args: Bound, kwargs: dict[str, Any]
+    ) -> Iterator[bytes]:
+        """Yield the positional arguments, if a decorator could insert one before them.
+
+        `ignore=` would then leave out the wrong one. Arguments without an encoding,
+        such as connections, stay ignored.
+        """
+        try:
+            self.binder.bind(None, *args, **kwargs)
+        except TypeError:
+            return
+        for argument in args[self.binder.first in OBJECTS :]:
+            with suppress(KeyRefused, ValueTooLarge):
+                yield encode_key(argument)
+
+    def full_key(self, prefix: bytes, call: Call) -> bytes:
+        """Return the key of *call* in the cluster, given its region's prefix."""
+        encoded = call.canonical
+        if type(encoded) is not bytes:
+            encoded = self.binder.encode(call.bound)
+        if call.spelling:
+            variant = xxh3_64_digest(prefix + ascii(call.spelling).encode())
+            prefix = VARIANT + variant + bare(prefix)
+        return prefix + encoded
+
+    def matches(self, call: Call, args: Bound, kwargs: dict[str, Any]) -> bool:
+        """Whether these arguments have, at present, the key that *call* had."""
+        try:
+            return self.identify(args, kwargs).near_key == call.near_key
+        except Exception:  # noqa: BLE001 - changed beyond having any key
+            return False
+
+
+def _has_own_signature(function: Any) -> bool:
+    """Whether the first code that a call runs has the advertised signature."""
+    if hasattr(function, "__wrapped__") or hasattr(function, "__signature__"):
+        return False
+    if isinstance(function, partial):
+        return _has_own_signature(function.func)
+    if isinstance(function, FunctionType | MethodType):
+        return True
+    method = type(function).__call__
+    return isinstance(method, FunctionType) and _has_own_signature(method)
+
+
+def _number_wrapper(function: Callable[..., Any]) -> int:
+    """Number the different wrappers of one function, which all have its name."""
+    with suppress(TypeError):  # It cannot be hashed or weakly referenced.
+        if (inner := unwrap(function)) is not function:
+            if function not in _wrapper_numbers:
+                numbers = _wrapper_counts.setdefault(inner, count())
+                _wrapper_numbers[function] = next(numbers)
+            return _wrapper_numbers[function]
+    return 0

@@ -1,0 +1,276 @@
+"""The reads, loads and writes of one memoized function."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from inspect import iscoroutinefunction
+from typing import TYPE_CHECKING, Any, Final, final
+
+from meshcache.clock import monotonic
+from meshcache.codec.keys import decode_key, encode_key
+from meshcache.codec.messages import Item, LoaderName, Verb
+from meshcache.codec.values import MsgpackCodec
+from meshcache.engine.ops import LoadKey
+from meshcache.errors import SerializationError, ValueTooLarge
+from meshcache.hashing import bare, key_hash
+from meshcache.memoized.arguments import Bound
+from meshcache.memoized.calls import PLAIN_TYPES, Call, CallKeys
+from meshcache.memoized.contents import is_mutable
+from meshcache.memoized.names import code_of
+from meshcache.model import MISSING
+from meshcache.operations.around import around
+from meshcache.operations.freshness import StorePolicy
+from meshcache.operations.loads import ALONE_TIMEOUT, LoadRequest, load, patience
+from meshcache.operations.options import Settings
+from meshcache.operations.reads import ABSENT, look_up, near_value, read_host
+from meshcache.operations.refresh import refresh
+from meshcache.operations.region import Region
+from meshcache.operations.steps import RunHere, Steps, arun, run
+from meshcache.operations.writes import delete_many, write_one
+from meshcache.runtime.chain import current, loading
+from meshcache.runtime.failures import failure_of, known
+from meshcache.runtime.loaders import CannotRun, Loaded
+from meshcache.runtime.runtime import Runtime
+from meshcache.runtime.tracing import continued, unpack
+
+if TYPE_CHECKING:
+    import asyncio
+
+__all__ = ["Memo"]
+
+_codec: Final = MsgpackCodec()
+
+
+@final
+class Memo:
+    """One memoized function, and the `Loader` that runs it for peers. Thread-safe."""
+
+    def __init__(
+        self, function: Callable[..., Any], region: Region, settings: Settings
+    ) -> None:
+        self.function: Final = function
+        self.region: Final = region
+        self.keys: Final = CallKeys(function, settings)
+        self.binder: Final = self.keys.binder
+        self.is_async: Final = iscoroutinefunction(code_of(function))
+        self.loop: asyncio.AbstractEventLoop | None = None
+        self._settings = settings
+        self._errors = known(settings.policy.errors)
+        tags = () if callable(settings.tags) else settings.tags
+        self._policy = settings.policy._replace(tags=region.tag_hashes(tags))
+        self._runs_on_owner = settings.fill == "owner" and self.binder.whole
+
+    def _locate(self, runtime: Runtime | None, call: Call) -> tuple[bytes, int]:
+        """Return the full key of *call*, and its hash."""
+        return self.region.checked_key(
+            runtime, self.keys.full_key(self.region.prefix, call)
+        )
+
+    # --- calls -------------------------------------------------------------------
+
+    def read_bound(self, bound: Bound, values: Bound) -> Any:
+        """Return a local hit or MISSING, for arguments bound by the interpreter.
+
+        Args:
+            bound: the canonical arguments.
+            values: the value of every parameter.
+        """
+        region = self.region
+        runtime = region.runtime
+        if runtime is None:
+            return MISSING
+        key = self.keys.canonical_key(bound)
+        if type(key) is not bytes:
+            return MISSING  # The wrapper has looked already.
+        value = near_value(region, key)
+        if value is not MISSING:
+            return value
+        if spelling := self.keys.spell(bound, key, values[-1]):
+            return near_value(region, (key, spelling))
+        value = read_host(region, runtime, key, None, monotonic())
+        return MISSING if value is ABSENT else value
+
+    def call(self, args: Bound, kwargs: dict[str, Any]) -> Any:
+        """Return the result of a call, from the cache or from a load."""
+        runtime = self.region.runtime or self.region.bind()
+        call = self.keys.identify(args, kwargs)
+        value = self._read_local(runtime, call)
+        if value is not MISSING:
+            return value
+        return run(
+            runtime, load(self.region, runtime, self._build_request(runtime, call))
+        )
+
+    async def acall(self, args: Bound, kwargs: dict[str, Any]) -> Any:
+        """Return the result of calling an `async def` function; see `call`."""
+        runtime = self.region.runtime or self.region.bind()
+        call = self.keys.identify(args, kwargs)
+        value = self._read_local(runtime, call)
+        if value is not MISSING:
+            return value
+        from asyncio import get_running_loop  # noqa: PLC0415 - only tasks need it
+
+        self.loop = get_running_loop()  # Loads for peers run on this loop from now on.
+        return await arun(
+            runtime, load(self.region, runtime, self._build_request(runtime, call))
+        )
+
+    def _read_local(self, runtime: Runtime | None, call: Call) -> Any:
+        if runtime is None:
+            return MISSING
+        region, key = self.region, call.near_key
+        value = near_value(region, key)
+        if value is MISSING:
+            full = self.keys.full_key(region.prefix, call) if call.spelling else b""
+            value = read_host(region, runtime, key, call.bound, monotonic(), full)
+        return MISSING if value is ABSENT else value
+
+    def _build_request(self, runtime: Runtime | None, call: Call) -> LoadRequest:
+        full, hashed = self._locate(runtime, call)
+        name, packed = self._pack_for_owner(call)
+        policy, settings = self._policy_for(call), self._settings
+        timeout = patience(runtime, settings.load_timeout)
+        op = LoadKey(
+            full,
+            hashed,
+            name,
+            settings.version,
+            packed,
+            current(),
+            timeout,
+            0,
+            policy.tags,
+        )
+        loader = partial(self.function, *call.args, **call.kwargs)
+        request = LoadRequest(call.near_key, op, loader, policy, self._errors)
+        if settings.key is not None or not PLAIN_TYPES.issuperset(
+            map(type, call.bound)
+        ):
+            request.matches_key = partial(
+                self.keys.matches, call, call.args, call.kwargs
+            )
+            request.snapshot = partial(self._snapshot, call)
+            request.copy_result = is_mutable(call.bound)
+        return request
+
+    def _snapshot(self, call: Call, request: LoadRequest) -> LoadRequest:
+        args, kwargs = call.copy_arguments()
+        # The function may change its own copy, so the key is checked on a second one.
+        matches_key = partial(self.keys.matches, call, *call.copy_arguments())
+        loader = partial(self.function, *args, **kwargs)
+        return replace(request, loader=loader, matches_key=matches_key)
+
+    def _policy_for(self, call: Call) -> StorePolicy:
+        make_tags = self._settings.tags
+        if not callable(make_tags):
+            return self._policy
+        args, kwargs = call.args, call.kwargs
+        if self._settings.key is None:
+            with suppress(TypeError):  # A decorator supplies some of the arguments.
+                args, kwargs = self.binder.spread(self.binder.bind_all(*args, **kwargs))
+        return self._policy._replace(
+            tags=self.region.tag_hashes(make_tags(*args, **kwargs))
+        )
+
+    # --- fill="owner" --------------------------------------------------------------
+
+    @property
+    def loader_name(self) -> LoaderName:
+        """The name by which peers run this function. Their key identifies the code."""
+        return LoaderName(self.region.name, self._settings.version)
+
+    def _pack_for_owner(self, call: Call) -> tuple[str, bytes]:
+        """Return the loader's name, and the arguments unless the key contains them.
+
+        The name is empty if the caller must run the function itself.
+        """
+        if not self._runs_on_owner:
+            return "", b""
+        if self._settings.key is None and not call.spelling:
+            return self.region.name, b""
+        try:
+            # The value codec preserves order. `encode_key` bounds the size.
+            return self.region.name, encode_key(_codec.encode((call.args, call.kwargs)))
+        except (SerializationError, ValueTooLarge):
+            return "", b""
+
+    def _unpack_call(self, key: bytes, packed: bytes) -> Call:
+        decoded: Any = decode_key(packed or bare(key).partition(b"\0")[2])
+        arguments: Any = _codec.decode(decoded) if packed else self.binder.call(decoded)
+        call = self.keys.identify(*arguments)
+        self.region.resolve_variant()
+        if key != self.keys.full_key(self.region.prefix, call):
+            raise ValueError("this process has another version of the function")
+        return call
+
+    def load(self, key: bytes, args: bytes) -> Loaded:
+        """Run the function for a peer; see `Loader`."""
+        return run(None, self._load_for_peer(key, args))
+
+    async def aload(self, key: bytes, args: bytes) -> Loaded:
+        """Run the function for a peer; see `Loader`."""
+        return await arun(None, self._load_for_peer(key, args))
+
+    def _load_for_peer(self, key: bytes, args: bytes) -> Steps[Loaded]:
+        try:
+            headers, packed = unpack(args)
+            call = self._unpack_call(key, packed)
+        except Exception as error:  # `key=` may need the caller's context.
+            raise CannotRun(str(error)) from error
+        region, policy, started = self.region, self._policy_for(call), monotonic()
+        region.counters.loads()
+        loader = partial(around(self.function), *call.args, **call.kwargs)
+        chain = current() or (key_hash(key),)
+        scope = loading(chain, cache=region.name, declared=policy.tags, key=key)
+        try:
+            with continued(region.name, headers):
+                value = yield RunHere(loader, scope, ALONE_TIMEOUT)
+        except Exception as error:
+            policy = _shareable_policy(policy, scope)
+            if not policy.remembers(error):
+                raise
+            return region.encode_error(failure_of(error), policy)
+        try:
+            return region.encode_loaded(
+                value, _shareable_policy(policy, scope), monotonic() - started
+            )
+        except SerializationError as error:
+            raise CannotRun(str(error)) from error
+
+    # --- handles -----------------------------------------------------------------
+
+    def peek(self, runtime: Runtime | None, call: Call) -> Steps[Any]:
+        """Return the stored result, or MISSING."""
+        full, hashed = self._locate(runtime, call)
+        held = yield from look_up(self.region, runtime, call.near_key, full, hashed)
+        return MISSING if held is None or not held.fresh else held.value
+
+    def delete(self, runtime: Runtime | None, call: Call) -> Steps[bool]:
+        """Delete the results of every spelling; return whether this one had any."""
+        full, _ = self._locate(runtime, call)
+        return bool((yield from delete_many(self.region, runtime, [full])))
+
+    def store(self, value: Any, runtime: Runtime | None, call: Call) -> Steps[None]:
+        """Store *value* as the result of *call*, overriding a load in progress."""
+        region = self.region
+        full, _ = self._locate(runtime, call)
+        stored, ttl_ms = region.encode_loaded(value, self._policy_for(call), 0)
+        region.check_size(runtime, full, stored)
+        yield from write_one(region, runtime, Verb.SET, Item(full, stored, ttl_ms))
+
+    def refresh(self, runtime: Runtime | None, call: Call) -> Steps[Any]:
+        """Run the function now, and store and return its result."""
+        return refresh(self.region, runtime, self._build_request(runtime, call))
+
+    def key_for(self, /, *args: Any, **kwargs: Any) -> bytes:
+        """Return the key of this call in the cluster."""
+        return self._locate(self.region.bind(), self.keys.identify(args, kwargs))[0]
+
+
+def _shareable_policy(policy: StorePolicy, scope: loading) -> StorePolicy:
+    if scope.private or scope.has_too_many_tags:
+        raise CannotRun("the result cannot be shared")
+    return policy._replace(tags=scope.stored_tags())

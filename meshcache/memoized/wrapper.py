@@ -1,0 +1,120 @@
+"""The function that the application calls in place of a memoized one.
+
+Where it can be, the wrapper is compiled with the function's own signature: the
+interpreter binds arguments much faster than Python code can. A near hit with plain
+arguments takes no lock and calls no Python function; tests/benchmarks has its budget.
+
+The source uses only reserved names, because an argument may be called `type`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from meshcache.clock import monotonic
+from meshcache.memoized.arguments import RESERVED
+from meshcache.memoized.calls import NO_KEY_METHOD
+from meshcache.memoized.memo import Memo
+from meshcache.model import MISSING
+from meshcache.operations.reads import ABSENT, read_host
+from meshcache.runtime.chain import inherit_tags
+from meshcache.store.near import VISITED_MAX
+
+__all__ = ["build_wrapper"]
+
+_IS_PLAIN: Final = (
+    "((_mesh_type := _mesh_type_of({name})) is _mesh_int or _mesh_type is _mesh_str"
+    " or {name} is None)"
+)
+
+_OBJECT_KEY: Final = """\
+    try:
+        _mesh_object_key = {name}.__cache_key__()
+    except _mesh_no_key_method:
+        _mesh_object_key = _mesh_missing
+"""
+
+_PLAIN_HIT: Final = """\
+    if {plain}:
+        _mesh_entry = _mesh_region.entries.get({near_key})
+        if (
+            _mesh_entry is not None
+            and _mesh_entry.table[_mesh_entry.partition] == _mesh_entry.generation
+            and _mesh_entry.expires > _mesh_now()
+        ):
+            if _mesh_entry.visited < _mesh_visited_max:
+                _mesh_entry.visited += 1
+            if _mesh_entry.tags:
+                _mesh_inherit_tags(_mesh_entry.tags)
+            _mesh_hit()
+            return {value}
+        if (_mesh_runtime := _mesh_region.runtime) is not None:
+            _mesh_value = _mesh_read_host(
+                _mesh_region, _mesh_runtime, {near_key}, ({bound}), _mesh_now()
+            )
+            if _mesh_value is not _mesh_absent and _mesh_value is not _mesh_missing:
+                return _mesh_value
+"""
+
+_OTHER_CALLS: Final = """\
+    _mesh_value = _mesh_read_bound(({bound}), ({values}))
+    if _mesh_value is not _mesh_missing:
+        return _mesh_value
+    return {wait}_mesh_call(*_mesh_spread(({values})))
+"""
+
+
+def build_wrapper(memo: Memo) -> Callable[..., Any]:
+    """Return the wrapper, which is `async def` if the function is."""
+    if not memo.keys.needs_original_call and not memo.binder.has_reserved_names:
+        return _compile_wrapper(memo)
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        return memo.call(args, kwargs)
+
+    async def acall(*args: Any, **kwargs: Any) -> Any:
+        return await memo.acall(args, kwargs)
+
+    return acall if memo.is_async else call
+
+
+def _compile_wrapper(memo: Memo) -> Callable[..., Any]:
+    binder, wait = memo.binder, "await " if memo.is_async else ""
+    body = _format_plain_hit(memo) if binder.named else ""
+    body += _OTHER_CALLS.format(bound=binder.bound, values=binder.values, wait=wait)
+    scope = {
+        "no_key_method": NO_KEY_METHOD,
+        "type_of": type,
+        "int": int,
+        "str": str,
+        "region": memo.region,
+        "now": monotonic,
+        "read_host": read_host,
+        "inherit_tags": inherit_tags,
+        "absent": ABSENT,
+        "missing": MISSING,
+        "visited_max": VISITED_MAX,
+        "hit": memo.region.counters.near,
+        "decode": memo.region.codec.decode,
+        "read_bound": memo.read_bound,
+        "spread": binder.spread,
+        "call": memo.acall if memo.is_async else memo.call,
+    }
+    named = {RESERVED + name: value for name, value in scope.items()}
+    return binder.define(body, named, is_async=memo.is_async)
+
+
+def _format_plain_hit(memo: Memo) -> str:
+    plain = parts = memo.binder.kept
+    source, value = "", "_mesh_entry.value"
+    if memo.keys.is_method:
+        source = _OBJECT_KEY.format(name=plain[0])
+        plain = "_mesh_object_key", *plain[1:]
+        parts = f"_mesh_type_of({parts[0]})", *plain
+    return source + _PLAIN_HIT.format(
+        bound=memo.binder.bound,
+        plain=" and ".join(_IS_PLAIN.format(name=name) for name in plain) or "True",
+        near_key=parts[0] if len(parts) == 1 else f"({', '.join(parts)})",
+        value=f"_mesh_decode({value})" if memo.region.copy else value,
+    )

@@ -1,0 +1,150 @@
+"""Argument order, decorators, snapshots and the arguments of `lru_cache`."""
+
+from __future__ import annotations
+
+import sys
+import threading
+from dataclasses import dataclass
+from functools import lru_cache, wraps
+from inspect import signature
+from types import SimpleNamespace
+
+import pytest
+
+import meshcache
+from meshcache.hashing import bare
+from meshcache.testing import isolated, time_travel
+
+
+@pytest.fixture
+def cache():
+    with isolated():
+        yield meshcache.Cache("c", ttl=10, jitter=0)
+
+
+def pass_on(function, *first):
+    @wraps(function)
+    def inner(*args, **kwargs):
+        return function(*first, *args, **kwargs)
+
+    return inner
+
+
+def read_row(connection, number, column="name"):
+    return connection.name, number, column
+
+
+def join_keys(sort=(), **more):
+    return "".join([*sort, *more])
+
+
+def test_each_order_is_cached_and_one_invalidation_removes_all(cache):
+    cached = cache.memoize(join_keys)
+    ab, ba = {"a": 1, "b": 1}, {"b": 1, "a": 1}
+    for _ in range(2):
+        assert ["ab", "ba"] == [cached(ab), cached(ba)] == [cached(**ab), cached(**ba)]
+    assert (4, 4) == cached.cache_info()[:2]
+
+    cached.invalidate(ab)
+    cached.invalidate(**ab)
+    assert meshcache.MISSING is cached.peek(ba) is cached.peek(**ba)
+
+
+def test_spellings_keep_the_key_that_earlier_releases_invalidate(cache):
+    for function in (join_keys, pass_on(join_keys)):
+        key = cache.memoize(name="f")(function).key_for(sort={"b": 1, "a": 1})
+        assert b"c|f|1\0(\r{\x02sa\x02i1\x02sb\x02i1\x01(" == bare(key)
+
+
+def test_a_function_may_call_itself_with_another_order(cache):
+    @cache.memoize(name="f")
+    def normalize(sort):
+        ordered = dict(sorted(sort.items()))
+        return list(sort) if list(sort) == list(ordered) else normalize(ordered)
+
+    assert ["a", "b"] == normalize({"b": 1, "a": 1})
+
+
+def test_two_wrappers_of_one_function_do_not_share(cache):
+    one, two = (cache.memoize(pass_on(read_row, SimpleNamespace(name=n))) for n in "12")
+
+    assert ["1", "2"] == [one(7)[0], two(7)[0]]
+
+
+def test_an_injected_argument_does_not_shift_what_is_ignored_or_invalidated(cache):
+    function = pass_on(read_row, SimpleNamespace(name="db"))
+    cached = cache.memoize(ignore="connection")(function)
+
+    assert [7, 8] == [cached(7, "id")[1], cached(8, "id")[1]]
+    assert cached(7) == cached.peek(7) == ("db", 7, "name")
+    cached.invalidate(number=7)
+    assert meshcache.MISSING is cached.peek(7)
+
+
+@dataclass(frozen=True)
+class Search:
+    filters: dict
+
+
+class Cursor:
+    def __init__(self, filters):
+        self.filters = filters
+
+    def __cache_key__(self):
+        return self.filters["page"]
+
+
+@pytest.mark.parametrize(("kind", "expected"), [(Search, "0 new"), (Cursor, "0 old")])
+def test_a_background_refresh_never_stores_a_later_argument(kind, expected, until):
+    """A container is copied. Another object cannot be, so its refresh is discarded."""
+    moved_on, ages = threading.Event(), ["old", "new"]
+
+    def fetch(query, ages):
+        if len(ages) == 1:
+            moved_on.wait(10)
+        return f"{query.filters['page']} {ages.pop(0)}"
+
+    with time_travel() as time, isolated() as node:
+        cached = meshcache.memoize(name="f", ttl=10, stale=60, ignore="ages")(fetch)
+        query = kind({"page": 0})
+        cached(query, ages)
+        time.advance(11)
+        assert "0 old" == cached(query, ages)
+        query.filters["page"] = 1
+        moved_on.set()
+        until(lambda: not node.stats()["refreshes"]["flying"])
+
+        assert expected == cached(kind({"page": 0}), ["unused"])
+
+
+@pytest.mark.parametrize(
+    ("args", "kwargs"),
+    [
+        ((128,), {}),
+        ((None, True), {}),
+        ((), {"maxsize": None, "typed": False}),
+        ((0,), {}),
+        ((), {"maxsize": -1}),
+    ],
+)
+def test_the_arguments_of_lru_cache_are_accepted(cache, args, kwargs):
+    ours, theirs = (d(*args, **kwargs)(join_keys) for d in (cache.memoize, lru_cache))
+
+    assert [theirs("a"), theirs("a")] == [ours("a"), ours("a")]
+    assert theirs.cache_info()[:2] == ours.cache_info()[:2]
+
+
+def test_maxsize_must_be_an_integer(cache):
+    with pytest.raises(meshcache.ConfigError, match="maxsize"):
+        cache.memoize(maxsize="128")
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="needs deferred annotations")
+def test_annotations_may_name_what_is_not_defined(cache):
+    scope = {"__name__": __name__}
+    source = "def f(self: Later) -> Later: return dict.fromkeys(self)"
+    exec(compile(source, "shop.py", "exec", dont_inherit=True), scope)
+    method = cache.memoize(scope["f"]).__get__((1,))
+
+    assert {1: None} == method() == cache.memoize_many(scope["f"])([1])
+    assert not signature(method).parameters

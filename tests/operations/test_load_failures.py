@@ -1,0 +1,105 @@
+"""A load that fails or is private does not harm other callers."""
+
+from __future__ import annotations
+
+import json
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from subprocess import CalledProcessError
+
+import pytest
+
+import meshcache
+from meshcache.operations import lease
+from meshcache.runtime.chain import skip_store
+from meshcache.runtime.failures import error_of, failure_of
+
+
+class HttpError(Exception):
+    def __init__(self, *, status, detail=None):
+        super().__init__(f"status {status}")
+        self.status, self.detail = status, detail
+
+
+@dataclass(frozen=True)
+class FrozenError(Exception):
+    code: int
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        HttpError(status=404, detail={"id": 7}),
+        HttpError(status=503, detail=ConnectionError("refused")),
+        FrozenError(code=3),
+        FileNotFoundError(2, "No such file", "/etc/shop"),
+        CalledProcessError(1, ["ls"], b"output"),
+        json.JSONDecodeError("bad", "{", 1),
+        UnicodeDecodeError("utf-8", b"\xff", 0, 1, "invalid"),
+    ],
+    ids=lambda error: type(error).__name__,
+)
+def test_a_copied_exception_has_its_class_message_and_attributes(error):
+    copy = error_of(failure_of(error))
+
+    assert (type(error), str(error), error.args) == (type(copy), str(copy), copy.args)
+    assert repr(vars(error)) == repr(vars(copy))
+
+
+@pytest.mark.parametrize(("detail", "expected_loads"), [("gone", 1), (object(), 3)])
+def test_waiters_get_the_exception_type(spot, together, until, detail, expected_loads):
+    caches, key, loads = [spot.cache(), spot.far()], spot.key(), []
+
+    def load():
+        loads.append(1)
+        until(lambda: len(loads) > 1 or spot.waiting() == 2)
+        raise HttpError(status=404, detail=detail)
+
+    errors = together(3, lambda index: caches[index % 2].get_or_load(key, load))
+
+    assert {(HttpError, 404, detail)} == {(type(e), e.status, e.detail) for e in errors}
+    assert expected_loads == len(loads)
+
+
+def test_a_failure_without_waiters_is_not_formatted(solo, name, monkeypatch):
+    monkeypatch.setattr(lease, "failure_of", lambda *_: pytest.fail("formatted"))
+
+    with pytest.raises(ZeroDivisionError):
+        solo.cache(name).get_or_load(1, lambda: 1 / 0)
+
+
+@pytest.mark.parametrize("reason", ["private", "tag"])
+def test_a_waiter_gets_no_private_or_invalidated_result(spot, until, reason):
+    cache, key, waiters = spot.cache(), spot.key(), []
+
+    def load():
+        if reason == "private":
+            cache.get_or_load("inner", skip_store)
+        else:
+            meshcache.tag("row")
+            cache.invalidate_tags("row")
+        waiters.append(pool.submit(spot.far().get_or_load, key, lambda: "right"))
+        until(lambda: spot.waiting() == 1)
+        return "wrong"
+
+    with ThreadPoolExecutor() as pool:
+        assert "wrong" == cache.get_or_load(key, load)
+
+    assert "right" == waiters[0].result() == cache.get(key, "right")
+
+
+def test_entries_that_no_longer_decode_are_replaced(spot):
+    one, *many = keys = spot.keys(3)
+    spot.cache(codec="bytes").set_many(dict.fromkeys(keys, b"\xc7"))
+    cache, loads = spot.cache(near_ttl=0), []
+
+    def load(missing):
+        loads.append(missing)
+        return dict.fromkeys(missing, "new")
+
+    for _ in range(2):
+        cache.get_or_load(one, lambda: load([one])[one])
+        cache.get_or_load_many(many, load)
+
+    assert [[one], many] == loads
+    assert dict.fromkeys(keys, "new") == spot.far().get_many(keys)
