@@ -1,11 +1,14 @@
-"""Servers for clients that speak another protocol than ours: Redis, Memcached.
+"""Servers for Redis and Memcached clients.
 
-A gateway is a listener in a thread of its own. Whatever member it is in, it answers for
-the whole mesh: what this host holds at once, the rest after asking its owner. `start`
-finds gateways by their entry points, so that nothing below this folder knows them.
+A gateway is a listener with its own thread and event loop, and serves the keys of the
+whole cluster. Nodes find gateways through entry points, so lower layers do not import
+this package. The commands that act on a single key are in `meshcache.atomic`.
 
-    keyspace    one cache, as clients of other protocols see it
-    server      the port, the thread and the connections, alike for every protocol
-    redis/      RESP 2 and 3
-    memcached/  the text and the meta protocol
+    server      the thread and its listeners
+    port        one process per host holds the port, and another takes it over
+    connection  in-order execution and flow control for one client
+    parsing     the base of the protocol parsers
+    keyspace    reads and writes of one cache, by byte-string keys
+    redis/      RESP2 and RESP3
+    memcached/  the text and meta protocols
 """

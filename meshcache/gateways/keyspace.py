@@ -1,443 +1,281 @@
-"""One cache as clients of other protocols see it: bytes under bytes.
+"""One cache, addressed by the byte-string keys of gateway clients.
 
-A key that is UTF-8 is the `str` that Python knows it by, any other is `bytes`. A value
-is `bytes`, and a counter an `int`. Python may store `str` there too.
-
-Every operation is a generator of steps, as those of a cache are, and ends without one
-where this host holds the key. What decides by what is there is one thing, `change`: it
-reads, has the caller decide, and writes if nobody has written meanwhile.
+A key that is valid UTF-8 is a `str` to Python code, and any other key is `bytes`.
+Operations are step generators (`operations.steps`), which normally finish without
+yielding if this host owns the key.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar, final
+from collections.abc import Sequence
+from hashlib import blake2b
+from random import random
+from typing import Any, Final, final
 
-from xxhash import xxh3_64_intdigest
-
+from meshcache.atomic.program import Program, Result
+from meshcache.atomic.record import Context, Record, decode_value, encode_value
 from meshcache.cache import Cache
 from meshcache.clock import NEVER, monotonic, time_ns
-from meshcache.codec.envelope import MARK, Envelope, Kind, unwrap
-from meshcache.codec.extensions import MARK_HEADER
-from meshcache.codec.fields import NO_EXPIRY, expiry_of, ttl_of
-from meshcache.codec.messages import Item, Status, Verb
-from meshcache.engine.ops import FindKeys, Got, Listing
-from meshcache.errors import (
-    NodeClosed,
-    PeerUnavailable,
-    SerializationError,
-    ValueTooLarge,
-)
+from meshcache.codec.envelope import MARK, Envelope
+from meshcache.codec.fields import ttl_of
+from meshcache.codec.messages import Item, Status, Verb, When
+from meshcache.errors import NodeClosed, PeerTimeout, PeerUnavailable, ValueTooLarge
+from meshcache.gateways.parsing import Request
 from meshcache.hashing import key_hash
 from meshcache.nodes import Node
-from meshcache.operations.remote import read_remote
-from meshcache.operations.steps import Answer, Steps
-from meshcache.operations.writes import (
-    checked,
-    clear,
-    delete_many,
-    write_many,
-    write_one,
-)
+from meshcache.operations import writes
+from meshcache.operations.listing import scan_keys
+from meshcache.operations.remote import read_one, read_remote
+from meshcache.operations.steps import Steps
 from meshcache.redaction import redact_key
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.layout import SEGMENT_SHIFT
-from meshcache.store.listing import list_keys
-from meshcache.store.record import Entry
-from meshcache.store.segment import Code
+from meshcache.store.programs import run_program
 from meshcache.store.store import Stuck
 
-__all__ = ["ELSEWHERE", "Decision", "Keyspace", "Stored", "as_bytes"]
+__all__ = ["NEEDS_READ", "Keyspace", "wall_ms"]
 
-ELSEWHERE: Final[Any] = object()
-"""What `peek` returns of a key that another host holds."""
+NEEDS_READ: Final[Any] = object()
+"""Returned by `Keyspace.peek` when only `Keyspace.read` can give the answer."""
 
-Result = TypeVar("Result")
-
-
-class Stored(NamedTuple):
-    """What is stored under a key.
-
-    Attributes:
-        value: `bytes`, `str`, `int`, or whatever else Python has stored.
-        expires: monotonic seconds; `NEVER` for ever.
-        flags: 32 bits that a client of Memcached has given it.
-        version: of its write; none has the same.
-    """
-
-    value: Any
-    expires: float = NEVER
-    flags: int = 0
-    version: int = 0
+_CONTENTION_TIMEOUT: Final = 10.0
+_MAX_RETRY_DELAY: Final = 0.01
 
 
-Decision: TypeAlias = tuple[Stored | None, Result]
-"""What is to be stored, None for nothing, and what the caller is to be told."""
-
-
-def as_bytes(value: object) -> bytes | None:
-    """Return what a client reads of a value; None if that is not for clients."""
-    if type(value) is bytes:
-        return value
-    if type(value) is int:
-        return b"%d" % value
-    if type(value) is str:
-        return value.encode(errors="surrogatepass")
-    return None
+def wall_ms() -> int:
+    """Return the Unix time in milliseconds."""
+    return time_ns() // 1_000_000
 
 
 @final
 class Keyspace:
-    """A cache by its bytes. For one event loop at a time."""
+    """The operations of a gateway on one cache. Confined to the gateway's loop."""
 
     def __init__(self, name: str, node: Node) -> None:
-        # Its clients have near caches of their own, and say how long a value lives.
-        cache = Cache(name, node=node, ttl=None, jitter=0.0, near_ttl=0)
-        self.cache: Final = cache
-        self.region: Final = cache.region
-        self.name: Final = name
-        self._longest: Final = node.config.max_key_bytes
-        self._most: Final = node.config.max_value_bytes or 0
-        self._text: Final = self.region.prefix + b"s"
-        self._bytes: Final = self.region.prefix + b"b"
-        self._encode: Final = self.region.codec.encode
-        self._decode: Final = self.region.codec.decode
+        # Clients choose their own TTLs and keep their own near caches.
+        self._cache: Final = Cache(name, node=node, ttl=None, jitter=0.0, near_ttl=0)
+        self._region: Final = self._cache.region
+        self._str_prefix: Final = self._region.prefix + b"s"
+        self._bytes_prefix: Final = self._region.prefix + b"b"
+        self._max_key_bytes: Final = node.config.max_key_bytes - len(self._str_prefix)
+        self._max_value_bytes: Final = node.config.max_value_bytes or 0
 
+    @property
     def runtime(self) -> Runtime:
-        """Return what the node runs on.
-
-        Raises:
-            NodeClosed: it does not run.
-        """
-        runtime = self.region.runtime or self.region.attached()
+        """The node's runtime. Raises `NodeClosed` if the node is stopped."""
+        runtime = self._region.runtime or self._region.attached()
         if runtime is None:
-            raise NodeClosed(f"{self.region.node!r} does not run")
+            raise NodeClosed("this node has stopped; reconnect to reach another one")
         return runtime
 
-    def full(self, key: bytes) -> bytes:
-        """Return the key as the cluster knows it.
-
-        Raises:
-            ValueTooLarge: it is over `max_key_bytes`.
-        """
-        full = (self._text if key.isascii() or _is_text(key) else self._bytes) + key
-        if len(full) > self._longest:
-            self.region.checked_key(self.runtime(), full)
-        return full
-
     def locate(self, key: bytes) -> tuple[bytes, int]:
-        """Return what `full` does, and its hash."""
-        full = self.full(key)
-        return full, key_hash(full)
+        """Return the store's key for a client's key, and its hash.
 
-    def key_of(self, full: bytes) -> bytes | None:
-        """Return the client's key of a full one; None if clients cannot name it."""
-        if full.startswith((self._text, self._bytes)):
-            return full[len(self._text) :]
-        return None
+        The end of a key over `max_key_bytes` is replaced by a digest. SCAN returns that
+        shortened key, which refers to the same entry.
+        """
+        if len(key) > self._max_key_bytes:
+            digest = blake2b(key, digest_size=20).hexdigest().encode()
+            key = key[: self._max_key_bytes - len(digest)] + digest
+        is_text = key.isascii() or _is_utf8(key)
+        full_key = (self._str_prefix if is_text else self._bytes_prefix) + key
+        return full_key, key_hash(full_key)
 
-    # --- reading -----------------------------------------------------------------
+    # --- reads: a key whose owner is unreachable is a miss -----------------------
 
     def peek(self, key: bytes) -> Any:
-        """Return the value of a key of this host's, None, or `ELSEWHERE`."""
-        runtime = self.region.runtime or self.runtime()
-        full, hashed = self.locate(key)
-        found = runtime.gets[hashed >> SEGMENT_SHIFT](full, hashed, monotonic())
-        if found is None:
-            if not runtime.store.holds(hashed):
-                return ELSEWHERE
-            self.region.counters.miss()
+        """Return a local value that has no metadata, None, or else `NEEDS_READ`."""
+        runtime = self.runtime
+        full_key, hashed = self.locate(key)
+        entry = runtime.gets[hashed >> SEGMENT_SHIFT](full_key, hashed, monotonic())
+        if entry is None and runtime.store.holds(hashed):
+            self._region.counters.miss()
             return None
-        self.region.counters.host()
-        if found.value[:1] != MARK:
-            try:
-                return self._decode(found.value)
-            except SerializationError:
-                return None
-        held = self._open(found.value, found.version, found.expires)
-        return None if held is None else held.value
+        if entry is None or entry.value[:1] == MARK:
+            return NEEDS_READ
+        self._region.counters.host()
+        return decode_value(entry.value)
 
-    def values(self, keys: list[bytes]) -> Steps[list[Any]]:
-        """Return the value of each key, or None; one request goes to each host."""
-        values = [self.peek(key) for key in keys]
-        elsewhere = [at for at, value in enumerate(values) if value is ELSEWHERE]
-        if elsewhere:
-            found = yield from self.find_many([keys[at] for at in elsewhere])
-            for at, stored in zip(elsewhere, found, strict=True):
-                values[at] = None if stored is None else stored.value
-        return values
+    def read(self, keys: Sequence[bytes], protocol: int) -> Steps[list[Record]]:
+        """Return the record of each key, with one request to each other owner."""
+        runtime, counters, now = self.runtime, self._region.counters, monotonic()
+        entries: list[tuple[bytes, int, float] | None] = []
+        remote: dict[int, tuple[bytes, int]] = {}
+        for full_key, hashed in map(self.locate, keys):
+            entry = runtime.gets[hashed >> SEGMENT_SHIFT](full_key, hashed, now)
+            if entry is not None:
+                counters.host()
+            elif runtime.store.holds(hashed):
+                counters.miss()
+            else:
+                remote[len(entries)] = full_key, hashed
+            entries.append(entry)
+        if remote:
+            results = yield from read_remote(runtime, list(remote.values()))
+            for index, got in zip(remote, results, strict=True):
+                if got is None:
+                    counters.miss()
+                else:
+                    counters.peer()
+                    entries[index] = got.value, got.version, got.expires
+            now = monotonic()
+        context = Context(protocol, wall_ms(), self._max_value_bytes)
+        return [Record(entry, now, context) for entry in entries]
 
-    def find(self, key: bytes) -> Steps[Stored | None]:
-        """Return what is stored under *key*."""
-        found = yield from self.find_many([key])
-        return found[0]
+    def scan(self, cursor: int) -> Steps[tuple[int, list[bytes]]]:
+        """Return the next cursor and a page of keys; see `scan_keys`."""
+        cursor, keys = yield from scan_keys(self.runtime, self._region.prefix, cursor)
+        prefixes, start = (self._str_prefix, self._bytes_prefix), len(self._str_prefix)
+        return cursor, [key[start:] for key in keys if key.startswith(prefixes)]
 
-    def find_many(self, keys: list[bytes]) -> Steps[list[Stored | None]]:
-        """Return what is stored under each of *keys*; one request goes to each host."""
-        located = [self.locate(key) for key in keys]
-        raw = yield from self._look(located)
-        return [None if got is None else self._open(*got[:3]) for got in raw]
-
-    def _look(self, located: list[tuple[bytes, int]]) -> Steps[list[Entry | None]]:
-        """Return the bytes, version and expiry of each key, be it fresh or old."""
-        runtime, now = self.runtime(), monotonic()
-        found: list[Entry | None] = []
-        elsewhere: list[int] = []
-        for index, (full, hashed) in enumerate(located):
-            entry = runtime.store.get(full, hashed, now)
-            if entry is None and not runtime.store.holds(hashed):
-                elsewhere.append(index)
-            found.append(entry)
-        if elsewhere:
-            # As any read: what cannot be reached is not there.
-            answers = yield from read_remote(runtime, [located[i] for i in elsewhere])
-            for index, got in zip(elsewhere, answers, strict=True):
-                found[index] = None if got is None else _raw(got)
-        return found
-
-    def _open(self, stored: bytes, version: int, expires: float) -> Stored | None:
-        """Return what the bytes hold; None of what is old, an error or unreadable."""
-        try:
-            if stored[:1] != MARK:
-                return Stored(self._decode(stored), expires, 0, version)
-            envelope = unwrap(stored)
-            if envelope.kind is Kind.ERROR:
-                return None
-            value = self._decode(envelope.opened().body)
-        except SerializationError:
-            return None
-        until = envelope.fresh_until(expires)
-        if until <= monotonic():
-            return None
-        return Stored(value, until, envelope.flags, version)
-
-    def list_some(self, cursor: int) -> Steps[tuple[int, list[bytes]]]:
-        """Return some keys, and the cursor for more: 0 after the last.
-
-        It goes from host to host, in the order of a number that each has. A key that is
-        there all the time, and on one host, is found.
-
-        Raises:
-            PeerUnavailable: a host does not answer.
-        """
-        runtime = self.runtime()
-        homes = {_order(m.home): m.home for m in runtime.members() if m.routable}
-        order = min((n for n in homes if n >= cursor >> _PLACE), default=None)
-        if order is None:
-            return 0, []
-        place = cursor & (1 << _PLACE) - 1 if order == cursor >> _PLACE else 0
-        if homes[order] == runtime.me.home:
-            try:
-                now = monotonic()
-                found = yield from list_keys(
-                    runtime.store, self.region.prefix, place, now
-                )
-            except Stuck:
-                raise _stands_still("the keys were not listed") from None
-        else:
-            asked = FindKeys(homes[order], self.region.prefix, place)
-            answer: Answer = yield asked
-            if not isinstance(answer.outcome, Listing):
-                raise PeerUnavailable(
-                    f"the keys of {self.name} were not listed: a host does not answer; "
-                    "ask again once the cluster has settled"
-                )
-            found = answer.outcome.cursor, list(answer.outcome.keys)
-        place, full = found
-        after = order << _PLACE | place if place else order + 1 << _PLACE
-        if not place and not any(n > order for n in homes):
-            after = 0
-        return after, [key for key in map(self.key_of, full) if key is not None]
-
-    def list_all(self) -> Steps[list[bytes]]:
-        """Return all keys. Other clients are served in between."""
-        cursor, keys = yield from self.list_some(0)
+    def list_keys(self) -> Steps[list[bytes]]:
+        """Return all keys. Other clients are served between pages."""
+        cursor, keys = yield from self.scan(0)
         while cursor:
             yield 0.0
-            cursor, more = yield from self.list_some(cursor)
-            keys += more
-        return keys
+            cursor, page = yield from self.scan(cursor)
+            keys += page
+        return list(dict.fromkeys(keys))
 
-    # --- writing -----------------------------------------------------------------
+    # --- unconditional writes ----------------------------------------------------
 
-    def put_now(
-        self, key: bytes, value: object, ttl_ms: int = NO_EXPIRY, flags: int = 0
-    ) -> bool:
-        """Store a value if that can be done at once; return whether it was.
+    def set(
+        self, key: bytes, value: bytes, ttl_ms: int, reply: bytes, flags: int = 0
+    ) -> bytes | Steps[bytes]:
+        """Store a value. Return *reply* if that is done, or else steps that do."""
+        full_key, hashed = self.locate(key)
+        body = self._encode(full_key, value, flags)
+        if self.runtime.set_now(full_key, hashed, body, ttl_ms):
+            return reply
+        return self._set_at_owner(Item(full_key, body, ttl_ms), reply)
 
-        Raises:
-            ValueTooLarge: it is over `max_value_bytes`.
-        """
-        full, hashed = self.locate(key)
-        body = self._written(full, value, flags)
-        return self.runtime().set_now(full, hashed, body, ttl_ms)
+    def _set_at_owner(self, item: Item, reply: bytes) -> Steps[bytes]:
+        yield from writes.write_one(self._region, self.runtime, Verb.SET, item)
+        return reply
 
-    def put(
-        self, key: bytes, value: object, ttl_ms: int = NO_EXPIRY, flags: int = 0
-    ) -> Steps[None]:
-        """Store a value, whatever is there."""
-        full = self.full(key)
-        item = Item(full, self._written(full, value, flags), ttl_ms, 0)
-        yield from write_one(self.region, self.runtime(), Verb.SET, item)
-
-    def add(
-        self, key: bytes, value: object, ttl_ms: int = NO_EXPIRY, flags: int = 0
-    ) -> Steps[bool]:
-        """Store a value if nothing is there; return whether it was."""
-        expires = expiry_of(ttl_ms, monotonic())
-        new = Stored(value, expires, flags)
-        return self.change(
-            key, lambda old: (new, True) if old is None else (old, False)
+    def set_many(self, items: dict[bytes, bytes]) -> Steps[None]:
+        """Store values without a TTL, with one request to each other owner."""
+        keys = [self.locate(key)[0] for key in items]
+        bodies = list(map(self._encode, keys, items.values()))
+        _, results = yield from writes.write_many(
+            self._region, self.runtime, Verb.SET, keys, bodies, [NEVER] * len(keys)
         )
+        for _, item, result in results:
+            writes.checked(item, result)
 
-    def put_many(self, pairs: dict[bytes, bytes]) -> Steps[None]:
-        """Store many values for ever; one request goes to each host."""
-        keys = [self.full(key) for key in pairs]
-        values = [
-            self._written(full, value, 0)
-            for full, value in zip(keys, pairs.values(), strict=True)
-        ]
-        columns = keys, values, [NEVER] * len(keys)
-        told = yield from write_many(self.region, self.runtime(), Verb.SET, *columns)
-        for _, item, result in told[1]:
-            checked(item, result)
-
-    def remove_many(self, keys: list[bytes]) -> Steps[int]:
-        """Forget many keys; return how many there were."""
-        names = [self.full(key) for key in keys]
-        return delete_many(self.region, self.runtime(), names)
+    def delete(self, keys: list[bytes]) -> Steps[int]:
+        """Delete keys, and return how many existed."""
+        full_keys = [self.locate(key)[0] for key in dict.fromkeys(keys)]
+        return writes.delete_many(self._region, self.runtime, full_keys)
 
     def clear(self) -> Steps[None]:
-        """Forget everything, on all members."""
-        return clear(self.region, self.runtime())
+        """Delete all keys on all hosts."""
+        return writes.clear(self._region, self.runtime)
 
-    def remove(self, key: bytes) -> Steps[bool]:
-        """Forget a key; return whether anything was there."""
-        item = Item(self.full(key), b"", 0, 0)
-        result = yield from write_one(self.region, self.runtime(), Verb.DELETE, item)
-        return result.status is Status.HIT
-
-    def touch(self, key: bytes, ttl_ms: int) -> Steps[bool]:
-        """Give what is there a new life; return whether there was anything."""
-        item = Item(self.full(key), b"", ttl_ms, 0)
-        result = yield from write_one(self.region, self.runtime(), Verb.TOUCH, item)
-        return result.status is Status.HIT
-
-    def change_now(
-        self, key: bytes, decide: Callable[[Stored | None], Decision[Result]]
-    ) -> Result | None:
-        """Do as `change` does, if that can be done at once; return None if not."""
-        runtime = self.region.runtime or self.runtime()
-        full, hashed = self.locate(key)
-        now = monotonic()
-        found = runtime.gets[hashed >> SEGMENT_SHIFT](full, hashed, now)
-        if found is None and not runtime.store.holds(hashed):
-            return None
-        before = None if found is None else self._open(*found)
-        after, result = decide(before)
-        if after is before:
-            return result
-        value = None if after is None else self._written(full, after.value, after.flags)
-        expires = now if after is None else after.expires
-        version = 0 if found is None else found.version
-        write = runtime.store.writes[hashed >> SEGMENT_SHIFT]
-        code = write(full, hashed, value, expires, now, time_ns(), version)
-        if code < Code.VERSION:
-            return None
-        runtime.store.tell_watchers()
-        return result
-
-    def _written(self, full: bytes, value: object, flags: int) -> bytes:
-        """Return what is written of a value.
-
-        Raises:
-            ValueTooLarge: it is over `max_value_bytes`.
-        """
-        if type(value) is bytes and len(value) < _SHORT and MARK_HEADER not in value:
-            body = _HEADS[len(value)] + value  # As the codec has it.
-        else:
-            body = self._encode(value)
+    def _encode(self, full_key: bytes, value: bytes, flags: int = 0) -> bytes:
+        body = encode_value(value)
         if flags:
             body = Envelope(body, flags=flags).wrap()
-        if len(body) > self._most:
-            self.region.check_size(self.runtime(), full, body)
+        if len(body) > self._max_value_bytes:
+            raise self._size_error(full_key)
         return body
 
-    def change(
-        self, key: bytes, decide: Callable[[Stored | None], Decision[Result]]
-    ) -> Steps[Result]:
-        """Have *decide* say what shall be there in place of what is, atomically.
+    def _size_error(self, full_key: bytes) -> ValueTooLarge:
+        return ValueTooLarge(
+            f"key {redact_key(full_key)} was not written: the value or transaction "
+            f"exceeds max_value_bytes={self._max_value_bytes}; raise that setting or "
+            "store less under one key"
+        )
 
-        It is called again if somebody else has written meanwhile. To change nothing it
-        returns what it was given; what it raises ends the operation.
-        """
-        located = self.locate(key)
-        while True:
-            (raw,) = yield from self._look([located])
-            before = None if raw is None else self._open(*raw)
-            after, result = decide(before)
-            if after is before:
-                return result
-            version = 0 if raw is None else raw.version
-            if (yield from self._replace(key, located, version, after)):
-                return result
+    # --- atomic commands ---------------------------------------------------------
 
-    def _replace(
+    def execute(
         self,
         key: bytes,
-        located: tuple[bytes, int],
-        version: int,
-        after: Stored | None,
-    ) -> Steps[bool]:
-        """Store *after*, or remove the key, if that version is there still."""
-        full, hashed = located
-        runtime, now = self.runtime(), monotonic()
-        value, expires = None, 0.0
-        if after is not None:
-            value = self._written(full, after.value, after.flags)
-            expires = after.expires
-        if not runtime.store.holds(hashed):
-            # The owner's host compares the version, as the store does here.
-            item = Item(full, value or b"", ttl_of(expires, now), 0, version)
-            verb = Verb.DELETE if value is None else Verb.SET
-            result = yield from write_one(self.region, runtime, verb, item)
-            return result.status is Status.HIT
+        commands: Sequence[Request],
+        protocol: int,
+        expected: int | None = None,
+    ) -> Steps[Result]:
+        """Run commands atomically at the key's owner; see `Program`.
+
+        Raises:
+            PeerTimeout: the commands may or may not have run.
+            PeerUnavailable, ValueTooLarge: they did not run.
+        """
+        store, wall_ns = self.runtime.store, time_ns()
+        full_key, hashed = self.locate(key)
+        context = Context(protocol, wall_ns // 1_000_000, self._max_value_bytes)
+        program = Program(context, commands, expected)
+        if store.holds(hashed):
+            clock = monotonic(), wall_ns
+            try:
+                result = yield from run_program(store, full_key, hashed, program, clock)
+            except Stuck:
+                raise PeerUnavailable(
+                    f"key {redact_key(full_key)} was not written: a paused process on "
+                    "this host holds a store lock; retry when it has resumed or exited"
+                ) from None
+            if isinstance(result, Result):
+                return result
+            if result is Status.TOO_LARGE:
+                raise self._size_error(full_key)
+        return (yield from self._send_program(full_key, hashed, program))
+
+    def _send_program(self, key: bytes, hashed: int, program: Program) -> Steps[Result]:
+        item = Item(key, program.encode(), 0, when=When.PROGRAM)
+        if len(item.value) > self._max_value_bytes:
+            raise self._size_error(key)
         try:
-            code = yield from runtime.store.write(
-                full, hashed, value, expires, now, time_ns(), version
+            written = yield from writes.write_one(
+                self._region, self.runtime, Verb.SET, item
             )
-        except Stuck:
-            raise _stands_still(f"{redact_key(key)} was not written") from None
-        if code == Code.TOO_LARGE:
-            raise ValueTooLarge(f"no memory for the value of {redact_key(key)}")
-        return code not in {Code.CHANGED, Code.AWAY}
+        except ValueTooLarge:
+            raise self._size_error(key) from None
+        if written.status is not Status.HIT:
+            return (yield from self._compare_and_swap(key, hashed, program))
+        result = Result.decode(written.number)
+        if result is None:
+            raise PeerTimeout(
+                f"the owner of key {redact_key(key)} sent a malformed reply; read the "
+                "key to see whether the command ran"
+            )
+        return result
+
+    def _compare_and_swap(
+        self, key: bytes, hashed: int, program: Program
+    ) -> Steps[Result]:
+        """Run a program here for an owner whose release cannot run it.
+
+        This is atomic too, but each write moves the expiry by up to a round trip.
+        """
+        runtime, deadline = self.runtime, monotonic() + _CONTENTION_TIMEOUT
+        while monotonic() < deadline:
+            got = yield from read_one(runtime, key, hashed)
+            entry = None if got is None else (got.value, got.version, got.expires)
+            record = Record(entry, monotonic(), program.context)
+            revision = record.version if record.exists else -record.version
+            replies = program.apply(record, revision)
+            # A miss may be a failed read, so the owner has to confirm it.
+            if got is not None and not record.changed:
+                return Result.render(revision, replies)
+            body, expires = record.encode()
+            ttl_ms = ttl_of(expires, monotonic())
+            item = Item(key, body or b"", ttl_ms, when=record.version)
+            written = yield from writes.write_one(self._region, runtime, Verb.SET, item)
+            if written.status is Status.HIT:
+                if any(map(callable, replies)):  # A reply includes the new CAS token.
+                    got = yield from read_one(runtime, key, hashed)
+                    if got is not None and got.value == body:
+                        record.version = got.version
+                return Result.render(revision, replies)
+            yield random() * _MAX_RETRY_DELAY
+        raise PeerUnavailable(
+            f"key {redact_key(key)} was not written: other clients keep changing it, "
+            "and its owner runs an older meshcache; retry, and finish the upgrade"
+        )
 
 
-def _stands_still(what: str) -> PeerUnavailable:
-    return PeerUnavailable(
-        f"{what}: a process of this host stands still; try again once it goes on"
-    )
-
-
-def _order(home: bytes) -> int:
-    """Return the number by which a host has its place in a listing."""
-    return xxh3_64_intdigest(home) >> 64 - _HOSTS | 1
-
-
-_SHORT: Final = 256
-_HEADS: Final = tuple(bytes((0xC4, length)) for length in range(_SHORT))
-"""What msgpack writes before bytes of such a length."""
-
-_PLACE: Final = 36
-"""Bits of a cursor for the place within a host, and for the host."""
-_HOSTS: Final = 27
-
-
-def _raw(got: Got) -> Entry:
-    return Entry(got.value, got.version, got.expires)
-
-
-def _is_text(key: bytes) -> bool:
+def _is_utf8(key: bytes) -> bool:
     try:
         key.decode()
     except UnicodeDecodeError:

@@ -1,8 +1,8 @@
-"""The port of a gateway: one process of a host has it, and the next takes it over.
+"""A gateway's port: one process per host holds it, and another takes it over.
 
-A lock of the kernel says whose it is. It is free as soon as its holder ends, however he
-ends; so the others need only try now and then. Who has the lock and still cannot listen
-has found another program at that port, and says so.
+A file lock decides which process. The kernel releases the lock however its holder
+exits, so the others only need to poll. Sharing the port with `SO_REUSEPORT` instead
+would leave clients hanging whenever one worker is paused.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ from meshcache.errors import ConfigError
 
 try:
     import fcntl
-except ImportError:  # Windows, where each process needs a port of its own.
+except ImportError:  # On Windows, each process needs its own port.
     fcntl = None  # type: ignore[assignment]
 
-__all__ = ["Port", "listen_at"]
+__all__ = ["BACKLOG", "Port", "open_listener"]
 
-BACKLOG: Final = 512
+BACKLOG: Final = 1024
 
-FREED: Final = 1.0
-"""Seconds within which the system frees the port of a process that is gone."""
+_RELEASE_TIMEOUT: Final = 1.0
+"""Seconds that the kernel may take to free the port of a process that has exited."""
 
 
-def listen_at(address: Address) -> socket.socket:
-    """Return a socket that listens there."""
+def open_listener(address: Address) -> socket.socket:
+    """Return a socket that listens on *address*."""
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
     return socket.create_server(address, family=family, backlog=BACKLOG)
 
@@ -41,9 +41,9 @@ class Port:
     """A port that the processes of one cluster and user share on this host.
 
     Args:
-        setting: by which the user chose it; errors name it.
-        address: where to listen. Port 0 is any free one, and nobody else's.
-        folder: where the lock lies.
+        setting: the name of the setting, for error messages.
+        address: where to listen. Port 0 means any free port, which is not shared.
+        folder: the directory of the lock file.
     """
 
     def __init__(self, setting: str, address: Address, folder: Path) -> None:
@@ -51,35 +51,35 @@ class Port:
         self._address = address
         self._path = folder / f"{setting}-{str(address).replace('/', '_')}.lock"
         self._lock = -1
-        self._since = 0.0
+        self._locked_at = 0.0
 
-    def take(self) -> socket.socket | None:
-        """Return a socket that listens; None while another process has the port.
+    def try_acquire(self) -> socket.socket | None:
+        """Return a listening socket, or None while another process has the port.
 
         Raises:
-            ConfigError: another program has it, or this host has no such address.
+            ConfigError: another program uses the port, or the address is not local.
         """
-        if self._address.port and not self._locked():
+        if self._address.port and not self._try_lock():
             return None
         try:
-            return listen_at(self._address)
+            return open_listener(self._address)
         except OSError as error:
             in_use = error.errno == errno.EADDRINUSE
-            if in_use and monotonic() < self._since + FREED:
+            if in_use and monotonic() < self._locked_at + _RELEASE_TIMEOUT:
                 return None
-            self.free()
+            self.release()
             why = "another program listens there" if in_use else error.strerror
             raise ConfigError(
                 f"{self._setting}={str(self._address)!r}: {why}; choose another address"
             ) from None
 
     @property
-    def ours(self) -> bool:
-        """Whether no other process of the mesh has it, though a program may."""
+    def locked(self) -> bool:
+        """Whether this process holds the lock. The port itself may still be in use."""
         return self._lock >= 0
 
-    def _locked(self) -> bool:
-        if self._lock >= 0 or fcntl is None:
+    def _try_lock(self) -> bool:
+        if self.locked or fcntl is None:
             return True
         lock = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
@@ -87,11 +87,11 @@ class Port:
         except BlockingIOError:
             os.close(lock)
             return False
-        self._lock, self._since = lock, monotonic()
+        self._lock, self._locked_at = lock, monotonic()
         return True
 
-    def free(self) -> None:
-        """Let another process have the port. Its socket must be closed before."""
-        if self._lock >= 0:
+    def release(self) -> None:
+        """Let another process acquire the port. Close the listener first."""
+        if self.locked:
             os.close(self._lock)
             self._lock = -1

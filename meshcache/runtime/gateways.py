@@ -52,8 +52,8 @@ class Gateway(Protocol):
     def stop(self, timeout: float) -> bool:
         """Close it within *timeout* seconds; False if that took longer."""
 
-    def hear(self, channel: bytes, message: bytes) -> None:
-        """Take what another member has said on a channel."""
+    def deliver(self, channel: bytes, message: bytes) -> None:
+        """Pass a message that was published on another member to subscribers."""
 
     def abandon_after_fork(self) -> None:
         """In a forked child: close what was inherited, and touch nothing else."""
@@ -92,7 +92,7 @@ class Gateways:
     def hear(self, channel: bytes, message: bytes) -> None:
         """Tell all what another member has said on a channel."""
         for gateway in list(self._open):
-            gateway.hear(channel, message)
+            gateway.deliver(channel, message)
 
     def abandon_after_fork(self) -> None:
         """Let go of what is the parent's."""

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshcache.gateways.redis.slots import SLOTS, Seat, deal, slot_of
+from meshcache.gateways.redis.slots import SLOTS, Shard, assign_slots, hash_slot
 
 KEYS = [b"key:%d" % number for number in range(60)]
 
@@ -20,23 +20,23 @@ KEYS = [b"key:%d" % number for number in range(60)]
         (b"foo", 12182),
         (b"{foo}.bar", 12182),
         (b"a{foo}{b}", 12182),
-        (b"{}foo", slot_of(b"{}foo")),
+        (b"{}foo", hash_slot(b"{}foo")),
         (b"", 0),
     ],
 )
 def test_a_key_has_the_slot_that_redis_gives_it(key, slot):
-    assert slot == slot_of(key)
+    assert slot == hash_slot(key)
 
 
 @given(st.sets(st.integers(0, 999), min_size=1, max_size=50))
 def test_each_slot_is_dealt_to_one_member_whoever_deals(ports):
-    seats = [Seat(str(port), "h", port) for port in ports]
-    dealt = deal(seats)
+    shards = [Shard(str(port), "h", port) for port in ports]
+    dealt = assign_slots(shards)
 
-    assert dealt == deal(reversed(seats))
+    assert dealt == assign_slots(reversed(shards))
     assert [0, SLOTS - 1] == [dealt[0].first, dealt[-1].last]
     assert all(one.last + 1 == two.first for one, two in pairwise(dealt))
-    sizes = {seat.last - seat.first for seat in dealt}
+    sizes = {shard.last - shard.first for shard in dealt}
     assert max(sizes) - min(sizes) <= 1
 
 
@@ -98,4 +98,4 @@ def test_who_leaves_is_out_of_the_table(make_node, wire, port_of, until):
     second.stop()
     until(lambda: 1 == len(slots(plain)))
 
-    assert [(0, SLOTS - 1)] == [seat[:2] for seat in slots(plain)]
+    assert [(0, SLOTS - 1)] == [shard[:2] for shard in slots(plain)]

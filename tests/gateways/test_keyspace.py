@@ -7,9 +7,9 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 import meshcache
+from meshcache.atomic.record import encode_value
 from meshcache.codec.values import codec
 from meshcache.errors import ConfigError
-from meshcache.gateways.keyspace import Keyspace
 
 
 @given(st.binary(max_size=300))
@@ -17,9 +17,7 @@ from meshcache.gateways.keyspace import Keyspace
 @example(bytes(255))
 @example(bytes(256))
 def test_bytes_are_written_as_the_codec_writes_them(value):
-    space = Keyspace("redis:0", meshcache.Node())
-
-    assert codec("msgpack").encode(value) == space._written(b"k", value, 0)
+    assert codec("msgpack").encode(value) == encode_value(value)
 
 
 @pytest.mark.parametrize("name", ["memcached", "redis:0", "redis:15"])

@@ -7,7 +7,7 @@ from time import monotonic, time
 import pytest
 
 import meshcache
-from meshcache.gateways.memcached.session import MAX_VALUE
+from meshcache.atomic.memcached.text import MAX_VALUE_BYTES
 
 
 @pytest.fixture
@@ -63,7 +63,7 @@ def test_an_append_of_nothing_asks_whether_a_key_is_there(memcached):
 
 
 def test_a_value_that_is_too_large_is_read_and_refused_and_the_old_one_gone(memcached):
-    size = MAX_VALUE + 1
+    size = MAX_VALUE_BYTES + 1
     memcached.ask(b"set k 0 0 1\r\nv\r\n", b"STORED\r\n")
     memcached.say(b"set k 0 0 %d\r\n" % size)
     for at in range(0, size, 1_000_000):
@@ -134,7 +134,7 @@ def test_what_is_wrong_is_said_and_the_connection_goes_on(memcached, said, answe
 def test_a_browser_is_cut_off(memcached):
     memcached.say(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")
 
-    assert b"CLIENT_ERROR this is no web server\r\n" == memcached.over()
+    assert b"CLIENT_ERROR this is not an HTTP server\r\n" == memcached.over()
 
 
 # --- the meta protocol ---------------------------------------------------------------
@@ -146,7 +146,7 @@ def test_meta_commands_answer_with_the_flags_that_were_asked_for(memcached):
     memcached.ask(b"ms k 2 T90 F5\r\nhi\r\n", b"HD\r\n")
     memcached.ask(b"mg k s v f t k O77\r\n", b"VA 2 s2 f5 t90 kk O77\r\nhi\r\n")
     memcached.ask(b"mg k t\r\n", b"HD t90\r\n")
-    memcached.ask(b"ms aw== 1 b\r\nx\r\n", b"HD b\r\n")
+    memcached.ask(b"ms aw== 1 b\r\nx\r\n", b"HD\r\n")
     memcached.ask(b"ms k 1 MA\r\ny\r\n", b"HD\r\n")
     memcached.ask(b"get k\r\n", b"VALUE k 0 2\r\nxy\r\nEND\r\n")
     memcached.ask(b"ms k 1 ME\r\nz\r\n", b"NS\r\n")

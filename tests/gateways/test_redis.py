@@ -7,7 +7,7 @@ from hashlib import sha1
 import pytest
 
 import meshcache
-from meshcache.gateways.redis.commands import COMMANDS, Command, Keys
+from meshcache.gateways.redis.commands import COMMANDS, Command
 from meshcache.gateways.redis.gateway import DATABASES
 
 RELEASE = "c3f8721cbb97f72bc19e972846bd7aaf91901658"
@@ -57,7 +57,7 @@ def test_a_browser_is_cut_off_before_it_can_write(redis, python):
 
 def test_garbage_is_named_and_ends_the_connection(redis, member):
     before = member.stats()["gateways"]["garbage"]
-    redis.say(b"*1000000000\r\n")
+    redis.say(b"*10000000000\r\n")
 
     assert b"-ERR Protocol error: invalid multibulk length\r\n" == redis.over()
     assert before + 1 == member.stats()["gateways"]["garbage"]
@@ -70,8 +70,8 @@ def test_a_request_that_fails_in_an_unforeseen_way_ends_its_connection(
         yield 0.0
         raise ZeroDivisionError
 
-    failing = Command("fail", fail, -1, (), Keys(), direct=False)
-    monkeypatch.setitem(COMMANDS, b"FAIL", failing)
+    failing = Command(b"fail", fail, -1)
+    monkeypatch.setitem(COMMANDS, b"fail", failing)
     redis.say(b"FAIL\r\n")
 
     assert b"" == redis.over()
@@ -326,7 +326,7 @@ def test_each_get_of_a_pipeline_has_its_own_answer(redis, python, member):
     redis.say(b"GET k\r\nMULTI\r\nGET k\r\nGET k\r\nEXEC\r\n")
 
     assert b"1" == redis.reply()
-    assert "max_key_bytes" in redis.reply()
+    assert redis.reply() is None
     assert redis.reply().startswith("-WRONGTYPE")
     assert redis.reply() is None
     assert [b"1", "OK", "QUEUED", "QUEUED"] == [redis.reply() for _ in range(4)]

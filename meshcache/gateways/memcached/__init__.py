@@ -1,8 +1,7 @@
-"""The text and the meta protocol: a member of the mesh as a Memcached server.
+"""The Memcached gateway: the text and meta protocols.
 
-requests    lines, and the data that some announce
-session     one connection, and the table of commands
-text        get, set, incr: what most clients say
-meta        mg, ms, md, ma: the newer words for the same
-server      what `start(memcached=...)` finds
+parser      bytes to requests
+session     one client: authentication, dispatch and `noreply`
+commands    the command handlers
+server      the entry point for `start(memcached=...)`
 """

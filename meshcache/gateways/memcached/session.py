@@ -1,183 +1,181 @@
-"""One client of the Memcached gateway, and the table of commands."""
+"""One Memcached client: authentication, dispatch and `noreply`."""
 
 from __future__ import annotations
 
 import hmac
 import socket
+import struct
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple, TypeAlias, final
+from contextlib import suppress
+from typing import Final, NamedTuple, TypeAlias, final
 
-from meshcache.clock import monotonic, time_ns
-from meshcache.codec.fields import NO_EXPIRY
-from meshcache.errors import ValueTooLarge
-from meshcache.gateways.keyspace import Keyspace
-from meshcache.gateways.memcached.requests import DIGITS, Request, Requests
-from meshcache.gateways.pipeline import Answer, Pipeline, ProtocolError, Refusal
-from meshcache.gateways.server import Clients
+from meshcache.atomic.memcached import meta, text
+from meshcache.atomic.record import CommandError
+from meshcache.errors import MeshCacheError, ValueTooLarge
+from meshcache.gateways.connection import Clients, Connection, Response
+from meshcache.gateways.keyspace import Keyspace, wall_ms
+from meshcache.gateways.memcached.parser import (
+    LENGTH_POSITIONS,
+    TOO_LARGE,
+    BinaryProtocolError,
+    MemcachedParser,
+    RejectedData,
+)
+from meshcache.gateways.parsing import ProtocolError, Request
 from meshcache.nodes import Node
-from meshcache.runtime.runtime import Runtime
+from meshcache.operations.steps import Steps
 
-__all__ = [
-    "COMMANDS",
-    "MAX_KEY",
-    "MAX_VALUE",
-    "TOO_LARGE",
-    "Gateway",
-    "Session",
-    "command",
-    "key_of",
-    "life",
-    "number",
-]
+__all__ = ["ERROR", "Gateway", "Session", "command"]
 
-MAX_KEY: Final = 250
-MAX_VALUE: Final = 2**20
-"""Bytes of a value, as memcached has it unless told otherwise: clients count on that to
-be told what they should not have stored."""
-
-TOO_LARGE: Final = b"SERVER_ERROR object too large for cache\r\n"
-_MONTH: Final = 30 * 86_400
-"""Seconds up to which a time is a life; above, it is a date."""
+ERROR: Final = b"ERROR\r\n"
 
 _QUICKACK: Final[int | None] = getattr(socket, "TCP_QUICKACK", None)
 
-Run: TypeAlias = Callable[[Any, Request], Answer]
+# Other unknown words are not logged, because they may be part of a value.
+_UNSUPPORTED: Final = frozenset(
+    {b"me", b"watch", b"slabs", b"lru", b"lru_crawler", b"shutdown", b"config"}
+)
+_BINARY_RESPONSE: Final = struct.Struct(">BB4xHI4s8x")
+"""Magic, opcode, status, body length and opaque."""
+_BINARY_RESPONSE_MAGIC: Final = 0x81
+_BINARY_NOT_SUPPORTED: Final = 0x83
 
-COMMANDS: Final[dict[bytes, Run]] = {}
+Handler: TypeAlias = Callable[["Session", Request], Response]
 
 
-def command(names: str) -> Callable[[Run], Run]:
-    """Enter a function into the table, under one name or several."""
+class Command(NamedTuple):
+    """A handler, and how many words its command line has without `noreply`.
 
-    def enter(run: Run) -> Run:
+    A command with no maximum does not take `noreply`.
+    """
+
+    run: Handler
+    min_words: int
+    max_words: int | None
+
+
+_COMMANDS: Final[dict[bytes, Command]] = {}
+
+
+def command(
+    names: str, min_words: int, max_words: int | None = None
+) -> Callable[[Handler], Handler]:
+    """Return a decorator that registers a handler under space-separated names."""
+
+    def register(run: Handler) -> Handler:
         for name in names.split():
-            COMMANDS[name.encode()] = run
+            _COMMANDS[name.encode()] = Command(run, min_words, max_words)
         return run
 
-    return enter
-
-
-def key_of(word: bytes) -> bytes:
-    """Return a key, unless it is too long."""
-    if len(word) > MAX_KEY:
-        raise Refusal("CLIENT_ERROR bad command line format")
-    return word
-
-
-def number(word: bytes, what: str = "bad command line format") -> int:
-    """Return a number of 64 bits that is not below 0."""
-    if len(word) <= DIGITS and word.isdigit() and int(word) < 2**64:
-        return int(word)
-    raise Refusal(f"CLIENT_ERROR {what}")
-
-
-def life(word: bytes) -> int:
-    """Return the life in ms that a time means: 0 for what has expired already.
-
-    A time is 0 for ever, below 0 over already, up to 30 days in seconds, else a date.
-    """
-    if len(word) > DIGITS or not word.removeprefix(b"-").isdigit():
-        raise Refusal("CLIENT_ERROR invalid exptime argument")
-    seconds = int(word)
-    if seconds == 0:
-        return NO_EXPIRY
-    if seconds > _MONTH:
-        return max(0, seconds * 1000 - time_ns() // 1_000_000)
-    return max(0, seconds * 1000)
+    return register
 
 
 class Gateway(NamedTuple):
-    """What all clients share."""
+    """The state that all Memcached clients of a node share."""
 
     node: Node
     clients: Clients
-    space: Keyspace
-    password: bytes | None
-    began: float
-    most: int
-
-    @staticmethod
-    def of(node: Node, clients: Clients) -> Gateway:
-        """Return that of a node."""
-        word = node.config.gateway_password
-        password = None if word is None else word.encode()
-        space = Keyspace("memcached", node)
-        most = min(MAX_VALUE, node.config.max_value_bytes or MAX_VALUE)
-        return Gateway(node, clients, space, password, monotonic(), most)
+    keyspace: Keyspace
+    started_at: float
 
 
 @final
-class Session(Pipeline[Request]):
-    """One connection. Confined to the gateway's loop."""
+class Session(Connection):
+    """One Memcached client. Confined to the gateway's loop."""
+
+    TOO_MANY_CLIENTS = b"ERROR Too many open connections\r\n"
 
     def __init__(self, gateway: Gateway) -> None:
-        super().__init__(gateway.clients)
         self.gateway = gateway
-        self.space = gateway.space
-        self.trusted = gateway.password is None
-        self._requests = Requests(gateway.most)
-        self._socket: Any = None
-
-    def connection_made(self, transport: Any) -> None:
-        """Take the connection."""
-        super().connection_made(transport)
-        self._socket = transport.get_extra_info("socket")
+        self._password = gateway.node.config.gateway_password
+        parser = MemcachedParser(
+            text.MAX_VALUE_BYTES, authenticated=self._password is None
+        )
+        super().__init__(gateway.clients, parser, gateway.keyspace)
 
     def data_received(self, data: bytes) -> None:
-        """Answer what was sent.
+        """Acknowledge the data at once, then execute it.
 
-        Many clients send a request in two parts, and the second only when the first has
-        been acknowledged (Nagle). Linux takes 40 ms for that unless it is told not to,
-        at each read.
+        After a `noreply` command, a client with Nagle's algorithm holds back its next
+        request until the ACK. Linux delays that by 40 ms unless told not to each time.
         """
-        if _QUICKACK is not None:
-            self._socket.setsockopt(socket.IPPROTO_TCP, _QUICKACK, 1)
+        sock = self.transport.get_extra_info("socket")
+        if _QUICKACK is not None and sock is not None:
+            sock.setsockopt(socket.IPPROTO_TCP, _QUICKACK, 1)
         super().data_received(data)
 
-    def too_many(self) -> bytes:
-        """Return what a client is told who is one too many."""
-        return b"ERROR Too many open connections\r\n"
+    def encode_error(self, error: Exception) -> bytes:
+        """Return the reply that reports *error*."""
+        match error:
+            case BinaryProtocolError(header=header):
+                self.clients.report_unsupported("the binary Memcached protocol")
+                body = str(error).encode()
+                fields = header[1], _BINARY_NOT_SUPPORTED, len(body), header[12:16]
+                return _BINARY_RESPONSE.pack(_BINARY_RESPONSE_MAGIC, *fields) + body
+            case ProtocolError():
+                return text.encode_error(f"CLIENT_ERROR {error}")
+            case CommandError():
+                return text.encode_error(str(error))
+            case ValueTooLarge():
+                return text.encode_error(TOO_LARGE)
+        return text.encode_error(f"SERVER_ERROR {error}")
 
-    def cut(self, data: bytes) -> list[Request]:
-        """Return the requests that are complete with *data*."""
-        return self._requests.feed(data)
+    def execute(self, request: Request) -> Response:
+        """Run one request."""
+        if not request:
+            return ERROR
+        if not self.parser.authenticated:
+            return self._authenticate(request)
+        name = request[0]
+        if name not in _COMMANDS:
+            shown = name.decode() if name in _UNSUPPORTED else "(unknown name)"
+            self.clients.report_unsupported(f"the Memcached command {shown}")
+            return ERROR
+        run, min_words, max_words = _COMMANDS[name]
+        words = len(request)
+        if isinstance(request, RejectedData):
+            run = _reject_data
+        elif name in LENGTH_POSITIONS:
+            words -= 1
+        if not min_words <= words <= (max_words or words) + 1:
+            return ERROR
+        if max_words is None:
+            return run(self, request)
+        noreply = words > min_words and request[words - 1] == b"noreply"
+        if noreply or words > max_words:  # memcached ignores one extra word.
+            del request[words - 1]
+        return self._run_silently(run, request) if noreply else run(self, request)
 
-    def runtime(self) -> Runtime:
-        """Return what the steps are done on."""
-        return self.space.runtime()
+    def _run_silently(self, run: Handler, request: Request) -> Steps[bytes]:
+        """Suppress errors too: the client would take one for its next reply."""
+        with suppress(CommandError, MeshCacheError):
+            response = run(self, request)
+            if not isinstance(response, bytes):
+                yield from response
+        return b""
 
-    def told(self, error: Exception) -> bytes:
-        """Return how a client is told of an error."""
-        if isinstance(error, ValueTooLarge):
-            return TOO_LARGE
-        text = " ".join(str(error).split())
-        if isinstance(error, ProtocolError):
-            text = f"CLIENT_ERROR {text}"
-        elif not isinstance(error, Refusal):
-            text = f"SERVER_ERROR {text}"
-        return text.encode(errors="replace") + b"\r\n"
-
-    def answer(self, request: Request) -> Answer:
-        """Return the reply to one request, or the steps to it."""
-        if not request.words:
-            return b"ERROR\r\n"
-        if not self.trusted:
-            return self._let_in(request)
-        run = COMMANDS.get(request.words[0])
-        if run is None:
-            return b"ERROR\r\n"
-        if request.torn:
-            return b"CLIENT_ERROR bad data chunk\r\n"
-        return run(self, request)
-
-    def _let_in(self, request: Request) -> bytes:
-        """Take a `set` whose data is "user password", as memcached's -Y has it."""
-        password = self.gateway.password
-        assert password is not None
-        said = (request.data or b"").split()
-        if request.words[0] != b"set" or not said:
+    def _authenticate(self, request: Request) -> bytes:
+        """Expect a `set` whose data is "user password", as `memcached -Y` does."""
+        assert self._password is not None
+        credentials = [] if isinstance(request, RejectedData) else request[-1].split()
+        if request[0] != b"set" or not credentials:
             return b"CLIENT_ERROR unauthenticated\r\n"
-        if not hmac.compare_digest(said[-1], password):
+        if not hmac.compare_digest(credentials[-1], self._password.encode()):
             return b"CLIENT_ERROR authentication failure\r\n"
-        self.trusted = True
-        return b"STORED\r\n"
+        self.mark_authenticated()
+        return text.STORED
+
+    def reject_oversized(self, key: bytes) -> Steps[bytes]:
+        """Refuse an overwrite, and delete the old value, which is now stale."""
+        yield from self.keyspace.delete([key])
+        return text.encode_error(TOO_LARGE)
+
+
+def _reject_data(session: Session, request: Request) -> Response:
+    assert isinstance(request, RejectedData)
+    if request.reason == TOO_LARGE and request[0] == b"set":
+        return session.reject_oversized(text.check_key(request[1]))
+    if request.reason == TOO_LARGE and request[0] == b"ms":
+        key = meta.parse_request([*request, b""], wall_ms()).key
+        return session.reject_oversized(key)
+    return text.encode_error(request.reason)

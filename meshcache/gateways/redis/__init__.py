@@ -1,8 +1,12 @@
-"""RESP 2 and 3: a member of the mesh as a Redis server.
+"""The Redis gateway: RESP2 and RESP3.
 
-requests    bytes into requests, with bounds
-replies     answers into bytes
-session     one connection: what it has chosen, what it waits for
-commands    the table of commands; the modules beside it fill it
-gateway     all connections of one member, and what they share
+server      the entry point for `start(redis=...)`
+gateway     the state that all clients share
+parser      bytes to requests
+session     one client's state, and dispatch
+commands    the command table, filled by admin, cluster, keys, pubsub, scripts and
+            transactions
+channels    subscriptions and delivery; publisher sends messages to other members
+tracking    invalidation of client-side caches
+topology    the members that Redis Cluster clients see; slots divides keys among them
 """

@@ -1,89 +1,111 @@
-"""Channels: PUBLISH and SUBSCRIBE, by which Celery tells that a result is there."""
+"""The subscriptions of one gateway's clients, and the delivery of messages to them."""
 
 from __future__ import annotations
 
+import asyncio
 import re
+from contextlib import suppress
 from typing import Final, Protocol, final
 
-from meshcache.gateways.redis.replies import bulk, push
+from meshcache.atomic.redis import resp
+from meshcache.gateways.connection import MAX_OUTPUT_BYTES
 from meshcache.patterns import compile_glob
 
-__all__ = ["MAX_CHANNELS", "Channels", "Listener"]
+__all__ = ["Channels"]
 
-MAX_CHANNELS: Final = 100_000
-"""Channels and patterns of one client."""
+_MESSAGE_OVERHEAD_BYTES: Final = 256
 
 
-class Listener(Protocol):
-    """A client: what it listens to, and how it is told."""
+class Subscriber(Protocol):
+    """The part of a session that subscriptions use."""
 
-    resp3: bool
+    protocol: int
     channels: set[bytes]
     patterns: set[bytes]
 
     def push(self, message: bytes) -> None:
-        """Send what was not asked for."""
+        """Send an out-of-band message."""
+
+    def disconnect_slow(self) -> None:
+        """Disconnect a client that is too far behind."""
 
 
 @final
 class Channels:
-    """Who listens to what, among the clients of one gateway."""
+    """Subscribers by channel and pattern. Confined to the loop, except `enqueue`."""
 
     def __init__(self) -> None:
-        self._listeners: dict[bytes, set[Listener]] = {}
-        self._patterns: dict[bytes, tuple[re.Pattern[bytes], set[Listener]]] = {}
+        self.by_name: Final[dict[bytes, set[Subscriber]]] = {}
+        self.by_pattern: Final[dict[bytes, set[Subscriber]]] = {}
+        self._compiled: dict[bytes, re.Pattern[bytes]] = {}
+        self._loop: asyncio.AbstractEventLoop | None = None
+        # Two totals rather than a balance, so that each has one writing thread.
+        self._enqueued_bytes = self._delivered_bytes = 0
+        self._overflowed = False
 
-    def join(self, session: Listener, name: bytes, *, pattern: bool) -> None:
-        """Have a client hear what is said on a channel, or on all that match."""
-        if not pattern:
-            session.channels.add(name)
-            self._listeners.setdefault(name, set()).add(session)
-            return
-        session.patterns.add(name)
-        if name not in self._patterns:
-            self._patterns[name] = compile_glob(name), set()
-        self._patterns[name][1].add(session)
-
-    def part(self, session: Listener, name: bytes, *, pattern: bool) -> None:
-        """End that."""
+    def subscribe(self, client: Subscriber, name: bytes, *, pattern: bool) -> None:
+        """Subscribe a client to a channel or pattern."""
+        self._loop = asyncio.get_running_loop()
         if pattern:
-            session.patterns.discard(name)
-            _, listeners = self._patterns.get(name, (None, set()))
-        else:
-            session.channels.discard(name)
-            listeners = self._listeners.get(name, set())
-        listeners.discard(session)
-        if not listeners:
-            (self._patterns if pattern else self._listeners).pop(name, None)
+            self._compiled[name] = compile_glob(name)
+        (client.patterns if pattern else client.channels).add(name)
+        table = self.by_pattern if pattern else self.by_name
+        table.setdefault(name, set()).add(client)
 
-    def leave(self, session: Listener) -> None:
-        """End all that a client listens to."""
-        for name in list(session.channels):
-            self.part(session, name, pattern=False)
-        for name in list(session.patterns):
-            self.part(session, name, pattern=True)
+    def unsubscribe(self, client: Subscriber, name: bytes, *, pattern: bool) -> None:
+        """Remove a subscription, if it exists."""
+        (client.patterns if pattern else client.channels).discard(name)
+        table = self.by_pattern if pattern else self.by_name
+        subscribers = table.get(name, set())
+        subscribers.discard(client)
+        if not subscribers:
+            table.pop(name, None)
+            if pattern:
+                self._compiled.pop(name, None)
 
-    def say(self, name: bytes, message: bytes) -> int:
-        """Send a message to all who listen; return how many those are."""
-        said = bulk(name), bulk(message)
-        told = 0
-        for session in list(self._listeners.get(name, ())):
-            session.push(push([bulk(b"message"), *said], resp3=session.resp3))
-            told += 1
-        for pattern, (compiled, listeners) in list(self._patterns.items()):
-            if not compiled.fullmatch(name):
-                continue
-            head = bulk(b"pmessage"), bulk(pattern)
-            for session in list(listeners):
-                session.push(push([*head, *said], resp3=session.resp3))
-                told += 1
-        return told
+    def unsubscribe_all(self, client: Subscriber) -> None:
+        """Remove all subscriptions of a client."""
+        for name in list(client.channels):
+            self.unsubscribe(client, name, pattern=False)
+        for name in list(client.patterns):
+            self.unsubscribe(client, name, pattern=True)
 
-    def named(self) -> dict[bytes, int]:
-        """Return how many listen to each channel."""
-        return {name: len(listeners) for name, listeners in self._listeners.items()}
+    def deliver(self, channel: bytes, message: bytes) -> int:
+        """Send a message to its subscribers, and return their number."""
+        groups = [([b"message"], self.by_name.get(channel, set()))]
+        for pattern, subscribers in self.by_pattern.items():
+            if self._compiled[pattern].fullmatch(channel):
+                groups.append(([b"pmessage", pattern], subscribers))
+        for header, subscribers in groups:
+            parts = [resp.bulk(part) for part in (*header, channel, message)]
+            for client in subscribers:
+                client.push(resp.push(parts, client.protocol))
+        return sum(len(subscribers) for _, subscribers in groups)
 
-    @property
-    def patterns(self) -> int:
-        """How many patterns somebody listens to."""
-        return len(self._patterns)
+    def enqueue(self, channel: bytes, message: bytes) -> None:
+        """Schedule `deliver` from the I/O thread.
+
+        If the loop falls too far behind, all subscribers are disconnected, so that
+        none misses a message without noticing.
+        """
+        loop = self._loop
+        if loop is None or not (self.by_pattern or channel in self.by_name):
+            return
+        size = len(channel) + len(message) + _MESSAGE_OVERHEAD_BYTES
+        with suppress(RuntimeError):  # The loop is already closed.
+            if self._enqueued_bytes - self._delivered_bytes <= MAX_OUTPUT_BYTES:
+                self._enqueued_bytes += size
+                loop.call_soon_threadsafe(self._deliver_queued, channel, message, size)
+            elif not self._overflowed:
+                self._overflowed = True
+                loop.call_soon_threadsafe(self._disconnect_subscribers)
+
+    def _deliver_queued(self, channel: bytes, message: bytes, size: int) -> None:
+        self._delivered_bytes += size
+        self.deliver(channel, message)
+
+    def _disconnect_subscribers(self) -> None:
+        self._overflowed = False
+        groups = *self.by_name.values(), *self.by_pattern.values()
+        for client in {client for group in groups for client in group}:
+            client.disconnect_slow()

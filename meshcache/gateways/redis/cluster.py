@@ -1,97 +1,90 @@
-"""CLUSTER, and what sends clients of a cluster on when its table has changed.
+"""The CLUSTER command.
 
-Such clients come to a port of their own, which only the table names. So it is known of
-each connection whether it belongs to one, and plain clients see nothing of all this.
+Redis Cluster clients connect to a separate port, which only the slot map names. That
+is how the gateway knows which connections may be sent a MOVED redirection.
 """
 
 from __future__ import annotations
 
-from meshcache.gateways.pipeline import Answer, Refusal
-from meshcache.gateways.redis.commands import Keys, command
-from meshcache.gateways.redis.replies import (
-    OK,
-    array,
-    bulk,
-    integer,
-    mapping,
+from meshcache.atomic.redis import resp
+from meshcache.gateways.connection import Response
+from meshcache.gateways.parsing import Request
+from meshcache.gateways.redis.commands import (
+    command,
+    quote,
 )
-from meshcache.gateways.redis.requests import Request
 from meshcache.gateways.redis.session import Session
-from meshcache.gateways.redis.slots import SLOTS, Seat, slot_of
-
-__all__: list[str] = []
+from meshcache.gateways.redis.slots import SLOTS, Shard, hash_slot
 
 
-@command("cluster", -2, "", Keys())
-def cluster(session: Session, request: Request) -> Answer:
-    table = session.gateway.table
-    seats = table.seats()
+@command("cluster", -2)
+def cluster(session: Session, request: Request) -> Response:
+    topology = session.gateway.topology
+    shards = topology.get_shards()
     match request[1].upper(), request[2:]:
         case b"SLOTS", []:
-            return array(map(_slots, seats))
+            return resp.array(map(_encode_slot_range, shards))
         case b"SHARDS", []:
-            return array(_shard(seat, resp3=session.resp3) for seat in seats)
+            return resp.array(_encode_shard(each, session.protocol) for each in shards)
         case b"NODES", []:
-            return bulk("".join(_line(seat, table.me) for seat in seats).encode())
+            lines = (_format_node(shard, topology.node_id) for shard in shards)
+            return resp.bulk("".join(lines).encode())
         case b"INFO", []:
-            return bulk(_info(len(seats), table.number).encode())
+            return resp.bulk(_format_info(len(shards), topology.epoch).encode())
         case b"KEYSLOT", [key]:
-            return integer(slot_of(key))
+            return resp.integer(hash_slot(key))
         case b"MYID", []:
-            return bulk(table.me.encode())
-        case word, _:
-            shown = repr(word[:80].decode(errors="replace"))
-            raise Refusal(
-                "ERR CLUSTER has SLOTS, SHARDS, NODES, INFO, KEYSLOT and MYID, not "
-                f"{shown}: members come and go without orders"
-            )
+            return resp.bulk(topology.node_id.encode())
+    advice = "members join and leave automatically"
+    raise session.refuse(f"CLUSTER {quote(request[1].upper())}", advice)
 
 
-@command("readonly readwrite asking", 1, "fast", Keys())
-def readonly(session: Session, request: Request) -> Answer:
-    return OK
+@command("readonly readwrite asking", 1, "fast")
+def readonly(session: Session, request: Request) -> Response:
+    return resp.OK
 
 
-def _slots(seat: Seat) -> bytes:
-    where = [bulk(seat.host.encode()), integer(seat.port), bulk(seat.node_id.encode())]
-    return array([integer(seat.first), integer(seat.last), array([*where, array([])])])
+def _encode_slot_range(shard: Shard) -> bytes:
+    host, node_id = resp.bulk(shard.host.encode()), resp.bulk(shard.node_id.encode())
+    node = resp.array([host, resp.integer(shard.port), node_id, resp.array([])])
+    return resp.array([resp.integer(shard.first), resp.integer(shard.last), node])
 
 
-def _shard(seat: Seat, *, resp3: bool) -> bytes:
+def _encode_shard(shard: Shard, protocol: int) -> bytes:
     node = {
-        "id": bulk(seat.node_id.encode()),
-        "port": integer(seat.port),
-        "ip": bulk(seat.host.encode()),
-        "endpoint": bulk(seat.host.encode()),
-        "role": bulk(b"master"),
-        "replication-offset": integer(0),
-        "health": bulk(b"online"),
+        b"id": resp.bulk(shard.node_id.encode()),
+        b"port": resp.integer(shard.port),
+        b"ip": resp.bulk(shard.host.encode()),
+        b"endpoint": resp.bulk(shard.host.encode()),
+        b"role": resp.bulk(b"master"),
+        b"replication-offset": resp.ZERO,
+        b"health": resp.bulk(b"online"),
     }
-    shard = {
-        "slots": array([integer(seat.first), integer(seat.last)]),
-        "nodes": array([mapping(node, resp3=resp3)]),
+    fields = {
+        b"slots": resp.array([resp.integer(shard.first), resp.integer(shard.last)]),
+        b"nodes": resp.array([resp.mapping(node, protocol)]),
     }
-    return mapping(shard, resp3=resp3)
+    return resp.mapping(fields, protocol)
 
 
-def _line(seat: Seat, me: str) -> str:
-    flags = "myself,master" if seat.node_id == me else "master"
+def _format_node(shard: Shard, own_id: str) -> str:
+    flags = "myself,master" if shard.node_id == own_id else "master"
     return (
-        f"{seat.node_id} {seat.host}:{seat.port}@{seat.port} {flags} - 0 0 1 connected "
-        f"{seat.first}-{seat.last}\n"
+        f"{shard.node_id} {shard.host}:{shard.port}@{shard.port} {flags} - 0 0 1 "
+        f"connected {shard.first}-{shard.last}\n"
     )
 
 
-def _info(count: int, number: int) -> str:
-    facts = {
-        "cluster_state": "ok" if count else "fail",
+def _format_info(size: int, epoch: int) -> str:
+    fields = {
+        "cluster_state": "ok" if size else "fail",
         "cluster_slots_assigned": SLOTS,
         "cluster_slots_ok": SLOTS,
         "cluster_slots_pfail": 0,
         "cluster_slots_fail": 0,
-        "cluster_known_nodes": count,
-        "cluster_size": count,
-        "cluster_current_epoch": number,
-        "cluster_my_epoch": number,
+        "cluster_known_nodes": size,
+        "cluster_size": size,
+        "cluster_current_epoch": epoch,
+        "cluster_my_epoch": epoch,
     }
-    return "".join(f"{name}:{value}\r\n" for name, value in facts.items())
+    return "".join(f"{name}:{value}\r\n" for name, value in fields.items())

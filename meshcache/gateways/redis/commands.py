@@ -1,112 +1,90 @@
-"""The table of commands: what each is called, what it takes, and who does it.
-
-A module of commands fills it when it is imported. `COMMAND` shows it to clients of a
-cluster, which find a command's keys by it.
-"""
+"""The command table. Modules register their handlers in it when they are imported."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from meshcache.gateways.pipeline import Answer, Refusal
-from meshcache.gateways.redis.requests import Request
-from meshcache.operations.steps import Steps
+from meshcache.gateways.connection import Response
+from meshcache.gateways.parsing import Request
 
-__all__ = ["COMMANDS", "Command", "Keys", "command", "find", "number", "then"]
+__all__ = [
+    "ALL_KEYS",
+    "COMMANDS",
+    "ONE_KEY",
+    "Command",
+    "Handler",
+    "KeySpec",
+    "command",
+    "quote",
+]
 
-Run: TypeAlias = Callable[[Any, Request], Answer]
-"""What does a command, given the session and the request."""
+Handler: TypeAlias = Callable[[Any, Request], Response]
+"""Takes the session and the request, whose command name is in lowercase."""
 
 
-class Keys(NamedTuple):
-    """Where a command's keys are: the first, the last (from the end if below 0)."""
+class KeySpec(NamedTuple):
+    """The positions of a command's keys, as COMMAND reports them to cluster clients."""
 
-    first: int = 0
-    last: int = 0
-    step: int = 0
+    first: int
+    last: int
+    step: int
+
+    def extract(self, request: Request) -> list[bytes]:
+        """Return the keys in *request*."""
+        if not self.first:
+            return []
+        return request[self.first : self.last + 1 or None : self.step]
 
 
-ONE_KEY: Final = Keys(1, 1, 1)
+NO_KEYS: Final = KeySpec(0, 0, 0)
+ONE_KEY: Final = KeySpec(1, 1, 1)
+ALL_KEYS: Final = KeySpec(1, -1, 1)
 
 
 class Command(NamedTuple):
-    """One command.
+    """An entry of the command table.
 
     Attributes:
-        name: in lower case.
-        run: does it.
-        arity: how many parts a request has, its name included; below 0, at least.
-        flags: words that clients know: "readonly", "write", "fast" and so on.
-        keys: where its keys are.
-        direct: whether it is done at once, also between MULTI and EXEC.
+        name: in lowercase.
+        run: the handler.
+        arity: the number of words including the name; if negative, the minimum.
+        flags: Redis command flags, such as "readonly".
+        keys: the positions of its keys.
+        immediate: whether it runs at once inside MULTI, instead of being queued.
     """
 
-    name: str
-    run: Run
+    name: bytes
+    run: Handler
     arity: int
-    flags: tuple[str, ...]
-    keys: Keys
-    direct: bool
-
-    def takes(self, parts: int) -> bool:
-        """Whether a request may have so many parts."""
-        return parts == self.arity if self.arity > 0 else parts >= -self.arity
+    flags: tuple[str, ...] = ()
+    keys: KeySpec = NO_KEYS
+    immediate: bool = False
 
 
 COMMANDS: Final[dict[bytes, Command]] = {}
-"""By name, in capitals and in small letters, as clients write them."""
 
 
 def command(
-    names: str, arity: int, flags: str, keys: Keys = ONE_KEY, *, direct: bool = False
-) -> Callable[[Run], Run]:
-    """Enter a function into the table, under one name or several."""
+    names: str,
+    arity: int,
+    flags: str = "",
+    keys: KeySpec = NO_KEYS,
+    *,
+    immediate: bool = False,
+) -> Callable[[Handler], Handler]:
+    """Return a decorator that registers a handler under space-separated names."""
 
-    def enter(run: Run) -> Run:
-        for name in names.split():
-            made = Command(name, run, arity, tuple(flags.split()), keys, direct)
-            COMMANDS[name.encode()] = COMMANDS[name.upper().encode()] = made
+    def register(run: Handler) -> Handler:
+        for name in names.encode().split():
+            COMMANDS[name] = Command(
+                name, run, arity, (*flags.split(),), keys, immediate
+            )
         return run
 
-    return enter
+    return register
 
 
-def find(request: Request) -> Command:
-    """Return the command that a request names.
-
-    Raises:
-        Refusal: there is none, or it does not take so many arguments.
-    """
-    found = COMMANDS.get(request[0]) or COMMANDS.get(request[0].upper())
-    if found is None:
-        name = request[0][:80].decode(errors="replace")
-        raise Refusal(
-            f"ERR unknown command '{name}': this is a cache, with strings, counters, "
-            "locks and channels"
-        )
-    if not found.takes(len(request)):
-        raise Refusal(f"ERR wrong number of arguments for '{found.name}' command")
-    return found
-
-
-def number(text: bytes) -> int:
-    """Return a whole number of 64 bits.
-
-    Raises:
-        Refusal: it is none.
-    """
-    if text.removeprefix(b"-").isdigit() and len(text) <= _DIGITS:
-        found = int(text)
-        if -(2**63) <= found < 2**63 and text == b"%d" % found:
-            return found
-    raise Refusal("ERR value is not an integer or out of range")
-
-
-def then(steps: Steps[object], reply: bytes) -> Steps[bytes]:
-    """Return the steps that end with *reply*."""
-    yield from steps
-    return reply
-
-
-_DIGITS: Final = 20
+def quote(word: bytes) -> str:
+    """Quote and escape a client's word for an error message or the log."""
+    return repr(word[:64])[1:]

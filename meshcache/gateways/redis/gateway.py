@@ -1,4 +1,4 @@
-"""The Redis gateway of one member: what its clients share."""
+"""The state that all Redis clients of a node share."""
 
 from __future__ import annotations
 
@@ -6,12 +6,13 @@ from collections.abc import Iterable
 from itertools import count
 from typing import Final, final
 
+from meshcache.gateways.connection import MAX_CLIENTS, Clients
 from meshcache.gateways.keyspace import Keyspace
 from meshcache.gateways.redis.channels import Channels
-from meshcache.gateways.redis.requests import Limits
-from meshcache.gateways.redis.table import Table
+from meshcache.gateways.redis.parser import LIMITS
+from meshcache.gateways.redis.publisher import Publisher
+from meshcache.gateways.redis.topology import Topology
 from meshcache.gateways.redis.tracking import Tracker
-from meshcache.gateways.server import MAX_CLIENTS, Clients
 from meshcache.nodes import Node
 
 __all__ = ["DATABASES", "VERSION", "Gateway"]
@@ -19,43 +20,33 @@ __all__ = ["DATABASES", "VERSION", "Gateway"]
 DATABASES: Final = 16
 
 VERSION: Final = b"7.4.0"
-"""What clients are told: some use what came with a version only from that on."""
-
-MAX_PARTS: Final = 2**20
-"""Parts of one request: what Redis allows."""
+"""The reported Redis version. redis-py requires 7.4 for client-side caching."""
 
 
 @final
 class Gateway:
-    """All clients of one member that speak RESP. Confined to the gateway's loop."""
+    """The Redis gateway of one node. Confined to the gateway's loop."""
 
     def __init__(self, node: Node, clients: Clients) -> None:
-        config = node.config
-        password = config.gateway_password
+        password = node.config.gateway_password
+        self._keyspaces: dict[int, Keyspace] = {}
         self.node: Final = node
         self.clients: Final = clients
         self.password: Final = None if password is None else password.encode()
-        self.ids: Final = count(1)
+        self.client_ids: Final = count(1)
         self.channels: Final = Channels()
-        self.table: Final = Table(node)
-        most = config.max_value_bytes
-        assert most is not None
-        self.limits: Final = Limits(MAX_PARTS, 2 * most, 8 * most)
-        self._spaces: dict[int, Keyspace] = {}
+        self.publisher: Final = Publisher(self.get_keyspace(0), clients.counters)
+        self.topology: Final = Topology(node)
+        self.tracker: Final = Tracker(self.get_keyspace(0))
 
-        self.tracker: Final = Tracker(self.space(0))
+    def get_keyspace(self, database: int) -> Keyspace:
+        """Return a database, which is the cache `redis:<number>`."""
+        if database not in self._keyspaces:
+            self._keyspaces[database] = Keyspace(f"redis:{database}", self.node)
+        return self._keyspaces[database]
 
-    def space(self, database: int) -> Keyspace:
-        """Return a database: the cache `redis:<number>`."""
-        found = self._spaces.get(database)
-        if found is None:
-            found = self._spaces[database] = Keyspace(f"redis:{database}", self.node)
-        return found
-
-    # --- what it says of itself --------------------------------------------------
-
-    def settings(self) -> dict[str, str]:
-        """Return what CONFIG GET knows: what clients ask for."""
+    def get_settings(self) -> dict[str, str]:
+        """Return the CONFIG GET parameters that clients are known to ask for."""
         config = self.node.config
         return {
             "appendonly": "no",
@@ -65,19 +56,19 @@ class Gateway:
             "maxmemory": str(config.max_bytes),
             "maxmemory-policy": "allkeys-lfu",
             "notify-keyspace-events": "",
-            "proto-max-bulk-len": str(self.limits.part_bytes),
+            "proto-max-bulk-len": str(LIMITS.argument_bytes),
             "save": "",
             "tcp-keepalive": "0",
             "timeout": "0",
         }
 
-    def info(self, sections: Iterable[str], *, clustered: bool) -> bytes:
-        """Return the text of INFO: all, or the *sections* named."""
+    def format_info(self, sections: Iterable[str], *, clustered: bool) -> bytes:
+        """Return the text of INFO for *sections*, or for all if there are none."""
         stats = self.node.stats()
         reads, counters = stats["reads"], self.clients.counters
         store = stats.get("store", {})
         hits = sum(reads[tier] for tier in ("near", "host", "peer"))
-        everything: dict[str, dict[str, object]] = {
+        report: dict[str, dict[str, object]] = {
             "server": {
                 "redis_version": VERSION.decode(),
                 "redis_mode": "cluster" if clustered else "standalone",
@@ -98,7 +89,7 @@ class Gateway:
                 "total_connections_received": counters.accepted,
                 "total_commands_processed": counters.requests,
                 "keyspace_hits": hits,
-                "keyspace_misses": reads["fill"],
+                "keyspace_misses": reads["miss"] + reads["fill"],
                 "evicted_keys": store.get("evictions", 0),
             },
             "replication": {"role": "master", "connected_slaves": 0},
@@ -106,8 +97,8 @@ class Gateway:
         }
         wanted = set(sections) - {"all", "default", "everything"}
         lines: list[str] = []
-        for title, facts in everything.items():
+        for title, fields in report.items():
             if not wanted or title in wanted:
                 lines += [f"# {title.capitalize()}"]
-                lines += [f"{name}:{value}" for name, value in facts.items()] + [""]
+                lines += [f"{name}:{value}" for name, value in fields.items()] + [""]
         return "\r\n".join(lines).encode()

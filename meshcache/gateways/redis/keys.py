@@ -1,139 +1,220 @@
-"""Keys, whatever lies under them: DEL, EXISTS, SCAN, FLUSHDB."""
+"""Handlers for the commands that read, write and list keys.
+
+By default, a single-key command of `meshcache.atomic` runs at the owner if it writes,
+and on a fetched record if it only reads. Plain overwrites and deletes use the ordinary
+cache operations instead, as do commands with several keys.
+"""
 
 from __future__ import annotations
 
 from typing import Final
 
-from meshcache.gateways.keyspace import as_bytes
-from meshcache.gateways.pipeline import Answer, Refusal
-from meshcache.gateways.redis.commands import Keys, command, number, then
-from meshcache.gateways.redis.gateway import DATABASES
-from meshcache.gateways.redis.replies import (
-    OK,
-    ONE,
-    ZERO,
-    array,
-    bulk,
-    integer,
-    simple,
-    texts,
+from meshcache.atomic.program import REDIS_COMMANDS
+from meshcache.atomic.record import CommandError, as_bytes
+from meshcache.atomic.redis import resp
+from meshcache.atomic.redis.arguments import (
+    SYNTAX_ERROR,
+    arity_error,
+    parse_cursor,
+    parse_scan_options,
+    parse_ttl,
 )
-from meshcache.gateways.redis.requests import Request
+from meshcache.atomic.redis.keys import get_type_name
+from meshcache.atomic.redis.scripts import RELEASE_LOCK
+from meshcache.codec.fields import NO_EXPIRY
+from meshcache.gateways.connection import Response
+from meshcache.gateways.keyspace import NEEDS_READ, wall_ms
+from meshcache.gateways.parsing import Request
+from meshcache.gateways.redis.commands import (
+    ALL_KEYS,
+    COMMANDS,
+    ONE_KEY,
+    Command,
+    KeySpec,
+    command,
+    quote,
+)
+from meshcache.gateways.redis.gateway import DATABASES
 from meshcache.gateways.redis.session import Session
-from meshcache.gateways.redis.slots import slot_of
+from meshcache.gateways.redis.slots import hash_slot
 from meshcache.operations.steps import Steps
 from meshcache.patterns import compile_glob
 
-__all__ = ["delete_matching"]
+__all__ = ["delete_matching", "run_at_owner"]
 
-ALL_KEYS: Final = Keys(1, -1, 1)
-
-
-@command("del unlink", -2, "write", ALL_KEYS)
-def delete(session: Session, request: Request) -> Steps[bytes]:
-    return (yield from _delete(session, request[1:]))
+_KEY_VALUE_PAIRS: Final = KeySpec(1, -1, 2)
+_MAX_EMBSTR_BYTES: Final = 44
 
 
-def _delete(session: Session, keys: list[bytes]) -> Steps[bytes]:
-    count = yield from session.space.remove_many(keys)
-    return integer(count)
+def run_at_owner(session: Session, request: Request) -> Steps[bytes]:
+    """Run a single-key command or script atomically."""
+    result = yield from session.keyspace.execute(
+        request[1], [request], session.protocol
+    )
+    return result.replies[0]
+
+
+def _run_readonly(session: Session, request: Request) -> Steps[bytes]:
+    (record,) = yield from session.read([request[1]])
+    reply = REDIS_COMMANDS[request[0]].run(record, request)
+    assert isinstance(reply, bytes)
+    return reply
+
+
+def _register_default_handlers() -> None:
+    for name, (_, arity, readonly) in REDIS_COMMANDS.items():
+        run, flag = (_run_readonly, "readonly") if readonly else (run_at_owner, "write")
+        COMMANDS[name] = Command(name, run, arity, (flag,), ONE_KEY)
+
+
+_register_default_handlers()
+
+
+@command("get", 2, "readonly fast", ONE_KEY)
+def get(session: Session, request: Request) -> Response:
+    if session.watched or (value := session.keyspace.peek(request[1])) is NEEDS_READ:
+        return _run_readonly(session, request)
+    return session.encode_value(value)
+
+
+@command("set", -3, "write denyoom", ONE_KEY)
+def set_(session: Session, request: Request) -> Response:
+    match request[3:]:
+        case []:
+            ttl_ms = NO_EXPIRY
+        case [unit, time] if unit.upper() in {b"EX", b"PX", b"EXAT", b"PXAT"}:
+            ttl_ms = parse_ttl(unit.upper(), time, b"set", wall_ms())
+        case _:
+            return run_at_owner(session, request)
+    return session.keyspace.set(request[1], request[2], ttl_ms, resp.OK)
+
+
+@command("setex psetex", 4, "write denyoom", ONE_KEY)
+def setex(session: Session, request: Request) -> Response:
+    name, key, time, value = request
+    ttl_ms = parse_ttl(b"EX" if name == b"setex" else b"PX", time, name, wall_ms())
+    return session.keyspace.set(key, value, ttl_ms, resp.OK)
+
+
+@command("object", -2, "readonly", KeySpec(2, 2, 1))
+def object_(session: Session, request: Request) -> Steps[bytes]:
+    name, keys = request[1].upper(), request[2:]
+    if name not in {b"ENCODING", b"REFCOUNT", b"IDLETIME"}:
+        raise session.refuse(f"OBJECT {quote(name)}")
+    if len(keys) != 1:
+        raise arity_error(b"object|" + name.lower())
+    (value,) = yield from session.read_values(keys)
+    if value is None:
+        return session.null
+    if name != b"ENCODING":
+        return resp.integer(name == b"REFCOUNT")
+    if (data := as_bytes(value)) is None:
+        return resp.bulk(b"hashtable")
+    if type(value) is int:
+        return resp.bulk(b"int")
+    return resp.bulk(b"embstr" if len(data) <= _MAX_EMBSTR_BYTES else b"raw")
+
+
+# --- several keys ----------------------------------------------------------------
+
+
+@command("mget", -2, "readonly fast", ALL_KEYS)
+def mget(session: Session, request: Request) -> Steps[bytes]:
+    values = yield from session.read_values(request[1:])
+    return resp.array(
+        [resp.bulk_or_null(as_bytes(v), session.protocol) for v in values]
+    )
 
 
 @command("exists touch", -2, "readonly fast", ALL_KEYS)
 def exists(session: Session, request: Request) -> Steps[bytes]:
-    found = yield from session.space.find_many(request[1:])
-    return integer(sum(one is not None for one in found))
+    values = yield from session.read_values(request[1:])
+    return resp.integer(sum(value is not None for value in values))
 
 
-@command("type", 2, "readonly fast")
-def type_(session: Session, request: Request) -> Steps[bytes]:
-    found = yield from session.space.find(request[1])
-    if found is None:
-        return simple("none")
-    return simple("set" if isinstance(found.value, frozenset | set) else "string")
+@command("del unlink", -2, "write", ALL_KEYS)
+def delete(session: Session, request: Request) -> Steps[bytes]:
+    return resp.integer((yield from session.keyspace.delete(request[1:])))
 
 
-@command("object", -2, "readonly", Keys(2, 2, 1))
-def object_(session: Session, request: Request) -> Steps[bytes]:
-    word = request[1].upper()
-    if len(request) != _THREE or word not in {b"ENCODING", b"REFCOUNT", b"IDLETIME"}:
-        raise Refusal("ERR OBJECT has ENCODING, REFCOUNT and IDLETIME, each with a key")
-    found = yield from session.space.find(request[2])
-    if found is None:
-        return session.null
-    if word != b"ENCODING":
-        return ONE if word == b"REFCOUNT" else ZERO
-    value = as_bytes(found.value)
-    if value is None:
-        return bulk(b"hashtable")
-    if type(found.value) is int:
-        return bulk(b"int")
-    return bulk(b"embstr" if len(value) <= _EMBEDDED else b"raw")
+def _parse_pairs(request: Request) -> dict[bytes, bytes]:
+    if len(request) % 2 == 0:
+        raise arity_error(request[0])
+    return dict(zip(request[1::2], request[2::2], strict=True))
 
 
-@command("flushdb", -1, "write", Keys())
-def flushdb(session: Session, request: Request) -> Answer:
-    return then(session.space.clear(), OK)
+@command("mset", -3, "write denyoom", _KEY_VALUE_PAIRS)
+def mset(session: Session, request: Request) -> Steps[bytes]:
+    yield from session.keyspace.set_many(_parse_pairs(request))
+    return resp.OK
 
 
-@command("flushall", -1, "write", Keys())
-def flushall(session: Session, request: Request) -> Steps[bytes]:
-    for database in range(DATABASES):
-        yield from session.gateway.space(database).clear()
-    return OK
+@command("msetnx", -3, "write denyoom", _KEY_VALUE_PAIRS)
+def msetnx(session: Session, request: Request) -> Steps[bytes]:
+    """Add the keys in sorted order, and undo that on a conflict: never two winners."""
+    pairs = sorted(_parse_pairs(request).items())
+    if len(pairs) > 1:
+        values = yield from session.read_values([key for key, _ in pairs])
+        if any(value is not None for value in values):
+            return resp.ZERO
+    for index, pair in enumerate(pairs):
+        reply = yield from session.capture_reply(run_at_owner, [b"setnx", *pair])
+        if reply != resp.ONE:
+            for added in pairs[:index]:
+                yield from run_at_owner(session, [RELEASE_LOCK.encode(), *added])
+            return reply
+    return resp.ONE
 
 
-# --- which there are ---------------------------------------------------------------
+# --- all keys --------------------------------------------------------------------
 
 
-@command("keys", 2, "readonly", Keys())
+@command("flushdb flushall", -1, "write")
+def flush(session: Session, request: Request) -> Steps[bytes]:
+    if [word.upper() for word in request[1:]] not in ([], [b"SYNC"], [b"ASYNC"]):
+        raise CommandError(SYNTAX_ERROR)
+    databases = range(DATABASES) if request[0] == b"flushall" else [session.database]
+    for database in databases:
+        yield from session.gateway.get_keyspace(database).clear()
+    return resp.OK
+
+
+def _filter_by_shard(session: Session, keys: list[bytes]) -> list[bytes]:
+    """Show a cluster client only this member's slots, because it asks every member."""
+    if session.topology_epoch is None:
+        return keys
+    shard = session.gateway.topology.get_own_shard()
+    return [key for key in keys if shard is None or shard.has_slot(hash_slot(key))]
+
+
+def _find_matching(session: Session, pattern: bytes) -> Steps[list[bytes]]:
+    keys = _filter_by_shard(session, (yield from session.keyspace.list_keys()))
+    return list(filter(compile_glob(pattern).fullmatch, keys))
+
+
+def delete_matching(session: Session, pattern: bytes) -> Steps[int]:
+    """Delete the keys that match a glob pattern, and return their number."""
+    keys = yield from _find_matching(session, pattern)
+    return (yield from session.keyspace.delete(keys))
+
+
+@command("keys", 2, "readonly")
 def keys_(session: Session, request: Request) -> Steps[bytes]:
-    found = yield from _matching(session, request[1])
-    return texts(found)
+    return resp.bulk_array((yield from _find_matching(session, request[1])))
 
 
-def _matching(session: Session, pattern: bytes) -> Steps[list[bytes]]:
-    matches = compile_glob(pattern).fullmatch
-    found = yield from session.space.list_all()
-    return [key for key in _shown(session, found) if matches(key)]
-
-
-def _shown(session: Session, found: list[bytes]) -> list[bytes]:
-    """Return the keys to show: a client of a cluster asks each member for its own."""
-    mine = None if session.table is None else session.gateway.table.mine()
-    return found if mine is None else [key for key in found if mine.has(slot_of(key))]
-
-
-@command("dbsize", 1, "readonly fast", Keys())
+@command("dbsize", 1, "readonly")
 def dbsize(session: Session, request: Request) -> Steps[bytes]:
-    found = yield from session.space.list_all()
-    return integer(len(_shown(session, found)))
+    return resp.integer(len((yield from _find_matching(session, b"*"))))
 
 
-@command("scan", -2, "readonly", Keys())
+@command("scan", -2, "readonly")
 def scan(session: Session, request: Request) -> Steps[bytes]:
-    cursor = number(request[1])
-    options = dict(zip(request[2::2], request[3::2], strict=False))
-    options = {name.upper(): value for name, value in options.items()}
-    known = options.keys() <= {b"MATCH", b"COUNT", b"TYPE"}
-    if cursor < 0 or not known or len(request) % 2:
-        raise Refusal("ERR syntax error")
-    if number(options.get(b"COUNT", b"1")) < 1:
-        raise Refusal("ERR syntax error")
-    matches = compile_glob(options.get(b"MATCH", b"*")).fullmatch
-    cursor, found = yield from session.space.list_some(cursor)
-    if options.get(b"TYPE", b"string").lower() != b"string":
-        found = []
-    found = _shown(session, found)
-    return array([bulk(b"%d" % cursor), texts([key for key in found if matches(key)])])
-
-
-def delete_matching(session: Session, pattern: bytes) -> Steps[None]:
-    """Delete all keys that match."""
-    found = yield from _matching(session, pattern)
-    yield from session.space.remove_many(found)
-
-
-_THREE: Final = 3
-_EMBEDDED: Final = 44
-"""Bytes up to which Redis keeps a text beside its header."""
+    cursor = parse_cursor(request[1])
+    matches, type_name = parse_scan_options(request[2:], allow_type=True)
+    cursor, page = yield from session.keyspace.scan(cursor)
+    keys = list(filter(matches, _filter_by_shard(session, page)))
+    if type_name is not None:
+        pairs = zip(keys, (yield from session.read_values(keys)), strict=True)
+        keys = [key for key, v in pairs if get_type_name(v).encode() == type_name]
+    return resp.array([resp.bulk(b"%d" % cursor), resp.bulk_array(keys)])

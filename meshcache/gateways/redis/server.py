@@ -1,81 +1,73 @@
-"""What `start(redis=...)` finds: the gateway with all its commands."""
+"""The entry point for `start(redis=...)`."""
 
 from __future__ import annotations
 
 import asyncio
 import socket
+from contextlib import suppress
 from typing import Final, final
 
-import meshcache.gateways.redis.batches
+import meshcache.gateways.redis.admin
 import meshcache.gateways.redis.cluster
-import meshcache.gateways.redis.connection
 import meshcache.gateways.redis.keys
-import meshcache.gateways.redis.lives
+import meshcache.gateways.redis.pubsub
 import meshcache.gateways.redis.scripts
-import meshcache.gateways.redis.sets
-import meshcache.gateways.redis.speech
-import meshcache.gateways.redis.strings  # noqa: F401
+import meshcache.gateways.redis.transactions  # noqa: F401 - they register the commands
 from meshcache.config.address import Address
-from meshcache.gateways.port import listen_at
+from meshcache.gateways.connection import Clients
+from meshcache.gateways.port import open_listener
 from meshcache.gateways.redis.gateway import Gateway
 from meshcache.gateways.redis.session import Session
-from meshcache.gateways.server import Clients, Listen, Server
+from meshcache.gateways.server import Listen, Server
 from meshcache.nodes import Node
 
 __all__ = ["serve"]
 
-
-CLUSTER_PORT: Final = 10_000
-"""What is added to the port for clients of a cluster, as Redis does for its members."""
-
-_PORT_MAX: Final = 65_535
+_CLUSTER_PORT_OFFSET: Final = 10_000
+_MAX_PORT: Final = 65_535
 
 
 @final
-class Redis:
-    """The protocol, as `Server` wants it."""
+class RedisService:
+    """The `Service` for Redis clients."""
 
     def __init__(self, node: Node, clients: Clients) -> None:
         self._gateway = Gateway(node, clients)
 
-    def connect(self) -> Session:
-        """Return what serves a new connection."""
+    def create_connection(self) -> Session:
+        """Return the handler for a new client."""
         return Session(self._gateway)
 
-    def hear(self, channel: bytes, message: bytes) -> None:
-        """Take what another member has said on a channel."""
-        self._gateway.channels.say(channel, message)
+    def deliver(self, channel: bytes, message: bytes) -> None:
+        """Accept a message published on another member. Runs on the I/O thread."""
+        self._gateway.channels.enqueue(channel, message)
 
-    async def live(self, address: Address, listen: Listen) -> None:
-        """Serve clients of a cluster too, and keep the table by which they go."""
+    async def run(self, address: Address, listen: Listen) -> None:
+        """Serve Redis Cluster clients, and send client-side cache invalidations."""
         gateway = self._gateway
-        listener = cluster_socket(address)
+        listener = _open_cluster_listener(address)
         server = await listen(lambda: Session(gateway, clustered=True), listener)
-        watching = asyncio.get_running_loop().create_task(gateway.tracker.watch())
+        tracking = asyncio.create_task(gateway.tracker.run())
         try:
-            port = listener.getsockname()[1]
-            await gateway.table.keep(address._replace(port=port))
+            await gateway.topology.run(address._replace(port=listener.getsockname()[1]))
         finally:
-            watching.cancel()
+            tracking.cancel()
             server.close()
 
 
-def cluster_socket(address: Address) -> socket.socket:
-    """Listen where clients of a cluster come, or at any free port if that is taken."""
-    port = address.port + CLUSTER_PORT
-    for wanted in (port, 0) if port <= _PORT_MAX else (0,):
-        try:
-            return listen_at(address._replace(port=wanted))
-        except OSError:
-            if not wanted:
-                raise
-    raise AssertionError
+def _open_cluster_listener(address: Address) -> socket.socket:
+    """Listen on the port for cluster clients, or on any port if that is in use."""
+    port = address.port + _CLUSTER_PORT_OFFSET
+    if port <= _MAX_PORT:
+        with suppress(OSError):
+            return open_listener(address._replace(port=port))
+    return open_listener(address._replace(port=0))
 
 
 def serve(node: Node) -> Server:
-    """Serve clients of Redis at the node's `redis` address.
+    """Serve Redis clients on the node's `redis` address.
 
     Raises:
-        ConfigError: another program listens there.
+        ConfigError: the address is in use or is not local.
     """
-    return Server(node, "redis", Redis)
+    return Server(node, "redis", RedisService)

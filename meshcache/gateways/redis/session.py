@@ -1,215 +1,263 @@
-"""One client of the Redis gateway, and what it has chosen."""
+"""One Redis client: its state, and the dispatch of its requests."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 from typing import Final, final
 
-from meshcache.clock import NEVER
+from meshcache.atomic.record import CommandError, Record, as_bytes
+from meshcache.atomic.redis import resp
+from meshcache.atomic.redis.arguments import WRONG_TYPE, arity_error
+from meshcache.atomic.table import matches_arity
 from meshcache.errors import MeshCacheError
-from meshcache.gateways.keyspace import Decision, Stored, as_bytes
-from meshcache.gateways.pipeline import Answer, Pipeline, ProtocolError, Refusal
-from meshcache.gateways.redis.commands import Command, find
+from meshcache.gateways.connection import Connection, Response
+from meshcache.gateways.keyspace import NEEDS_READ, Keyspace
+from meshcache.gateways.parsing import ProtocolError, Request
+from meshcache.gateways.redis.commands import COMMANDS, Command, Handler, quote
 from meshcache.gateways.redis.gateway import Gateway
-from meshcache.gateways.redis.replies import QUEUED, WRONG_TYPE, bulk
-from meshcache.gateways.redis.replies import error as failure
-from meshcache.gateways.redis.requests import STRANGER, Request, Requests
-from meshcache.gateways.redis.slots import slot_of
+from meshcache.gateways.redis.parser import ARGUMENT_OVERHEAD, LIMITS, RespParser
+from meshcache.gateways.redis.slots import hash_slot
 from meshcache.operations.steps import Steps
-from meshcache.runtime.runtime import Runtime
 
-__all__ = ["Batch", "Session"]
+__all__ = ["Session", "Transaction"]
+
+_GET_WORDS: Final = 2
+_SUBSCRIBER_COMMANDS: Final = frozenset(
+    b"subscribe psubscribe unsubscribe punsubscribe ping quit reset".split()
+)
+
+
+@dataclass(slots=True)
+class Transaction:
+    """The requests queued since MULTI. If one was rejected, EXEC runs none."""
+
+    requests: list[Request] = field(default_factory=list)
+    size: int = 0
+    aborted: bool = False
+
+    def enqueue(self, request: Request) -> bytes:
+        """Queue a request, and return its reply."""
+        self.size += sum(map(len, request)) + ARGUMENT_OVERHEAD * len(request)
+        if self.size > LIMITS.request_bytes:
+            self.aborted = True
+            raise CommandError("ERR transaction is too large; split it into several")
+        self.requests.append(request)
+        return b"+QUEUED\r\n"
 
 
 @final
-class Batch:
-    """What came since MULTI.
+class _GetBatch(list[bytes]):
+    """The keys of consecutive GETs, which take one request per owner together."""
+
+
+@final
+class Session(Connection):
+    """One Redis client. Confined to the gateway's loop.
 
     Attributes:
-        requests: to be done by EXEC.
-        refused: whether one was refused, so that EXEC does none.
+        watched: each watched key's revision, or None once it is known to have changed.
+        topology_epoch: the slot map that a Redis Cluster client was last told about;
+            None for other clients.
     """
 
-    __slots__ = ("refused", "requests")
-
-    def __init__(self) -> None:
-        self.requests: list[tuple[Command, Request]] = []
-        self.refused = False
-
-
-@final
-class Gets(list[bytes]):
-    """The keys of several GETs in a row."""
-
-
-def joined(requests: list[Request]) -> list[Request]:
-    """Return the requests of a pipeline with each row of GETs as one."""
-    found: list[Request] = []
-    for request in requests:
-        if len(request) != _GET or request[0] not in {b"GET", b"get"}:
-            found.append(request)
-        elif found and type(found[-1]) is Gets:
-            found[-1].append(request[1])
-        else:
-            found.append(Gets(request[1:]))
-    return found
-
-
-_GET: Final = 2
-
-
-@final
-class Session(Pipeline[Request]):
-    """One connection. Confined to the gateway's loop."""
+    TOO_MANY_CLIENTS = resp.error("ERR max number of clients reached")
 
     def __init__(self, gateway: Gateway, *, clustered: bool = False) -> None:
-        super().__init__(gateway.clients)
+        parser = RespParser(authenticated=gateway.password is None)
+        super().__init__(gateway.clients, parser, gateway.get_keyspace(0))
         self.gateway = gateway
-        self.id = next(gateway.ids)
+        self.id = next(gateway.client_ids)
         self.name = b""
         self.library = {b"LIB-NAME": b"", b"LIB-VER": b""}
-        self.resp3 = False
-        self.trusted = gateway.password is None
+        self.protocol = resp.RESP2
         self.database = 0
-        self.space = gateway.space(0)
-        self.batch: Batch | None = None
-        self.watched: dict[tuple[int, bytes], int] = {}
-        # The table that a client of a cluster goes by; None of any other client.
-        self.table = gateway.table.number if clustered else None
+        self.transaction: Transaction | None = None
+        self.watched: dict[tuple[Keyspace, bytes], int | None] = {}
+        self.topology_epoch = gateway.topology.epoch if clustered else None
         self.tracking = False
         self.channels: set[bytes] = set()
         self.patterns: set[bytes] = set()
-        self._requests = Requests(gateway.limits if self.trusted else STRANGER)
 
     @property
     def null(self) -> bytes:
         """The null reply in this connection's protocol version."""
-        return b"_\r\n" if self.resp3 else b"$-1\r\n"
+        return resp.NULL[self.protocol]
 
-    def too_many(self) -> bytes:
-        """Return what a client is told who is one too many."""
-        return failure("ERR max number of clients reached")
+    @property
+    def subscriber_mode(self) -> bool:
+        """Whether the client is subscribed in RESP2, which restricts its commands."""
+        return bool(self.channels or self.patterns) and self.protocol == resp.RESP2
 
-    def trust(self) -> None:
-        """Take the client for one who knows the password."""
-        self.trusted = True
-        self._requests.limits = self.gateway.limits
+    def select_database(self, database: int) -> None:
+        """Switch to another database."""
+        self.database, self.keyspace = database, self.gateway.get_keyspace(database)
 
-    def choose(self, database: int) -> None:
-        """Use another database from now on."""
-        self.database, self.space = database, self.gateway.space(database)
-
-    def change(
-        self, key: bytes, decide: Callable[[Stored | None], Decision[bytes]]
-    ) -> Answer:
-        """Change what is under a key, at once if that can be; see `Keyspace`."""
-        done = self.space.change_now(key, decide)
-        return self.space.change(key, decide) if done is None else done
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        """Forget the client and all that it waits for."""
-        super().connection_lost(exc)
-        self.gateway.channels.leave(self)
+    def stop_tracking(self) -> None:
+        """Turn CLIENT TRACKING off."""
         if self.tracking:
-            self.gateway.tracker.leave(self)
+            self.tracking = False
+            self.gateway.tracker.remove_client(self)
 
-    # --- answering ---------------------------------------------------------------
+    def release(self) -> None:
+        """Drop the client's subscriptions and tracked keys."""
+        super().release()
+        self.gateway.channels.unsubscribe_all(self)
+        self.stop_tracking()
 
-    def cut(self, data: bytes) -> list[Request]:
-        """Return the requests that are complete with *data*."""
-        requests = self._requests.feed(data)
-        return requests if len(requests) == 1 else joined(requests)
+    def refuse(self, feature: str, advice: str = "") -> CommandError:
+        """Report an unsupported *feature*, and return the error to raise."""
+        self.clients.report_unsupported(feature)
+        message = f"ERR meshcache does not support {feature}"
+        return CommandError(f"{message}; {advice}" if advice else message)
 
-    def runtime(self) -> Runtime:
-        """Return what the steps are done on."""
-        return self.space.runtime()
+    def encode_error(self, error: Exception) -> bytes:
+        """Return the reply that reports *error*."""
+        if isinstance(error, CommandError):
+            return resp.error(str(error))
+        kind = "Protocol error: " if isinstance(error, ProtocolError) else ""
+        return resp.error(f"ERR {kind}{error}")
 
-    def told(self, error: Exception) -> bytes:
-        """Return how a client is told of an error."""
-        text = str(error)
-        if isinstance(error, ProtocolError):
-            text = f"Protocol error: {text}"
-        return failure(text if isinstance(error, Refusal) else f"ERR {text}")
+    # --- reading -----------------------------------------------------------------
 
-    def answer(self, request: Request) -> Answer:
-        """Return the reply to one request, or the steps to it.
+    def read(self, keys: Sequence[bytes]) -> Steps[list[Record]]:
+        """Read keys. Seeing a watched key in another state dooms the transaction.
 
-        Raises:
-            Refusal, MeshCacheError: it is not done, and why.
+        That includes a miss due to an unreachable owner, and a lagging replica.
         """
-        batch = self.batch
-        if type(request) is Gets:
-            return self._get_all(request)
-        if batch is None and self.trusted:
-            command = find(request)
-            if self.table is not None:
-                self._send_on(command, request)
-            if self.tracking and command.keys.first and "readonly" in command.flags:
-                return self._track(command, request)
-            return command.run(self, request)
+        records = yield from self.keyspace.read(keys, self.protocol)
+        if self.watched:
+            for key, record in zip(keys, records, strict=True):
+                revision = self.watched.get((self.keyspace, key))
+                seen = record.version if record.exists else 0
+                if revision is not None and max(revision, 0) != seen:
+                    self.watched[self.keyspace, key] = None
+        return records
+
+    def read_values(self, keys: Sequence[bytes]) -> Steps[list[object]]:
+        """Read only the values of keys, which is faster for local ones."""
+        peek = self.keyspace.peek
+        values = [NEEDS_READ] * len(keys) if self.watched else [*map(peek, keys)]
+        if indexes := [i for i, value in enumerate(values) if value is NEEDS_READ]:
+            records = yield from self.read([keys[index] for index in indexes])
+            for index, record in zip(indexes, records, strict=True):
+                values[index] = record.value
+        return values
+
+    def encode_value(self, value: object) -> bytes:
+        """Return the reply to a GET that found *value*."""
+        if value is None:
+            return resp.NULL[self.protocol]
+        data = value if type(value) is bytes else as_bytes(value)
+        return resp.error(WRONG_TYPE) if data is None else resp.bulk(data)
+
+    # --- dispatch ----------------------------------------------------------------
+
+    def parse_batch(self) -> list[Request]:
+        """Return the next requests, with each run of GETs merged into one."""
+        requests = self.parser.parse()
+        if len(requests) == 1 or self.tracking:
+            return requests
+        merged: list[Request] = []
+        for request in requests:
+            if len(request) != _GET_WORDS or request[0] not in {b"GET", b"get"}:
+                merged.append(request)
+            elif merged and type(merged[-1]) is _GetBatch:
+                merged[-1].append(request[1])
+            else:
+                merged.append(_GetBatch(request[1:]))
+        return merged
+
+    def execute(self, request: Request) -> Response:
+        """Run one request, or queue it inside MULTI."""
+        if type(request) is _GetBatch:
+            return self._execute_gets(request)
+        transaction = self.transaction
         try:
-            command = self._allowed(find(request))
-        except Refusal:
-            if batch is not None:
-                batch.refused = True
+            command = self._find_command(request)
+        except CommandError:
+            if transaction is not None:
+                transaction.aborted = True
             raise
-        if batch is None or command.direct:
-            return command.run(self, request)
-        batch.requests.append((command, request))
-        return QUEUED
+        request[0] = command.name
+        if transaction is not None and not command.immediate:
+            return transaction.enqueue(request)
+        if self.topology_epoch is not None and transaction is None:
+            self._redirect_if_outdated(command.keys.extract(request))
+        if self.tracking:
+            return self._run_tracked(command, request)
+        return command.run(self, request)
 
-    def _get_all(self, keys: Gets) -> Steps[bytes]:
-        """Answer GET after GET, and ask each host but once."""
+    def _find_command(self, request: Request) -> Command:
+        command = COMMANDS.get(request[0].lower())
+        if not self.parser.authenticated and (
+            command is None or "no_auth" not in command.flags
+        ):
+            raise CommandError("NOAUTH Authentication required.")
+        if command is None:
+            name = quote(request[0].upper())
+            self.clients.report_unsupported(f"the Redis command {name}")
+            raise CommandError(
+                f"ERR unknown command {quote(request[0])}: meshcache supports strings, "
+                "hashes, sets, transactions and pub/sub"
+            )
+        if not matches_arity(command.arity, request):
+            raise arity_error(command.name)
+        if self.subscriber_mode and command.name not in _SUBSCRIBER_COMMANDS:
+            raise CommandError(
+                f"ERR Can't execute {quote(command.name)}: only (P|S)SUBSCRIBE / "
+                "(P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
+            )
+        return command
+
+    def _execute_gets(self, keys: _GetBatch) -> Steps[bytes]:
         self.counters.requests += len(keys) - 1
-        if self.batch is None and self.trusted and not self.tracking:
-            with suppress(MeshCacheError):  # Of one key: each is answered alone then.
-                values = yield from self.space.values(keys)
-                return b"".join(map(self._shown, values))
-        replies = []
-        for key in keys:
-            try:
-                reply = self.answer([b"GET", key])
-                if not isinstance(reply, bytes):
-                    reply = yield from reply
-            except (Refusal, MeshCacheError) as refused:
-                reply = self.told(refused)
-            replies.append(reply)
-        return b"".join(replies)
+        special = self.transaction is not None or self.tracking or self.subscriber_mode
+        if special or not self.parser.authenticated:
+            replies = []
+            for key in keys:
+                reply = yield from self.capture_reply(Session.execute, [b"get", key])
+                replies.append(reply)
+            return b"".join(replies)
+        try:
+            values = yield from self.read_values(keys)
+        except MeshCacheError as error:
+            return self.encode_error(error) * len(keys)
+        return b"".join(map(self.encode_value, values))
 
-    def _shown(self, value: object) -> bytes:
-        shown = as_bytes(value)
-        if shown is None and value is not None:
-            return self.told(Refusal(WRONG_TYPE))
-        return self.null if shown is None else bulk(shown)
+    def capture_reply(self, run: Handler, request: Request) -> Steps[bytes]:
+        """Run a handler to completion, and return its reply or encoded error."""
+        try:
+            response = run(self, request)
+            return response if isinstance(response, bytes) else (yield from response)
+        except (CommandError, MeshCacheError) as error:
+            return self.encode_error(error)
 
-    def _track(self, command: Command, request: Request) -> Steps[bytes]:
-        """Do a command that reads, and watch what the client may keep of it."""
-        space, tracker = self.space, self.gateway.tracker
-        first, last, step = command.keys
-        keys = request[first : last + 1 if last > 0 else None : step]
-        places = tracker.generations(space, keys)
-        reply = command.run(self, request)
-        if not isinstance(reply, bytes):
-            reply = yield from reply
-        found = yield from space.find_many(keys)
-        for key, place, stored in zip(keys, places, found, strict=True):
-            tracker.keep(self, key, place, NEVER if stored is None else stored.expires)
+    def _run_tracked(self, command: Command, request: Request) -> Steps[bytes]:
+        """Run a command, and track the keys that the client may now cache."""
+        keyspace, tracker, requests = self.keyspace, self.gateway.tracker, [request]
+        if command.name == b"exec" and self.transaction is not None:
+            requests = self.transaction.requests
+        stamps = {
+            key: tracker.take_stamp(keyspace, key)
+            for each in requests
+            if "readonly" in COMMANDS[each[0]].flags
+            for key in COMMANDS[each[0]].keys.extract(each)
+        }
+        # Before the command, so that a key which expires during it is invalidated.
+        records = yield from keyspace.read(list(stamps), self.protocol)
+        reply = yield from self.capture_reply(command.run, request)
+        for (key, stamp), record in zip(stamps.items(), records, strict=True):
+            reply += tracker.track_key(self, key, stamp, record.expires)
         return reply
 
-    def _send_on(self, command: Command, request: Request) -> None:
-        """Have a client ask for the table, once after each change."""
-        table = self.gateway.table
-        if self.table == table.number or not command.keys.first:
+    def _redirect_if_outdated(self, keys: list[bytes]) -> None:
+        """Answer MOVED once after each change, so the client reloads the slot map."""
+        topology = self.gateway.topology
+        if self.topology_epoch == topology.epoch or not keys:
             return
-        slot = slot_of(request[command.keys.first])
-        for seat in table.seats():
-            if seat.has(slot) and seat.node_id != table.me:
-                self.table = table.number
-                raise Refusal(f"MOVED {slot} {seat.host}:{seat.port}")
-
-    def _allowed(self, command: Command) -> Command:
-        """Return the command, unless the password is to be said first."""
-        if self.trusted or "no_auth" in command.flags:
-            return command
-        raise Refusal("NOAUTH Authentication required.")
+        slot = hash_slot(keys[0])
+        for shard in topology.get_shards():
+            if shard.has_slot(slot) and shard.node_id != topology.node_id:
+                self.topology_epoch = topology.epoch
+                raise CommandError(f"MOVED {slot} {shard.host}:{shard.port}")

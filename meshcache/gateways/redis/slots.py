@@ -1,8 +1,7 @@
-"""Redis Cluster's table: which member its clients ask about which key.
+"""The slot map, which tells Redis Cluster clients which member to ask for a key.
 
-They choose by the CRC16 of a key, which has nothing to do with who holds it here; any
-member answers any key. So the table only shares the work, and a member is out of it as
-soon as somebody suspects it.
+Slots are unrelated to partitions, and any member serves any key. The map only spreads
+the load, so a member can be dropped from it as soon as it is suspected.
 """
 
 from __future__ import annotations
@@ -11,13 +10,13 @@ from binascii import crc_hqx
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-__all__ = ["SLOTS", "Seat", "deal", "slot_of"]
+__all__ = ["SLOTS", "Shard", "assign_slots", "hash_slot"]
 
 SLOTS: Final = 16_384
 
 
-class Seat(NamedTuple):
-    """A member in the table: its id, where its clients go, and its slots."""
+class Shard(NamedTuple):
+    """A member in the slot map: its id, its address and its range of slots."""
 
     node_id: str
     host: str
@@ -25,24 +24,23 @@ class Seat(NamedTuple):
     first: int = 0
     last: int = SLOTS - 1
 
-    def has(self, slot: int) -> bool:
-        """Whether the slot is one of this member's."""
+    def has_slot(self, slot: int) -> bool:
+        """Whether *slot* is in this member's range."""
         return self.first <= slot <= self.last
 
 
-def deal(seats: Iterable[Seat]) -> tuple[Seat, ...]:
-    """Deal the slots to these members, in the order of their ids."""
-    order = sorted(seats)
+def assign_slots(shards: Iterable[Shard]) -> tuple[Shard, ...]:
+    """Divide the slots evenly among members, in the order of their ids."""
+    ordered = sorted(shards)
+    count = len(ordered)
     return tuple(
-        seat._replace(
-            first=SLOTS * at // len(order), last=SLOTS * (at + 1) // len(order) - 1
-        )
-        for at, seat in enumerate(order)
+        shard._replace(first=SLOTS * i // count, last=SLOTS * (i + 1) // count - 1)
+        for i, shard in enumerate(ordered)
     )
 
 
-def slot_of(key: bytes) -> int:
-    """Return the slot of a key: that of what its first braces hold, if anything."""
+def hash_slot(key: bytes) -> int:
+    """Return the slot of a key, or of its `{hash tag}` if it has one."""
     start = key.find(b"{")
     end = key.find(b"}", start + 1)
     if 0 <= start < end - 1:

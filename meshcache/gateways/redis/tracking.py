@@ -1,9 +1,8 @@
-"""Telling clients when what they keep near is stale: CLIENT TRACKING.
+"""CLIENT TRACKING: tells clients when a key in their own cache is stale.
 
-A store has a generation for each partition, which changes with every write there by any
-process; for a partition of another host it does so when that host tells of a write.
-So a key that a client has read is watched by its partition's generation. A client may
-be told more often than it need be, and is never told too late by more than a look.
+A partition's generation changes with every write to it, on this host or another, so
+the tracker polls the generations. A client may get needless invalidations, but none is
+delayed by more than the poll interval.
 """
 
 from __future__ import annotations
@@ -11,35 +10,28 @@ from __future__ import annotations
 import asyncio
 from heapq import heappop, heappush
 from itertools import count
-from typing import Final, NamedTuple, Protocol, final
+from typing import Final, NamedTuple, final
 
+from meshcache.atomic.redis import resp
 from meshcache.clock import monotonic
+from meshcache.gateways.connection import Connection
 from meshcache.gateways.keyspace import Keyspace
-from meshcache.gateways.redis.replies import bulk, push, texts
 from meshcache.hashing import PARTITION_SHIFT, PARTITIONS
 
-__all__ = ["Reader", "Tracker"]
+__all__ = ["Tracker"]
 
-LOOK: Final = 0.01
-"""Seconds between two looks at the generations, while a client keeps anything."""
+_POLL_INTERVAL: Final = 0.01
 
-MAX_KEPT: Final = 1_000_000
-"""Keys that are watched. Those of whom the oldest are given up are told so."""
-
-
-class Reader(Protocol):
-    """A client that keeps what it reads."""
-
-    def push(self, message: bytes) -> None:
-        """Send what was not asked for."""
+_MAX_TRACKED_KEYS: Final = 1_000_000
+"""Above this, the keys that expire first are invalidated early."""
 
 
-class Kept(NamedTuple):
-    """What a client keeps: when that ends in any case, and what it was read under."""
+class TrackedKey(NamedTuple):
+    """A key that a client has read. Instances sort by expiry."""
 
-    until: float
-    number: int
-    reader: Reader
+    expires: float
+    serial: int
+    client: Connection
     key: bytes
     partition: int
     generation: int
@@ -47,75 +39,83 @@ class Kept(NamedTuple):
 
 @final
 class Tracker:
-    """What the clients of one gateway keep near. Confined to its loop."""
+    """The keys that one gateway's clients may have cached. Confined to its loop."""
 
-    def __init__(self, space: Keyspace) -> None:
-        self._space = space
-        self._by_partition: dict[int, dict[int, Kept]] = {}
-        self._ends: list[Kept] = []
-        self._numbers = count()
-        self._some = asyncio.Event()
-        self._seen = bytes(8 * PARTITIONS)
+    def __init__(self, keyspace: Keyspace) -> None:
+        self._keyspace = keyspace
+        self._by_partition: dict[int, dict[int, TrackedKey]] = {}
+        self._expiry_heap: list[TrackedKey] = []
+        self._serials = count()
+        self._active = asyncio.Event()
+        self._snapshot = bytes(8 * PARTITIONS)
 
-    def generations(self, space: Keyspace, keys: list[bytes]) -> list[tuple[int, int]]:
-        """Return partition and generation of each key, to be asked before a read."""
-        now = space.runtime().generations
-        places = [space.locate(key)[1] >> PARTITION_SHIFT for key in keys]
-        return [(partition, now[partition]) for partition in places]
+    def take_stamp(self, keyspace: Keyspace, key: bytes) -> tuple[int, int]:
+        """Return a key's partition and its generation. Call this before the read."""
+        partition = keyspace.locate(key)[1] >> PARTITION_SHIFT
+        return partition, keyspace.runtime.generations[partition]
 
-    def keep(
-        self, reader: Reader, key: bytes, place: tuple[int, int], expires: float
-    ) -> None:
-        """Watch what a client has read, until it expires or is written."""
-        kept = Kept(expires, next(self._numbers), reader, key, *place)
-        self._by_partition.setdefault(kept.partition, {})[kept.number] = kept
-        heappush(self._ends, kept)
-        if kept.generation != self._space.runtime().generations[kept.partition]:
-            self._tell(kept)  # It was written while it was read.
-        if len(self._ends) > MAX_KEPT:
-            self._tell(heappop(self._ends))
-        self._some.set()
+    def track_key(
+        self, client: Connection, key: bytes, stamp: tuple[int, int], expires: float
+    ) -> bytes:
+        """Track a key until it expires or changes.
 
-    def leave(self, reader: Reader) -> None:
-        """Forget what a client has kept that is gone."""
-        for partition, held in list(self._by_partition.items()):
-            mine = [number for number, kept in held.items() if kept.reader is reader]
-            for number in mine:
-                del held[number]
-            if not held:
-                del self._by_partition[partition]
+        Returns:
+            an invalidation to send after the reply, if it changed during the read.
+        """
+        tracked = TrackedKey(expires, next(self._serials), client, key, *stamp)
+        if tracked.generation != self._keyspace.runtime.generations[tracked.partition]:
+            return _encode_invalidation(key)
+        if len(self._expiry_heap) >= _MAX_TRACKED_KEYS:
+            self._invalidate(heappop(self._expiry_heap))
+        self._by_partition.setdefault(tracked.partition, {})[tracked.serial] = tracked
+        heappush(self._expiry_heap, tracked)
+        self._active.set()
+        return b""
 
-    async def watch(self) -> None:
-        """Tell clients what is stale, until cancelled."""
+    def remove_client(self, client: Connection) -> None:
+        """Stop tracking the keys of a client."""
+        for keys in list(self._by_partition.values()):
+            for tracked in [each for each in keys.values() if each.client is client]:
+                self._untrack(tracked)
+
+    async def run(self) -> None:
+        """Send invalidations, until cancelled."""
         while True:
-            await self._some.wait()
-            self._look(monotonic())
+            await self._active.wait()
+            self._invalidate_stale(monotonic())
             if not self._by_partition:
-                self._ends.clear()
-                self._some.clear()
-            await asyncio.sleep(LOOK)
+                self._expiry_heap.clear()
+                self._active.clear()
+            await asyncio.sleep(_POLL_INTERVAL)
 
-    def _look(self, now: float) -> None:
-        while self._ends and self._ends[0].until <= now:
-            self._tell(heappop(self._ends))
-        generations = self._space.runtime().generations
-        whole = generations.tobytes()
-        if whole == self._seen:
+    def _invalidate_stale(self, now: float) -> None:
+        while self._expiry_heap and self._expiry_heap[0].expires <= now:
+            self._invalidate(heappop(self._expiry_heap))
+        generations = self._keyspace.runtime.generations
+        snapshot = generations.tobytes()
+        if snapshot == self._snapshot:
             return
-        before, self._seen = memoryview(self._seen).cast("Q"), whole
+        previous, self._snapshot = memoryview(self._snapshot).cast("Q"), snapshot
         for partition in list(self._by_partition):
             current = generations[partition]
-            if before[partition] != current:
-                for kept in list(self._by_partition[partition].values()):
-                    if kept.generation != current:
-                        self._tell(kept)
+            if previous[partition] != current:
+                for tracked in list(self._by_partition[partition].values()):
+                    if tracked.generation != current:
+                        self._invalidate(tracked)
 
-    def _tell(self, kept: Kept) -> None:
-        """Have a client forget a key, if it has not been told already."""
-        held = self._by_partition.get(kept.partition, {})
-        if held.pop(kept.number, None) is None:
-            return
-        if not held:
-            del self._by_partition[kept.partition]
-        told = [bulk(b"invalidate"), texts([kept.key])]
-        kept.reader.push(push(told, resp3=True))
+    def _untrack(self, tracked: TrackedKey) -> bool:
+        """Remove a key; return False if it was removed before."""
+        keys = self._by_partition.get(tracked.partition, {})
+        if keys.pop(tracked.serial, None) is None:
+            return False
+        if not keys:
+            del self._by_partition[tracked.partition]
+        return True
+
+    def _invalidate(self, tracked: TrackedKey) -> None:
+        if self._untrack(tracked):
+            tracked.client.push(_encode_invalidation(tracked.key))
+
+
+def _encode_invalidation(key: bytes) -> bytes:
+    return resp.push([resp.bulk(b"invalidate"), resp.bulk_array([key])], resp.RESP3)
