@@ -17,14 +17,14 @@ from typing import Any, Final, NamedTuple, final
 
 from meshcache.config import address, seed, units
 from meshcache.config.address import Address
-from meshcache.config.deprecated import warn_about_deprecated
+from meshcache.config.deprecated import Deprecated, warn_about_deprecated
 from meshcache.config.environment import (
     PREFIX,
     read_variable,
     suggest_name,
     warn_about_unknown,
 )
-from meshcache.config.gateways import Gateways, check_gateways, read_secret
+from meshcache.config.gateways import check_gateways, read_secret
 from meshcache.config.seed import Seed
 from meshcache.config.setting import (
     Setting,
@@ -124,7 +124,7 @@ def _utf8_length(text: str) -> int:
 
 @final
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Config(Gateways):
+class Config(Deprecated):
     """Place: who this node is, where it listens, and how it finds its peers.
 
     Thread-safe.

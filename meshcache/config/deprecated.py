@@ -7,6 +7,7 @@ import warnings
 from dataclasses import dataclass, fields
 from typing import Final
 
+from meshcache.config.gateways import Gateways
 from meshcache.config.setting import Setting, count, seconds, size
 
 __all__ = ["Deprecated", "warn_about_deprecated"]
@@ -16,7 +17,7 @@ _INTERNAL_PACKAGES: Final = frozenset({"meshcache", "contextlib", "dataclasses"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Deprecated:
+class Deprecated(Gateways):
     """Deprecated settings.
 
     These have no effect. Changing one gives a `DeprecationWarning`.
@@ -38,7 +39,8 @@ class Deprecated:
 
 def warn_about_deprecated(config: Deprecated) -> None:
     """Warn about each deprecated setting that differs from its default."""
-    for field in fields(Deprecated):
+    inherited = len(fields(Gateways))
+    for field in fields(Deprecated)[inherited:]:
         setting = Setting.of(field)
         if getattr(config, field.name) != setting.read(field.name, field.default):
             warnings.warn(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from meshcache.config.deprecated import Deprecated
 from meshcache.config.setting import count, seconds
 
 __all__ = ["Membership"]
@@ -13,7 +12,7 @@ __all__ = ["Membership"]
 # Sections are base classes so that one flat `Config` has all the fields while each
 # table of the reference has a class to come from. They are not used on their own.
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Membership(Deprecated):
+class Membership:
     """Membership: SWIM (DSN 2002) with Lifeguard (arXiv 1707.00788).
 
     The values are memberlist's for local networks; the choice of suspicion_alpha

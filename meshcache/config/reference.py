@@ -66,7 +66,7 @@ def reference() -> str:
 def _sections() -> Iterator[str]:
     listed: set[str] = set()
     sections = {}
-    for section in (Deprecated, Membership, Capacity, Transport, Gateways, Config):
+    for section in (Membership, Capacity, Transport, Gateways, Deprecated, Config):
         sections[section] = [f for f in fields(section) if f.name not in listed]
         listed.update(f.name for f in fields(section))
     for section in (Config, Capacity, Membership, Transport, Gateways, Deprecated):
