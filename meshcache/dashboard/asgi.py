@@ -59,7 +59,7 @@ class Dashboard:
     ) -> None:
         if bool(public) + (token is not None) + (authorize is not None) > 1:
             raise ConfigError("Dashboard takes only one of token=, authorize=, public=")
-        if token is not None and not (isinstance(token, str) and token.strip()):
+        if token is not None and (type(token) is not str or not token.strip()):
             raise ConfigError("the dashboard's token must be a non-empty string")
         if authorize is not None and not callable(authorize):
             raise ConfigError("authorize= must be a function of the ASGI scope")

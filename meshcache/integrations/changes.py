@@ -1,50 +1,267 @@
-"""What a memoized function forgets when the rows that it depends on have changed.
+"""What `depends_on` does for both Django and SQLAlchemy.
 
-It does so once the change is committed: a load that began before would bring the old
-row back. The integrations of Django's models and of SQLAlchemy's know when that is.
+Each ORM reports changes twice. A hook on the connection sees every statement, and a
+write to a watched table invalidates the whole function. Row events narrow that to the
+calls for the old and the new row, where the statement saves or deletes an object.
+
+Invalidations wait for the commit, since an earlier load would store the old row again.
+Until then the writer calls the function uncached, and nothing it reads is stored.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, NamedTuple, Protocol, TypeAlias
+import logging
+from collections.abc import Callable, Iterable, Iterator
+from contextvars import ContextVar
+from dataclasses import dataclass
+from functools import update_wrapper
+from inspect import iscoroutinefunction, isfunction
+from typing import Any, Final, Generic, NamedTuple, Protocol, TypeAlias, TypeVar, final
+from weakref import ref
 
+from meshcache.codec.keys import encode_key
+from meshcache.errors import ConfigError, KeyRefused
 from meshcache.integrations.habits import lossy
+from meshcache.memoized.methods import Method, method
+from meshcache.redaction import describe_callable
+from meshcache.runtime.chain import skip_store, skip_store_unless
 
-__all__ = ["ArgumentsOf", "Forget", "Forgetful"]
+__all__ = [
+    "MAX_ROW_READS",
+    "ArgumentsOf",
+    "Dependency",
+    "Forget",
+    "Forgetful",
+    "LazyIndex",
+    "Transaction",
+    "Writer",
+    "iter_subclasses",
+    "iter_writers",
+    "track_writer",
+]
+
+T = TypeVar("T")
+
+_log = logging.getLogger("meshcache.integrations")
+
+MAX_ROW_READS: Final = 200
+"""Rows read for one function in one transaction, before all of it is invalidated."""
+_MAX_WRITERS: Final = 64
 
 ArgumentsOf: TypeAlias = Callable[[Any], tuple[Any, ...]] | None
-"""Makes of a row the arguments of the call that depends on it; None is all calls."""
+"""Maps a row to the arguments of the call that depends on it. None means all calls."""
 
 
 class Forgetful(Protocol):
-    """A memoized function, as far as it forgets."""
+    """The invalidation methods of a memoized function."""
 
     def invalidate(self, *args: Any) -> bool:
-        """Forget the value for these arguments."""
+        """Invalidate the result for these arguments."""
 
     def invalidate_all(self) -> None:
-        """Forget the values for all arguments."""
+        """Invalidate all results."""
 
 
 class Forget(NamedTuple):
-    """That *function* is to forget one call, or all; done by calling it.
-
-    Two are equal if they do the same, so that a thousand changed rows cost one.
-    """
+    """An invalidation of one call of *function*, or of all. Call it to apply it."""
 
     function: Forgetful
     arguments: tuple[Any, ...] | None
 
     @classmethod
     def after(cls, function: Forgetful, arguments_of: ArgumentsOf, row: Any) -> Forget:
-        """Return what is to be forgotten when *row* has changed."""
+        """Return the invalidation that a change of *row* requires."""
         return cls(function, None if arguments_of is None else arguments_of(row))
 
     def __call__(self) -> None:
-        """Forget. The change is made, so that a cluster in trouble raises no error."""
+        """Invalidate. The change is committed, so a failure is only logged."""
         with lossy:
             if self.arguments is None:
                 self.function.invalidate_all()
             else:
                 self.function.invalidate(*self.arguments)
+
+
+class Writer(Protocol):
+    """A transaction or session that can have uncommitted changes."""
+
+    def affects(self, dependency: Dependency) -> bool:
+        """Whether those changes may alter the function's results."""
+
+
+_writers: ContextVar[tuple[ref[Writer], ...]] = ContextVar(
+    "meshcache_writers", default=()
+)
+
+
+def iter_writers() -> Iterator[Writer]:
+    """Yield the live writers that this thread or task has used."""
+    for reference in _writers.get():
+        if (writer := reference()) is not None:
+            yield writer
+
+
+def track_writer(writer: Writer) -> None:
+    """Record that this thread or task uses *writer*."""
+    if ref(writer) not in _writers.get():
+        _writers.set(tuple(map(ref, (*iter_writers(), writer)))[-_MAX_WRITERS:])
+
+
+def iter_subclasses(model: type) -> Iterator[Any]:
+    """Yield *model* and all classes derived from it."""
+    yield model
+    subclasses: list[type] = type.__subclasses__(model)
+    for subclass in subclasses:
+        yield from iter_subclasses(subclass)
+
+
+@final
+class LazyIndex(Generic[T]):
+    """A value that is built on first use. A reset also discards a build in progress."""
+
+    def __init__(self, build: Callable[[], T]) -> None:
+        self._build = build
+        self._slot: list[T] = []
+
+    def __call__(self) -> T:
+        """Return the value."""
+        slot = self._slot
+        if not slot:
+            slot.append(self._build())
+        return slot[0]
+
+    def reset(self) -> None:
+        """Build the value again on its next use."""
+        self._slot = []
+
+
+@final
+@dataclass(eq=False)
+class Dependency:
+    """One use of `depends_on`."""
+
+    function: Any
+    models: tuple[Any, ...]
+    arguments: ArgumentsOf
+    has_warned: bool = False
+
+    def __post_init__(self) -> None:
+        if not hasattr(self.function, "invalidate_all"):
+            raise ConfigError(
+                f"{describe_callable(self.function)} is not memoized; put depends_on "
+                "directly above memoize"
+            )
+
+    def warn_once(self, error: Exception) -> None:
+        """Log that `arguments` failed. The error's text could quote a key."""
+        if not self.has_warned:
+            self.has_warned = True
+            _log.warning(
+                "arguments= of %s failed with %s, so all its results are invalidated; "
+                "it must return the tuple of a call's arguments",
+                describe_callable(self.function),
+                type(error).__name__,
+            )
+
+    def wrap_function(self) -> Any:
+        """Return the function, changed so that a writer sees its own changes."""
+        function = self.function
+        uncached = getattr(function, "uncached", None)
+        if uncached is None:
+            return function
+
+        def call_sync(*args: Any, **kwargs: Any) -> Any:
+            for reference in _writers.get():
+                if (writer := reference()) is not None and writer.affects(self):
+                    skip_store()
+                    return uncached(*args, **kwargs)
+            return function(*args, **kwargs)
+
+        async def call_async(*args: Any, **kwargs: Any) -> Any:
+            return await call_sync(*args, **kwargs)
+
+        is_async = iscoroutinefunction(function) or iscoroutinefunction(uncached)
+        wrapper = update_wrapper(call_async if is_async else call_sync, function)
+        vars(wrapper).update(vars(function))
+        if isinstance(function, Method):
+            return method(wrapper, "self")
+        if not isfunction(function):  # `memoize_many` has its handles on a class.
+            names = (name for name in dir(function) if not name.startswith("_"))
+            vars(wrapper).update({name: getattr(function, name) for name in names})
+        return wrapper
+
+
+@final
+class Transaction:
+    """The invalidations that wait for a commit. Confined to one connection.
+
+    Attributes:
+        has_writes: whether it has written to any table, watched or not.
+    """
+
+    def __init__(self) -> None:
+        self.has_writes = False
+        self._committed = False
+        # None stands for all calls.
+        self._calls: dict[Dependency, dict[object, Forget] | None] = {}
+        self._row_reads: dict[Dependency, int] = {}
+
+    def affects(self, dependency: Dependency) -> bool:
+        """Whether it has uncommitted changes that the function depends on."""
+        return self.has_writes and dependency in self._calls
+
+    def record_statement(self, *, is_write: bool) -> None:
+        """Keep a running load out of the cache if it can see uncommitted changes."""
+        self.has_writes |= is_write
+        if self.has_writes:
+            track_writer(self)
+            skip_store_unless(self._is_committed)
+
+    def _is_committed(self) -> bool:
+        return self._committed
+
+    def find_calls(
+        self, dependency: Dependency, read_rows: Callable[[], Iterable[Any]]
+    ) -> list[Forget] | None:
+        """Return the invalidations for some rows, or None for the whole function."""
+        reads = self._row_reads[dependency] = self._row_reads.get(dependency, 0) + 1
+        function, arguments = dependency.function, dependency.arguments
+        covered = self._calls.get(dependency, {}) is None
+        if arguments is None or covered or reads > MAX_ROW_READS:
+            return None
+        try:
+            calls = [Forget.after(function, arguments, row) for row in read_rows()]
+        except Exception as error:  # noqa: BLE001 - the cache must not fail a save
+            dependency.warn_once(error)
+            return None
+        whole = any(not isinstance(call.arguments, tuple | list) for call in calls)
+        return None if whole else calls
+
+    def add(self, dependency: Dependency, calls: list[Forget] | None = None) -> None:
+        """Invalidate *calls* at the commit; by default the whole function."""
+        pending = self._calls.setdefault(dependency, {})
+        if calls is None or pending is None:
+            self._calls[dependency] = None
+            return
+        for call in calls:
+            try:
+                pending[encode_key(call.arguments)] = call
+            except KeyRefused:  # The function may ignore that argument.
+                pending[id(call)] = call
+
+    def discard(self) -> None:
+        """End the transaction without invalidating."""
+        self._calls = {}
+
+    def apply(self, *, committed: bool) -> None:
+        """End the transaction and invalidate. *committed* is False if in doubt."""
+        pending, self._calls, self._committed = self._calls, {}, committed
+        for dependency, calls in pending.items():
+            try:
+                for invalidate in (calls or {}).values():
+                    invalidate()
+                if calls is not None:
+                    continue
+            except Exception as error:  # noqa: BLE001 - the commit has succeeded
+                dependency.warn_once(error)
+            Forget(dependency.function, None)()

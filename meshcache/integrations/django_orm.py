@@ -1,60 +1,356 @@
-"""Invalidation of memoized functions when rows of Django models change."""
+"""Invalidates memoized functions when Django's models change; see `changes`."""
+
+# ruff: noqa: SLF001 - `_meta` and `_base_manager` are documented Django APIs
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from functools import cache, partial
+from typing import Any, Final, NamedTuple, TypeVar, cast, final
 
+from django.apps import apps
 from django.conf import settings
-from django.db import close_old_connections, transaction
-from django.db.models.signals import post_delete, post_save
+from django.core.signals import request_started
+from django.db import DEFAULT_DB_ALIAS, close_old_connections, connections
+from django.db.backends.signals import connection_created
+from django.db.models import Model
+from django.db.models.signals import class_prepared, post_save, pre_delete, pre_save
+from django.db.models.utils import make_model_tuple
 
-from meshcache.integrations.changes import ArgumentsOf, Forget, Forgetful
+from meshcache.errors import ConfigError
+from meshcache.integrations.changes import (
+    ArgumentsOf,
+    Dependency,
+    Forget,
+    Forgetful,
+    LazyIndex,
+    Transaction,
+    iter_subclasses,
+)
+from meshcache.integrations.statements import (
+    Write,
+    list_callers,
+    normalize_table,
+    parse_write,
+)
 from meshcache.operations.around import around_loads
 
 __all__ = ["depends_on"]
 
 F = TypeVar("F", bound=Forgetful)
 
+_MAX_OPEN_SAVES: Final = 256
+_dependencies: Final[list[Dependency]] = []
 
-def depends_on(*models: type, arguments: ArgumentsOf = None) -> Callable[[F], F]:
-    """Have a memoized function forget when rows of *models* change; a decorator.
+
+def depends_on(*models: type | str, arguments: ArgumentsOf = None) -> Callable[[F], F]:
+    """Invalidate a memoized function when rows of *models* change.
 
         @depends_on(Tea, arguments=lambda tea: (tea.name,))
         @meshcache.memoize
         def price(name: str) -> float: ...
 
-    Put it above `memoize`. It hears of `save` and `delete`, once the transaction is
-    committed. As Django's signals it hears nothing of `QuerySet.update` and the bulk
-    methods, nor of a process that has not imported the function.
+    It sees the writes of every process that has imported the function, and invalidates
+    after the commit. See docs/how-to/follow-your-data.md for the limits.
 
     Args:
-        *models: classes of models.
-        arguments: takes a changed row and returns the arguments of the call that
-            depends on it. By default the values for all arguments are forgotten.
+        *models: model classes or "app.Model" labels. Their proxies, parents, children
+            and many-to-many tables are included.
+        arguments: maps a row to the arguments of the call that depends on it, and is
+            applied to the old and the new row. Without it, and after statements other
+            than `save` and `delete`, all results are invalidated.
+
+    Raises:
+        ConfigError: one of *models* is not a model, or the function is not memoized.
+    """
+    for model in models:
+        if not isinstance(model, str) and Model not in getattr(model, "__mro__", ()):
+            raise ConfigError(f"depends_on takes Django models, not {model!r}")
+
+    def decorate(function: F) -> F:
+        dependency = Dependency(function, (), arguments)
+        _install_hooks()
+        _dependencies.append(dependency)
+        for model in models:
+            if isinstance(model, str):
+                watch = partial(_watch_model, dependency)
+                apps.lazy_model_operation(watch, make_model_tuple(model))
+            else:
+                _watch_model(dependency, model)
+        return cast("F", dependency.wrap_function())
+
+    return decorate
+
+
+@cache
+def _install_hooks() -> None:
+    class_prepared.connect(_on_new_model)
+    connection_created.connect(_track_connection)
+    request_started.connect(_track_open_connections)
+    pre_save.connect(_before_save)
+    post_save.connect(_after_save)
+    with post_save.lock:
+        # Run first: an earlier receiver could raise, or call the memoized function.
+        post_save.receivers.insert(0, post_save.receivers.pop())
+        post_save.sender_receivers_cache.clear()
+    if settings.configured:
+        _track_open_connections()
+
+
+# --- models and their tables ---------------------------------------------------------
+
+
+class _Tables(NamedTuple):
+    """The dependencies of each table."""
+
+    rows: dict[str, set[Dependency]]
+    links: dict[str, set[Dependency]]
+
+
+def _watch_model(dependency: Dependency, model: Any) -> None:
+    dependency.models += (model,)
+    _index_tables.reset()
+    if dependency.arguments is not None:
+        # A receiver for all senders would disable Django's fast deletes everywhere.
+        for relative in (*model._meta.get_parent_list(), *iter_subclasses(model)):
+            pre_delete.connect(_before_delete, sender=relative)
+
+
+def _on_new_model(sender: Any, **_: Any) -> None:
+    _index_tables.reset()
+    if any(
+        each.arguments and issubclass(sender, each.models) for each in _dependencies
+    ):
+        pre_delete.connect(_before_delete, sender=sender)
+
+
+def _list_lineage(model: Any) -> list[Any]:
+    """Return the models whose tables hold a row of *model*."""
+    concrete = model._meta.concrete_model
+    return [concrete, *concrete._meta.get_parent_list()]
+
+
+def _list_tables(model: Any) -> set[str]:
+    return {normalize_table(each._meta.db_table) for each in _list_lineage(model)}
+
+
+def _iter_concrete(model: Any) -> Iterator[Any]:
+    return (each for each in iter_subclasses(model) if not each._meta.abstract)
+
+
+@LazyIndex
+def _index_tables() -> _Tables:
+    index = _Tables({}, {})
+    for dependency in _dependencies:
+        for watched in dependency.models:
+            for model in _iter_concrete(watched):
+                # Django sends no row signals for the link models that it generates.
+                tables = index.links if model._meta.auto_created else index.rows
+                for table in _list_tables(model):
+                    tables.setdefault(table, set()).add(dependency)
+    for app_models in list(apps.all_models.values()):
+        for model in list(app_models.values()):
+            for field in model._meta.local_many_to_many:
+                through, other = field.remote_field.through, field.remote_field.model
+                if isinstance(through, type) and isinstance(other, type):
+                    _index_link(
+                        index, through, _list_tables(model) | _list_tables(other)
+                    )
+    return index
+
+
+def _index_link(index: _Tables, through: Any, ends: set[str]) -> None:
+    linked = index.links.setdefault(normalize_table(through._meta.db_table), set())
+    for table in ends:
+        linked.update(index.rows.get(table, ()))
+
+
+def _find_dependencies(model: Any) -> set[Dependency]:
+    if getattr(getattr(model, "_meta", None), "concrete_model", None) is None:
+        return set()  # Applications also send the signals by hand.
+    rows = _index_tables().rows
+    return {each for table in _list_tables(model) for each in rows.get(table, ())}
+
+
+# --- statements and transactions -----------------------------------------------------
+
+
+@final
+class _Tracker:
+    """The execute wrapper of one connection, which also follows its transactions.
+
+    It wraps the connection's `commit`, because `on_commit` is unavailable without
+    autocommit and is skipped when an earlier callback raises.
+
+    Attributes:
+        old_calls: for each save in progress, the invalidations for the old row.
+        deleting: the tables for which `pre_delete` has reported rows.
     """
 
-    def watch(function: F) -> F:
-        def changed(instance: Any, using: str, **_: Any) -> None:
-            forget = Forget.after(function, arguments, instance)
-            pending = transaction.get_connection(using).run_on_commit
-            if not pending or pending[-1][1] != forget:
-                transaction.on_commit(forget, using)
+    def __init__(self, connection: Any) -> None:
+        self._connection = connection
+        self.transaction = Transaction()
+        self.old_calls: dict[tuple[int, Dependency], list[Forget] | None] = {}
+        self.deleting: set[str] = set()
+        # At the front, because `execute_wrapper` removes the last one when it exits.
+        connection.execute_wrappers.insert(0, self)
+        connection.commit = partial(self._commit, connection.commit)
+        connection.rollback = partial(self._roll_back, connection.rollback)
+        connection.close = partial(self._close, connection.close)
+        connection.set_autocommit = partial(self._switch, connection.set_autocommit)
 
-        for model in models:
-            for signal in (post_save, post_delete):
-                signal.connect(changed, sender=model, weak=False)
-        return function
+    def __call__(self, execute: Callable[..., Any], sql: Any, *rest: Any) -> Any:
+        write = parse_write(sql) if isinstance(sql, str) else None
+        if not self._connection.autocommit:
+            self.transaction.record_statement(is_write=write is not None)
+        if write is None:
+            return execute(sql, *rest)
+        self._record_write(write)
+        try:
+            return execute(sql, *rest)
+        finally:
+            self.apply_if_committed()
 
-    return watch
+    def _record_write(self, write: Write) -> None:
+        index = _index_tables()
+        for table in write.tables:
+            for dependency in index.links.get(table, ()):
+                self.transaction.add(dependency)
+            if table in index.rows and not self._has_row_signals(table):
+                for dependency in index.rows[table]:
+                    self.transaction.add(dependency)
+
+    def _has_row_signals(self, table: str) -> bool:
+        callers = list_callers("django.db.models.")
+        if "delete_batch" in callers and table in self.deleting:
+            self.deleting.remove(table)  # The next delete may send no signal.
+            return True
+        return callers[:1] == ["execute_sql"] and "save_table" in callers
+
+    def apply_if_committed(self) -> None:
+        """Invalidate now, unless a transaction is open."""
+        if self._connection.autocommit:
+            self._end_transaction().apply(committed=True)
+
+    def _end_transaction(self) -> Transaction:
+        ended, self.transaction = self.transaction, Transaction()
+        self.deleting.clear()
+        return ended
+
+    def _commit(self, commit: Callable[[], None]) -> None:
+        committed = False
+        try:
+            commit()
+            committed = True
+        finally:
+            # Django refuses to commit within `atomic`. Other failures leave doubt.
+            if not self._connection.in_atomic_block:
+                self._end_transaction().apply(committed=committed)
+
+    def _roll_back(self, roll_back: Callable[[], None]) -> None:
+        roll_back()
+        self._end_transaction().discard()
+
+    def _close(self, close: Callable[[], None]) -> None:
+        try:
+            close()
+        finally:
+            connection = self._connection  # SQLite keeps an in-memory database open.
+            if connection.connection is None or connection.closed_in_transaction:
+                self._end_transaction().discard()
+
+    def _switch(
+        self, set_autocommit: Callable[..., None], *args: Any, **kwargs: Any
+    ) -> None:
+        set_autocommit(*args, **kwargs)
+        self.apply_if_committed()  # SQLite and MySQL commit when it is turned on.
+
+
+def _track_connection(connection: Any, **_: Any) -> _Tracker:
+    for wrapper in connection.execute_wrappers:
+        if isinstance(wrapper, _Tracker):
+            return wrapper
+    return _Tracker(connection)
+
+
+def _track_alias(alias: str | None) -> _Tracker:
+    return _track_connection(connections[alias or DEFAULT_DB_ALIAS])
+
+
+def _track_open_connections(**_: Any) -> None:
+    for connection in connections.all(initialized_only=True):
+        _track_connection(connection)
+
+
+# --- rows ----------------------------------------------------------------------------
+
+
+def _find_calls(
+    dependency: Dependency, instance: Any, using: str
+) -> list[Forget] | None:
+    """Return the invalidations for the row of *instance*, as the database has it.
+
+    The instance itself may be outdated or partly saved, and may hold `F()` expressions.
+    """
+    lineage = _list_lineage(type(instance))
+    keys = {
+        model: shared._meta.pk.attname
+        for watched in dependency.models
+        for model in (_iter_concrete(watched) if watched._meta.abstract else [watched])
+        for shared in _list_lineage(model)
+        if shared in lineage
+    }
+
+    def read_rows() -> Iterator[Any]:
+        for model, name in keys.items():
+            # A child's copy of its parent's key is filled in during the save.
+            value = getattr(instance, name)
+            value = instance.pk if value is None else value
+            if value is not None:
+                yield from model._base_manager.using(using).filter(**{name: value})
+
+    if not keys:  # Another model of the same table, as in a migration.
+        return None
+    return _track_alias(using).transaction.find_calls(dependency, read_rows)
+
+
+def _before_save(sender: Any, instance: Any, using: Any = None, **_: Any) -> None:
+    old_calls = _track_alias(using).old_calls
+    if len(old_calls) > _MAX_OPEN_SAVES:  # Left behind by saves that failed.
+        old_calls.clear()
+    for dependency in _find_dependencies(sender):
+        old_calls[id(instance), dependency] = _find_calls(dependency, instance, using)
+
+
+def _after_save(
+    sender: Any, instance: Any, using: Any = None, *, created: bool = False, **_: Any
+) -> None:
+    tracker = _track_alias(using)
+    for dependency in _find_dependencies(sender):
+        old = tracker.old_calls.pop((id(instance), dependency), None)
+        # If a row is not found, a manager may be hiding it.
+        tracker.transaction.add(dependency, old if created else old or None)
+        tracker.transaction.add(
+            dependency, _find_calls(dependency, instance, using) or None
+        )
+    tracker.apply_if_committed()
+
+
+def _before_delete(sender: Any, instance: Any, using: Any = None, **_: Any) -> None:
+    tracker = _track_alias(using)
+    tracker.deleting.add(normalize_table(sender._meta.db_table))
+    for dependency in _find_dependencies(sender):
+        tracker.transaction.add(
+            dependency, _find_calls(dependency, instance, using) or None
+        )
 
 
 @around_loads
 @contextmanager
-def _as_a_request() -> Iterator[None]:
-    """Give back the connections that a load behind a reader has opened."""
-    if not settings.configured:  # This process has no Django but for its import.
+def _close_connections() -> Iterator[None]:
+    """Release the connections of a background load, as Django does after a request."""
+    if not settings.configured:
         yield
         return
     close_old_connections()

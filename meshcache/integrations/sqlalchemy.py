@@ -1,68 +1,360 @@
-"""Memoized functions that forget when rows of SQLAlchemy's models change."""
+"""Invalidates memoized functions when SQLAlchemy's models change; see `changes`.
+
+Transactions are followed on the connection, not the session: a session that is bound to
+a connection can commit long before the database does.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from collections.abc import Callable, Iterator
+from functools import cache, partial
+from typing import Any, Final, NamedTuple, TypeVar, cast, final
+from weakref import WeakKeyDictionary, WeakSet, ref
 
-from sqlalchemy import event
-from sqlalchemy.orm import ORMExecuteState, Session, SessionTransaction
+from sqlalchemy import Connection, Engine, Table, event, inspect
+from sqlalchemy.orm import Mapper, Session
+from sqlalchemy.sql.util import find_tables
 
-from meshcache.integrations.changes import ArgumentsOf, Forget, Forgetful
+from meshcache.errors import ConfigError
+from meshcache.integrations.changes import (
+    ArgumentsOf,
+    Dependency,
+    Forgetful,
+    LazyIndex,
+    Transaction,
+    iter_subclasses,
+    iter_writers,
+    track_writer,
+)
+from meshcache.integrations.statements import (
+    Write,
+    list_callers,
+    normalize_table,
+    parse_write,
+)
+from meshcache.runtime.chain import skip_store_if
 
 __all__ = ["depends_on"]
 
 F = TypeVar("F", bound=Forgetful)
-_PENDING: Final = "meshcache"
-"""Where a session has what is to be forgotten when its transaction has ended."""
+
+_ROW_WRITERS: Final = (
+    ["emit_insert_statements", "save_obj"],
+    ["emit_update_statements", "save_obj"],
+    ["emit_delete_statements", "delete_obj"],
+)
+"""The callers of a statement for whose rows the mapper sends events."""
+_CASCADING: Final = frozenset({"CASCADE", "SET NULL", "SET DEFAULT"})
+
+_dependencies: Final[list[Dependency]] = []
+_transactions: Final[WeakKeyDictionary[Connection, Transaction]] = WeakKeyDictionary()
+_committing: Final[WeakKeyDictionary[Any, Transaction]] = WeakKeyDictionary()
+"""Transactions by the connection object that the dialect is about to commit."""
+_sessions: Final[WeakKeyDictionary[Session, _SessionState]] = WeakKeyDictionary()
+_wrapped_dialects: Final[WeakSet[Any]] = WeakSet()
 
 
-def depends_on(*models: type, arguments: ArgumentsOf = None) -> Callable[[F], F]:
-    """Have a memoized function forget when rows of *models* change; a decorator.
+def depends_on(
+    *models: type | Table, arguments: ArgumentsOf = None
+) -> Callable[[F], F]:
+    """Invalidate a memoized function when rows of *models* change.
 
         @depends_on(Tea, arguments=lambda tea: (tea.name,))
         @meshcache.memoize
         def price(name: str) -> float: ...
 
-    Put it above `memoize`. It hears of what sessions, sync and async, write by objects
-    and by `update`, `insert` and `delete` of a model, once their transaction has ended.
-    It hears nothing of what is written by a connection, or by a process that has not
-    imported the function.
+    It sees the writes of sessions and connections, sync and async, in every process
+    that has imported the function, and invalidates when the transaction has ended. See
+    docs/how-to/follow-your-data.md for the limits.
 
     Args:
-        *models: mapped classes, those that inherit from them included.
-        arguments: takes a changed row and returns the arguments of the call that
-            depends on it. By default, and after a statement that names no rows, the
-            values for all arguments are forgotten.
+        *models: mapped classes, their bases, or tables. Subclasses and many-to-many
+            tables are included.
+        arguments: maps a row to the arguments of the call that depends on it, and is
+            applied to the old and the new row. Without it, and after statements that
+            are not part of a flush, all results are invalidated.
+
+    Raises:
+        ConfigError: a model is not a class or table, or the function is not memoized.
+    """
+    for model in models:
+        if not isinstance(model, type | Table):
+            raise ConfigError(f"depends_on takes classes or tables, not {model!r}")
+
+    def decorate(function: F) -> F:
+        dependency = Dependency(function, models, arguments)
+        _install_hooks()
+        _dependencies.append(dependency)
+        _index_tables.reset()
+        return cast("F", dependency.wrap_function())
+
+    return decorate
+
+
+@cache
+def _install_hooks() -> None:
+    event.listen(Engine, "before_cursor_execute", _before_statement)
+    event.listen(Engine, "after_cursor_execute", _after_statement)
+    event.listen(Engine, "commit", _before_commit)
+    event.listen(Engine, "commit_twophase", _before_commit)
+    event.listen(Engine, "rollback", _before_rollback)
+    event.listen(Engine, "rollback_twophase", _before_rollback)
+    for name in ("after_mapper_constructed", "mapper_configured"):
+        event.listen(Mapper, name, lambda *_: _index_tables.reset())
+    event.listen(Mapper, "before_update", _record_old_row)
+    event.listen(Mapper, "before_delete", _record_old_row)
+    event.listen(Mapper, "after_insert", _record_new_row)
+    event.listen(Mapper, "after_update", _record_updated_row)
+    for name in ("after_transaction_create", "after_attach", "before_flush"):
+        event.listen(Session, name, _track_session)
+    event.listen(Session, "do_orm_execute", _before_session_statement)
+    event.listen(Session, "after_begin", _after_session_begin)
+    skip_store_if(_has_pending_session)
+
+
+# --- models and their tables ---------------------------------------------------------
+
+
+class _Tables(NamedTuple):
+    """The dependencies of each table, by how a write to it reaches them."""
+
+    rows: dict[str, set[Dependency]]
+    links: dict[str, set[Dependency]]
+    on_delete: dict[str, set[Dependency]]
+    on_update: dict[str, set[Dependency]]
+
+
+@LazyIndex
+def _index_tables() -> _Tables:
+    index = _Tables({}, {}, {}, {})
+    for dependency in _dependencies:
+        rows: set[Any] = {each for each in dependency.models if isinstance(each, Table)}
+        links: set[Any] = set()
+        for watched in _list_classes(dependency):
+            for model in iter_subclasses(watched):
+                if (mapper := inspect(model, raiseerr=False)) is not None:
+                    rows.update(mapper.tables)
+                    links.update(_iter_link_tables(mapper))
+        found = (
+            {normalize_table(table.name) for table in rows},
+            {normalize_table(table.name) for table in links},
+            _find_cascade_sources(rows | links, "ondelete"),
+            _find_cascade_sources(rows | links, "onupdate"),
+        )
+        for tables, names in zip(index, found, strict=True):
+            for name in names:
+                tables.setdefault(name, set()).add(dependency)
+    return index
+
+
+def _list_classes(dependency: Dependency) -> tuple[type, ...]:
+    return tuple(model for model in dependency.models if isinstance(model, type))
+
+
+def _iter_link_tables(mapper: Mapper[Any]) -> Iterator[Any]:
+    """Yield the many-to-many tables, without making SQLAlchemy configure mappers."""
+    for relationship in mapper.relationships if mapper.configured else ():
+        if relationship.secondary is not None:
+            yield from find_tables(relationship.secondary)
+    own = {table.fullname for table in mapper.tables}
+    mapped = {table for each in mapper.registry.mappers for table in each.tables}
+    for table in mapper.registry.metadata.tables.values():
+        targets = {key.target_fullname.rpartition(".")[0] for key in table.foreign_keys}
+        if table not in mapped and len(table.foreign_keys) > 1 and targets & own:
+            yield table
+
+
+def _find_cascade_sources(tables: set[Any], action: str) -> set[str]:
+    """Return the tables from which the database itself cascades into *tables*."""
+    found: set[str] = set()
+    queue = list(tables)
+    for table in queue:
+        for key in table.foreign_keys:
+            name = normalize_table(key.target_fullname.rpartition(".")[0])
+            if (getattr(key, action) or "").upper() in _CASCADING and name not in found:
+                found.add(name)
+                known = table.metadata.tables.values()
+                queue += [each for each in known if normalize_table(each.name) == name]
+    return found
+
+
+def _iter_affected(write: Write, *, use_row_events: bool) -> Iterator[Dependency]:
+    """Yield the dependencies whose functions a statement invalidates entirely."""
+    index = _index_tables()
+    for table in write.tables:
+        yield from index.links.get(table, ())
+        if write.verb not in {"insert", "update"}:
+            yield from index.on_delete.get(table, ())
+        if write.verb not in {"insert", "delete"}:
+            yield from index.on_update.get(table, ())
+        if table in index.rows and not (
+            use_row_events and list_callers("sqlalchemy.orm.")[:2] in _ROW_WRITERS
+        ):
+            yield from index.rows[table]
+
+
+# --- statements and transactions -----------------------------------------------------
+
+
+def _open_transaction(connection: Connection) -> Transaction:
+    return _transactions.setdefault(connection, Transaction())
+
+
+def _is_autocommit(connection: Connection) -> bool:
+    default = getattr(connection.dialect, "_on_connect_isolation_level", None)
+    level = connection.get_execution_options().get("isolation_level", default)
+    return str(level).upper() == "AUTOCOMMIT"
+
+
+def _before_statement(connection: Connection, _cursor: Any, sql: str, *_: Any) -> None:
+    write = parse_write(sql)
+    if write is not None:
+        transaction = _open_transaction(connection)
+        transaction.record_statement(is_write=not _is_autocommit(connection))
+        for dependency in _iter_affected(write, use_row_events=True):
+            transaction.add(dependency)
+    elif connection in _transactions:
+        _transactions[connection].record_statement(is_write=False)
+
+
+def _after_statement(connection: Connection, _cursor: Any, sql: str, *_: Any) -> None:
+    if _is_autocommit(connection) and (write := parse_write(sql)):
+        statement = Transaction()
+        for dependency in _iter_affected(write, use_row_events=False):
+            statement.add(dependency)
+        statement.apply(committed=True)
+
+
+def _before_commit(connection: Connection, *two_phase: Any) -> None:
+    """Have the dialect invalidate: SQLAlchemy has no event for after a commit."""
+    transaction = _transactions.pop(connection, None)
+    if transaction is None or connection.invalidated:
+        return
+    _committing[connection if two_phase else connection.connection] = transaction
+    dialect: Any = connection.dialect
+    if dialect not in _wrapped_dialects:
+        dialect.do_commit = partial(_commit, dialect.do_commit)
+        dialect.do_commit_twophase = partial(_commit, dialect.do_commit_twophase)
+        _wrapped_dialects.add(dialect)
+
+
+def _commit(
+    commit: Callable[..., None], connection: Any, *args: Any, **kwargs: Any
+) -> None:
+    transaction = _committing.pop(connection) if connection in _committing else None
+    committed = False
+    try:
+        commit(connection, *args, **kwargs)
+        committed = True
+    finally:
+        if transaction is not None:
+            transaction.apply(committed=committed)
+
+
+def _before_rollback(connection: Connection, *_: Any) -> None:
+    """Invalidate anyway: the driver may be in an autocommit mode of its own."""
+    if (transaction := _transactions.pop(connection, None)) is not None:
+        transaction.apply(committed=False)
+
+
+# --- rows ----------------------------------------------------------------------------
+
+
+def _record_old_row(mapper: Mapper[Any], connection: Connection, target: Any) -> None:
+    _record_row(mapper, connection, inspect(target).identity)
+
+
+def _record_new_row(mapper: Mapper[Any], connection: Connection, target: Any) -> None:
+    _record_row(mapper, connection, mapper.primary_key_from_instance(target))
+
+
+def _record_updated_row(
+    mapper: Mapper[Any], connection: Connection, target: Any
+) -> None:
+    if inspect(target).identity is None:
+        # It replaces a deleted object with the same key, which has had no event.
+        _record_row(mapper, connection, None)
+    else:
+        _record_new_row(mapper, connection, target)
+
+
+def _record_row(mapper: Mapper[Any], connection: Connection, identity: Any) -> None:
+    """Record the calls that depend on a row, as the database has it now.
+
+    The flushed object may be outdated or expired, and may hold SQL expressions.
     """
 
-    def watch(function: F) -> F:
-        def flushed(session: Session, _: Any) -> None:
-            for row in (*session.new, *session.dirty, *session.deleted):
-                if isinstance(row, models):
-                    _pending(session)[Forget.after(function, arguments, row)] = None
+    def read_rows() -> Iterator[Any]:
+        with Session(connection, join_transaction_mode="rollback_only") as reader:
+            if (row := reader.get(mapper, identity)) is not None:
+                yield row
 
-        def executed(state: ORMExecuteState) -> None:
-            mapper = state.bind_mapper
-            writes = state.is_update or state.is_insert or state.is_delete
-            if writes and mapper is not None and issubclass(mapper.class_, models):
-                _pending(state.session)[Forget(function, None)] = None
-
-        event.listen(Session, "after_flush", flushed)
-        event.listen(Session, "do_orm_execute", executed)
-        return function
-
-    return watch
+    rows = _index_tables().rows
+    tables = [normalize_table(table.name) for table in mapper.tables]
+    for dependency in {each for table in tables for each in rows.get(table, ())}:
+        transaction, calls = _open_transaction(connection), None
+        if identity is not None and issubclass(
+            mapper.class_, _list_classes(dependency)
+        ):
+            calls = transaction.find_calls(dependency, read_rows)
+        transaction.add(dependency, calls or None)
 
 
-def _pending(session: Session) -> dict[Forget, None]:
-    pending: dict[Forget, None] = session.info.setdefault(_PENDING, {})
-    return pending
+# --- sessions ------------------------------------------------------------------------
 
 
-@event.listens_for(Session, "after_transaction_end")
-def _ended(session: Session, transaction: SessionTransaction) -> None:
-    """Forget after the outermost transaction. After a rollback it costs a load."""
-    if transaction.parent is None:
-        for forget in session.info.pop(_PENDING, ()):
-            forget()
+@final
+class _SessionState:
+    """A session's uncommitted changes, which its objects show without any statement."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = ref(session)
+        self.connections: tuple[ref[Connection], ...] = ()
+
+    def _has_unflushed(self) -> bool:
+        session = self._session()
+        return session is not None and bool(
+            session.identity_map.check_modified() or session.new or session.deleted
+        )
+
+    def _iter_transactions(self) -> Iterator[Transaction]:
+        for reference in self.connections:
+            if (connection := reference()) and (found := _transactions.get(connection)):
+                yield found
+
+    def has_changes(self) -> bool:
+        """Whether the session has any uncommitted change."""
+        return self._has_unflushed() or any(
+            each.has_writes for each in self._iter_transactions()
+        )
+
+    def affects(self, dependency: Dependency) -> bool:
+        """Whether a change may alter the function's results."""
+        # Which tables a flush will cascade to is not known beforehand.
+        return self._has_unflushed() or any(
+            each.affects(dependency) for each in self._iter_transactions()
+        )
+
+
+def _track_session(session: Session, *_: Any) -> None:
+    if session not in _sessions:
+        _sessions[session] = _SessionState(session)
+    track_writer(_sessions[session])
+
+
+def _before_session_statement(state: Any) -> None:
+    _track_session(state.session)
+
+
+def _after_session_begin(session: Session, _: Any, connection: Connection) -> None:
+    _track_session(session)
+    state = _sessions[session]
+    used = {connection, *(reference() for reference in state.connections)}
+    state.connections = tuple(ref(each) for each in used if each and not each.closed)
+
+
+def _has_pending_session() -> bool:
+    return any(
+        isinstance(each, _SessionState) and each.has_changes()
+        for each in iter_writers()
+    )

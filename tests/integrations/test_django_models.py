@@ -1,10 +1,14 @@
 """Memoized functions among Django's models: what they forget, and what they leave."""
 
+# ruff: noqa: DJ008 - these models are never displayed
+
 from __future__ import annotations
 
+import asyncio
 import sqlite3
 import tempfile
-from contextlib import suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, nullcontext, suppress
 
 import pytest
 
@@ -15,17 +19,32 @@ from meshcache.testing import isolated, time_travel
 pytest.importorskip("django")
 
 import django
+from django.apps import AppConfig
 from django.conf import settings
 from django.db import connection, models, transaction
+from django.db.models.signals import post_save
+from django.test.utils import CaptureQueriesContext
 
+from meshcache.integrations.changes import MAX_ROW_READS
 from meshcache.integrations.django import depends_on
 
 pytestmark = pytest.mark.slow
 
 place = tempfile.TemporaryDirectory()
 database = {"ENGINE": "django.db.backends.sqlite3", "NAME": f"{place.name}/shop.db"}
-settings.configure(DATABASES={"default": database})
+database["OPTIONS"] = {"init_command": "pragma synchronous=0"}
+# Django finds reverse relations, and so cascades, only in installed applications.
+shop = AppConfig("shop", type("shop", (), {"__path__": [place.name]}))
+settings.configure(DATABASES={"default": database}, INSTALLED_APPS=[shop])
 django.setup()
+
+
+def fail_on_request(instance, **_):
+    if getattr(instance, "fails", False):
+        raise ZeroDivisionError
+
+
+post_save.connect(fail_on_request)  # Before any `depends_on`.
 
 
 class Tea(models.Model):
@@ -89,13 +108,13 @@ def test_a_rollback_forgets_nothing():
     assert 2.0 == price.peek("green")
 
 
-def test_a_row_that_changes_a_thousand_times_is_forgotten_once():
-    with transaction.atomic():
-        for cents in range(1000):
+def test_a_large_transaction_reads_a_bounded_number_of_rows():
+    with transaction.atomic(), CaptureQueriesContext(connection) as queries:
+        for cents in range(300):
             Tea(name="green", price=cents / 100).save()
 
-        assert 1 == len(connection.run_on_commit)
-    assert 9.99 == price("green")
+    assert 300 + MAX_ROW_READS == len(queries)
+    assert 2.99 == price("green")
 
 
 def test_a_refresh_gives_its_connection_back(until):
@@ -112,3 +131,202 @@ def test_a_refresh_gives_its_connection_back(until):
     # It is closed: before it looks whose thread this is, or after.
     with pytest.raises(sqlite3.ProgrammingError, match="closed"):
         theirs.execute("select 1")
+
+
+# --- compared with the database --------------------------------------------------
+
+
+class ShopModel(models.Model):
+    class Meta:
+        app_label, abstract = "shop", True
+
+
+class Label(ShopModel):
+    pass
+
+
+@depends_on("shop.Tin", arguments=lambda tin: (tin.shelf,))
+@meshcache.memoize
+def on_shelf(shelf: int) -> list:
+    fields = "id", "size", "labels", "maker", "gift__ribbon"
+    return list(Tin.objects.filter(shelf=shelf).order_by(*fields).values_list(*fields))
+
+
+class Tin(ShopModel):
+    shelf = models.IntegerField()
+    size = models.IntegerField(default=1)
+    labels = models.ManyToManyField(Label)
+    maker = models.ForeignKey(Label, models.SET_NULL, null=True, related_name="made")
+    owner = models.ForeignKey(Label, models.CASCADE, null=True, related_name="owned")
+
+
+class Offer(Tin):
+    class Meta:
+        app_label, proxy = "shop", True
+
+
+class Gift(Tin):
+    ribbon = models.IntegerField(default=1)
+
+
+class Legacy(ShopModel):
+    shelf = models.IntegerField()
+
+    class Meta:
+        app_label, db_table, managed = "shop", "shop_tin", False
+
+
+@pytest.fixture
+def tin():
+    with connection.schema_editor() as editor:
+        for model in (Label, Tin, Gift):
+            editor.create_model(model)
+    maker, owner, label = (Label.objects.create() for _ in range(3))
+    Gift.objects.create(shelf=1, maker=maker, owner=owner).labels.add(label)
+    yield Tin.objects.get()
+    with connection.schema_editor() as editor:
+        for model in (Gift, Tin, Label):
+            editor.delete_model(model)
+
+
+def save(row, update_fields=None, **values):
+    vars(row).update(values)
+    with suppress(ZeroDivisionError):
+        row.save(update_fields=update_fields)
+
+
+ROW_CHANGES = {
+    "move": lambda tin: save(tin, shelf=2),
+    "text for a number": lambda tin: save(tin, shelf="2"),
+    "expression": lambda tin: save(tin, shelf=models.F("shelf") + 1),
+    "some fields": lambda tin: save(tin, ["size"], shelf=3, size=2),
+    "not loaded": lambda tin: Tin(pk=tin.pk, shelf=2).save(),
+    "failing receiver": lambda tin: save(tin, shelf=2, fails=True),
+    "proxy": lambda tin: save(Offer.objects.get(), shelf=2),
+    "child": lambda tin: save(tin.gift, ribbon=2),
+    "new child": lambda tin: Gift.objects.create(shelf=2),
+}
+CHANGES = ROW_CHANGES | {
+    "delete": lambda tin: Offer(pk=tin.pk, shelf=3).delete(),
+    "cascade": lambda tin: tin.owner.delete(),
+    "set null": lambda tin: tin.maker.delete(),
+    "reverse add": lambda tin: tin.owner.made.add(tin),
+    "link": lambda tin: tin.labels.add(tin.maker),
+    "reverse unlink": lambda tin: tin.labels.get().tin_set.clear(),
+    "delete linked": lambda tin: tin.labels.get().delete(),
+    "update": lambda tin: Gift.objects.update(ribbon=2),
+    "bulk create": lambda tin: Tin.objects.bulk_create([Tin(shelf=2)]),
+    "same table": lambda tin: save(Legacy.objects.get(), shelf=2),
+    "raw": lambda tin: connection.cursor().execute("update shop_tin set shelf = 2"),
+}
+
+
+@contextmanager
+def rolled_back():
+    with transaction.atomic():
+        on_shelf.invalidate_all()
+        yield
+        transaction.set_rollback(True)
+
+
+@contextmanager
+def manual_commit():
+    transaction.set_autocommit(False)
+    try:
+        yield
+        transaction.commit()
+        check_shelves()
+    finally:
+        transaction.set_autocommit(True)
+
+
+@contextmanager
+def failing_callback():
+    with suppress(ZeroDivisionError), transaction.atomic():
+        transaction.on_commit(lambda: 1 / 0)
+        yield
+
+
+def check_shelves():
+    expected = [on_shelf.uncached(shelf) for shelf in (1, 2, 3)]
+    assert expected == [on_shelf(shelf) for shelf in (1, 2, 3)]
+    return expected
+
+
+@pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.parametrize(
+    "mode", [nullcontext, rolled_back, manual_commit, failing_callback]
+)
+def test_the_function_agrees_with_the_database(tin, change, mode):
+    before = check_shelves()
+    with mode(), ThreadPoolExecutor(1) as other:
+        CHANGES[change](tin)
+        if change in ROW_CHANGES and mode is not rolled_back:
+            assert [] == on_shelf.peek(3)
+        assert before != check_shelves()
+        other.submit(check_shelves).result()
+        other.submit(lambda: connection.close()).result()  # noqa: PLW0108 - its own
+
+    assert check_shelves()[0] == on_shelf.peek(1)
+
+
+def test_a_delete_keeps_the_results_of_other_rows():
+    Tea.objects.filter(name="green").delete()
+
+    assert (MISSING, 3.0) == (price.peek("green"), price.peek("black"))
+
+
+def test_no_load_stores_uncommitted_data():
+    cache = meshcache.Cache("teas")
+    with rolled_back():
+        Tea.objects.create(name="white", price=1)
+        assert 3 == cache.get_or_load("outer", count)
+        cache.get_or_load("no query", lambda: 7)
+
+    assert (2, None, 7) == (count(), cache.get("outer"), cache.get("no query"))
+
+
+def test_a_load_that_commits_its_own_write_is_stored():
+    cache = meshcache.Cache("teas")
+    cache.get_or_load("k", lambda: Tea.objects.get_or_create(name="red", price=1)[1])
+
+    assert cache.get("k") is True
+
+
+def test_methods_batches_and_coroutines_keep_their_handles(tin):
+    class Stock:
+        @depends_on(Label)
+        @meshcache.memoize(name="method", ignore=("self",))
+        def count(self):
+            return Label.objects.count()
+
+    @depends_on(Label, arguments=lambda label: (label.pk,))
+    @meshcache.memoize_many(name="batch")
+    def exist(keys):
+        return {key: Label.objects.filter(pk=key).exists() for key in keys}
+
+    @depends_on(Label)
+    @meshcache.memoize(name="coroutine")
+    async def acount():
+        return await Label.objects.acount()
+
+    assert (3, {9: False}, 3) == (Stock().count(), exist([9]), asyncio.run(acount()))
+    with transaction.atomic():
+        Label.objects.create(pk=9)
+        assert (4, {9: True}, 3) == (Stock().count(), exist([9]), Stock().count.peek())
+    assert (4, {9: True}, 4) == (Stock().count(), exist([9]), asyncio.run(acount()))
+    assert 1 == exist.invalidate(9)
+
+
+@pytest.mark.parametrize("arguments", [lambda row: 1 / 0, lambda row: (1, 2, 3)])
+def test_faulty_arguments_invalidate_everything(tin, caplog, arguments, name):
+    @depends_on(Label, arguments=arguments)
+    @meshcache.memoize(name=name)
+    def labels():
+        return Label.objects.count()
+
+    labels()
+    Label.objects.create()
+
+    assert 4 == labels()
+    assert "arguments= of" in caplog.text

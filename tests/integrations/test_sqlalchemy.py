@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
 import pytest
 
 import meshcache
@@ -46,8 +49,11 @@ def count() -> int:
 
 
 @pytest.fixture(autouse=True)
-def _shop(tmp_path):
+def engine(tmp_path):
     engine = sa.create_engine(f"sqlite:///{tmp_path}/shop.db")
+    sa.event.listen(
+        engine, "connect", lambda db, _: db.execute("pragma foreign_keys=1")
+    )
     Session.configure(bind=engine)
     Base.metadata.create_all(engine)
     with isolated():
@@ -55,7 +61,7 @@ def _shop(tmp_path):
             session.add(Tea(name="green", price=2.0))
             session.add(Tea(name="black", price=3.0))
         assert (2.0, 3.0, 2) == (price("green"), price("black"), count())
-        yield
+        yield engine
     engine.dispose()
 
 
@@ -76,7 +82,7 @@ def test_a_savepoint_is_no_commit():
         with session.begin_nested():
             session.get_one(Tea, "green").price = 2.5
 
-        assert 2.0 == price("green")
+        assert 2.0 == price.peek("green")
     assert 2.5 == price("green")
 
 
@@ -94,3 +100,161 @@ def test_a_change_is_committed_whether_or_not_anybody_can_forget_it():
         session.get_one(Tea, "green").price = 2.5
 
     assert 2.5 == price("green")
+
+
+# --- compared with the database --------------------------------------------------
+
+links = sa.Table(
+    "link",
+    Base.metadata,
+    sa.Column("tin", sa.ForeignKey("tin.id")),
+    sa.Column("box", sa.ForeignKey("box.id")),
+)
+
+
+class Box(Base):
+    __tablename__ = "box"
+    id = sa.Column(sa.Integer, primary_key=True)
+    tins = orm.relationship("Tin", cascade="all, delete-orphan")
+    liked = orm.relationship("Tin", secondary=links)
+
+
+class Tin(Base):
+    __tablename__ = "tin"
+    id = sa.Column(sa.Integer, primary_key=True)
+    shelf = sa.Column(sa.Integer)
+    box = sa.Column(sa.ForeignKey("box.id"))
+    tea = sa.Column(sa.ForeignKey("tea.name", ondelete="CASCADE"))
+
+
+@depends_on(Tin, arguments=lambda tin: (tin.shelf,))
+@meshcache.memoize(ignore=("session",))
+def on_shelf(shelf: int, session=None) -> list:
+    query = sa.select(Tin.id, links.c.box).outerjoin(links).where(Tin.shelf == shelf)
+    return [tuple(row) for row in session.execute(query)]
+
+
+class Gift(Tin):
+    __tablename__ = "gift"
+    id = sa.Column(sa.ForeignKey("tin.id"), primary_key=True)
+
+
+def move(session, shelf):
+    tin = session.get(Tin, 1)
+    session.expire(tin)
+    tin.shelf = shelf
+
+
+ROW_CHANGES = {
+    "move": lambda s: move(s, 2),
+    "text for a number": lambda s: move(s, "2"),
+    "expression": lambda s: move(s, Tin.shelf + 1),
+    "new key": lambda s: setattr(s.get(Tin, 1), "id", 9),
+    "child": lambda s: s.add(Gift(shelf=2)),
+    "delete": lambda s: s.delete(s.get(Tin, 1)),
+    "cascade": lambda s: s.delete(s.get(Box, 1)),
+    "orphan": lambda s: setattr(s.get(Box, 1), "tins", []),
+}
+CHANGES = ROW_CHANGES | {
+    "replace": lambda s: (s.delete(s.get(Tin, 1)), s.add(Tin(id=1, shelf=2))),
+    "link": lambda s: setattr(s.get(Box, 1), "liked", [s.get(Tin, 1)]),
+    "database cascade": lambda s: s.delete(s.get(Tea, "green")),
+    "bulk": lambda s: s.execute(sa.update(Tin), [{"id": 1, "shelf": 2}]),
+    "legacy bulk": lambda s: s.bulk_save_objects([Tin(shelf=2)]),
+    "core": lambda s: s.connection().execute(Tin.__table__.delete()),
+    "text": lambda s: s.execute(sa.text("update tin set shelf = 2")),
+}
+
+
+def check_shelves(session):
+    found = [on_shelf(shelf, session) for shelf in (1, 2, 3)]
+    assert [on_shelf.uncached(shelf, session) for shelf in (1, 2, 3)] == found
+    return found
+
+
+def check_in_another_thread(*_):
+    def check():
+        with Session() as session:
+            return check_shelves(session)
+
+    with ThreadPoolExecutor(1) as other:
+        return other.submit(check).result()
+
+
+def committed(engine):
+    return Session.begin()
+
+
+def rolled_back(engine):
+    on_shelf.invalidate_all()
+    return Session()
+
+
+def autocommit(engine):
+    return Session(bind=engine.execution_options(isolation_level="AUTOCOMMIT"))
+
+
+@contextmanager
+def bound(engine):
+    with engine.begin() as connection, Session(bind=connection) as session:
+        yield session
+        session.commit()
+        # A reader at the last moment before the database commits.
+        sa.event.listen(engine, "commit", check_in_another_thread)
+
+
+@pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.parametrize("mode", [committed, rolled_back, autocommit, bound])
+def test_the_function_agrees_with_the_database(engine, change, mode):
+    with Session.begin() as session:
+        session.add(Box(id=1, tins=[Tin(id=1, shelf=1, tea="green")]))
+    before = check_in_another_thread()
+
+    with mode(engine) as session:
+        CHANGES[change](session)
+        assert before != check_shelves(session)
+        check_in_another_thread()
+
+    if change in ROW_CHANGES and mode in {committed, bound}:
+        assert [] == on_shelf.peek(3)
+    after = check_in_another_thread()
+    assert (mode is rolled_back) == (before == after)
+    assert after[0] == on_shelf.peek(1)
+
+
+def test_no_load_stores_uncommitted_data(engine):
+    cache = meshcache.Cache("teas")
+    with Session() as session:
+        tea = session.get(Tea, "green")
+        tea.price = 9
+        assert 9 == cache.get_or_load("unflushed", lambda: tea.price)
+        session.flush()
+        assert 9 == cache.get_or_load("flushed", lambda: tea.price)
+    with engine.connect() as connection:
+        connection.execute(sa.update(Tea).values(price=9))
+        assert 9 == cache.get_or_load(
+            "core", lambda: connection.scalar(sa.select(Tea.price))
+        )
+    cache.get_or_load("after", lambda: 1)
+
+    assert {"after": 1} == cache.get_many(["unflushed", "flushed", "core", "after"])
+
+
+def test_an_async_session_invalidates_after_its_commit(engine, runner):
+    pytest.importorskip("aiosqlite")
+    aio = pytest.importorskip("sqlalchemy.ext.asyncio")
+    cache = meshcache.Cache("teas")
+
+    async def change():
+        database = aio.create_async_engine(
+            engine.url.set(drivername="sqlite+aiosqlite")
+        )
+        async with aio.AsyncSession(database) as session, session.begin():
+            (await session.get(Tea, "green")).price = 9
+            highest = sa.select(sa.func.max(Tea.price))
+            assert 9 == await cache.aget_or_load("k", lambda: session.scalar(highest))
+        await database.dispose()
+
+    runner.run(change())
+
+    assert (9, 3, None) == (price("green"), price.peek("black"), cache.get("k"))
