@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
 from http import HTTPStatus
 from typing import Any, Final, Unpack, final
@@ -102,7 +102,10 @@ class ResponseCache:
         pages = PageStore(name, options)
         self._entry: App = self._handle
         if (innermost := find_innermost_middleware(app)) is not None:
-            self._entry, app, innermost.app = app, innermost.app, self._handle
+            # If it is read-only, the routes report it and are not cached.
+            with suppress(AttributeError):
+                below, innermost.app = innermost.app, self._handle
+                self._entry, app = app, below
         self._site = Site(app, Routes(app), pages)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:

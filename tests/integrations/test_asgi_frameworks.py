@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from typing import Annotated
 
 import pytest
@@ -85,6 +86,26 @@ def test_a_route_that_is_not_cached_says_why_once(app, get, caplog):
     get(app)
 
     assert 1 == caplog.text.count("pass public=True")
+
+
+def test_a_middleware_that_cannot_be_moved_disables_caching(get, caplog):
+    @dataclass(frozen=True)
+    class Frozen:
+        app: object
+
+        async def __call__(self, *args):
+            await self.app(*args)
+
+    numbers = [2, 1]
+    app = FastAPI(middleware=[Middleware(ResponseCache), Middleware(Frozen)])
+
+    @app.get("/")
+    @cached(60)
+    async def page():
+        return numbers.pop()
+
+    assert [1, 2] == [get(app).json(), get(app).json()]
+    assert "runs between ResponseCache and the endpoint" in caplog.text
 
 
 def test_an_invalidation_after_a_dependency_has_read_wins(app, get):

@@ -32,7 +32,6 @@ pytestmark = pytest.mark.slow
 
 place = tempfile.TemporaryDirectory()
 database = {"ENGINE": "django.db.backends.sqlite3", "NAME": f"{place.name}/shop.db"}
-database["OPTIONS"] = {"init_command": "pragma synchronous=0"}
 # Django finds reverse relations, and so cascades, only in installed applications.
 shop = AppConfig("shop", type("shop", (), {"__path__": [place.name]}))
 settings.configure(DATABASES={"default": database}, INSTALLED_APPS=[shop])
