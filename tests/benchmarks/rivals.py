@@ -20,7 +20,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from meshcache.transport.identity import identity
+from meshcache.transport.identity import load_identity
 
 START_TIMEOUT = 10.0
 ECHO = """
@@ -166,7 +166,7 @@ def redis_process(
 
 def _certificate(folder: Path) -> str:
     """Write a new certificate and its key into one file, and return its path."""
-    certificate, key = map(ssl.DER_cert_to_PEM_cert, identity(os.urandom(32)))
+    certificate, key = map(ssl.DER_cert_to_PEM_cert, load_identity(os.urandom(32))[:2])
     file = folder / "server.pem"
     file.write_text(certificate + key.replace("CERTIFICATE", "PRIVATE KEY"))
     return str(file)
