@@ -147,6 +147,8 @@ def test_every_module_lists_names_that_it_has_in_order():
 
 def test_what_a_module_uses_of_another_is_offered_there():
     for name in modules():
+        if name.startswith(NEED_EXTRAS) and not extra(name):
+            continue
         tree = ast.parse(Path(find_spec(name).origin).read_text())
         for node in ast.walk(tree):
             if not isinstance(node, ast.ImportFrom) or not node.module:

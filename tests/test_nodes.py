@@ -35,6 +35,8 @@ PARTS = {
     "near",
     "transport",
     "garbage",
+    "handover",
+    "host_wire",
 }
 TIERS = {"near", "host", "peer", "fill", "local", "miss"}
 

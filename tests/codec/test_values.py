@@ -293,7 +293,7 @@ def local_class():
         (Point(1, [memoryview(b"")]), r"value\.y\[0\] is of type memoryview"),
         (Session([memoryview(b"")]), r"inside the value is of type memoryview"),
         ([time(0, tzinfo=Pytz())], r"value\[0\] does not come back.*Pytz.*ZoneInfo"),
-        ({2**20_000: object()}, r"value\[<int>\] is of type object"),
+        ({2**20_000: object()}, r"value\[<int.*>\] is of type object"),
     ],
 )
 def test_what_would_not_come_back_is_refused_by_name(value, message):

@@ -7,6 +7,7 @@ import copy
 import functools
 import inspect
 import pickle
+import sys
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from functools import cached_property, partial, singledispatchmethod
@@ -285,7 +286,8 @@ def test_a_method_says_of_itself_what_the_bare_one_says():
 def test_an_async_method_is_seen_to_be_one():
     for method in (Known.stock, Known("Rome").stock):
         assert inspect.iscoroutinefunction(method)
-        assert asyncio.iscoroutinefunction(method)
+        if sys.version_info < (3, 14):  # Deprecated from then on.
+            assert asyncio.iscoroutinefunction(method)
     assert not inspect.iscoroutinefunction(Known("Rome").price)
 
 
