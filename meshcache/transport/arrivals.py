@@ -28,11 +28,14 @@ class Traffic(Counters):
     frames_received: int = counter("traffic on both planes")
     bytes_sent: int = counter("traffic on both planes", "bytes")
     bytes_received: int = counter("traffic on both planes", "bytes")
+    frames_relayed: int = counter(
+        "frames passed between other hosts and siblings whose ports they cannot reach"
+    )
     dropped_full: int = counter("frames for a peer that takes no more")
     dropped_stale: int = counter("frames that waited too long for a connection")
     dropped_large: int = counter("frames over the plane's limit, not sent")
     unroutable: int = counter("answers whose connection is gone")
-    malformed: int = counter("messages of more than one part, dropped")
+    malformed: int = counter("messages with several parts or a bad relay header")
     links_opened: int = counter("connections to peers begun")
     links_idled: int = counter(
         "of these, closed because nothing went over them for link_idle"

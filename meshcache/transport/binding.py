@@ -7,6 +7,7 @@ functions here are those that it leaves alone.
 
 from __future__ import annotations
 
+import errno
 import socket
 from _socket import getaddrinfo  # gevent leaves it alone
 from _socket import socket as Socket  # noqa: N812 - gevent leaves it alone
@@ -17,10 +18,38 @@ import zmq
 
 from meshcache.errors import ConfigError
 
-__all__ = ["bind", "default_route", "look_up", "wildcard"]
+__all__ = ["bind", "default_route", "listen", "look_up", "wildcard"]
 
 Found: TypeAlias = tuple[int, int, int, str, Any]
 """Family, type, protocol, canonical name, and the address."""
+
+
+BACKLOG: Final = 512
+
+
+class _Listener(Socket):
+    """A socket that can be weakly referenced, as `close_in_child` requires."""
+
+
+def listen(host: str, port: int) -> Socket | None:
+    """Return a non-blocking TCP listener; None if *port* is in use.
+
+    Raises:
+        OSError: the address cannot be listened on for another reason.
+    """
+    found = look_up(host, port)
+    listener = _Listener(*found[:3])
+    try:
+        listener.setblocking(False)
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.bind(found[4])
+        listener.listen(BACKLOG)
+    except OSError as error:
+        listener.close()
+        if error.errno == errno.EADDRINUSE:
+            return None
+        raise
+    return listener
 
 
 def bind(listener: zmq.Socket[bytes], host: str, port: int) -> bool:

@@ -11,10 +11,8 @@ they have begun to send is bounded, as `inflow` does it.
 
 from __future__ import annotations
 
-import errno
 import logging
 import os
-import socket as network
 from _socket import socket as Socket  # noqa: N812 - gevent leaves it alone
 from collections.abc import Callable
 from itertools import count
@@ -23,13 +21,12 @@ from typing import Any, Final, NamedTuple, TypeAlias, final
 from meshcache import native
 from meshcache.engine.requests.reads import Answers
 from meshcache.transport.arrivals import Traffic
-from meshcache.transport.binding import look_up
 from meshcache.transport.channel import Channel
 from meshcache.transport.descriptors import EIGHTH, Descriptors
 from meshcache.transport.inflow import TOGETHER
 from meshcache.transport.tcp import TcpSocket, close_in_child
 from meshcache.transport.threads import new_poller, pause, start_thread
-from meshcache.transport.waker import wake, waker
+from meshcache.transport.waker import drain, wake, waker
 
 __all__ = ["Deal", "TcpServer"]
 
@@ -38,8 +35,6 @@ Deal: TypeAlias = Callable[[bytes, bytes], bytes | None]
 
 STRANGERS: Final = 64
 """Connections whose handshake is under way."""
-
-BACKLOG: Final = 512
 
 SMALL: Final = 1 << 16
 """Bytes of a frame that is not complete, with which nobody takes up much."""
@@ -62,29 +57,19 @@ class _Caller(NamedTuple):
 
 @final
 class TcpServer:
-    """A listener with a thread of its own. `close` is for the thread that made it.
+    """A server with its own thread. Its methods are for the thread that made it.
 
     Args:
-        host: where to listen, by number or by name.
-        port: which port to take if it is free; 0 for any.
         key: the cluster's, if it has one.
         most: the largest frame that is taken.
         deal: deals with each frame, on this server's thread.
         descriptors: of this process; where they are short, nobody is let in.
         traffic: the transport's.
         reads: returns what may be answered from without *deal*.
-
-    Attributes:
-        port: where it listens.
-
-    Raises:
-        OSError: it cannot.
     """
 
     def __init__(  # noqa: PLR0917 - all of them once, in one place
         self,
-        host: str,
-        port: int,
         key: bytes | None,
         most: int,
         deal: Deal,
@@ -102,20 +87,21 @@ class TcpServer:
         self._callers: dict[int, _Caller] = {}
         self._strangers: dict[int, None] = {}
         self._closing = False
-        self._listener: Any = _listen(host, port)
-        self.port: int = self._listener.getsockname()[1]
-        close_in_child(self)
+        self._listeners: dict[int, Any] = {}
         self._waker, self._wake_fd = waker()
         self._poller = new_poller()
-        for fd in (self._listener.fileno(), self._waker):
-            self._poller.register(fd, _IN)
+        self._poller.register(self._waker, _IN)
         self._desk = native.desk(self._poller)
         self._join = start_thread("tcp", self._run)
 
-    def detach(self) -> int:
-        """Give up the listener's descriptor, and return it."""
-        descriptor: int = self._listener.detach()
-        return descriptor
+    def add_listener(self, listener: Socket) -> int:
+        """Accept connections from *listener* as well, and return its port."""
+        close_in_child(listener)
+        self._listeners[listener.fileno()] = listener
+        self._poller.register(listener.fileno(), _IN)
+        wake(self._wake_fd)  # poll(2), unlike epoll, has to be restarted.
+        port: int = listener.getsockname()[1]
+        return port
 
     def close(self) -> None:
         """End the thread and all connections."""
@@ -127,7 +113,8 @@ class TcpServer:
             pass
         for fd in list(self._callers):
             self._drop(fd)
-        self._listener.close()
+        for listener in self._listeners.values():
+            listener.close()
         for fd in {self._waker, self._wake_fd}:
             os.close(fd)
 
@@ -140,8 +127,10 @@ class TcpServer:
                 try:
                     if fd in self._callers:
                         self._serve(fd, events)
-                    elif fd == self._listener.fileno():
-                        self._accept()
+                    elif fd in self._listeners:
+                        self._accept(self._listeners[fd])
+                    elif fd == self._waker:
+                        drain(fd)
                 except Exception:  # noqa: BLE001 - logged and counted; nobody else can
                     self._traffic.errors += 1
                     _log.exception("a request was not dealt with; going on")
@@ -163,9 +152,9 @@ class TcpServer:
             reads.count(*keys)
         return found
 
-    def _accept(self) -> None:
+    def _accept(self, listener: Any) -> None:
         try:
-            fd, _ = self._listener._accept()  # noqa: SLF001 - all that _socket has
+            fd, _ = listener._accept()  # noqa: SLF001 - all that _socket has
         except (BlockingIOError, ConnectionError):
             return
         except OSError:
@@ -240,21 +229,3 @@ def _next(channel: Channel, events: int) -> bytes | None:
         return None
     frame = channel.next() if channel.begun else None
     return channel.take(1) if frame is None and not events & _OUT else frame
-
-
-def _listen(host: str, port: int) -> Socket:
-    """Return a socket that listens at *port*, or at any free one if that is taken."""
-    found = look_up(host, port)
-    listener = Socket(*found[:3])
-    try:
-        listener.setblocking(False)
-        listener.setsockopt(network.SOL_SOCKET, network.SO_REUSEADDR, 1)
-        listener.bind(found[4])
-        listener.listen(BACKLOG)
-    except OSError as error:
-        listener.close()
-        if port and error.errno == errno.EADDRINUSE:
-            _log.warning("port %d of %s is taken: using a free one", port, host)
-            return _listen(host, 0)
-        raise
-    return listener

@@ -8,7 +8,8 @@ from time import monotonic, sleep
 import pytest
 
 from meshcache.config import Config
-from meshcache.transport.zeromq import OUTBOX_AGE, ZmqTransport
+from meshcache.transport.links import MAX_QUEUE_AGE
+from meshcache.transport.zeromq import ZmqTransport
 
 pytestmark = [pytest.mark.slow]
 
@@ -51,7 +52,7 @@ def test_of_what_waited_too_long_only_the_last_control_frame_is_sent(make, plane
     to, address = getattr(sender, plane), f"127.0.0.1:{free_port()}"
     for number in range(3):
         sender.send(address, b"old %d" % number, to)
-    sleep(OUTBOX_AGE + 0.1)
+    sleep(MAX_QUEUE_AGE + 0.1)
     receiver = make(bind=address)
     receiver.open()
     stale = 2 if plane == "control" else 3

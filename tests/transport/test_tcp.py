@@ -13,6 +13,7 @@ from cryptography import x509
 
 from meshcache.transport import tcp, tcp_server
 from meshcache.transport.arrivals import Traffic
+from meshcache.transport.binding import listen
 from meshcache.transport.channel import Channel, channel
 from meshcache.transport.descriptors import Descriptors
 from meshcache.transport.identity import contexts, load_identity
@@ -36,8 +37,8 @@ class Echo:
         self.handed_on: list[bytes] = []
         self.callers: list[TcpSocket] = []
         self.descriptors = Descriptors()
-        at = "127.0.0.1", 0, key, most
-        self.server = TcpServer(*at, self.deal, self.descriptors, self.traffic)
+        self.server = TcpServer(key, most, self.deal, self.descriptors, self.traffic)
+        self.port = self.server.add_listener(listen("127.0.0.1", 0))
 
     def deal(self, _by: bytes, frame: bytes) -> bytes | None:
         if frame.startswith(b"no"):
@@ -47,7 +48,7 @@ class Echo:
 
     def caller(self, patience: float = 5.0, **other: Any) -> TcpSocket:
         key = other.get("key", self.key)
-        made = connect(f"127.0.0.1:{self.server.port}", key, MOST, patience)
+        made = connect(f"127.0.0.1:{self.port}", key, MOST, patience)
         self.callers.append(made)
         return made
 
@@ -160,7 +161,7 @@ def test_a_server_without_the_key_is_asked_nothing():
 
 def test_strangers_leave_room_for_members(guarded, monkeypatch):
     monkeypatch.setattr(tcp_server, "STRANGERS", 3)
-    address = "127.0.0.1", guarded.server.port
+    address = "127.0.0.1", guarded.port
     strangers = [socket.create_connection(address) for _ in range(9)]
 
     assert b"hello" == asked(guarded.caller(), b"hello")

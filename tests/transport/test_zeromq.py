@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import logging
 import os
 import random
 import resource
@@ -23,7 +22,9 @@ import zmq
 from meshcache.config import Config
 from meshcache.errors import ConfigError
 from meshcache.transport.inflow import TOGETHER
-from meshcache.transport.zeromq import FRAMES_PER_TURN, OUTBOX, OUTBOX_AGE, ZmqTransport
+from meshcache.transport.links import MAX_QUEUE_AGE, MAX_QUEUED
+from meshcache.transport.sockets import FRAMES_PER_TURN
+from meshcache.transport.zeromq import ZmqTransport
 from tests.transport.by_hand import (
     GREETING,
     READY,
@@ -309,7 +310,7 @@ def test_a_connection_made_and_lost_in_one_turn_is_lost_alone(peer):
     ann, bob = peer(), peer()
     ann.send(bob.control, b"hello")
     # Ann takes no turn meanwhile; the sockets work by themselves.
-    dealer = ann.transport._links[bob.control].socket
+    dealer = ann.transport._links.by_address[bob.control].socket
     until(lambda: dealer.poll(0, zmq.POLLOUT), bob)
     bob.close()
     until(lambda: not dealer.poll(0, zmq.POLLOUT))
@@ -326,7 +327,7 @@ def test_the_kernel_asks_half_as_often_where_big_values_go(peer):
     options = (zmq.TCP_KEEPALIVE, zmq.TCP_KEEPALIVE_IDLE, zmq.TCP_MAXRT)
     assert [[1, 1, 1500], [1, 2, 3000]] == [
         [link.socket.getsockopt(option) for option in options]
-        for link in ann.transport._links.values()
+        for link in ann.transport._links.by_address.values()
     ]
 
 
@@ -374,7 +375,7 @@ def test_more_connections_than_there_can_be_are_lost_and_not_an_error():
     """Descriptors run out as well, and gossip may name any number of addresses."""
     transport = ZmqTransport(Config(cluster="t", insecure=True))
     try:
-        transport._context.set(zmq.MAX_SOCKETS, 16)
+        transport._sockets.context.set(zmq.MAX_SOCKETS, 16)
         transport.open()
         addresses = [f"127.0.0.1:{port}" for port in range(1, 20)]
         for address in addresses:
@@ -421,12 +422,12 @@ def test_what_was_sent_before_the_connection_was_made_arrives(peer):
 
 def test_only_so_much_waits_and_the_oldest_goes_first(peer, silent):
     ann = peer()
-    for number in range(OUTBOX + 10):
+    for number in range(MAX_QUEUED + 10):
         ann.send(silent, b"%d" % number, "data")
-    (link,) = ann.transport._links.values()
+    (link,) = ann.transport._links.by_address.values()
 
-    assert OUTBOX == len(link.outbox)
-    assert b"10" == link.outbox[0][1]
+    assert MAX_QUEUED == len(link.queue)
+    assert b"10" == link.queue[0][1]
     assert 10 == ann.count("dropped_full")
     assert 0 == ann.count("frames_sent")
 
@@ -436,11 +437,11 @@ def test_what_has_waited_too_long_is_not_sent(peer):
     ann = peer()
     for frame in (b"old", b"older", b"new"):
         ann.send(address, frame, "data")
-    (link,) = ann.transport._links.values()
-    long_ago = monotonic() - OUTBOX_AGE - 0.1
+    (link,) = ann.transport._links.by_address.values()
+    long_ago = monotonic() - MAX_QUEUE_AGE - 0.1
     for index in range(2):
-        link.outbox[index] = (long_ago, link.outbox[index][1])
-    link.outbox[2] = (monotonic() + PATIENCE, b"new")
+        link.queue[index] = (long_ago, link.queue[index][1])
+    link.queue[2] = (monotonic() + PATIENCE, b"new")
     bob = peer(bind=address)
     until(lambda: bob.arrived, ann, bob)
 
@@ -453,9 +454,9 @@ def test_the_last_word_on_the_control_plane_is_sent_however_old_it_is(peer):
     ann = peer()
     ann.send(address, b"first")
     ann.send(address, b"last")
-    (link,) = ann.transport._links.values()
+    (link,) = ann.transport._links.by_address.values()
     for index in range(2):
-        link.outbox[index] = (monotonic() - 60.0, link.outbox[index][1])
+        link.queue[index] = (monotonic() - 60.0, link.queue[index][1])
     bob = peer(bind=address)
     until(lambda: bob.arrived, ann, bob)
 
@@ -699,7 +700,7 @@ def test_a_poll_that_may_not_wait_does_not(peer):
 
 def test_closing_does_not_wait_for_what_was_not_sent(peer, silent):
     ann = peer()
-    for _ in range(OUTBOX):
+    for _ in range(MAX_QUEUED):
         ann.send(silent, bytes(10_000), "data")
         ann.send(f"127.0.0.1:{free_port()}", b"x")
     began = monotonic()
@@ -759,7 +760,7 @@ def test_what_arrives_may_close_any_link_while_more_is_read(peer):
     for other in others:
         for _ in range(5):
             other.transport.reply(other.arrived[0].route, b"answer")
-    sockets = {link.socket for link in ann.transport._links.values()}
+    sockets = {link.socket for link in ann.transport._links.by_address.values()}
     until(lambda: _ready(ann, sockets))
     heard = 0
     for _ in ann.transport.receive():
@@ -782,7 +783,7 @@ def test_idle_links_are_closed_and_used_ones_are_kept(peer):
         ann.send(other.control, b"ask")
     until(lambda: bob.arrived and eve.arrived, ann, bob, eve)
     later = monotonic() + 90
-    for link in ann.transport._links.values():
+    for link in ann.transport._links.by_address.values():
         link.used = later - (101 if link.address == bob.control else 99)
     ann.transport.sweep(later)
 
@@ -795,7 +796,7 @@ def test_an_answer_keeps_a_link_in_use(pair):
     ann, bob = pair
     ann.send(bob.control, b"load", "data")
     until(lambda: bob.arrived, ann, bob)
-    (link,) = ann.transport._links.values()
+    (link,) = ann.transport._links.by_address.values()
     link.used = 0.0
     bob.transport.reply(bob.arrived[0].route, b"pending")
     until(lambda: ann.arrived, ann, bob)
@@ -825,19 +826,7 @@ def test_an_address_may_lead_to_a_node_that_listens_elsewhere(pair):
     assert {bob.control} == ann.transport.addresses()
 
 
-def test_a_port_that_is_taken_is_passed_over_for_a_free_one(peer, caplog):
-    first = peer(bind=f"127.0.0.1:{free_port()}")
-    port = first.control.rpartition(":")[2]
-    with caplog.at_level(logging.WARNING, "meshcache.transport"):
-        second = peer(bind=first.control)
-
-    assert first.control != second.control
-    assert f"port {port} of 127.0.0.1 is taken" in caplog.text
-    second.send(first.control, b"and both work")
-    until(lambda: first.arrived, first, second)
-
-
-def test_a_data_port_that_is_taken_is_passed_over_too(peer):
+def test_a_data_port_that_is_taken_is_passed_over(peer):
     port = free_port()
     first, second = peer(data_port=port), peer(data_port=port)
 
@@ -946,7 +935,7 @@ def test_who_knows_the_listener_but_not_the_secret_is_refused(peer, raw):
     bob = peer(secret=SECRET)
     eve = raw(zmq.DEALER)
     public, secret = zmq.curve_keypair()
-    eve.setsockopt(zmq.CURVE_SERVERKEY, bob.transport._curve.public)
+    eve.setsockopt(zmq.CURVE_SERVERKEY, bob.transport._sockets.curve.public)
     eve.setsockopt(zmq.CURVE_PUBLICKEY, public)
     eve.setsockopt(zmq.CURVE_SECRETKEY, secret)
     eve.connect(f"tcp://{bob.control}")

@@ -1,0 +1,211 @@
+"""Outgoing ZeroMQ connections: one DEALER for each address.
+
+A monitor on every DEALER reports when its connection is made, refused or broken.
+Membership probes a peer as soon as its connection is lost. A connection counts as made
+only after the handshake, because the kernel also accepts for a paused process.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final, final
+
+import zmq
+
+from meshcache.clock import monotonic
+from meshcache.transport import monitors
+from meshcache.transport.arrivals import Arrival
+from meshcache.transport.sockets import FRAMES_PER_TURN, Plane, Socket, Sockets
+
+__all__ = ["MAX_QUEUED", "MAX_QUEUE_AGE", "Link", "Links"]
+
+MAX_QUEUED: Final = 64
+"""Frames that may wait for a link's connection."""
+
+MAX_QUEUE_AGE: Final = 1.0
+"""Seconds after which a queued frame is dropped.
+
+The newest control frame is sent at any age. It announces the sender as soon as a
+network split heals, and the receiver can tell whether its content is outdated.
+"""
+
+_REFUSALS_BEFORE_WARNING: Final = (
+    2  # The first may come from a process that is exiting.
+)
+_IN: Final = int(zmq.POLLIN)
+_OUT: Final = int(zmq.POLLOUT)
+
+_log = logging.getLogger("meshcache.transport")
+
+
+@final
+@dataclass(slots=True, eq=False)
+class Link:
+    """This node's connection to one address."""
+
+    address: str
+    endpoint: str  # Where the node with that address listens.
+    socket: Socket
+    monitor: Socket
+    plane: Plane
+    used: float
+    lost: bool = False  # The loss has been reported.
+    failed: bool = False  # At least one attempt to connect has failed.
+    established: bool = False  # At least one handshake has succeeded.
+    tunnelled: bool = False  # TCP has never connected, and `Tunnels` reports losses.
+    refusals: int = 0
+    queue: deque[tuple[float, bytes]] = field(default_factory=deque)
+
+
+@final
+class Links:
+    """A pool of links. Confined to the I/O thread."""
+
+    def __init__(self, sockets: Sockets) -> None:
+        self._sockets = sockets
+        self.by_address: Final[dict[str, Link]] = {}
+        self._by_socket: dict[object, Link] = {}
+        self._lost: list[str] = []
+        self._made: dict[str, None] = {}
+
+    def connect(self, address: str, endpoint: str, plane: Plane) -> Link | None:
+        """Return the link to *address*; None, reported as lost, if none can be made."""
+        if address in self.by_address:
+            return self.by_address[address]
+        sockets = self._sockets
+        if sockets.descriptors.are_short() and self.by_address:
+            self.close(min(self.by_address.values(), key=lambda x: x.used).address)
+        try:
+            dealer, monitor = sockets.dial(endpoint, plane)
+        except (zmq.ZMQError, ValueError) as error:
+            _log.debug("cannot connect to %r: %s", address, error)
+            self._lost.append(address)
+            return None
+        sockets.traffic.links_opened += 1
+        link = Link(address, endpoint, dealer, monitor, plane, monotonic())
+        self.by_address[address] = link
+        for socket in (dealer, monitor):
+            self._by_socket[socket] = link
+            sockets.poller.register(socket, _IN)
+        return link
+
+    def send(self, link: Link, frame: bytes) -> None:
+        """Send *frame*, or queue it until the link can take it."""
+        sockets = self._sockets
+        if not sockets.check_size(frame):
+            return
+        link.used = monotonic()
+        if not link.queue and sockets.write_frame(link.socket, frame):
+            return
+        if len(link.queue) >= MAX_QUEUED:
+            link.queue.popleft()
+            sockets.traffic.dropped_full += 1
+        link.queue.append((link.used, frame))
+        sockets.poller.register(link.socket, _IN | _OUT)
+
+    def flush(self, link: Link, write: Callable[[bytes], bool]) -> None:
+        """Pass the queued frames to *write* until it returns False."""
+        sockets, oldest = self._sockets, monotonic() - MAX_QUEUE_AGE
+        while link.queue:
+            since, frame = link.queue[0]
+            newest_control = len(link.queue) == 1 and link.plane is sockets.control
+            if since < oldest and not newest_control:
+                sockets.traffic.dropped_stale += 1
+            elif not write(frame):
+                return
+            link.queue.popleft()
+        sockets.poller.register(link.socket, _IN)
+
+    def receive(self, ready: Mapping[object, int]) -> Iterator[Arrival]:
+        """Handle the result of a poll, and yield the replies that have arrived."""
+        for socket, events in ready.items():
+            link = self._by_socket.get(socket)
+            if link is None:
+                continue
+            if socket is link.monitor:
+                self._read_monitor(link)
+                continue
+            if events & _OUT:
+                self.flush(link, partial(self._sockets.write_frame, link.socket))
+            if events & _IN:
+                yield from self._read_replies(link)
+
+    def _read_replies(self, link: Link) -> Iterator[Arrival]:
+        for _ in range(FRAMES_PER_TURN):
+            # The frame just yielded may have announced a death, which closes the link.
+            if link.socket.closed:
+                return
+            try:
+                frame = self._sockets.read_frame(link.socket)
+            except zmq.Again:
+                return
+            if frame is not None:
+                link.used = monotonic()  # A slow load must not let the link go idle.
+                yield Arrival(frame, link.address, inbound=False)
+
+    def _read_monitor(self, link: Link) -> None:
+        while link.monitor.poll(0):
+            event, descriptor = monitors.next_event(link.monitor)
+            if event is monitors.Event.BEGUN:
+                link.tunnelled = False
+                port = int(link.endpoint.rpartition(":")[2])
+                self._sockets.inflow.connected(descriptor, port)
+            elif event is monitors.Event.MADE:
+                link.established = True
+                self.report_made(link)
+            else:
+                link.failed = True
+                if event is monitors.Event.REFUSED:
+                    _count_refusal(link)
+                if not link.tunnelled:
+                    self.report_lost(link)
+
+    def report_made(self, link: Link) -> None:
+        """Record that a process answers on *link*."""
+        link.lost = False
+        self._made[link.address] = None
+
+    def report_lost(self, link: Link) -> None:
+        """Record that *link* was refused or broke, once until it is made again."""
+        if not link.lost:
+            link.lost = True
+            self._lost.append(link.address)
+            self._made.pop(link.address, None)
+
+    def pop_lost(self) -> list[str]:
+        """Return the addresses that were lost since the last call."""
+        lost, self._lost = self._lost, []
+        return lost
+
+    def pop_made(self) -> list[str]:
+        """Return the addresses that connected since the last call, and still are."""
+        made, self._made = self._made, {}
+        return list(made)
+
+    def close_idle(self, unused_since: float) -> None:
+        """Close the links without traffic since that time."""
+        for link in [x for x in self.by_address.values() if x.used < unused_since]:
+            self._sockets.traffic.links_idled += 1
+            self.close(link.address)
+
+    def close(self, address: str) -> None:
+        """Close the link to *address*, if there is one."""
+        link = self.by_address.pop(address, None)
+        if link is None:
+            return
+        link.socket.disable_monitor()
+        for socket in (link.monitor, link.socket):
+            del self._by_socket[socket]
+            self._sockets.poller.unregister(socket)
+            socket.close(0)
+
+
+def _count_refusal(link: Link) -> None:
+    link.refusals += 1
+    if link.refusals == _REFUSALS_BEFORE_WARNING and not link.established:
+        causes = "another secret or cluster name, or a release with wire protocol 1"
+        _log.warning("%s refused the handshake: it has %s", link.endpoint, causes)

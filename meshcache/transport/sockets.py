@@ -1,0 +1,191 @@
+"""The ZeroMQ context of a node, and the options of its sockets.
+
+LINGER 0            exit does not wait for peers that are gone
+IMMEDIATE 1         ZeroMQ queues nothing for an unconnected peer; `links` does,
+with a bound and a maximum age
+ROUTER_MANDATORY 1  a reply to a closed connection is an error that can be counted
+MAXMSGSIZE          a frame over the limit closes the connection
+TCP_KEEPALIVE_*,    the kernel detects a vanished host, and answers for a busy one.
+TCP_MAXRT           Unlike ZeroMQ's heartbeats, this wakes no process. It says
+nothing about the application, so SWIM still probes.
+no routing ids      CONNECT_ROUTING_ID and a forged identity abort the process
+one frame each      no option limits the number of parts; `inflow` does
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple, TypeAlias, final
+
+import zmq
+
+from meshcache.config import Config
+from meshcache.transport import monitors
+from meshcache.transport.arrivals import Traffic
+from meshcache.transport.descriptors import EIGHTH, Descriptors
+from meshcache.transport.inflow import Inflow
+from meshcache.transport.keepalive import keep_alive
+from meshcache.transport.security import Curve
+
+__all__ = [
+    "CONNECT_TIMEOUT",
+    "FRAMES_PER_TURN",
+    "NOBLOCK",
+    "Plane",
+    "Socket",
+    "Sockets",
+]
+
+Socket: TypeAlias = "zmq.Socket[bytes]"
+
+CONNECT_TIMEOUT: Final = 2.0
+"""Seconds before an unanswered connection attempt is restarted. The kernel's own
+backoff would notice up to a minute late that the network is back."""
+
+DATA_KEEPALIVE_FACTOR: Final = 2
+"""How many times longer the data plane may be silent. To the kernel, a busy reader
+with a large value waiting looks like a dead one."""
+
+LISTENER_KEEPALIVE: Final = 10
+"""Seconds of silence before a listener checks that a caller is still there."""
+
+MAX_SOCKETS: Final = 16_384
+"""libzmq's default, 1023, is enough for only 170 peers: a link takes three sockets."""
+
+FRAMES_PER_TURN: Final = 256
+"""Frames read from one socket before the other sockets and the engine get a turn."""
+
+DATA_OVERHEAD: Final = 1 << 20
+
+CURVE_OVERHEAD: Final = 64
+"""An upper bound on the bytes that encryption adds to a frame."""
+
+NOBLOCK: Final = int(zmq.NOBLOCK)
+"""A plain integer, because arithmetic on pyzmq's enums takes over a microsecond."""
+
+
+class Plane(NamedTuple):
+    """The control or the data plane: its name and its queue length."""
+
+    name: str
+    hwm: int
+
+
+@final
+class Sockets:
+    """Creates a node's sockets, and counts their frames. Confined to the I/O thread."""
+
+    def __init__(self, config: Config, key: bytes | None) -> None:
+        self._config = config
+        self.control: Final = Plane("control", config.control_hwm)
+        self.data: Final = Plane("data", config.data_hwm)
+        largest = max(config.max_value_bytes, config.max_batch_bytes)
+        self.max_frame: Final = 2 * largest + DATA_OVERHEAD
+        self.traffic: Final = Traffic()
+        self.context: Final[zmq.Context[Socket]] = zmq.Context()
+        self.context.set(zmq.MAX_SOCKETS, MAX_SOCKETS)
+        self.poller: Final = zmq.Poller()
+        self.curve: Final = None if key is None else Curve(key)
+        self.descriptors: Final = Descriptors()
+        self.inflow: Final = Inflow(
+            self.descriptors, self.max_frame, self.traffic, guarded=key is not None
+        )
+
+    def create_listener(self) -> Socket:
+        """Return a ROUTER that is polled, but not bound yet."""
+        listener: Socket = self.context.socket(zmq.ROUTER)
+        self._set_limits(listener, self.data)
+        listener.setsockopt(zmq.ROUTER_MANDATORY, 1)
+        listener.setsockopt(zmq.ROUTER_HANDOVER, 1)
+        listener.setsockopt(zmq.BACKLOG, 512)
+        keep_alive(listener, LISTENER_KEEPALIVE, 2 * LISTENER_KEEPALIVE)
+        if self.curve is not None:
+            self.curve.guard(listener)
+        self.poller.register(self.inflow.watch(listener), zmq.POLLIN)
+        self.poller.register(listener, zmq.POLLIN)
+        return listener
+
+    def dial(self, endpoint: str, plane: Plane) -> tuple[Socket, Socket]:
+        """Return a DEALER that connects to *endpoint*, and its monitor.
+
+        Raises:
+            ZMQError, ValueError: the address is invalid, or sockets or descriptors
+                have run out. Nothing is left open.
+        """
+        if self.descriptors.are_short(EIGHTH):
+            raise ValueError("the remaining descriptors are left to the application")
+        dealer: Socket = self.context.socket(zmq.DEALER)
+        monitor: Socket | None = None
+        try:
+            self._configure_dealer(dealer, plane)
+            monitor = dealer.get_monitor_socket(monitors.ALL)
+            dealer.connect(f"tcp://{endpoint}")
+        except (zmq.ZMQError, ValueError):
+            dealer.disable_monitor()
+            if monitor is not None:
+                monitor.close(0)
+            dealer.close(0)
+            raise
+        return dealer, monitor
+
+    def _configure_dealer(self, dealer: Socket, plane: Plane) -> None:
+        self._set_limits(dealer, plane)
+        dealer.setsockopt(zmq.IMMEDIATE, 1)
+        config = self._config
+        factor = 1 if plane is self.control else DATA_KEEPALIVE_FACTOR
+        interval, timeout = config.heartbeat_interval, config.heartbeat_timeout
+        keep_alive(dealer, factor * interval, factor * timeout)
+        for option, seconds in (
+            (zmq.CONNECT_TIMEOUT, CONNECT_TIMEOUT),
+            (zmq.RECONNECT_IVL, config.reconnect_min),
+            (zmq.RECONNECT_IVL_MAX, config.reconnect_max),
+        ):
+            dealer.setsockopt(option, int(seconds * 1000))
+        if self.curve is not None:
+            self.curve.unlock(dealer)
+
+    def _set_limits(self, socket: Socket, plane: Plane) -> None:
+        for option, value in (
+            (zmq.LINGER, 0),
+            (zmq.SNDHWM, plane.hwm),
+            (zmq.RCVHWM, plane.hwm),
+            (zmq.MAXMSGSIZE, self.max_frame + CURVE_OVERHEAD),
+            (zmq.HANDSHAKE_IVL, int(self._config.handshake_timeout * 1000)),
+            (zmq.IPV6, 1),
+        ):
+            socket.setsockopt(option, value)
+
+    def read_frame(self, socket: Socket) -> bytes | None:
+        """Return the next frame; None if the message had several parts and was dropped.
+
+        Raises:
+            zmq.Again: no message is waiting.
+        """
+        # A `Frame` knows whether more parts follow. Asking the socket costs as much
+        # as receiving.
+        part = socket.recv(NOBLOCK, copy=False)
+        if part.more:
+            while socket.recv(NOBLOCK, copy=False).more:
+                pass
+            self.traffic.malformed += 1
+            return None
+        frame = part.bytes
+        self.traffic.frames_received += 1
+        self.traffic.bytes_received += len(frame)
+        self.inflow.hear(part)
+        return frame
+
+    def write_frame(self, socket: Socket, frame: bytes) -> bool:
+        """Send *frame*; return False if the socket cannot take it now."""
+        try:
+            socket.send(frame, NOBLOCK)
+        except zmq.Again:
+            return False
+        self.traffic.frames_sent += 1
+        self.traffic.bytes_sent += len(frame)
+        return True
+
+    def check_size(self, frame: bytes) -> bool:
+        """Return whether *frame* may be sent: a larger one closes the connection."""
+        fits = len(frame) <= self.max_frame
+        self.traffic.dropped_large += not fits
+        return fits

@@ -1,0 +1,198 @@
+"""Reaching a worker through its host's fixed port when a firewall blocks its own.
+
+Every link first tries a direct connection, and keeps trying. If a link to a port of the
+worker range does not connect promptly, its frames go through a tunnel to the fixed port
+of the same address, where `relay` passes them on. The engine sees an ordinary link.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from functools import partial
+from itertools import count
+from typing import Final, final
+
+from meshcache.clock import NEVER, monotonic
+from meshcache.codec.relay import Envelope, Kind, unwrap_frame
+from meshcache.config import Address
+from meshcache.config.address import parse
+from meshcache.transport.arrivals import Arrival
+from meshcache.transport.links import Link, Links
+from meshcache.transport.ports import Ports
+from meshcache.transport.sockets import CONNECT_TIMEOUT, Sockets
+
+__all__ = ["Tunnels"]
+
+DIRECT_HEAD_START: Final = 0.05
+"""Seconds that a direct connection gets before a tunnel is requested."""
+
+RETRY_INTERVAL: Final = 0.5
+"""Seconds between requests for the same tunnel."""
+
+TAKEOVER_GRACE: Final = 1.0
+"""Seconds before membership is told that a tunnel broke. The port holder may have
+exited, which says nothing about its siblings."""
+
+
+@final
+@dataclass(slots=True, eq=False)
+class _Tunnel:
+    link: Link
+    envelope: Envelope
+    entry: Address  # The fixed port of the worker's host.
+    request_at: float
+    give_up_at: float
+    requested: float = 0.0
+    carrier: Link | None = None  # The link to `entry`.
+    is_open: bool = False
+    last_reply: Envelope | None = None
+
+
+@final
+class Tunnels:
+    """The tunnels of one node. Confined to the I/O thread.
+
+    Args:
+        sockets: the node's.
+        direct: the links that may need a tunnel.
+        carriers: the pool for links to fixed ports.
+        ports: this node's. Other hosts are assumed to have the same fixed port.
+        can_relay: returns whether the process at an address may be asked to relay.
+
+    Attributes:
+        deadline: when `receive` has work to do even if nothing arrives.
+    """
+
+    def __init__(
+        self,
+        sockets: Sockets,
+        direct: Links,
+        carriers: Links,
+        ports: Ports,
+        can_relay: Callable[[str], bool],
+    ) -> None:
+        self._sockets = sockets
+        self._direct = direct
+        self._carriers = carriers
+        self._ports = ports
+        self._can_relay = can_relay
+        self._numbers = count(1)
+        self._by_link: dict[Link, _Tunnel] = {}
+        self._by_number: dict[int, _Tunnel] = {}
+        self.deadline = NEVER
+
+    def watch(self, link: Link) -> None:
+        """Prepare a tunnel for a new link, if it leads into the worker range."""
+        try:
+            host, port = parse(link.endpoint)
+        except ValueError:
+            return
+        entry = Address(host, self._ports.entry_port)
+        if port not in self._ports.worker_range or not self._can_relay(str(entry)):
+            return
+        bulk, number = link.plane is self._sockets.data, next(self._numbers)
+        tunnel = _Tunnel(
+            link,
+            Envelope(Kind.FORWARD, number, bulk, port),
+            entry,
+            request_at=link.used + DIRECT_HEAD_START,
+            give_up_at=link.used + CONNECT_TIMEOUT,
+        )
+        link.tunnelled = True
+        self._by_link[link] = self._by_number[number] = tunnel
+        self.deadline = min(self.deadline, tunnel.request_at)
+
+    def send(self, link: Link, frame: bytes) -> bool:
+        """Send *frame* through the tunnel of *link*; return False if it is not open."""
+        tunnel = self._by_link[link]
+        carrier = tunnel.carrier
+        if tunnel.is_open and carrier is not None and not carrier.socket.closed:
+            link.used = monotonic()
+            self._carriers.send(carrier, tunnel.envelope.wrap(frame))
+            return True
+        if tunnel.request_at == NEVER:
+            tunnel.request_at = tunnel.requested + RETRY_INTERVAL
+            self.deadline = min(self.deadline, tunnel.request_at)
+        return False
+
+    def find_port_holder(self, link: Link) -> tuple[str, str] | None:
+        """Return the member address and open data address of the relay of *link*."""
+        tunnel = self._by_link.get(link)
+        if tunnel is None or tunnel.last_reply is None:
+            return None
+        host, reply = tunnel.entry.host, tunnel.last_reply
+        return str(Address(host, reply.port)), str(Address(host, reply.data_port))
+
+    def receive(self, ready: Mapping[object, int]) -> Iterator[Arrival]:
+        """Yield the replies that came through tunnels, and open and close tunnels."""
+        if not self._by_link and not self._carriers.by_address:
+            return
+        for arrival in self._carriers.receive(ready):
+            unwrapped = unwrap_frame(arrival.frame)
+            if unwrapped is not None:
+                yield from self._handle_reply(*unwrapped)
+        lost, made = self._carriers.pop_lost(), self._carriers.pop_made()
+        now, self.deadline = monotonic(), NEVER
+        for tunnel in list(self._by_link.values()):
+            carrier = tunnel.carrier
+            if tunnel.link.socket.closed or not tunnel.link.tunnelled:
+                self._remove(tunnel)
+                continue
+            if carrier and (carrier.socket.closed or carrier.address in lost):
+                self._interrupt(tunnel, now)
+            if not tunnel.is_open:
+                if carrier and carrier.address in made:
+                    tunnel.request_at = now
+                self._try_to_open(tunnel, now)
+
+    def _handle_reply(self, envelope: Envelope, frame: bytes) -> Iterator[Arrival]:
+        tunnel = self._by_number.get(envelope.tunnel)
+        if tunnel is None or tunnel.link.socket.closed or not tunnel.link.tunnelled:
+            return
+        link = tunnel.link
+        if envelope.kind is not Kind.REPLY:
+            tunnel.is_open = False
+            self._direct.report_lost(link)
+            return
+        tunnel.last_reply = envelope
+        if not tunnel.is_open:
+            tunnel.is_open = True
+            tunnel.request_at = tunnel.give_up_at = NEVER
+            self._direct.report_made(link)
+            self._direct.flush(link, partial(self.send, link))
+        if frame:
+            link.used = monotonic()
+            yield Arrival(frame, link.address, inbound=False)
+
+    def _try_to_open(self, tunnel: _Tunnel, now: float) -> None:
+        link = tunnel.link
+        if now >= tunnel.request_at:
+            entry = str(tunnel.entry)
+            name = f"{entry}/{link.plane.name}"
+            tunnel.carrier = self._carriers.connect(name, entry, link.plane)
+            if tunnel.carrier is not None:
+                self._carriers.send(tunnel.carrier, tunnel.envelope.wrap())
+            tunnel.requested = now
+            # A lost link is tried again when it has something new to send.
+            tunnel.request_at = NEVER if link.lost else now + RETRY_INTERVAL
+        both_failed = link.failed and tunnel.carrier is not None and tunnel.carrier.lost
+        if now >= tunnel.give_up_at or (both_failed and tunnel.last_reply is None):
+            tunnel.give_up_at = NEVER
+            self._direct.report_lost(link)
+        self.deadline = min(self.deadline, tunnel.request_at, tunnel.give_up_at)
+
+    def _interrupt(self, tunnel: _Tunnel, now: float) -> None:
+        if tunnel.is_open:
+            tunnel.is_open = False
+            tunnel.request_at = now
+            # Requests and invalidations in flight are lost, and the engine must know.
+            tunnel.give_up_at = now if tunnel.envelope.bulk else now + TAKEOVER_GRACE
+
+    def _remove(self, tunnel: _Tunnel) -> None:
+        link = tunnel.link
+        del self._by_link[link], self._by_number[tunnel.envelope.tunnel]
+        if tunnel.is_open and tunnel.envelope.bulk and not link.socket.closed:
+            # The direct connection takes over, and replies on the old route are lost.
+            self._direct.report_lost(link)
+            self._direct.report_made(link)

@@ -1,0 +1,181 @@
+"""Fixed ports, the worker range, and tunnels past a firewall, on loopback."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, closing
+
+import pytest
+
+from meshcache.codec.relay import Envelope, Kind, unwrap_frame
+from meshcache.transport import ports, tunnels
+from meshcache.transport.ports import worker_ports
+from tests.transport.test_zeromq import SECRET, Peer, free_port, until
+
+CLOSED_PORT = "127.0.0.1:1"
+
+
+def port_of(address: str) -> int:
+    return int(address.rpartition(":")[2])
+
+
+@pytest.fixture
+def worker(monkeypatch):
+    """Start transports that share their settings, as the workers of a host do."""
+    monkeypatch.setattr(ports, "TAKEOVER_INTERVAL", 0.01)
+    monkeypatch.setattr(tunnels, "TAKEOVER_GRACE", 60)
+    shared = {"bind": f"127.0.0.1:{free_port()}", "data_port": free_port()}
+    with ExitStack() as stack:
+        yield lambda **own: stack.enter_context(
+            closing(Peer(secret=SECRET, **shared, **own))
+        )
+
+
+@pytest.fixture
+def firewalled(worker):
+    """A port holder, its sibling, and a caller that reaches only the fixed port."""
+    holder, sibling, caller = worker(), worker(), worker(observer=True)
+    dial = caller.transport._sockets.dial
+    caller.transport._sockets.dial = lambda to, plane: dial(
+        to if to == holder.control else CLOSED_PORT, plane
+    )
+    return holder, sibling, caller
+
+
+def exchange(caller, target, *others, plane="control"):
+    """Send a request and a reply; return the reply as the caller received it."""
+    caller.arrived.clear()
+    target.arrived.clear()
+    caller.send(target.control, b"request", plane)
+    until(lambda: target.arrived, caller, target, *others)
+    assert [b"request"] == target.frames()
+    target.transport.reply(target.arrived[0].route, b"reply")
+    until(lambda: caller.arrived, caller, target, *others)
+    return caller.arrived[0]
+
+
+def test_worker_range_is_as_documented():
+    assert range(17946, 18458, 2) == worker_ports(7946)
+    assert range(50000, 50512, 2) == worker_ports(60000)
+    assert not worker_ports(0)
+
+
+def test_further_workers_take_pairs_from_the_range_without_a_warning(worker, caplog):
+    first, *others = worker(), worker(), worker()
+
+    for other in others:
+        assert port_of(other.control) in worker_ports(port_of(first.control))
+        assert port_of(other.control) + 1 == port_of(other.data)
+    assert not caplog.records
+
+
+def test_port_held_by_another_program_is_reported_once(worker, caplog):
+    _, second = worker(), worker()
+    for now in (0, 10, 20):
+        second.transport._ports.check_holder(now, has_siblings=True)
+    assert not caplog.records
+
+    for now in (30, 40):
+        second.transport._ports.check_holder(now, has_siblings=False)
+    assert 1 == caplog.text.count("not by a node of this cluster")
+
+
+def test_full_range_falls_back_to_a_free_port(worker, caplog, monkeypatch):
+    monkeypatch.setattr(ports, "RANGE_SIZE", 0)
+    first, second = worker(), worker()
+
+    assert b"reply" == exchange(first, second).frame
+    assert "are all in use" in caplog.text
+
+
+def test_only_the_port_holder_advertises_the_forwarded_port(worker):
+    first, second = (worker(advertise="cache.example:7000") for _ in range(2))
+
+    assert "cache.example:7000" == first.control
+    assert {port_of(second.control)} == second.transport.ports
+
+
+def test_sibling_takes_over_both_ports_and_keeps_its_own(worker):
+    first, second, observer = worker(), worker(), worker(observer=True)
+    first.close()
+    until(lambda: not second.transport._ports.missing_port, observer, second)
+
+    observer.send(first.control, b"fixed")
+    observer.send(second.control, b"own")
+    until(lambda: len(second.arrived) == 2, observer, second)
+    assert observer.transport.connections.prepare(first.data)
+    assert observer.transport.connections.prepare(second.data)
+    observer.transport.connections.close()
+
+
+@pytest.mark.parametrize("plane", ["control", "data"])
+def test_blocked_worker_is_reached_through_the_fixed_port(firewalled, plane):
+    holder, sibling, caller = firewalled
+
+    reply = exchange(caller, sibling, holder, plane=plane)
+
+    assert (b"reply", sibling.control, False) == reply
+    assert ([], [sibling.control], []) == (caller.lost, caller.made, holder.arrived)
+    found = caller.transport.find_port_holder(sibling.control)
+    assert (holder.control, holder.data) == found
+
+
+def test_exit_of_a_blocked_worker_is_reported(firewalled):
+    holder, sibling, caller = firewalled
+    exchange(caller, sibling, holder)
+    sibling.close()
+
+    until(lambda: caller.lost == [sibling.control], caller, holder)
+
+
+@pytest.mark.parametrize(("plane", "losses"), [("control", 0), ("data", 1)])
+def test_tunnel_reopens_after_a_takeover(firewalled, plane, losses):
+    holder, sibling, caller = firewalled
+    exchange(caller, sibling, holder, plane=plane)
+    holder.close()
+    until(lambda: len(caller.made) == 2, caller, sibling)
+
+    assert b"reply" == exchange(caller, sibling, plane=plane).frame
+    assert losses == len(caller.lost)
+    found = caller.transport.find_port_holder(sibling.control)
+    assert (sibling.control, holder.data) == found
+
+
+def test_direct_connection_replaces_the_tunnel(firewalled):
+    holder, sibling, caller = firewalled
+    exchange(caller, sibling, holder, plane="data")
+    link = caller.transport._links.by_address[sibling.control]
+    link.socket.disconnect(f"tcp://{CLOSED_PORT}")
+    link.socket.connect(f"tcp://{sibling.control}")
+    until(lambda: caller.lost, caller, sibling)
+
+    assert b"reply" == exchange(caller, sibling, plane="data").frame
+    assert caller.transport.find_port_holder(sibling.control) is None
+
+
+def test_older_port_holder_is_not_asked_to_relay(firewalled):
+    holder, sibling, caller = firewalled
+    caller.transport.can_relay = lambda address: address != holder.control
+    caller.send(sibling.control, b"request")
+
+    until(lambda: caller.lost, *firewalled)
+    assert 0 == holder.count("frames_received")
+
+
+def test_relay_refuses_ports_outside_the_range(worker):
+    holder, caller = worker(), worker()
+    outside = Envelope(Kind.FORWARD, 7, port=port_of(caller.data))
+    caller.send(holder.control, outside.wrap(b"request"))
+    until(lambda: caller.arrived, caller, holder)
+
+    assert (Envelope(Kind.CLOSED, 7), b"") == unwrap_frame(caller.frames()[0])
+    assert set() == holder.transport.addresses()
+
+
+def test_malformed_envelopes_are_counted(worker):
+    holder, caller = worker(), worker()
+    truncated = Envelope(Kind.DELIVER, 1, origin=b"12345").wrap()[:-1]
+    for frame in (b"MR", b"MR" + bytes(20), truncated, Envelope(Kind.REPLY, 1).wrap()):
+        caller.send(holder.control, frame)
+
+    until(lambda: holder.count("malformed") == 4, caller, holder)
+    assert [] == holder.arrived
