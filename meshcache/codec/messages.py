@@ -81,6 +81,12 @@ from meshcache.codec.handover import (
     WalkPartitions,
 )
 from meshcache.codec.reports import REPORTS, GetReport, Report, Reporting
+from meshcache.codec.subscriptions import (
+    SUBSCRIPTIONS,
+    Subscribing,
+    SubscriptionNews,
+    Unfollow,
+)
 from meshcache.hashing import PARTITIONS
 from meshcache.model import Member
 
@@ -140,8 +146,10 @@ __all__ = [
     "Refused",
     "Report",
     "Status",
+    "SubscriptionNews",
     "TableEpoch",
     "TakePartitions",
+    "Unfollow",
     "Verb",
     "WalkPartitions",
     "When",
@@ -546,6 +554,7 @@ Data: TypeAlias = (
     | Gateway
     | Handover
     | Reporting
+    | Subscribing
 )
 Message: TypeAlias = Control | Data | WrongCluster
 
@@ -580,5 +589,6 @@ DATA: Final[dict[int, type[Data]]] = {
     49: Invalidate,
     **HANDOVER,
     **REPORTS,
+    **SUBSCRIPTIONS,
 }
 WRONG_CLUSTER: Final = 255

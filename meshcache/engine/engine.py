@@ -57,6 +57,7 @@ from meshcache.codec.messages import (
     Write,
     WrongCluster,
 )
+from meshcache.codec.subscriptions import SubscriptionNews, Unfollow
 from meshcache.config import Config
 from meshcache.engine.backups.copying import Copying
 from meshcache.engine.backups.finding import CopyFinding
@@ -94,7 +95,7 @@ from meshcache.engine.ops import (
 )
 from meshcache.engine.partitions.holding import Holding
 from meshcache.engine.partitions.peers import Peer, Peers
-from meshcache.engine.partitions.readers import BEAT, LOOK, SILENCE, Readers
+from meshcache.engine.partitions.readers import BEAT, LOOK, Readers
 from meshcache.engine.partitions.routes import Routes
 from meshcache.engine.requests.calls import Answer, Calls
 from meshcache.engine.requests.invalidate import Invalidations
@@ -173,7 +174,7 @@ class Engine:
         self.upstreams: Final = Upstreams(core, self._calls)
         self._writes = Writes(core, self._calls)
         self._invalidations = Invalidations(core, self._calls)
-        self._client = LoadClient(core, self._calls)
+        self._client = LoadClient(core, self._calls, self.upstreams.subscriptions)
         self._server = LoadServer(core)
         self._tables = Tables(core, self._calls)
         self._reports = Reports(core, self._calls)
@@ -326,6 +327,7 @@ class Engine:
         core.now = now
         if not core.leaving:
             core.leaving = True
+            self.upstreams.subscriptions.release_all()
             for peer in core.peers:
                 self._calls.lose(peer)
             self._take(self.swim.leave(now))
@@ -398,8 +400,8 @@ class Engine:
                 self._calls.pending(message)
             case Cancel():
                 self._server.cancel(route, message)
-            case Invalidate():
-                self.upstreams.hear(message)
+            case Invalidate() | Unfollow() | SubscriptionNews():
+                self.upstreams.receive(message, route)
             case PartitionsOffered():
                 self._arrivals.offered(message)
             case PartitionsTaken():
@@ -515,6 +517,8 @@ class Engine:
             # A handover may be over before gossip has told all who read here of it.
             news = messages.Gossip(self.me, (member,))
             core.out.extend(Reply(route, news) for route in core.readers)
+        elif not member.weight and member.state is State.ALIVE:
+            self.upstreams.subscriptions.forward_retirement(member)
         if member.node_id == core.me.node_id:
             core.me = member
             return
@@ -529,17 +533,9 @@ class Engine:
 
     def _gone(self, peer: Peer, *, left: bool = False) -> None:
         """Go on without a peer: its answers, its leases, its invalidations."""
-        if peer.followed:
-            self._unfollow(peer, left=left)
-        peer.number = 0
+        self.upstreams.lose_peer(peer, left=left)
         self._calls.lose(peer, left=left)
         self._server.member_gone(peer.member.node_id)
-
-    def _unfollow(self, peer: Peer, *, left: bool = False) -> None:
-        """Rely no more on what a peer tells of writes."""
-        peer.followed = False
-        (self.upstreams.leave if left else self.upstreams.give_up)(peer)
-        self.upstreams.distrust(peer)
 
     def _suspect(self, peer: Peer) -> None:
         """A peer was silent: have membership probe it now."""
@@ -556,9 +552,7 @@ class Engine:
             if peer.avoided and peer.member.state is State.ALIVE:
                 # Few peers ping this node, so it cannot wait for a word of it.
                 self._tables.try_again(peer)
-            # The next look is a beat away: what is too old by then is so now.
-            if peer.followed and now + BEAT - peer.heard > SILENCE:
-                self._unfollow(peer)
+        self.upstreams.subscriptions.check(now)
         self._hosts.look()
         core.timers.at(now + BEAT, self._beat)
 

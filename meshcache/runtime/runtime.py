@@ -206,6 +206,10 @@ class Runtime:
         self._transport.place_of = self._engine.place_of
         self.upstreams = self._engine.upstreams
         self.upstreams.prepare = self._connect
+        self.upstreams.find_port_holder = self._transport.find_port_holder
+        self._transport.can_relay = lambda address: all(
+            m.revision for m in self._members if m.address == address and m.routable
+        )
         answers = self._engine.answers
         self._transport.answer(
             lambda by, frame: answers.answer(by, frame, monotonic()), answers
@@ -231,6 +235,7 @@ class Runtime:
         fit(place)
         self.store.follow()
         self.connections.sweep(self._upstream_addresses())
+        self._transport.check_port_holder(has_siblings=bool(self.siblings))
         if self.store.shared.host != self.me.store:
             return
         mates = [m for m in self._members if m.home == self.me.home]

@@ -44,6 +44,7 @@ from meshcache.engine.ops import (
 )
 from meshcache.engine.partitions.peers import Peer
 from meshcache.engine.requests.calls import Answer, Calls, Loss
+from meshcache.engine.requests.subscriptions import Subscriptions
 from meshcache.hashing import partition_of
 from meshcache.model import home_of
 from meshcache.store.generations import Stamp
@@ -61,11 +62,12 @@ RETRY: Final = 0.02
 class LoadClient:
     """The loading part of the engine, for the application."""
 
-    __slots__ = ("_asking", "_granted", "calls", "core")
+    __slots__ = ("_asking", "_granted", "calls", "core", "subscriptions")
 
-    def __init__(self, core: Core, calls: Calls) -> None:
+    def __init__(self, core: Core, calls: Calls, subscriptions: Subscriptions) -> None:
         self.core = core
         self.calls = calls
+        self.subscriptions = subscriptions
         self._asking: dict[Ticket, _Asking] = {}
         # Leases that callers of this process have, to be given back if one is gone.
         self._granted: dict[Ticket, list[EndLoad]] = {}
@@ -142,7 +144,7 @@ class _Asking:
         if peer is None:
             self._again(but)
             return
-        peer.follow(core.now)
+        self._client.subscriptions.require(peer)
         self._stamp = core.store.stamp(op.hashed)
         message = Load(
             0,

@@ -62,7 +62,7 @@ class Peers:
 
     def __init__(self) -> None:
         self._by_id: dict[NodeId, Peer] = {}
-        self._by_address: dict[str, Peer] = {}
+        self._by_address: dict[str, Peer] = {}  # Rebuilt after a change.
         self._by_home: dict[bytes, list[Peer]] = {}  # Made again after a change.
 
     def __iter__(self) -> Iterator[Peer]:
@@ -76,7 +76,14 @@ class Peers:
         return self._by_id.get(node_id)
 
     def at(self, address: str) -> Peer | None:
-        """Return the peer that listens at *address*, on either plane."""
+        """Return the peer that listens at *address*, on either plane.
+
+        Ports are reused, so a process that has exited may share it. The newest wins.
+        """
+        if not self._by_address:
+            for peer in sorted(self._by_id.values(), key=lambda p: p.member.epoch):
+                self._by_address[peer.member.address] = peer
+                self._by_address[peer.member.data_address] = peer
         return self._by_address.get(address)
 
     def of(self, home: bytes) -> list[Peer]:
@@ -88,26 +95,18 @@ class Peers:
 
     def learn(self, member: Member) -> Peer:
         """Take membership's word on a member and return its peer."""
-        known = peer = self._by_id.get(member.node_id)
+        peer = self._by_id.get(member.node_id)
         if peer is None or peer.member.epoch != member.epoch:
             peer = Peer(member)
             self._by_id[member.node_id] = peer
-        if known is not None and known.member[4:6] != member[4:6]:
-            self._drop_addresses(known)
         peer.member = member
         self._by_home.clear()
-        self._by_address[member.address] = peer
-        self._by_address[member.data_address] = peer
+        self._by_address.clear()
         return peer
 
     def drop(self, member: Member) -> None:
         """Forget a member that is dead or has left."""
         peer = self._by_id.pop(member.node_id, None)
         if peer is not None:
-            self._drop_addresses(peer)
+            self._by_address.clear()
             self._by_home.clear()
-
-    def _drop_addresses(self, peer: Peer) -> None:
-        for address in (peer.member.address, peer.member.data_address):
-            if self._by_address.get(address) is peer:
-                del self._by_address[address]

@@ -1,17 +1,13 @@
-"""Which node of each other host this one reads from, and hears of writes from.
+"""The node of each other host that this node sends its reads and writes to.
 
-    reader -- Follow ----> node      tell me what is written on your host
-    reader <-- Followed -- node
-
-Any node of a host can do both, so one is picked by chance. Reads go there past the
-engine (`codec.requests`), and only while it tells this node of writes: what was read
-may be kept near on the strength of that. It is asked again now and then as long as it
-is read from, and given up as soon as it is silent, gone, or has told nothing for long.
+Any node can answer for its host, so one is picked at random; behind a firewall it is
+the one that holds the fixed ports. Requests bypass the engine (`codec.requests`). An
+upstream is used only while this host is subscribed to its invalidations, and is dropped
+as soon as it is silent or gone.
 """
 
 from __future__ import annotations
 
-from array import array
 from collections.abc import Callable, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
@@ -19,27 +15,35 @@ from functools import partial
 from typing import Final, final
 
 from meshcache.codec.mail import Reply, Route
-from meshcache.codec.messages import Follow, Followed, Gossip, Invalidate, Refused
+from meshcache.codec.messages import (
+    Follow,
+    Followed,
+    Gossip,
+    Invalidate,
+    Reason,
+    Refused,
+)
+from meshcache.codec.subscriptions import Subscribing, Unfollow
 from meshcache.engine.core import Core
 from meshcache.engine.ops import Done, FollowHosts, Ticket
 from meshcache.engine.partitions.peers import Peer
 from meshcache.engine.requests.calls import Answer, Calls
 from meshcache.engine.requests.gather import Gather
-from meshcache.hashing import PARTITIONS
-from meshcache.placement.sets import held_by, members
+from meshcache.engine.requests.subscriptions import Subscriptions
 
 __all__ = ["Upstream", "Upstreams"]
 
-RENEW: Final = 30.0
-"""Seconds after which a node that was read from is asked again to tell of writes, and
-one that was not is given up. It forgets its readers after `readers.READER_IDLE`."""
+RENEW: Final = 25.0
+"""Seconds between checks that an upstream still answers; an unused one is dropped.
 
-EXPECTED: Final = 32
-"""Hosts that are connected to before anything is read there, of those that come at the
-same time. The others are at the first read."""
+It is below the default `link_idle`, so the link that reports an exit stays open.
+"""
 
-CONNECTING: Final = 0.03
-"""Seconds for a connection to a node, while the one before it answers yet."""
+MAX_PREPARED_HOSTS: Final = 32
+"""How many of the hosts that join together are connected to before the first read."""
+
+SWITCH_DELAY: Final = 0.03
+"""Seconds allowed for connecting to a new upstream while the old one still answers."""
 
 
 @final
@@ -48,11 +52,11 @@ class Upstream:
     """The node of another host that this one reads from. Thread-safe.
 
     Attributes:
-        peer: as the engine knows it, and for the engine alone.
-        address: where it answers.
-        epoch: which process it is.
-        used: set by those who read from it.
-        gone: whether to wait for its answers no more.
+        peer: the engine's record of it.
+        address: where it serves reads and writes.
+        epoch: identifies its process.
+        used: set by callers at every request.
+        gone: whether callers should stop waiting for its replies.
     """
 
     peer: Peer
@@ -66,37 +70,30 @@ class Upstream:
 class Upstreams:
     """One upstream for each host that is read from.
 
-    Confined to the driver thread, but for its attributes.
+    Confined to the I/O thread, except for its attributes.
 
     Attributes:
-        by_host: whom to read from, by `Member.home`.
-        prepare: is told of upstreams for which nobody waits yet.
-        heard: of each partition of other hosts, the generation that this process has
-            last heard of, by a read or by an invalidation.
+        by_host: the upstreams, by `Member.home`.
+        prepare: called to connect to an upstream before a caller needs it.
+        find_port_holder: see `ZmqTransport.find_port_holder`.
+        subscriptions: keeps the invalidations of those hosts coming.
+        heard: for each remote partition, the last generation that this host has seen in
+            a reply or an invalidation.
     """
-
-    __slots__ = (
-        "_asking",
-        "_calls",
-        "_core",
-        "_wrote",
-        "by_host",
-        "heard",
-        "prepare",
-    )
 
     def __init__(self, core: Core, calls: Calls) -> None:
         self._core = core
-        self._calls = calls
-        self._asking: dict[bytes, list[Callable[[], None]]] = {}
+        self._waiters: dict[bytes, list[Callable[[], None]]] = {}
         self._wrote: dict[int, int] = {}
         self.by_host: Final[dict[bytes, Upstream]] = {}
         self.prepare: Callable[[Upstream], None] = lambda _upstream: None
-        self.heard: Final = array("Q", bytes(8 * PARTITIONS))
+        self.find_port_holder: Callable[[str], tuple[str, str] | None] = lambda _: None
+        self.subscriptions: Final = Subscriptions(core, calls, self._verify)
+        self.heard: Final = self.subscriptions.heard
         core.timers.at(core.now + RENEW, self._renew)
 
     def ask(self, ticket: Ticket, op: FollowHosts) -> None:
-        """Find an upstream on each of these hosts, as far as there is any."""
+        """Find an upstream on each of these hosts that has a responsive node."""
         core = self._core
         gather = Gather[None](
             len(op.hosts), None, lambda _: core.complete(ticket, Done())
@@ -106,115 +103,127 @@ class Upstreams:
             known = self.by_host.get(host)
             if known is not None and not known.gone:
                 done()
-            elif host in self._asking:
-                self._asking[host].append(done)
+            elif host in self._waiters:
+                self._waiters[host].append(done)
             else:
-                self._asking[host] = [done]
-                self._follow(host)
+                self._waiters[host] = [done]
+                self._select(host)
 
     def expect(self, hosts: AbstractSet[bytes]) -> None:
-        """Find upstreams on hosts that are new, and have connections made there.
+        """Connect to new hosts ahead of time, so that the first read does not wait."""
 
-        So no read waits for them: not the first of this process, nor the first after
-        partitions have moved.
-        """
-
-        def found(host: bytes) -> None:
+        def connect(host: bytes) -> None:
             upstream = self.by_host.get(host)
             if upstream is not None:
                 self.prepare(upstream)
 
-        new = hosts - self.by_host.keys() - self._asking.keys()
-        for host in sorted(new)[:EXPECTED]:
-            self._asking[host] = [partial(found, host)]
-            self._follow(host)
+        new = hosts - self.by_host.keys() - self._waiters.keys()
+        for host in sorted(new)[:MAX_PREPARED_HOSTS]:
+            self._waiters[host] = [partial(connect, host)]
+            self._select(host)
 
-    def leave(self, peer: Peer) -> None:
-        """Read from another node of a host than *peer*, which is about to end.
+    def lose_peer(self, peer: Peer, *, left: bool) -> None:
+        """Stop using *peer*. One that has *left* still answers until it is replaced."""
+        host = peer.member.home
+        self.subscriptions.lose_peer(peer)
+        upstream = self.by_host.get(host)
+        if not left:
+            self.give_up(peer)
+        elif upstream and upstream.peer is peer and host not in self._waiters:
+            self._waiters[host] = [partial(self._retire, upstream)]
+            self._select(host, but=peer)
 
-        It answers for a moment yet, so nobody has to wait until the other one does.
-        """
-        for host, upstream in list(self.by_host.items()):
-            if upstream.peer is peer and host not in self._asking:
-                self._asking[host] = [partial(self._left, upstream)]
-                self._follow(host, but=peer)
-
-    def _left(self, upstream: Upstream) -> None:
-        """Use *upstream* no more, and end what was read since it tells of no writes."""
-        self.distrust(upstream.peer)
-        self.give_up(upstream.peer)
+    def _retire(self, upstream: Upstream) -> None:
+        host = upstream.peer.member.home
         upstream.gone = True
+        if self.by_host.get(host, upstream) is upstream:  # There is no replacement.
+            self.give_up(upstream.peer)
+            self.subscriptions.invalidate_host(host)
 
-    def _follow(self, host: bytes, but: Peer | None = None, until: float = 0.0) -> None:
-        """Follow a node of a host; if it ends meanwhile, another, for one time-out."""
+    def _select(self, host: bytes, but: Peer | None = None, until: float = 0.0) -> None:
+        """Try the nodes of *host* in random order, for one request timeout."""
         core = self._core
         until = until or core.now + core.config.request_timeout
-
-        def answered(answer: Answer | None) -> None:
-            if isinstance(answer, Followed):
-                member = peer.member
-                if core.config.replicas:
-                    # Copies here may lack what was written before it was followed.
-                    for partition in self._held_by(host):
-                        self.heard[partition] = 0
-                upstream = Upstream(peer, member.data_address, member.epoch)
-                before = self.by_host.get(host)
-                if before is not None and not before.gone:
-                    self.prepare(upstream)
-                    when = core.now + CONNECTING
-                    core.timers.at(when, lambda _now: use(upstream))
-                else:
-                    use(upstream)
-                return
-            ends = isinstance(answer, Refused) and but is None
-            if peers and (ends or not peer.usable) and core.now < until:
-                self._follow(host, peer, until)
-                return
-            core.renew(core.routes.left(host))
-            self._asked(host)
-
-        def use(upstream: Upstream) -> None:
-            self.by_host[host] = upstream
-            self._asked(host)
-
         peers = [p for p in core.peers.of(host) if p.usable and p is not but]
-        if peers:
-            peer = core.rng.choice(peers)
-            peer.follow(core.now)
-            self._calls.ask(peer, Follow, answered)
+        if peers and core.now < until:
+            self._try_peer(core.rng.choice(peers), until, may_retry=but is None)
         else:
-            answered(None)
+            self._fail(host)
 
-    def _asked(self, host: bytes) -> None:
-        for done in self._asking.pop(host):
+    def _try_peer(self, peer: Peer, until: float, *, may_retry: bool) -> None:
+        core, member = self._core, peer.member
+
+        def on_answer(answer: Answer | None) -> None:
+            if answer is None or isinstance(answer, Refused):
+                if not peer.usable or (answer is not None and may_retry):
+                    self._select(member.home, peer, until)
+                else:
+                    self._fail(member.home)
+                return
+            direct = member.address, member.data_address
+            control, data = self.find_port_holder(member.data_address) or direct
+            holder = core.peers.at(control)
+            if control == member.address:
+                self._adopt(Upstream(peer, data, member.epoch))
+            elif holder and holder.member.home == member.home and core.now < until:
+                self._try_peer(holder, until, may_retry=False)
+            else:
+                self._fail(member.home)
+
+        self.subscriptions.contact(peer, on_answer)
+
+    def _adopt(self, upstream: Upstream) -> None:
+        core, host = self._core, upstream.peer.member.home
+
+        def switch(_now: float) -> None:
+            self.by_host[host] = upstream
+            self._wake_waiters(host)
+            # The subscription may have lapsed since this peer was contacted.
+            if not self.subscriptions.is_active(host):
+                self._verify(host)
+
+        previous = self.by_host.get(host)
+        if previous is None or previous.gone:
+            switch(core.now)
+        else:
+            self.prepare(upstream)
+            core.timers.at(core.now + SWITCH_DELAY, switch)
+
+    def _fail(self, host: bytes) -> None:
+        self._core.renew(self._core.routes.left(host))
+        self._wake_waiters(host)
+
+    def _wake_waiters(self, host: bytes) -> None:
+        for done in self._waiters.pop(host):
             done()
 
     def serve(self, route: Route, message: Follow) -> None:
-        """Tell another host's node of writes from now on."""
+        """Add a subscriber on another host."""
         core = self._core
         core.readers.add(route, core.now)
         core.reply(route, Followed(message.rid))
-        if not core.me.weight:  # Those who read here before were told when it retired.
+        if not core.me.weight:  # Earlier subscribers were told when this node retired.
             core.out.append(Reply(route, Gossip(core.me, ())))
 
+    def receive(self, message: Invalidate | Subscribing, route: Route) -> None:
+        """Handle an invalidation, or a change of a subscription."""
+        if isinstance(message, Invalidate):
+            self.hear(message)
+        elif isinstance(message, Unfollow):
+            self._core.readers.drop(route)
+        else:
+            self.subscriptions.apply_news(message)
+
     def hear(self, message: Invalidate) -> None:
-        """Take note of what another host has written."""
-        core = self._core
-        peer = core.peers.get(message.sender)  # type: ignore[arg-type]
+        """Apply the writes of another host to this host's near caches."""
+        peer = self._core.peers.get(message.sender)  # type: ignore[arg-type]
         if peer is None or peer.member.epoch != message.sender_epoch:
             return
-        core.counters.invalidations_received += 1
-        gap = peer.has_missed(message, core.now)
-        core.counters.invalidation_gaps += gap
-        # First: what was read elsewhere until now ends below.
-        core.routes.told(message.partitions, peer.member.home)
-        if gap or message.everything:
-            self.distrust(peer)
-        elif message.partitions:
+        if self.subscriptions.accept(peer, message) and message.partitions:
             self.written(message.partitions, message.generations)
 
     def written(self, partitions: Sequence[int], generations: Sequence[int]) -> None:
-        """End what is near of partitions that another host has written."""
+        """Invalidate the near entries of partitions that another host has written."""
         told = dict(zip(partitions, generations, strict=False))
         heard, wrote = self.heard, self._wrote
         known = {p for p in filter(wrote.__contains__, told) if wrote[p] == told[p]}
@@ -223,38 +232,38 @@ class Upstreams:
             heard[partition] = generation
 
     def wrote(self, partition: int, generation: int) -> None:
-        """Hear how a partition stands that this process has written. Thread-safe.
+        """Record a partition's generation after this process wrote to it. Thread-safe.
 
-        Nothing older is near by then, so the invalidation of that write is no news.
+        Near caches were invalidated by the write, so its invalidation can be skipped.
         """
         self.heard[partition] = self._wrote[partition] = generation
 
-    def distrust(self, peer: Peer) -> None:
-        """End what is near of a peer's host: we may not have heard of every write."""
-        if peer.member.home != self._core.me.home:
-            self._core.renew(self._held_by(peer.member.home))
-
-    def _held_by(self, host: bytes) -> list[int]:
-        """Return the partitions that another host is asked for."""
-        return members(held_by(self._core.routes.homes, {host}))
-
     def give_up(self, peer: Peer) -> None:
-        """Read from another node than *peer* from now on."""
+        """Stop sending requests to *peer*."""
         for host, upstream in list(self.by_host.items()):
             if upstream.peer is peer:
                 upstream.gone = True
                 del self.by_host[host]
 
     def _renew(self, now: float) -> None:
-        for upstream in list(self.by_host.values()):
-            peer = upstream.peer
+        for host, upstream in list(self.by_host.items()):
             if upstream.used:
                 upstream.used = False
-                self._calls.ask(peer, Follow, partial(self._renewed, peer))
+                self._verify(host)
             else:
-                self.give_up(peer)
+                self.give_up(upstream.peer)
         self._core.timers.at(now + RENEW, self._renew)
 
-    def _renewed(self, peer: Peer, answer: Answer | None) -> None:
-        if answer is None:
-            self.give_up(peer)
+    def _verify(self, host: bytes) -> None:
+        """Keep the upstream on *host* only if it answers and invalidations arrive."""
+        upstream = self.by_host.get(host)
+        if upstream is None or host in self._waiters:
+            return
+
+        def on_answer(answer: Answer | None) -> None:
+            if isinstance(answer, Refused) and answer.reason is Reason.LEAVING:
+                self.lose_peer(upstream.peer, left=True)
+            elif answer is None or isinstance(answer, Refused):
+                self.give_up(upstream.peer)
+
+        self.subscriptions.contact(upstream.peer, on_answer)

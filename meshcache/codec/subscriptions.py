@@ -1,0 +1,37 @@
+"""Messages that keep one invalidation subscription per pair of hosts."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, NamedTuple, TypeAlias
+
+from meshcache.codec.fields import U64, Bound, Id
+from meshcache.hashing import PARTITIONS
+
+__all__ = ["SUBSCRIPTIONS", "Subscribing", "SubscriptionNews", "Unfollow"]
+
+
+class Unfollow(NamedTuple):
+    """Stop sending `Invalidate` on this connection. Needs revision 1."""
+
+
+class SubscriptionNews(NamedTuple):
+    """From a host's subscriber to its siblings, about the remote `host`.
+
+    `invalidated` is the checksum of the partitions that the subscriber has invalidated
+    because it may have missed writes, or 0. `arrived` lists partitions that have moved
+    to `host`. Needs revision 1.
+    """
+
+    host: Id
+    invalidated: U64
+    arrived: Annotated[
+        tuple[Annotated[int, Bound(0, PARTITIONS - 1)], ...], Bound(0, PARTITIONS)
+    ]
+
+
+Subscribing: TypeAlias = Unfollow | SubscriptionNews
+
+SUBSCRIPTIONS: Final[dict[int, type[Subscribing]]] = {
+    120: Unfollow,
+    121: SubscriptionNews,
+}

@@ -1,0 +1,268 @@
+"""Subscriptions to the invalidations of other hosts: one per host, not per worker.
+
+    subscriber -- Follow -----> any node of the remote host
+    subscriber <-- Followed, then Invalidate, Invalidate, ...
+
+The subscriber applies invalidations to the host store, against which all near caches of
+the host are validated. The first process that reads from a host subscribes, and copies
+that host's heartbeats into the `SubscriberTable`. Its siblings rely on it while the
+heartbeat is recent, so a subscriber that is paused is replaced like one that died.
+
+Whenever a subscription starts, ends or skips a message, the near entries from that host
+are invalidated.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final, final
+
+from xxhash import xxh3_64_intdigest
+
+from meshcache.codec.mail import Send
+from meshcache.codec.messages import Follow, Followed, GetTableEpoch, Gossip, Invalidate
+from meshcache.codec.subscriptions import SubscriptionNews, Unfollow
+from meshcache.engine.core import Core
+from meshcache.engine.partitions.peers import Peer
+from meshcache.engine.partitions.readers import BEAT, READER_IDLE, SILENCE
+from meshcache.engine.partitions.subscribers import SubscriberTable, short_id
+from meshcache.engine.requests.calls import Answer, Calls
+from meshcache.hashing import PARTITIONS
+from meshcache.model import Member
+from meshcache.placement.sets import held_by, members
+
+__all__ = ["Subscriptions"]
+
+RENEW_INTERVAL: Final = READER_IDLE / 4
+"""Seconds between renewals of a subscription."""
+
+MAX_HEARTBEAT_AGE: Final = SILENCE - BEAT
+"""Seconds after which a subscription has lapsed. The next check is a beat away."""
+
+
+@final
+@dataclass(slots=True)
+class _Subscription:
+    peer: Peer
+    renew_at: float
+
+
+@final
+class Subscriptions:
+    """This node's part in its host's subscriptions. Confined to the I/O thread.
+
+    Args:
+        core: of the engine.
+        calls: sends the requests.
+        on_lapse: called with a host whose invalidations no longer arrive.
+    """
+
+    def __init__(
+        self, core: Core, calls: Calls, on_lapse: Callable[[bytes], None]
+    ) -> None:
+        self._core = core
+        self._calls = calls
+        self._on_lapse = on_lapse
+        self._me = short_id(core.me.node_id)
+        self._table = SubscriberTable(memoryview(array("Q", bytes(16384))))
+        self.heard: Final = array("Q", bytes(8 * PARTITIONS))
+        self._own: dict[bytes, _Subscription] = {}
+        # The hosts from which this process may hold near entries.
+        self._last_needed: dict[bytes, float] = {}
+
+    def contact(self, peer: Peer, done: Callable[[Answer | None], None]) -> None:
+        """Check that *peer* answers, subscribing there if its host is not covered."""
+        host = peer.member.home
+        if self._is_covered(host):
+            self._last_needed[host] = self._core.now
+            self._calls.ask(peer, GetTableEpoch, done)
+        else:
+            self._subscribe(peer, done)
+
+    def require(self, peer: Peer) -> None:
+        """Make sure that a value requested from *peer* now can be invalidated."""
+        host = peer.member.home
+        if self._is_covered(host):
+            self._last_needed[host] = self._core.now
+        elif not peer.followed:
+            self._subscribe(peer, lambda _answer: None)
+
+    def is_active(self, host: bytes) -> bool:
+        """Return whether this node relies on a subscription to *host*."""
+        return host in self._last_needed
+
+    def _subscribe(self, peer: Peer, done: Callable[[Answer | None], None]) -> None:
+        def on_answer(answer: Answer | None) -> None:
+            if isinstance(answer, Followed):
+                self._confirm(peer)
+            elif not self._is_source(peer):
+                self._unfollow(peer)
+                self.invalidate_host(peer.member.home)
+            done(answer)
+
+        peer.follow(self._core.now)
+        self._calls.ask(peer, Follow, on_answer)
+
+    def _confirm(self, peer: Peer) -> None:
+        now, host = self._core.now, peer.member.home
+        self._last_needed[host] = now
+        if self._is_source(peer):
+            return
+        if self._is_covered(host):  # Another subscription was confirmed first.
+            self._unfollow(peer)
+            return
+        peer.followed, peer.heard = True, now
+        self._own[host] = _Subscription(peer, now + RENEW_INTERVAL)
+        self._table.put(host, self._me, now)
+        self._invalidate_for_all(host)
+
+    def _unfollow(self, peer: Peer) -> None:
+        peer.followed, peer.number = False, 0
+        if peer.member.revision and not peer.avoided:
+            self._core.send(peer, Unfollow())
+
+    def _is_source(self, peer: Peer) -> bool:
+        own = self._own.get(peer.member.home)
+        return own is not None and own.peer is peer
+
+    def _is_covered(self, host: bytes) -> bool:
+        return host in self._own or self._has_other_subscriber(host)
+
+    def _has_other_subscriber(self, host: bytes) -> bool:
+        core, subscriber = self._core, self._table.get(host)
+        return (
+            subscriber is not None
+            and abs(core.now - subscriber.heard) <= MAX_HEARTBEAT_AGE
+            and any(
+                sibling.usable and short_id(sibling.member.node_id) == subscriber.node
+                for sibling in core.peers.of(core.me.home)
+            )
+        )
+
+    # --- messages ----------------------------------------------------------------
+
+    def accept(self, peer: Peer, message: Invalidate) -> bool:
+        """Track the sequence of *message*; return whether to apply its content."""
+        core, host = self._core, peer.member.home
+        if not peer.followed:  # A `Load` subscribes its sender implicitly.
+            self._unfollow(peer)
+            return False
+        core.counters.invalidations_received += 1
+        is_heartbeat = message.number == peer.number
+        has_gap = peer.has_missed(message, core.now)
+        core.counters.invalidation_gaps += has_gap
+        homes = core.routes.homes
+        if arrived := tuple(p for p in message.partitions if homes[p] != host):
+            core.routes.told(arrived, host)
+            self._tell_siblings(SubscriptionNews(host, 0, arrived))
+        if has_gap or message.everything:
+            self._invalidate_for_all(host)
+            return False
+        if is_heartbeat and self._is_source(peer):
+            self._record_heartbeat(peer)
+        return True
+
+    def _record_heartbeat(self, peer: Peer) -> None:
+        host = peer.member.home
+        if self._has_other_subscriber(host):
+            del self._own[host]
+            self._unfollow(peer)
+        else:
+            self._table.put(host, self._me, self._core.now)
+
+    def apply_news(self, news: SubscriptionNews) -> None:
+        """Apply what the subscriber among this node's siblings has learned."""
+        self._core.routes.told(news.arrived, news.host)
+        if news.invalidated and news.host in self._last_needed:
+            # While partitions move, the subscriber's routes may differ from ours.
+            partitions = self._partitions_of(news.host)
+            if xxh3_64_intdigest(partitions) != news.invalidated:
+                self._invalidate(partitions)
+            self._check_host(news.host)
+
+    def forward_retirement(self, member: Member) -> None:
+        """Tell the siblings that *member* drains: a handover can outrun gossip."""
+        if member.home in self._own:
+            self._tell_siblings(Gossip(self._core.me, (member,)))
+
+    def _tell_siblings(self, message: SubscriptionNews | Gossip) -> None:
+        core = self._core
+        for sibling in core.peers.of(core.me.home):
+            if isinstance(message, Gossip):
+                core.out.append(Send(sibling.member.address, message))
+            elif sibling.member.revision:
+                core.send(sibling, message)
+
+    # --- lapses ------------------------------------------------------------------
+
+    def check(self, now: float) -> None:
+        """Renew subscriptions, and end silent or unused ones. Due at every beat."""
+        for host, own in list(self._own.items()):
+            is_unused = now - self._last_needed[host] > READER_IDLE
+            if is_unused or now - own.peer.heard > MAX_HEARTBEAT_AGE:
+                self._unfollow(own.peer)
+                self._release(host)
+            elif now >= own.renew_at:
+                own.renew_at = now + RENEW_INTERVAL
+                # If this fails, the heartbeats stop as well.
+                self._calls.ask(own.peer, Follow, lambda _answer: None)
+        for host in list(self._last_needed):
+            self._check_host(host)
+
+    def _check_host(self, host: bytes) -> None:
+        if host in self._last_needed and not self._is_covered(host):
+            del self._last_needed[host]
+            self.invalidate_host(host)
+            self._on_lapse(host)
+
+    def lose_peer(self, peer: Peer) -> None:
+        """Stop relying on *peer*, as a source of invalidations or as a subscriber."""
+        core, host = self._core, peer.member.home
+        peer.followed, peer.number = False, 0
+        if self._is_source(peer):
+            self._release(host)
+        elif host != core.me.home:
+            return
+        # After this input, when the peer has been removed.
+        core.timers.at(core.now, self.check)
+
+    def release_all(self) -> None:
+        """Leave this node's subscriptions to its siblings, because it shuts down."""
+        for host, own in list(self._own.items()):
+            self._unfollow(own.peer)
+            self._release(host)
+        self._last_needed.clear()
+
+    def _release(self, host: bytes) -> None:
+        del self._own[host]
+        self._table.remove(host, self._me)
+        self._invalidate_for_all(host)
+
+    # --- near caches -------------------------------------------------------------
+
+    def invalidate_host(self, host: bytes) -> None:
+        """Invalidate the near entries that came from another host."""
+        self._invalidate(self._partitions_of(host))
+
+    def _invalidate_for_all(self, host: bytes) -> None:
+        partitions = self._partitions_of(host)
+        self._invalidate(partitions)
+        self._tell_siblings(SubscriptionNews(host, xxh3_64_intdigest(partitions), ()))
+
+    def _invalidate(self, partitions: bytes) -> None:
+        numbers, heard = members(partitions), self.heard
+        self._core.renew(numbers)
+        # Local backups of these partitions may lack the missed writes as well.
+        for partition in numbers:
+            heard[partition] = 0
+
+    def _partitions_of(self, host: bytes) -> bytes:
+        """Return the set of partitions that *host* serves, or is about to."""
+        core = self._core
+        serving = held_by(core.routes.homes, {host})
+        if core.routes.homes == core.table.homes:
+            return serving
+        owned = held_by(core.table.homes, {host})
+        return (int.from_bytes(serving) | int.from_bytes(owned)).to_bytes(PARTITIONS)
