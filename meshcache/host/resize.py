@@ -103,7 +103,7 @@ def _replace(place: Place, path: Path, number: int, layout: Layout) -> None:
         newest = max(old[Words.STAMPED], store.shared.words[Part.VOID])
         words[Words.STAMPED] = newest
         old[Words.STAMPED] = newest + _VERSIONS
-        _copy(place, number, before, write)
+        _copy(place, number, before, write, words)
         words[Words.STAMPED] = max(words[Words.STAMPED], old[Words.STAMPED])
         words[Words.TOKENS] = old[Words.TOKENS]
         rows = store.rows[number]
@@ -119,7 +119,13 @@ def _replace(place: Place, path: Path, number: int, layout: Layout) -> None:
     store.follow()
 
 
-def _copy(place: Place, number: int, memory: mmap, write: Callable[..., int]) -> None:
+def _copy(
+    place: Place,
+    number: int,
+    memory: mmap,
+    write: Callable[..., int],
+    words: memoryview[int],
+) -> None:
     """Store what a segment has once more, the most read first."""
     store, turns = place.store, place.store.headers[number]
     began, wall = monotonic(), time_ns()
@@ -131,10 +137,15 @@ def _copy(place: Place, number: int, memory: mmap, write: Callable[..., int]) ->
                 return
         hashed = hash_of(key)
         found = store.gets[number](key, hashed, began)
-        if found is not None:
+        # Stop short of evicting, which would remove the best entries first.
+        used = words[MAIN + Ring.HEAD] - words[MAIN + Ring.TAIL]
+        if (
+            found is not None
+            and used + len(found.value) < 0.98 * words[MAIN + Ring.SIZE]
+        ):
             code = write(key, hashed, found.value, found.expires, began, wall)
-            if code < Code.VERSION:
-                return  # There is no more room.
+            if code != Code.TOO_LARGE and code < Code.VERSION:
+                return  # No more memory is reserved.
             if store.gets[number](key, hashed, began) is None:
                 # It was cleared between the look and the copy.
                 write(key, hashed, None, 0.0, began, wall)

@@ -29,6 +29,7 @@ from threading import RLock
 from typing import Final, final
 
 from meshcache import native
+from meshcache.clock import monotonic
 from meshcache.codec.messages import Lease
 from meshcache.config.place import is_secure, secure
 from meshcache.errors import ConfigError
@@ -46,6 +47,7 @@ from meshcache.host.files import (
 )
 from meshcache.host.locks import GATE, LIVES_AT, SHARED, SUPPORTED, ByteLock, Locks
 from meshcache.host.memory import boot, private, reserver
+from meshcache.host.migration import migrate
 from meshcache.host.wakes import Sleepers, Waker
 from meshcache.store.layout import (
     CLOSED,
@@ -56,16 +58,16 @@ from meshcache.store.layout import (
     ROW_WORDS,
     ROWS,
     ROWS_AT,
-    SEGMENT_SHIFT,
     SEGMENTS,
-    SHARED_BYTES,
     SMALL,
     WATCHERS,
     Layout,
     Row,
     Words,
+    shared_bytes,
 )
 from meshcache.store.layout import Shared as Part
+from meshcache.store.maintenance import retire_dead
 from meshcache.store.record import Entry
 from meshcache.store.room import grow
 from meshcache.store.segment import Segment, format_segment
@@ -215,12 +217,12 @@ class Place:
 
     def sleep(self, lease: Lease, hashed: int, seconds: float) -> None:
         """Sleep until somebody's lease has ended, for so long at most."""
-        sleepers = self._sleepers[hashed >> SEGMENT_SHIFT]
+        sleepers = self._sleepers[hashed >> self.store.shift]
         sleepers.sleep(ROWS_AT + 8 * ROW_WORDS * lease.row, lease.token, seconds)
 
     def is_stopped(self, lease: Lease, hashed: int) -> bool:
         """Whether the process that has a lease was stopped, as by SIGSTOP."""
-        rows = self.store.rows[hashed >> SEGMENT_SHIFT]
+        rows = self.store.rows[hashed >> self.store.shift]
         slot = rows[lease.row * ROW_WORDS + Row.HOLDER] & 0xFFFF
         return self.locks is not None and self.locks.is_stopped(LIVES_AT + slot)
 
@@ -258,6 +260,7 @@ class Place:
         words = self.store.shared.words
         words[Part.LIVED] = int(time.time())
         words[Part.LINGER] = int(linger)
+        retire_dead(self.store, monotonic())
         if self.path is not None:
             with _guard:
                 remove_other_layouts(self.path)
@@ -325,7 +328,7 @@ def enter_private(
         host: the store's id, by which hosts are told apart; a random one by default.
     """
     layout = Layout.for_bytes(max_bytes)
-    shared = private(SHARED_BYTES)
+    shared = private(shared_bytes(max_bytes))
     Shared.format(shared, host=host or _new_id(), boot=1, max_bytes=max_bytes)
     memories = [private(layout.total) for _ in range(SEGMENTS)]
     for memory in memories:
@@ -410,10 +413,11 @@ def _enter_gated(
     if founder and layout is None:
         raise ValueError("nobody lives there")
     if founder and layout is not None:
-        found = _revive(path, layout)
+        migrated = migrate(path, _open_unshared)
+        found = _revive(path, None if migrated else max_bytes)
         if found is None:
             _make(path, layout, max_bytes)
-    shared = map_existing(path / "shared", SHARED_BYTES)
+    shared = map_existing(path / "shared")
     if not Shared.is_whole(shared, boot()):
         raise ValueError("what lies there is no store of this boot")
     memories = [map_existing(path / str(number)) for number in range(SEGMENTS)]
@@ -435,10 +439,15 @@ def _free_slot(locks: Locks) -> int:
     raise ValueError(f"{PROCESSES} processes live there already")
 
 
-def _revive(path: Path, layout: Layout) -> array[int] | None:
+def _open_unshared(shared: mmap, memory: mmap) -> Segment:
+    """Open a segment that no other process can reach yet."""
+    return Place(shared, [memory]).store.segments[0]
+
+
+def _revive(path: Path, max_bytes: int | None) -> array[int] | None:
     """Return the floors of a store in which nobody lives, if it may go on."""
     try:
-        memory = map_existing(path / "shared", SHARED_BYTES)
+        memory = map_existing(path / "shared")
     except (OSError, ValueError):
         return None
     if not Shared.is_whole(memory, boot()):
@@ -448,22 +457,18 @@ def _revive(path: Path, layout: Layout) -> array[int] | None:
     late = time.time() > words[Part.LIVED] + words[Part.LINGER]
     # While others lived on, what lies here may have been changed there.
     alone = words[Part.OPENED] and words[Part.HOSTS] <= 1
-    if late or not alone or not _fits(path, layout):
+    files = (path / str(number) for number in range(words[Part.SEGMENTS]))
+    fits = max_bytes in {None, words[Part.BYTES]} and all(map(Path.exists, files))
+    if late or not alone or not fits:
         return None
     floors = array("Q", shared.floors)
     shared.floors[:] = array("Q", [CLOSED]) * PARTITIONS
     shared.processes[:] = array("Q", bytes(32 * PROCESSES))
     shared.watchers[:] = array("Q", bytes(8 * WATCHERS))
+    shared.heard[:] = array("Q", bytes(shared.heard.nbytes))
+    shared.subscriptions[:] = array("Q", bytes(shared.subscriptions.nbytes))
     words[Part.OPENED] = words[Part.HOSTS] = words[Part.WATCHED] = 0
     return floors
-
-
-def _fits(path: Path, layout: Layout) -> bool:
-    """Whether the segments that lie there have that layout."""
-    memories = (
-        memoryview(map_existing(path / str(number))) for number in range(SEGMENTS)
-    )
-    return all(Layout.of(memory[:PAGE].cast("Q")) == layout for memory in memories)
 
 
 def _make(path: Path, layout: Layout, max_bytes: int) -> None:
@@ -477,7 +482,8 @@ def _make(path: Path, layout: Layout, max_bytes: int) -> None:
         take = reserver(memory, path / str(number))
         if any(grow(words, ring, take) for ring in (SMALL, MAIN)):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-    memory = create(path / "shared", SHARED_BYTES, SHARED_BYTES)
+    size = shared_bytes(max_bytes)
+    memory = create(path / "shared", size, size)
     Shared.format(memory, host=_new_id(), boot=boot(), max_bytes=max_bytes)
 
 

@@ -41,7 +41,7 @@ desk_time(void)
 static int
 shelf_has_moved(const shelf *from)
 {
-    for (int each = 0; each < SEGMENTS; each++) {
+    for (int each = 0; each < PyTuple_GET_SIZE(from->segments); each++) {
         segment *one = (segment *)PyTuple_GET_ITEM(from->segments, each);
         if (load(one->entries.words + WORD_MOVED))
             return 1;

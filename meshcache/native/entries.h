@@ -3,6 +3,7 @@
 #define MESHCACHE_ENTRIES_H
 
 #include <Python.h>
+#include <math.h>
 #include <stddef.h>
 #include <stdint.h>
 #include <string.h>
@@ -19,8 +20,7 @@ enum {
     PAGE = 4096,
     PARTITIONS = 1 << 14,
     PARTITION_SHIFT = 64 - 14,
-    SEGMENTS = 4,
-    SEGMENT_SHIFT = 64 - 2,
+    SEGMENTS_MAX = 32,
     UNIT = 8,
     WAYS = 16,
     ROWS = 1024,
@@ -38,12 +38,16 @@ enum {
     REMOVED_AT = FLOORS_AT + 8 * PARTITIONS,
     MARKS_AT = REMOVED_AT + 8 * PARTITIONS,
     TAGS_AT = MARKS_AT + 8 * MARKS,
-    SHARED_BYTES = TAGS_AT + 8 * TAG_SLOTS,
+    HISTORIES_AT = TAGS_AT + 8 * TAG_SLOTS,
+    WRITTEN_AT = HISTORIES_AT + 8 * PARTITIONS,
+    KNOWN_BYTES = WRITTEN_AT + 8 * PARTITIONS, /* The recent tags end the file. */
     ROWS_AT = PAGE,
     OFFSETS_AT = ROWS_AT + 8 * ROWS * ROW_WORDS,
 };
 enum { SHARED_ID = 1, SHARED_VOID = 5, SHARED_CLEARED = 6, SHARED_TAGGED = 9 };
 enum { SHARED_TAG_MOVES = 10, SHARED_WATCHED = 13, SHARED_COPIER = 16, SHARED_ASKED = 27 };
+enum { SHARED_SEGMENTS = 112, SHARED_TAG_ROWS };
+enum { SHARED_TAG_EPOCH = 120, SHARED_FORGOTTEN, SHARED_UNSCRUBBED };
 enum {
     WORD_SETS = 1,
     WORD_SMALL = 2,
@@ -51,13 +55,22 @@ enum {
     WORD_TURNS = 4,
     WORD_STAMPED = 5,
     WORD_TOKENS = 6,
-    WORD_FULL = 7,
-    WORD_TICK = 8,
-    WORD_PASSED = 9,
     WORD_MOVED = 19,
     SMALL = 10,
     MAIN = 14,
     COUNTERS = 20,
+    WORD_GARBAGE = 32,
+    WORD_HIDDEN,
+    WORD_THRESHOLD,
+    WORD_SURVEY_SET,
+    WORD_SURVEY_CREDIT,
+    WORD_AGING_SLOT,
+    WORD_AGING_BYTES,
+    WORD_SCRUB_EPOCH,
+    WORD_SCRUB_SLOT,
+    WORD_BONUS = 44,
+    WORD_EVICTED = 48,
+    WORD_RETURNED = 52,
 };
 enum { HEAD, TAIL, SIZE, ROOM };
 enum { ENTRIES, DEAD, UNEXPIRED, CONFLICTS, GHOSTS, PROMOTED, REINSERTED, RESETS };
@@ -68,17 +81,22 @@ enum {
     STAMP_AT = 12,
     STAMP = 16,
     PAD = 1,
-    UNREAD = 1,
-    USE_MAX = 4,
-    PROMOTED_AT = UNREAD + 2,
-    TICKS = 256 - (USE_MAX + 1),
-    TICKS_FRESH = 64,
-    CHANCES_MAX = 128,
-    LARGE = 4,
+    RETIRED = 2,
+    RELOCATED = 4,
+    FLAG_BITS = 0xFFFF,
+    ACCOUNT_SHIFT = 8,
+    RANKS = 4,
+    RANK_SHIFT = 6,
+    AGE_MAX = 63,
+    GHOST_AGE = 8,
     FULL = 1,
     TOO_LARGE = 4,
     RESERVE = 8,
 };
+/* As store/accounts.py has them. */
+enum { ACCOUNT_HASH, ACCOUNT_ENTRIES, ACCOUNT_BYTES, ACCOUNT_EVICTIONS, ACCOUNT_NAME };
+enum { ACCOUNT_WORDS = 20, ACCOUNTS_MIN = 16, ACCOUNTS_MAX = 256, SETS_PER_ACCOUNT = 16 };
+enum { ACCOUNT_UNASSIGNED, ACCOUNT_OTHER, ACCOUNT_PINNED, ACCOUNT_INTERNAL, ACCOUNT_FIRST };
 enum { ENVELOPE = 0xC1, ERROR = 1, TAGS_MAX = 16, ENVELOPE_HEAD = 15 };
 /* The states of a partition, in the bits of its floor: see store/partitions.py. */
 #define LEAVING (1ULL << 63)
@@ -98,12 +116,14 @@ typedef struct {
     uint8_t *memory;
     size_t total;
     uint64_t *words;
-    uint64_t sets, slots, small_bytes, main_bytes, tick_bytes, end;
+    uint64_t sets, slots, small_bytes, main_bytes, end, account_rows, tag_rows;
     uint32_t *offsets;
     uint16_t *prints;
-    uint8_t *uses, *units;
+    uint8_t *uses, *tagged, *units;
     uint64_t *shared, *generations, *floors, *removed, *marks, *tags;
-    int chances;
+    uint64_t *histories, *written, *recent, *accounts;
+    int64_t budget;  /* Work left for the current write. */
+    uint64_t worked; /* Work done since the lock was taken. */
 } entries;
 
 static inline uint64_t
@@ -171,26 +191,51 @@ covers_key(const entries *self, uint64_t version, const uint8_t *key, size_t len
             written_over(self->marks, MARKS, version, xxh3(key, (size_t)(bar - key))));
 }
 
+/* Whether one of the two exact tables has TAG with a bound above VERSION. */
 static int
-covers_tag(const entries *self, uint64_t version, uint64_t tag)
+recently_marked(const entries *self, uint64_t version, uint64_t tag)
 {
-    return written_over(self->tags, TAG_SLOTS, version, tag);
+    tag = tag ? tag : 1;
+    for (uint64_t table = 0; table < 2; table++)
+        for (uint64_t step = 0; step < self->tag_rows; step++) {
+            uint64_t number = table * self->tag_rows + ((tag + step) & (self->tag_rows - 1));
+            uint64_t known = load(self->recent + 2 * number);
+            if (known == tag && version < load(self->recent + 2 * number + 1))
+                return 1;
+            if (known == tag || !known)
+                break;
+        }
+    return 0;
+}
+
+/* Below the version in the shared word HORIZON, the sketch alone decides. */
+static int
+covers_tag(const entries *self, uint64_t version, uint64_t tag, int horizon)
+{
+    return written_over(self->tags, TAG_SLOTS, version, tag) &&
+           (recently_marked(self, version, tag) || version < load(self->shared + horizon));
+}
+
+static inline size_t
+count_tags(const uint8_t *value, size_t size)
+{
+    if (size < ENVELOPE_HEAD || value[0] != ENVELOPE)
+        return 0;
+    size_t count = value[ENVELOPE_HEAD - 1];
+    return count > TAGS_MAX || size < ENVELOPE_HEAD + 8 * count ? 0 : count;
 }
 
 /* Whether one of the tags that VALUE bears was invalidated at VERSION or later. */
 static int
-covers_tags(const entries *self, uint64_t version, const uint8_t *value, size_t size)
+covers_tags(const entries *self, uint64_t version, const uint8_t *value, size_t size,
+            int horizon)
 {
-    if (version >= load(self->shared + SHARED_TAGGED) || size < ENVELOPE_HEAD ||
-        value[0] != ENVELOPE)
+    if (version >= load(self->shared + SHARED_TAGGED))
         return 0;
-    size_t count = value[ENVELOPE_HEAD - 1];
-    if (count > TAGS_MAX || size < ENVELOPE_HEAD + 8 * count)
-        return 0;
-    for (size_t each = 0; each < count; each++) {
+    for (size_t each = count_tags(value, size); each--;) {
         uint64_t tag;
         memcpy(&tag, value + ENVELOPE_HEAD + 8 * each, 8);
-        if (covers_tag(self, version, tag))
+        if (covers_tag(self, version, tag, horizon))
             return 1;
     }
     return 0;
@@ -213,7 +258,7 @@ entries_counts(const entries *self, uint64_t version, const uint8_t *key, size_t
     if (version >= load(self->shared + SHARED_VOID))
         return 1;
     return !covers_key(self, version, key, length) &&
-           !covers_tags(self, version, value, size);
+           !covers_tags(self, version, value, size, SHARED_UNSCRUBBED);
 }
 
 /* --- the index ----------------------------------------------------------------- */
@@ -222,6 +267,19 @@ static inline uint64_t
 meta_at(const entries *self, uint64_t offset)
 {
     return load((const uint64_t *)(self->units + UNIT * offset));
+}
+
+static inline uint64_t
+extent(uint64_t meta)
+{
+    return meta & PAD ? meta >> 32
+                      : ((meta >> 32) + (meta >> 16 & 0xFFFF) + FIXED + 7) & ~7ULL;
+}
+
+static inline uint64_t
+ring_first(const entries *self, int ring)
+{
+    return ring == SMALL ? 1 : 1 + self->small_bytes / UNIT;
 }
 
 /* The length of the key at OFFSET, and where it lies; 0 if that cannot be an entry. */
@@ -276,10 +334,11 @@ entries_lives(const entries *self, uint32_t offset, const uint8_t *key, size_t l
     memcpy(&expires, at + STAMP_AT + 8, 8);
     const uint8_t *value = at + FIXED + length, *end = self->memory + self->total;
     size_t size = value < end ? (size_t)(end - value) : 0;
-    if (size > ENVELOPE_HEAD + 8 * TAGS_MAX)
-        size = ENVELOPE_HEAD + 8 * TAGS_MAX;
-    return expires > now && entries_counts(self, *version, key, length,
-                                           floor_of(self, hashed, 1), value, size);
+    uint64_t meta = meta_at(self, offset);
+    if (size > meta >> 32)
+        size = meta >> 32;
+    return expires > now && !(meta & RETIRED) &&
+           entries_counts(self, *version, key, length, floor_of(self, hashed, 1), value, size);
 }
 
 /* The version of the living entry of a key; 0 if there is none. */
@@ -305,18 +364,6 @@ entries_pointing(const entries *self, uint64_t hashed, uint64_t offset)
     return -1;
 }
 
-/* How stale a slot is by its use: 0 is living, 255 free. */
-static int
-entries_age(const entries *self, uint8_t use)
-{
-    if (!use)
-        return 255;
-    if (use <= USE_MAX)
-        return 0;
-    int64_t passed = (int64_t)(self->words[WORD_TICK] % TICKS) - (use - USE_MAX - 1);
-    return 1 + (int)((passed % TICKS + TICKS) % TICKS);
-}
-
 /* Note that what lies at OFFSET is not there any more: of its partition, no copy that is
  * as old may come back. */
 static void
@@ -333,53 +380,55 @@ entries_forget(entries *self, uint64_t offset)
         store(removed, version);
 }
 
+static inline uint64_t *
+account_at(const entries *self, uint64_t meta)
+{
+    uint64_t row = (meta & FLAG_BITS) >> ACCOUNT_SHIFT;
+    return self->accounts + ACCOUNT_WORDS * (row < self->account_rows ? row : ACCOUNT_OTHER);
+}
+
+static inline uint64_t
+smaller(uint64_t one, uint64_t other)
+{
+    return one < other ? one : other;
+}
+
+static inline void
+subtract(uint64_t *word, uint64_t amount)
+{
+    *word = *word > amount ? *word - amount : 0;
+}
+
+/* Count the record at OFFSET as garbage instead of an entry, unless that was done. */
+static void
+entries_discount(entries *self, uint64_t offset)
+{
+    uint64_t meta = offset < self->end ? meta_at(self, offset) : RETIRED;
+    if (meta & RETIRED)
+        return;
+    uint64_t *account = account_at(self, meta);
+    subtract(account + ACCOUNT_ENTRIES, 1);
+    subtract(account + ACCOUNT_BYTES, extent(meta));
+    if (offset >= ring_first(self, MAIN))
+        self->words[WORD_GARBAGE] += extent(meta);
+}
+
+/* Remove the entry in SLOT. The slot keeps its fingerprint and rank, as a ghost. */
+static void
+entries_unlink(entries *self, size_t slot, int age)
+{
+    uint32_t offset = self->offsets[slot];
+    entries_forget(self, offset);
+    __atomic_store_n(self->offsets + slot, 0, __ATOMIC_RELEASE);
+    self->uses[slot] = (uint8_t)((self->uses[slot] & ~AGE_MAX) | age);
+    subtract(self->words + COUNTERS + ENTRIES, 1);
+    entries_discount(self, offset);
+}
+
 static void
 entries_free(entries *self, size_t slot)
 {
-    if (self->offsets[slot]) {
-        entries_forget(self, self->offsets[slot]);
-        entries_count(self, ENTRIES, -1);
-    }
-    __atomic_store_n(self->prints + slot, 0, __ATOMIC_RELEASE);
-    __atomic_store_n(self->offsets + slot, 0, __ATOMIC_RELEASE);
-    __atomic_store_n(self->uses + slot, 0, __ATOMIC_RELEASE);
-}
-
-/* A slot for a newcomer: free, else the stalest ghost's, else the least read entry's. */
-static size_t
-entries_seat(entries *self, uint64_t hashed)
-{
-    size_t first = hashed % self->sets * WAYS, stalest = first, least = first;
-    int oldest = 0;
-    for (size_t slot = first; slot < first + WAYS; slot++) {
-        int age = entries_age(self, self->uses[slot]);
-        if (age > oldest) {
-            oldest = age;
-            stalest = slot;
-        }
-        if (self->uses[slot] < self->uses[least])
-            least = slot;
-    }
-    if (oldest)
-        return stalest;
-    entries_count(self, CONFLICTS, 1);
-    entries_count(self, UNEXPIRED, 1);
-    entries_free(self, least);
-    return least;
-}
-
-static void
-entries_bury(entries *self, size_t slot, uint64_t size)
-{
-    uint64_t *words = self->words;
-    entries_forget(self, self->offsets[slot]);
-    entries_count(self, ENTRIES, -1);
-    entries_count(self, UNEXPIRED, 1);
-    __atomic_store_n(self->offsets + slot, 0, __ATOMIC_RELEASE);
-    self->uses[slot] = (uint8_t)(words[WORD_TICK] % TICKS + USE_MAX + 1);
-    uint64_t passed = words[WORD_PASSED] + size;
-    store(words + WORD_TICK, (words[WORD_TICK] + passed / self->tick_bytes) % TICKS);
-    store(words + WORD_PASSED, passed % self->tick_bytes);
+    entries_unlink(self, slot, GHOST_AGE + 1);
 }
 
 static void
@@ -400,29 +449,16 @@ entries_remove_variants(entries *self, const uint8_t *key, size_t length, uint64
         return;
     size_t first = hashed % self->sets * WAYS;
     for (size_t slot = first; slot < first + WAYS; slot++) {
-        const uint8_t *at;
+        const uint8_t *at = NULL;
         if (self->prints[slot] == print_of(hashed) &&
-            entries_key_at(self, self->offsets[slot], &at) == length && at[0] == VARIANT &&
-            memcmp(at, key, variant) &&
+            entries_key_at(self, self->offsets[slot], &at) == length && at &&
+            at[0] == VARIANT && memcmp(at, key, variant) &&
             !memcmp(at + variant, key + variant, length - variant))
             entries_free(self, slot);
     }
 }
 
 /* --- the rings ------------------------------------------------------------------ */
-
-static inline uint64_t
-extent(uint64_t meta)
-{
-    return meta & PAD ? meta >> 32
-                      : ((meta >> 32) + (meta >> 16 & 0xFFFF) + FIXED + 7) & ~7ULL;
-}
-
-static inline uint64_t
-ring_first(const entries *self, int ring)
-{
-    return ring == SMALL ? 1 : 1 + self->small_bytes / UNIT;
-}
 
 static inline uint64_t
 ring_most(const entries *self, int ring)
@@ -464,9 +500,9 @@ entries_restart(entries *self)
 {
     uint64_t *words = self->words;
     entries_count(self, RESETS, 1);
-    memset(self->offsets, 0, (size_t)(self->uses + self->slots - (uint8_t *)self->offsets));
+    memset(self->offsets, 0, (size_t)(self->units + UNIT - (uint8_t *)self->offsets));
     words[COUNTERS + ENTRIES] = 0;
-    words[WORD_FULL] = words[WORD_TICK] = words[WORD_PASSED] = 0;
+    words[WORD_GARBAGE] = words[WORD_HIDDEN] = 0;
     for (int number = SMALL; number <= MAIN; number += MAIN - SMALL) {
         uint64_t room = ring_is_sane(self, number) ? words[number + ROOM] : 0;
         words[number + HEAD] = words[number + TAIL] = 0;
@@ -498,178 +534,6 @@ ring_close(entries *self, int number, uint64_t size, uint64_t head, const uint8_
     return (uint32_t)((size_t)(at - self->units) / UNIT);
 }
 
-/* Copy the entry at FROM, of SIZE bytes, to the head of main; return its offset. */
-static uint32_t
-entries_move(entries *self, const uint8_t *from, uint64_t size)
-{
-    uint64_t head;
-    uint8_t *to = ring_open(self, MAIN, size, &head);
-    memmove(to, from, size);
-    return ring_close(self, MAIN, size, head, to);
-}
-
-static int entries_make_room(entries *self, int ring, uint64_t size, double now);
-
-static int
-entries_leave_small(entries *self, size_t slot, uint64_t offset, uint64_t size, double now)
-{
-    uint64_t *words = self->words;
-    if (self->uses[slot] < PROMOTED_AT &&
-        (words[WORD_FULL] || ring_room(self, MAIN, size, 0) == FULL)) {
-        store(words + WORD_FULL, 1);
-        entries_bury(self, slot, size);
-        return 0;
-    }
-    int code = entries_make_room(self, MAIN, size, now);
-    if (code == TOO_LARGE) {
-        entries_free(self, slot);
-        return 0;
-    }
-    if (code || !self->offsets[slot])
-        return code;
-    uint32_t placed = entries_move(self, self->units + UNIT * offset, size);
-    self->uses[slot] = UNREAD;
-    __atomic_store_n(self->offsets + slot, placed, __ATOMIC_RELEASE);
-    entries_count(self, PROMOTED, 1);
-    return 0;
-}
-
-static void
-entries_leave_main(entries *self, size_t slot, uint64_t offset, uint64_t size)
-{
-    uint64_t *words = self->words;
-    uint8_t use = self->uses[slot] < USE_MAX ? self->uses[slot] : USE_MAX;
-    store(words + WORD_FULL, 1);
-    if (use <= UNREAD || !self->chances || ring_room(self, MAIN, size, 0 - size)) {
-        entries_count(self, UNEXPIRED, 1);
-        entries_free(self, slot);
-        return;
-    }
-    self->chances--;
-    if (ring_room(self, MAIN, size, 0)) {
-        /* Its own bytes will be written over, so nobody is to look there. */
-        __atomic_store_n(self->offsets + slot, 0, __ATOMIC_RELEASE);
-        store(words + MAIN + TAIL, words[MAIN + TAIL] + size);
-    }
-    uint32_t placed = entries_move(self, self->units + UNIT * offset, size);
-    __atomic_store_n(self->offsets + slot, placed, __ATOMIC_RELEASE);
-    self->uses[slot] = (uint8_t)(use - 1);
-    entries_count(self, REINSERTED, 1);
-}
-
-/* Let the ring's oldest go, or on to main's head. The tail moves when no slot points to it
- * any more. */
-static int
-entries_reclaim(entries *self, int number, double now)
-{
-    uint64_t *ring = self->words + number, at = ring[TAIL] % ring[SIZE];
-    uint64_t offset = ring_first(self, number) + at / UNIT;
-    uint64_t meta = meta_at(self, offset), size = extent(meta);
-    uint64_t most = ring[SIZE] - at;
-    if (most > ring[HEAD] - ring[TAIL])
-        most = ring[HEAD] - ring[TAIL];
-    if (size < UNIT || size > most || size % UNIT) {
-        entries_restart(self);
-        return 0;
-    }
-    const uint8_t *key = self->units + UNIT * offset + FIXED;
-    size_t length = meta & PAD || offset >= self->end ? 0 : (size_t)(meta >> 16 & 0xFFFF);
-    uint64_t hashed = length ? hash_of(key, length) : 0, version;
-    int64_t slot = length ? entries_pointing(self, hashed, offset) : -1;
-    if (slot < 0)
-        store(ring + TAIL, ring[TAIL] + size);
-    else if (!entries_lives(self, (uint32_t)offset, key, length, hashed, now, &version)) {
-        entries_count(self, DEAD, 1);
-        entries_free(self, (size_t)slot);
-    }
-    else if (number == SMALL)
-        return entries_leave_small(self, (size_t)slot, offset, size, now);
-    else
-        entries_leave_main(self, (size_t)slot, offset, size);
-    return 0;
-}
-
-static int
-entries_make_room(entries *self, int number, uint64_t size, double now)
-{
-    /* What leaves small may go on to main. */
-    if (!ring_is_sane(self, SMALL) || !ring_is_sane(self, MAIN))
-        entries_restart(self);
-    uint64_t *ring = self->words + number, whole = ring[SIZE];
-    uint64_t slack = whole / 64 < 4096 ? whole / 64 : 4096;
-    if (size + slack > whole)
-        return TOO_LARGE;
-    int code;
-    while ((code = ring_room(self, number, size, slack))) {
-        if (code != FULL)
-            return code;
-        if (ring[HEAD] == ring[TAIL]) {
-            /* Nothing is here, but the end is near: skip it. */
-            uint64_t at = ring[HEAD] % whole, rest = whole - at;
-            uint64_t meta = PAD | rest << 32;
-            if (at + UNIT > ring[ROOM])
-                return RESERVE + number;
-            memcpy(self->units + UNIT * ring_first(self, number) + at, &meta, 8);
-            store(ring + HEAD, ring[HEAD] + rest);
-        }
-        code = entries_reclaim(self, number, now);
-        if (code)
-            return code;
-    }
-    return 0;
-}
-
-/* Store an entry in the place of the key's old one. */
-static int
-entries_put(entries *self, const uint8_t *key, size_t length, uint64_t hashed,
-            const uint8_t *value, size_t valued, uint64_t version, double expires,
-            double now)
-{
-    uint64_t size = (FIXED + length + valued + UNIT - 1) & ~(uint64_t)(UNIT - 1), head;
-    uint32_t offset;
-    int64_t slot = entries_find(self, key, length, hashed, &offset);
-    int ring = SMALL;
-    uint8_t use = UNREAD;
-    if (offset) {
-        use = self->uses[slot] < USE_MAX ? self->uses[slot] : USE_MAX;
-        if (offset >= ring_first(self, MAIN) && use <= PROMOTED_AT)
-            use = PROMOTED_AT;
-    }
-    else if (slot >= 0) {
-        int age = entries_age(self, self->uses[slot]);
-        if (0 < age && age <= TICKS_FRESH) {
-            entries_count(self, GHOSTS, 1);
-            ring = MAIN;
-        }
-    }
-    if (size * LARGE > self->words[SMALL + SIZE])
-        ring = MAIN;
-    self->chances = CHANCES_MAX;
-    int code = entries_make_room(self, ring, size, now);
-    if (code)
-        return code;
-    /* The old one may have moved meanwhile, or gone: then its slot is still free. */
-    if (slot < 0)
-        slot = (int64_t)entries_seat(self, hashed);
-    if (!self->offsets[slot])
-        entries_count(self, ENTRIES, 1);
-    uint8_t *at = ring_open(self, ring, size, &head);
-    uint64_t meta = (uint64_t)length << 16 | (uint64_t)valued << 32;
-    memcpy(at, &meta, 8);
-    memcpy(at + STAMP_AT, &version, 8);
-    memcpy(at + STAMP_AT + 8, &expires, 8);
-    memcpy(at + FIXED, key, length);
-    memcpy(at + FIXED + length, value, valued);
-    uint32_t checksum = (uint32_t)(meta + xxh3(at + STAMP_AT, STAMP + length) +
-                                   xxh3(at + FIXED + length, valued));
-    memcpy(at + 8, &checksum, 4);
-    uint32_t placed = ring_close(self, ring, size, head, at);
-    __atomic_store_n(self->uses + slot, use, __ATOMIC_RELEASE);
-    __atomic_store_n(self->offsets + slot, placed, __ATOMIC_RELEASE);
-    __atomic_store_n(self->prints + slot, print_of(hashed), __ATOMIC_RELEASE);
-    return 0;
-}
-
 /* --- reading -------------------------------------------------------------------- */
 
 enum { KEY_STACK = 1024 };
@@ -695,7 +559,7 @@ entries_copy(const entries *self, uint64_t offset, const uint8_t *key, size_t le
     const uint8_t *at = self->units + UNIT * offset;
     uint64_t meta = meta_at(self, offset);
     size_t valued = (size_t)(meta >> 32), left = (size_t)(self->memory + self->total - at);
-    if (meta & 0xFFFF || FIXED + length + valued > left)
+    if (meta & PAD || FIXED + length + valued > left)
         return LOOK_TORN;
     uint8_t stack[STAMP + KEY_STACK], *head = stack;
     if (length > KEY_STACK && !(head = PyMem_RawMalloc(STAMP + length)))
@@ -712,14 +576,25 @@ entries_copy(const entries *self, uint64_t offset, const uint8_t *key, size_t le
         __atomic_thread_fence(__ATOMIC_ACQUIRE);
         memcpy(&to->version, head, 8);
         memcpy(&to->expires, head + 8, 8);
-        int whole = (uint32_t)(meta + xxh3(head, STAMP + length) +
+        int whole = (uint32_t)((meta & ~(uint64_t)FLAG_BITS) + xxh3(head, STAMP + length) +
                                xxh3(to->value, valued)) == checksum &&
                     !memcmp(head + STAMP, key, length);
+        if (meta & RETIRED)
+            to->expires = -INFINITY;
         look = whole ? LOOK_FOUND : LOOK_TORN;
     }
     if (head != stack)
         PyMem_RawFree(head);
     return look;
+}
+
+/* The use byte of a slot after a read; see store/policy.py. */
+static inline uint8_t
+use_after_read(uint8_t use)
+{
+    int rank = use >> RANK_SHIFT;
+    rank += rank < RANKS - 1 && (!rank || (use & AGE_MAX) > 1);
+    return (uint8_t)(rank << RANK_SHIFT | 1);
 }
 
 static enum look
@@ -728,6 +603,7 @@ entries_look(const entries *self, const uint8_t *key, size_t length, uint64_t ha
 {
     size_t first = hashed % self->sets * WAYS;
     uint16_t print = print_of(hashed);
+    uint64_t forgotten = load(self->shared + SHARED_FORGOTTEN);
     /* A hit needs these next, and so does the write that follows a miss. */
     __builtin_prefetch(self->offsets + first);
     __builtin_prefetch(self->uses + first);
@@ -737,8 +613,12 @@ entries_look(const entries *self, const uint8_t *key, size_t length, uint64_t ha
         uint32_t offset = __atomic_load_n(self->offsets + slot, __ATOMIC_ACQUIRE);
         for (uintptr_t line = 64; line <= 256; line += 64) /* A prefetch never faults. */
             __builtin_prefetch((void *)((uintptr_t)self->units + UNIT * (size_t)offset + line));
-        if (!entries_is_key(self, offset, key, length))
+        if (!entries_is_key(self, offset, key, length)) {
+            __atomic_thread_fence(__ATOMIC_ACQUIRE);
+            if (offset != __atomic_load_n(self->offsets + slot, __ATOMIC_ACQUIRE))
+                return LOOK_TORN; /* Relocated, and its old bytes are in use again. */
             continue;
+        }
         enum look look = entries_copy(self, offset, key, length, to);
         if (look != LOOK_FOUND)
             return look;
@@ -746,10 +626,12 @@ entries_look(const entries *self, const uint8_t *key, size_t length, uint64_t ha
             !entries_counts(self, to->version, key, length,
                             floor_of(self, hashed, leaving), to->value, to->size))
             return LOOK_NONE;
+        if (forgotten != load(self->shared + SHARED_FORGOTTEN))
+            return LOOK_TORN;
         /* Threads and processes may lose each other's counts; none matters. */
         uint8_t use = __atomic_load_n(self->uses + slot, __ATOMIC_RELAXED);
-        if (use < USE_MAX)
-            __atomic_store_n(self->uses + slot, use + 1, __ATOMIC_RELAXED);
+        if (use != use_after_read(use))
+            __atomic_store_n(self->uses + slot, use_after_read(use), __ATOMIC_RELAXED);
         return LOOK_FOUND;
     }
     return LOOK_NONE;

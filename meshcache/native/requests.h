@@ -201,8 +201,7 @@ reply_all(reply *to, const shelf *from, const char *start, double now, const bor
                       .length = length - before,
                       .now = now};
         of.hashed = key_hash(of.key, of.length);
-        segment *in =
-            (segment *)PyTuple_GET_ITEM(from->segments, of.hashed >> SEGMENT_SHIFT);
+        segment *in = segment_of(from->segments, of.hashed);
         Py_ssize_t size = reply_key(to, in, &of);
         if (size < 0)
             return 0;
@@ -257,7 +256,7 @@ static int
 reply_stored(reply *to, const shelf *from, const char *start, request *of, const lease *by)
 {
     of->hashed = key_hash(of->key, of->length);
-    segment *in = (segment *)PyTuple_GET_ITEM(from->segments, of->hashed >> SEGMENT_SHIFT);
+    segment *in = segment_of(from->segments, of->hashed);
     const uint64_t *generation = in->entries.generations + (of->hashed >> PARTITION_SHIFT);
     const uint64_t *shared = in->entries.shared;
     uint64_t before = load(generation);
@@ -335,9 +334,10 @@ reply_to(reply *to, const shelf *from, const char *start, size_t size, uint64_t 
 static int
 are_segments(const module_state *state, PyObject *given)
 {
-    if (!PyTuple_CheckExact(given) || PyTuple_GET_SIZE(given) != SEGMENTS)
+    if (!PyTuple_CheckExact(given) || !PyTuple_GET_SIZE(given) ||
+        PyTuple_GET_SIZE(given) > SEGMENTS_MAX)
         return 0;
-    for (int each = 0; each < SEGMENTS; each++)
+    for (int each = 0; each < PyTuple_GET_SIZE(given); each++)
         if ((PyObject *)Py_TYPE(PyTuple_GET_ITEM(given, each)) != state->segment)
             return 0;
     return 1;
@@ -403,7 +403,7 @@ find_one(PyObject *segments, PyObject *prefix, PyObject *key, double now, long l
                       .length = (size_t)(writer.at - writer.start),
                       .now = now};
         of.hashed = key_hash(of.key, of.length);
-        segment *in = (segment *)PyTuple_GET_ITEM(segments, of.hashed >> SEGMENT_SHIFT);
+        segment *in = segment_of(segments, of.hashed);
         unsigned long long hashed = of.hashed, partition = hashed >> PARTITION_SHIFT;
         unsigned long long generation = load(in->entries.generations + partition);
         unsigned long long moves = load(in->entries.shared + SHARED_TAG_MOVES);

@@ -7,11 +7,15 @@
 #include <stddef.h>
 #include <structmember.h>
 
+#include "eviction.h"
 #include "leases.h"
 
 enum { NOTHING = 0, BUSY = 1, AWAY = 2, CHANGED = 3, VERSION = 1 << 16 };
 #define ANY UINT64_MAX
 #define PARCEL_SECONDS 1.0
+#define TRANSIT_NS 3000000000ULL
+#define HISTORY_PENDING (1ULL << 63)
+#define HISTORY_STEP (1ULL << 40)
 
 typedef struct {
     PyObject_HEAD
@@ -24,6 +28,20 @@ typedef struct {
     int number;  /* Of the byte that is locked. */
     int busy;    /* Whether a thread of this process is in here. */
 } segment;
+
+static inline uint64_t
+segment_number(uint64_t hashed, uint64_t segments)
+{
+    return (hashed >> PARTITION_SHIFT) * segments / PARTITIONS;
+}
+
+/* The segment of a hash, from the tuple of all segments. */
+static inline segment *
+segment_of(PyObject *segments, uint64_t hashed)
+{
+    uint64_t count = (uint64_t)PyTuple_GET_SIZE(segments);
+    return (segment *)PyTuple_GET_ITEM(segments, segment_number(hashed, count));
+}
 
 /* --- the lock ------------------------------------------------------------------- */
 
@@ -56,6 +74,7 @@ segment_enter(segment *self)
         return 0;
     }
     store(self->entries.words + WORD_TURNS, self->entries.words[WORD_TURNS] + 1);
+    self->entries.worked = 0;
     return 1;
 }
 
@@ -117,14 +136,38 @@ segment_stamp(segment *self, uint64_t partition, uint64_t wall)
     return newest;
 }
 
-/* --- arguments ------------------------------------------------------------------ */
+/* Invalidate a key in the near caches; see store/history.py. */
+static void
+segment_publish(segment *self, uint64_t hashed, uint64_t generation)
+{
+    uint64_t partition = hashed >> PARTITION_SHIFT, *word = self->entries.histories + partition;
+    uint64_t count = (*word + HISTORY_STEP) & (HISTORY_PENDING - HISTORY_STEP);
+    uint64_t history = count | (*word << 8 & (HISTORY_STEP - 1)) | (hashed >> 24 & 0xFF);
+    store(word, history | HISTORY_PENDING);
+    store(self->entries.generations + partition, generation);
+    store(word, history);
+}
 
-typedef struct {
-    const uint8_t *key, *value;
-    size_t length, valued;
-    uint64_t hashed, wall;
-    double expires, now;
-} request;
+/* Whether nothing has invalidated a value whose load began at BORN. */
+static int
+segment_accepts(const segment *self, const request *of, uint64_t born, uint64_t floor)
+{
+    const entries *in = &self->entries;
+    return born >= floor && !covers_key(in, born, of->key, of->length) &&
+           !covers_tags(in, born, of->value, of->valued, SHARED_FORGOTTEN);
+}
+
+static request
+tombstone_of(const request *of)
+{
+    request made = *of;
+    made.value = (const uint8_t *)"";
+    made.valued = 0;
+    made.expires = 0.0;
+    return made;
+}
+
+/* --- arguments ------------------------------------------------------------------ */
 
 static int
 as_word(PyObject *from, uint64_t *to)
@@ -214,7 +257,7 @@ as_entry(const segment *self, const found *from, PyObject *value)
 static enum look
 segment_look(segment *self, const request *of, int leaving, found *to)
 {
-    for (int tries = 0; tries < 2; tries++) {
+    for (int tries = 0; tries < 4; tries++) {
         enum look look = entries_look(&self->entries, of->key, of->length, of->hashed,
                                       of->now, leaving, to);
         if (look != LOOK_TORN)
@@ -286,8 +329,8 @@ segment_remove(segment *self, const request *of, uint64_t version)
 {
     entries *in = &self->entries;
     if (load(in->shared + SHARED_COPIER)) {
-        int code = entries_put(in, of->key, of->length, of->hashed, (const uint8_t *)"", 0,
-                               version, 0.0, of->now);
+        request tombstone = tombstone_of(of);
+        int code = entries_put(in, &tombstone, version, 0);
         if (code != TOO_LARGE)
             return code;
     }
@@ -302,9 +345,9 @@ segment_change(segment *self, const request *of)
     uint64_t partition = of->hashed >> PARTITION_SHIFT;
     uint64_t version = segment_stamp(self, partition, of->wall);
     int kept = of->value && of->expires > of->now;
-    int code = kept ? entries_put(in, of->key, of->length, of->hashed, of->value, of->valued,
-                                  version, of->expires, of->now)
-                    : segment_remove(self, of, version);
+    in->written[partition] |= 1ULL << (of->hashed & 63) | 1ULL << (of->hashed >> 6 & 63) |
+                              1ULL << (of->hashed >> 12 & 63);
+    int code = kept ? entries_put(in, of, version, 0) : segment_remove(self, of, version);
     if (code)
         return (uint64_t)code;
     if (!kept)
@@ -317,7 +360,7 @@ segment_change(segment *self, const request *of)
         else
             store(row_at(&self->leases, row) + ROW_KEY, 0);
     }
-    store(in->generations + partition, version);
+    segment_publish(self, of->hashed, version);
     return version;
 }
 
@@ -342,6 +385,8 @@ segment_write(PyObject *object, PyObject *const *given, Py_ssize_t count)
         code = CHANGED;
     else
         code = segment_change(self, &of);
+    if (code >= VERSION && expected != ANY && of.value)
+        entries_protect(&self->entries, &of);
     return segment_left(self, code);
 }
 
@@ -403,11 +448,12 @@ segment_write_many(PyObject *object, PyObject *const *given, Py_ssize_t count)
             continue; /* Written alone, it gets its error. */
         }
         of.hashed = key_hash(of.key, of.length);
-        if (of.hashed >> SEGMENT_SHIFT != number)
+        if (segment_number(of.hashed, self->entries.shared[SHARED_SEGMENTS]) != number)
             continue;
         if (!done && !segment_enter(self))
             return PyLong_FromUnsignedLongLong(first);
-        if (done == LOCKED_WRITES || self->leases.ended == WOKEN_MAX)
+        if (done == LOCKED_WRITES || self->leases.ended == WOKEN_MAX ||
+            self->entries.worked > BUDGET_MIN)
             break;
         done++;
         of.expires = PyFloat_AS_DOUBLE(PyList_GET_ITEM(ends, at));
@@ -440,7 +486,7 @@ segment_stands(const segment *self, int64_t row, const request *of, uint64_t now
         if (words[ROW_TAGS] != sum_of(tags, tagged))
             return 0;
         for (Py_ssize_t each = 0; each < tagged; each++)
-            if (covers_tag(in, born, tags[each]))
+            if (covers_tag(in, born, tags[each], SHARED_FORGOTTEN))
                 return 0;
     }
     return leases_alive(&self->leases, words[ROW_HOLDER]);
@@ -535,19 +581,17 @@ segment_fill(segment *self, const request *of, uint64_t born)
     uint64_t partition = of->hashed >> PARTITION_SHIFT;
     if (in->floors[partition] >= LEAVING)
         return AWAY;
-    if (!entries_counts(in, born, of->key, of->length, load(in->floors + partition),
-                        of->value, of->valued))
+    if (!segment_accepts(self, of, born, load(in->floors + partition)))
         return NOTHING;
     uint64_t before = entries_present(in, of->key, of->length, of->hashed, of->now);
     int error = of->valued > 1 && of->value[0] == ENVELOPE && of->value[1] == ERROR;
     if (before > born || (before && error))
         return NOTHING;
-    int code = entries_put(in, of->key, of->length, of->hashed, of->value, of->valued,
-                           born, of->expires, of->now);
+    int code = entries_put(in, of, born, 0);
     if (code)
         return (uint64_t)code;
     if (before || load(in->shared + SHARED_ASKED) > (uint64_t)(of->now * 1e9))
-        store(in->generations + partition, segment_stamp(self, partition, of->wall));
+        segment_publish(self, of->hashed, segment_stamp(self, partition, of->wall));
     return born;
 }
 
@@ -564,13 +608,14 @@ segment_leave_parcel(segment *self, const request *of, uint64_t token,
                        (uint8_t)(partition >> 8),
                        (uint8_t)partition};
     uint64_t version = segment_stamp(self, partition, of->wall);
-    uint64_t hashed = hash_of(name, sizeof name);
-    double until = of->now + PARCEL_SECONDS;
-    int code = entries_put(&self->entries, name, sizeof name, hashed, parcel, size,
-                           version, until, of->now);
-    if (code == TOO_LARGE)
-        code = entries_put(&self->entries, name, sizeof name, hashed,
-                           (const uint8_t *)"?", 1, version, until, of->now);
+    request left = {name, parcel, sizeof name, size, hash_of(name, sizeof name),
+                    of->wall, of->now + PARCEL_SECONDS, of->now};
+    int code = entries_put(&self->entries, &left, version, 0);
+    if (code == TOO_LARGE) {
+        left.value = (const uint8_t *)"?";
+        left.valued = 1;
+        code = entries_put(&self->entries, &left, version, 0);
+    }
     return code;
 }
 
@@ -618,8 +663,7 @@ segment_finish(PyObject *object, PyObject *const *given, Py_ssize_t count)
     }
     if (words && (code >= VERSION || !overdue)) {
         if (code < VERSION && is_waited_for(words) && left.value &&
-            (!of.value || entries_counts(&self->entries, born, of.key, of.length, 0,
-                                         of.value, of.valued))) {
+            (!of.value || segment_accepts(self, &of, born, 0))) {
             int put = segment_leave_parcel(self, &of, token, left.value, left.valued);
             if (put >= RESERVE)
                 return segment_left(self, (uint64_t)put);
@@ -648,12 +692,16 @@ segment_merged(segment *self, const request *of, uint64_t version)
         there = load(in->removed + partition);
     if (version <= there || version >= version_at(of->wall) + MAX_AHEAD)
         return NOTHING;
-    if (!copied && (!(of->expires > of->now) ||
-                    !entries_counts(in, version, of->key, of->length, floor & ~FLAGS,
-                                    of->value, of->valued)))
+    uint64_t sent = of->wall > TRANSIT_NS ? version_at(of->wall - TRANSIT_NS) : 0;
+    int live = of->expires > of->now &&
+               entries_counts(in, version, of->key, of->length, floor & ~FLAGS, of->value,
+                              of->valued) &&
+               !covers_tags(in, version > sent ? version : sent, of->value, of->valued,
+                            SHARED_FORGOTTEN);
+    if (!live && !copied)
         return NOTHING;
-    int code = entries_put(in, of->key, of->length, of->hashed, of->value, of->valued,
-                           version, of->expires, of->now);
+    request tombstone = tombstone_of(of);
+    int code = entries_put(in, live ? of : &tombstone, version, 1);
     if (code)
         return (uint64_t)code;
     if (self->entries.words[WORD_STAMPED] < version)
@@ -661,7 +709,7 @@ segment_merged(segment *self, const request *of, uint64_t version)
     if (copied)
         entries_remove_variants(in, of->key, of->length, of->hashed);
     else if (offset)
-        store(in->generations + partition, segment_stamp(self, partition, of->wall));
+        segment_publish(self, of->hashed, segment_stamp(self, partition, of->wall));
     return version;
 }
 
@@ -695,16 +743,17 @@ segment_carry(segment *self, uint64_t offset, int log, const uint8_t *wanted, do
     const entries *in = &self->entries;
     const uint8_t *at;
     size_t length = entries_key_at(in, offset, &at);
-    if (!length || !at[0])
+    if (!length || !at[0] || (log && meta_at(in, offset) & (RELOCATED | PAD)))
         return 0;
     uint64_t hashed = hash_of(at, length), partition = hashed >> PARTITION_SHIFT;
     if (!(wanted[partition >> 3] >> (partition & 7) & 1))
         return 0;
     uint32_t there = 0;
-    int gone = log && entries_pointing(in, hashed, offset) < 0;
+    uint64_t forgotten = load(in->shared + SHARED_FORGOTTEN);
+    int gone = entries_pointing(in, hashed, offset) < 0;
     if (gone)
         entries_find(in, at, length, hashed, &there);
-    if (there)
+    if (there && memcmp(at - FIXED + STAMP_AT, in->units + UNIT * (size_t)there + STAMP_AT, 8))
         return 0;
     PyObject *key = PyBytes_FromStringAndSize((const char *)at, (Py_ssize_t)length);
     if (!key)
@@ -714,15 +763,18 @@ segment_carry(segment *self, uint64_t offset, int log, const uint8_t *wanted, do
     const uint8_t *named = (const uint8_t *)PyBytes_AS_STRING(key);
     enum look look = entries_copy(in, offset, named, length, &to);
     uint64_t floor = floor_of(in, hashed, 1);
-    if (look != LOOK_FOUND ||
-        (log ? to.version < floor
-             : !(to.expires > now) || !entries_counts(in, to.version, named, length, floor,
-                                                      to.value, to.size))) {
+    int live = look == LOOK_FOUND && to.expires > now &&
+               entries_counts(in, to.version, named, length, floor, to.value, to.size) &&
+               !(gone && named[0] == VARIANT) &&
+               !(count_tags(to.value, to.size) &&
+                 (gone || forgotten != load(in->shared + SHARED_FORGOTTEN)));
+    if (look != LOOK_FOUND || (log ? to.version < floor : !live)) {
         Py_DECREF(key);
         Py_XDECREF(value);
         return look == LOOK_ERROR ? -1 : 0;
     }
-    if (gone && named[0] == VARIANT) {
+    if (!live) {
+        to.size = 0;
         Py_SETREF(value, PyBytes_FromStringAndSize("", 0));
         to.expires = 0.0;
     }
@@ -754,10 +806,13 @@ segment_walk(PyObject *object, PyObject *const *given, Py_ssize_t count)
         return NULL;
     uint64_t size = 0;
     for (; slot < in->slots && size < most; slot++) {
-        if (use && in->uses[slot] != use)
+        if (use && (in->uses[slot] >> RANK_SHIFT) + 1U != use)
             continue;
         uint32_t offset = __atomic_load_n(in->offsets + slot, __ATOMIC_ACQUIRE);
         Py_ssize_t one = segment_carry(self, offset, 0, wanted, now, all);
+        uint32_t moved = __atomic_load_n(in->offsets + slot, __ATOMIC_ACQUIRE);
+        if (!one && moved != offset)
+            one = segment_carry(self, moved, 0, wanted, now, all);
         if (one < 0) {
             Py_DECREF(all);
             return NULL;
@@ -811,25 +866,41 @@ segment_news(PyObject *object, PyObject *const *given, Py_ssize_t count)
     return Py_BuildValue("(KN)", (unsigned long long)at, all);
 }
 
-/* (slot, count) -> the slot up to which nothing is left that this host does not hold */
+/* (slot) -> the slot to continue at */
 static PyObject *
-segment_sweep(PyObject *object, PyObject *const *given, Py_ssize_t count)
+segment_sweep(PyObject *object, PyObject *given)
 {
     segment *self = (segment *)object;
-    entries *in = &self->entries;
-    uint64_t slot, many;
-    if (!has_count(count, 2, 2) || !as_word(given[0], &slot) || !as_word(given[1], &many))
+    uint64_t slot;
+    if (!as_word(given, &slot))
         return NULL;
     if (!segment_enter(self))
         return PyLong_FromUnsignedLongLong(slot);
-    uint64_t end = slot + many < in->slots ? slot + many : in->slots;
-    for (; slot < end; slot++) {
-        const uint8_t *key;
-        size_t length = entries_key_at(in, in->offsets[slot], &key);
-        if (length && in->floors[hash_of(key, length) >> PARTITION_SHIFT] == UINT64_MAX)
-            entries_free(in, slot);
-    }
-    return segment_left(self, slot);
+    return segment_left(self, scan_sweep(&self->entries, slot));
+}
+
+/* (now) -> the number of dead entries found */
+static PyObject *
+segment_survey(PyObject *object, PyObject *given)
+{
+    segment *self = (segment *)object;
+    double now;
+    if (!as_time(given, &now))
+        return NULL;
+    if (!segment_enter(self))
+        return PyLong_FromLong(0);
+    return segment_left(self, scan_survey(&self->entries, now));
+}
+
+/* () -> NOTHING or BUSY */
+static PyObject *
+segment_scrub(PyObject *object, PyObject *ignored)
+{
+    segment *self = (segment *)object;
+    if (!segment_enter(self))
+        return PyLong_FromLong(BUSY);
+    scan_scrub(&self->entries);
+    return segment_left(self, NOTHING);
 }
 
 static PyObject *
@@ -863,7 +934,7 @@ segment_lay_out(segment *self)
     entries *of = &self->entries;
     of->memory = self->memory.buf;
     of->total = (size_t)self->memory.len;
-    if (self->shared.len != SHARED_BYTES || of->total < OFFSETS_AT ||
+    if (self->shared.len < KNOWN_BYTES || self->shared.len % UNIT || of->total < OFFSETS_AT ||
         ((size_t)of->memory | (size_t)self->shared.buf) % UNIT)
         return 0;
     of->words = (uint64_t *)of->memory;
@@ -875,7 +946,10 @@ segment_lay_out(segment *self)
         of->main_bytes > of->total || !of->small_bytes || !of->main_bytes)
         return 0;
     of->slots = of->sets * WAYS;
-    size_t logs_at = (OFFSETS_AT + 7 * of->slots + UNIT - 1) & ~(size_t)(UNIT - 1);
+    of->account_rows = smaller(ACCOUNTS_MIN + of->sets / SETS_PER_ACCOUNT, ACCOUNTS_MAX);
+    size_t accounts_at =
+        (OFFSETS_AT + 7 * of->slots + of->slots / 8 + UNIT - 1) & ~(size_t)(UNIT - 1);
+    size_t logs_at = accounts_at + 8 * ACCOUNT_WORDS * of->account_rows;
     if (logs_at + of->small_bytes + of->main_bytes != of->total)
         return 0;
     of->offsets = (uint32_t *)(of->memory + OFFSETS_AT);
@@ -883,9 +957,8 @@ segment_lay_out(segment *self)
     of->uses = (uint8_t *)(of->prints + of->slots);
     of->units = of->memory + logs_at - UNIT;
     of->end = (of->total - logs_at + UNIT) / UNIT - FIXED / UNIT;
-    of->tick_bytes = of->main_bytes * 3 / 2 / TICKS_FRESH;
-    if (!of->tick_bytes)
-        of->tick_bytes = 1;
+    of->tagged = of->uses + of->slots;
+    of->accounts = (uint64_t *)(of->memory + accounts_at);
     uint8_t *shared = self->shared.buf;
     of->shared = (uint64_t *)shared;
     of->generations = (uint64_t *)(shared + GENERATIONS_AT);
@@ -893,6 +966,12 @@ segment_lay_out(segment *self)
     of->removed = (uint64_t *)(shared + REMOVED_AT);
     of->marks = (uint64_t *)(shared + MARKS_AT);
     of->tags = (uint64_t *)(shared + TAGS_AT);
+    of->histories = (uint64_t *)(shared + HISTORIES_AT);
+    of->written = (uint64_t *)(shared + WRITTEN_AT);
+    of->tag_rows = of->shared[SHARED_TAG_ROWS];
+    if (of->tag_rows > (size_t)(self->shared.len - KNOWN_BYTES) / 32)
+        return 0;
+    of->recent = (uint64_t *)(shared + self->shared.len) - 4 * of->tag_rows;
     self->leases.rows = (uint64_t *)(of->memory + ROWS_AT);
     self->leases.processes = (const uint64_t *)(shared + PROCESSES_AT);
     return 1;
@@ -967,7 +1046,9 @@ static PyMethodDef segment_methods[] = {
     {"merge", FAST(segment_merge), METH_FASTCALL, "Store what another host had."},
     {"walk", FAST(segment_walk), METH_FASTCALL, "Return entries of some partitions."},
     {"news", FAST(segment_news), METH_FASTCALL, "Return what was written lately."},
-    {"sweep", FAST(segment_sweep), METH_FASTCALL, "Free what is not held any more."},
+    {"sweep", segment_sweep, METH_O, "Remove some entries of closed partitions."},
+    {"survey", segment_survey, METH_O, "Sample the index for dead entries."},
+    {"scrub", segment_scrub, METH_NOARGS, "Apply tag invalidations to some entries."},
     {"write", FAST(segment_write), METH_FASTCALL, "Store or remove a key."},
     {"write_many", FAST(segment_write_many), METH_FASTCALL, "Store or remove keys."},
     {"take", FAST(segment_take), METH_FASTCALL, "Return an entry, or a lease."},

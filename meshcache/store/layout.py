@@ -1,22 +1,23 @@
-"""Where everything lies in the memory that the processes of one host share.
+"""The memory layout of a host's store.
 
-A store is one *shared* part and a few *segments*. Each segment has the entries of its
-share of the partitions, and a lock; the shared part has what is small and asked often.
+A store is one *shared* part and several *segments*. Each segment has a lock and holds
+the entries of its share of the partitions.
 
-    shared       header     who made it, how large it is, what was cleared last
-                 processes  who lives here: id, node id, size asked for
-                 hosts      which other hosts share the partitions with this one
-                 watchers   ports of nodes that want to hear of writes
-                 generations, floors, removed    three words for each partition
-                 marks, tags            what was cleared and invalidated
-    segment      header     ring positions and counters
-                 leases     loads under way
-                 index      sets of 16 slots, as three arrays: offsets, prints, uses
+    shared       header     identity, size, the newest invalidations
+                 processes  the processes that use the store
+                 hosts      the other hosts that share the partitions
+                 watchers   ports of the nodes to notify of writes
+                 tables with a word for each partition; see shared.py
+                 sketches of cleared caches and invalidated tags
+                 the exact table of recent tag invalidations
+    segment      header     ring positions, counters, state of the eviction policy
+                 leases     loads in progress
+                 index      sets of 16 slots: offsets, fingerprints, uses, tagged bits
+                 accounts   usage by cache
                  logs       two rings of entries, small and main
 
-All numbers are in the machine's byte order, as the memory never leaves the host.
-Offsets count units of 8 bytes; unit 1 is the first of the logs, so that offset 0 says
-"no entry".
+Numbers are in the machine's byte order, as the memory never leaves the host. Offsets
+count units of 8 bytes. The logs start at unit 1, so offset 0 means "no entry".
 """
 
 from __future__ import annotations
@@ -27,12 +28,15 @@ from meshcache.errors import ConfigError
 from meshcache.hashing import PARTITIONS
 
 __all__ = [
+    "ACCOUNT_WORDS",
     "ARRIVING_BIT",
     "BACKUP_BIT",
     "CLOSED",
     "COPY",
     "FLOORS_AT",
     "GENERATIONS_AT",
+    "HEARD_AT",
+    "HISTORIES_AT",
     "HOSTS",
     "HOSTS_AT",
     "INCOMPLETE",
@@ -48,116 +52,129 @@ __all__ = [
     "PORTS",
     "PROCESSES",
     "PROCESSES_AT",
+    "RECENT_TAGS_AT",
     "REMOVED_AT",
+    "RESETS_AT",
     "ROWS",
     "ROWS_AT",
     "ROW_WORDS",
     "SEGMENTS",
+    "SEGMENTS_MAX",
     "SEGMENT_SHIFT",
-    "SHARED_BYTES",
     "SLOT_BYTES",
     "SMALL",
+    "SUBSCRIPTIONS_AT",
     "TAGS_AT",
     "TAG_SLOTS",
     "UNIT",
     "WATCHERS",
     "WATCHERS_AT",
     "WAYS",
+    "WRITTEN_AT",
     "Layout",
     "Ring",
     "Row",
     "Shared",
     "Words",
+    "shared_bytes",
 ]
 
-LAYOUT: Final = 7
-"""The number of this layout. Processes whose releases differ in it share nothing."""
+LAYOUT: Final = 8
+"""The number of this layout. Processes with different layouts share no store."""
 
 SEGMENTS: Final = 4
-"""Parts with a lock each. An eighth of the store, the largest value there may be, has
-to fit into one of them."""
+SEGMENTS_MAX: Final = 32
+"""The least and the greatest number of segments."""
 
 SEGMENT_SHIFT: Final = 64 - (SEGMENTS - 1).bit_length()
 """A segment's number is the highest bits of a hash, so it has whole partitions."""
 
 UNIT: Final = 8
-"""What entries are aligned to, in bytes."""
+"""The alignment of entries, in bytes."""
 
 WAYS: Final = 16
-"""Slots of a set of the index: all the places where a key's entry can be noted."""
+"""Slots in one set of the index. A key can use any slot of its set."""
 
 SLOT_BYTES: Final = 64
-"""Bytes of log for each slot of the index (docs/decisions/0007-the-arena.md)."""
+"""Bytes of log for each slot of the index."""
 
 ROWS: Final = 1024
-"""Loads under way in one segment. A load that finds no row is not shared."""
+"""Loads in progress in one segment. A load that finds no row is not shared."""
 
 LEASE_WAYS: Final = 8
-"""Rows in which a key's lease can lie."""
+"""Rows that can hold the lease of a given key."""
 
 ROW_WORDS: Final = 12
 PORTS: Final = 3
 """Words for the ports of event loops that wait for a lease, four ports in each."""
 
+ACCOUNT_WORDS: Final = 20
+"""Words in a row of the accounts table."""
+
 MARKS: Final = 8192
-"""Slots for the marks of caches that were cleared."""
+"""Slots in the sketch of cleared caches."""
 
 TAG_SLOTS: Final = 16_384
-"""Slots for the marks of invalidated tags."""
+"""Slots in the sketch of invalidated tags."""
 
 PROCESSES: Final = 512
-"""Processes that can share one store. One beyond that has a store of its own."""
+"""Processes that can share one store. Any further process gets a private store."""
 
 HOSTS: Final = 512
-"""Other hosts that a store can take into account."""
+"""Other hosts that a store can track."""
 
 WATCHERS: Final = 64
-"""Nodes of a host that can tell readers on other hosts of writes."""
+"""Nodes of a host that can send invalidations to readers on other hosts."""
 
 CLOSED: Final = 2**64 - 1
-"""The floor of a partition of which this host has nothing: no version is above it."""
+"""The floor of a partition that this host does not store: no version is above it."""
 
 LEAVING_BIT: Final = 1 << 63
 BACKUP_BIT: Final = 1 << 62
 ARRIVING_BIT: Final = 1
-"""Bits of a floor that tell the state of its partition: see partitions.py. From
-`LEAVING_BIT` on a floor is that of a partition for which another host answers."""
+"""Bits of a floor that hold the partition's state; see partitions.py. A floor of
+`LEAVING_BIT` or more belongs to a partition that another host serves."""
 
 COPY: Final = LEAVING_BIT | BACKUP_BIT
-"""From here on a floor is that of a copy of another host's partition, or `CLOSED`."""
+"""A floor of this or more belongs to a replica, or is `CLOSED`."""
 
 INCOMPLETE: Final = LEAVING_BIT | ARRIVING_BIT
-"""Where one of these is set, a value that is not stored here may still exist."""
+"""If one of these bits is set, a value that is missing here may exist elsewhere."""
 
-MAGIC: Final = int.from_bytes(b"mcstore\5", "little")
+MAGIC: Final = int.from_bytes(b"mcstore\x08", "little")
 PAGE: Final = 4096
 _SMALL_SHARE: Final = 0.10
-"""How much of the logs is the small ring's (Yang et al., SOSP'23, section 4.1)."""
+"""The small ring's share of the logs."""
 _LOGS_MAX: Final = 8 << 32
 _LOGS_MIN: Final = 4096
+_SHARED_CHARGE_MIN: Final = 600_000
 
 
 class Shared:
-    """The numbers of the shared header's words of 8 bytes."""
+    """Word numbers in the shared header. Other packages use words 32 to 111."""
 
     MAGIC: Final = 0
-    ID: Final = 1  # What names this host among others.
-    BOOT: Final = 2  # The boot and clock that expiries are of.
+    ID: Final = 1  # Identifies this host in the cluster.
+    BOOT: Final = 2  # The boot whose monotonic clock the expiry times use.
     BYTES: Final = 3  # The size that the segments are laid out for.
-    OPENED: Final = 4  # Whether it is settled which partitions are this host's.
-    VOID: Final = 5  # The newest of all marks, of caches and of tags.
-    CLEARED: Final = 6  # Two words, see tags.py.
+    OPENED: Final = 4  # Whether this host knows which partitions it owns.
+    VOID: Final = 5  # The newest mark of any cache or tag.
+    CLEARED: Final = 6  # Two words; see `tags.Sketch`.
     TAGGED: Final = 9  # Two words as well.
-    LIVED: Final = 11  # Wall time in seconds when a process was last here.
-    LINGER: Final = 12  # For how many seconds after that it is kept.
-    WATCHED: Final = 13  # Whether some node wants to hear of the next write.
-    HOSTS: Final = 14  # How many rows of the table of hosts are in use.
-    MOVER: Final = 15  # The node that has partitions come here; see engine/handover.
-    COPIER: Final = 16  # The one that keeps copies elsewhere; see engine/backups.
-    COPIED: Final = 17  # How many partitions have a whole copy elsewhere.
-    COPIED_OF: Final = 18  # What was copied; 0 while some of it is not.
-    COPIED_TO: Final = 19  # How far, in each ring of each segment: eight words.
-    ASKED: Final = 27  # Until when others may copy from here; monotonic nanoseconds.
+    LIVED: Final = 11  # Wall time in seconds when a process last used the store.
+    LINGER: Final = 12  # Seconds for which the store is kept after that.
+    WATCHED: Final = 13  # Whether a node wants to be notified of the next write.
+    HOSTS: Final = 14  # Rows in use in the table of hosts.
+    MOVER: Final = 15  # The node that fetches partitions; see engine/handover.
+    COPIER: Final = 16  # The node that sends backups; see engine/backups.
+    COPIED: Final = 17  # Partitions with a complete backup.
+    COPIED_OF: Final = 18  # A digest of the backed-up state; 0 while incomplete.
+    ASKED: Final = 27  # Until when other hosts may copy from here; monotonic ns.
+    SEGMENTS: Final = 112
+    TAG_ROWS: Final = 113  # Rows in each half of the table of recent tags.
+    SURVEYED: Final = 114  # The monotonic second of the last background survey.
+    TAG_STATE: Final = 120  # Eight words; see `tags.State`.
+    COPIED_TO: Final = 128  # The backed-up position of each ring: two words a segment.
 
 
 PROCESSES_AT: Final = PAGE
@@ -168,67 +185,85 @@ FLOORS_AT: Final = GENERATIONS_AT + 8 * PARTITIONS
 REMOVED_AT: Final = FLOORS_AT + 8 * PARTITIONS
 MARKS_AT: Final = REMOVED_AT + 8 * PARTITIONS
 TAGS_AT: Final = MARKS_AT + 8 * MARKS
-SHARED_BYTES: Final = TAGS_AT + 8 * TAG_SLOTS
-"""Where the tables of the shared part lie, and its size."""
+HISTORIES_AT: Final = TAGS_AT + 8 * TAG_SLOTS
+WRITTEN_AT: Final = HISTORIES_AT + 8 * PARTITIONS
+RESETS_AT: Final = WRITTEN_AT + 8 * PARTITIONS
+HEARD_AT: Final = RESETS_AT + 4 * PARTITIONS
+SUBSCRIPTIONS_AT: Final = HEARD_AT + 8 * PARTITIONS
+RECENT_TAGS_AT: Final = SUBSCRIPTIONS_AT + 32 * HOSTS
+"""Positions of the shared tables. The last extends to the end of the shared part."""
+
+
+def shared_bytes(max_bytes: int) -> int:
+    """Return the size of the shared part of a store created with *max_bytes*."""
+    rows = 1 << (max_bytes // 8192).bit_length()
+    return RECENT_TAGS_AT + 32 * min(max(rows, 1024), 1 << 18)
 
 
 class Words:
-    """The numbers of a segment header's words of 8 bytes."""
+    """Word numbers in a segment's header."""
 
     MAGIC: Final = 0
     SETS: Final = 1
     SMALL_BYTES: Final = 2
     MAIN_BYTES: Final = 3
-    TURNS: Final = 4  # Moves whenever the lock is taken.
-    STAMPED: Final = 5  # The greatest version that was given or stored here.
+    TURNS: Final = 4  # Incremented whenever the lock is acquired.
+    STAMPED: Final = 5  # The greatest version assigned or stored here.
     TOKENS: Final = 6  # The last lease's token.
-    MAIN_FULL: Final = 7  # Whether main has ever been full.
-    TICK: Final = 8  # The clock of ghosts, and bytes evicted since it moved.
-    PASSED: Final = 9
-    # Of each ring four words: head, tail, size, and how much of it is reserved.
-    SMALL: Final = 10
+    SMALL: Final = 10  # Four words for each ring; see `Ring`.
     MAIN: Final = 14
-    LOCK: Final = 18  # The byte that is locked for this segment.
-    MOVED: Final = 19  # Another file has taken its place: nobody writes here any more.
-    # Counters, in the order of `counters.SegmentCounters`.
-    COUNTERS: Final = 20
+    LOCK: Final = 18  # The byte of the lock file that guards this segment.
+    MOVED: Final = 19  # Set when another file has replaced this segment.
+    COUNTERS: Final = 20  # In the order of `counters.SegmentCounters`.
+    GARBAGE: Final = 32  # Bytes of the main ring that are known to be dead.
+    HIDDEN: Final = 33  # An estimate of its dead bytes that are not known yet.
+    THRESHOLD: Final = 34  # The score from which a live entry may be evicted.
+    SURVEY_SET: Final = 35  # The set that was sampled last.
+    SURVEY_CREDIT: Final = 36  # Bytes written since then.
+    AGING_SLOT: Final = 37  # Slots aged so far, over all passes.
+    AGING_BYTES: Final = 38  # Ageing that is due and not done yet.
+    SCRUB_EPOCH: Final = 39  # The tag epoch of the current scrub, and its position.
+    SCRUB_SLOT: Final = 40
+    BONUS: Final = 44  # Three arrays with a word for each rank; see policy.py.
+    EVICTED: Final = 48
+    RETURNED: Final = 52
 
 
 class Ring:
-    """The numbers of the words of a ring, of which segments have two."""
+    """Word numbers of a ring, relative to its first."""
 
-    HEAD: Final = 0  # Positions count bytes from when the ring began, and only grow;
-    TAIL: Final = 1  # a place in memory is a position modulo the size.
+    HEAD: Final = 0  # Positions count bytes since the ring was created and only grow.
+    TAIL: Final = 1  # The place in memory is the position modulo the size.
     SIZE: Final = 2
-    ROOM: Final = 3  # How much of it is reserved.
+    ROOM: Final = 3  # Bytes that are reserved.
 
 
 class Row:
-    """The numbers of the words of a lease."""
+    """Word numbers of a lease."""
 
-    TOKEN: Final = 0  # 0 = free. Threads that wait sleep on this word.
+    TOKEN: Final = 0  # 0 = free. Waiting threads sleep on this word.
     KEY: Final = 1  # The key's hash; 0 = written or deleted since the load began.
-    HOLDER: Final = 2  # The process that loads.
+    HOLDER: Final = 2  # The loading process.
     UNTIL: Final = 3  # Monotonic nanoseconds.
     BORN: Final = 4  # The version that the value will have.
-    TAGS: Final = 5  # The sum of the hashes of the tags that it will bear.
-    CALLER: Final = 6  # The member of another host that it is lent to, and by which
-    REQUEST: Final = 7  # request: see lending.py. 0 = this host's own.
+    TAGS: Final = 5  # The sum of the hashes of the value's tags.
+    CALLER: Final = 6  # The remote member that has the lease, and its request; see
+    REQUEST: Final = 7  # lending.py. 0 = a local caller.
     WAITED: Final = 8  # Whether threads wait.
-    PORTS: Final = 9  # Event loops that wait.
+    PORTS: Final = 9  # Waiting event loops.
 
 
 SMALL: Final = Words.SMALL
 MAIN: Final = Words.MAIN
-"""The rings, by the number of their first word."""
+"""The rings, identified by the number of their first word."""
 
 ROWS_AT: Final = PAGE
 OFFSETS_AT: Final = ROWS_AT + 8 * ROWS * ROW_WORDS
-_SET_BYTES: Final = WAYS * (4 + 2 + 1)
+_SET_BYTES: Final = WAYS * (4 + 2 + 1) + WAYS // 8
 
 
 class Layout(NamedTuple):
-    """The sizes of the parts of a segment that differ; all positions follow from them.
+    """The variable sizes of a segment, from which all positions follow.
 
     Attributes:
         sets: of the index.
@@ -241,34 +276,38 @@ class Layout(NamedTuple):
 
     @classmethod
     def of(cls, header: memoryview[int]) -> Layout:
-        """Return how a segment with that header is laid out."""
+        """Return the layout that a segment's header describes."""
         return cls(
             header[Words.SETS], header[Words.SMALL_BYTES], header[Words.MAIN_BYTES]
         )
 
     @classmethod
-    def for_bytes(cls, max_bytes: int) -> Layout:
-        """Return the largest segments that lie in *max_bytes*, all tables included.
+    def for_bytes(cls, max_bytes: int, segments: int = SEGMENTS) -> Layout:
+        """Return the largest layout with which a store fits in *max_bytes*.
+
+        A store below 4.5 MB exceeds that by up to 0.5 MB, since the fixed tables would
+        leave it little memory for entries.
 
         Raises:
-            ConfigError: too little for anything, or more than offsets can address.
+            ConfigError: too small for any entry, or too large for 32-bit offsets.
         """
-        room = (max_bytes - SHARED_BYTES) // SEGMENTS // PAGE * PAGE - OFFSETS_AT
-        sets = room // (_SET_BYTES + WAYS * SLOT_BYTES)
-        # Odd: a set is the hash modulo their number, a fingerprint its lowest bits,
-        # and the two shall have nothing in common.
+        shared = min(shared_bytes(max_bytes), max(_SHARED_CHARGE_MIN, max_bytes // 4))
+        total = (max_bytes - shared) // segments // PAGE * PAGE
+        sets = (total - OFFSETS_AT) // (_SET_BYTES + WAYS * SLOT_BYTES)
+        # An odd number keeps the set (the hash modulo that number) independent of the
+        # fingerprint (the hash's lowest bits).
         sets -= not sets & 1
-        logs = (room - max(sets, 0) * _SET_BYTES) // UNIT * UNIT
+        logs = total - cls(sets, 0, 0).logs_at
         if sets < 1 or logs < _LOGS_MIN:
-            tables = SHARED_BYTES + SEGMENTS * OFFSETS_AT
             raise ConfigError(
-                f"max_bytes is {max_bytes}; the store's own tables take {tables}, so "
-                "nothing would fit: give it 2 MB or more"
+                f"max_bytes is {max_bytes}; the store's own tables take "
+                f"{shared + segments * OFFSETS_AT}, so nothing would fit: give it "
+                f"{segments // 2} MB or more"
             )
         if logs >= _LOGS_MAX:
             raise ConfigError(
                 f"max_bytes is {max_bytes}; a host's store holds "
-                f"{SEGMENTS * _LOGS_MAX} at most: use more hosts, each with less"
+                f"{segments * _LOGS_MAX} at most: use more hosts, each with less"
             )
         small = int(logs * _SMALL_SHARE) // UNIT * UNIT
         return cls(sets, small, logs - small)
@@ -279,26 +318,41 @@ class Layout(NamedTuple):
         return self.sets * WAYS
 
     @property
+    def account_rows(self) -> int:
+        """The number of rows in the accounts table."""
+        return min(16 + self.sets // 16, 256)
+
+    @property
     def prints_at(self) -> int:
-        """The fingerprints, 2 bytes for each slot."""
+        """The position of the fingerprints, 2 bytes for each slot."""
         return OFFSETS_AT + 4 * self.slots
 
     @property
     def uses_at(self) -> int:
-        """A byte for each slot."""
+        """The position of the use bytes, one for each slot."""
         return self.prints_at + 2 * self.slots
 
     @property
+    def tagged_at(self) -> int:
+        """The position of the bits that mark slots whose entry may have tags."""
+        return self.uses_at + self.slots
+
+    @property
+    def accounts_at(self) -> int:
+        """The position of the accounts table."""
+        return -(-(self.tagged_at + self.slots // 8) // UNIT) * UNIT
+
+    @property
     def logs_at(self) -> int:
-        """Both rings, small first."""
-        return -(-(self.uses_at + self.slots) // UNIT) * UNIT
+        """The position of the rings, small first."""
+        return self.accounts_at + 8 * ACCOUNT_WORDS * self.account_rows
 
     @property
     def units_at(self) -> int:
-        """Where unit 0 would lie: `units_at + UNIT * offset` is an entry's place."""
+        """The position of unit 0: an entry starts at `units_at + UNIT * offset`."""
         return self.logs_at - UNIT
 
     @property
     def total(self) -> int:
-        """The size of it all."""
+        """The size of the segment."""
         return self.logs_at + self.small_bytes + self.main_bytes

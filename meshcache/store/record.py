@@ -1,14 +1,14 @@
-"""An entry as its bytes: what is kept of it in memory, and how it proves itself.
+"""The bytes of an entry in a ring.
 
-    meta      8 bytes: flags (16 bits), length of key (16) and value (32)
+    meta      8 bytes: flags (8 bits), account (8), lengths of key (16), value (32)
     checksum  4 bytes
     version   8 bytes
     expires   8 bytes, monotonic seconds, inf = never
-    key, value, and zeros up to a multiple of 8
+    key, value, and padding to a multiple of 8
 
-The checksum is of all that follows it, plus meta: a reader who copied an entry while it
-was being overwritten has another sum, whichever part he has of either. The value has a
-sum of its own in it, so that a large one can be copied to where it stays.
+The checksum covers the lengths and everything after it, so a reader detects a copy that
+was overwritten halfway. Flags and account change in place and are not covered. The
+value is hashed separately, so that it can be copied straight to its destination.
 """
 
 from __future__ import annotations
@@ -21,14 +21,18 @@ from xxhash import xxh3_64_intdigest
 from meshcache.hashing import PARTITION_SHIFT, PARTITIONS, key_hash
 
 __all__ = [
+    "ACCOUNT_SHIFT",
     "FIXED",
     "FIXED_BYTES",
     "MAX_KEY_BYTES",
     "PAD",
+    "RELOCATED",
+    "RETIRED",
     "STAMP",
     "STAMP_AT",
     "Carried",
     "Entry",
+    "account_of",
     "checksum",
     "encode",
     "extent",
@@ -41,7 +45,7 @@ FIXED: Final = Struct("=QIQd")
 """Meta, checksum, version and expiry."""
 
 FIXED_BYTES: Final = FIXED.size
-"""What an entry takes beside its key and value, before alignment."""
+"""The size of an entry without its key and value, before alignment."""
 
 MAX_KEY_BYTES: Final = 0xFFFF
 
@@ -49,10 +53,15 @@ STAMP: Final = Struct("=Qd")
 """Version and expiry."""
 
 STAMP_AT: Final = 12
-"""Where they begin, and with them what the checksum is of."""
+"""Their position, where the checksummed bytes start."""
 
 PAD: Final = 1
-"""The flag of what only fills a ring up to its end; its length stands as a value's."""
+"""Flags padding up to a ring's end. Its size is in the place of the value's length."""
+RETIRED: Final = 2
+"""Flags an entry that a scan found dead."""
+RELOCATED: Final = 4
+"""Flags a copy that eviction made. Backups have seen the original."""
+ACCOUNT_SHIFT: Final = 8
 
 _HEAD: Final = Struct("=QI")
 """Meta and checksum."""
@@ -74,7 +83,7 @@ Carried: TypeAlias = tuple[bytes, bytes, int, float]
 
 
 def parcel_key(token: int, hashed: int) -> bytes:
-    """Return the key of what a load has left for those who waited for it.
+    """Return the key of a parcel: the result that a load leaves for its waiters.
 
     No cache has an empty name, so no other key begins so.
     """
@@ -96,13 +105,20 @@ def hash_of(key: bytes) -> int:
 
 def checksum(meta: int, head: bytes, value: bytes) -> int:
     """Return the checksum of an entry; *head* is its stamp and its key."""
-    return meta + xxh3_64_intdigest(head) + xxh3_64_intdigest(value) & 0xFFFF_FFFF
+    summed = xxh3_64_intdigest(head) + xxh3_64_intdigest(value)
+    return (meta & 0xFFFF_0000) + summed & 0xFFFF_FFFF
 
 
-def encode(key: bytes, value: bytes, version: int, expires: float) -> bytes:
-    """Return the bytes of an entry: as long as `extent` says but for the padding."""
+def account_of(meta: int) -> int:
+    """Return an entry's row in the accounts table."""
+    return meta >> ACCOUNT_SHIFT & 0xFF
+
+
+def encode(key: bytes, entry: Entry, account: int) -> bytes:
+    """Return the bytes of an entry, without padding."""
+    value, version, expires = entry
     head = STAMP.pack(version, expires) + key
-    meta = len(key) << 16 | len(value) << 32
+    meta = account << ACCOUNT_SHIFT | len(key) << 16 | len(value) << 32
     return _HEAD.pack(meta, checksum(meta, head, value)) + head + value
 
 

@@ -1,11 +1,10 @@
 """One segment of a host's store: read by every process, written under a lock.
 
-This is its behaviour in Python. `native/segment.h` does the same, byte for byte, each
-write in one call that nothing can interrupt; tests/native holds the two against each
-other.
+This is the reference implementation. `native/segment.h` produces the same bytes, with
+one call for each write; tests/native compares the two.
 
 Every write gets a version above all that the segment has seen and above all marks, and
-that becomes the partition's generation, by which near entries end. A caller that misses
+that becomes the partition's generation, which near entries compare. A caller missing
 a key takes its lease under the same lock, or waits for the process that has it.
 """
 
@@ -14,37 +13,41 @@ from __future__ import annotations
 from _thread import allocate_lock
 from collections.abc import Callable, Sequence
 from mmap import mmap
-from typing import Any, Final, Protocol, TypeAlias, TypeVar, cast, final
+from typing import Any, Final, TypeVar, cast, final
 
 from meshcache.clock import version_at
-from meshcache.codec.envelope import MARK, is_error
+from meshcache.codec.envelope import MARK, is_error, tags_of
 from meshcache.codec.messages import Lease
 from meshcache.hashing import PARTITION_SHIFT, key_hash
-from meshcache.store.entries import (
-    RESERVE,
-    TOO_LARGE,
-    Entries,
+from meshcache.store.entries import Entries
+from meshcache.store.eviction import BUDGET_MIN, Allocator
+from meshcache.store.history import digest_of, written_bits
+from meshcache.store.interface import (
+    ANY,
+    DONE,
+    LEFT,
+    REMOVED,
+    UNSHARED,
+    Code,
+    Lock,
+    Taken,
+    format_segment,
 )
 from meshcache.store.layout import (
     ARRIVING_BIT,
     CLOSED,
     COPY,
     LEAVING_BIT,
-    MAGIC,
-    MAIN,
-    PAGE,
-    SEGMENT_SHIFT,
-    SMALL,
-    Layout,
-    Ring,
     Words,
 )
 from meshcache.store.layout import Shared as Part
 from meshcache.store.leases import Leases, Wake
 from meshcache.store.partitions import State, floor_of, state_of
 from meshcache.store.record import Carried, Entry, hash_of, parcel_key
+from meshcache.store.rings import RESERVE, TOO_LARGE
+from meshcache.store.scans import scrub, survey, sweep
 from meshcache.store.shared import MAX_AHEAD, Shared
-from meshcache.store.walks import news, sweep, walk
+from meshcache.store.walks import news, walk
 
 __all__ = [
     "ANY",
@@ -61,81 +64,19 @@ __all__ = [
 
 Change = TypeVar("Change", bound=Callable[..., Any])
 
-ANY: Final = 2**64 - 1
-"""Write whatever is there."""
-
-UNSHARED: Final = b"?"
-"""The parcel that says: load for yourself, there is no room for this value."""
-
 _PARCEL_SECONDS: Final = 1.0
+_TRANSIT_NS: Final = 3_000_000_000
+"""The sender of an entry may not know of the tag invalidations of this last period."""
 _U64: Final = 2**64 - 1
 
 
-class Code:
-    """What a write comes to if it is not a version, which is always greater."""
-
-    NOTHING: Final = 0  # A load was over, or its value void, before it could be stored.
-    BUSY: Final = 1  # Somebody else has the lock: try again.
-    AWAY: Final = 2  # This host does not hold the partition.
-    CHANGED: Final = 3  # Not the version that was expected is there.
-    TOO_LARGE: Final = TOO_LARGE
-    RESERVE: Final = RESERVE  # More of a ring must be reserved first: its number added.
-    VERSION: Final = 1 << 16  # What is below is a code.
-
-
-Taken: TypeAlias = Entry | Lease | int
-"""What `Segment.take` returns: what is stored, a lease, or a `Code`."""
-
-LEFT: Final = 0
-DONE: Final = 1
-REMOVED: Final = 2
-"""What came of one of many writes: nothing, it was done, or it removed a value."""
-
 LOCKED_WRITES: Final = 256
 WOKEN_MAX: Final = 4
-"""Writes, and loads that they end, under one lock: a host's other writers wait."""
-
-
-class Lock(Protocol):
-    """A lock that the processes of a host share.
-
-    Attributes:
-        holder: the thread of this process that has it; 0 if none has.
-    """
-
-    holder: int
-
-    def take(self) -> bool:
-        """Take it, if nobody has it."""
-
-    def free(self) -> None:
-        """Let go of it. Does no harm if it is not held."""
-
-    def is_slow(self) -> bool:
-        """Whether who has it will go on, late as it may be: it was not stopped."""
-
-
-def format_segment(
-    memory: mmap, layout: Layout, *, reserved: bool, lock: int = 0
-) -> None:
-    """Make zeroed *memory* an empty segment.
-
-    *reserved* says whether there is room behind every byte of the rings; else it is
-    reserved step by step. *lock* is the byte that is locked for it.
-    """
-    words = memoryview(memory)[:PAGE].cast("Q")
-    words[Words.SETS] = layout.sets
-    words[Words.SMALL_BYTES] = layout.small_bytes
-    words[Words.MAIN_BYTES] = layout.main_bytes
-    for ring, size in ((SMALL, layout.small_bytes), (MAIN, layout.main_bytes)):
-        words[ring + Ring.SIZE] = size
-        words[ring + Ring.ROOM] = size if reserved else 0
-    words[Words.LOCK] = lock
-    words[Words.MAGIC] = MAGIC
+"""The most writes, and loads ended by them, under one acquisition of the lock."""
 
 
 def _under_lock(change: Change) -> Change:
-    """Let a method have its segment's lock; `BUSY` if somebody else has that."""
+    """Run a method under the segment's lock; return `BUSY` if that is taken."""
 
     def changed(self: Segment, *arguments: Any) -> Any:
         if not self.enter():
@@ -165,6 +106,7 @@ class Segment:
     """
 
     __slots__ = (
+        "_allocator",
         "_entries",
         "_inner",
         "_leases",
@@ -188,6 +130,7 @@ class Segment:
     ) -> None:
         self._shared = shared
         self._entries = entries = Entries(shared, memory)
+        self._allocator = Allocator(entries)
         self._leases = Leases(shared, memory, alive)
         self._lock = lock
         self._inner = allocate_lock()
@@ -199,13 +142,13 @@ class Segment:
 
     @property
     def torn(self) -> int:
-        """Reads of this process that missed because a checksum was wrong, twice."""
+        """Reads of this process that missed because writers disturbed every try."""
         return self._entries.torn
 
     # --- the lock ----------------------------------------------------------------
 
     def enter(self) -> bool:
-        """Take the lock; False if somebody else has it, be it this very thread."""
+        """Acquire the lock; return False if it is held, even by this thread."""
         if not self._inner.acquire(blocking=False):
             return False
         # An exception of a signal handler comes right after a call. So the lock is
@@ -222,7 +165,7 @@ class Segment:
         return taken
 
     def leave(self) -> None:
-        """Free the lock, and wake those who waited for what was done under it."""
+        """Release the lock, and wake the waiters of the leases that ended."""
         woken, self._leases.woken = self._leases.woken, []
         try:
             self._lock.free()
@@ -232,7 +175,7 @@ class Segment:
             self._wake(*row)
 
     def abandon(self) -> None:
-        """Let nobody of this process take the lock any more: it has left the store."""
+        """Refuse the lock from now on, because this process has left the store."""
         self._inner = allocate_lock()
         self._inner.acquire()
 
@@ -255,7 +198,7 @@ class Segment:
             key: the full key.
             hashed: its hash.
             value: encoded.
-            expires: monotonic seconds; what has expired already is not kept.
+            expires: monotonic seconds; an expired value is not stored.
             now: monotonic seconds.
             wall_ns: wall time, for the version.
             expected: the version that must be there now, 0 for none; else `CHANGED`.
@@ -268,7 +211,10 @@ class Segment:
         entries = self._entries
         if expected != ANY and expected != entries.present(key, hashed, now):
             return Code.CHANGED
-        return self._write(key, hashed, value, expires, now, wall_ns)
+        code = self._write(key, hashed, value, expires, now, wall_ns)
+        if code >= Code.VERSION and expected != ANY and value is not None:
+            self._allocator.protect(key, hashed)
+        return code
 
     def write_many(  # noqa: PLR0917 - as the compiled one
         self,
@@ -281,7 +227,7 @@ class Segment:
         now: float,
         wall_ns: int,
     ) -> int:
-        """Do those of many writes that are this segment's, as `write` does one.
+        """Apply the writes of a batch that belong to this segment.
 
         Args:
             number: this segment's among those of the store.
@@ -294,29 +240,31 @@ class Segment:
             wall_ns: wall time.
 
         Returns:
-            the index to go on with: *first* if somebody else has the lock.
+            the index to continue at: *first* if the lock is taken.
         """
         hashes = [key_hash(key) for key in keys]
         mine = [
             index
             for index in range(first, len(keys))
-            if hashes[index] >> SEGMENT_SHIFT == number
+            if hashes[index] * self._shared.words[Part.SEGMENTS] >> 64 == number
         ]
         if not mine:
             return len(keys)
         if not self.enter():
             return first
         try:
+            self._allocator.worked = 0
             for done, index in enumerate(mine):
-                if done == LOCKED_WRITES or len(self._leases.woken) == WOKEN_MAX:
+                spent = done == LOCKED_WRITES or self._allocator.worked > BUDGET_MIN
+                if spent or len(self._leases.woken) == WOKEN_MAX:
                     return index
                 write = keys[index], hashes[index], values[index], expires[index]
-                outcomes[index] = self._one_of_many(*write, now, wall_ns)
+                outcomes[index] = self._write_item(*write, now, wall_ns)
             return len(keys)
         finally:
             self.leave()
 
-    def _one_of_many(  # noqa: PLR0917
+    def _write_item(  # noqa: PLR0917
         self,
         key: bytes,
         hashed: int,
@@ -327,8 +275,8 @@ class Segment:
     ) -> int:
         if self._shared.floors[hashed >> PARTITION_SHIFT] >= LEAVING_BIT:
             return LEFT
-        there = self._entries.mark(key, hashed, now) if value is None else None
-        if there == MARK[0]:
+        there = self._entries.peek(key, hashed, now) if value is None else None
+        if there == MARK:
             return LEFT  # It takes decoding to know whether it is a value.
         if self._write(key, hashed, value, expires, now, wall_ns) < Code.VERSION:
             return LEFT
@@ -345,9 +293,10 @@ class Segment:
     ) -> int:
         partition = hashed >> PARTITION_SHIFT
         version = self._stamp(partition, wall_ns)
+        self._shared.written[partition] |= written_bits(hashed)
         kept = value is not None and expires > now
         if value is not None and kept:
-            code = self._entries.put(key, hashed, value, version, expires, now)
+            code = self._allocator.put(key, hashed, Entry(value, version, expires), now)
         else:
             code = self._remove(key, hashed, version, now)
         if code:
@@ -357,24 +306,28 @@ class Segment:
         self._entries.remove_variants(key, hashed)
         row = self._leases.find(hashed)
         if row >= 0:
-            # Those who wait for a load take what was written. What was deleted they
-            # still get from the load, as they asked before.
+            # Waiters get the written value. After a delete they still get the load's
+            # result, since they asked before the delete.
             (self._leases.end if kept else self._leases.detach)(row)
-        self._shared.generations[partition] = version
+        self._publish(hashed, version)
         return version
 
     def _remove(self, key: bytes, hashed: int, version: int, now: float) -> int:
-        """Forget *key*; return 0, or why that cannot be done yet.
+        """Remove *key*; return 0, or why that cannot be done yet.
 
-        Where another host keeps a copy, that one has to hear of it, and finds it in the
-        rings: an entry that has expired.
+        With backups, this appends a tombstone (an expired entry) for them to find.
         """
         if self._shared.words[Part.COPIER]:
-            code = self._entries.put(key, hashed, b"", version, 0.0, now)
+            code = self._allocator.put(key, hashed, Entry(b"", version, 0.0), now)
             if code != TOO_LARGE:
                 return code
         self._entries.remove(key, hashed)
         return 0
+
+    def _publish(self, hashed: int, generation: int) -> None:
+        """Invalidate a key in the near caches."""
+        partition = hashed >> PARTITION_SHIFT
+        self._shared.history.record(partition, digest_of(hashed), generation)
 
     def _stamp(self, partition: int, wall_ns: int) -> int:
         """Return a version above all that was seen here, and above all marks."""
@@ -383,7 +336,7 @@ class Segment:
         limit = newest + MAX_AHEAD
         last = words[Words.STAMPED]
         if last >= limit:
-            self._entries.restart()  # No version: the word was overwritten.
+            self._entries.reset()  # The word is corrupt.
         elif last >= newest:
             newest = last + 1
         floor = shared.floors[partition] | ARRIVING_BIT  # Above it in either state.
@@ -406,13 +359,12 @@ class Segment:
         now: float,
         wall_ns: int,
     ) -> int:
-        """Store what another host had, if nothing here says that it is old.
+        """Store an entry from another host, unless it is outdated.
 
-        The greater version wins. Where nothing is stored of the key, something newer
-        may have been and gone: then it has to be newer than all that was removed.
+        The greater version wins. If the key is absent, a newer value may have been
+        removed, so the entry must be newer than the partition's last removal.
 
-        A backup of another host's partition takes all that is newer than what it has,
-        be it dead: else the older one would live on.
+        A backup stores a dead entry as a tombstone, to replace the older value.
 
         Returns:
             the version if it was stored, else a `Code`.
@@ -427,18 +379,23 @@ class Segment:
         least = there or (0 if floor >= LEAVING_BIT else shared.removed[partition])
         if version <= least or version >= version_at(wall_ns) + MAX_AHEAD:
             return Code.NOTHING
-        if not copied and not (
-            expires > now and entries.counts(version, key, floor_of(floor), value)
-        ):
+        sent = max(version, version_at(wall_ns - _TRANSIT_NS))
+        live = (
+            expires > now
+            and entries.is_valid(version, key, floor_of(floor), value)
+            and not shared.tags.covers(sent, tags_of(value))
+        )
+        if not live and not copied:
             return Code.NOTHING
-        code = entries.put(key, hashed, value, version, expires, now)
+        entry = Entry(value, version, expires) if live else Entry(b"", version, 0.0)
+        code = self._allocator.put(key, hashed, entry, now, merged=True)
         if code:
             return code
         self.words[Words.STAMPED] = max(self.words[Words.STAMPED], version)
         if copied:
             entries.remove_variants(key, hashed)
         elif there:
-            shared.generations[partition] = self._stamp(partition, wall_ns)
+            self._publish(hashed, self._stamp(partition, wall_ns))
         return version
 
     def walk(self, *arguments: Any) -> tuple[int, list[Carried]]:
@@ -446,15 +403,28 @@ class Segment:
         return walk(self._entries, *arguments)
 
     def news(self, *arguments: Any) -> tuple[int, list[Carried]]:
-        """Return what was stored and removed lately; see `walks.news`."""
+        """Return recent writes and deletes; see `walks.news`."""
         return news(self._entries, *arguments)
 
-    def sweep(self, slot: int, many: int) -> int:
-        """Free what this host does not hold any more; see `walks.sweep`."""
+    def sweep(self, slot: int) -> int:
+        """Run a step of `scans.sweep`; return *slot* if the lock is taken."""
+        return self._scan(lambda: sweep(self._entries, slot), busy=slot)
+
+    def survey(self, now: float) -> int:
+        """Run `scans.survey`; return 0 if the lock is taken."""
+        return self._scan(lambda: survey(self._entries, now), busy=0)
+
+    @_under_lock
+    def scrub(self) -> int:
+        """Run a step of `scans.scrub`; return `NOTHING` or `BUSY`."""
+        scrub(self._entries)
+        return Code.NOTHING
+
+    def _scan(self, step: Callable[[], int], busy: int) -> int:
         if not self.enter():
-            return slot
+            return busy
         try:
-            return sweep(self._entries, self._shared, slot, many)
+            return step()
         finally:
             self.leave()
 
@@ -473,7 +443,7 @@ class Segment:
         tags: tuple[int, ...] = (),
         port: int = 0,
     ) -> Taken:
-        """Return what is stored of *key*, or the lease to load it, or another's.
+        """Return the entry of *key*, a new lease to load it, or a lease to wait for.
 
         Args:
             key: the full key.
@@ -482,8 +452,8 @@ class Segment:
             wall_ns: wall time.
             until: when a lease that is granted ends, in monotonic seconds.
             holder: the id of this process.
-            newer_than: a version that will not do: the caller refreshes it.
-            tags: those that the value will bear.
+            newer_than: the version that the caller wants to refresh.
+            tags: the tags that the value will have.
             port: of the caller's event loop, 0 for a thread: waiting callers are woken.
         """
         partition = hashed >> PARTITION_SHIFT
@@ -522,10 +492,10 @@ class Segment:
             key: the full key.
             hashed: its hash.
             value: encoded; None if the load failed or was given up.
-            expires: monotonic seconds; what has expired already is not kept.
+            expires: monotonic seconds; an expired value is not stored.
             now: monotonic seconds.
             wall_ns: wall time.
-            parcel: what those who waited are given where nothing is stored.
+            parcel: the result for the waiters if nothing is stored.
 
         Returns:
             the value's version if it was stored, else a `Code`.
@@ -544,7 +514,7 @@ class Segment:
             left = code < Code.VERSION and leases.is_waited_for(lease.row)
             # A waiter may have joined after one of the value's tags was invalidated.
             if left and value is not None:
-                left = self._entries.counts(lease.born, key, 0, value)
+                left = not self._shared.covers_load(lease.born, key, value)
             if left and parcel is not None:
                 put = self._leave_parcel(lease.token, hashed, parcel, now, wall_ns)
                 if put >= RESERVE:
@@ -565,18 +535,20 @@ class Segment:
         entries, partition = self._entries, hashed >> PARTITION_SHIFT
         if self._shared.floors[partition] >= LEAVING_BIT:
             return Code.AWAY
-        if not entries.counts(born, key, self._shared.floors[partition], value):
+        if born < self._shared.floors[partition]:
+            return Code.NOTHING
+        if self._shared.covers_load(born, key, value):
             return Code.NOTHING
         before = entries.present(key, hashed, now)
         # An error never takes the place of a value, however old.
         if before > born or (before and is_error(value)):
             return Code.NOTHING
-        code = entries.put(key, hashed, value, born, expires, now)
+        code = self._allocator.put(key, hashed, Entry(value, born, expires), now)
         if code:
             return code
         if before or self._shared.words[Part.ASKED] > int(now * 1e9):
             # Others may have the old value near, or have copied all but this one.
-            self._shared.generations[partition] = self._stamp(partition, wall_ns)
+            self._publish(hashed, self._stamp(partition, wall_ns))
         return born
 
     def _leave_parcel(
@@ -584,8 +556,9 @@ class Segment:
     ) -> int:
         name = parcel_key(token, hashed)
         version = self._stamp(hashed >> PARTITION_SHIFT, wall_ns)
-        until = now + _PARCEL_SECONDS
-        code = self._entries.put(name, hash_of(name), parcel, version, until, now)
-        if code == TOO_LARGE:
-            code = self._entries.put(name, hash_of(name), UNSHARED, version, until, now)
+        for content in (parcel, UNSHARED):
+            entry = Entry(content, version, now + _PARCEL_SECONDS)
+            code = self._allocator.put(name, hash_of(name), entry, now)
+            if code != TOO_LARGE:
+                break
         return code

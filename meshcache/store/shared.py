@@ -1,15 +1,19 @@
-"""The part of a host's store that all its segments share.
+"""The part of a host's store that all segments share.
 
-It has what is small and asked often: for each partition a *generation*, the version of
-the last write there, by which near entries know that they are stale; a *floor*, below
-which nothing in it counts, with what this host does with it (see partitions.py); and
-the greatest version that was *removed*, whether deleted, expired or evicted. Where a
-copy of another host's partition is kept, that last word is the generation at which the
-copy had all that its holder has. Further, what was cleared and invalidated, who lives
-here, and which other hosts there are.
+For each partition it has these words:
 
-Readers need no lock. A writer changes the words of a partition under the lock of its
-segment, and everything else under the lock of this part.
+    generations  changes with every write; near entries compare it (history.py)
+    floors       versions below it are dead; also holds the state (partitions.py)
+    removed      the greatest version that was deleted, expired or evicted; for a
+                 replica, the generation at which it was last complete
+    written      a Bloom filter of the keys that were written
+    heard        the last known generation at the partition's owner
+
+It also has the marks of cleared caches and invalidated tags, and the tables of
+processes and hosts.
+
+Readers take no lock. A partition's words change under its segment's lock, and the rest
+under the lock of the shared part.
 """
 
 from __future__ import annotations
@@ -22,35 +26,40 @@ from typing import Final, final
 from xxhash import xxh3_64_intdigest
 
 from meshcache.clock import version_at
+from meshcache.codec.envelope import tags_of
 from meshcache.hashing import PARTITIONS, bare
 from meshcache.store import layout as at
-from meshcache.store.layout import CLOSED, MAGIC, SHARED_BYTES, Words
+from meshcache.store.history import History
+from meshcache.store.layout import CLOSED, MAGIC, SEGMENTS, SEGMENTS_MAX, Words
 from meshcache.store.layout import Shared as Part
 from meshcache.store.partitions import raised
-from meshcache.store.tags import Tags
+from meshcache.store.tags import Sketch, Tags
 
 __all__ = ["MAX_AHEAD", "Shared"]
 
 MAX_AHEAD: Final = version_at(366 * 86_400 * 10**9)
-"""How far a version may be ahead of the wall clock. One beyond that is no version, but
-a word that was overwritten."""
+"""How far a version may be ahead of the wall clock. A greater one is corrupt."""
 
 
 @final
 class Shared:
-    """The shared part, in a memory that is formatted. Thread-safe for reading."""
+    """The shared part, in formatted memory. Thread-safe for reading."""
 
     __slots__ = (
         "cleared",
         "floors",
         "generations",
+        "heard",
+        "history",
         "hosts",
         "memory",
         "processes",
         "removed",
+        "subscriptions",
         "tags",
         "watchers",
         "words",
+        "written",
     )
 
     def __init__(self, memory: mmap) -> None:
@@ -67,20 +76,41 @@ class Shared:
         self.generations: Final = words(at.GENERATIONS_AT, PARTITIONS)
         self.floors: Final = words(at.FLOORS_AT, PARTITIONS)
         self.removed: Final = words(at.REMOVED_AT, PARTITIONS)
-        self.cleared: Final = Tags(
+        self.written: Final = words(at.WRITTEN_AT, PARTITIONS)
+        self.heard: Final = words(at.HEARD_AT, PARTITIONS)
+        self.subscriptions: Final = words(at.SUBSCRIPTIONS_AT, 4 * at.HOSTS)
+        self.history: Final = History(
+            self.generations,
+            words(at.HISTORIES_AT, PARTITIONS),
+            whole[at.RESETS_AT : at.RESETS_AT + 4 * PARTITIONS].cast("I"),
+        )
+        self.cleared: Final = Sketch(
             self.words[Part.CLEARED : Part.CLEARED + 2], words(at.MARKS_AT, at.MARKS)
         )
         self.tags: Final = Tags(
-            self.words[Part.TAGGED : Part.TAGGED + 2], words(at.TAGS_AT, at.TAG_SLOTS)
+            self.words[Part.TAGGED : Part.TAGGED + 2],
+            words(at.TAGS_AT, at.TAG_SLOTS),
+            self.words[Part.TAG_STATE : Part.TAG_STATE + 8],
+            whole[at.RECENT_TAGS_AT :].cast("Q"),
         )
 
     @classmethod
-    def format(cls, memory: mmap, *, host: int, boot: int, max_bytes: int) -> Shared:
+    def format(
+        cls,
+        memory: mmap,
+        *,
+        host: int,
+        boot: int,
+        max_bytes: int,
+        segments: int = SEGMENTS,
+    ) -> Shared:
         """Make zeroed *memory* an empty shared part that holds no partition yet."""
         made = cls(memory)
         made.words[Part.ID] = host
         made.words[Part.BOOT] = boot
         made.words[Part.BYTES] = max_bytes
+        made.words[Part.SEGMENTS] = segments
+        made.words[Part.TAG_ROWS] = (len(memory) - at.RECENT_TAGS_AT) // 32
         made.floors[:] = array("Q", [CLOSED]) * PARTITIONS
         # The magic number comes last: a reader sees all of it or none.
         made.words[Part.MAGIC] = MAGIC
@@ -89,14 +119,20 @@ class Shared:
     @staticmethod
     def is_whole(memory: mmap, boot: int) -> bool:
         """Whether *memory* is a shared part of this layout and this boot."""
-        if len(memory) != SHARED_BYTES:
+        if len(memory) <= at.RECENT_TAGS_AT:
             return False
         words = memoryview(memory)[: at.PAGE].cast("Q")
-        return words[Part.MAGIC] == MAGIC and words[Part.BOOT] == boot
+        return (
+            words[Part.MAGIC] == MAGIC
+            and words[Part.BOOT] == boot
+            and len(memory) == at.RECENT_TAGS_AT + 32 * words[Part.TAG_ROWS]
+            and SEGMENTS <= words[Part.SEGMENTS] <= SEGMENTS_MAX
+            and words[Part.SEGMENTS].bit_count() == 1
+        )
 
     @property
     def host(self) -> int:
-        """What names this host among others."""
+        """The id of this host in the cluster."""
         return self.words[Part.ID]
 
     # --- versions ----------------------------------------------------------------
@@ -110,9 +146,9 @@ class Shared:
         return newest
 
     def clear(self, cache: bytes, version: int) -> None:
-        """Let all of *cache* up to *version* be dead, stored or yet to come."""
+        """Invalidate the entries of *cache* up to *version*, stored or not yet."""
         self.cleared.mark((xxh3_64_intdigest(cache),), version)
-        self._have_looked()
+        self._publish_marks()
 
     def covers_key(self, version: int, key: bytes) -> bool:
         """Return whether the cache of the full *key* was cleared at *version* or above.
@@ -123,31 +159,27 @@ class Shared:
             return False
         cache = bare(key).partition(b"\0")[0]
         names = cache, cache.partition(b"|")[0]
-        return self.cleared.written_over(version, map(xxh3_64_intdigest, names))
+        return self.cleared.covers(version, map(xxh3_64_intdigest, names))
+
+    def covers_load(self, born: int, key: bytes, value: bytes) -> bool:
+        """Return whether a clear or tag invalidated a load that began at *born*."""
+        return self.covers_key(born, key) or self.tags.covers(born, tags_of(value))
 
     def mark_tags(self, tags: Iterable[int], version: int) -> None:
-        """Let all with one of *tags* up to *version* be dead, stored or yet to come.
-
-        Near entries compare the marks of their tags: see `Summed`.
-        """
+        """Invalidate entries with one of *tags* up to *version*, stored or not yet."""
         self.tags.mark(tags, version)
-        self._have_looked()
+        self._publish_marks()
 
-    def _have_looked(self) -> None:
-        """Have readers look at the marks, which are in place."""
+    def _publish_marks(self) -> None:
+        """Make readers check the marks that were just written."""
         words = self.words
         newest = max(words[Part.CLEARED], words[Part.TAGGED])
         words[Part.VOID] = max(words[Part.VOID], newest)
 
-    def renew(self, number: int) -> None:
-        """Let every near entry of every process be stale, by a number never used."""
-        self.generations[:] = array("Q", [number]) * PARTITIONS
-
     def heal(self, wall_ns: int) -> bool:
-        """Mend words that make no sense; return whether there were any.
+        """Repair corrupt marks, and return whether there were any.
 
-        Nobody writes them so: something else has written into this memory. What was
-        cleared is not known any more, so all that is stored dies.
+        The real marks are lost then, so every entry is invalidated.
         """
         words, limit = self.words, version_at(wall_ns) + MAX_AHEAD
         if max(words[Part.VOID], words[Part.CLEARED], words[Part.TAGGED]) < limit:
@@ -158,12 +190,9 @@ class Shared:
         return True
 
     def kill(self, version: int, number: int) -> None:
-        """Let all that is stored up to *version* be dead, whatever it is.
-
-        *number* is a generation that was never used.
-        """
+        """Invalidate every entry up to *version*; *number* is an unused generation."""
         self.floors[:] = array("Q", [raised(word, version) for word in self.floors])
-        self.renew(number)
+        self.history.reset_all(number)
 
 
 assert Words.MAGIC == Part.MAGIC

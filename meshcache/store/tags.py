@@ -1,25 +1,27 @@
-"""Up to which version all that bears a tag is void: a small table for many tags.
+"""Invalidation of many entries at once, by tag or by cache name.
 
-Invalidating a tag writes a version into the tag's two slots, at the same cost whatever
-bears it; an entry is dead if it bears a tag both of whose slots are above its version.
-Tags share slots (a count-min sketch of maxima; Cormode and Muthukrishnan, J. Algorithms
-55, 2005, section 3). Since slots only grow, what was invalidated never looks alive.
-What was not may look dead, if for one of its tags both slots were written on behalf of
-others since it was stored: after k other tags in n slots that is a chance of about
-(2k/n) squared, and costs a reload.
+An invalidation writes a *mark*: entries with that tag are dead up to that version. Its
+cost does not depend on how many entries have the tag.
 
-Caches that were cleared have such a table of their own, by the hashes of their names.
+**The sketch** holds every mark in fixed memory, in two slots for each tag (a count-min
+sketch of maxima; Cormode and Muthukrishnan, J. Algorithms 55, 2005). It never misses an
+invalidation, but after k other marks in n slots it reports a false one with a chance of
+about (2k/n) squared. That is enough for cache names, which are few.
 
-**Why a reader needs no lock.** He copies the entry first and asks here after: the
-newest mark, then the slots. The writer goes the other way round, so who sees the newest
-mark sees the slots, and who does not has read before the invalidation was done.
+**Tags are exact.** Their recent marks are also kept in a hash table with two halves.
+While one half fills, a *scrub* checks the stored tagged entries against the other and
+retires those that are dead (scans.py). The scrubbed half is then reused, which starts a
+new *epoch*. So a tag takes memory only in the entries that have it. The sketch decides
+alone in two cases: for a load that began before the oldest mark in the table, and for
+stored entries if a half had to be reused unscrubbed.
 
-**What is kept near** must fall too, and nobody knows which entries those are. So a near
-entry with tags remembers the sum of its partition's generation and its tags' slots. All
-of them are versions, which only grow: the sum stays the same only while each does. To
-be kept, a value must not have been void already when that sum was taken. So its reader
-takes note of `moves` before he asks for the value, and that must be even, and the same
-still: an invalidation moves it before its first slot and after its last.
+**Readers take no lock.** A reader copies the entry, then reads the newest mark, the
+sketch and the table; a writer updates them in the opposite order. A reader that sees
+`Tags.forgotten` change reads again, as its entry may have been retired meanwhile.
+
+**A near entry** with tags remembers the sum of its partition's generation and its tags'
+sketch slots (`Summed`). The value must still be valid when that sum is taken, so the
+reader notes `moves` before it reads the value and requires it to be even and unchanged.
 """
 
 from __future__ import annotations
@@ -27,24 +29,21 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final, final
 
-__all__ = ["NEWEST", "Summed", "Tags"]
+__all__ = ["NEWEST", "Sketch", "State", "Summed", "Tags"]
 
 NEWEST: Final = 0
 _MOVES: Final = 1
 _U64: Final = 0xFFFF_FFFF_FFFF_FFFF
 
 
-@final
-class Tags:
-    """A table from tags, given by their hashes, to versions.
+class Sketch:
+    """An approximate map from hashes to marks, for one writer and many readers.
 
-    `mark` is for one writer at a time, the rest for anybody. What is stored is the
-    lowest version that lives, one above the mark, so that 0 says "no mark".
+    A slot holds a *bound*, the lowest live version, so 0 means "no mark".
 
     Args:
-        words: two words of 8 bytes, the newest mark and the moves. All versions of at
-            least `words[NEWEST]` live, which a hot path may compare without a call.
-        slots: one word each; their number is a power of two.
+        words: the greatest bound, and `moves`.
+        slots: their number is a power of two.
     """
 
     __slots__ = ("_mask", "_words", "slots")
@@ -59,51 +58,153 @@ class Tags:
 
     @property
     def moves(self) -> int:
-        """A number that moves with each invalidation, and is odd during one."""
+        """A number that changes with each invalidation, and is odd during one."""
         return self._words[_MOVES]
 
     def covers(self, version: int, tags: Iterable[int]) -> bool:
-        """Return whether one of *tags* is marked at *version* or above."""
-        return version < self._words[NEWEST] and self.written_over(version, tags)
+        """Return whether one of *tags* may be marked at *version* or above."""
+        return version < self._words[NEWEST] and any(
+            self._may_cover(version, tag) for tag in tags
+        )
 
-    def written_over(self, version: int, tags: Iterable[int]) -> bool:
-        """Return the same by the slots alone, which may be ahead of the newest mark."""
+    def _may_cover(self, version: int, tag: int) -> bool:
         slots, mask = self.slots, self._mask
-        for tag in tags:
-            if version < slots[tag & mask] and version < slots[tag >> 32 & mask]:
-                return True
-        return False
+        return version < slots[tag & mask] and version < slots[tag >> 32 & mask]
 
     def mark(self, tags: Iterable[int], version: int) -> None:
-        """Let all with one of *tags* up to *version* be dead, stored or yet to come."""
-        words, slots, mask = self._words, self.slots, self._mask
-        bound = min(version + 1, _U64)
-        # Odd from here on, also if the last one was interrupted.
+        """Invalidate entries with one of *tags* up to *version*, stored or not yet."""
+        words, bound = self._words, min(version + 1, _U64)
+        # Odd from here on, also if the previous writer was killed.
         words[_MOVES] = (words[_MOVES] + 1 | 1) & _U64
         for tag in tags:
-            for place in (tag & mask, tag >> 32 & mask):
-                slots[place] = max(slots[place], bound)
+            self._record(tag, bound)
         words[NEWEST] = max(words[NEWEST], bound)
         words[_MOVES] = words[_MOVES] + 1 & _U64
 
+    def _record(self, tag: int, bound: int) -> None:
+        slots, mask = self.slots, self._mask
+        for place in (tag & mask, tag >> 32 & mask):
+            slots[place] = max(slots[place], bound)
+
     def quiet_since(self, seen: int) -> bool:
-        """Whether no invalidation has been under way since `moves` was *seen*."""
+        """Return whether no invalidation has run since `moves` was *seen*."""
         return self.moves == seen and not seen & 1
 
     def places(self, tags: Iterable[int]) -> tuple[int, ...]:
-        """Return the slots of *tags*, each once."""
+        """Return the distinct slot numbers of *tags*."""
         mask = self._mask
         return tuple({place for t in tags for place in (t & mask, t >> 32 & mask)})
 
 
+class State:
+    """Word numbers of the state of `Tags`."""
+
+    EPOCH: Final = 0  # Its lowest bit selects the half that is being filled.
+    FORGOTTEN: Final = 1  # The greatest bound that was dropped from the table.
+    UNSCRUBBED: Final = 2  # The greatest bound that was dropped without a scrub.
+    SEALED: Final = 3  # The greatest bound in the other half.
+    COUNT: Final = 4  # Rows used in the half that is being filled.
+    SCRUBBED: Final = 5  # The last epoch in which all segments were scrubbed.
+
+
+@final
+class Tags(Sketch):
+    """The sketch of all tag invalidations, and the exact table of the recent ones.
+
+    Args:
+        words, slots: as for `Sketch`.
+        state: see `State`.
+        table: two halves of rows, each a tag and its bound, with linear probing.
+
+    Attributes:
+        capacity: the number of tags in a full half.
+    """
+
+    __slots__ = ("_rows", "_table", "capacity", "state")
+
+    def __init__(
+        self,
+        words: memoryview[int],
+        slots: memoryview[int],
+        state: memoryview[int],
+        table: memoryview[int],
+    ) -> None:
+        super().__init__(words, slots)
+        self._table = table
+        self._rows = len(table) // 4
+        self.state: Final = state
+        self.capacity: Final = self._rows // 2
+
+    @property
+    def forgotten(self) -> int:
+        """The version from which `covers` is exact."""
+        return self.state[State.FORGOTTEN]
+
+    def covers(
+        self, version: int, tags: Iterable[int], horizon: int = State.FORGOTTEN
+    ) -> bool:
+        """Return whether one of *tags* may be marked at *version* or above.
+
+        Below the version in the state word *horizon*, the sketch alone decides. Pass
+        `State.UNSCRUBBED` for an entry that is in the index and not retired.
+        """
+        if version >= self._words[NEWEST]:
+            return False
+        return any(
+            self._may_cover(version, tag)
+            and (self._is_recent(version, tag or 1) or version < self.state[horizon])
+            for tag in tags
+        )
+
+    def _is_recent(self, version: int, tag: int) -> bool:
+        table = self._table
+        for half in (0, 1):
+            at = self._find(half, tag)
+            if table[at] == tag and version < table[at + 1]:
+                return True
+        return False
+
+    def _find(self, half: int, tag: int) -> int:
+        """Return the first word of the tag's row, or of a free row for it."""
+        table, rows, at = self._table, self._rows, 0
+        for step in range(rows):
+            at = 2 * (half * rows + (tag + step & rows - 1))
+            if table[at] in {tag, 0}:
+                break
+        return at
+
+    def _record(self, tag: int, bound: int) -> None:
+        table, state = self._table, self.state
+        if state[State.COUNT] >= self.capacity:
+            self._start_epoch(bound)
+        at = self._find(state[State.EPOCH] & 1, tag or 1)
+        state[State.COUNT] += table[at] != (tag or 1)
+        table[at + 1] = max(table[at + 1], bound)
+        table[at] = tag or 1
+        super()._record(tag, bound)
+
+    def _start_epoch(self, bound: int) -> None:
+        """Empty the older half and fill it next. Safe to repeat after a kill."""
+        state, size = self.state, 2 * self._rows
+        epoch, sealed = state[State.EPOCH], state[State.SEALED]
+        if state[State.SCRUBBED] != epoch:
+            state[State.UNSCRUBBED] = sealed
+        state[State.FORGOTTEN] = max(sealed, state[State.FORGOTTEN] + 1 & _U64)
+        first = (epoch + 1 & 1) * size
+        self._table[first : first + size] = memoryview(bytes(8 * size)).cast("Q")
+        state[State.SEALED] = max(self._words[NEWEST], bound)
+        state[State.EPOCH] = epoch + 1 & _U64
+        state[State.COUNT] = 0
+
+
 @final
 class Summed:
-    """A table of numbers: each is one of *numbers* plus the slots of *tags*."""
+    """A view of *numbers* in which the sketch slots of *tags* are added to each."""
 
     __slots__ = ("_numbers", "_places", "_slots")
 
     def __init__(
-        self, numbers: Sequence[int], marks: Tags, tags: Iterable[int]
+        self, numbers: Sequence[int], marks: Sketch, tags: Iterable[int]
     ) -> None:
         self._numbers = numbers
         self._slots = marks.slots
@@ -113,7 +214,7 @@ class Summed:
         return self.over(self._numbers[index])
 
     def over(self, number: int) -> int:
-        """Return the sum for a number that stands at *number*."""
+        """Return *number* plus the slots."""
         slots = self._slots
         for place in self._places:
             number += slots[place]

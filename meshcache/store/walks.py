@@ -1,129 +1,144 @@
-"""Going through the entries of a segment: to hand them over, to copy or to free them.
+"""Reading many entries of a segment without its lock, for handovers and backups.
 
-`native/segment.h` has twins of `walk` and `sweep`.
+`native/segment.h` has compiled twins of `walk` and `news`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import compress, count
 
+from meshcache.codec.envelope import tags_of
 from meshcache.hashing import PARTITION_SHIFT, VARIANT, key_hash
+from meshcache.store.accounts import PINNED
 from meshcache.store.entries import Entries
-from meshcache.store.layout import CLOSED, UNIT, Ring
-from meshcache.store.record import FIXED_BYTES, Carried, Entry, extent, hash_of
-from meshcache.store.shared import Shared
+from meshcache.store.layout import SMALL, UNIT, Ring
+from meshcache.store.policy import RANK_SHIFT
+from meshcache.store.record import (
+    FIXED_BYTES,
+    PAD,
+    RELOCATED,
+    Carried,
+    account_of,
+    extent,
+)
 
-__all__ = ["keys", "news", "sweep", "walk"]
+__all__ = ["keys", "news", "walk"]
 
 
 def walk(  # noqa: PLR0917 - as the compiled one
-    entries: Entries, use: int, slot: int, partitions: bytes, now: float, most: int
+    entries: Entries, use: int, first: int, partitions: bytes, now: float, most: int
 ) -> tuple[int, list[Carried]]:
-    """Return living entries of some partitions, those of this host or leaving it.
+    """Return live entries of some partitions, including those that are leaving.
 
     Args:
         entries: of one segment.
-        use: only those that were read so often; 0 for all.
-        slot: where to begin.
+        use: only entries whose rank is one below this; 0 for all.
+        first: the slot to start at.
         partitions: a bit for each.
         now: monotonic seconds.
-        most: bytes, after which it ends.
+        most: the number of bytes after which to stop.
 
     Returns:
-        the slot to go on from, and key, value, version and expiry of each.
+        the slot to continue at, and the entries.
     """
     found: list[Carried] = []
-    size, slots, mark = 0, entries.layout.slots, bytes((use,))
-    first, end = entries.layout.uses_at, entries.layout.uses_at + slots
-    while slot < slots and size < most:
-        at = entries.memory.find(mark, first + slot, end) if use else first + slot
-        if at < 0:
-            return slots, found
-        offset, slot = entries.offsets[at - first], at - first + 1
-        key, hashed = _wanted(entries, offset, partitions)
-        entry = entries.copy(offset, key) if key else None
-        if entry is None or entry.expires <= now:
+    for slot in compress(count(first), entries.offsets[first:]):
+        if use and (entries.uses[slot] >> RANK_SHIFT) + 1 != use:
             continue
-        if entries.counts(entry.version, key, entries.floor(hashed), entry.value):
-            found.append((key, *entry))
-            size += FIXED_BYTES + len(key) + len(entry.value)
-    return slot, found
+        offset = entries.offsets[slot]
+        carried = _carry(entries, offset, partitions, now)
+        if carried is None and entries.offsets[slot] != offset:
+            carried = _carry(entries, entries.offsets[slot], partitions, now)
+        if carried is not None:
+            found.append(carried)
+            most -= FIXED_BYTES + len(carried[0]) + len(carried[1])
+            if most <= 0:
+                return slot + 1, found
+    return entries.layout.slots, found
 
 
 def news(  # noqa: PLR0917 - as the compiled one
     entries: Entries, ring: int, start: int, end: int, partitions: bytes, most: int
 ) -> tuple[int, list[Carried]]:
-    """Return what was appended to a ring, as far as it is still of use.
+    """Return the writes that were appended to a ring, except superseded ones.
 
-    A ring is the log of what is written: each entry is appended, and what was written
-    again since is left out. All else goes, dead or alive, and also what was evicted
-    since: who has something older is to know that it is old.
+    Entries that were evicted or invalidated since are included, the latter as
+    tombstones, because the replica may hold an older value.
 
     Args:
         entries: of one segment.
         ring: `SMALL` or `MAIN`.
-        start: the position to go on from.
-        end: where the ring's head was while nobody wrote.
+        start: the position to start at.
+        end: a position of the ring's head that was read under the lock.
         partitions: a bit for each.
-        most: bytes, after which it ends.
+        most: the number of bytes after which to stop.
 
     Returns:
-        the position that was reached, and key, value, version and expiry of each;
-        0 for a position if some was lost, as it was written over.
+        the position reached, or 0 if the log was overwritten; and the entries.
     """
-    words, found, size, at = entries.words, list[Carried](), 0, start
-    whole = words[ring + Ring.SIZE]
-    while at < end and size < most and 0 < whole <= entries.layout.total:
-        place = at % whole
-        offset = entries.first[ring] + place // UNIT
-        length = extent(entries.metas[offset])
-        if not UNIT <= length <= whole - place or length % UNIT:
+    log = entries.small if ring == SMALL else entries.main
+    found, at, whole = list[Carried](), start, log.words[Ring.SIZE]
+    while at < end and most > 0 and 0 < whole <= entries.layout.total:
+        offset = log.first + at % whole // UNIT
+        meta = entries.metas[offset]
+        length = extent(meta)
+        if not UNIT <= length <= whole - at % whole or length % UNIT:
             return 0, []
         at += length
-        key, hashed = _wanted(entries, offset, partitions)
-        gone = entries.pointing(hashed, offset) < 0
-        if not key or (gone and entries.version_of(key, hashed)):
+        if meta & (RELOCATED | PAD):
             continue
-        entry = entries.copy(offset, key)
-        if entry is None or entry.version < entries.floor(hashed):
-            continue
-        size += FIXED_BYTES + len(key) + len(entry.value)
-        if gone and key[:1] == VARIANT:
-            # Maybe a write to another variant has ended it.
-            entry = Entry(b"", entry.version, 0.0)
-        found.append((key, *entry))
-    if words[ring + Ring.TAIL] > start or words[ring + Ring.HEAD] < at:
+        if carried := _carry(entries, offset, partitions, 0.0, tombstones=True):
+            found.append(carried)
+            most -= FIXED_BYTES + len(carried[0]) + len(carried[1])
+    if log.words[Ring.TAIL] > start or log.words[Ring.HEAD] < at:
         return 0, []
     return at, found
 
 
-def _wanted(entries: Entries, offset: int, partitions: bytes) -> tuple[bytes, int]:
-    """Return the key at *offset* and its hash; an empty one if it is not to go."""
-    key = entries.key_at(offset) if offset else b""
+def _carry(
+    entries: Entries,
+    offset: int,
+    partitions: bytes,
+    now: float,
+    *,
+    tombstones: bool = False,
+) -> Carried | None:
+    """Return the record at *offset* as it is sent; None if it is not to be sent."""
+    key = entries.key_at(offset)
     hashed = key_hash(key)
     partition = hashed >> PARTITION_SHIFT
-    wanted = partitions[partition >> 3] >> (partition & 7) & 1
-    return (key, hashed) if wanted and not key.startswith(b"\0") else (b"", 0)
-
-
-def sweep(entries: Entries, shared: Shared, slot: int, many: int) -> int:
-    """Free the slots of what this host does not hold any more.
-
-    Returns:
-        the slot up to which that is done.
-    """
-    end = min(slot + many, entries.layout.slots)
-    for at in range(slot, end):
-        offset = entries.offsets[at]
-        key = entries.key_at(offset) if offset else b""
-        if key and shared.floors[hash_of(key) >> PARTITION_SHIFT] == CLOSED:
-            entries.free(at)
-    return end
+    if not key or not key[0] or not partitions[partition >> 3] >> (partition & 7) & 1:
+        return None
+    forgotten = entries.shared.tags.forgotten
+    gone = entries.slot_of(hashed, offset) < 0
+    entry, floor = entries.copy(offset, key), entries.floor(hashed)
+    if entry is None or entry.version < floor:
+        return None
+    if gone and entries.version_of(key, hashed) not in {0, entry.version}:
+        return None
+    # A record outside the index is not scrubbed, and a write to another variant may be
+    # what removed it.
+    if (
+        entry.expires > now
+        and entries.is_valid(entry.version, key, floor, entry.value)
+        and not (gone and key[:1] == VARIANT)
+        and not (
+            tags_of(entry.value)
+            and (gone or forgotten != entries.shared.tags.forgotten)
+        )
+    ):
+        return key, *entry
+    return (key, b"", entry.version, 0.0) if tombstones else None
 
 
 def keys(entries: Entries) -> Iterator[bytes]:
-    """Yield the keys of all entries, dead or alive, the most read first."""
+    """Yield the keys of all entries, dead or live, the most valuable first."""
     offsets, uses = entries.offsets.tolist(), entries.uses.tolist()
-    slots = [slot for slot, offset in enumerate(offsets) if offset]
-    for slot in sorted(slots, key=uses.__getitem__, reverse=True):
+    scores = [(entries.policy.score(use), -use) for use in range(256)]
+    slots = [slot for slot in compress(count(), offsets) if offsets[slot] < entries.end]
+    slots.sort(key=lambda slot: scores[uses[slot]])
+    if entries.accounts.pinned_bytes:
+        slots.sort(key=lambda slot: account_of(entries.metas[offsets[slot]]) != PINNED)
+    for slot in slots:
         yield entries.key_at(offsets[slot])

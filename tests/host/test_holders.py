@@ -14,9 +14,9 @@ import pytest
 import meshcache
 from meshcache.hashing import key_hash
 from meshcache.host.stores import enter, enter_private
+from meshcache.store.access import PATIENCE, Stuck
 from meshcache.store.layout import SEGMENT_SHIFT
 from meshcache.store.segment import Code
-from meshcache.store.store import PATIENCE, Stuck
 from tests.host.test_stores import SIZE, another, done, opened, read, write
 
 KEY = b"c\0k"

@@ -46,6 +46,8 @@ class Twins:
         count = rng.choice([50, 500, 5000])
         # Two variants of one function's keys among them.
         parts = [b"c\0", b"c|x\0", b"\x01--one--c|f\0", b"\x01--two--c|f\0"]
+        parts = [*parts * 10, *[b"meshcache.locks\0"] * 3]
+        parts += [b"cache%d\0" % number for number in range(30)]
         keys = (
             rng.choice(parts) + b"%d" % (n // 2) * rng.choice([1, 9])
             for n in it.count()
@@ -136,11 +138,14 @@ class Twins:
         version = self.both[0].shared.mark_version([stamped], self.wall)
         what = rng.randrange(5)
         cache = rng.choice([b"c", b"c|x", b"d"])
+        others = [rng.getrandbits(64) for _ in range(400)]
         for bench in self.both:
             if what == 0:
                 bench.shared.clear(cache, version)
             elif what == 1:
-                bench.shared.mark_tags([RED], version)
+                bench.shared.mark_tags([RED, *others], version)
+        self.do("scrub")
+        self.do("survey", self.now)
         if what == 3:
             # Some partitions go to another host, and what there was of others is freed.
             for partition in range(PARTITIONS // SEGMENTS):
@@ -155,7 +160,7 @@ class Twins:
                 word = rng.choice([0, 0, 0, *others])
                 for bench in self.both:
                     bench.shared.floors[partition] = word
-            self.do("sweep", 0, rng.choice([100, 10**6]))
+            self.do("sweep", rng.choice([0, 100]))
         if what == 4:
             some = rng.randbytes(PARTITIONS // 8)
             self.do("walk", rng.randint(0, 4), 0, some, self.now, 10**6)

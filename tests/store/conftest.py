@@ -16,12 +16,12 @@ from meshcache.clock import NEVER
 from meshcache.codec.messages import Lease
 from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.store.generations import Stamp
-from meshcache.store.layout import SHARED_BYTES, Layout
+from meshcache.store.layout import Layout, shared_bytes
 from meshcache.store.near import admits
 from meshcache.store.record import Entry
 from meshcache.store.segment import ANY, Segment, format_segment
 from meshcache.store.shared import Shared
-from meshcache.store.tags import Tags
+from meshcache.store.tags import Sketch
 
 ME: Final = 7 << 16 | 3
 DEAD: Final = 9 << 16 | 5
@@ -73,7 +73,7 @@ class Bench:
         self, kind: str, max_bytes: int = MAX_BYTES, *, reserved: bool = True
     ) -> None:
         self.layout = Layout.for_bytes(max_bytes)
-        self.shared_memory = mmap.mmap(-1, SHARED_BYTES)
+        self.shared_memory = mmap.mmap(-1, shared_bytes(max_bytes))
         self.shared = Shared.format(
             self.shared_memory, host=1, boot=1, max_bytes=max_bytes
         )
@@ -167,9 +167,9 @@ class Bench:
 class Generations:
     """Those of a host's store, and the marks of its tags."""
 
-    def __init__(self, tags: Tags | None = None) -> None:
+    def __init__(self, tags: Sketch | None = None) -> None:
         self.table = [0] * PARTITIONS
-        self.tags = tags or Tags([0, 0], [0] * 1024)
+        self.tags = tags or Sketch([0, 0], [0] * 1024)
 
     def bump(self, partition: int) -> None:
         """Note a write."""

@@ -23,8 +23,16 @@ from meshcache.hashing import (
     VARIANT_BYTES,
     key_hash,
 )
-from meshcache.store import entries as entries_module
-from meshcache.store import segment as segment_module
+from meshcache.store import (
+    accounts,
+    entries,
+    eviction,
+    history,
+    policy,
+    rings,
+    scans,
+    segment,
+)
 from meshcache.store.counters import SegmentCounters
 from meshcache.store.layout import (
     CLOSED,
@@ -155,10 +163,10 @@ def test_clearing_a_cache_clears_it_for_all_code(bench):
     assert None is bench.get(key)
 
 
-def keys_of(segment, count):
+def keys_of(wanted, count):
     """Return keys that lie in that segment of a store."""
     keys = (b"c\0%d" % number for number in it.count())
-    return list(it.islice((k for k in keys if key_hash(k) >> 62 == segment), count))
+    return list(it.islice((k for k in keys if key_hash(k) >> 62 == wanted), count))
 
 
 def write_many(bench, keys, values, first=0, expires=NEVER):
@@ -590,7 +598,8 @@ class Killed(BaseException):
 @contextmanager
 def killed_at(step: int) -> Iterator[list[int]]:
     """Stop whatever runs in the segment's own code at its line number *step*."""
-    files = {segment_module.__file__, entries_module.__file__}
+    modules = accounts, entries, eviction, history, policy, rings, scans, segment
+    files = {module.__file__ for module in modules}
     seen = [0]
 
     def trace(frame, event, _argument):
@@ -732,7 +741,7 @@ def test_what_leaves_is_there_for_its_new_holder_alone(bench):
     bench.shared.floors[partition(b"c\0k")] = CLOSED
     assert None is bench.segment.get_left(b"c\0k", key_hash(b"c\0k"), 100.0)
     slots = bench.layout.slots
-    assert slots == bench.segment.sweep(0, slots)
+    assert slots == bench.segment.sweep(0)
     bench.shared.floors[partition(b"c\0k")] = 0
     assert None is bench.get(b"c\0k")
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from meshcache.codec.envelope import Envelope
 from meshcache.store.near import Near
-from meshcache.store.tags import NEWEST, Tags
+from meshcache.store.tags import NEWEST, Sketch
 from tests.store.conftest import Generations, OneShelf
 
 U64 = 2**64 - 1
@@ -22,7 +22,7 @@ hashes = st.builds(lambda low, high: low | high << 32, *[st.integers(0, 7)] * 2)
 def make(slots=8):
     words = memoryview(bytearray(16)).cast("Q")
     table = memoryview(bytearray(8 * slots)).cast("Q")
-    return Tags(words, table)
+    return Sketch(words, table)
 
 
 def tagged(*tags, body=b"value"):
@@ -111,7 +111,7 @@ def test_a_reader_who_sees_the_newest_mark_sees_its_slots():
             if at == NEWEST:
                 seen.append(tags.covers(5, (RED,)) and tags.covers(5, (BLUE,)))
 
-    tags = Tags(Words([0, 0]), [0] * 1024)
+    tags = Sketch(Words([0, 0]), [0] * 1024)
     tags.mark((RED, BLUE), 5)
 
     assert [True] == seen
@@ -125,7 +125,7 @@ def test_the_moves_are_odd_while_a_slot_is_written_and_even_after():
             seen.append(tags.moves)
             super().__setitem__(at, number)
 
-    tags = Tags([0, 0], Slots([0] * 1024))
+    tags = Sketch([0, 0], Slots([0] * 1024))
     tags.mark((RED,), 5)
     tags.mark((BLUE,), 6)
 
@@ -143,7 +143,7 @@ def test_after_a_mark_that_was_interrupted_the_next_one_sets_the_moves_right():
             super().__setitem__(at, number)
 
     slots = Slots([0] * 1024)
-    tags = Tags([0, 0], slots)
+    tags = Sketch([0, 0], slots)
     with pytest.raises(KeyboardInterrupt):
         tags.mark((RED,), 5)
     interrupted = tags.moves
@@ -219,7 +219,7 @@ def test_what_is_read_in_the_middle_of_an_invalidation_is_not_kept():
             found.append(stamp.tagged((RED,)))
 
     slots = Slots([0] * 1024)
-    marks = Tags([0, 0], slots)
+    marks = Sketch([0, 0], slots)
     generations = Generations(marks)
     slots.stamp = generations.stamp(7)
     marks.mark((RED,), 5)
@@ -283,12 +283,12 @@ class Race:
         self.plan = plan
         self.looks = 0
         self.words, self.slots = (Shared([0] * n, self.look) for n in (2, 8))
-        self.marks = Tags(self.words, self.slots)
+        self.marks = Sketch(self.words, self.slots)
         self.stores = []
         words, slots = Logged([0] * 2, self.stores), Logged([0] * 8, self.stores)
         self.real = {id(words): self.words, id(slots): self.slots}
         for version, tag in enumerate(marked, 5):
-            Tags(words, slots).mark((tag,), version)
+            Sketch(words, slots).mark((tag,), version)
         self.all = len(self.stores)
 
     def look(self):

@@ -1,0 +1,59 @@
+/* Usage by cache. Compiled twin of store/accounts.py. */
+#ifndef MESHCACHE_ACCOUNTS_H
+#define MESHCACHE_ACCOUNTS_H
+
+#include "entries.h"
+
+enum { ACCOUNT_PROBES = 32, NAME_BYTES = 8 * (ACCOUNT_WORDS - ACCOUNT_NAME) };
+#define PINNED_CACHE "meshcache.locks"
+
+/* The account row of a key's cache, which is opened if needed. */
+static uint64_t
+open_account(entries *self, const uint8_t *key, size_t length)
+{
+    size_t skipped = variant_of(key, length);
+    const uint8_t *name = key + skipped;
+    size_t size = strnlen((const char *)name, length - skipped);
+    if (!size)
+        return ACCOUNT_INTERNAL;
+    if (size == sizeof PINNED_CACHE - 1 && memcmp(name, PINNED_CACHE, size) == 0)
+        return ACCOUNT_PINNED;
+    uint64_t hashed = xxh3(name, size) | 1;
+    uint32_t rows = (uint32_t)(self->account_rows - ACCOUNT_FIRST);
+    uint64_t vacant = 0;
+    for (uint32_t step = 0; step < ACCOUNT_PROBES; step++) {
+        uint64_t row = ACCOUNT_FIRST + ((uint32_t)(hashed >> 48) + step) % rows;
+        const uint64_t *account = self->accounts + row * ACCOUNT_WORDS;
+        if (account[ACCOUNT_HASH] == hashed)
+            return row;
+        if (!account[ACCOUNT_HASH] || (!vacant && !account[ACCOUNT_ENTRIES]))
+            vacant = row;
+        if (!account[ACCOUNT_HASH])
+            break;
+    }
+    if (vacant) {
+        uint64_t *account = self->accounts + vacant * ACCOUNT_WORDS;
+        self->accounts[ACCOUNT_OTHER * ACCOUNT_WORDS + ACCOUNT_EVICTIONS] +=
+            account[ACCOUNT_EVICTIONS];
+        memset(account, 0, ACCOUNT_WORDS * sizeof *account);
+        memcpy(account + ACCOUNT_NAME, name, smaller(size, NAME_BYTES));
+        store(account + ACCOUNT_HASH, hashed);
+    }
+    return vacant ? vacant : ACCOUNT_OTHER;
+}
+
+static inline uint64_t
+account_of(uint64_t meta)
+{
+    return (meta & FLAG_BITS) >> ACCOUNT_SHIFT;
+}
+
+/* Add the entry that has META to its account. */
+static inline void
+count_entry(entries *self, uint64_t meta)
+{
+    account_at(self, meta)[ACCOUNT_ENTRIES]++;
+    account_at(self, meta)[ACCOUNT_BYTES] += extent(meta);
+}
+
+#endif

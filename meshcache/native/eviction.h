@@ -1,0 +1,364 @@
+/* Storing an entry, and freeing memory for it. Compiled twin of store/eviction.py. */
+#ifndef MESHCACHE_EVICTION_H
+#define MESHCACHE_EVICTION_H
+
+#include "scans.h"
+
+enum {
+    LARGE_PART = 4,
+    SLACK_PART = 128,
+    GARBAGE_PART = 16,
+    PINNED_PART = 16,
+    PINNED_BYTES_MAX = 1 << 20,
+    MOVE_COST = 4096,
+    BUDGET_MIN = 512 * MOVE_COST,
+    BUDGET_MAX = 2048 * MOVE_COST,
+    BUDGET_PER_BYTE = 128,
+    SURVEY_WRITES = 256,
+    SURVEY_PART = 64,
+};
+
+/* An entry that is about to be stored. */
+typedef struct {
+    const uint8_t *key, *value;
+    size_t length, valued;
+    uint64_t hashed, wall;
+    double expires, now;
+} request;
+
+static inline int
+is_pinned_at(const entries *self, uint64_t offset)
+{
+    return account_of(meta_at(self, offset)) == ACCOUNT_PINNED;
+}
+
+static void
+evict_slot(entries *self, size_t slot)
+{
+    entries_count(self, UNEXPIRED, 1);
+    account_at(self, meta_at(self, self->offsets[slot]))[ACCOUNT_EVICTIONS]++;
+    self->words[WORD_EVICTED + (self->uses[slot] >> RANK_SHIFT)] += EVENT_WEIGHT;
+    entries_unlink(self, slot, 1);
+}
+
+/* Empty one slot of the full set that starts at FIRST; -1 if all are pinned. */
+static int64_t
+vacate_slot(entries *self, size_t first, double now)
+{
+    int64_t victim = -1;
+    uint64_t highest = 0;
+    for (size_t slot = first; slot < first + WAYS; slot++) {
+        if (!is_live_at(self, self->offsets[slot], now)) {
+            entries_count(self, DEAD, 1);
+            entries_free(self, slot);
+            return (int64_t)slot;
+        }
+        uint64_t score = policy_score(self, self->uses[slot]) + 1;
+        if (score > highest && !is_pinned_at(self, self->offsets[slot])) {
+            highest = score;
+            victim = (int64_t)slot;
+        }
+    }
+    if (victim >= 0) {
+        entries_count(self, CONFLICTS, 1);
+        evict_slot(self, (size_t)victim);
+    }
+    return victim;
+}
+
+/* A slot for a new key: an unused one, else the oldest ghost's, else an entry's. */
+static int64_t
+claim_slot(entries *self, uint64_t hashed, double now)
+{
+    size_t first = hashed % self->sets * WAYS;
+    int64_t best = -1;
+    int oldest = -1;
+    for (size_t slot = first; slot < first + WAYS; slot++) {
+        int age = self->offsets[slot] ? -1 : (self->uses[slot] - 1) & AGE_MAX;
+        if (age > oldest) {
+            oldest = age;
+            best = (int64_t)slot;
+        }
+    }
+    return best < 0 ? vacate_slot(self, first, now) : best;
+}
+
+static inline uint64_t
+ring_slack(const entries *self, int ring)
+{
+    return self->words[ring + SIZE] / SLACK_PART;
+}
+
+static inline int
+is_compacting(const entries *self)
+{
+    const uint64_t *words = self->words;
+    return words[WORD_GARBAGE] + words[WORD_HIDDEN] > words[MAIN + SIZE] / GARBAGE_PART;
+}
+
+/* Copy the oldest entry of RING, which is in SLOT, to the head of the main ring. */
+static void
+relocate_entry(entries *self, int ring, size_t slot, uint64_t size)
+{
+    uint32_t offset = self->offsets[slot];
+    uint64_t meta = meta_at(self, offset) | RELOCATED;
+    uint64_t tail = self->words[ring + TAIL] + size;
+    uint64_t head = 0;
+    if (ring_room(self, MAIN, size, 0)) {
+        meta ^= RELOCATED;
+        __atomic_store_n(self->offsets + slot, 0, __ATOMIC_RELEASE);
+        store(self->words + ring + TAIL, tail);
+    }
+    uint8_t *to = ring_open(self, MAIN, size, &head);
+    memmove(to, self->units + UNIT * (size_t)offset, size);
+    memcpy(to, &meta, sizeof meta);
+    uint32_t placed = ring_close(self, MAIN, size, head, to);
+    __atomic_store_n(self->offsets + slot, placed, __ATOMIC_RELEASE);
+    store(self->words + ring + TAIL, tail);
+    entries_count(self, ring == SMALL ? PROMOTED : REINSERTED, 1);
+    self->worked += MOVE_COST + size;
+}
+
+/* Return the slot of the live entry at a ring's tail, or drop that record and return -1. */
+static int64_t
+inspect_tail(entries *self, int number, double now)
+{
+    uint64_t *ring = self->words + number;
+    uint64_t at = ring[TAIL] % ring[SIZE];
+    uint64_t offset = ring_first(self, number) + at / UNIT;
+    uint64_t meta = meta_at(self, offset);
+    uint64_t size = extent(meta);
+    if (size < UNIT || size > smaller(ring[SIZE] - at, ring[HEAD] - ring[TAIL]) || size % UNIT) {
+        entries_restart(self);
+        return -1;
+    }
+    const uint8_t *key = NULL;
+    size_t length = meta & PAD ? 0 : entries_key_at(self, offset, &key);
+    uint64_t hashed = length ? hash_of(key, length) : 0;
+    uint64_t version = 0;
+    int64_t slot = length ? entries_pointing(self, hashed, offset) : -1;
+    if (slot >= 0) {
+        if (entries_lives(self, (uint32_t)offset, key, length, hashed, now, &version))
+            return slot;
+        if (number == MAIN && !(meta & RETIRED))
+            subtract(self->words + WORD_HIDDEN, size);
+        entries_count(self, DEAD, 1);
+        entries_free(self, (size_t)slot);
+    }
+    if (number == MAIN && length)
+        subtract(self->words + WORD_GARBAGE, size);
+    store(ring + TAIL, ring[TAIL] + size);
+    return -1;
+}
+
+/* Evict the oldest entry of RING, which is in SLOT. */
+static void
+evict_tail(entries *self, int ring, size_t slot, uint64_t size)
+{
+    evict_slot(self, slot);
+    if (ring == MAIN)
+        subtract(self->words + WORD_GARBAGE, size);
+    store(self->words + ring + TAIL, self->words[ring + TAIL] + size);
+}
+
+/* Return 0 if SIZE bytes fit into a ring, FULL if its tail must advance, or an error. */
+static int
+check_room(entries *self, int number, uint64_t size)
+{
+    uint64_t *ring = self->words + number;
+    uint64_t slack = ring_slack(self, number);
+    if (size + slack > ring[SIZE])
+        return TOO_LARGE;
+    int code = ring_room(self, number, size, slack);
+    if (code == FULL && ring[HEAD] == ring[TAIL]) {
+        uint64_t at = ring[HEAD] % ring[SIZE];
+        uint64_t meta = PAD | (ring[SIZE] - at) << 32;
+        if (at + UNIT > ring[ROOM])
+            return RESERVE + number;
+        memcpy(self->units + UNIT * ring_first(self, number) + at, &meta, sizeof meta);
+        store(ring + HEAD, ring[HEAD] + ring[SIZE] - at);
+    }
+    return code;
+}
+
+static inline void
+refresh_survey(entries *self, double now)
+{
+    if (self->words[WORD_SURVEY_CREDIT] >= self->words[MAIN + SIZE] / SURVEY_PART)
+        scan_survey(self, now);
+}
+
+static int
+make_main_room(entries *self, uint64_t wanted, double now)
+{
+    uint64_t *words = self->words;
+    uint64_t start = words[MAIN + TAIL];
+    int code = 0;
+    while ((code = check_room(self, MAIN, wanted)) == FULL) {
+        if (words[MAIN + TAIL] > start + 3 * words[MAIN + SIZE])
+            return TOO_LARGE;
+        int64_t slot = inspect_tail(self, MAIN, now);
+        if (slot < 0)
+            continue;
+        refresh_survey(self, now);
+        uint64_t size = extent(meta_at(self, self->offsets[slot]));
+        int affordable = self->budget > 0 && words[MAIN + TAIL] < start + words[MAIN + SIZE];
+        int valuable =
+            is_compacting(self) || policy_score(self, self->uses[slot]) < words[WORD_THRESHOLD];
+        if (!(affordable && valuable) && !is_pinned_at(self, self->offsets[slot])) {
+            evict_tail(self, MAIN, (size_t)slot, size);
+            continue;
+        }
+        if (ring_room(self, MAIN, size, 0 - size) > FULL)
+            return RESERVE + MAIN;
+        self->budget -= (int64_t)(MOVE_COST + size);
+        relocate_entry(self, MAIN, (size_t)slot, size);
+    }
+    return code;
+}
+
+/* Whether the entry in SLOT may move from the small ring to the main one. */
+static int
+is_admitted(entries *self, size_t slot, uint64_t size, double now)
+{
+    if (ring_room(self, MAIN, size, ring_slack(self, MAIN)) != FULL)
+        return 1;
+    refresh_survey(self, now);
+    unsigned use = self->uses[slot];
+    uint64_t threshold = self->words[WORD_THRESHOLD];
+    return !threshold || is_compacting(self) || is_pinned_at(self, self->offsets[slot]) ||
+           !(use & AGE_MAX) || policy_score(self, use - 1) <= threshold;
+}
+
+static int
+make_small_room(entries *self, uint64_t wanted, double now)
+{
+    int code = 0;
+    while ((code = check_room(self, SMALL, wanted)) == FULL) {
+        int64_t slot = inspect_tail(self, SMALL, now);
+        if (slot < 0)
+            continue;
+        uint64_t size = extent(meta_at(self, self->offsets[slot]));
+        code = is_admitted(self, (size_t)slot, size, now) ? make_main_room(self, size, now)
+                                                          : TOO_LARGE;
+        if (code >= RESERVE)
+            return code;
+        if (!self->offsets[slot])
+            continue; /* The segment was reset. */
+        if (code)
+            evict_tail(self, SMALL, (size_t)slot, size);
+        else
+            relocate_entry(self, SMALL, (size_t)slot, size);
+    }
+    return code;
+}
+
+static int
+make_room(entries *self, int ring, uint64_t size, double now)
+{
+    uint64_t least = self->words[MAIN + SIZE] / SURVEY_PART / SURVEY_WRITES;
+    self->words[WORD_SURVEY_CREDIT] += size > least ? size : least;
+    self->budget = (int64_t)smaller(BUDGET_MIN + BUDGET_PER_BYTE * size, BUDGET_MAX);
+    return ring == SMALL ? make_small_room(self, size, now) : make_main_room(self, size, now);
+}
+
+/* Whether a pinned entry of SIZE bytes may replace the one at OFFSET (0 for none). */
+static int
+fits_pinned(entries *self, uint32_t offset, uint64_t size, int merged, double now)
+{
+    uint64_t limit = smaller(self->words[MAIN + SIZE] / PINNED_PART, PINNED_BYTES_MAX);
+    const uint64_t *used = self->accounts + (size_t)ACCOUNT_PINNED * ACCOUNT_WORDS + ACCOUNT_BYTES;
+    if (offset && is_live_at(self, offset, now)) {
+        subtract(&size, extent(meta_at(self, offset)));
+        merged = 1;
+    }
+    limit *= merged ? 4 : 1;
+    if (size && *used + size > limit)
+        scan_survey(self, now);
+    return !size || *used + size <= limit;
+}
+
+/* The use byte of a key that is stored, given its SLOT (-1 for none) and OFFSET. */
+static uint8_t
+choose_use(entries *self, int64_t slot, uint32_t offset)
+{
+    if (slot < 0)
+        return 1;
+    unsigned rank = self->uses[slot] >> RANK_SHIFT;
+    unsigned age = self->uses[slot] & AGE_MAX;
+    if (!offset && age <= GHOST_AGE) {
+        entries_count(self, GHOSTS, 1);
+        self->words[WORD_RETURNED + rank] += EVENT_WEIGHT;
+    }
+    if (!offset)
+        rank = age > AGE_LINEAR ? 0 : rank + (rank < RANKS - 1);
+    return (uint8_t)(rank << RANK_SHIFT | 1);
+}
+
+static uint32_t
+append_record(entries *self, int ring, const request *of, uint64_t version, uint64_t flags)
+{
+    uint64_t meta = (uint64_t)of->length << 16 | (uint64_t)of->valued << 32;
+    uint64_t head = 0;
+    uint8_t *at = ring_open(self, ring, extent(meta), &head);
+    store((uint64_t *)at, meta | flags);
+    memcpy(at + STAMP_AT, &version, sizeof version);
+    memcpy(at + STAMP_AT + sizeof version, &of->expires, sizeof of->expires);
+    memcpy(at + FIXED, of->key, of->length);
+    memcpy(at + FIXED + of->length, of->value, of->valued);
+    uint32_t checksum = (uint32_t)(meta + xxh3(at + STAMP_AT, STAMP + of->length) +
+                                   xxh3(at + FIXED + of->length, of->valued));
+    memcpy(at + sizeof meta, &checksum, sizeof checksum);
+    return ring_close(self, ring, extent(meta), head, at);
+}
+
+/* Store an entry in place of the key's old one; return 0, TOO_LARGE or RESERVE + ring. */
+static int
+entries_put(entries *self, const request *of, uint64_t version, int merged)
+{
+    if (!ring_is_sane(self, SMALL) || !ring_is_sane(self, MAIN))
+        entries_restart(self);
+    uint64_t size = (FIXED + of->length + of->valued + UNIT - 1) & ~(uint64_t)(UNIT - 1);
+    uint64_t row = of->expires > of->now ? open_account(self, of->key, of->length)
+                                         : ACCOUNT_INTERNAL;
+    uint32_t offset = 0;
+    int64_t slot = entries_find(self, of->key, of->length, of->hashed, &offset);
+    if (row == ACCOUNT_PINNED && !fits_pinned(self, offset, size, merged, of->now))
+        return TOO_LARGE;
+    int ring = size * LARGE_PART > self->words[SMALL + SIZE] ? MAIN : SMALL;
+    int code = make_room(self, ring, size, of->now);
+    if (code)
+        return code;
+    if (!offset)
+        policy_age(self, size);
+    uint8_t use = choose_use(self, slot, offset);
+    if (slot < 0)
+        slot = claim_slot(self, of->hashed, of->now);
+    if (slot < 0)
+        return TOO_LARGE;
+    uint32_t old = self->offsets[slot];
+    uint32_t placed = append_record(self, ring, of, version, row << ACCOUNT_SHIFT);
+    if (count_tags(of->value, of->valued))
+        self->tagged[slot / 8] |= (uint8_t)(1U << slot % 8);
+    __atomic_store_n(self->uses + slot, use, __ATOMIC_RELEASE);
+    __atomic_store_n(self->prints + slot, print_of(of->hashed), __ATOMIC_RELEASE);
+    __atomic_store_n(self->offsets + slot, placed, __ATOMIC_RELEASE);
+    if (old)
+        entries_discount(self, old);
+    else
+        entries_count(self, ENTRIES, 1);
+    count_entry(self, meta_at(self, placed));
+    return 0;
+}
+
+/* Give a key the highest rank. */
+static void
+entries_protect(entries *self, const request *of)
+{
+    uint32_t offset = 0;
+    int64_t slot = entries_find(self, of->key, of->length, of->hashed, &offset);
+    if (offset)
+        self->uses[slot] = (RANKS - 1) << RANK_SHIFT | 1;
+}
+
+#endif

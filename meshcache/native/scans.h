@@ -1,0 +1,173 @@
+/* Incremental scans for dead entries. Compiled twin of store/scans.py. */
+#ifndef MESHCACHE_SCANS_H
+#define MESHCACHE_SCANS_H
+
+#include "accounts.h"
+#include "policy.h"
+
+enum { SURVEY_ENTRIES = 64, SURVEY_SETS = 2048, EVICTABLE_PART = 4 };
+enum { SCAN_ENTRIES = 256, SCAN_SLOTS = 65536 };
+#define SURVEY_STRIDE 2654435761ULL
+
+typedef struct {
+    uint64_t score, size;
+} sample;
+
+/* Flag the entry at OFFSET as dead for good. It keeps its slot and its version. */
+static void
+retire_entry(entries *self, uint64_t offset)
+{
+    entries_discount(self, offset);
+    store((uint64_t *)(self->units + UNIT * offset), meta_at(self, offset) | RETIRED);
+}
+
+static int
+is_live_at(const entries *self, uint32_t offset, double now)
+{
+    const uint8_t *key = NULL;
+    uint64_t version = 0;
+    size_t length = entries_key_at(self, offset, &key);
+    return length && entries_lives(self, offset, key, length, hash_of(key, length), now, &version);
+}
+
+/* Insert ONE into the COUNT samples, which are sorted by falling score. */
+static void
+insert_sample(sample *samples, size_t count, sample one)
+{
+    for (; count && samples[count - 1].score < one.score; count--)
+        samples[count] = samples[count - 1];
+    samples[count] = one;
+}
+
+/* Collect the occupied slots of the next sets in SLOTS; return their number. */
+static size_t
+pick_slots(entries *self, uint64_t *slots)
+{
+    size_t count = 0;
+    uint64_t set = self->words[WORD_SURVEY_SET] % self->sets;
+    uint64_t stride = SURVEY_STRIDE % self->sets;
+    for (uint64_t left = smaller(self->sets, SURVEY_SETS); left && count < SURVEY_ENTRIES; left--) {
+        set += stride;
+        set -= set < self->sets ? 0 : self->sets;
+        uint32_t any = 0;
+        for (int way = 0; way < WAYS; way++)
+            any |= self->offsets[set * WAYS + way];
+        for (uint64_t slot = set * WAYS; any && slot < (set + 1) * WAYS; slot++)
+            if (self->offsets[slot] && self->offsets[slot] < self->end) {
+                __builtin_prefetch(self->units + UNIT * (size_t)self->offsets[slot]);
+                slots[count++] = slot;
+            }
+    }
+    self->words[WORD_SURVEY_SET] = set;
+    return count;
+}
+
+/* Sample the index, retire the dead entries found, and return their number. */
+static uint64_t
+scan_survey(entries *self, double now)
+{
+    uint64_t *words = self->words;
+    uint64_t slots[SURVEY_ENTRIES + WAYS];
+    sample samples[SURVEY_ENTRIES + WAYS];
+    size_t picked = pick_slots(self, slots);
+    size_t count = 0;
+    uint64_t retired = 0;
+    uint64_t live = 0;
+    uint64_t dead = 0;
+    for (size_t each = 0; each < picked; each++) {
+        uint32_t offset = self->offsets[slots[each]];
+        uint64_t meta = meta_at(self, offset);
+        uint64_t size = offset < ring_first(self, MAIN) ? 0 : extent(meta);
+        if (meta & RETIRED)
+            continue;
+        if (!is_live_at(self, offset, now)) {
+            retire_entry(self, offset);
+            retired++;
+            dead += size;
+        }
+        else if (size && account_of(meta) != ACCOUNT_PINNED) {
+            sample one = {policy_score(self, self->uses[slots[each]]), size};
+            insert_sample(samples, count++, one);
+            live += size;
+        }
+    }
+    uint64_t used = words[MAIN + HEAD] - words[MAIN + TAIL];
+    if (words[WORD_GARBAGE] > used)
+        words[WORD_GARBAGE] = 0;
+    words[WORD_HIDDEN] = dead ? (used - words[WORD_GARBAGE]) / (dead + live) * dead : 0;
+    words[WORD_THRESHOLD] = 0;
+    for (uint64_t each = 0, sum = 0; each < count && sum * EVICTABLE_PART < live; each++) {
+        words[WORD_THRESHOLD] = samples[each].score;
+        sum += samples[each].size;
+    }
+    words[WORD_SURVEY_CREDIT] = 0;
+    return retired;
+}
+
+/* Retire the entry in SLOT if a tag invalidated it; return whether to keep watching it. */
+static int
+scrub_slot(entries *self, uint64_t slot)
+{
+    uint32_t offset = self->offsets[slot];
+    const uint8_t *key = NULL;
+    size_t length = entries_key_at(self, offset, &key);
+    if (!length || meta_at(self, offset) & RETIRED)
+        return 0;
+    if (account_of(meta_at(self, offset)) == ACCOUNT_UNASSIGNED) {
+        uint64_t meta = meta_at(self, offset) | open_account(self, key, length) << ACCOUNT_SHIFT;
+        store((uint64_t *)(self->units + UNIT * (size_t)offset), meta);
+        count_entry(self, meta);
+        if (offset >= ring_first(self, MAIN))
+            subtract(self->words + WORD_GARBAGE, extent(meta));
+    }
+    const uint8_t *value = key + length;
+    size_t left = (size_t)(self->memory + self->total - value);
+    size_t size = smaller(meta_at(self, offset) >> 32, left);
+    uint64_t version = 0;
+    memcpy(&version, key - FIXED + STAMP_AT, sizeof version);
+    if (!covers_tags(self, version, value, size, SHARED_UNSCRUBBED))
+        return count_tags(value, size) != 0;
+    retire_entry(self, offset);
+    return 0;
+}
+
+/* Check the next tagged entries against the recent tag invalidations. */
+static void
+scan_scrub(entries *self)
+{
+    uint64_t *words = self->words;
+    uint64_t epoch = load(self->shared + SHARED_TAG_EPOCH);
+    if (words[WORD_SCRUB_EPOCH] != epoch) {
+        store(words + WORD_SCRUB_SLOT, 0);
+        store(words + WORD_SCRUB_EPOCH, epoch);
+    }
+    uint64_t byte = smaller(words[WORD_SCRUB_SLOT], self->slots) / 8;
+    uint64_t end = smaller(byte + SCAN_SLOTS / 8, self->slots / 8);
+    for (int checked = 0; byte < end && checked < SCAN_ENTRIES; byte++)
+        for (unsigned bits = self->tagged[byte]; bits; bits &= bits - 1, checked++) {
+            unsigned bit = (unsigned)__builtin_ctz(bits);
+            if (!scrub_slot(self, byte * 8 + bit))
+                self->tagged[byte] &= (uint8_t)~(1U << bit);
+        }
+    store(words + WORD_SCRUB_SLOT, byte * 8);
+}
+
+/* Remove entries of closed partitions from SLOT on; return the slot to continue at. */
+static uint64_t
+scan_sweep(entries *self, uint64_t slot)
+{
+    uint64_t end = smaller(slot + SCAN_SLOTS, self->slots);
+    for (int checked = 0; slot < end; slot++) {
+        if (!self->offsets[slot])
+            continue;
+        if (checked++ == SCAN_ENTRIES)
+            return slot;
+        const uint8_t *key = NULL;
+        size_t length = entries_key_at(self, self->offsets[slot], &key);
+        if (length && self->floors[hash_of(key, length) >> PARTITION_SHIFT] == UINT64_MAX)
+            entries_free(self, slot);
+    }
+    return end;
+}
+
+#endif

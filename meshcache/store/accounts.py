@@ -1,0 +1,139 @@
+"""Entries, bytes and evictions of each cache and memoized function.
+
+Each segment has a fixed table with a row for each name, and each entry records its row.
+When the table is crowded, a new name takes the row of a name that has no entries left,
+or else is counted under `OTHER_NAME`. A writer that is killed may leave a row off by
+one entry.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final, NamedTuple, final
+
+from xxhash import xxh3_64_intdigest
+
+from meshcache.hashing import bare
+from meshcache.store.layout import ACCOUNT_WORDS, PAGE, Layout
+from meshcache.store.record import account_of, extent
+
+__all__ = [
+    "INTERNAL",
+    "OTHER_NAME",
+    "PINNED",
+    "PINNED_CACHE",
+    "UNASSIGNED",
+    "Accounts",
+    "Usage",
+    "sum_usage",
+]
+
+PINNED_CACHE: Final = b"meshcache.locks"
+"""The cache whose entries are never evicted."""
+
+OTHER_NAME: Final = "(other)"
+
+UNASSIGNED: Final = 0
+"""The row of migrated entries, until a scrub assigns theirs."""
+_OTHER: Final = 1
+PINNED: Final = 2
+INTERNAL: Final = 3
+"""The row of tombstones, and of results that a load leaves for its waiters."""
+_FIRST: Final = 4
+
+_HASH, _ENTRIES, _BYTES, _EVICTIONS, _NAME = range(5)
+_NAME_BYTES: Final = 8 * (ACCOUNT_WORDS - _NAME)
+_PROBES: Final = 32
+_U64: Final = 2**64 - 1
+
+
+class Usage(NamedTuple):
+    """The share of one cache or memoized function in a host's store.
+
+    Attributes:
+        entries: including replicas, and dead entries that no scan has found yet.
+        bytes: of those entries, with their keys and headers.
+        evictions: live entries that were removed to free memory.
+    """
+
+    entries: int
+    bytes: int
+    evictions: int
+
+
+@final
+class Accounts:
+    """The table of one segment. Changes require the segment's lock."""
+
+    __slots__ = ("_rows", "_words")
+
+    def __init__(self, segment: memoryview[int]) -> None:
+        layout = Layout.of(segment[:PAGE].cast("Q"))
+        self._rows = layout.account_rows
+        self._words = segment[layout.accounts_at : layout.logs_at].cast("Q")
+
+    @property
+    def pinned_bytes(self) -> int:
+        """The size of the entries of `PINNED_CACHE`."""
+        return self._words[PINNED * ACCOUNT_WORDS + _BYTES]
+
+    def open(self, key: bytes) -> int:
+        """Return the row of the cache that a full *key* belongs to."""
+        name = bare(key).partition(b"\0")[0]
+        if not name or name == PINNED_CACHE:
+            return PINNED if name else INTERNAL
+        words, hashed, vacant = self._words, xxh3_64_intdigest(name) | 1, 0
+        for step in range(_PROBES):
+            row = _FIRST + ((hashed >> 48) + step) % (self._rows - _FIRST)
+            known = words[row * ACCOUNT_WORDS + _HASH]
+            if known == hashed:
+                return row
+            if not known:
+                vacant = row
+                break
+            if not vacant and not words[row * ACCOUNT_WORDS + _ENTRIES]:
+                vacant = row
+        if not vacant:
+            return _OTHER
+        at = vacant * ACCOUNT_WORDS
+        self._add(_OTHER, _EVICTIONS, words[at + _EVICTIONS])
+        fresh = bytes(8 * _NAME) + name[:_NAME_BYTES].ljust(_NAME_BYTES, b"\0")
+        words[at : at + ACCOUNT_WORDS] = memoryview(fresh).cast("Q")
+        words[at + _HASH] = hashed
+        return vacant
+
+    def count_entry(self, meta: int, sign: int) -> None:
+        """Add (*sign* 1) or subtract (-1) the entry that has this *meta*."""
+        row = account_of(meta)
+        self._add(row, _ENTRIES, sign)
+        self._add(row, _BYTES, sign * extent(meta))
+
+    def count_eviction(self, meta: int) -> None:
+        """Count the eviction of the live entry that has this *meta*."""
+        self._add(account_of(meta), _EVICTIONS, 1)
+
+    def _add(self, row: int, field: int, amount: int) -> None:
+        at = (row if row < self._rows else _OTHER) * ACCOUNT_WORDS + field
+        total = self._words[at] + amount
+        self._words[at] = total & _U64 if total > 0 else 0
+
+    def read(self) -> Iterable[tuple[str, Usage]]:
+        """Yield the name and usage of each row in use. Needs no lock."""
+        fixed = {_OTHER: OTHER_NAME, PINNED: PINNED_CACHE.decode()}
+        for row in (*fixed, *range(_FIRST, self._rows)):
+            words = self._words[row * ACCOUNT_WORDS : (row + 1) * ACCOUNT_WORDS]
+            if words[_ENTRIES] or words[_EVICTIONS]:
+                name = words[_NAME:].tobytes().rstrip(b"\0").decode(errors="replace")
+                yield fixed.get(row, name), Usage(*words[_ENTRIES:_NAME])
+
+
+def sum_usage(headers: Iterable[memoryview[int]]) -> dict[str, Usage]:
+    """Return the usage by name of the segments that have these *headers*."""
+    found: dict[str, list[Usage]] = {}
+    for header in headers:
+        for name, usage in Accounts(memoryview(header.obj)).read():
+            found.setdefault(name, []).append(usage)
+    return {
+        name: Usage(*map(sum, zip(*rows, strict=True)))
+        for name, rows in sorted(found.items())
+    }

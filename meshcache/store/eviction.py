@@ -1,0 +1,310 @@
+"""Storing an entry in a segment, and freeing memory for it.
+
+New entries are appended to the *small* ring, where short-lived and often overwritten
+ones die cheaply. The live entry at its tail moves on to the *main* ring, unless that is
+full of better entries.
+
+Memory is freed at the main ring's tail. A dead record there is dropped. A live entry is
+*relocated* to the head if the ring holds enough dead bytes to be worth compacting, or
+if its score (policy.py) is below the threshold of the last survey (scans.py). Otherwise
+it is evicted. Each write has a budget for relocations, which bounds its time under the
+lock. Pinned entries are always relocated, and their total size is limited instead.
+
+`native/eviction.h` is the compiled twin.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import Final, final
+
+from meshcache.codec.envelope import tags_of
+from meshcache.store.accounts import INTERNAL, PINNED
+from meshcache.store.counters import Counted
+from meshcache.store.entries import Entries
+from meshcache.store.layout import MAIN, UNIT, WAYS, Ring, Words
+from meshcache.store.policy import AGE_MAX, GHOST_AGE, PROTECTED
+from meshcache.store.record import (
+    PAD,
+    RELOCATED,
+    RETIRED,
+    Entry,
+    account_of,
+    encode,
+    extent,
+    hash_of,
+)
+from meshcache.store.rings import FULL, RESERVE, TOO_LARGE, RingLog
+from meshcache.store.scans import survey
+
+__all__ = ["BUDGET_MIN", "Allocator"]
+
+_LARGE_PART: Final = 4
+"""An entry over a quarter of the small ring is written to the main ring directly."""
+_GARBAGE_PART: Final = 16
+"""The main ring is compacted while over a sixteenth of it is dead."""
+_PINNED_PART: Final = 16
+_PINNED_BYTES_MAX: Final = 1 << 20
+"""Limits for new pinned entries: a part of the main ring, and bytes in a segment."""
+
+_MOVE_COST: Final = 4096
+"""The cost of a relocation, in addition to its size in bytes."""
+BUDGET_MIN: Final = 512 * _MOVE_COST
+_BUDGET_MAX: Final = 2048 * _MOVE_COST
+_BUDGET_PER_BYTE: Final = 128
+"""The relocation budget of one write, which grows with its size."""
+
+_SURVEY_WRITES: Final = 256
+_SURVEY_PART: Final = 64
+"""A survey is out of date after this many writes, or this part of the main ring."""
+
+
+@final
+class Allocator:
+    """Stores entries in one segment, for the holder of its lock.
+
+    Attributes:
+        worked: the cost of the relocations since the caller last reset this.
+    """
+
+    __slots__ = ("_budget", "_entries", "_main", "_small", "_words", "worked")
+
+    def __init__(self, entries: Entries) -> None:
+        self._entries = entries
+        self._words = entries.words
+        self._small, self._main = entries.small, entries.main
+        self._budget = self.worked = 0
+
+    def put(
+        self, key: bytes, hashed: int, entry: Entry, now: float, *, merged: bool = False
+    ) -> int:
+        """Store *entry* in place of the key's old one; *merged* if a peer sent it.
+
+        Returns:
+            0 if it was stored, else `TOO_LARGE`, or `RESERVE` plus a ring.
+        """
+        entries, small = self._entries, self._small
+        if not small.is_sane() or not self._main.is_sane():
+            entries.reset()
+        row = entries.accounts.open(key) if entry.expires > now else INTERNAL
+        record = encode(key, entry, row)
+        size = len(record) + UNIT - 1 & -UNIT
+        slot, offset = entries.find(key, hashed)
+        if row == PINNED and not self._fits_pinned(offset, size, now, merged=merged):
+            return TOO_LARGE
+        ring = self._main if size * _LARGE_PART > small.words[Ring.SIZE] else small
+        if code := self._make_room(ring, size, now):
+            return code
+        if not offset:
+            entries.policy.age(size)
+        use = self._choose_use(slot, offset)
+        if slot < 0 and (slot := self._claim_slot(hashed, now)) < 0:
+            return TOO_LARGE
+        old = entries.offsets[slot]  # Making room may have relocated or evicted it.
+        placed = ring.append(record, size)
+        if tags_of(entry.value):
+            entries.tagged[slot >> 3] |= 1 << (slot & 7)
+        entries.uses[slot] = use
+        entries.prints[slot] = hashed & 0xFFFF or 1
+        entries.offsets[slot] = placed
+        if old:
+            entries.discount(old)
+        else:
+            entries.count(Counted.ENTRIES)
+        entries.accounts.count_entry(entries.metas[placed], 1)
+        return 0
+
+    def protect(self, key: bytes, hashed: int) -> None:
+        """Give *key* the highest rank, so that it outlasts every older entry."""
+        slot, offset = self._entries.find(key, hashed)
+        if offset:
+            self._entries.uses[slot] = PROTECTED
+
+    def _fits_pinned(self, offset: int, size: int, now: float, *, merged: bool) -> bool:
+        """Return whether a pinned entry may replace the one at *offset* (0 for none).
+
+        Locks that are held already, here or on another host, get a higher limit.
+        """
+        entries = self._entries
+        limit = min(self._main.words[Ring.SIZE] // _PINNED_PART, _PINNED_BYTES_MAX)
+        if entries.is_live_at(offset, now):
+            size, merged = max(size - extent(entries.metas[offset]), 0), True
+        limit *= 4 if merged else 1
+        if size and entries.accounts.pinned_bytes + size > limit:
+            survey(entries, now)
+        return not size or entries.accounts.pinned_bytes + size <= limit
+
+    def _is_pinned(self, slot: int) -> bool:
+        return account_of(self._entries.metas[self._entries.offsets[slot]]) == PINNED
+
+    # --- slots -------------------------------------------------------------------
+
+    def _choose_use(self, slot: int, offset: int) -> int:
+        """Return the use byte of a key that is stored, given what `find` returned."""
+        if slot < 0:
+            return 1
+        use = self._entries.uses[slot]
+        if offset:
+            return use & ~AGE_MAX | 1
+        self._entries.count(Counted.GHOSTS, use & AGE_MAX <= GHOST_AGE)
+        return self._entries.policy.revive(use)
+
+    def _claim_slot(self, hashed: int, now: float) -> int:
+        """Return a slot for a new key: unused, else the oldest ghost's, else freed."""
+        entries = self._entries
+        first = hashed % entries.layout.sets * WAYS
+        ways = slice(first, first + WAYS)
+        pairs = zip(entries.offsets[ways], entries.uses[ways], strict=True)
+        ages = [-1 if offset else use - 1 & AGE_MAX for offset, use in pairs]
+        oldest = max(ages)
+        return (
+            self._vacate_slot(first, now) if oldest < 0 else first + ages.index(oldest)
+        )
+
+    def _vacate_slot(self, first: int, now: float) -> int:
+        """Empty one slot of a full set, and return it; -1 if all are pinned."""
+        entries, victim, highest = self._entries, -1, -1
+        for slot in range(first, first + WAYS):
+            if not entries.is_live_at(entries.offsets[slot], now):
+                entries.count(Counted.DEAD)
+                entries.unlink(slot)
+                return slot
+            score = entries.policy.score(entries.uses[slot])
+            if score > highest and not self._is_pinned(slot):
+                victim, highest = slot, score
+        if victim >= 0:
+            entries.count(Counted.CONFLICTS)
+            self._evict(victim)
+        return victim
+
+    def _evict(self, slot: int) -> None:
+        entries = self._entries
+        entries.count(Counted.UNEXPIRED)
+        entries.accounts.count_eviction(entries.metas[entries.offsets[slot]])
+        entries.policy.note_eviction(entries.uses[slot])
+        entries.unlink(slot, 1)
+
+    # --- rings -------------------------------------------------------------------
+
+    def _make_room(self, ring: RingLog, size: int, now: float) -> int:
+        """Free memory until *size* bytes fit; return 0, or why they do not."""
+        least = self._main.words[Ring.SIZE] // _SURVEY_PART // _SURVEY_WRITES
+        self._entries.adjust(Words.SURVEY_CREDIT, max(size, least))
+        self._budget = min(BUDGET_MIN + _BUDGET_PER_BYTE * size, _BUDGET_MAX)
+        if ring is self._small:
+            return self._make_small_room(size, now)
+        return self._make_main_room(size, now)
+
+    def _make_small_room(self, wanted: int, now: float) -> int:
+        small = self._small
+        while (code := small.check_room(wanted)) == FULL:
+            slot, size = self._inspect_tail(small, now)
+            if slot < 0:
+                continue
+            admitted = self._is_admitted(slot, size, now)
+            code = self._make_main_room(size, now) if admitted else TOO_LARGE
+            if code >= RESERVE:
+                return code
+            if not self._entries.offsets[slot]:
+                continue  # The segment was reset.
+            if code:
+                self._evict(slot)
+                self._drop_tail(small, size)
+            else:
+                self._relocate(small, slot, size)
+        return code
+
+    def _is_admitted(self, slot: int, size: int, now: float) -> bool:
+        """Return whether an entry may move from the small ring to the main one."""
+        if self._main.test_fit(size, self._main.slack) != FULL:
+            return True
+        self._refresh_survey(now)
+        use, threshold = self._entries.uses[slot], self._words[Words.THRESHOLD]
+        if not threshold or self._is_compacting() or self._is_pinned(slot):
+            return True
+        # Ages are exact to one tick, and in doubt the newer entry stays.
+        return not use & AGE_MAX or self._entries.policy.score(use - 1) <= threshold
+
+    def _make_main_room(self, wanted: int, now: float) -> int:
+        entries, main = self._entries, self._main
+        start, whole = main.words[Ring.TAIL], main.words[Ring.SIZE]
+        while (code := main.check_room(wanted)) == FULL:
+            passed = main.words[Ring.TAIL] - start
+            if passed > 3 * whole:
+                return TOO_LARGE  # Only pinned entries are left.
+            slot, size = self._inspect_tail(main, now)
+            if slot < 0:
+                continue
+            self._refresh_survey(now)
+            affordable = self._budget > 0 and passed < whole
+            score = entries.policy.score(entries.uses[slot])
+            valuable = score < self._words[Words.THRESHOLD] or self._is_compacting()
+            if not (affordable and valuable) and not self._is_pinned(slot):
+                self._evict(slot)
+                self._drop_tail(main, size)
+                continue
+            if main.test_fit(size, -size) > FULL:
+                return RESERVE + MAIN
+            self._budget -= _MOVE_COST + size
+            self._relocate(main, slot, size)
+        return code
+
+    def _refresh_survey(self, now: float) -> None:
+        due = self._main.words[Ring.SIZE] // _SURVEY_PART
+        if self._words[Words.SURVEY_CREDIT] >= due:
+            survey(self._entries, now)
+
+    def _is_compacting(self) -> bool:
+        dead = self._words[Words.GARBAGE] + self._words[Words.HIDDEN]
+        return dead > self._main.words[Ring.SIZE] // _GARBAGE_PART
+
+    def _inspect_tail(self, ring: RingLog, now: float) -> tuple[int, int]:
+        """Return the slot and size of the live entry at a ring's tail.
+
+        Any other record is dropped, and the slot is -1.
+        """
+        entries = self._entries
+        head, tail, whole, _ = ring.words.tolist()
+        offset = ring.first + tail % whole // UNIT
+        meta = entries.metas[offset]
+        size = extent(meta)
+        if not UNIT <= size <= min(whole - tail % whole, head - tail) or size % UNIT:
+            entries.reset()
+            return -1, 0
+        key = b"" if meta & PAD else entries.key_at(offset)
+        if not key:
+            ring.words[Ring.TAIL] += size
+            return -1, 0
+        hashed = hash_of(key)
+        if (slot := entries.slot_of(hashed, offset)) >= 0:
+            if entries.is_live(offset, key, hashed, now):
+                return slot, size
+            if ring is self._main and not meta & RETIRED:
+                entries.adjust(Words.HIDDEN, -size)
+            entries.count(Counted.DEAD)
+            entries.unlink(slot)
+        self._drop_tail(ring, size)
+        return -1, 0
+
+    def _drop_tail(self, ring: RingLog, size: int) -> None:
+        if ring is self._main:
+            self._entries.adjust(Words.GARBAGE, -size)
+        ring.words[Ring.TAIL] += size
+
+    def _relocate(self, ring: RingLog, slot: int, size: int) -> None:
+        """Move the entry at the tail of *ring* to the head of the main ring."""
+        entries, tail = self._entries, ring.words[Ring.TAIL] + size
+        offset = entries.offsets[slot]
+        meta = entries.metas[offset] | RELOCATED
+        body = entries.metas[offset + 1 : offset + size // UNIT].tobytes()
+        if self._main.test_fit(size, 0):
+            # The copy will overwrite the original, so hide the entry meanwhile. A walk
+            # may miss it then, so backups must find it in the log.
+            meta ^= RELOCATED
+            entries.offsets[slot] = 0
+            ring.words[Ring.TAIL] = tail
+        record = meta.to_bytes(UNIT, sys.byteorder) + body
+        entries.offsets[slot] = self._main.append(record, size)
+        ring.words[Ring.TAIL] = tail
+        entries.count(Counted.PROMOTED if ring is self._small else Counted.REINSERTED)
+        self.worked += _MOVE_COST + size

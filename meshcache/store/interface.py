@@ -1,0 +1,87 @@
+"""Arguments, results and setup that the Python and the compiled segment share."""
+
+from __future__ import annotations
+
+from mmap import mmap
+from typing import Final, Protocol, TypeAlias
+
+from meshcache.codec.messages import Lease
+from meshcache.store.layout import MAGIC, MAIN, PAGE, SMALL, Layout, Ring, Words
+from meshcache.store.record import Entry
+from meshcache.store.rings import RESERVE, TOO_LARGE
+
+__all__ = [
+    "ANY",
+    "DONE",
+    "LEFT",
+    "REMOVED",
+    "UNSHARED",
+    "Code",
+    "Lock",
+    "Taken",
+    "format_segment",
+]
+
+ANY: Final = 2**64 - 1
+"""The expected version of an unconditional write."""
+
+UNSHARED: Final = b"?"
+"""The parcel that tells waiters to load for themselves: the value did not fit."""
+
+LEFT: Final = 0
+DONE: Final = 1
+REMOVED: Final = 2
+"""Outcomes of a write in a batch: not done, done, or done and a value was removed."""
+
+Taken: TypeAlias = Entry | Lease | int
+"""The result of `Segment.take`: the entry, a lease, or a `Code`."""
+
+
+class Code:
+    """Results of a write other than a version. Every version is greater."""
+
+    NOTHING: Final = 0  # The lease had ended, or the value was invalidated.
+    BUSY: Final = 1  # The lock is taken: retry.
+    AWAY: Final = 2  # This host does not own the partition.
+    CHANGED: Final = 3  # The stored version is not the expected one.
+    TOO_LARGE: Final = TOO_LARGE
+    RESERVE: Final = RESERVE  # Plus the number of the ring that needs more memory.
+    VERSION: Final = 1 << 16  # Every code is below this.
+
+
+class Lock(Protocol):
+    """A lock that the processes of a host share.
+
+    Attributes:
+        holder: the thread of this process that holds it, or 0.
+    """
+
+    holder: int
+
+    def take(self) -> bool:
+        """Acquire the lock if it is free."""
+
+    def free(self) -> None:
+        """Release the lock. Harmless if it is not held."""
+
+    def is_slow(self) -> bool:
+        """Return whether the holder is runnable, rather than paused."""
+
+
+def format_segment(
+    memory: mmap, layout: Layout, *, reserved: bool, lock: int = 0
+) -> None:
+    """Make zeroed *memory* an empty segment.
+
+    *reserved* says whether memory already backs all of the rings; otherwise it is
+    reserved step by step. *lock* is the byte that is locked for it.
+    """
+    words = memoryview(memory)[:PAGE].cast("Q")
+    words[Words.SETS] = layout.sets
+    words[Words.SMALL_BYTES] = layout.small_bytes
+    words[Words.MAIN_BYTES] = layout.main_bytes
+    for ring, size in ((SMALL, layout.small_bytes), (MAIN, layout.main_bytes)):
+        words[ring + Ring.SIZE] = size
+        words[ring + Ring.ROOM] = size if reserved else 0
+    words[Words.LOCK] = lock
+    words[Words.MAGIC] = MAGIC

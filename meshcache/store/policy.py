@@ -1,0 +1,141 @@
+"""The order in which a segment evicts live entries.
+
+Each slot has a *use* byte, which readers update without a lock:
+
+    rank  2 bits  0 if never read; rises with reads in different ticks
+    age   6 bits  1 after a read or write, plus the ticks since then
+
+Time is measured in new keys. A *turnover* is as many bytes of new keys as the segment
+holds, and has 16 ticks. Writers age the index a few slots at a time.
+
+An entry's *score* is its age divided by the lifetime of its rank, and high scores are
+evicted first. With equal lifetimes that is LRU. The lifetimes adapt: if the evicted
+keys of a rank return more often than evicted unread keys do, that rank gets a *bonus*.
+Without such evidence the bonus decays, so entries that were popular once do not keep
+new ones out.
+"""
+
+from __future__ import annotations
+
+from typing import Final, final
+
+from meshcache.store.layout import MAIN, SMALL, Ring, Words
+
+__all__ = [
+    "AFTER_READ",
+    "AGE_MAX",
+    "GHOST_AGE",
+    "PROTECTED",
+    "RANKS",
+    "RANK_SHIFT",
+    "Policy",
+]
+
+RANKS: Final = 4
+RANK_SHIFT: Final = 6
+AGE_MAX: Final = 63
+GHOST_AGE: Final = 8
+"""The age up to which the return of an evicted key counts as a wrong eviction."""
+
+PROTECTED: Final = RANKS - 1 << RANK_SHIFT | 1
+"""The use byte after a conditional write, such as `add` or `incr`."""
+
+_TICKS_PER_TURNOVER: Final = 16
+_AGE_LINEAR: Final = 32
+_SLOW_TICKS: Final = 8
+"""Above `_AGE_LINEAR`, one step of age is this many ticks."""
+_AGING_SLOTS_MIN: Final = 64
+_AGING_SLOTS_MAX: Final = 1 << 20
+_BONUS_UNIT: Final = 16
+"""The lifetime of rank 0."""
+_BONUS_MAX: Final = 240
+_SCORE_SCALE: Final = 4096
+_EVENT_WEIGHT: Final = 16
+"""The fixed-point unit of the decaying counts of evictions and returns."""
+_U64: Final = 2**64 - 1
+
+
+def _after_read(use: int) -> int:
+    rank = use >> RANK_SHIFT
+    rank += rank < RANKS - 1 and (not rank or use & AGE_MAX > 1)
+    return rank << RANK_SHIFT | 1
+
+
+def _aging_table(limit: int) -> bytes:
+    return bytes(use + (use > 0 and use & AGE_MAX < limit) for use in range(256))
+
+
+AFTER_READ: Final = bytes(map(_after_read, range(256)))
+"""Maps a use byte to its value after a read."""
+_AGE_YOUNG: Final = _aging_table(_AGE_LINEAR)
+_AGE_ALL: Final = _aging_table(AGE_MAX)
+
+
+@final
+class Policy:
+    """The policy's state in one segment, for the holder of its lock."""
+
+    __slots__ = ("_uses", "_words")
+
+    def __init__(self, words: memoryview[int], uses: memoryview[int]) -> None:
+        self._words = words
+        self._uses = uses
+
+    def score(self, use: int) -> int:
+        """Return the eviction score of a use byte."""
+        age, rank = use & AGE_MAX, use >> RANK_SHIFT
+        if age > _AGE_LINEAR:
+            age = _AGE_LINEAR + (age - _AGE_LINEAR) * _SLOW_TICKS
+        bonus = min(self._words[Words.BONUS + rank], _BONUS_MAX)
+        return (
+            age * _SCORE_SCALE // (_BONUS_UNIT + bonus + (rank * 4 if rank > 1 else 0))
+        )
+
+    def note_eviction(self, use: int) -> None:
+        """Count the eviction of a live entry."""
+        self._note(Words.EVICTED + (use >> RANK_SHIFT))
+
+    def revive(self, ghost: int) -> int:
+        """Return the use byte of a key that is stored again, given its ghost's."""
+        age, rank = ghost & AGE_MAX, ghost >> RANK_SHIFT
+        if age <= GHOST_AGE:
+            self._note(Words.RETURNED + rank)
+        return 1 if age > _AGE_LINEAR else min(rank + 1, RANKS - 1) << RANK_SHIFT | 1
+
+    def _note(self, word: int) -> None:
+        self._words[word] = self._words[word] + _EVENT_WEIGHT & _U64
+
+    def age(self, size: int) -> None:
+        """Age as many slots as a new key of *size* bytes pays for."""
+        words, slots = self._words, len(self._uses)
+        per_slot = (words[SMALL + Ring.SIZE] + words[MAIN + Ring.SIZE]) // slots + 1
+        due = words[Words.AGING_BYTES] + max(size, per_slot) * _TICKS_PER_TURNOVER
+        if due < _AGING_SLOTS_MIN * per_slot:
+            words[Words.AGING_BYTES] = due
+            return
+        tick, first = divmod(words[Words.AGING_SLOT], slots)
+        count = min(due // per_slot, slots - first, _AGING_SLOTS_MAX)
+        uses = self._uses[first : first + count]
+        table = _AGE_YOUNG if tick % _SLOW_TICKS else _AGE_ALL
+        uses[:] = uses.tobytes().translate(table)
+        words[Words.AGING_BYTES] = min(due - count * per_slot, slots * per_slot)
+        words[Words.AGING_SLOT] = words[Words.AGING_SLOT] + count & _U64
+        if first + count == slots:
+            self._adapt()
+
+    def _adapt(self) -> None:
+        """Move each rank's bonus one step, and let the evidence decay."""
+        bonuses, evicted, returned = (
+            self._words[first : first + RANKS]
+            for first in (Words.BONUS, Words.EVICTED, Words.RETURNED)
+        )
+        for rank in range(1, RANKS):
+            bonus = min(bonuses[rank], _BONUS_MAX)
+            step = (_BONUS_UNIT + bonus) // 8
+            gain = returned[rank] * (evicted[0] + _EVENT_WEIGHT)
+            loss = returned[0] * (evicted[rank] + _EVENT_WEIGHT)
+            bonus = min(bonus + step, _BONUS_MAX) if gain > loss else bonus - step
+            bonuses[rank] = max(bonus, bonuses[rank - 1])
+        for rank in range(RANKS):
+            evicted[rank] = evicted[rank] * 3 // 4
+            returned[rank] = returned[rank] * 3 // 4

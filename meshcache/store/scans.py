@@ -1,0 +1,141 @@
+"""Incremental scans of a segment's index for dead entries.
+
+Each call does a bounded amount of work and requires the segment's lock.
+`native/scans.h` is the compiled twin.
+"""
+
+from __future__ import annotations
+
+import re
+from itertools import compress, count
+from typing import Final
+
+from meshcache.codec.envelope import tags_of
+from meshcache.hashing import PARTITION_SHIFT
+from meshcache.store.accounts import PINNED, UNASSIGNED
+from meshcache.store.entries import Entries
+from meshcache.store.layout import CLOSED, WAYS, Ring, Words
+from meshcache.store.record import ACCOUNT_SHIFT, RETIRED, account_of, extent, hash_of
+from meshcache.store.tags import State
+
+__all__ = ["SCAN_ENTRIES", "SURVEY_ENTRIES", "scrub", "survey", "sweep"]
+
+SURVEY_ENTRIES: Final = 64
+_SURVEY_SETS: Final = 2048
+"""A survey stops after this many entries or sets."""
+_SURVEY_STRIDE: Final = 2_654_435_761
+"""A prime above any number of sets, so successive surveys visit every set."""
+_EVICTABLE_PART: Final = 4
+"""The threshold lets the worst quarter of the main ring's live bytes be evicted. A
+smaller part would choose better, and relocate more entries for each eviction."""
+
+SCAN_ENTRIES: Final = 256
+_SCAN_SLOTS: Final = 65_536
+"""A step of a scrub or sweep stops after this many entries or slots."""
+
+_NONZERO: Final = re.compile(rb"[^\0]")
+_EMPTY_SET: Final = bytes(4 * WAYS)
+
+
+def survey(entries: Entries, now: float) -> int:
+    """Sample the index, retire the dead entries found, and return their number.
+
+    The sample also sets the eviction threshold and the estimate of dead bytes.
+    """
+    words, main = entries.words, entries.main
+    samples: list[tuple[int, int]] = []
+    retired = dead = 0
+    for slot in _pick_slots(entries):
+        offset = entries.offsets[slot]
+        meta = entries.metas[offset]
+        size = 0 if offset < main.first else extent(meta)
+        if meta & RETIRED:
+            continue
+        if not entries.is_live_at(offset, now):
+            entries.retire(offset)
+            retired, dead = retired + 1, dead + size
+        elif size and account_of(meta) != PINNED:
+            samples.append((entries.policy.score(entries.uses[slot]), size))
+    live = sum(size for _, size in samples)
+    used = max(main.words[Ring.HEAD] - main.words[Ring.TAIL], 0)
+    if words[Words.GARBAGE] > used:
+        words[Words.GARBAGE] = 0
+    words[Words.HIDDEN] = dead and (used - words[Words.GARBAGE]) // (dead + live) * dead
+    threshold = total = 0
+    for score, size in sorted(samples, reverse=True):
+        if total * _EVICTABLE_PART >= live:
+            break
+        threshold, total = score, total + size
+    words[Words.THRESHOLD] = threshold
+    words[Words.SURVEY_CREDIT] = 0
+    return retired
+
+
+def _pick_slots(entries: Entries) -> list[int]:
+    """Return the occupied slots of the next sets."""
+    sets, number = entries.layout.sets, entries.words[Words.SURVEY_SET]
+    slots: list[int] = []
+    for _ in range(min(sets, _SURVEY_SETS)):
+        number = (number + _SURVEY_STRIDE) % sets
+        offsets = entries.offsets[number * WAYS : (number + 1) * WAYS]
+        if offsets.tobytes() != _EMPTY_SET:
+            occupied = compress(count(number * WAYS), offsets)
+            slots += [at for at in occupied if entries.offsets[at] < entries.end]
+            if len(slots) >= SURVEY_ENTRIES:
+                break
+    entries.words[Words.SURVEY_SET] = number
+    return slots
+
+
+def scrub(entries: Entries) -> None:
+    """Check the next tagged entries against the recent tag invalidations."""
+    words, tagged = entries.words, entries.tagged
+    epoch = entries.shared.tags.state[State.EPOCH]
+    if words[Words.SCRUB_EPOCH] != epoch:
+        words[Words.SCRUB_SLOT] = 0
+        words[Words.SCRUB_EPOCH] = epoch
+    first = min(words[Words.SCRUB_SLOT] // 8, len(tagged))
+    end, checked = min(first + _SCAN_SLOTS // 8, len(tagged)), 0
+    for match in _NONZERO.finditer(tagged, first, end):
+        byte = match.start()
+        checked += tagged[byte].bit_count()
+        for bit in range(8):
+            if tagged[byte] >> bit & 1 and not _scrub_slot(entries, 8 * byte + bit):
+                tagged[byte] ^= 1 << bit
+        if checked >= SCAN_ENTRIES:
+            end = byte + 1
+            break
+    words[Words.SCRUB_SLOT] = 8 * end
+
+
+def _scrub_slot(entries: Entries, slot: int) -> bool:
+    """Retire an entry if a tag invalidated it; return whether to keep watching it."""
+    offset, metas = entries.offsets[slot], entries.metas
+    key = entries.key_at(offset)
+    if not key or metas[offset] & RETIRED:
+        return False
+    if account_of(metas[offset]) == UNASSIGNED:
+        metas[offset] |= entries.accounts.open(key) << ACCOUNT_SHIFT
+        entries.accounts.count_entry(metas[offset], 1)
+        if offset >= entries.main.first:
+            entries.adjust(Words.GARBAGE, -extent(metas[offset]))
+    version, tags = (
+        entries.stamp_at(offset)[0],
+        tags_of(entries.envelope_at(offset, key)),
+    )
+    if not entries.shared.tags.covers(version, tags, State.UNSCRUBBED):
+        return bool(tags)
+    entries.retire(offset)
+    return False
+
+
+def sweep(entries: Entries, first: int) -> int:
+    """Remove entries of closed partitions, and return the slot to continue at."""
+    end, floors = min(first + _SCAN_SLOTS, entries.layout.slots), entries.shared.floors
+    for checked, slot in enumerate(compress(count(first), entries.offsets[first:end])):
+        if checked == SCAN_ENTRIES:
+            return slot
+        key = entries.key_at(entries.offsets[slot])
+        if key and floors[hash_of(key) >> PARTITION_SHIFT] == CLOSED:
+            entries.unlink(slot)
+    return end
