@@ -9,6 +9,7 @@ import sys
 from array import array
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -23,16 +24,7 @@ from meshcache.hashing import (
     VARIANT_BYTES,
     key_hash,
 )
-from meshcache.store import (
-    accounts,
-    entries,
-    eviction,
-    history,
-    policy,
-    rings,
-    scans,
-    segment,
-)
+from meshcache.store import segment
 from meshcache.store.counters import SegmentCounters
 from meshcache.store.layout import (
     CLOSED,
@@ -598,8 +590,8 @@ class Killed(BaseException):
 @contextmanager
 def killed_at(step: int) -> Iterator[list[int]]:
     """Stop whatever runs in the segment's own code at its line number *step*."""
-    modules = accounts, entries, eviction, history, policy, rings, scans, segment
-    files = {module.__file__ for module in modules}
+    names = "accounts entries eviction history policy rings scans segment tags"
+    files = {str(Path(segment.__file__).with_stem(name)) for name in names.split()}
     seen = [0]
 
     def trace(frame, event, _argument):
