@@ -9,6 +9,22 @@ from typing import Final
 from meshcache.atomic.record import MAX_TTL_MS, CommandError
 from meshcache.patterns import compile_glob
 
+__all__ = [
+    "INT64",
+    "NOT_AN_INTEGER",
+    "NOT_A_FLOAT",
+    "SYNTAX_ERROR",
+    "WRONG_TYPE",
+    "add_floats",
+    "add_integers",
+    "arity_error",
+    "check_float",
+    "parse_cursor",
+    "parse_integer",
+    "parse_scan_options",
+    "parse_ttl",
+]
+
 SYNTAX_ERROR: Final = "ERR syntax error"
 WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
 NOT_AN_INTEGER: Final = "ERR value is not an integer or out of range"

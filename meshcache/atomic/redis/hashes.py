@@ -19,6 +19,8 @@ from meshcache.atomic.redis.arguments import (
 )
 from meshcache.atomic.table import CommandTable, Request
 
+__all__ = ["COMMANDS"]
+
 COMMANDS: Final = CommandTable()
 
 

@@ -13,6 +13,8 @@ from meshcache.atomic.redis.arguments import (
 from meshcache.atomic.table import CommandTable, Request
 from meshcache.codec.fields import NO_EXPIRY
 
+__all__ = ["COMMANDS", "get_type_name"]
+
 COMMANDS: Final = CommandTable()
 
 _EXPIRE_UNITS: Final = {

@@ -21,6 +21,8 @@ from meshcache.gateways.memcached.session import ERROR, Session, command
 from meshcache.gateways.parsing import Request
 from meshcache.operations.steps import Steps
 
+__all__: list[str] = []
+
 _VERSION: Final = "1.6.18"
 _OK: Final = b"OK\r\n"
 _END: Final = b"END\r\n"

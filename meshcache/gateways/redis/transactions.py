@@ -24,6 +24,8 @@ from meshcache.gateways.redis.scripts import resolve_script
 from meshcache.gateways.redis.session import Session, Transaction
 from meshcache.operations.steps import Steps
 
+__all__: list[str] = []
+
 _MAX_WATCHED_KEYS: Final = 2**20
 
 _HARMLESS_COMMANDS: Final = frozenset({b"ping", b"echo", b"time", b"info", b"unwatch"})
