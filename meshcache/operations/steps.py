@@ -17,12 +17,14 @@ from dataclasses import dataclass
 from inspect import isawaitable, iscoroutine, iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 
+from meshcache.clock import monotonic
 from meshcache.codec.messages import Lease
 from meshcache.codec.requests import Item
 from meshcache.engine.ops import Asked, Outcome
 from meshcache.errors import LoadTimeout
 from meshcache.redaction import describe_callable
 from meshcache.runtime.chain import loading
+from meshcache.runtime.overruns import Overruns
 from meshcache.runtime.runtime import Runtime
 from meshcache.runtime.tickets import Ticket
 from meshcache.transport.streams import Part
@@ -59,9 +61,9 @@ class Answer:
 class RunHere:
     """Run *loader* in the caller's own context, inside *scope*.
 
-    An awaitable that takes longer than *timeout* seconds is cancelled; a plain
-    function cannot be. If the caller's event loop stalls, *give_up* is called to
-    release the lease, and returns whether it did.
+    An awaitable is cancelled after *timeout* seconds, or later if it overran before
+    (`overruns`); a plain function cannot be. If the caller's event loop stalls,
+    *give_up* is called to release the lease, and returns whether it did.
     """
 
     loader: Callable[[], Any]
@@ -256,24 +258,31 @@ def _seen(waiting: asyncio.Future[object]) -> None:
 async def _load_within(runtime: Runtime | None, step: RunHere) -> Any:
     import asyncio  # noqa: PLC0415 - only tasks need it
 
-    work = None
+    overruns = Overruns() if runtime is None else runtime.loops.overruns
+    hashed = step.scope.hashes[-1] if step.scope.hashes else 0
+    factor, started, work = overruns.get_factor(hashed), monotonic(), None
     if runtime is not None and step.give_up is not None:
         work = runtime.loops.begin(asyncio.get_running_loop(), step.give_up)
     try:
         with step.scope:
-            async with asyncio.timeout(step.timeout) as limit:
-                return await _load(step.loader)
+            async with asyncio.timeout(step.timeout * factor) as limit:
+                value = await _load(step.loader)
     except TimeoutError:
         if not limit.expired():
             raise
+        overruns.record_cancellation(hashed, factor)
         raise LoadTimeout(
             "LoadTimeout",
-            f"{describe_callable(step.loader)} took longer than {step.timeout} s and "
-            "was cancelled; raise load_timeout= if it needs so long",
+            f"{describe_callable(step.loader)} took longer than "
+            f"{step.timeout * factor} s and was cancelled; raise load_timeout= if it "
+            "needs more time",
         ) from None
     finally:
         if runtime is not None and work is not None:
             runtime.loops.end(work)
+    if factor > 1 and monotonic() - started < step.timeout:
+        overruns.reset(hashed)
+    return value
 
 
 async def _load(loader: Callable[[], Any]) -> Any:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, final
 from weakref import WeakKeyDictionary
 
 from meshcache.clock import monotonic
+from meshcache.runtime.overruns import Overruns
 
 if TYPE_CHECKING:
     import asyncio
@@ -58,11 +59,15 @@ class Loops:
     """The event loops of this process that work for others.
 
     Thread-safe, but for `look`, which is for one thread.
+
+    Attributes:
+        overruns: the time limits of slow loads on these loops.
     """
 
-    __slots__ = ("_asked", "_work")
+    __slots__ = ("_asked", "_work", "overruns")
 
     def __init__(self) -> None:
+        self.overruns: Final = Overruns()
         self._work: set[Work] = set()
         # Those that have not answered yet, and since when.
         self._asked: WeakKeyDictionary[asyncio.AbstractEventLoop, float] = (

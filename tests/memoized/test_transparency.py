@@ -169,12 +169,12 @@ def compare(seed, nodes, name, runner):
     return copies[0].cache_info().hits
 
 
-MANY_SEEDS = range(25, 3000 if os.environ.get("TESTS_LONG") else 300)
+MANY_SEEDS = range(12, 3000 if os.environ.get("TESTS_LONG") else 300)
 
 
 @pytest.mark.parametrize(
     "seeds",
-    [range(25), pytest.param(MANY_SEEDS, marks=pytest.mark.slow)],
+    [range(12), pytest.param(MANY_SEEDS, marks=pytest.mark.slow)],
     ids=["few", "many"],
 )
 def test_results_are_the_same_with_and_without_the_cache(pair, name, runner, seeds):

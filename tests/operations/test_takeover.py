@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from threading import Event
 
 import pytest
@@ -67,3 +68,26 @@ def test_the_newest_waiter_takes_over_a_cancelled_load(runner, monkeypatch):
     with time_travel() as time, isolated():
         cache = meshcache.Cache("c")
         assert ["newest", "newest"] == runner.run(main())
+
+
+def test_a_slow_async_load_gets_more_time_until_it_is_stored(runner):
+    async def slow():
+        await asyncio.sleep(0.075)
+        return "report"
+
+    with isolated():
+        cache = meshcache.Cache("c")
+        for _ in range(20):
+            with suppress(meshcache.LoadTimeout):
+                runner.run(cache.aget_or_load("k", slow, load_timeout=0.05))
+
+        assert "report" == cache.get("k")
+
+
+def test_a_hanging_async_load_gets_at_most_eight_timeouts(runner):
+    with isolated():
+        cache = meshcache.Cache("c")
+        for limit in (0.002, 0.004, 0.008, 0.016, 0.016):
+            load = cache.aget_or_load("k", asyncio.Event().wait, load_timeout=0.002)
+            with pytest.raises(meshcache.LoadTimeout, match=f"than {limit} s"):
+                runner.run(load)
