@@ -3,12 +3,13 @@
     python tests/benchmarks/bench_hit_ratio.py [--traces DIR] [--baseline FILE]
     python tests/benchmarks/bench_hit_ratio.py --only "cluster 19" --fresh
 
-Every cache gets the same requests, cache-aside. The servers run side by side in real
-time, three minutes by default: Redis tracks recency in whole seconds, so a replay at
-full speed would make its LRU nearly random. The store follows the same schedule on a
-simulated clock, with the near cache off. `--baseline` saves the servers' results, and
-reuses them while a workload is unchanged.
+Every cache gets the same requests, cache-aside, spread over ten simulated minutes.
+Redis tracks recency in whole seconds, so a replay at full speed on the real clock would
+make its LRU nearly random. The servers get their clock from simulated_clock.c, which
+needs Linux and a C compiler; `--real-time` paces the requests instead. `--baseline`
+saves the servers' results, and reuses them while a workload is unchanged.
 
+The near cache is off.
 The store's memory includes all of its tables. Redis gets that much on top of its idle
 usage, and Memcached gets it for items alone. Only the store is aged.
 """
@@ -19,12 +20,14 @@ import argparse
 import json
 import shutil
 import socket
+import subprocess
+import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from getpass import getuser
+from mmap import mmap
 from pathlib import Path
 from statistics import mean
 from typing import Any
@@ -50,7 +53,6 @@ SERVERS = {
     "Memcached": "memcached",
 }
 MAX_RATIO = 1.02
-MAX_SERVERS = 60
 SERVER_TIMEOUT = 60
 
 
@@ -128,7 +130,31 @@ class Memcached(Server):
 
 
 @contextmanager
-def start_server(name: str, memory: int) -> Iterator[Server]:
+def simulate_clock() -> Iterator[tuple[dict[str, str], Callable[[float], None]]]:
+    """Yield a server's environment, and a function that sets its elapsed seconds."""
+    source, start = Path(__file__).with_name("simulated_clock.c"), time.time_ns()
+    with tempfile.TemporaryDirectory() as folder:
+        library, path = f"{folder}/clock.so", Path(folder, "now")
+        command = ["cc", "-shared", "-fPIC", "-Wall", "-Wextra", "-Werror", source]
+        subprocess.run([*command, "-o", library], check=True)
+        path.write_bytes(start.to_bytes(8, sys.byteorder))
+        with path.open("r+b") as file:
+            now = memoryview(mmap(file.fileno(), 8)).cast("q")
+
+        def set_time(seconds: float) -> None:
+            now[0] = start + int(seconds * 1e9)
+
+        yield {"LD_PRELOAD": library, "SIMULATED_CLOCK": str(path)}, set_time
+
+
+@contextmanager
+def follow_real_clock() -> Iterator[tuple[dict[str, str], Callable[[float], None]]]:
+    start = time.monotonic()
+    yield {}, lambda seconds: time.sleep(max(0.0, start + seconds - time.monotonic()))
+
+
+@contextmanager
+def start_server(name: str, memory: int, environ: dict[str, str]) -> Iterator[Server]:
     with tempfile.TemporaryDirectory() as folder:
         path = f"{folder}/socket"
         if name == "Memcached":
@@ -142,7 +168,7 @@ def start_server(name: str, memory: int) -> Iterator[Server]:
                 f"allkeys-{name[-3:].lower()}",
             )
         with (
-            running([SERVERS[name], *options], pinned=False),
+            running([SERVERS[name], *options], environ, pinned=False),
             socket.socket(socket.AF_UNIX) as connection,
         ):
             deadline = time.monotonic() + SERVER_TIMEOUT
@@ -164,17 +190,17 @@ def count_loads(cache: Store | Server, batch: Batch) -> int:
     return len(missing)
 
 
-def replay_on_server(name: str, workload: Workload, seconds: float) -> dict[str, float]:
-    """Return the loads, and the seconds by which the replay fell behind at worst."""
-    loads, lag = 0, 0.0
-    with start_server(name, workload.memory) as server:
-        start, interval = time.monotonic(), seconds / len(workload.batches)
+def replay_on_server(name: str, workload: Workload, options: argparse.Namespace) -> int:
+    clock = follow_real_clock() if options.real_time else simulate_clock()
+    loads, interval = 0, options.seconds / len(workload.batches)
+    with (
+        clock as (environ, advance_to),
+        start_server(name, workload.memory, environ) as server,
+    ):
         for index, batch in enumerate(workload.batches):
-            early = start + index * interval - time.monotonic()
-            time.sleep(max(0.0, early))
-            lag = max(lag, -early)
+            advance_to(index * interval)
             loads += count_loads(server, batch)
-    return {"loads": loads, "lag": lag}
+    return loads
 
 
 def age_store(memory: int, clock: Time) -> None:
@@ -208,40 +234,37 @@ def replay_on_store(workload: Workload, seconds: float, *, aged: bool) -> int:
         return loads
 
 
-def measure_servers(
-    workloads: list[Workload], seconds: float, baseline: Path | None
-) -> list[dict[str, Any]]:
-    """Return each workload's results by server."""
+def measure_servers(workload: Workload, options: argparse.Namespace) -> dict[str, int]:
+    """Return the loads of each server, from the baseline file if it has them."""
+    baseline = options.baseline
     saved = json.loads(baseline.read_text()) if baseline and baseline.exists() else {}
-    results, pending = [], []
-    with ThreadPoolExecutor(MAX_SERVERS) as pool:
-        for workload in workloads:
-            sample = repr((workload.memory, seconds, workload.batches[::100])).encode()
-            row = saved.setdefault(f"{workload.name} {xxh3_64_hexdigest(sample)}", {})
-            results.append(row)
-            pending += [
-                (row, name, pool.submit(replay_on_server, name, workload, seconds))
-                for name, program in SERVERS.items()
-                if name not in row and shutil.which(program)
-            ]
-    for row, name, future in pending:
-        row[name] = future.result()
-    if baseline and pending:
-        baseline.write_text(json.dumps(saved, indent=1))
-    return results
+    sample = (
+        workload.memory,
+        options.seconds,
+        options.real_time,
+        workload.batches[::100],
+    )
+    digest = xxh3_64_hexdigest(repr(sample).encode())
+    row = saved.setdefault(f"{workload.name} {digest}", {})
+    for name in options.servers:
+        if name not in row and shutil.which(SERVERS[name]):
+            row[name] = replay_on_server(name, workload, options)
+            if baseline:
+                baseline.write_text(json.dumps(saved, indent=1))
+    return row
 
 
 def run(workloads: list[Workload], options: argparse.Namespace) -> dict[str, Any]:
-    servers = measure_servers(workloads, options.seconds, options.baseline)
     rows = {}
-    for workload, results in zip(workloads, servers, strict=True):
+    for workload in workloads:
+        results = measure_servers(workload, options)
         loads = replay_on_store(workload, options.seconds, aged=not options.fresh)
         rows[workload.name] = {
             "memory": workload.memory,
             "reads": sum(len(batch.reads) for batch in workload.batches),
             "loads": loads,
             "servers": results,
-            "ratios": {name: loads / each["loads"] for name, each in results.items()},
+            "ratios": {name: loads / each for name, each in results.items()},
         }
     return rows
 
@@ -262,10 +285,8 @@ def print_table(rows: dict[str, Any]) -> None:
     table.append(["mean", "", "", "", *(f"{ratio:.3f}" for ratio in means)])
     for cells in table:
         print(f"| {' | '.join(cells)} |")
-    lags = [each["lag"] for row in rows.values() for each in row["servers"].values()]
-    print(f"The servers fell behind schedule by at most {max(lags, default=0):.1f} s.")
     for name in SERVERS.keys() - names:
-        print(f"Without {name}: {SERVERS[name]} is not installed.")
+        print(f"Without {name}: it is not installed or not selected.")
 
 
 def main() -> None:
@@ -274,12 +295,15 @@ def main() -> None:
     parser.add_argument("--traces", type=Path, help="a directory of .txt.gz traces")
     parser.add_argument("--share", type=float, nargs="*", default=[0.1, 0.4])
     parser.add_argument("--only", nargs="+", default=[""], metavar="WORKLOAD")
-    parser.add_argument("--seconds", type=float, default=180.0, help="of each replay")
+    parser.add_argument("--seconds", type=float, default=600.0, help="of each replay")
     parser.add_argument("--baseline", type=Path, help="a file for the servers' results")
+    parser.add_argument("--servers", nargs="*", choices=SERVERS, default=list(SERVERS))
+    parser.add_argument("--real-time", action="store_true")
     parser.add_argument("--fresh", action="store_true", help="do not age the store")
     parser.add_argument("--quick", action="store_true", help="only check that it runs")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
+    options.real_time |= sys.platform != "linux" or not shutil.which("cc")
     if options.quick:
         options.seconds, options.only = 1.0, ["cluster 14"]
     prefixes, paths = tuple(options.only), options.trace
