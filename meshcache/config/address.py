@@ -1,6 +1,6 @@
 """Where a node listens: a host and a port, written `host:port`.
 
-IPv6 addresses stand in brackets, and numeric addresses are brought to their one
+IPv6 addresses are written in brackets. Numeric addresses are converted to their
 canonical spelling, so that equal addresses are equal strings.
 """
 
@@ -93,7 +93,7 @@ def parse(
     Args:
         text: the address.
         any_port: whether port 0, any free port, is allowed.
-        default_port: the port of a host that stands alone; None makes one required.
+        default_port: used if the text has no port; None makes the port required.
     """
     if "/" in text:
         raise ValueError("an address is host:port, without a scheme or a path")
@@ -111,7 +111,7 @@ def host_name(host: str, *, ipv6: bool = False) -> str:
 
     Args:
         host: an IP address without brackets, or a name.
-        ipv6: whether it stood in brackets, and so can only be an IPv6 address.
+        ipv6: whether it was in brackets, and so can only be an IPv6 address.
     """
     try:
         found = ip_address(host)

@@ -1,8 +1,8 @@
-"""One node's settings: checked when they are made, and never changed after.
+"""The settings of one node: validated on creation, and immutable.
 
-`Config(...)` takes values; `Config.load(environ, ...)` also asks the environment and
+`Config(...)` takes values; `Config.load(environ, ...)` also reads the environment and
 a preset. Keyword beats environment, environment beats preset, preset beats default.
-A setting out of its bounds is a `ConfigError` and there is no `Config`.
+An invalid setting raises `ConfigError`.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ PRESETS: Final[Mapping[str, Mapping[str, Any]]] = MappingProxyType(
     {
         # The processes of one host, over loopback: the defaults.
         "host": MappingProxyType({}),
-        # Many hosts: a port that seeds can name, and more patience with the network.
+        # Many hosts: a port that seeds can name, and longer reconnect delays.
         "lan": MappingProxyType(
             {"bind": "0.0.0.0:7946", "data_port": 7947, "reconnect_max": 5.0}
         ),
@@ -290,9 +290,9 @@ class Config(Deprecated):
 
     @property
     def trusted(self) -> bool:
-        """Whether strangers are kept out, so that what comes in may be unpickled.
+        """Whether peers are authenticated, so that their values may be unpickled.
 
-        They are by a `secret`, and on one host by its own key.
+        Peers prove the `secret` or, without one, the host's random key.
         """
         return self.secret is not None or not self.insecure
 
@@ -307,14 +307,14 @@ class Config(Deprecated):
 
 
 def default(name: str) -> str:
-    """Return the default of a setting, for people."""
+    """Return the default of a setting, formatted for display."""
     spec = Config.__dataclass_fields__[name]
     known = Setting.of(spec)
     return known.none or known.show(known.read(name, spec.default))
 
 
 def disabled(environ: Mapping[str, str]) -> bool:
-    """Return whether MESHCACHE_DISABLE says that no node is to be started."""
+    """Return whether MESHCACHE_DISABLE turns meshcache off."""
     return _read_switch(environ, "disable")
 
 

@@ -1,8 +1,8 @@
-"""What is known about one setting: how it is read, what it may be, what it means.
+"""The declaration of one setting: its parser, its bounds and its description.
 
 A section of `Config` declares its fields with `seconds(...)`, `size(...)` and so on.
-Each is a `dataclasses.field` whose metadata holds a `Setting`, from which come the
-checks, the error messages and the reference; so the three cannot disagree.
+Each is a `dataclasses.field` whose metadata holds a `Setting`, which drives validation,
+error messages and the reference page, so the three cannot disagree.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ __all__ = [
 ]
 
 _KEY: Final = "setting"
-_SHOWN: Final = 80
+_MAX_SHOWN_LENGTH: Final = 80
 """Characters of a refused value that its error repeats."""
 
 # The syntax of shells, Compose, Kubernetes, Helm and cmd.exe. A random secret may
@@ -42,9 +42,9 @@ _LIKELY_PLACEHOLDER: Final = re.compile(r"\$\{.*\}|\$\(.*\)|\{\{.*\}\}|\$[A-Z_]{
 
 
 class Unit(NamedTuple):
-    """A kind of value: its name for people, and how it is read, measured and shown.
+    """A kind of value: its display name, and how it is read, measured and shown.
 
-    `measure` is what the bounds apply to; None for what has no bounds.
+    `measure` is what the bounds apply to; None means unbounded.
     """
 
     name: str
@@ -96,7 +96,7 @@ class Setting:
     def read(self, name: str, value: object) -> Any:
         """Return *value* as this setting holds it, or raise `ConfigError`.
 
-        Reading what was read before changes nothing.
+        Reading is idempotent.
         """
         if value is None and self.none:
             return None
@@ -113,10 +113,10 @@ class Setting:
 
     @property
     def bound(self) -> str:
-        """The least and the greatest value, for people."""
+        """The allowed range, formatted for display."""
         if self.unit.measure is None:
             return self.unit.name
-        # What is measured but not itself a number is bounded by its length.
+        # The bounds of a string or a list apply to its length.
         show = self.unit.show if self.unit.measure is _itself else COUNT.show
         suffix = "" if self.unit.measure is _itself else f" {self.unit.name}"
         if self.low == self.high:
@@ -149,7 +149,7 @@ def check_expanded(name: str, value: object, *, hidden: bool = False) -> None:
 
 def refuse(name: str, value: object, problem: str) -> ConfigError:
     """Return the error for a setting: its name, its value, what to do about it."""
-    return ConfigError(f"{name}={value!r:.{_SHOWN}}: {problem}")
+    return ConfigError(f"{name}={value!r:.{_MAX_SHOWN_LENGTH}}: {problem}")
 
 
 def setting(default: Any, **about: Any) -> Any:
