@@ -40,7 +40,10 @@ _PLAIN_HIT: Final = """\
         _mesh_entry = _mesh_region.entries.get({near_key})
         if (
             _mesh_entry is not None
-            and _mesh_entry.table[_mesh_entry.partition] == _mesh_entry.generation
+            and (
+                _mesh_entry.table[_mesh_entry.partition] == _mesh_entry.generation
+                or _mesh_entry.revalidate()
+            )
             and _mesh_entry.expires > _mesh_now()
         ):
             if _mesh_entry.visited < _mesh_visited_max:

@@ -892,6 +892,25 @@ segment_survey(PyObject *object, PyObject *given)
     return segment_left(self, scan_survey(&self->entries, now));
 }
 
+/* (words: hash, generation, ...) -> NOTHING or BUSY */
+static PyObject *
+segment_publish_all(PyObject *object, PyObject *given)
+{
+    segment *self = (segment *)object;
+    char *pairs;
+    Py_ssize_t size;
+    if (PyBytes_AsStringAndSize(given, &pairs, &size) < 0)
+        return NULL;
+    if (!segment_enter(self))
+        return PyLong_FromLong(BUSY);
+    for (Py_ssize_t at = 0; at + 16 <= size; at += 16) {
+        uint64_t pair[2];
+        memcpy(pair, pairs + at, sizeof pair);
+        segment_publish(self, pair[0], pair[1]);
+    }
+    return segment_left(self, NOTHING);
+}
+
 /* () -> NOTHING or BUSY */
 static PyObject *
 segment_scrub(PyObject *object, PyObject *ignored)
@@ -1048,6 +1067,7 @@ static PyMethodDef segment_methods[] = {
     {"news", FAST(segment_news), METH_FASTCALL, "Return what was written lately."},
     {"sweep", segment_sweep, METH_O, "Remove some entries of closed partitions."},
     {"survey", segment_survey, METH_O, "Sample the index for dead entries."},
+    {"publish", segment_publish_all, METH_O, "Invalidate keys in near caches."},
     {"scrub", segment_scrub, METH_NOARGS, "Apply tag invalidations to some entries."},
     {"write", FAST(segment_write), METH_FASTCALL, "Store or remove a key."},
     {"write_many", FAST(segment_write_many), METH_FASTCALL, "Store or remove keys."},

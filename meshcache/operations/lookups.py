@@ -13,7 +13,7 @@ from meshcache.codec.requests import HIT, Item
 from meshcache.errors import SerializationError
 from meshcache.hashing import PARTITION_SHIFT, key_hash
 from meshcache.operations.region import too_long
-from meshcache.store.layout import INCOMPLETE, SEGMENT_SHIFT
+from meshcache.store.layout import INCOMPLETE
 from meshcache.store.near import admits
 from meshcache.store.record import Entry
 from meshcache.store.segment import Segment
@@ -65,7 +65,7 @@ def find_one(  # noqa: PLR0917 - as the compiled one
         raise too_long(full, most)
     partition = hashed >> PARTITION_SHIFT
     generation, moves = shared.generations[partition], shared.tags.moves
-    entry = segments[hashed >> SEGMENT_SHIFT].get(full, hashed, now)
+    entry = segments[hashed * len(segments) >> 64].get(full, hashed, now)
     if entry is None:
         return (full, hashed) if shared.floors[partition] & INCOMPLETE else None
     asked = hashed, generation, len(entry.value)

@@ -96,7 +96,7 @@ def read_local(region: Region, runtime: Runtime | None, key: object) -> Any:
     entry = region.entries.get(near_key)
     if (
         entry is not None
-        and entry.table[entry.partition] == entry.generation
+        and (entry.table[entry.partition] == entry.generation or entry.revalidate())
         and entry.expires > now
     ):
         if entry.visited < VISITED_MAX:
@@ -150,7 +150,15 @@ def _kept(
     """Return a value and keep it near; MISSING if it is old or may be refreshed."""
     entry, hashed, generation, moves = found
     encoded, expires, partition = entry.value, entry.expires, hashed >> PARTITION_SHIFT
-    stamp = Stamp(runtime.generations, partition, generation, runtime.tags, moves)
+    stamp = Stamp(
+        runtime.generations,
+        partition,
+        generation,
+        runtime.tags,
+        moves,
+        runtime.store.shared.history,
+        hashed,
+    )
     if encoded[:1] == MARK:
         got = Got(encoded, expires, entry.version, Tier.HOST, stamp)
         held = classify(region, runtime, near_key, got, chance=EARLIEST, hashed=hashed)
@@ -414,8 +422,9 @@ def _take_plain(  # noqa: PLR0917 - bound once for many
     until = now + region.near_seconds
     for place in set(range(len(items))).difference(rest) if until > now else ():
         index, (_, encoded, _, _, seconds) = at[place], items[place]
-        key, partition = names[index], located[index][1] >> PARTITION_SHIFT
-        stamp = Stamp(runtime.generations, partition, before[index], runtime.tags, -1)
+        key, hashed = names[index], located[index][1]
+        state = hashed >> PARTITION_SHIFT, before[index], runtime.tags, -1
+        stamp = Stamp(runtime.generations, *state, runtime.store.shared.history, hashed)
         kept, end = encoded if region.copy else values[key], min(now + seconds, until)
         near_key = region.near_key(key)
         runtime.near.put(near_key, kept, end, stamp, len(encoded), now, region.shelf)

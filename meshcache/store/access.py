@@ -24,7 +24,7 @@ from meshcache.store.room import grow
 from meshcache.store.segment import Code, Lock, Segment
 from meshcache.store.shared import Shared
 
-__all__ = ["Parts", "Pauses", "Reserve", "SegmentAccess", "Stuck"]
+__all__ = ["SPINS", "Parts", "Pauses", "Reserve", "SegmentAccess", "Stuck"]
 
 SPINS: Final = 20
 """Tries without a pause. A write takes less time than these."""

@@ -1,18 +1,13 @@
-"""How a near entry knows that it is stale.
+"""How a near entry detects that it is stale.
 
-A host's store has a *generation* for each partition: the version of the last write
-there. A near entry remembers the one it was read under, and a hit compares. Versions
-are used once, so what is stale stays so. Keys of one partition cost each other a reload
-at most, never a stale value.
+Each partition has a *generation* in the host's store, which every write changes to a
+number that was never used. A near entry remembers the generation that it was read
+under, and each hit compares the two. If they differ, the partition's history says
+whether the entry's own key was written (history.py).
 
-A read or a load takes a `Stamp` before it starts, and keeps near what it finds only
-while the stamp stands: a write in between always wins.
-
-Values of other hosts go by the same words. Their owners tell of writes, and a node that
-hears of one moves the partition's generation here, for all processes of this host.
-
-What bears tags is kept under a stamp of its own, made of the partition's generation and
-of the marks of those tags (`Summed`). All other entries know nothing of it.
+A read or load takes a `Stamp` before it starts, and caches its result only if the stamp
+still stands, so a concurrent write always wins. For partitions of other hosts, the node
+that receives the owner's invalidations changes the generation for the whole host.
 """
 
 from __future__ import annotations
@@ -21,28 +16,35 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import cast
 
-from meshcache.store.tags import Summed, Tags
+from meshcache.store.history import History
+from meshcache.store.tags import Sketch, Summed
 
 __all__ = ["Stamp"]
 
 
 @dataclass(slots=True)
 class Stamp:
-    """Where a partition stood when a read or a load began. Thread-safe.
+    """The state of a partition when a read or a load began. Thread-safe.
 
     Attributes:
         table: the generations of this host's store.
         partition: the index into it.
-        generation: what it had.
+        generation: its generation at that moment.
         tags: the marks of invalidated tags.
-        seen: `Tags.moves` at that moment.
+        seen: `Sketch.moves` at that moment.
+        history: of the store; without it, any write to the partition invalidates.
+        hashed: the key's hash.
+        tag_sum: the part of *generation* that the value's tags contribute.
     """
 
     table: Sequence[int]
     partition: int
     generation: int
-    tags: Tags
+    tags: Sketch
     seen: int
+    history: History | None = None
+    hashed: int = 0
+    tag_sum: int = 0
 
     @property
     def stands(self) -> bool:
@@ -61,4 +63,13 @@ class Stamp:
         if not self.tags.quiet_since(self.seen):
             return None
         summed = cast("Sequence[int]", table)
-        return Stamp(summed, self.partition, total, self.tags, self.seen)
+        return Stamp(
+            summed,
+            self.partition,
+            total,
+            self.tags,
+            self.seen,
+            self.history,
+            self.hashed,
+            total - self.generation,
+        )

@@ -10,7 +10,7 @@ from collections.abc import Hashable, Iterator
 from typing import Final
 
 from meshcache.codec.messages import Lease
-from meshcache.store.layout import ROW_WORDS, SEGMENT_SHIFT, Row
+from meshcache.store.layout import ROW_WORDS, Row
 from meshcache.store.store import Store
 
 __all__ = ["lend", "lent_for", "lent_to"]
@@ -32,7 +32,7 @@ def lend(  # noqa: PLR0917
         number: the request's, among those of its route.
     """
     if lease.row >= 0:
-        rows, at = store.rows[hashed >> SEGMENT_SHIFT], lease.row * ROW_WORDS
+        rows, at = store.rows[hashed >> store.shift], lease.row * ROW_WORDS
         rows[at + Row.CALLER] = _member(caller)
         rows[at + Row.REQUEST] = _request(route, number)
 
@@ -56,7 +56,7 @@ def _find(store: Store, word: int, value: int) -> Iterator[tuple[Lease, int, int
         for row, found in enumerate(column) if value in column else ():
             if found == value and (token := rows[row * ROW_WORDS + Row.TOKEN]):
                 holder = rows[row * ROW_WORDS + Row.HOLDER]
-                yield Lease(row, token, 0), number << SEGMENT_SHIFT, holder
+                yield Lease(row, token, 0), number << store.shift, holder
 
 
 def _member(caller: bytes) -> int:

@@ -11,7 +11,6 @@ from typing import Final
 
 from meshcache.hashing import key_hash
 from meshcache.store.entries import Entries
-from meshcache.store.layout import SEGMENTS
 from meshcache.store.store import Pauses, Store
 
 __all__ = ["list_keys"]
@@ -22,8 +21,8 @@ LOOKED_AT: Final = 1024
 STRETCH: Final = 65_536
 """Places of the index in one stretch."""
 
-_SLOTS: Final = 32
-"""Bits of a cursor for the place within a segment."""
+_CURSOR_BITS: Final = 34
+"""A cursor has the segment in its highest bits, and the slot in the rest."""
 
 
 def list_keys(
@@ -43,8 +42,9 @@ def list_keys(
     Raises:
         Stuck: a process that stands still has the lock.
     """
-    number, slot = cursor >> _SLOTS, cursor & (1 << _SLOTS) - 1
-    if number >= SEGMENTS:
+    segments, shift = len(store.segments), store.shift - 64 + _CURSOR_BITS
+    number, slot = cursor >> shift, cursor & (1 << shift) - 1
+    if number >= segments:
         return 0, []
     found: list[bytes] = []
 
@@ -64,5 +64,5 @@ def list_keys(
 
     yield from store.locked(number, look)
     if slot:
-        return number << _SLOTS | slot, found
-    return (number + 1 << _SLOTS if number + 1 < SEGMENTS else 0), found
+        return number << shift | slot, found
+    return (number + 1 << shift if number + 1 < segments else 0), found

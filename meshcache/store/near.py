@@ -35,6 +35,7 @@ from weakref import WeakValueDictionary
 from meshcache.counters import Counters, counter, gauge
 from meshcache.model import MISSING, Missing
 from meshcache.store.generations import Stamp
+from meshcache.store.history import digest_of, digests_between
 
 __all__ = ["VISITED_MAX", "Near", "NearCounters", "NearEntry", "NearShelf", "admits"]
 
@@ -85,12 +86,33 @@ class NearEntry:
     weight: int
     shelf: NearShelf
     queue: _Queue
+    stamp: Stamp
+    checkpoint: int | None
     tags: tuple[int, ...] = ()
     visited: int = 0
 
     def lives(self, now: float) -> bool:
         """Whether it may still be used."""
-        return self.table[self.partition] == self.generation and self.expires > now
+        return self.expires > now and (
+            self.table[self.partition] == self.generation or self.revalidate()
+        )
+
+    def revalidate(self) -> bool:
+        """Adopt the partition's new generation if only other keys were written.
+
+        Threads that race here can only leave an older state, which is checked again.
+        """
+        stamp, old, partition = self.stamp, self.checkpoint, self.partition
+        if old is None or stamp.history is None:
+            return False
+        generation = stamp.history.generations[partition] + stamp.tag_sum
+        new = stamp.history.checkpoint(partition)
+        written = digests_between(old, new)
+        if not written or digest_of(stamp.hashed) in written:
+            self.checkpoint = None
+            return False
+        self.generation, self.checkpoint = generation, new
+        return self.table[partition] == generation
 
 
 @final
@@ -188,6 +210,7 @@ class Near:
     ) -> None:
         """Keep *value*, which was read under *stamp*; not if that no longer stands."""
         table, partition, generation = stamp.table, stamp.partition, stamp.generation
+        checkpoint = stamp.history.checkpoint(partition) if stamp.history else None
         with self._lock:
             if self._busy or table[partition] != generation:
                 return
@@ -199,16 +222,17 @@ class Near:
                 old = shelf.entries.get(key)
                 alike = old is not None and old.table is table and old.weight == weight
                 if old is not None and alike and old.generation != generation:
-                    # Mostly another key of its partition was written. It stays where it
-                    # is, and is stale until the last of these.
+                    # Reuse the entry. It becomes valid after its value is set.
                     old.value = value
                     old.expires = expires
                     old.tags = tags
                     old.generation = generation
+                    old.checkpoint = checkpoint
                     self._counters.stale_dropped += 1
                 else:
                     read = key, value, expires, table, partition, generation, weight
-                    self._store(NearEntry(*read, shelf, self._small, tags), old, now)
+                    new = NearEntry(*read, shelf, self._small, stamp, checkpoint, tags)
+                    self._store(new, old, now)
             except BaseException:
                 self._clear()
                 raise

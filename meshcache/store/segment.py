@@ -13,6 +13,7 @@ from __future__ import annotations
 from _thread import allocate_lock
 from collections.abc import Callable, Sequence
 from mmap import mmap
+from struct import iter_unpack
 from typing import Any, Final, TypeVar, cast, final
 
 from meshcache.clock import version_at
@@ -323,6 +324,13 @@ class Segment:
                 return code
         self._entries.remove(key, hashed)
         return 0
+
+    @_under_lock
+    def publish(self, pairs: bytes) -> int:
+        """Invalidate near entries, given words that pair a hash with a generation."""
+        for hashed, generation in iter_unpack("=QQ", pairs):
+            self._publish(hashed, generation)
+        return Code.NOTHING
 
     def _publish(self, hashed: int, generation: int) -> None:
         """Invalidate a key in the near caches."""

@@ -7,6 +7,7 @@ with the rest of its partition (`Store.drop`).
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import count
@@ -15,7 +16,7 @@ from typing import Any, Final, final
 from meshcache.clock import time_ns
 from meshcache.codec.messages import Lease
 from meshcache.hashing import PARTITION_SHIFT, key_hash
-from meshcache.store.access import Parts, Pauses, Reserve, SegmentAccess, Stuck
+from meshcache.store.access import SPINS, Parts, Pauses, Reserve, SegmentAccess, Stuck
 from meshcache.store.accounts import Usage, sum_usage
 from meshcache.store.counters import SegmentCounters, StoreCounters
 from meshcache.store.generations import Stamp
@@ -105,11 +106,33 @@ class Store(SegmentAccess):
         """Return the stamp of this moment, to be taken before a value is read."""
         shared, partition = self.shared, hashed >> PARTITION_SHIFT
         generations, tags = shared.generations, shared.tags
-        return Stamp(generations, partition, generations[partition], tags, tags.moves)
+        return Stamp(
+            generations,
+            partition,
+            generations[partition],
+            tags,
+            tags.moves,
+            shared.history,
+            hashed,
+        )
 
     def renew(self, partitions: Iterable[int]) -> None:
         """Invalidate *partitions* in every near cache of this host."""
         self.shared.history.reset(partitions, self._number())
+
+    def renew_keys(self, hashes: Iterable[int]) -> None:
+        """Invalidate keys in every near cache of this host, without waiting.
+
+        If a segment's lock is taken, their whole partitions are invalidated.
+        """
+        by_segment: dict[int, list[int]] = {}
+        for hashed in hashes:
+            pairs = by_segment.setdefault(hashed >> self.shift, [])
+            pairs += hashed, self._number()
+        for number, pairs in by_segment.items():
+            publish, packed = self.segments[number].publish, array("Q", pairs).tobytes()
+            if all(publish(packed) == Code.BUSY for _ in range(SPINS)):
+                self.renew({hashed >> PARTITION_SHIFT for hashed in pairs[::2]})
 
     def _number(self) -> int:
         """Return a generation that no write and no other process ever uses."""

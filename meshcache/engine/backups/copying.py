@@ -23,6 +23,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import product
 from typing import Final, NamedTuple, TypeAlias, final
 from zlib import crc32
 
@@ -40,7 +41,7 @@ from meshcache.engine.partitions.sets import States
 from meshcache.engine.requests.calls import Answer, Calls, Loss
 from meshcache.placement.sets import members
 from meshcache.store.counters import Counted
-from meshcache.store.layout import INCOMPLETE, MAIN, SEGMENTS, SMALL, Ring, Words
+from meshcache.store.layout import INCOMPLETE, MAIN, SMALL, Ring, Words
 from meshcache.store.layout import Shared as Part
 from meshcache.store.partitions import floor_of, pack, unpack
 from meshcache.store.record import Carried
@@ -68,7 +69,6 @@ CHECK: Final = 5.0
 """Seconds without an answer after which a host is asked whether it has its copies."""
 
 RINGS: Final = SMALL, MAIN
-PLACES: Final = [(number, ring) for number in range(SEGMENTS) for ring in RINGS]
 
 _RESETS: Final = Words.COUNTERS + Counted.RESETS
 
@@ -154,7 +154,7 @@ class _Copy:
 class Copying:
     """The copies of what this host holds. Confined to the driver thread."""
 
-    __slots__ = ("_calls", "_copies", "_core", "_seen", "_sum")
+    __slots__ = ("_calls", "_copies", "_core", "_places", "_seen", "_sum")
 
     def __init__(self, core: Core, calls: Calls) -> None:
         self._core = core
@@ -162,6 +162,7 @@ class Copying:
         self._copies: dict[bytes, _Copy] = {}
         self._seen: tuple[object, ...] = ()
         self._sum = 0
+        self._places = list(product(range(len(core.store.segments)), RINGS))
 
     @property
     def waits(self) -> bool:
@@ -217,10 +218,12 @@ class Copying:
         """Go on where another node has ended, if all copies were whole."""
         words = self._core.store.shared.words
         if words[Part.COPIED_OF] == self._state():
-            reached = words[Part.COPIED_TO : Part.COPIED_TO + len(PLACES)].tolist()
+            reached = words[
+                Part.COPIED_TO : Part.COPIED_TO + len(self._places)
+            ].tolist()
             for copy in self._copies.values():
                 copy.keep(set(copy.wanted))
-                copy.read = dict(zip(PLACES, reached, strict=True))
+                copy.read = dict(zip(self._places, reached, strict=True))
                 copy.lives = self._lives()
 
     def _state(self) -> int:
@@ -239,7 +242,7 @@ class Copying:
         if not all(copy.agreed and copy.read and not copy.missing for copy in copies):
             words[Part.COPIED_OF] = 0
             return
-        for number, place in enumerate(PLACES, Part.COPIED_TO):
+        for number, place in enumerate(self._places, Part.COPIED_TO):
             words[number] = min((copy.read[place] for copy in copies), default=0)
         words[Part.COPIED_OF] = self._state()
 

@@ -1,66 +1,67 @@
-"""Telling readers on other hosts what has been written: numbered invalidations.
+"""Send numbered invalidations to subscribers on other hosts.
 
-A reader is a connection that has asked this node for values and may keep them near. Any
-process of this host may write, so what has moved is seen in the store: its generations
-are compared with how they stood. While there are readers, the node has itself told of
-the next write (`Store.watch`), and looks now and then all the same.
+Any process of this host may write, so the node finds writes by comparing the store's
+generations with a snapshot. It asks to be notified of the next write (`Store.watch`),
+and also polls.
 
-Invalidations are numbered for each reader, and an empty one is sent at every beat, so
-that a reader who lost one finds out within `BEAT` seconds (Hazelcast's near-cache
-repair, by sequence and UUID).
+Invalidations are numbered for each reader, and an empty one is sent as a heartbeat, so
+a reader detects a lost one within `BEAT` seconds (like Hazelcast's near-cache repair).
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Sequence
 from typing import Final, final
 
 from meshcache.codec.mail import Reply, Route
 from meshcache.codec.messages import Invalidate
 from meshcache.engine.partitions.sets import changed
 from meshcache.model import Member
+from meshcache.store.history import History, pack_digests
 from meshcache.store.layout import COPY
 from meshcache.store.shared import Shared
 
 __all__ = ["BEAT", "GATHER", "LOOK", "SILENCE", "Readers"]
 
 BEAT: Final = 1.0
-"""Seconds between two signs of life to a reader."""
+"""Seconds between two heartbeats to a reader."""
 
 SILENCE: Final = 3 * BEAT
 """Seconds without an invalidation after which a reader trusts nothing that it holds of
 an owner's: the longest that a near entry can outlive one that was lost."""
 
 GATHER: Final = 0.005
-"""Seconds between two messages to a reader while somebody writes. What is written
-meanwhile wakes nobody here."""
+"""Seconds between two messages to a reader during continuous writes, which do not
+wake the node meanwhile."""
 
 LOOK: Final = 0.05
-"""Seconds between two looks at what was written, while there are readers."""
+"""Seconds between two polls for writes, while there are readers."""
 
 READER_IDLE: Final = 120.0
-"""Seconds after which a reader that asked for nothing is told nothing any more."""
+"""Seconds after which an idle reader is unsubscribed."""
 
 MAX_READERS: Final = 65_536
 MANY: Final = 4096
-"""Partitions that moved at once from which on a reader is told "everything"."""
+"""The most partitions in one message. If more than these were invalidated as a whole,
+readers are told to drop everything."""
 
 
 @final
 class Readers:
-    """Which connections read from this node, and what they must be told.
+    """The connections that subscribe to this host's invalidations.
 
     Args:
         me: this node.
         store: the shared part of this host's.
     """
 
-    __slots__ = ("_me", "_readers", "_seen", "_store")
+    __slots__ = ("_history", "_me", "_readers", "_seen", "_store")
 
     def __init__(self, me: Member, store: Shared) -> None:
         self._me = me
         self._store = store
         self._seen = b""
+        self._history: History | None = None
         self._readers: dict[Route, list[float]] = {}
 
     def __len__(self) -> int:
@@ -77,6 +78,7 @@ class Readers:
         """
         if not self._readers:
             self._seen = self._store.generations.tobytes()
+            self._history = self._store.history.copy()
         reader = self._readers.get(route)
         if reader is not None:
             reader[1] = now
@@ -87,55 +89,59 @@ class Readers:
         """Forget a reader whose connection is gone."""
         self._readers.pop(route, None)
 
-    def _moved(self) -> dict[int, int]:
-        """Return the partitions of this host that were written since the last look.
+    def _find_changes(self, history: History) -> list[tuple[int, int, int]]:
+        """Return each changed partition of this host, its generation and its keys.
 
-        Each with its generation.
-
-        What is leaving counts too: its new holder does not know who read it here. The
-        generations of all others, copied here or not, move by what their hosts tell.
+        Leaving partitions are included, as their new owner does not know their readers.
         """
-        floors, before = self._store.floors, self._seen
-        self._seen = seen = self._store.generations.tobytes()
+        store, before = self._store, self._seen
+        self._seen = seen = store.generations.tobytes()
         now = memoryview(seen).cast("Q")
-        return {p: now[p] for p in changed(before, seen) if floors[p] < COPY}
+        return [
+            (p, now[p], pack_digests(history.follow(store.history, p)))
+            for p in changed(before, seen)
+            if store.floors[p] < COPY
+        ]
 
     def look(self) -> Iterator[Reply]:
         """Yield the invalidations that are due, if anything was written."""
-        moved = self._moved() if self._readers else {}
-        if not moved:
+        if not self._readers or self._history is None:
             return
-        everything = len(moved) > MANY
-        if everything:
-            moved = {}
-        for route, reader in self._readers.items():
-            reader[0] += 1
-            yield Reply(route, self._note(int(reader[0]), moved, everything))
+        changes = self._find_changes(self._history)
+        if sum(not keys for _, _, keys in changes) > MANY:
+            messages = [self._build(0, everything=True)]
+        else:
+            starts = range(0, len(changes), MANY)
+            messages = [self._build(0, changes[at : at + MANY]) for at in starts]
+        for message in messages:
+            for route, reader in self._readers.items():
+                reader[0] += 1
+                yield Reply(route, message._replace(number=int(reader[0])))
 
     def beat(self, now: float) -> Iterator[Reply]:
-        """Yield a sign of life for every reader, and drop the idle ones.
+        """Yield a heartbeat for every reader, and drop the idle ones.
 
-        Those are told to trust nothing. One that came back before it had missed the
-        beats, and had heard of no write before, would find its number right otherwise.
+        Those are told to drop everything. Otherwise one that subscribed again soon
+        could miss writes without seeing a gap in the numbers.
         """
         idle = [r for r, (_, used) in self._readers.items() if now - used > READER_IDLE]
         for route in idle:
             number, _ = self._readers.pop(route)
-            yield Reply(route, self._note(int(number) + 1, {}, everything=True))
+            yield Reply(route, self._build(int(number) + 1, everything=True))
         for route, (number, _) in self._readers.items():
-            yield Reply(route, self._note(int(number), {}, everything=False))
+            yield Reply(route, self._build(int(number)))
 
-    def _note(
+    def _build(
         self,
         number: int,
-        moved: Mapping[int, int],
-        everything: bool,  # noqa: FBT001
+        changes: Sequence[tuple[int, int, int]] = (),
+        *,
+        everything: bool = False,
     ) -> Invalidate:
+        partitions, generations, keys = (
+            zip(*changes, strict=True) if changes else [()] * 3
+        )
+        me = self._me
         return Invalidate(
-            self._me.node_id,
-            self._me.epoch,
-            number,
-            everything,
-            tuple(moved),
-            tuple(moved.values()),
+            me.node_id, me.epoch, number, everything, partitions, generations + keys
         )

@@ -30,6 +30,8 @@ from meshcache.engine.partitions.peers import Peer
 from meshcache.engine.requests.calls import Answer, Calls
 from meshcache.engine.requests.gather import Gather
 from meshcache.engine.requests.subscriptions import Subscriptions
+from meshcache.store.history import unpack_hashes
+from meshcache.store.layout import LEAVING_BIT
 
 __all__ = ["Upstream", "Upstreams"]
 
@@ -222,14 +224,26 @@ class Upstreams:
         if self.subscriptions.accept(peer, message) and message.partitions:
             self.written(message.partitions, message.generations)
 
-    def written(self, partitions: Sequence[int], generations: Sequence[int]) -> None:
-        """Invalidate the near entries of partitions that another host has written."""
-        told = dict(zip(partitions, generations, strict=False))
-        heard, wrote = self.heard, self._wrote
-        known = {p for p in filter(wrote.__contains__, told) if wrote[p] == told[p]}
-        self._core.renew({*partitions} - known if known else partitions)
+    def written(self, partitions: Sequence[int], words: Sequence[int]) -> None:
+        """Invalidate the near entries of the keys that another host has written.
+
+        *words* has each partition's generation, and then its keys if they are known.
+        """
+        store, told = self._core.store, dict(zip(partitions, words, strict=False))
+        keys = dict(zip(partitions, words[len(partitions) :], strict=False))
+        whole, hashes = list[int](), list[int]()
+        for partition in partitions:
+            if store.shared.floors[partition] < LEAVING_BIT:
+                continue  # This host owns it by now.
+            some = unpack_hashes(partition, keys.get(partition, 0))
+            if not some:
+                whole.append(partition)
+            elif len(some) > 1 or self._wrote.get(partition) != told[partition]:
+                hashes += some
+        store.renew(whole)
+        store.renew_keys(hashes)
         for partition, generation in told.items():
-            heard[partition] = generation
+            self.heard[partition] = generation
 
     def wrote(self, partition: int, generation: int) -> None:
         """Record a partition's generation after this process wrote to it. Thread-safe.
