@@ -1,10 +1,8 @@
-"""From the arguments of a call to one canonical tuple, and back.
+"""Converting the arguments of a call to a canonical tuple, and back.
 
-Equal calls give equal tuples: `f(1)`, `f(a=1)` and, with a default of 0, `f(1, b=0)`
-are one. The work is done by a function compiled once for each signature, so Python's
-own argument passing applies defaults and names, in C (`inspect.Signature.bind` takes
-about 8 us a call, this well under one). `Binder.define` uses the same for a function
-that reads the arguments by their names.
+`f(1)`, `f(a=1)` and, with a default of 0, `f(1, b=0)` have the same tuple. A function
+compiled for each signature does the binding, so the interpreter applies defaults and
+keywords. That is several times faster than `inspect.Signature.bind`.
 """
 
 from __future__ import annotations
@@ -23,20 +21,20 @@ from meshcache.errors import ConfigError, KeyRefused
 __all__ = ["OBJECTS", "POSITIONAL", "RESERVED", "Binder", "Bound", "signature_of"]
 
 RESERVED: Final = "_mesh_"
-"""What the names begin with that a function made by `Binder.define` uses itself."""
+"""The prefix of the names that generated functions use internally."""
 
 Bound: TypeAlias = tuple[Any, ...]
 
 _DEFINED: Final = f"{RESERVED}defined"
 _PAIRS: Final = f"{RESERVED}pairs"
 POSITIONAL: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
-_SEVERAL: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
+_VARIADIC: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 OBJECTS: Final = frozenset({"self", "cls"})
-"""Names of a first argument that may say by `__cache_key__` who it is."""
+"""Names of a first argument that may identify itself with `__cache_key__`."""
 
-# What is known of a builtin function that does not tell its parameters, such as `max`.
-_ANYTHING: Final = inspect.Signature(
-    [Parameter("args", _SEVERAL[0]), Parameter("kwargs", _SEVERAL[1])]
+# The signature assumed for a built-in function that has none, such as `max`.
+_ANY_SIGNATURE: Final = inspect.Signature(
+    [Parameter("args", _VARIADIC[0]), Parameter("kwargs", _VARIADIC[1])]
 )
 
 
@@ -72,10 +70,10 @@ class Binder:
         self.bound: Final = "".join(f"{_canonical(p)}, " for p in self._kept)
         self.values: Final = "".join(f"{name}, " for name in parameters)
         self.has_reserved_names: Final = any(n.startswith(RESERVED) for n in parameters)
-        is_variadic = any(p.kind in _SEVERAL for p in self._parameters)
+        is_variadic = any(p.kind in _VARIADIC for p in self._parameters)
         self.named: Final = not is_variadic and not self.has_reserved_names
         self.takes_keywords: Final = any(p.kind is p.VAR_KEYWORD for p in self._kept)
-        self._words, self._defaults = _signature(self._parameters)
+        self._parameter_source, self._defaults = _signature(self._parameters)
         self.bind: Final = self.define(f"    return ({self.bound})", {}, is_async=False)
 
     @cached_property
@@ -115,8 +113,12 @@ class Binder:
             try:
                 encode_key(value, name=where)
             except KeyRefused:
-                if parameter is self._parameters[0] and _is_bare(parameter, value):
-                    raise KeyRefused(_who_is(parameter.name, where, value)) from None
+                if parameter is self._parameters[0] and _lacks_cache_key(
+                    parameter, value
+                ):
+                    raise KeyRefused(
+                        _explain_missing_key(parameter.name, where, value)
+                    ) from None
                 raise
 
     def call(self, bound: Bound) -> tuple[Bound, dict[str, Any]]:
@@ -150,11 +152,12 @@ class Binder:
         """Return a function of the same signature.
 
         Args:
-            body: its source, indented; it may use what the arguments are called.
-            scope: what else it uses, by names that begin with `RESERVED`.
+            body: its source, indented; it may use the parameter names.
+            scope: its globals, with names that begin with `RESERVED`.
             is_async: whether it is `async def`.
         """
-        source = f"{'async ' if is_async else ''}def {_DEFINED}({self._words}):\n{body}"
+        keyword = "async def" if is_async else "def"
+        source = f"{keyword} {_DEFINED}({self._parameter_source}):\n{body}"
         # Names of parameters are identifiers and defaults are passed by name, so
         # nothing of the application's gets into the source.
         names = {**self._defaults, _PAIRS: _sorted_pairs, **scope}
@@ -179,7 +182,7 @@ def _parameters(function: Callable[..., Any]) -> Mapping[str, Parameter]:
     try:
         return signature_of(function).parameters
     except ValueError:
-        return _ANYTHING.parameters
+        return _ANY_SIGNATURE.parameters
 
 
 class _Name(str):
@@ -218,13 +221,13 @@ def _sorted_pairs(named: dict[str, Any]) -> Bound:
     return tuple(sorted(named.items()))
 
 
-def _is_bare(parameter: Parameter, value: object) -> bool:
-    """Whether *value* is an object whose method is called, and says nothing of it."""
+def _lacks_cache_key(parameter: Parameter, value: object) -> bool:
+    """Whether *value* is a `self` or `cls` without `__cache_key__`."""
     return parameter.name in OBJECTS and not hasattr(type(value), "__cache_key__")
 
 
-def _who_is(name: str, where: str, value: object) -> str:
-    """Return why a method is not called, and the remedies."""
+def _explain_missing_key(name: str, where: str, value: object) -> str:
+    """Return the error message for such a method, with the remedies."""
     kind = value.__qualname__ if isinstance(value, type) else type(value).__qualname__
     return (
         f"{where}: nothing says which {kind} this is in a way that other processes "

@@ -33,10 +33,7 @@ _log = logging.getLogger("meshcache.loaders")
 
 
 class CannotRun(Exception):
-    """A loader cannot make out the arguments of a call; nothing was run.
-
-    The caller loads for itself.
-    """
+    """This process cannot produce a result for a peer, so the peer loads instead."""
 
 
 Loaded: TypeAlias = tuple[bytes, int]
@@ -192,7 +189,7 @@ class Loaders:
 
 
 def _raised(effect: RunLoader, error: BaseException) -> RunEnded:
-    if isinstance(error, CannotRun):
-        _log.debug("%s: the arguments of a call cannot be read", effect.loader)
+    if isinstance(error, CannotRun) or not isinstance(error, Exception):
+        _log.debug("%s: the load passes to its caller", effect.loader)
         return RunEnded(effect.run)
     return RunEnded(effect.run, failure=failure_of(error))

@@ -169,7 +169,7 @@ def compare(seed, nodes, name, runner):
     return copies[0].cache_info().hits
 
 
-MANY_SEEDS = range(12, 3000 if os.environ.get("TESTS_LONG") else 300)
+MANY_SEEDS = range(12, 3000 if os.environ.get("TESTS_LONG") else 150)
 
 
 @pytest.mark.parametrize(

@@ -19,6 +19,7 @@ from contextvars import ContextVar
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest.mock import patch
 
 import meshcache
 
@@ -138,6 +139,8 @@ def ended(flight: Flight, nth: int) -> str:
 # --- callers ---------------------------------------------------------------------
 
 
+# Threads and tasks must meet at one entry, though their functions differ in code.
+@patch("meshcache.memoized.function.variant_of", lambda *_: b"\x01one code")
 def memoized(way: str, timeout: float) -> tuple[Any, Any]:
     """Return the plain and the async function of one name, the owner's kind last."""
     fill = "caller" if way == "caller" else "owner"

@@ -178,7 +178,7 @@ def test_a_leader_that_raises_answers_all_who_wait_and_nobody_after(fleet, way):
     f.ask()
     outcomes = f.landed()
 
-    assert {"Broken", "LoadError"} >= set(values(outcomes))
+    assert {"Broken"} == set(values(outcomes))
     assert {f.key} == {one["text"].splitlines()[0][-32:] for one in outcomes}
     assert 1 == len(f.loads())
     f.ask(1, 1)
@@ -217,12 +217,8 @@ def test_an_owner_whose_load_is_stopped_leaves_nobody_waiting(fleet, way, how):
     f.ask()
     got = values(one for one in f.landed() if one["key"] == f.key)
 
-    # A cancelled task has no answer, and the next in line loads; what a function
-    # raises in the owner's pool is one, though it would have ended its own caller.
-    served = how == "is stopped" and way == "aowner"
-    expected = f.value(1) if served else "LoadError"
-    assert {expected: CALLERS + 1} == got
-    assert 1 + served == len(f.loads())
+    assert {f.value(1): CALLERS + 1} == got
+    assert 2 == len(f.loads())
     assert in_turn(f.loads())
     assert owner.pid == f.loads()[0].pid
 
@@ -379,7 +375,8 @@ def test_nobody_waits_for_a_load_longer_than_their_time(fleet, way):
     late = [one for one in outcomes if one["at"] + one["seconds"] >= first.ended]
     assert all((one["pid"], one["place"]) in ran for one in late)
     assert len(late) <= len(loads)
-    assert {"LoadTimeout"} >= set(values(o for o in outcomes if o not in late))
+    # The others time out, unless a second load took over and finished in time.
+    assert f.value(0) not in values(o for o in outcomes if o not in late)
 
 
 # --- those who stop waiting ------------------------------------------------------

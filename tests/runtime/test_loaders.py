@@ -98,8 +98,11 @@ def test_whatever_a_loader_raises_is_told_and_the_thread_goes_on(make, error):
     loaders.run(call(name="g"))
     failed, fine = ended(), ended()
 
-    assert f"builtins:{type(error).__name__}" == failed.failure.type_name
-    assert "in broken" in failed.failure.traceback
+    if isinstance(error, Exception):
+        assert "builtins:KeyError" == failed.failure.type_name
+        assert "in broken" in failed.failure.traceback
+    else:
+        assert (None, None) == (failed.value, failed.failure)  # The caller loads.
     assert b"value" == fine.value
 
 
