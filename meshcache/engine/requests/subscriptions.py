@@ -14,7 +14,6 @@ are invalidated.
 
 from __future__ import annotations
 
-from array import array
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, final
@@ -66,8 +65,8 @@ class Subscriptions:
         self._calls = calls
         self._on_lapse = on_lapse
         self._me = short_id(core.me.node_id)
-        self._table = SubscriberTable(memoryview(array("Q", bytes(16384))))
-        self.heard: Final = array("Q", bytes(8 * PARTITIONS))
+        self._table = SubscriberTable(core.store.shared.subscriptions)
+        self.heard: Final = core.store.shared.heard
         self._own: dict[bytes, _Subscription] = {}
         # The hosts from which this process may hold near entries.
         self._last_needed: dict[bytes, float] = {}
