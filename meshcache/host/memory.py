@@ -1,8 +1,8 @@
-"""Memory from the system, and how much of it there is.
+"""Mapping and reserving memory, within the limits of the container.
 
-Room in a file is reserved before anybody touches it: to touch more than the file system
-has, even to read it, ends a process (SIGBUS). And what the processes of a container use
-together must stay below its limit, or the kernel kills one of them.
+File space is reserved before use, because touching a page that the file system cannot
+supply kills the process with SIGBUS. The store also stays below the container's memory
+limit, at which the kernel would kill a process.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import os
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
@@ -22,7 +23,7 @@ from xxhash import xxh3_64_intdigest
 __all__ = ["boot", "map_file", "private", "reserve", "reserver", "room"]
 
 _KEPT_FREE: Final = 10
-"""The part of a container's memory, one in so many, that the store leaves alone."""
+"""The store leaves this fraction, 1/N, of a container's memory to the application."""
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 _TIME_NAMESPACE: Final = Path("/proc/self/ns/time")
@@ -83,34 +84,25 @@ def map_file(fd: int, size: int) -> mmap.mmap:
 
 
 def reserve(fd: int, start: int, end: int, left: int) -> None:
-    """Take room for bytes of a file that nobody has used yet.
-
-    Args:
-        fd: the file.
-        start: of the bytes.
-        end: of the bytes.
-        left: how many the container may still use; see `room`.
+    """Allocate an unused range of a file, if it fits in *left* bytes; see `room`.
 
     Raises:
-        OSError: there is none.
+        OSError: the container or the file system is full.
     """
     _check(end - start, left)
-    # Written, since not every file system keeps what it promises.
+    # Write zeros, because `fallocate` is not reliable on every file system.
     for at in range(start, end, _CHUNK):
         size = min(_CHUNK, end - at)
         if os.pwrite(fd, bytes(size), at) != size:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
-def reserver(memory: mmap.mmap, path: Path) -> Callable[[int, int], bool]:
-    """Return what takes room for bytes of a file, given their start and end.
+def reserver(
+    memory: mmap.mmap, path: Path, *, warn: bool = True
+) -> Callable[[int, int], bool]:
+    """Return a function that allocates a range of a mapped file, or returns False.
 
-    It returns False, with a warning, if there is none. Others wait for it, so how much
-    the container may still use is found out before.
-
-    Args:
-        memory: the file's.
-        path: of the file, for systems that need it.
+    The function runs under a lock, so the container's limit is read beforehand.
     """
     left = room()
 
@@ -124,13 +116,23 @@ def reserver(memory: mmap.mmap, path: Path) -> Callable[[int, int], bool]:
                 finally:
                     os.close(fd)
         except OSError as error:
-            _log.warning(
-                "the store of this host makes do with less than max_bytes: %s", error
-            )
+            if warn:
+                _warn_once(path.parent, error.errno)
             return False
         return True
 
     return take
+
+
+@lru_cache(maxsize=64)
+def _warn_once(store: Path, code: int | None) -> None:
+    _log.warning(
+        "the store in %s cannot grow to max_bytes (%s), and evicts earlier until "
+        "memory is free. Raise the container's memory limit or the size of that file "
+        "system, or lower max_bytes.",
+        store,
+        os.strerror(code or errno.ENOSPC),
+    )
 
 
 def _check(size: int, left: int) -> None:
@@ -140,13 +142,13 @@ def _check(size: int, left: int) -> None:
 
 
 def _populate(memory: mmap.mmap, start: int, end: int) -> bool:
-    """Have the kernel take the room, in one call; return whether it knows how to.
+    """Have the kernel allocate a range; return whether it supports that.
 
-    Neither the file's path is needed for that, which a process that has become another
-    user's cannot follow any more, nor is the interpreter let go of meanwhile.
+    This keeps the GIL, and needs no path, which a process that has changed its user
+    could not open.
 
     Raises:
-        OSError: there is none.
+        OSError: the file system is full.
     """
     if not sys.platform.startswith("linux"):
         return False
@@ -156,7 +158,7 @@ def _populate(memory: mmap.mmap, start: int, end: int) -> bool:
     except OSError as error:
         if error.errno == errno.EINVAL:
             return False
-        # To touch it would have ended this process.
+        # Touching the range would have raised SIGBUS.
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)) from error
     return True
 

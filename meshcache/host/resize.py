@@ -18,6 +18,7 @@ from typing import Final
 from meshcache.clock import monotonic, time_ns
 from meshcache.host.files import create, pass_gate
 from meshcache.host.locks import GATE
+from meshcache.host.pressure import lift_caps
 from meshcache.host.stores import Place
 from meshcache.store.entries import Entries
 from meshcache.store.layout import (
@@ -56,6 +57,7 @@ _log = logging.getLogger("meshcache.store")
 
 def fit(place: Place) -> None:
     """Give the store the size that its living processes want, if it has another."""
+    lift_caps(place)
     shared = place.store.shared
     wanted = max(place.processes(), default=0)
     if wanted in {0, shared.words[Part.BYTES]} or not place.path or not place.locks:

@@ -186,6 +186,16 @@ class Allocator:
 
     # --- rings -------------------------------------------------------------------
 
+    def compact(self, position: int, records: int, now: float) -> None:
+        """Move the main ring's tail towards *position*, without evicting anything."""
+        main = self._main
+        for _ in range(records if main.is_sane() else 0):
+            if not main.words[Ring.TAIL] < position <= main.words[Ring.HEAD]:
+                return
+            slot, size = self._inspect_tail(main, now)
+            if slot >= 0:
+                self._relocate(main, slot, size)
+
     def _make_room(self, ring: RingLog, size: int, now: float) -> int:
         """Free memory until *size* bytes fit; return 0, or why they do not."""
         least = self._main.words[Ring.SIZE] // _SURVEY_PART // _SURVEY_WRITES

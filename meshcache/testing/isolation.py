@@ -20,25 +20,13 @@ from meshcache.clock import monotonic
 from meshcache.config import Keywords
 from meshcache.nodes import Attached, Node
 from meshcache.runtime.default import stand_in
+from meshcache.runtime.standalone import STANDALONE
 from meshcache.testing.alone import Alone
 from meshcache.transport.threads import STACK_NAME
 
 __all__ = ["isolated"]
 
 _SMALL: Final[Keywords] = {"max_bytes": "16MB", "linger": 0}
-# What says where other nodes are, and how they reach this one: nothing does.
-_ALONE: Final[Keywords] = {
-    "bind": "127.0.0.1:0",
-    "advertise": None,
-    "data_port": 0,
-    "seeds": (),
-    "secret": None,
-    "directory": False,
-    "host_lane": False,
-    "observer": False,
-    "redis": None,
-    "memcached": None,
-}
 _PATIENCE: Final = 1.0
 """Seconds that the end waits for loads that still run."""
 
@@ -61,7 +49,7 @@ def isolated(**settings: Unpack[Keywords]) -> Iterator[Node]:
             where it listens and how it finds others have no effect.
     """
     wanted: dict[str, Any] = {"cluster": f"test-{uuid4().hex[:12]}"}
-    wanted |= _SMALL | settings | _ALONE
+    wanted |= _SMALL | settings | STANDALONE | {"secret": None}
     node = Node(**wanted)
     node.make_runtime = Alone
     before = _threads()

@@ -1,0 +1,90 @@
+"""A store in a container that is short of memory, or only seems to be."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+
+from meshcache import Node
+from meshcache.host import memory
+from meshcache.host.pressure import lift_caps
+from meshcache.host.stores import enter
+from meshcache.store.layout import MAIN, Ring
+from tests.host.test_stores import opened, read, write
+
+V1 = "4:memory:/", "memory", "memory.limit_in_bytes", "memory.usage_in_bytes"
+V2 = "0::/", "", "memory.max", "memory.current"
+
+
+@pytest.mark.parametrize(
+    ("version", "stat", "available"),
+    [
+        (V2, "file 800\ninactive_file 500\nactive_file 300", 750),
+        (V2, "file 800\nshmem 800\ninactive_file 0", 0),
+        (V2, "inactive_file 800\nfile_dirty 200\nfile_writeback 100", 450),
+        (V1, "inactive_file 1\ntotal_inactive_file 800\ntotal_dirty 100", 650),
+        (V2, "unreadable", 0),
+    ],
+)
+def test_only_clean_page_cache_is_available(
+    tmp_path, monkeypatch, version, stat, available
+):
+    line, folder, limit, usage = version
+    (tmp_path / folder).mkdir(exist_ok=True)
+    for name, text in {limit: "1000", usage: "950", "memory.stat": stat}.items():
+        (tmp_path / folder / name).write_text(text)
+    (tmp_path / "cgroup").write_text(line)
+    monkeypatch.setattr(memory, "_GROUPS", tmp_path / "cgroup")
+    monkeypatch.setattr(memory, "_CGROUP", tmp_path)
+    assert available == memory.room()
+
+
+def fill(place, name, count):
+    keys = [b"%s\0%05d" % (name, number) for number in range(count)]
+    for key in keys:
+        write(place, key, key * 500)
+    return keys
+
+
+def stored(place, keys):
+    return [key for key in keys if read(place, key) == key * 500]
+
+
+def test_a_cap_is_lifted_without_loss_each_time_pressure_ends(tmp_path, monkeypatch):
+    place = opened(enter(tmp_path / "user" / "cluster", 32_000_000))
+    header = place.store.headers[0]
+    for name, count in (b"a", 500), (b"b", 3000):
+        with monkeypatch.context() as patch:
+            patch.setattr(memory, "room", lambda: 0)
+            survivors = stored(place, fill(place, name, count))
+            assert 0 < len(survivors) < count
+            head, size = header[MAIN + Ring.HEAD], header[MAIN + Ring.SIZE]
+            lift_caps(place)
+            assert size == header[MAIN + Ring.SIZE]
+
+        lift_caps(place)
+        assert head < header[MAIN + Ring.TAIL], "a backup must start over"
+        keys = survivors + fill(place, name.upper(), 1200)
+        assert keys == stored(place, keys)
+    place.leave()
+
+
+@pytest.mark.slow
+def test_a_running_node_recovers_by_itself(tmp_path, monkeypatch, caplog):
+    with Node(cluster="pressure", runtime_dir=tmp_path, linger=0) as node:
+        cache = node.cache("pages", near_ttl=0)
+
+        def count_kept():
+            for key in range(3000):
+                cache.set(key, bytes(10_000))
+            return len(cache.get_many(range(3000)))
+
+        with monkeypatch.context() as patch:
+            patch.setattr(memory, "room", lambda: 0)
+            assert count_kept() < 300
+        deadline = time.monotonic() + 30
+        while count_kept() < 3000:
+            assert time.monotonic() < deadline
+            time.sleep(0.2)
+    assert 1 == sum("max_bytes" in message for message in caplog.messages)
