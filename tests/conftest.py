@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import random
 import socket
@@ -39,6 +40,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         default=1,
         help="run each test of simulated hosts with so many seeds",
     )
+
+
+def pytest_collection_finish() -> None:
+    """Spare every garbage collection a walk through all imported modules and tests."""
+    gc.collect()
+    gc.freeze()
 
 
 _standing: set[threading.Thread] = set()

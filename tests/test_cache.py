@@ -1256,7 +1256,7 @@ def test_every_operation_has_a_twin_of_the_same_signature():
         if not name.startswith("_")
     }
     twins = {n for n, member in operations.items() if iscoroutinefunction(member)}
-    plain = set(operations) - twins - {"memoize", "memoize_many"}
+    plain = set(operations) - twins - {"lock", "memoize", "memoize_many"}
 
     assert {f"a{name}" for name in plain} | {"acontains"} == twins
     for name in plain:
