@@ -20,7 +20,7 @@ from meshcache.config.address import parse
 from meshcache.transport.arrivals import Arrival
 from meshcache.transport.links import Link, Links
 from meshcache.transport.ports import Ports
-from meshcache.transport.sockets import CONNECT_TIMEOUT, Sockets
+from meshcache.transport.sockets import Sockets
 
 __all__ = ["Tunnels"]
 
@@ -42,7 +42,7 @@ class _Tunnel:
     envelope: Envelope
     entry: Address  # The fixed port of the worker's host.
     request_at: float
-    give_up_at: float
+    grace_until: float = 0.0
     requested: float = 0.0
     carrier: Link | None = None  # The link to `entry`.
     is_open: bool = False
@@ -97,7 +97,6 @@ class Tunnels:
             Envelope(Kind.FORWARD, number, bulk, port),
             entry,
             request_at=link.used + DIRECT_HEAD_START,
-            give_up_at=link.used + CONNECT_TIMEOUT,
         )
         link.tunnelled = True
         self._by_link[link] = self._by_number[number] = tunnel
@@ -158,7 +157,7 @@ class Tunnels:
         tunnel.last_reply = envelope
         if not tunnel.is_open:
             tunnel.is_open = True
-            tunnel.request_at = tunnel.give_up_at = NEVER
+            tunnel.request_at = NEVER
             self._direct.report_made(link)
             self._direct.flush(link, partial(self.send, link))
         if frame:
@@ -176,18 +175,18 @@ class Tunnels:
             tunnel.requested = now
             # A lost link is tried again when it has something new to send.
             tunnel.request_at = NEVER if link.lost else now + RETRY_INTERVAL
-        both_failed = link.failed and tunnel.carrier is not None and tunnel.carrier.lost
-        if now >= tunnel.give_up_at or (both_failed and tunnel.last_reply is None):
-            tunnel.give_up_at = NEVER
+        # A slow port holder is no evidence against the worker; a lost connection is.
+        no_relay = tunnel.requested and (tunnel.carrier is None or tunnel.carrier.lost)
+        if no_relay and link.failed and now >= tunnel.grace_until:
             self._direct.report_lost(link)
-        self.deadline = min(self.deadline, tunnel.request_at, tunnel.give_up_at)
+        self.deadline = min(self.deadline, tunnel.request_at)
 
     def _interrupt(self, tunnel: _Tunnel, now: float) -> None:
         if tunnel.is_open:
             tunnel.is_open = False
-            tunnel.request_at = now
-            # Requests and invalidations in flight are lost, and the engine must know.
-            tunnel.give_up_at = now if tunnel.envelope.bulk else now + TAKEOVER_GRACE
+            tunnel.request_at, tunnel.grace_until = now, now + TAKEOVER_GRACE
+            if tunnel.envelope.bulk:  # Requests and invalidations in flight are lost.
+                self._direct.report_lost(tunnel.link)
 
     def _remove(self, tunnel: _Tunnel) -> None:
         link = tunnel.link

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import errno
 import os
+from _thread import RLock  # gevent leaves it alone
 from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Final, final
@@ -78,6 +79,8 @@ class ZmqTransport:
             sockets.descriptors.are_short,
         )
         self._waker, self._wake_fd = waker()
+        self._wake_lock = RLock()  # Reentrant: a signal handler may stop the node.
+        self._closed = False
         sockets.poller.register(self._waker, zmq.POLLIN)
         self._ready: dict[object, int] = {}
         self._watched_fd = -1
@@ -148,6 +151,8 @@ class ZmqTransport:
         if self._authenticator is not None:
             self._authenticator.socket.close(0)
         self._sockets.context.destroy(0)
+        with self._wake_lock:
+            self._closed = True
         os.close(self._waker)
         if self._wake_fd != self._waker:
             os.close(self._wake_fd)
@@ -165,7 +170,9 @@ class ZmqTransport:
 
     def wake(self) -> None:
         """End the current `poll`, or the next. Thread-safe."""
-        wake(self._wake_fd)
+        with self._wake_lock:
+            if not self._closed:  # The descriptor may be another file's by now.
+                wake(self._wake_fd)
 
     def poll(self, timeout: float | None) -> None:
         """Wait until a frame arrives, `wake` is called or *timeout* seconds pass."""

@@ -140,6 +140,16 @@ def test_tunnel_reopens_after_a_takeover(firewalled, plane, losses):
     assert (sibling.control, holder.data) == found
 
 
+def test_loss_of_the_whole_host_is_reported(firewalled, monkeypatch):
+    monkeypatch.setattr(tunnels, "TAKEOVER_GRACE", 0)
+    holder, sibling, caller = firewalled
+    exchange(caller, sibling, holder)
+    holder.close()
+    sibling.close()
+
+    until(lambda: caller.lost == [sibling.control], caller)
+
+
 def test_direct_connection_replaces_the_tunnel(firewalled):
     holder, sibling, caller = firewalled
     exchange(caller, sibling, holder, plane="data")

@@ -807,6 +807,15 @@ def test_an_answer_keeps_a_link_in_use(pair):
 # --- where it listens -------------------------------------------------------------
 
 
+def test_waking_a_closed_transport_writes_to_no_descriptor(peer, monkeypatch):
+    ann, written = peer(), []
+    ann.close()
+    monkeypatch.setattr("meshcache.transport.zeromq.wake", written.append)
+    ann.transport.wake()
+
+    assert [] == written
+
+
 def test_messages_and_requests_have_a_port_each(peer):
     ann = peer()
 

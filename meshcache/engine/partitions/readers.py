@@ -21,7 +21,7 @@ from meshcache.store.history import History, pack_digests
 from meshcache.store.layout import COPY
 from meshcache.store.shared import Shared
 
-__all__ = ["BEAT", "GATHER", "LOOK", "SILENCE", "Readers"]
+__all__ = ["BEAT", "GATHER", "LOOK", "READER_IDLE", "SILENCE", "Readers"]
 
 BEAT: Final = 1.0
 """Seconds between two heartbeats to a reader."""
