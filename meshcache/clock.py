@@ -14,7 +14,15 @@ from time import monotonic, time_ns
 from typing import Any, Final, TypeVar
 from weakref import WeakSet
 
-__all__ = ["NEVER", "compiled", "monotonic", "places", "time_ns", "version_at"]
+__all__ = [
+    "NEVER",
+    "compiled",
+    "monotonic",
+    "places",
+    "time_ns",
+    "time_of",
+    "version_at",
+]
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -34,6 +42,11 @@ def version_at(wall_ns: int) -> int:
     fraction keeps those versions in order that belong to one millisecond.
     """
     return (wall_ns << _FRACTION_BITS) // 1_000_000
+
+
+def time_of(version: int) -> int:
+    """Return the earliest wall time, in nanoseconds, whose version is no smaller."""
+    return -(-version * 1_000_000 >> _FRACTION_BITS)
 
 
 def compiled(function: Function) -> Function:

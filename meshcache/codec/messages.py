@@ -80,6 +80,7 @@ from meshcache.codec.handover import (
     TakePartitions,
     WalkPartitions,
 )
+from meshcache.codec.recovery import RECOVERY, Recovery
 from meshcache.codec.reports import REPORTS, GetReport, Report, Reporting
 from meshcache.codec.subscriptions import (
     SUBSCRIPTIONS,
@@ -554,6 +555,7 @@ Data: TypeAlias = (
     | Gateway
     | Handover
     | Reporting
+    | Recovery
     | Subscribing
 )
 Message: TypeAlias = Control | Data | WrongCluster
@@ -589,6 +591,7 @@ DATA: Final[dict[int, type[Data]]] = {
     49: Invalidate,
     **HANDOVER,
     **REPORTS,
+    **RECOVERY,
     **SUBSCRIPTIONS,
 }
 WRONG_CLUSTER: Final = 255

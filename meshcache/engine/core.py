@@ -23,8 +23,10 @@ from meshcache.hashing import partition_of
 from meshcache.model import Member, home_of
 from meshcache.placement.table import NOBODY, Table
 from meshcache.store.changes import Clock
-from meshcache.store.layout import LEAVING_BIT
+from meshcache.store.layout import HOSTS, LEAVING_BIT
 from meshcache.store.partitions import State, state_of
+from meshcache.store.recovery.outbox import Outbox
+from meshcache.store.recovery.state import RecoveryState
 from meshcache.store.store import Pauses, Store, Stuck
 
 __all__ = ["FOUNDER_FIRST", "Core", "EngineCounters"]
@@ -71,6 +73,16 @@ class EngineCounters(Counters):
     copies_behind: int = counter(
         "times that a copy on another host began again: more was written than was sent"
     )
+    outbox_sent: int = counter("invalidations that this node sent from the outbox")
+    outbox_overflows: int = counter(
+        "keys that did not fit in the host's outbox; their partitions were invalidated"
+    )
+    outbox_overruns: int = counter(
+        "times that this host discarded entries because it had missed more "
+        "invalidations than another host's outbox holds"
+    )
+    outbox_pending: int = gauge("unconfirmed invalidations in the host's outbox")
+    outbox_hosts_behind: int = gauge("live hosts for which this host has a backlog")
     calls_open: int = gauge("requests of this node without an answer")
     waiting: int = gauge("requests of other hosts that wait for a load")
     readers: int = gauge("connections from other hosts that are told of writes")
@@ -85,13 +97,15 @@ class Core:
     `now` is the time of the input in hand, `born` that of the first; `out` gathers the
     effects. `founder` tells whether this process has found the store empty. `table`
     says who is to hold what, `routes` who is asked for it. `retabling` tells that
-    members have changed and `table` is about to.
+    members have changed and `table` is about to. `contacts` has the time of the last
+    message from each host, by store id.
     """
 
     me: Member
     config: Config
     rng: random.Random
     store: Store
+    recovery: RecoveryState
     holding: Holding
     peers: Peers
     readers: Readers
@@ -107,6 +121,17 @@ class Core:
     leaving: bool = False
     telling: bool = False
     out: list[Effect] = field(default_factory=list)
+    contacts: dict[int, float] = field(default_factory=dict)
+
+    @property
+    def outbox(self) -> Outbox:
+        """This host's outbox."""
+        return self.recovery.outbox
+
+    def record_contact(self, store: int) -> None:
+        """Record that a message from another host has arrived."""
+        if store in self.contacts or len(self.contacts) < HOSTS:
+            self.contacts[store] = self.now
 
     def send(self, peer: Peer, message: Data) -> None:
         """Have *message* sent to *peer* on the data plane."""

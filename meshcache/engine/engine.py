@@ -22,6 +22,7 @@ from __future__ import annotations
 import random
 from array import array
 from collections.abc import Iterable
+from mmap import mmap
 from typing import Any, Final, final
 
 from meshcache.codec import messages
@@ -29,18 +30,13 @@ from meshcache.codec.mail import Reply, Route
 from meshcache.codec.messages import (
     Ack,
     Cancel,
-    ClaimPartitions,
-    Clear,
     Control,
     CopyEntries,
     Data,
-    FetchLeft,
-    FindPartitions,
     Follow,
     GetReport,
     GetTableEpoch,
     Invalidate,
-    InvalidateTags,
     KeepCopies,
     LeaseRelease,
     LeaseSet,
@@ -52,53 +48,32 @@ from meshcache.codec.messages import (
     Ping,
     Reason,
     Refused,
-    TakePartitions,
-    WalkPartitions,
     Write,
     WrongCluster,
 )
 from meshcache.codec.subscriptions import SubscriptionNews, Unfollow
 from meshcache.config import Config
+from meshcache.engine import ops
 from meshcache.engine.backups.copying import Copying
 from meshcache.engine.backups.finding import CopyFinding
 from meshcache.engine.backups.keeping import Keeping
 from meshcache.engine.core import Core
 from meshcache.engine.effects import Changed, Effect
 from meshcache.engine.handover.arrivals import Arrivals
-from meshcache.engine.handover.departures import Departures
+from meshcache.engine.handover.departures import DepartureRequest, Departures
 from meshcache.engine.handover.finding import Finding
 from meshcache.engine.handover.hosts import Hosts
+from meshcache.engine.handover.joining import answer_without_cluster
 from meshcache.engine.handover.wanted import keys_read_by
 from meshcache.engine.loads.client import LoadClient
 from meshcache.engine.loads.server import LoadServer
-from meshcache.engine.ops import (
-    Asked,
-    CancelRequest,
-    ClearCache,
-    ClearTags,
-    Closed,
-    EndLoad,
-    FetchCopies,
-    FetchKeys,
-    FindKeys,
-    FollowHosts,
-    GetReports,
-    GetTables,
-    LoadKey,
-    Note,
-    Operation,
-    Register,
-    ReportMade,
-    RunEnded,
-    Ticket,
-    WriteKeys,
-)
+from meshcache.engine.ops import Asked, Closed, Note, Operation, Ticket
+from meshcache.engine.outbox.invalidations import InvalidationRequest, Invalidations
 from meshcache.engine.partitions.holding import Holding
 from meshcache.engine.partitions.peers import Peer, Peers
 from meshcache.engine.partitions.readers import BEAT, LOOK, Readers
 from meshcache.engine.partitions.routes import Routes
 from meshcache.engine.requests.calls import Answer, Calls
-from meshcache.engine.requests.invalidate import Invalidations
 from meshcache.engine.requests.listings import list_for, list_keys_of
 from meshcache.engine.requests.reads import Answers
 from meshcache.engine.requests.reports import Reports
@@ -112,6 +87,7 @@ from meshcache.membership.machine import Swim
 from meshcache.membership.settings import Settings
 from meshcache.model import Member, State
 from meshcache.placement.placement import Placement
+from meshcache.store.recovery.state import RecoveryState
 from meshcache.store.store import Store
 
 __all__ = ["Engine"]
@@ -132,6 +108,7 @@ class Engine:
         now: the time, in monotonic seconds.
         wall_offset_ns: wall time less monotonic time, for the versions of writes.
         store: this host's.
+        recovery: the memory of its outbox and write histories.
         lingered: its floors, if nobody lived in it and it may go on as it was.
         founder: whether this process has found it empty.
         expecting: whether others are looked for. If so nothing is held before discovery
@@ -147,18 +124,21 @@ class Engine:
         wall_offset_ns: int = 0,
         *,
         store: Store,
+        recovery: mmap,
         lingered: array[int] | None = None,
         founder: bool = True,
         expecting: bool = False,
     ) -> None:
         placement = Placement()
         table = placement.update([me])
+        self.recovery: Final = RecoveryState(store, recovery, now)
         core = Core(
             me=me,
             config=config,
             rng=rng,
             store=store,
-            holding=Holding(store, placement, lingered),
+            recovery=self.recovery,
+            holding=Holding(store, placement, self.recovery.lineage, lingered),
             peers=Peers(),
             readers=Readers(me, store.shared),
             wall_offset_ns=wall_offset_ns,
@@ -173,7 +153,7 @@ class Engine:
         self.answers: Final = Answers(core)
         self.upstreams: Final = Upstreams(core, self._calls)
         self._writes = Writes(core, self._calls)
-        self._invalidations = Invalidations(core, self._calls)
+        self._invalidations = Invalidations(core, self._calls, self._writes)
         self._client = LoadClient(core, self._calls, self.upstreams.subscriptions)
         self._server = LoadServer(core)
         self._tables = Tables(core, self._calls)
@@ -185,11 +165,12 @@ class Engine:
         self._keeping = Keeping(core)
         self._copies = CopyFinding(core, self._calls, self._keeping)
         self.swim = Swim(me, Settings.of(config), rng)
-        self._hosts = Hosts(core, self.swim, self._arrivals, founder=founder)
+        wake_courier = self._invalidations.courier.wake
+        self._hosts = Hosts(core, self.swim, self._arrivals, wake_courier)
         parts = self.swim, self.upstreams, self._hosts
         self._routing = Routing(core, placement, *parts)
         if not expecting:
-            self._hosts.expect(set())
+            self._hosts.joining.expect(set())
         core.timers.at(now + BEAT, self._beat)
         core.timers.at(now + LOOK, self._look)
 
@@ -224,6 +205,11 @@ class Engine:
         """Whether it is settled which partitions this host holds."""
         return self._core.holding.opened
 
+    @property
+    def searching(self) -> bool:
+        """Whether the seeds have been silent for longer than a request may take."""
+        return self._hosts.joining.overdue and not self.settled
+
     def listen(self, port: int) -> None:
         """Have this node told at *port* of what happens in the store; see `woken`."""
         self._server.port = port
@@ -237,15 +223,21 @@ class Engine:
         return self._out()
 
     def seeds(
-        self, addresses: Iterable[str], now: float, siblings: Iterable[str] = ()
+        self,
+        addresses: Iterable[str],
+        now: float,
+        siblings: Iterable[str] = (),
+        *,
+        resolved: bool = True,
     ) -> list[Effect]:
         """Take discovery's latest addresses in place of those before.
 
         *siblings* are those among them that are known to share this host's store.
+        Unless *resolved*, the lookup of some seed has not had an answer yet.
         """
         known = tuple(addresses)
         self._core.now = now
-        self._hosts.expect(set(known) - set(siblings))
+        self._hosts.joining.expect(set(known) - set(siblings), resolved=resolved)
         self._take(self.swim.seeds(known, now))
         self._hosts.look()
         return self._out()
@@ -264,6 +256,8 @@ class Engine:
         self._core.now = now
         if self._core.leaving and isinstance(op, Asked):
             self._core.complete(ticket, Closed(taken=False))
+        elif self.searching and (outcome := answer_without_cluster(op)):
+            self._core.complete(ticket, outcome)
         elif self._arrivals.idle:
             self._operate(ticket, op)
         else:
@@ -346,6 +340,7 @@ class Engine:
         """
         core = self._core
         core.now = now
+        self._hosts.joining.connection_lost(address)
         peer = core.peers.at(address)
         if peer is not None:
             core.avoid(peer)
@@ -383,6 +378,7 @@ class Engine:
     # --- messages ----------------------------------------------------------------
 
     def _receive_control(self, message: Control, route: Route) -> None:
+        self._core.record_contact(message.sender.store)
         if isinstance(message, Ack | Ping):
             peer = self._core.peers.get(message.sender.node_id)
             if peer is not None and peer.avoided:
@@ -437,17 +433,11 @@ class Engine:
                 self._server.serve(route, message)
             case Write():
                 self._writes.serve(route, message)
-            case (
-                FindPartitions()
-                | TakePartitions()
-                | ClaimPartitions()
-                | WalkPartitions()
-                | FetchLeft()
-            ):
+            case _ if isinstance(message, DepartureRequest):
                 self._departures.serve(route, message)
             case KeepCopies() | CopyEntries() | messages.FetchCopies():
                 self._keeping.serve(route, message)
-            case Clear() | InvalidateTags():
+            case _ if isinstance(message, InvalidationRequest):
                 self._invalidations.serve(route, message)
             case GetTableEpoch():
                 self._tables.serve(route, message)
@@ -460,40 +450,40 @@ class Engine:
 
     def _operate(self, ticket: Ticket, op: Operation) -> None:
         match op:
-            case FetchKeys():
+            case ops.FetchKeys():
                 self._finding.ask(ticket, op)
-            case FetchCopies():
+            case ops.FetchCopies():
                 self._copies.ask(ticket, op)
-            case FollowHosts():
+            case ops.FollowHosts():
                 self.upstreams.ask(ticket, op)
-            case LoadKey():
+            case ops.LoadKey():
                 self._client.ask(ticket, op)
-            case WriteKeys():
+            case ops.WriteKeys():
                 self._writes.write(ticket, op)
-            case ClearCache() | ClearTags():
+            case _ if isinstance(op, ops.OutboxOperation):
                 self._invalidations.ask(ticket, op)
-            case FindKeys():
+            case ops.FindKeys():
                 list_keys_of(self._core, self._calls, ticket, op)
-            case GetTables():
+            case ops.GetTables():
                 self._tables.ask(ticket, op.nodes)
-            case GetReports():
+            case ops.GetReports():
                 self._reports.ask(ticket)
             case _:
                 self._take_note(op)
 
     def _take_note(self, op: Note) -> None:
         match op:
-            case EndLoad() if op.store == self._core.me.store:
+            case ops.EndLoad() if op.store == self._core.me.store:
                 self._server.end_here(op)
-            case EndLoad():
+            case ops.EndLoad():
                 self._client.give_up(op)
-            case CancelRequest(cancelled):
+            case ops.CancelRequest(cancelled):
                 self._client.cancel(cancelled)
-            case RunEnded():
+            case ops.RunEnded():
                 self._server.run_ended(op)
-            case Register():
+            case ops.Register():
                 self._server.register(op)
-            case ReportMade(body):
+            case ops.ReportMade(body):
                 self._reports.made(body)
 
     # --- membership --------------------------------------------------------------
@@ -583,6 +573,7 @@ class Engine:
     def stats(self) -> dict[str, Any]:
         """Return what the engine and its parts have counted."""
         core, counters = self._core, self._core.counters
+        self._invalidations.update_gauges()
         counters.calls_open = len(self._calls)
         counters.waiting = self._server.waiting
         counters.readers = len(core.readers)

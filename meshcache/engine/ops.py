@@ -15,6 +15,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from meshcache.codec.failure import Failure
 from meshcache.codec.messages import Item, Lease, LoaderName, Verb
+from meshcache.codec.recovery import Invalidation
 from meshcache.model import NodeId
 from meshcache.store.changes import WriteResult
 from meshcache.store.generations import Stamp
@@ -22,11 +23,11 @@ from meshcache.store.generations import Stamp
 __all__ = [
     "ALONE",
     "Asked",
+    "Broadcast",
     "Busy",
     "CancelRequest",
-    "ClearCache",
-    "ClearTags",
     "Closed",
+    "DeliverOutbox",
     "Done",
     "EndLoad",
     "FetchCopies",
@@ -38,11 +39,14 @@ __all__ = [
     "GetTables",
     "Got",
     "Granted",
+    "HandOverOutbox",
     "Here",
+    "InvalidateReplicas",
     "Listing",
     "LoadKey",
     "Note",
     "Operation",
+    "OutboxOperation",
     "Outcome",
     "Raised",
     "Register",
@@ -134,21 +138,25 @@ class WriteKeys(NamedTuple):
     patient: bool = True
 
 
-class ClearCache(NamedTuple):
-    """Forget everything of one cache, on every other host; `patient` as a write."""
+class Broadcast(NamedTuple):
+    """Apply a clear or a tag invalidation on every other host; `patient` as a write."""
 
-    cache: str
+    record: Invalidation
     patient: bool = True
 
 
-class ClearTags(NamedTuple):
-    """Forget all that bears one of these tags, on every other host.
+class InvalidateReplicas(NamedTuple):
+    """Delete these full keys, given with their hashes, from their backups."""
 
-    They are hashes, at most `MAX_UNTAGGED`. It is `patient` as a write.
-    """
+    keys: tuple[tuple[bytes, int], ...]
 
-    tags: tuple[int, ...]
-    patient: bool = True
+
+class DeliverOutbox(NamedTuple):
+    """The outbox has new records."""
+
+
+class HandOverOutbox(NamedTuple):
+    """Give the pending invalidations to another host; `Done` if one has taken them."""
 
 
 class FindKeys(NamedTuple):
@@ -226,14 +234,18 @@ Asked: TypeAlias = (
     | FollowHosts
     | LoadKey
     | WriteKeys
-    | ClearCache
-    | ClearTags
+    | Broadcast
+    | InvalidateReplicas
+    | HandOverOutbox
     | FindKeys
     | GetTables
     | GetReports
 )
 Note: TypeAlias = EndLoad | CancelRequest | Register | RunEnded | ReportMade
-Operation: TypeAlias = Asked | Note
+OutboxOperation: TypeAlias = (
+    Broadcast | InvalidateReplicas | HandOverOutbox | DeliverOutbox
+)
+Operation: TypeAlias = Asked | Note | DeliverOutbox
 
 
 # --- told ------------------------------------------------------------------------
@@ -254,7 +266,7 @@ class Got:
 
 
 class Done(NamedTuple):
-    """The outcome of `FollowHosts`."""
+    """The outcome of an operation that has no result."""
 
 
 class FetchedKeys(NamedTuple):
@@ -306,14 +318,18 @@ class Busy(NamedTuple):
 
 
 class Unreached(NamedTuple):
-    """Why one key of a write has no result; `unknown` if it may have been done."""
+    """Why one key of a write has no result; `unknown` if it may have been done.
+
+    `store` is the id of the host that was asked, if any.
+    """
 
     address: str
     unknown: bool
+    store: int = 0
 
 
 class WriteResults(NamedTuple):
-    """The outcome of `WriteKeys`, `ClearCache` or `ClearTags`, in order."""
+    """The outcome of `WriteKeys` or `Broadcast`, in order."""
 
     results: tuple[WriteResult | Unreached, ...]
 

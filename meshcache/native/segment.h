@@ -338,6 +338,13 @@ segment_remove(segment *self, const request *of, uint64_t version)
     return 0;
 }
 
+/* A key's bits in its partition's filter of written keys. */
+static uint64_t
+written_bits(uint64_t hashed)
+{
+    return 1ULL << (hashed & 63) | 1ULL << (hashed >> 6 & 63) | 1ULL << (hashed >> 12 & 63);
+}
+
 static uint64_t
 segment_change(segment *self, const request *of)
 {
@@ -345,13 +352,11 @@ segment_change(segment *self, const request *of)
     uint64_t partition = of->hashed >> PARTITION_SHIFT;
     uint64_t version = segment_stamp(self, partition, of->wall);
     int kept = of->value && of->expires > of->now;
-    in->written[partition] |= 1ULL << (of->hashed & 63) | 1ULL << (of->hashed >> 6 & 63) |
-                              1ULL << (of->hashed >> 12 & 63);
+    in->written[partition] |= written_bits(of->hashed);
     int code = kept ? entries_put(in, of, version, 0) : segment_remove(self, of, version);
     if (code)
         return (uint64_t)code;
-    if (!kept)
-        store(in->removed + partition, version);
+    store(in->removed + partition, version);
     entries_remove_variants(in, of->key, of->length, of->hashed);
     int64_t row = leases_find(&self->leases, of->hashed);
     if (row >= 0) {
@@ -688,9 +693,12 @@ segment_merged(segment *self, const request *of, uint64_t version)
     entries_find(in, of->key, of->length, of->hashed, &offset);
     if (offset)
         memcpy(&there, in->units + UNIT * (size_t)offset + STAMP_AT, 8);
-    if (!there && floor < LEAVING)
-        there = load(in->removed + partition);
-    if (version <= there || version >= version_at(of->wall) + MAX_AHEAD)
+    uint64_t least = there;
+    if (floor < LEAVING && there)
+        least = there - 1;
+    else if (floor < LEAVING && !(written_bits(of->hashed) & ~load(in->written + partition)))
+        least = load(in->removed + partition);
+    if (version <= least || version >= version_at(of->wall) + MAX_AHEAD)
         return NOTHING;
     uint64_t sent = of->wall > TRANSIT_NS ? version_at(of->wall - TRANSIT_NS) : 0;
     int live = of->expires > of->now &&

@@ -52,6 +52,7 @@ from meshcache.engine.ops import (
 )
 from meshcache.hashing import PARTITION_SHIFT
 from meshcache.model import home_of
+from meshcache.operations.invalidations import is_invalidated
 from meshcache.operations.lookups import Keys, Shares, share
 from meshcache.operations.steps import Answer, AskHosts, Found, Steps
 from meshcache.runtime.runtime import Runtime
@@ -178,7 +179,7 @@ def _ask_one(
     upstreams, partition = runtime.upstreams, hashed >> PARTITION_SHIFT
     home = runtime.routes[partition]
     upstream = upstreams.by_host.get(home)
-    if upstream is None or upstream.gone:
+    if upstream is None or upstream.gone or runtime.recovery.pending:
         return None
     upstream.used = True
     if not upstreams.heard[partition]:
@@ -203,6 +204,7 @@ def read_remote(
     None for what cannot be had, and for what *take* has taken.
     """
     until = monotonic() + runtime.config.request_timeout
+    take = _take_nothing if runtime.recovery.pending else take
     question = _Question(READ, (), None, None, take, ask_owner=ask_owner)
     found: list[Outcome] = []
     yield from _ask(runtime, question, keys, until, found)
@@ -282,8 +284,9 @@ def write_remote(
         if came is None:
             if not part.upstream.gone:
                 runtime.silent(part.upstream)
+            address, store = part.upstream.address, part.upstream.peer.member.store
             for index in at:
-                found[index] = Unreached(part.upstream.address, unknown=True)
+                found[index] = Unreached(address, unknown=True, store=store)
             continue
         for index, (status, number, _, generation, _) in zip(at, came, strict=False):
             if status in _ENDS:
@@ -348,6 +351,16 @@ def _ask(
     silent += left
     if silent and copies:
         yield from _fetch_copies(question, keys, silent, found)
+    _hide_invalidated(runtime, question, keys, found)
+
+
+def _hide_invalidated(
+    runtime: Runtime, question: _Question, keys: Keys, found: list[Outcome]
+) -> None:
+    """Treat the values that a pending invalidation covers as unavailable."""
+    for index, key in enumerate(keys) if runtime.recovery.pending else ():
+        if is_invalidated(runtime, *key, found[index]):
+            found[index] = question.lost
 
 
 def _fetch(
@@ -392,7 +405,8 @@ def _copied(runtime: Runtime, key: bytes, hashed: int) -> Got | None:
     if copy is None:
         return None
     value, version, expires = copy
-    return Got(value, expires, version, Tier.HOST, stamp)
+    got = Got(value, expires, version, Tier.HOST, stamp)
+    return None if is_invalidated(runtime, key, hashed, got) else got
 
 
 def _look_at_copies(
@@ -418,7 +432,8 @@ def read_copy(runtime: Runtime, key: bytes, hashed: int) -> Steps[Got | None]:
         return None
     answer: Answer = yield FetchCopies(((key, hashed),))
     outcome = answer.outcome
-    return outcome.found[0] if isinstance(outcome, FetchedKeys) else None
+    got = outcome.found[0] if isinstance(outcome, FetchedKeys) else None
+    return None if is_invalidated(runtime, key, hashed, got) else got
 
 
 def _fetch_copies(

@@ -1,7 +1,8 @@
-"""How what a region holds is changed: one key, many, all of it, or all with a tag.
+"""Write keys, invalidate tags and clear caches.
 
-As with reads, each is a generator of steps, and the runtime an argument. A write that
-was not done, or may not have been, raises.
+Each operation is a generator of steps. A write that was not confirmed raises, unless
+the cache ignores that. Either way, the invalidation that it implies is recorded in the
+outbox and delivered later.
 """
 
 from __future__ import annotations
@@ -14,10 +15,11 @@ from meshcache.codec.counters import add
 from meshcache.codec.envelope import tag_hash
 from meshcache.codec.fields import MAX_UNTAGGED, ttl_of
 from meshcache.codec.messages import Item, Status, Verb, When
+from meshcache.codec.recovery import Invalidation, Scope
 from meshcache.engine.ops import (
-    ClearCache,
-    ClearTags,
+    Broadcast,
     Closed,
+    DeliverOutbox,
     Unreached,
     WriteKeys,
     WriteResults,
@@ -31,6 +33,13 @@ from meshcache.errors import (
     ValueTooLarge,
 )
 from meshcache.hashing import key_hash
+from meshcache.operations.invalidations import (
+    abandon_writes,
+    cancel_queued,
+    find_queued,
+    has_backups,
+    record_writes,
+)
 from meshcache.operations.lookups import Keys
 from meshcache.operations.region import Region
 from meshcache.operations.remote import write_remote
@@ -46,6 +55,8 @@ from meshcache.store.changes import (
     WriteResult,
     change,
 )
+from meshcache.store.layout import Shared
+from meshcache.store.recovery.log import Progress
 from meshcache.store.segment import LEFT, REMOVED
 from meshcache.store.store import Stuck
 
@@ -80,6 +91,7 @@ def write(
     if runtime is None:
         goes = _not_kept if _is_off(region, verb.name.lower()) else _ignored
         return tuple(goes(verb, item) for item in items)
+    queued = find_queued(runtime, verb, items) if runtime.recovery.pending else None
     results: list[WriteResult | Unreached] = []
     keys = [(item.key, key_hash(item.key)) for item in items]
     for index, (_, hashed) in enumerate(keys):
@@ -97,9 +109,17 @@ def write(
     if elsewhere:
         theirs = [items[index] for index in elsewhere]
         located = [keys[index] for index in elsewhere]
-        told = yield from _write_there(region, runtime, verb, theirs, located)
+        try:
+            told = yield from _write_there(region, runtime, verb, theirs, located)
+        except BaseException:
+            abandon_writes(runtime, verb, theirs)
+            raise
         for index, result in zip(elsewhere, told, strict=True):
             results[index] = result
+    if queued:
+        yield from cancel_queued(runtime, queued, results)
+    if elsewhere or runtime.config.replicas:
+        yield from record_writes(runtime, verb, items, results)
     return tuple(results)
 
 
@@ -129,9 +149,7 @@ def _write_there(
     return cast("list[WriteResult | Unreached]", results)
 
 
-def _ask(
-    runtime: Runtime, operation: WriteKeys | ClearCache | ClearTags
-) -> Steps[Answer]:
+def _ask(runtime: Runtime, operation: WriteKeys | Broadcast) -> Steps[Answer]:
     """Have the engine do *operation*; offer it again while too many others wait."""
     end = monotonic() + runtime.config.request_timeout
     while True:
@@ -168,7 +186,8 @@ def write_many(  # noqa: PLR0917 - columns of one table
         how many values were removed, and how each write went that was not simply done.
     """
     now, outcomes = monotonic(), bytearray(len(keys))
-    if runtime is not None:
+    # Deletes that must also reach backups take the general path.
+    if runtime is not None and not (verb is Verb.DELETE and has_backups(runtime)):
         columns = keys, values, expires, now, time_ns()
         outcomes = yield from runtime.store.write_many(*columns)
     removed = outcomes.count(REMOVED)
@@ -204,8 +223,9 @@ def clear(region: Region, runtime: Runtime | None) -> Steps[None]:
         return
     cache = region.name.encode(errors="surrogatepass")
     yield from runtime.store.clear(cache, time_ns())
-    everywhere = ClearCache(region.name, not region.lenient)
-    yield from _tell_all(region, runtime, everywhere, f"clear of {region.name!r}")
+    record = Invalidation(0, Scope.CACHE, cache)
+    if missed := (yield from _broadcast(region, runtime, record)):
+        region.give_up(_broadcast_error(f"clear of {region.name!r}", missed))
 
 
 def untag(region: Region, runtime: Runtime | None, tags: Iterable[str]) -> Steps[None]:
@@ -226,26 +246,45 @@ def untag(region: Region, runtime: Runtime | None, tags: Iterable[str]) -> Steps
         return
     hashes = tuple(tag_hash(region.name, name) for name in names)
     yield from runtime.store.invalidate_tags(hashes, time_ns())
-    what = f"invalidate_tags of {redact_key(names)} in {region.name!r}"
-    yield from _tell_all(region, runtime, ClearTags(hashes, not region.lenient), what)
+    record = Invalidation(0, Scope.TAGS, numbers=hashes)
+    if missed := (yield from _broadcast(region, runtime, record)):
+        what = f"invalidate_tags of {redact_key(names)} in {region.name!r}"
+        region.give_up(_broadcast_error(what, missed))
 
 
-def _tell_all(
-    region: Region, runtime: Runtime, operation: ClearCache | ClearTags, what: str
-) -> Steps[None]:
-    """Have all other members forget, too, or give up *what* was asked."""
-    if runtime.alone:
-        return
+def _broadcast(
+    region: Region, runtime: Runtime, record: Invalidation
+) -> Steps[list[Unreached]]:
+    """Log an invalidation and send it to all other hosts; return those it missed."""
+    outbox, only_host = runtime.recovery.outbox, _is_only_host(runtime)
+    progress = Progress.CONFIRMED if only_host else Progress.SENDING
+    logged = yield from outbox.log([record], monotonic(), progress)
+    if only_host and _is_only_host(runtime):
+        return []  # Hosts that appear later are sent the log.
+    operation = Broadcast(logged[0][0] if logged else record, not region.lenient)
     results = _results((yield from _ask(runtime, operation)), 1)
     missed = [result for result in results if isinstance(result, Unreached)]
+    for _, position in logged:
+        yield from outbox.finish_broadcast(position, confirmed=not missed)
     if missed:
-        names = dict.fromkeys(result.address or "some members" for result in missed)
-        kind = PeerTimeout if any(m.unknown for m in missed) else PeerUnavailable
-        error = kind(
-            f"{what} has not reached {', '.join(names)}: what they hold may be read "
-            "still; call it again, which does no harm"
-        )
-        region.give_up(error)
+        runtime.tell(DeliverOutbox())
+    return missed
+
+
+def _is_only_host(runtime: Runtime) -> bool:
+    """Return whether discovery has finished, and this host owns every partition."""
+    shared = runtime.store.shared
+    owns_all = shared.words[Shared.HOSTS] == 1 and shared.hosts[0] == shared.host
+    return owns_all and runtime.alone
+
+
+def _broadcast_error(what: str, missed: list[Unreached]) -> PeerUnavailable:
+    names = dict.fromkeys(result.address or "some members" for result in missed)
+    kind = PeerTimeout if any(result.unknown for result in missed) else PeerUnavailable
+    return kind(
+        f"{what} has not reached {', '.join(names)}, which may still serve old values. "
+        "This host keeps retrying while it runs; calling again is safe"
+    )
 
 
 def _is_off(region: Region, what: str) -> bool:

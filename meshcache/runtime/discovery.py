@@ -9,18 +9,25 @@ from __future__ import annotations
 
 import logging
 import os
+import socket
 from collections.abc import Callable, Iterable
-from typing import final
+from typing import Final, final
 
 from meshcache.clock import monotonic
 from meshcache.config import Config, Seed
 from meshcache.discovery.directory import Directory, Record
 from meshcache.discovery.seeds import addresses_of
+from meshcache.engine.handover.joining import FOUNDING_TIMEOUT
 from meshcache.errors import ConfigError
 from meshcache.model import Member
 from meshcache.transport.threads import allocate_lock, start_thread
 
 __all__ = ["DiscoveryThread"]
+
+LOOKUP_RETRY: Final = 1.0
+"""Seconds before a seed is looked up again that has never had an answer."""
+
+_NO_SUCH_NAME: Final = {socket.EAI_NONAME, getattr(socket, "EAI_NODATA", None)}
 
 _log = logging.getLogger("meshcache.discovery")
 
@@ -63,13 +70,19 @@ class DiscoveryThread:
         self._me: Member | None = None
         self._registered = False
         self._next_ask = 0.0
-        self._last: set[str] | None = None
+        self._began = monotonic()
+        self._last: tuple[set[str], bool] | None = None
         self._failing: set[object] = set()
         self._stopped = False
         self._stop = allocate_lock()  # Released to end the thread's sleep.
         self._stop.acquire()
         self.failures = 0
         self._join: Callable[[float], bool] | None = None
+
+    @property
+    def resolved(self) -> bool:
+        """Whether every seed's lookup has had an answer, if only "no such name"."""
+        return len(self._known) == len(self._seeds)
 
     def start(self, me: Member) -> None:
         """Register in the directory and begin to look."""
@@ -129,8 +142,8 @@ class DiscoveryThread:
         siblings = self._look_around()
         self.siblings = frozenset(siblings)
         addresses = siblings | self._look_abroad()
-        if addresses != self._last:
-            self._last = addresses
+        if (addresses, self.resolved) != self._last:
+            self._last = addresses, self.resolved
             self._found(sorted(addresses), self._sharing)
 
     def _look_around(self) -> set[str]:
@@ -169,6 +182,8 @@ class DiscoveryThread:
             self._next_ask = now + self._seed_interval
             for number, seed in enumerate(self._seeds):
                 self._ask(number, seed)
+            if not self.resolved and now < self._began + FOUNDING_TIMEOUT:
+                self._next_ask = min(self._next_ask, now + LOOKUP_RETRY)
         return {address for known in self._known.values() for address in known}
 
     def _ask(self, number: int, seed: Seed) -> None:
@@ -177,6 +192,8 @@ class DiscoveryThread:
         except (OSError, ConfigError) as error:
             # What was found before stays good to try: a name server may be down.
             self._fail(number, error)
+            if isinstance(error, socket.gaierror) and error.errno in _NO_SUCH_NAME:
+                self._known.setdefault(number, [])
         else:
             self._failing.discard(number)
 

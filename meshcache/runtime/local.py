@@ -24,6 +24,7 @@ from meshcache.engine.effects import (
 )
 from meshcache.engine.engine import Engine
 from meshcache.engine.ops import Operation
+from meshcache.host.recovery import map_recovery
 from meshcache.host.stores import Place, enter_private
 from meshcache.runtime.driver import Post
 from meshcache.runtime.loops import LOOK, Loops
@@ -57,6 +58,7 @@ class LocalRuntime(Runtime):
             now,
             time_ns() - int(now * 1e9),
             store=self.store,
+            recovery=map_recovery(self.store, None),
         )
         self.upstreams = engine.upstreams
         self._driver: Any = _InlineDriver(engine, self._loaders.run, self._tell)

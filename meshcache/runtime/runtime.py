@@ -12,6 +12,7 @@ import os
 import random
 import socket
 from collections.abc import Callable, Iterable
+from functools import cached_property, partial
 from typing import Any, Final, NamedTuple
 from uuid import uuid4
 
@@ -28,12 +29,14 @@ from meshcache.engine.ops import (
     CancelRequest,
     Closed,
     EndLoad,
+    HandOverOutbox,
     LoadKey,
     Operation,
     Outcome,
 )
 from meshcache.engine.requests.upstreams import Upstream, Upstreams
 from meshcache.errors import ConfigError
+from meshcache.host.recovery import map_recovery
 from meshcache.host.resize import fit
 from meshcache.host.stores import Place
 from meshcache.model import Member, State, make_node_id
@@ -50,6 +53,7 @@ from meshcache.runtime.tickets import AsyncTicket, SyncTicket
 from meshcache.runtime.waiters import Waiters
 from meshcache.store.layout import SEGMENT_SHIFT
 from meshcache.store.near import Near
+from meshcache.store.recovery.state import RecoveryState
 from meshcache.store.segment import Code
 from meshcache.transport.connections import Connections
 from meshcache.transport.tcp import drop_inherited
@@ -154,7 +158,9 @@ class Runtime:
         self._discovery.start(self.me)
         # The first use finds out what this host holds; others find that out already.
         timeout = self.config.request_timeout + GRACE
-        self.news.wait_for(lambda: self._engine.settled or self.closed, timeout)
+        self.news.wait_for(
+            lambda: self.settled or self._engine.searching or self.closed, timeout
+        )
 
     def _body(self) -> None:
         """Be the I/O thread: ZeroMQ's sockets are made where they are used."""
@@ -188,6 +194,7 @@ class Runtime:
             now,
             time_ns() - int(now * 1e9),
             store=self.store,
+            recovery=map_recovery(self.store, self.place.path),
             lingered=self.place.lingered,
             founder=self.place.founder,
             expecting=config.directory or bool(config.seeds),
@@ -221,7 +228,8 @@ class Runtime:
     def _found(self, addresses: Iterable[str], siblings: Iterable[str]) -> None:
         known, sharing = tuple(addresses), tuple(siblings)
         self.news.tell()
-        self._driver.post(lambda engine, now: engine.seeds(known, now, sharing))
+        seeds = partial(Engine.seeds, resolved=self._discovery.resolved)
+        self._driver.post(lambda engine, now: seeds(engine, known, now, sharing))
 
     def _died(self, record: Record) -> None:
         """Hear from the kernel that a process of this machine is gone."""
@@ -285,6 +293,11 @@ class Runtime:
         """The partition table that this node goes by."""
         table: Table = self._engine.table
         return table
+
+    @cached_property
+    def recovery(self) -> RecoveryState:
+        """This host's outbox, and its index."""
+        return self._engine.recovery
 
     def _connect(self, upstream: Upstream) -> None:
         """Have a connection made while nobody waits for it: that may take long."""
@@ -500,7 +513,9 @@ class Runtime:
     def stop(self, timeout: float) -> bool:
         """Say farewell and end the threads; False if one would not end in time."""
         end = monotonic() + timeout + CLOSING
-        self._driver.stop(timeout)
+        if self.recovery.outbox.has_undelivered and self.place.retire():
+            self._hand_over_outbox(timeout)
+        self._driver.stop(max(0.0, end - CLOSING - monotonic()))
         self._loaders.close()
         self.background.close()
         self.waiters.close()
@@ -509,6 +524,15 @@ class Runtime:
         ended = self._join(max(0.0, end - monotonic()))
         self.place.leave()
         return ended and looking
+
+    def _hand_over_outbox(self, timeout: float) -> None:
+        ticket = SyncTicket(green=self._greenlets)
+        taken = self._driver.submit(ticket, HandOverOutbox())
+        if not taken or isinstance(ticket.wait(timeout / 2), Closed):
+            _log.warning(
+                "Stopping with undelivered invalidations: no other host is reachable. "
+                "Old values may be served until they expire; invalidate them again."
+            )
 
     def _upstream_addresses(self) -> set[str]:
         return {each.address for each in self.upstreams.by_host.copy().values()}

@@ -8,6 +8,7 @@ from meshcache.atomic.program import Program, Result
 from meshcache.atomic.record import Record
 from meshcache.codec.messages import Status
 from meshcache.hashing import PARTITION_SHIFT
+from meshcache.store.history import written_bits
 from meshcache.store.segment import Code
 from meshcache.store.store import Pauses, Store
 
@@ -45,9 +46,11 @@ def run_program(
         record = Record(entry, now, program.context)
         revision = record.version
         if record.value is None:
-            # A missing key has no version. The partition's last removal lets WATCH
+            # A missing key has no version. The partition's last write lets WATCH
             # notice that the key was created and deleted again.
-            revision = -max(revision, store.shared.removed[hashed >> PARTITION_SHIFT])
+            shared, partition = store.shared, hashed >> PARTITION_SHIFT
+            written = not written_bits(hashed) & ~shared.written[partition]
+            revision = -max(revision, shared.removed[partition] if written else 0)
         replies = program.apply(record, revision)
         if max_reply_bytes and max_reply_bytes < sum(
             len(reply) for reply in replies if isinstance(reply, bytes)

@@ -302,8 +302,7 @@ class Segment:
             code = self._remove(key, hashed, version, now)
         if code:
             return code
-        if not kept:
-            self._shared.removed[partition] = version
+        self._shared.removed[partition] = version
         self._entries.remove_variants(key, hashed)
         row = self._leases.find(hashed)
         if row >= 0:
@@ -369,8 +368,9 @@ class Segment:
     ) -> int:
         """Store an entry from another host, unless it is outdated.
 
-        The greater version wins. If the key is absent, a newer value may have been
-        removed, so the entry must be newer than the partition's last removal.
+        The greater version wins; in an owned partition an equal one does too. If the
+        key is absent but may have been written, the entry must be newer than the
+        partition's last write.
 
         A backup stores a dead entry as a tombstone, to replace the older value.
 
@@ -384,7 +384,10 @@ class Segment:
             return Code.AWAY
         copied = state_of(floor) is State.BACKUP
         there = entries.version_of(key, hashed)
-        least = there or (0 if floor >= LEAVING_BIT else shared.removed[partition])
+        least = there
+        if floor < LEAVING_BIT:
+            written = not written_bits(hashed) & ~shared.written[partition]
+            least = there - 1 if there else shared.removed[partition] * written
         if version <= least or version >= version_at(wall_ns) + MAX_AHEAD:
             return Code.NOTHING
         sent = max(version, version_at(wall_ns - _TRANSIT_NS))

@@ -31,6 +31,7 @@ from meshcache.codec.messages import (
     Verb,
     WrongCluster,
 )
+from meshcache.codec.recovery import Delivery, HistoryGap, Invalidation, Scope
 from meshcache.model import Member, State
 
 __all__ = ["page"]
@@ -42,6 +43,9 @@ _INTRODUCTION: Final = f"""\
 
 Everything that two nodes say to each other is a frame over ZeroMQ, and a frame is one
 message in one part. This is protocol {PROTOCOL}.
+
+A node's id announces its *revision* of the protocol: byte 6 is 0x80 plus the revision,
+and any other value means revision 0. Kinds from 70 on are not sent to revision 0.
 
 Requests that a host's store can answer are no messages: `codec/requests.py` has their
 layout. They go over plain TCP, each after its length (4 bytes, little-endian), and
@@ -87,8 +91,17 @@ _RECORDS: Final = (
     Found,
     CarriedEntry,
     LoaderName,
+    Invalidation,
+    HistoryGap,
 )
-_ENUMS: Final[tuple[type[IntEnum], ...]] = (State, Verb, Status, Reason)
+_ENUMS: Final[tuple[type[IntEnum], ...]] = (
+    State,
+    Verb,
+    Status,
+    Reason,
+    Scope,
+    Delivery,
+)
 _NAMES: Final[dict[Any, str]] = {int: "integer", bytes: "bytes", str: "text"}
 
 

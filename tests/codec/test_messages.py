@@ -9,7 +9,6 @@ from typing import get_args
 
 import pytest
 
-from meshcache.codec import messages
 from meshcache.codec.frames import hints
 from meshcache.codec.messages import CONTROL, DATA, WRONG_CLUSTER, Message, WrongCluster
 from tests.codec.describe import page
@@ -30,10 +29,9 @@ def test_kinds_fit_a_byte_and_tell_the_planes_apart():
     assert 255 == WRONG_CLUSTER
 
 
-def test_what_is_exported_is_every_message_and_what_they_are_made_of():
-    exported = [getattr(messages, name) for name in messages.__all__]
-
-    assert [] == [m for m in KINDS.values() if m not in exported]
+def test_every_message_is_exported_by_its_module():
+    for message in KINDS.values():
+        assert message.__name__ in sys.modules[message.__module__].__all__
 
 
 # --- the page of the reference ----------------------------------------------------

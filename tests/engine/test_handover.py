@@ -13,11 +13,13 @@ from meshcache.engine.handover.precopy import Precopy
 from meshcache.engine.partitions.holding import Holding
 from meshcache.engine.partitions.routes import TOGETHER
 from meshcache.hashing import PARTITIONS
+from meshcache.host.recovery import map_recovery
 from meshcache.host.stores import enter_private
 from meshcache.placement.placement import Placement
 from meshcache.store.layout import LEAVING_BIT
 from meshcache.store.layout import Shared as Part
 from meshcache.store.partitions import State, state_of
+from meshcache.store.recovery.state import RecoveryState
 
 KEYS = [b"c\0%d" % number for number in range(300)]
 
@@ -336,7 +338,8 @@ def test_what_one_process_copies_another_one_of_its_host_leaves_alone():
     """Both hear that a host has gone, and one of them has to wait for a lock."""
     store, gone = enter_private(2_000_000).store, 7
     me = store.shared.host
-    first, second = (Holding(store, Placement()) for _ in range(2))
+    lineage = RecoveryState(store, map_recovery(store, None), 0.0).lineage
+    first, second = (Holding(store, Placement(), lineage) for _ in range(2))
     for one in (first, second):
         list(one.change({me: 1, gone: 1}, ()))
         one.homes()
@@ -474,9 +477,10 @@ def test_who_passes_on_what_has_not_arrived_says_that_anything_may_be_removed(wo
     done(holding.give([5], wall))
     done(holding.forget([5]))
     removed = core.store.new_version(wall)
-    done(holding.receive({5: removed}, removed + 2))
+    done(holding.receive([5], removed + 2))
 
-    assert removed < done(holding.give([5], wall))[5]
+    assert [5] == done(holding.give([5], wall))
+    assert removed < core.recovery.lineage.get(5).horizon
 
 
 def test_a_node_that_has_left_is_not_waited_for(world):

@@ -16,6 +16,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from itertools import count
+from mmap import mmap
 from threading import local
 from typing import Any, Final
 from unittest.mock import patch
@@ -29,6 +30,7 @@ from meshcache.engine.effects import Complete, RunLoader
 from meshcache.engine.engine import Engine
 from meshcache.engine.ops import LoadKey
 from meshcache.hashing import PARTITIONS, key_hash
+from meshcache.host.recovery import map_recovery
 from meshcache.host.stores import Place, enter_private
 from meshcache.membership.settings import Settings
 from meshcache.model import Member, make_node_id
@@ -170,13 +172,14 @@ class World:
         hidden: str = "",
         **settings: Any,
     ) -> None:
-        self.config = Config(cluster="simulated", **settings)
+        self.config = Config(cluster="simulated", seeds="dns://peers:7946", **settings)
         self.places: dict[str, Place] = {}
         self.skew = skew or {}
         self.hidden = hidden
         self.old_hosts: set[str] = set()
         self.requests: Counter[int] = Counter()
         self._waiting: dict[object, Callable[[Any], None]] = {}
+        self._recovery: dict[str, mmap] = {}
         self._numbers = count(1)
         self._runtimes: dict[Seat, _Runtime] = {}
         self._caches: dict[tuple[Any, ...], Cache] = {}
@@ -196,6 +199,7 @@ class World:
         if founder:
             store = rng.getrandbits(63) + 1
             self.places[me.host] = enter_private(MAX_BYTES, host=store)
+            self._recovery[me.host] = map_recovery(self.places[me.host].store, None)
         place = self.places[me.host]
         home = place.store.shared.host
         clock = self.simulator.clock_of(me.host, rng)
@@ -211,6 +215,7 @@ class World:
             self.simulator.now + clock,
             offset,
             store=place.store,
+            recovery=self._recovery[me.host],
             founder=founder,
             expecting=True,
         )

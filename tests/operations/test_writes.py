@@ -194,7 +194,7 @@ def test_a_write_that_may_have_been_done_is_not_repeated(writing, verb, when):
     steps, upstream = writing(verb, ITEMS[0]._replace(when=when))
     upstream.gone = True
 
-    assert [Unreached(upstream.address, unknown=True)] == end(steps, [None])
+    assert [Unreached(upstream.address, unknown=True, store=1)] == end(steps, [None])
 
 
 def test_one_that_does_no_harm_twice_is_and_the_doubt_remains(writing):
@@ -203,4 +203,4 @@ def test_one_that_does_no_harm_twice_is_and_the_doubt_remains(writing):
     assert isinstance(steps.send([None]), WriteKeys)
 
     answer = Answer(SyncTicket(), WriteResults((ANN,)))
-    assert [Unreached(upstream.address, unknown=True)] == end(steps, answer)
+    assert [Unreached(upstream.address, unknown=True, store=1)] == end(steps, answer)

@@ -690,8 +690,8 @@ def merged(bench, key, value, version, expires=float("inf")):
 def test_the_greater_version_wins_whichever_comes_first(bench):
     version = bench.put(b"c\0k", b"here")
     assert Code.NOTHING == merged(bench, b"c\0k", b"older", version - 1)
-    assert Code.NOTHING == merged(bench, b"c\0k", b"same", version)
     assert b"here" == bench.get(b"c\0k")
+    assert version == merged(bench, b"c\0k", b"same", version)
 
     assert version + 5 == merged(bench, b"c\0k", b"newer", version + 5)
     assert (b"newer", version + 5) == bench.entry(b"c\0k")[:2]

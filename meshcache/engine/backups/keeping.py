@@ -138,6 +138,9 @@ class Keeping:
     def _store(self, entry: CarriedEntry) -> Pauses[None]:
         """Take what is newer, or at least forget what is old."""
         core, (key, value, ttl_ms, version) = self._core, entry
+        floor = core.store.shared.floors[partition_of(key_hash(key))]
+        if state_of(floor) is not State.BACKUP:
+            return  # The sender has not heard yet that it was replaced.
         expires = core.expires(ttl_ms) if ttl_ms else 0.0
         carried = key, value, version, expires
         code = yield from core.store.merge(carried, core.now, core.wall_ns)

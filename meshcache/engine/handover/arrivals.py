@@ -21,11 +21,10 @@ to the one that should (`offer`), which asks them for it, and merges what they h
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import Final, final
 
-from meshcache.clock import version_at
 from meshcache.codec.messages import (
     Carried,
     ClaimPartitions,
@@ -35,8 +34,10 @@ from meshcache.codec.messages import (
     PartitionsOffered,
     PartitionsTaken,
 )
+from meshcache.codec.recovery import PartitionsReleased
 from meshcache.engine.core import Core
 from meshcache.engine.effects import Retabled
+from meshcache.engine.handover.merging import Merge, Release, can_merge, has_reunited
 from meshcache.engine.handover.precopy import Precopy
 from meshcache.engine.handover.walks import AGAIN, Walk, Walks
 from meshcache.engine.partitions.peers import Peer
@@ -45,8 +46,8 @@ from meshcache.engine.requests.gather import Gather
 from meshcache.hashing import key_hash, partition_of
 from meshcache.store.layout import CLOSED
 from meshcache.store.layout import Shared as Part
-from meshcache.store.partitions import State, pack, paired, unpack
-from meshcache.store.shared import MAX_AHEAD
+from meshcache.store.partitions import State, pack, unpack
+from meshcache.store.recovery.lineage import WriteHistory
 from meshcache.store.store import Pauses
 
 __all__ = ["Arrivals"]
@@ -57,6 +58,9 @@ AGAIN_MAX: Final = 1.0
 PATIENCE: Final = 1.0
 """Seconds before a host is told that this one still answers for what is its. It asks
 for that as soon as it has heard of the change, unless it answers, too."""
+
+OFFER_INTERVAL: Final = 0.1
+"""Seconds between offers after a split, while an owner may serve stale entries."""
 
 SILENT: Final = 10.0
 """Seconds after which a host that lives, but does not answer, counts as empty."""
@@ -69,10 +73,15 @@ what they may have for lost."""
 @final
 @dataclass(slots=True, eq=False)
 class _Source:
-    """A host that gives up partitions, with what was removed of each there."""
+    """A host from which partitions are arriving."""
 
     walk: Walk
-    given: dict[int, int] = field(default_factory=dict)
+    merge: Merge
+    walking: bool = False
+
+    @property
+    def given(self) -> dict[int, WriteHistory]:
+        return self.merge.histories
 
 
 @final
@@ -85,6 +94,7 @@ class Arrivals:
         "_claiming",
         "_core",
         "_merging",
+        "_offer_due",
         "_pause",
         "_precopy",
         "_silent",
@@ -99,6 +109,7 @@ class Arrivals:
         self._calls = calls
         self._claiming = False
         self._pause = AGAIN
+        self._offer_due = False
         self._began = core.now
         self._until = core.now + core.config.request_timeout
         self._strays_until = core.now + PATIENCE
@@ -114,10 +125,7 @@ class Arrivals:
         """Have come what is ours and not here, and offer what is another's."""
         core = self._core
         review = core.holding.review()
-        if not review.strays:
-            self._strays_until = core.now + PATIENCE
-        elif core.now >= self._strays_until:
-            self._offer(review.strays)
+        self._offer()
         if not review.missing and not core.holding.opened:
             core.holding.settle()  # An observer's host has none, and waits for none.
         known = {p for source in self._sources.values() for p in source.given}
@@ -209,7 +217,7 @@ class Arrivals:
 
         def answered(answer: Answer) -> None:
             self._silent.pop(home, None)
-            if isinstance(answer, PartitionsGiven):
+            if isinstance(answer, PartitionsGiven | PartitionsReleased):
                 self._given(peer, answer, done)
             else:
                 done(wanted)  # It leaves, or is another process by now.
@@ -233,45 +241,51 @@ class Arrivals:
             lost(Loss.AVOIDED)
 
     def _given(
-        self, peer: Peer, answer: PartitionsGiven, done: Callable[[set[int]], None]
+        self,
+        peer: Peer,
+        answer: PartitionsGiven | PartitionsReleased,
+        done: Callable[[set[int]], None],
     ) -> None:
-        """Answer for what was given up from now on, and have its entries come."""
-        core, refused = self._core, set(unpack(answer.refused))
-        limit = version_at(core.wall_ns) + MAX_AHEAD
-        answered = paired(answer.given, answer.removed).items()
-        given = {partition: min(removed, limit) for partition, removed in answered}
-        if not given:
+        """Own the released partitions from now on, and fetch their entries."""
+        core, home, refused = self._core, peer.member.home, set(unpack(answer.refused))
+        release = Release.decode(answer, core.wall_ns)
+        source = self._sources.get(home) or self._make_source(home)
+        fresh = {p: h for p, h in release.histories.items() if p not in source.given}
+        if not fresh:
             done(refused)
             return
-        home = peer.member.home
-        before = self._sources.get(home)
-        # What one host has removed may still be with another.
-        all_given = [source.given for source in self._sources.values()]
-        fresh = {
-            partition: max([removed, *(g.get(partition, 0) for g in all_given)])
-            for partition, removed in given.items()
-            if not before or partition not in before.given
-        }
+        self._sources[home] = source
 
         def received(opened: list[int]) -> None:
             core.counters.partitions_moved += len(opened)
-            for partition in opened:
-                core.routes.moved(partition, home)
-            source = self._sources.get(home)
-            if source is None:
-                walk = Walk(home, lambda _whole: self._end(home))
-                source = self._sources[home] = _Source(walk)
-            walks = bool(source.given)
-            for partition, removed in given.items():
-                known = source.given.get(partition, 0)
-                source.given[partition] = max(removed, known)
+            core.routes.told(opened, core.me.home)
+            self._sources[home] = source  # Its earlier walk may have ended meanwhile.
             source.walk.begin(source.given)
-            if not walks:
+            if not source.walking:
+                source.walking = True
                 self._walks.go_on(source.walk)
             done(refused)
 
-        version = min(answer.version, limit)
-        core.run(core.holding.receive(fresh, version), received, lambda: done(refused))
+        def stuck() -> None:
+            if not source.walking:
+                self._sources.pop(home, None)
+            done(refused | fresh.keys())
+
+        core.run(
+            source.merge.receive(release._replace(histories=fresh)), received, stuck
+        )
+
+    def _make_source(self, home: bytes) -> _Source:
+        merge = Merge(self._core, home)
+
+        def accepts(key: bytes, value: bytes, version: int) -> bool:
+            return merge.accepts(
+                key, value, version, (s.merge for s in self._sources.values())
+            )
+
+        return _Source(
+            Walk(home, lambda _whole: self._end(home), accepts=accepts), merge
+        )
 
     def _asked(self, asked: set[int], refusals: tuple[set[int], ...]) -> None:
         """All have answered: open what nobody has, and ask again for what is left."""
@@ -290,13 +304,15 @@ class Arrivals:
                 self._again()
             else:
                 self._claiming, self._pause = False, AGAIN
+                self._merging -= self._sources.keys()
                 self._rest()
             core.out.append(Retabled(core.table))
 
         def steps() -> Pauses[list[int]]:
-            # The host that had the rest of these is gone.
-            yield from core.holding.arrived(dict.fromkeys(lost, 0))
-            return (yield from core.holding.open(empty, core.wall_ns))
+            # The host that had the rest of these is gone, and so is their history.
+            unknown = WriteHistory(core.store.new_version(core.wall_ns))
+            yield from core.holding.arrived(dict.fromkeys(lost, unknown))
+            return (yield from core.holding.open(empty))
 
         core.run(steps(), opened, self._again)
 
@@ -314,13 +330,30 @@ class Arrivals:
 
     # --- after a split -----------------------------------------------------------
 
-    def _offer(self, strays: list[int]) -> None:
-        """Tell the hosts that should answer for partitions that this one does, too."""
-        core, owners = self._core, self._core.holding.homes()
-        homes = {owners[p] for p in strays}
+    def _offer(self) -> None:
+        """Tell owners that this host still has entries of their partitions."""
+        core, review = self._core, self._core.holding.review()
+        if not review.strays and not review.leaving:
+            self._strays_until = core.now + PATIENCE
+            return
+        urgent = bool(review.strays) and has_reunited(core)
+        if urgent and not self._offer_due:
+            self._offer_due = True
+            core.timers.at(core.now + OFFER_INTERVAL, self._offer_again)
+        if not (urgent or core.now >= self._strays_until) or not can_merge(core):
+            return
+        owners = core.holding.homes()
+        homes = {owners[p] for p in review.strays}
+        # An owner that had its own copy does not notice if a release was lost.
+        released = {owners[p] for p in review.leaving}
         for peer in self._others():
-            if peer.member.home in homes:
+            home = peer.member.home
+            if home in homes or (home in released and peer.member.revision):
                 core.send(peer, PartitionsOffered(core.me.node_id))
+
+    def _offer_again(self, _now: float) -> None:
+        self._offer_due = False
+        self._offer()
 
     def offered(self, message: PartitionsOffered) -> None:
         """Hear that another host answers for something of ours.
@@ -328,14 +361,14 @@ class Arrivals:
         It says so again: what is merely to come from there is on its way.
         """
         core = self._core
-        if core.holding.review().missing:
+        if core.holding.review().missing or core.outbox.must_discard:
             return
         mover = self._core.charged(Part.MOVER)
         if mover is not None:
             core.send(mover, message)
             return
         peer = core.peers.get(message.sender)  # type: ignore[arg-type]
-        if peer is not None and peer.member.home != core.me.home:
+        if peer is not None and peer.member.home not in {core.me.home, *self._sources}:
             self._merging.add(peer.member.home)
             self.look()
 
@@ -347,24 +380,26 @@ class Arrivals:
         What it had removed counts until all others that owe the partition are done.
         """
         core, source = self._core, self._sources.pop(home)
+        source.walking = False
         if not self._walks.charged:
             return  # Another node goes on, or the next one that comes.
-        whole = dict(source.given)
+        histories, unfinished = source.given.copy(), set[int]()
         for other in self._sources.values():
-            for partition in source.given.keys() & other.given.keys():
-                removed = max(other.given[partition], source.given[partition])
-                other.given[partition] = removed
-                whole.pop(partition, None)
+            unfinished |= histories.keys() & other.merge.partitions
+            other.merge.inherit(source.merge)
 
         def done(_moved: list[int]) -> None:
             peer = self._walks.peer_of(home)
             if peer is not None:
-                taken = PartitionsTaken(core.store.shared.host, pack(source.given))
+                taken = PartitionsTaken(core.store.shared.host, pack(histories))
                 core.send(peer, taken)
             self._rest()
             core.out.append(Retabled(core.table))
 
-        core.run(core.holding.arrived(whole), done, self._again)
+        steps = core.holding.arrived(
+            histories, source.merge.gaps, unfinished=unfinished
+        )
+        core.run(steps, done, self._again)
 
     # --- keys that somebody wants now --------------------------------------------
 
@@ -414,8 +449,11 @@ class Arrivals:
         near = peer.member.home == core.me.home
 
         def answered(answer: Answer) -> None:
-            if isinstance(answer, Carried):
-                core.run(self._walks.store(answer), lambda _none: done(), done)
+            source = self._sources.get(peer.member.home)
+            if isinstance(answer, Carried) and source is not None:
+                core.run(
+                    self._walks.store(source.walk, answer), lambda _none: done(), done
+                )
             else:
                 done()  # The mover has stored them.
 

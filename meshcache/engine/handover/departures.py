@@ -7,7 +7,7 @@ lies in the store. So any node of this host can serve any step.
 from __future__ import annotations
 
 from functools import partial
-from typing import Final, final
+from typing import Final, TypeAlias, final
 
 from meshcache.codec.handover import CarriedEntry
 from meshcache.codec.mail import Route
@@ -17,12 +17,12 @@ from meshcache.codec.messages import (
     FetchLeft,
     FindPartitions,
     PartitionsFound,
-    PartitionsGiven,
     PartitionsTaken,
     TakePartitions,
     WalkPartitions,
 )
 from meshcache.engine.core import Core
+from meshcache.engine.handover.merging import encode_release
 from meshcache.hashing import PARTITIONS
 from meshcache.model import home_of
 from meshcache.store.counters import Counted
@@ -38,7 +38,11 @@ from meshcache.store.partitions import (
 )
 from meshcache.store.store import ANY_USE, MOST_READ_FIRST
 
-__all__ = ["Departures"]
+__all__ = ["DepartureRequest", "Departures"]
+
+DepartureRequest: TypeAlias = (
+    FindPartitions | TakePartitions | ClaimPartitions | WalkPartitions | FetchLeft
+)
 
 COPYING: Final = 10.0
 """Seconds for which loads, too, change the generations of what may be copied."""
@@ -53,15 +57,7 @@ class Departures:
     def __init__(self, core: Core) -> None:
         self._core = core
 
-    def serve(
-        self,
-        route: Route,
-        message: FindPartitions
-        | TakePartitions
-        | ClaimPartitions
-        | WalkPartitions
-        | FetchLeft,
-    ) -> None:
+    def serve(self, route: Route, message: DepartureRequest) -> None:
         """Answer a new holder."""
         match message:
             case FindPartitions():
@@ -89,10 +85,12 @@ class Departures:
         """Give a host what is its by our table too."""
         core, asked = self._core, unpack(message.partitions)
         homes, home = core.holding.homes(), home_of(message.store)
+        if not core.peers.of(home):
+            home = b"unknown"  # The reply depends on its revision. It will ask again.
         theirs = [p for p in asked if homes[p] == home]
         refused = pack(p for p in asked if homes[p] != home)
         steps = core.holding.give(theirs, core.wall_ns)
-        core.run(steps, partial(self._given, route, message.rid, refused))
+        core.run(steps, partial(self._given, route, message, refused))
 
     def _give_copied(self, route: Route, message: TakePartitions) -> None:
         """Give a host what is its by our table too, and what it has all of."""
@@ -101,18 +99,23 @@ class Departures:
         asked = paired(message.partitions, message.generations)
         theirs = {p: number for p, number in asked.items() if homes[p] == home}
         steps = core.holding.give_copied(theirs)
-        core.run(steps, partial(self._given, route, message.rid, b""))
+        core.run(steps, partial(self._given, route, message, b""))
 
     def _given(
-        self, route: Route, rid: int, refused: bytes, given: dict[int, int]
+        self,
+        route: Route,
+        request: ClaimPartitions | TakePartitions,
+        refused: bytes,
+        given: list[int],
     ) -> None:
         core = self._core
         # The new holder does not know who has read here.
         core.tell_readers()
         core.counters.partitions_moved += len(given)
-        version = core.store.new_version(core.wall_ns)
-        answer = pack(given), refused, packed(given.values())
-        core.reply(route, PartitionsGiven(rid, version, *answer))
+        core.record_contact(request.store)
+        core.reply(
+            route, encode_release(core, request.rid, request.store, given, refused)
+        )
 
     def _walk(self, route: Route, message: WalkPartitions) -> None:
         """Send a part of what is leaving, the most read first.

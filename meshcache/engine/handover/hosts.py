@@ -1,31 +1,37 @@
-"""Which hosts share the partitions: what membership says, entered into the store.
+"""Keep the store's list of hosts in step with membership.
 
-A node that has just started knows nobody, and changes nothing before discovery has
-found the others, or nobody. Then each enters the hosts that it sees come and go. A host
-whose nodes all have weight 0 gives up what it holds, and counts as gone.
+A starting node changes nothing until discovery has finished (`joining`). After that,
+every node records the hosts that it sees come and go. A host whose nodes all have
+weight 0 is draining, and counts as gone.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final, final
 
-from meshcache.engine.core import FOUNDER_FIRST, Core
+from meshcache.clock import version_at
+from meshcache.engine.core import Core
 from meshcache.engine.effects import Retabled
 from meshcache.engine.handover.arrivals import Arrivals
+from meshcache.engine.handover.joining import Joining
+from meshcache.engine.handover.merging import find_unmerged
 from meshcache.engine.partitions.readers import BEAT
 from meshcache.membership.machine import Swim
-from meshcache.model import State
+from meshcache.store.store import Pauses
 
 __all__ = ["Hosts"]
 
-SETTLE: Final = 0.02
-"""Seconds between two looks whether it is known which hosts there are."""
+DISCOVERY_POLL_INTERVAL: Final = 0.02
 
-UNHEARD: Final = 10.0
-"""Seconds after which a host is dropped of which the store knows and nobody else."""
+UNHEARD_TIMEOUT: Final = 10.0
+"""Seconds after which a new node drops a listed host that it has never met."""
 
-BEHIND: Final = 2.0
+SIBLING_LAG: Final = 2.0
 """Seconds by which a node may hear later than its siblings that a host has gone."""
+
+MAX_DETECTION_TIME: Final = 30.0
+"""A host that is declared dead is assumed to have been reachable this long before."""
 
 
 @final
@@ -34,74 +40,63 @@ class Hosts:
 
     Args:
         core: of the engine.
-        swim: who is there.
-        arrivals: has come what is this host's, when that has changed.
-        founder: whether this process has found the store empty.
+        swim: the membership machine.
+        arrivals: moves partitions when the list has changed.
+        wake_courier: starts the delivery of the outbox.
     """
 
     def __init__(
-        self, core: Core, swim: Swim, arrivals: Arrivals, *, founder: bool
+        self,
+        core: Core,
+        swim: Swim,
+        arrivals: Arrivals,
+        wake_courier: Callable[[], None],
     ) -> None:
         self._core = core
-        self._swim = swim
         self._arrivals = arrivals
-        self._founder = founder
-        self._began = core.now
-        self._addresses: set[str] | None = None
+        self._wake_courier = wake_courier
+        self.joining: Final = Joining(core, swim)
         self._heard: set[int] = set()
         self._dropped: dict[int, float] = {}
         self._changing = False
-        core.timers.at(core.now, self._settle)
-
-    def expect(self, addresses: set[str]) -> None:
-        """Take the control addresses at which nodes of other hosts are to be found."""
-        self._addresses = addresses
+        core.timers.at(core.now, self._poll_discovery)
 
     def weights(self) -> dict[int, int]:
-        """Return the weights of the hosts that hold partitions, by store."""
+        """Return the weights of the hosts that hold partitions, by store id."""
         hosts: dict[int, int] = {}
         for member in self._core.table.members:
             store = int.from_bytes(member.home[:8], "big")
             hosts[store] = max(hosts.get(store, 0), member.weight)
         return hosts
 
-    def _are_known(self) -> bool:
-        """Whether it is known which other hosts there are, as far as it can be."""
-        core = self._core
-        if core.holding.opened:
-            return True
-        late = core.now - self._began
-        if not self._founder and late < FOUNDER_FIRST:
-            return False
-        if self._addresses is None:
-            return late >= core.config.request_timeout
-        met = {m.address for m in self._swim.members() if m.state <= State.SUSPECT}
-        return self._addresses <= met or late >= core.config.request_timeout
-
-    def _settle(self, now: float) -> None:
+    def _poll_discovery(self, now: float) -> None:
         self.look()
         if self._core.holding.opened:
-            # Maybe by another process, which has told nobody here.
+            # A sibling may have opened the store, and that notifies nobody here.
             self._core.out.append(Retabled(self._core.table))
         else:
-            self._core.timers.at(now + SETTLE, self._settle)
+            self._core.timers.at(now + DISCOVERY_POLL_INTERVAL, self._poll_discovery)
 
     def look(self) -> None:
-        """Enter into the store which hosts have come and gone, if that is known."""
+        """Record which hosts have come and gone, and start the work that follows."""
         core = self._core
-        if self._changing or core.leaving or core.retabling or not self._are_known():
+        self._wake_courier()
+        busy = self._changing or core.leaving or core.retabling
+        if busy or not self.joining.is_finished():
             return
         hosts, known = self.weights(), core.holding.hosts()
         gone = {store for store in self._heard if store not in hosts}
-        if core.now - self._began > UNHEARD:
+        if core.now - core.born > UNHEARD_TIMEOUT:
             gone |= set(known) - set(hosts)
-        # To enter again what a sibling has dropped would end the handover from there.
+        # Listing a host again that a sibling has dropped would abort its handover.
         dropped = (self._heard & hosts.keys()) - known.keys()
         self._dropped = {store: self._dropped.get(store, core.now) for store in dropped}
         self._heard = set(hosts)
         for store, since in self._dropped.items():
-            if core.now < since + BEHIND:
+            if core.now < since + SIBLING_LAG:
                 del hosts[store]
+        for store in core.contacts.keys() - known.keys() - self._heard:
+            del core.contacts[store]
         come = {store: w for store, w in hosts.items() if known.get(store, 0) < w}
         if core.holding.opened and not come and not gone & set(known):
             self._arrivals.look()
@@ -110,6 +105,7 @@ class Hosts:
 
         def done(_none: None) -> None:
             self._changing = False
+            self._wake_courier()
             self._arrivals.look()
             core.out.append(Retabled(core.table))
 
@@ -118,4 +114,38 @@ class Hosts:
             self._heard = (self._heard | gone) - come.keys()
             core.timers.at(core.now + BEAT, lambda _now: self.look())
 
-        core.run(core.holding.change(hosts, gone), done, stuck)
+        core.run(self._change(hosts, gone), done, stuck)
+
+    def _change(self, hosts: dict[int, int], gone: set[int]) -> Pauses[None]:
+        core = self._core
+        lost = gone & core.holding.hosts().keys() - {core.store.shared.host}
+        for store in lost:
+            self._record_loss(store)
+        yield from core.holding.change(
+            hosts,
+            gone,
+            lambda present: core.outbox.track_hosts(
+                present, self._last_contact, core.now
+            ),
+        )
+        if lost:
+            yield from core.holding.restart_histories(core.wall_ns)
+
+    def _record_loss(self, store: int) -> None:
+        core, last_contact = self._core, self._last_contact(store)
+        version = version_at(int(last_contact * 1e9) + core.wall_offset_ns)
+        core.recovery.lineage.add_gap(core.holding.list_owned(store), version, store)
+        unmerged = find_unmerged(core, store, last_contact)
+
+        def invalidate(_now: float) -> None:
+            steps = core.outbox.queue_partitions(unmerged, core.clock)
+            core.run(steps, lambda _: self._wake_courier())
+
+        if unmerged:
+            invalidate(core.now)
+            # Again, for stale entries that were on their way to a new owner.
+            core.timers.at(core.now + core.config.request_timeout, invalidate)
+
+    def _last_contact(self, store: int) -> float:
+        earliest = self._core.now - MAX_DETECTION_TIME
+        return max(self._core.contacts.get(store, earliest), earliest)

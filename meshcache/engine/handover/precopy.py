@@ -21,7 +21,6 @@ from functools import partial
 from itertools import chain, groupby
 from typing import Final, final
 
-from meshcache.clock import version_at
 from meshcache.codec.messages import (
     FindPartitions,
     PartitionsFound,
@@ -29,15 +28,16 @@ from meshcache.codec.messages import (
     PartitionsTaken,
     TakePartitions,
 )
+from meshcache.codec.recovery import PartitionsReleased
 from meshcache.engine.core import Core
 from meshcache.engine.effects import Retabled
+from meshcache.engine.handover.merging import Release
 from meshcache.engine.handover.walks import Walk, Walks
 from meshcache.engine.partitions.peers import Peer
 from meshcache.engine.partitions.routes import together
 from meshcache.engine.requests.calls import Answer, Calls
 from meshcache.engine.requests.gather import Gather
 from meshcache.store.partitions import pack, packed, paired
-from meshcache.store.shared import MAX_AHEAD
 
 __all__ = ["Precopy"]
 
@@ -204,14 +204,10 @@ class _Host:
         bits, generations = pack(stand), packed(stand.values())
 
         def answered(answer: Answer | None) -> None:
-            if not isinstance(answer, PartitionsGiven):
+            if not isinstance(answer, PartitionsGiven | PartitionsReleased):
                 self._lose()
                 return
-            limit = version_at(core.wall_ns) + MAX_AHEAD
-            removed = paired(answer.given, answer.removed).items()
-            given = {partition: min(version, limit) for partition, version in removed}
-            version = min(answer.version, limit)
-            steps = core.holding.take(given, version)
+            steps = core.holding.take(*Release.decode(answer, core.wall_ns))
             core.run(steps, partial(self._taken, peer), self._lose)
 
         self._precopy.calls.ask(

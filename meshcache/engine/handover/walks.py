@@ -40,7 +40,7 @@ class Walk:
     """Goes through what a host has of some partitions.
 
     It does so *gently* if there is time. `begun` counts how often it began: again from
-    the start when more is to come.
+    the start when more is to come. `accepts` filters by key, value and version.
     """
 
     home: bytes
@@ -50,6 +50,7 @@ class Walk:
     cursor: int = 0
     begun: int = 0
     failed: int = 0
+    accepts: Callable[[bytes, bytes, int], bool] | None = None
 
     @property
     def pace(self) -> tuple[int, int]:
@@ -100,7 +101,9 @@ class Walks:
                 return
             walk.failed = 0
             size = sum(len(e.key) + len(e.value) for e in answer.entries)
-            core.run(self.store(answer), lambda _none: stored(answer, size), retry)
+            core.run(
+                self.store(walk, answer), lambda _none: stored(answer, size), retry
+            )
 
         def stored(answer: Carried, size: int) -> None:
             if walk.begun == begun:  # Else more is to come, and it begins again.
@@ -129,7 +132,7 @@ class Walks:
         if started is None:
             lost(Loss.AVOIDED)
 
-    def store(self, part: Carried) -> Pauses[None]:
+    def store(self, walk: Walk, part: Carried) -> Pauses[None]:
         """Store what has come, as far as nothing newer is here.
 
         A process that stood still may have it from before another one began again.
@@ -139,6 +142,8 @@ class Walks:
         for key, value, ttl_ms, version in part.entries:
             if not mover or words[Part.MOVER] != mover:
                 return
+            if walk.accepts is not None and not walk.accepts(key, value, version):
+                continue
             carried = key, value, version, core.expires(ttl_ms)
             yield from core.store.merge(carried, core.now, core.wall_ns)
             core.counters.entries_arrived += 1

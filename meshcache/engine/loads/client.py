@@ -197,7 +197,12 @@ class _Asking:
 
     def _answered(self, answer: Answer, peer: Peer) -> None:
         core, stamp = self._core, self._stamp
+        pending, home = core.recovery.pending, peer.member.home
         match answer:
+            case Filled() if pending and pending.covers(
+                self.op.key, answer.value, home
+            ):
+                self._end(ALONE)
             case Filled(_, value, ttl_ms, version, loaded):
                 tier = Tier.FILL if loaded else Tier.PEER
                 expires = core.expires(ttl_ms)

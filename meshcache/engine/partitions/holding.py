@@ -1,12 +1,11 @@
-"""Which partitions this host holds, as its store says.
+"""The store's list of hosts, and the state of each partition.
 
-The processes of a host learn of other hosts one after another. So what they go by lies
-in their store: the list of the hosts that share the partitions, and the state of each
-partition (`store.partitions`). A process that sees a host come or go enters that there.
-From the list follows who is to hold what; `engine.handover` moves it.
+The processes of a host learn about other hosts at different times, so they go by a list
+in their store. The list determines each partition's owner, and `engine.handover` moves
+the partitions there.
 
-What leaves is kept until its new holder has it, and for nobody else: that one may have
-changed it since. When the list changes meanwhile, it is forgotten.
+A partition that is leaving is kept for its new owner only, which may have changed it
+since. If its owner changes again meanwhile, it is dropped.
 """
 
 from __future__ import annotations
@@ -16,23 +15,39 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final, NamedTuple, final
 
+from meshcache.clock import version_at
+from meshcache.codec.recovery import HistoryGap
 from meshcache.engine.partitions.sets import States
-from meshcache.hashing import PARTITIONS
+from meshcache.hashing import PARTITIONS, partition_of
 from meshcache.model import NodeId, home_of
 from meshcache.placement.placement import Placement
 from meshcache.placement.sets import ALL, NONE, both, held_by, members, without
 from meshcache.placement.table import NOBODY
+from meshcache.store.changes import Clock
+from meshcache.store.counters import Counted
 from meshcache.store.layout import (
     ARRIVING_BIT,
     CLOSED,
     HOSTS,
     INCOMPLETE,
     LEAVING_BIT,
-    SEGMENTS,
+    ROW_WORDS,
+    Row,
     Words,
 )
 from meshcache.store.layout import Shared as Part
-from meshcache.store.partitions import Event, State, floor_of, moved, state_of
+from meshcache.store.partitions import (
+    Event,
+    State,
+    floor_of,
+    moved,
+    raised,
+    state_of,
+    unpack,
+)
+from meshcache.store.record import Carried
+from meshcache.store.recovery.lineage import Lineage, WriteHistory
+from meshcache.store.recovery.purge import purge
 from meshcache.store.store import Pauses, Store
 
 __all__ = ["Holding", "Review"]
@@ -40,7 +55,8 @@ __all__ = ["Holding", "Review"]
 HEIRS: Final = 8
 """Hosts for which it is remembered who would follow them."""
 
-_SHARE: Final = PARTITIONS // SEGMENTS
+GAP_LIFETIME: Final = version_at(3600 * 10**9)
+"""How long a lost owner is expected back, so that its partitions keep their filters."""
 
 Change = Callable[[int, int], int]
 """Takes a partition and its word, and returns its next one."""
@@ -86,12 +102,15 @@ class Holding:
 
     Args:
         store: this host's.
-        placement: says which host is to hold what.
+        placement: assigns partitions to hosts.
+        lineage: the write history of each partition.
         lingered: the floors of a store in which nobody lived, if it was not too old.
     """
 
     __slots__ = (
+        "_backups",
         "_heirs",
+        "_lineage",
         "_lingered",
         "_me",
         "_owned",
@@ -102,11 +121,17 @@ class Holding:
     )
 
     def __init__(
-        self, store: Store, placement: Placement, lingered: array[int] | None = None
+        self,
+        store: Store,
+        placement: Placement,
+        lineage: Lineage,
+        lingered: array[int] | None = None,
     ) -> None:
         self._store = store
         self._me = home_of(store.shared.host)
         self._lingered = lingered
+        self._lineage = lineage
+        self._backups: list[bytes | None] = []
         self._placement = placement
         self._heirs: dict[bytes, tuple[dict[int, int], list[bytes]]] = {}
         self._owned: _Owned = _Owned({}, [NOBODY] * PARTITIONS, NONE, NONE)
@@ -117,6 +142,11 @@ class Holding:
     def opened(self) -> bool:
         """Whether it is settled which partitions are this host's."""
         return bool(self._store.shared.words[Part.OPENED])
+
+    @property
+    def has_cluster(self) -> bool:
+        """Whether discovery has finished, and some host owns the partitions."""
+        return self.opened and self._store.shared.words[Part.HOSTS] > 0
 
     @property
     def remaining(self) -> int:
@@ -134,6 +164,8 @@ class Holding:
             replicas: how many other hosts are to have a copy of what this one holds.
         """
         shared, known = self._store.shared, self.hosts().keys()
+        if not self.opened:
+            return False
         if shared.words[Part.MOVER] or {*hosts} - known or any(self.review()):
             return False
         if not replicas or len(known) <= 1:
@@ -149,12 +181,18 @@ class Holding:
         words = shared.hosts[: 2 * count].tolist()
         return dict(zip(words[::2], words[1::2], strict=True))
 
-    def change(self, here: Mapping[int, int], gone: Collection[int]) -> Pauses[None]:
+    def change(
+        self,
+        here: Mapping[int, int],
+        gone: Collection[int],
+        track: Callable[[Collection[int]], None] = lambda _hosts: None,
+    ) -> Pauses[None]:
         """Take hosts into account, or no more.
 
         Args:
             here: the weights of those that are there by store.
-            gone: those that are not there any more, or give up what they hold.
+            gone: those that are not there any more, or are draining.
+            track: called with the new list, under the same lock.
         """
         shared, old, kept = self._store.shared, dict[int, int](), b""
 
@@ -164,6 +202,7 @@ class Holding:
             old, kept = self.hosts(), States(shared.floors).kept
             known = {h: w for h, w in old.items() if h not in gone}
             rows = sorted({**known, **here}.items())[:HOSTS]
+            track(dict(rows))
             words = array("Q", [word for row in rows for word in row])
             shared.hosts[: len(words)] = words
             shared.words[Part.HOSTS] = len(rows)
@@ -201,6 +240,7 @@ class Holding:
             ours = held_by(homes, {self._me})
             others = NONE if homes[0] == NOBODY else without(ALL, ours)
             self._owned = _Owned(hosts, homes, ours, others)
+            self._backups = []
         return self._owned
 
     def _place(self, hosts: Mapping[int, int]) -> list[bytes]:
@@ -219,6 +259,23 @@ class Holding:
                 self._heirs.clear()
             self._heirs[gone] = known = rest, self._place(rest)
         return known[1]
+
+    def list_owned(self, store: int, *, excluding: Collection[int] = ()) -> list[int]:
+        """Return the partitions that a host owns in the absence of some others."""
+        hosts = {s: weight for s, weight in self.hosts().items() if s not in excluding}
+        return members(held_by(self._place(hosts), {home_of(store)}))
+
+    def find_backups(self, partitions: Iterable[int]) -> list[bytes]:
+        """Return the host that keeps the backup of each partition, whoever owns it."""
+        homes, found = self.homes(), []
+        self._backups = backups = self._backups or [None] * PARTITIONS
+        for partition in partitions:
+            if backups[partition] is None:
+                heirs = self.heirs(homes[partition])
+                for sibling in members(held_by(homes, {homes[partition]})):
+                    backups[sibling] = heirs[sibling]
+            found.append(backups[partition] or NOBODY)
+        return found
 
     def review(self) -> Review:
         """Return what has to be done, or is under way."""
@@ -241,9 +298,6 @@ class Holding:
     def _each(self, partitions: Iterable[int], change: Change) -> Pauses[list[int]]:
         """Change the words of *partitions*, each under its lock; return which moved."""
         floors, done = self._store.shared.floors, []
-        shares: list[list[int]] = [[] for _ in range(SEGMENTS)]
-        for partition in partitions:
-            shares[partition // _SHARE].append(partition)
 
         def settle(share: list[int]) -> None:
             for partition in share:
@@ -253,72 +307,129 @@ class Holding:
                     floors[partition] = new
                     done.append(partition)
 
-        for number, share in enumerate(shares):
-            if share:
-                yield from self._store.locked(number, partial(settle, share))
+        for number, share in self._group_by_segment(partitions):
+            yield from self._store.locked(number, partial(settle, share))
         self._store.renew(done)
         return done
 
-    def open(self, partitions: Iterable[int], wall_ns: int) -> Pauses[list[int]]:
-        """Hold partitions that no other host has anything of.
+    def _group_by_segment(
+        self, partitions: Iterable[int]
+    ) -> list[tuple[int, list[int]]]:
+        shares: list[list[int]] = [[] for _ in self._store.segments]
+        size = PARTITIONS // len(shares)
+        for partition in partitions:
+            shares[partition // size].append(partition)
+        return [(number, share) for number, share in enumerate(shares) if share]
 
-        They are empty: what this host had of them may have been changed elsewhere. The
-        exceptions are copies whose holder is gone; and a store that has lingered after
-        its last process, if no other host was there: it goes on as it was.
+    def open(self, partitions: Collection[int]) -> Pauses[list[int]]:
+        """Own partitions that no reachable host holds.
+
+        They start empty, except for backups whose owner is gone, and for a lingering
+        store that was and still is the only host.
         """
-        version, removed = self._store.new_version(wall_ns), self._store.shared.removed
+        store, reset = self._store, self._lineage.reset
         alone = len(self.hosts()) == 1 and not self.opened
         lingered = self._lingered if alone else None
         self._lingered = None
+        if lingered:
+            kept = [p for p in partitions if lingered[p] < LEAVING_BIT]
+            yield from self._each(
+                kept, lambda p, word: floor_of(lingered[p]) if word == CLOSED else word
+            )
+        if partitions and any(
+            w[Words.COUNTERS + Counted.ENTRIES] for w in store.headers
+        ):
+            # A floor would hide leftovers too, but it would also reject the entries
+            # that a later merge brings.
+            yield from self.forget(partitions, State.LEAVING, State.PRECOPY)
+            yield from store.sweep()
+        yield from self._detach_loads(partitions)
+        empty = moved(CLOSED, Event.OPEN, 0)
 
         def change(partition: int, word: int) -> int:
             if word < LEAVING_BIT:
                 return word
-            if lingered and lingered[partition] < LEAVING_BIT:
-                return moved(CLOSED, Event.OPEN, floor_of(lingered[partition]))
-            # What was removed is not known, so nothing that is older comes back.
-            removed[partition] = version
-            if state_of(word) is State.BACKUP:
-                return moved(word, Event.OPEN)
-            new = moved(CLOSED, Event.OPEN, version)
-            removed[partition] = floor_of(new) - 1
-            return new
+            reset(partition)
+            return empty if word == CLOSED else floor_of(word)
 
         return (yield from self._each(partitions, change))
+
+    def restart_histories(self, wall_ns: int) -> Pauses[list[int]]:
+        """Empty the full filters, so that they can describe the writes of a split."""
+        store, lineage = self._store, self._lineage
+
+        def change(partition: int, word: int) -> int:
+            if not word & INCOMPLETE:
+                lineage.reset(partition, max(lineage.get(partition)[:2]))
+            return word
+
+        held = members(States(store.shared.floors).held)
+        full = lineage.find_saturated(held, version_at(wall_ns) - GAP_LIFETIME)
+        return self._each(full, change)
+
+    def discard(
+        self,
+        partitions: Iterable[int],
+        is_suspect: Callable[[Carried], bool],
+        read_clock: Callable[[], Clock],
+    ) -> Pauses[None]:
+        """Discard the suspect entries of owned partitions, and loads in progress."""
+        floors = self._store.shared.floors
+        owned = [
+            partition for partition in partitions if floors[partition] < LEAVING_BIT
+        ]
+        yield from self._detach_loads(owned)
+        changed = yield from purge(self._store, owned, is_suspect, read_clock)
+        # Any change of a floor makes the partition's backup start again.
+        yield from self._each(changed, lambda _, word: raised(word, floor_of(word) + 1))
+
+    def _detach_loads(self, partitions: Iterable[int]) -> Pauses[None]:
+        """Keep the loads in progress in *partitions* from storing their results."""
+        wanted = set(partitions)
+
+        def detach(number: int) -> None:
+            hashes = self._store.rows[number][Row.KEY :: ROW_WORDS]
+            for row, hashed in enumerate(hashes.tolist()):
+                if hashed and partition_of(hashed) in wanted:
+                    hashes[row] = 0
+
+        for number, rows in enumerate(self._store.rows):
+            if wanted and any(rows[Row.TOKEN :: ROW_WORDS]):
+                yield from self._store.locked(number, partial(detach, number))
 
     def settle(self) -> None:
         """Note that it is settled which partitions are this host's."""
         self._store.shared.words[Part.OPENED] = 1
 
-    def receive(self, given: Mapping[int, int], version: int) -> Pauses[list[int]]:
-        """Answer for partitions that another host gives up; their entries will come.
+    def receive(self, given: Collection[int], version: int) -> Pauses[list[int]]:
+        """Own partitions that another host has released; their entries will follow.
 
-        Args:
-            given: for each the greatest version that was removed there.
-            version: the greatest that the host has used; those given here are above.
+        *version* is the greatest that the other host has used.
         """
         # The last that happened there may not have reached a copy.
         if (yield from self.forget(given, State.BACKUP, State.PRECOPY)):
             yield from self._store.sweep()
         yield from self._rise(given, version)
-        removed = self._store.shared.removed
+        yield from self._prepare_arrival(given)
+        empty = moved(CLOSED, Event.RECEIVE, 0)
 
         def change(partition: int, word: int) -> int:
             if word == CLOSED:
-                # The host that gives it up was the only one: all that it has counts.
-                removed[partition] = 0
-                return moved(word, Event.RECEIVE, 0)
-            if word & LEAVING_BIT:
-                return word
-            # Both have held it. What was removed there may still be here.
-            floor = max(floor_of(word), given[partition] + 1)
-            return moved(word, Event.RECEIVE, floor)
+                self._lineage.reset(partition)
+                return empty
+            return word if word & LEAVING_BIT else moved(word, Event.RECEIVE)
 
         return (yield from self._each(given, change))
 
+    def _prepare_arrival(self, partitions: Iterable[int]) -> Pauses[None]:
+        floors = self._store.shared.floors
+        absent = [partition for partition in partitions if floors[partition] == CLOSED]
+        self._lineage.clear_gaps(absent)
+        return self._detach_loads(absent)
+
     def _rise(self, partitions: Iterable[int], version: int) -> Pauses[None]:
         """Let what is written to *partitions* from now on be above *version*."""
-        for number in {partition // _SHARE for partition in partitions}:
+        for number, _ in self._group_by_segment(partitions):
 
             def raise_stamp(number: int = number) -> None:
                 words = self._store.headers[number]  # It may have moved meanwhile.
@@ -326,42 +437,45 @@ class Holding:
 
             yield from self._store.locked(number, raise_stamp)
 
-    def arrived(self, given: Mapping[int, int]) -> Pauses[list[int]]:
-        """Note that all has come of partitions that were received."""
-        removed = self._store.shared.removed
+    def arrived(
+        self,
+        histories: Mapping[int, WriteHistory],
+        gaps: Iterable[HistoryGap] = (),
+        *,
+        unfinished: Collection[int] = (),
+        state: State = State.ARRIVING,
+    ) -> Pauses[list[int]]:
+        """Complete the handover of partitions in *state*, and adopt their histories.
+
+        Those in *unfinished* still expect entries from another host.
+        """
+        for gap in gaps:
+            self._lineage.add_gap(unpack(gap.partitions), gap.version, gap.store)
 
         def change(partition: int, word: int) -> int:
-            if state_of(word) is not State.ARRIVING:
+            if state_of(word) is not state:
                 return word
-            removed[partition] = max(removed[partition], given.get(partition, 0))
-            return moved(word, Event.ARRIVED)
+            self._lineage.add(partition, histories[partition])
+            return word if partition in unfinished else moved(word, Event.ARRIVED)
 
-        return (yield from self._each(given, change))
+        return self._each(histories, change)
 
-    def give(self, partitions: Iterable[int], wall_ns: int) -> Pauses[dict[int, int]]:
-        """Answer no more for partitions that their new holder asks for.
-
-        Returns:
-            the greatest version that was removed of each that this host had, and not
-            only now.
-        """
-        asked, shared = list(partitions), self._store.shared
-        version = self._store.new_version(wall_ns)
+    def give(self, partitions: Collection[int], wall_ns: int) -> Pauses[list[int]]:
+        """Release partitions to their new owner; return those that are leaving."""
+        floors = self._store.shared.floors
+        unknown = WriteHistory(self._store.new_version(wall_ns))
 
         def change(partition: int, word: int) -> int:
             if word & LEAVING_BIT:
                 return word
             if word & ARRIVING_BIT:
-                # What was removed where it comes from, only the mover knows.
-                shared.removed[partition] = version
+                # Only the mover knows the history of the previous owner.
+                self._lineage.add(partition, unknown)
             return moved(word, Event.GIVE)
 
-        yield from self._each(asked, change)
-        return {
-            partition: shared.removed[partition]
-            for partition in asked
-            if state_of(shared.floors[partition]) is State.LEAVING
-        }
+        here = [partition for partition in partitions if floors[partition] != CLOSED]
+        yield from self._each(here, change)
+        return [p for p in here if state_of(floors[p]) is State.LEAVING]
 
     def whole(self, partitions: Iterable[int]) -> dict[int, int]:
         """Return the generations of those of *partitions* that are whole here."""
@@ -372,53 +486,38 @@ class Holding:
             if not shared.floors[partition] & INCOMPLETE
         }
 
-    def give_copied(self, copied: Mapping[int, int]) -> Pauses[dict[int, int]]:
-        """Answer no more for partitions of which their new holder has all already.
-
-        Args:
-            copied: for each the generation at which it began to copy.
-
-        Returns:
-            the greatest version that was removed of each that has not changed since.
-        """
+    def give_copied(self, copied: Mapping[int, int]) -> Pauses[list[int]]:
+        """Release the partitions that still have the generation in *copied*."""
         shared = self._store.shared
 
         def change(partition: int, word: int) -> int:
             same = shared.generations[partition] == copied[partition]
             return moved(word, Event.GIVE) if same and not word & INCOMPLETE else word
 
-        given = yield from self._each(copied, change)
-        return {partition: shared.removed[partition] for partition in given}
+        return self._each(copied, change)
 
-    def prepare(self, partitions: Iterable[int]) -> Pauses[list[int]]:
-        """Begin to copy partitions that this host is to take over."""
-        removed, begun = self._store.shared.removed, moved(CLOSED, Event.PRECOPY, 0)
+    def prepare(self, partitions: Collection[int]) -> Pauses[list[int]]:
+        """Start copying partitions that this host will take over."""
+        yield from self._prepare_arrival(partitions)
+        begun = moved(CLOSED, Event.PRECOPY, 0)
 
         def change(partition: int, word: int) -> int:
             if word != CLOSED:
                 return word
-            removed[partition] = 0
+            self._lineage.reset(partition)
             return begun
 
         return (yield from self._each(partitions, change))
 
-    def take(self, copied: Mapping[int, int], version: int) -> Pauses[list[int]]:
-        """Answer for partitions of which all has been copied.
-
-        Args:
-            copied: for each the greatest version that was removed where it was.
-            version: the greatest that the host before has used.
-        """
-        yield from self._rise(copied, version)
-        removed = self._store.shared.removed
-
-        def change(partition: int, word: int) -> int:
-            if state_of(word) is not State.PRECOPY:
-                return word
-            removed[partition] = max(removed[partition], copied[partition])
-            return moved(word, Event.ARRIVED)
-
-        return (yield from self._each(copied, change))
+    def take(
+        self,
+        histories: Mapping[int, WriteHistory],
+        gaps: Iterable[HistoryGap],
+        version: int,
+    ) -> Pauses[list[int]]:
+        """Own partitions that have been copied completely."""
+        yield from self._rise(histories, version)
+        return (yield from self.arrived(histories, gaps, state=State.PRECOPY))
 
     def forget(self, partitions: Iterable[int], *states: State) -> Pauses[list[int]]:
         """Have nothing any more of what has left, or of what is in *states*."""

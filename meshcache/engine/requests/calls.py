@@ -36,6 +36,7 @@ from meshcache.codec.messages import (
     TableEpoch,
     Written,
 )
+from meshcache.codec.recovery import InvalidationsApplied, PartitionsReleased
 from meshcache.engine.core import Core
 from meshcache.engine.partitions.peers import Peer
 
@@ -56,6 +57,8 @@ Answer: TypeAlias = (
     | KeysFetched
     | CopiesKept
     | EntriesCopied
+    | InvalidationsApplied
+    | PartitionsReleased
     | NotOwner
     | Refused
 )
@@ -175,6 +178,7 @@ class Calls:
                 self._core.reply(route, Cancel(message.rid))
             return
         call.peer.avoided = False
+        self._core.record_contact(call.peer.member.store)
         call.answered(message)
 
     def pending(self, message: Pending) -> None:

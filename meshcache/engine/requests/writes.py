@@ -47,10 +47,15 @@ class Writes:
 
     def write(self, ticket: Ticket, op: WriteKeys) -> None:
         """Change the keys of *op*, here and at their owners."""
-        core = self.core
-        _Writing(
-            self, op, lambda results: core.complete(ticket, WriteResults(results))
-        ).start()
+        self.start(
+            op, lambda results: self.core.complete(ticket, WriteResults(results))
+        )
+
+    def start(
+        self, op: WriteKeys, done: Callable[[tuple[WriteResult | Unreached, ...]], None]
+    ) -> None:
+        """Do the same for the engine itself, and pass the results to *done*."""
+        _Writing(self, op, done).start()
 
     def serve(self, route: Route, message: Write) -> None:
         """Do what another host asks, as far as the keys are ours."""
@@ -158,4 +163,4 @@ class _Writing(Scatter[Item, WriteResult | Unreached]):
         self.core.store.renew((partition_of(key_hash(item.key)),))
         address = "" if peer is None else peer.member.data_address
         unknown = why is not Loss.AVOIDED or item.key in self._doubtful
-        return Unreached(address, unknown)
+        return Unreached(address, unknown, 0 if peer is None else peer.member.store)

@@ -1,0 +1,151 @@
+"""The messages that carry invalidations across failures. All need revision 1.
+
+any host -- ApplyInvalidations -> host ---- InvalidationsApplied -> any host
+writer ---- DeleteReplicas -----> backup -- InvalidationsApplied -> writer
+owner ----- ClaimPartitions ----> host ---- PartitionsReleased ---> owner
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import Annotated, Any, Final, NamedTuple, TypeAlias
+
+from meshcache.codec.fields import MAX_ITEMS, MAX_UNTAGGED, U64, Blob, Bound, Key
+from meshcache.codec.handover import PartitionSet
+
+__all__ = [
+    "MAX_BATCH_RECORDS",
+    "MAX_GAPS",
+    "RECOVERY",
+    "ApplyInvalidations",
+    "DeleteReplicas",
+    "Delivery",
+    "HistoryGap",
+    "Invalidation",
+    "InvalidationsApplied",
+    "PartitionsReleased",
+    "Recovery",
+    "Scope",
+]
+
+MAX_BATCH_RECORDS: Final = 512
+MAX_GAPS: Final = 32
+
+
+class Scope(IntEnum):
+    """What an `Invalidation` covers.
+
+    ALL_TAGS and EVERYTHING stand in for records that a full outbox has overwritten.
+    """
+
+    KEY = 0
+    TAGS = 1
+    CACHE = 2
+    PARTITIONS = 3
+    ALL_TAGS = 4
+    EVERYTHING = 5
+
+
+class Delivery(IntEnum):
+    """Why invalidations are sent.
+
+    LIVE: a caller is waiting. RELAY: some host was not reached, and the receiver must
+    deliver them too. BACKLOG: the receiver may have missed them, and skips those that
+    it has applied. BACKLOG_END: the same, and no more follow.
+    """
+
+    LIVE = 0
+    RELAY = 1
+    BACKLOG = 2
+    BACKLOG_END = 3
+
+
+class Invalidation(NamedTuple):
+    """One record of an outbox.
+
+    `id` is random and the same on every host; a record with id 0 is not logged. `name`
+    is a full key or a cache name. `numbers` are tag hashes or partitions; for a key,
+    the store that may still execute a write to it that has timed out.
+    """
+
+    id: U64
+    scope: Scope
+    name: Annotated[bytes, Bound(0, 65_536)] = b""
+    numbers: Annotated[tuple[U64, ...], Bound(0, MAX_UNTAGGED)] = ()
+
+
+class ApplyInvalidations(NamedTuple):
+    """Apply these invalidations to all your entries, and to any up to `version`.
+
+    `store` is the id of the sender's host.
+    """
+
+    rid: U64
+    epoch: U64
+    store: U64
+    delivery: Delivery
+    version: U64
+    records: Annotated[tuple[Invalidation, ...], Bound(0, MAX_BATCH_RECORDS)]
+
+
+class DeleteReplicas(NamedTuple):
+    """Delete these keys from your backups, ahead of their owner's replication."""
+
+    rid: U64
+    epoch: U64
+    keys: Annotated[tuple[Key, ...], Bound(1, MAX_ITEMS)]
+
+
+class InvalidationsApplied(NamedTuple):
+    """The reply to an `ApplyInvalidations` or a `DeleteReplicas`.
+
+    No entry of the host is newer than `version`. Its store is `uptime_ms` old, so it
+    needs no older invalidations. `has_backlog` tells whether it has any to send back.
+    """
+
+    rid: U64
+    version: U64
+    uptime_ms: U64
+    has_backlog: bool
+
+
+class HistoryGap(NamedTuple):
+    """These partitions were taken over from `store`, last heard from at `version`.
+
+    The writes that it had accepted are unknown. `missed` is true if it has not come
+    back, and was still running while the receiver was out of reach.
+    """
+
+    version: U64
+    store: U64
+    missed: bool
+    partitions: PartitionSet
+
+
+class PartitionsReleased(NamedTuple):
+    """Replaces `PartitionsGiven`, and adds the write history of each partition.
+
+    `horizons`, `last_writes` and `filters` have 8 bytes for each partition in `given`.
+    Any key may have been written up to the horizon. After it, and up to the last write,
+    only the keys in the Bloom filter were.
+    """
+
+    rid: U64
+    version: U64
+    given: PartitionSet
+    refused: PartitionSet
+    horizons: Blob
+    last_writes: Blob
+    filters: Blob
+    gaps: Annotated[tuple[HistoryGap, ...], Bound(0, MAX_GAPS)]
+
+
+Recovery: TypeAlias = (
+    ApplyInvalidations | DeleteReplicas | InvalidationsApplied | PartitionsReleased
+)
+RECOVERY: Final[dict[int, type[Any]]] = {
+    70: ApplyInvalidations,
+    71: DeleteReplicas,
+    72: InvalidationsApplied,
+    73: PartitionsReleased,
+}

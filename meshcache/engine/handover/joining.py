@@ -1,0 +1,101 @@
+"""Decide when a starting node knows its cluster well enough to hold partitions.
+
+Silence does not prove that there is no cluster. A node with seeds therefore holds
+nothing, and confirms no write, until one of these is true:
+
+- It has met another host.
+- Its seeds are resolved, and each is this host or refuses connections.
+- `FOUNDING_TIMEOUT` has passed. It then starts a cluster, and merges with any other
+  that it finds later.
+"""
+
+from __future__ import annotations
+
+from typing import Final, final
+
+from meshcache.clock import NEVER
+from meshcache.engine.core import FOUNDER_FIRST, Core
+from meshcache.engine.effects import Retabled
+from meshcache.engine.ops import (
+    ALONE,
+    FetchedKeys,
+    FetchKeys,
+    LoadKey,
+    Operation,
+    Outcome,
+    Unreached,
+    WriteKeys,
+    WriteResults,
+)
+from meshcache.membership.machine import Swim
+
+__all__ = ["FOUNDING_TIMEOUT", "Joining", "answer_without_cluster"]
+
+FOUNDING_TIMEOUT: Final = 15.0
+"""Seconds of silence before starting a cluster. A resolver gives up after 10."""
+
+REFUSAL_WINDOW: Final = 1.5
+"""A connection that fails within these seconds was refused; later, it timed out."""
+
+
+@final
+class Joining:
+    """The progress of discovery at startup. Confined to the driver thread."""
+
+    def __init__(self, core: Core, swim: Swim) -> None:
+        self._core = core
+        self._swim = swim
+        self._resolved = False
+        self._dialled_at: dict[str, float] = {}
+        self._refused: set[str] = set()
+        self._met_at = NEVER
+        self.overdue = False
+
+    def expect(self, addresses: set[str], *, resolved: bool = True) -> None:
+        """Take the addresses of other hosts, and whether every lookup has answered."""
+        known, now = self._dialled_at, self._core.now
+        self._dialled_at = {address: known.get(address, now) for address in addresses}
+        self._refused &= addresses
+        self._resolved = resolved
+
+    def connection_lost(self, address: str) -> None:
+        """Record that a connection failed."""
+        if self._core.now < self._dialled_at.get(address, -NEVER) + REFUSAL_WINDOW:
+            self._refused.add(address)
+
+    def is_finished(self) -> bool:
+        """Return whether this node may decide which partitions its host holds."""
+        core = self._core
+        finished = core.holding.opened or self._knows_cluster()
+        late = core.now - core.born >= max(core.config.request_timeout, FOUNDER_FIRST)
+        if late and not finished and not self.overdue:
+            core.out.append(Retabled(core.table))  # Wakes the thread that is starting.
+        self.overdue = late and not finished
+        return finished
+
+    def _knows_cluster(self) -> bool:
+        core = self._core
+        age, timeout = core.now - core.born, core.config.request_timeout
+        if any(member.home != core.me.home for member in core.table.members):
+            self._met_at = min(self._met_at, core.born if age < timeout else core.now)
+        if not core.founder and age < FOUNDER_FIRST:
+            return False
+        silent = self._dialled_at.keys() - self._swim.reached_addresses()
+        if self._resolved and not silent:
+            return True
+        if not core.config.seeds or (self._resolved and silent <= self._refused):
+            return age >= timeout
+        return core.now >= self._met_at + timeout or age >= FOUNDING_TIMEOUT
+
+
+def answer_without_cluster(op: Operation) -> Outcome | None:
+    """Return the outcome of an operation that should not wait for discovery."""
+    match op:
+        case LoadKey():
+            return ALONE
+        case FetchKeys():
+            return FetchedKeys((None,) * len(op.keys))
+        case WriteKeys(patient=False):
+            return WriteResults((Unreached("", unknown=False),) * len(op.items))
+        case _:
+            return None

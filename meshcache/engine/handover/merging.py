@@ -1,0 +1,248 @@
+"""The rules for merging two copies of a partition; see `store.recovery.lineage`.
+
+Of a key that both copies have, the greater version wins. An entry that only one has is
+kept unless the other's history says that its key may have been written since.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from functools import partial
+from typing import Final, NamedTuple, final
+
+from meshcache.clock import time_of, version_at
+from meshcache.codec.envelope import tags_of
+from meshcache.codec.messages import PartitionsGiven
+from meshcache.codec.recovery import HistoryGap, PartitionsReleased
+from meshcache.engine.core import Core
+from meshcache.hashing import key_hash, partition_of
+from meshcache.model import home_of
+from meshcache.store.layout import LEAVING_BIT
+from meshcache.store.partitions import pack, packed, paired
+from meshcache.store.record import Carried
+from meshcache.store.recovery.cursors import Cursor
+from meshcache.store.recovery.lineage import NO_WRITES, WriteHistory, widen_by_gaps
+from meshcache.store.shared import MAX_AHEAD
+from meshcache.store.store import Pauses
+
+__all__ = [
+    "Merge",
+    "Release",
+    "can_merge",
+    "encode_release",
+    "find_unmerged",
+    "has_reunited",
+]
+
+REUNION_TIMEOUT: Final = 3.0
+"""Seconds that a merge waits for backlogs, and for the other hosts of a split."""
+
+SAME_SPLIT: Final = 30.0
+"""Hosts whose last contacts are this close may have been lost in the same split."""
+
+CONTACT_MARGIN: Final = 1.5
+"""Hosts whose last contacts are this close are taken to have been lost together."""
+
+MERGE_WINDOW: Final = 120.0
+"""Seconds after a host's return during which its entries may date from its absence."""
+
+MAX_RESTORABLE: Final = 1_000_000
+
+
+class Release(NamedTuple):
+    """Partitions that another host has given up, and its greatest version."""
+
+    histories: dict[int, WriteHistory]
+    gaps: tuple[HistoryGap, ...]
+    version: int
+
+    @classmethod
+    def decode(
+        cls, answer: PartitionsGiven | PartitionsReleased, wall_ns: int
+    ) -> Release:
+        """Read a reply. A node of revision 0 does not say which keys it has removed."""
+        limit = version_at(wall_ns) + MAX_AHEAD
+        version = min(answer.version, limit)
+        if isinstance(answer, PartitionsGiven):
+            removed = paired(answer.given, answer.removed).items()
+            return cls(
+                {p: WriteHistory(min(v, limit)) for p, v in removed}, (), version
+            )
+        horizons, last_writes, filters = (paired(answer.given, c) for c in answer[4:7])
+        rows = zip(
+            horizons.items(), last_writes.values(), filters.values(), strict=False
+        )
+        histories = {
+            partition: WriteHistory(
+                min(horizon, limit), min(last_write, limit), written
+            )
+            if horizon or written
+            else NO_WRITES
+            for (partition, horizon), last_write, written in rows
+        }
+        gaps = tuple(gap for gap in answer.gaps if gap.version < limit)
+        return cls(histories, gaps, version)
+
+
+def encode_release(
+    core: Core, rid: int, receiver: int, partitions: list[int], refused: bytes
+) -> PartitionsGiven | PartitionsReleased:
+    """Return the reply that gives *partitions* to the store *receiver*."""
+    lineage = core.recovery.lineage
+    histories = {partition: lineage.get(partition) for partition in sorted(partitions)}
+    gaps = lineage.list_gaps(partitions, partial(_was_missed, core, receiver))
+    version = core.store.new_version(core.wall_ns)
+    head = rid, version, pack(partitions), refused
+    peers = core.peers.of(home_of(receiver))
+    if not peers or not all(peer.member.revision for peer in peers):
+        widened = widen_by_gaps(histories, gaps).values()
+        removed = [min(max(h.horizon, h.last_write), version) for h in widened]
+        return PartitionsGiven(*head, packed(removed))
+    horizons, last_writes, filters = (
+        packed([history[field] for history in histories.values()]) for field in range(3)
+    )
+    return PartitionsReleased(*head, horizons, last_writes, filters, gaps)
+
+
+def _was_missed(core: Core, other: int, version: int, lost_owner: int) -> bool:
+    """Return whether a lost owner was still running while *other* was out of reach."""
+    if lost_owner == other or lost_owner in core.holding.hosts():
+        return False
+    cursor = core.outbox.cursors.read().get(other)
+    if cursor is None:
+        return True
+    last_contact = (time_of(version) - core.wall_offset_ns) / 1e9
+    recent = core.now < cursor.met_at + MERGE_WINDOW
+    return recent and cursor.lost_at + CONTACT_MARGIN < last_contact <= cursor.met_at
+
+
+def _list_newly_met(core: Core) -> Iterator[Cursor]:
+    for cursor in core.outbox.cursors.read().values():
+        if not cursor.absent and core.now < cursor.met_at + REUNION_TIMEOUT:
+            yield cursor
+
+
+def has_reunited(core: Core) -> bool:
+    """Return whether a host that was absent has just returned."""
+    return any(cursor.lost_at for cursor in _list_newly_met(core))
+
+
+def can_merge(core: Core) -> bool:
+    """Return whether this host may offer its entries to the hosts that it has met.
+
+    It first applies the invalidations that it has missed. It also waits briefly for
+    hosts that were lost in the same split, because they reappear one by one.
+    """
+    lost = [c.lost_at for c in core.outbox.cursors.read().values() if c.absent]
+    return not core.outbox.must_discard and all(
+        cursor.synced
+        and not cursor.behind
+        and not any(abs(cursor.lost_at - at) < SAME_SPLIT for at in lost)
+        for cursor in _list_newly_met(core)
+    )
+
+
+def find_unmerged(core: Core, lost: int, last_contact: float) -> list[int]:
+    """Return the partitions of a host that died before it could merge after a split.
+
+    The hosts that have returned have their own copies of these, and will never learn
+    which keys were written.
+    """
+    cursors = core.outbox.cursors.read()
+    dead = cursors.get(lost)
+    if dead is None or core.peers.of(home_of(lost)):
+        return []
+    returned = [
+        c.store
+        for c in cursors.values()
+        if c.lost_at and not c.absent
+        if not dead.lost_at or dead.met_at < c.lost_at  # It was on our side.
+        if c.lost_at + CONTACT_MARGIN < last_contact < c.met_at + REUNION_TIMEOUT
+        if core.contacts.get(c.store, 0.0) > last_contact + CONTACT_MARGIN
+    ]
+    return core.holding.list_owned(lost, excluding=returned) if returned else []
+
+
+@final
+class Merge:
+    """The partitions that are arriving from one host. Confined to the driver thread.
+
+    Attributes:
+        histories, gaps: the sender's, which become this host's when all has arrived.
+    """
+
+    def __init__(self, core: Core, home: bytes) -> None:
+        self._core = core
+        self._sender = int.from_bytes(home[:8])
+        self.histories: Final[dict[int, WriteHistory]] = {}
+        self.gaps: Final[set[HistoryGap]] = set()
+        self._their_writes: dict[int, WriteHistory] = {}
+        self._our_gaps: dict[int, WriteHistory] = {}
+        self._discarded: set[int] = set()
+
+    @property
+    def partitions(self) -> Iterable[int]:
+        """The partitions that the sender has released."""
+        return self._their_writes.keys()
+
+    def receive(self, release: Release) -> Pauses[list[int]]:
+        """Own the released partitions, and discard what the sender may have written."""
+        core, floors = self._core, self._core.store.shared.floors
+        held = [p for p in release.histories if floors[p] < LEAVING_BIT]
+        theirs = widen_by_gaps(release.histories, release.gaps)
+        self._their_writes |= theirs
+        missed = partial(_was_missed, core, self._sender)
+        gaps = core.recovery.lineage.list_gaps(held, missed)
+        self._our_gaps |= widen_by_gaps(dict.fromkeys(held, NO_WRITES), gaps)
+
+        def is_suspect(entry: Carried) -> bool:
+            hashed, version = key_hash(entry[0]), entry[2]
+            history = theirs[partition_of(hashed)]
+            suspect = version <= release.version and history.may_supersede(
+                hashed, version
+            )
+            if suspect and len(self._discarded) < MAX_RESTORABLE:
+                self._discarded.add(hashed)
+            return suspect
+
+        opened = yield from core.holding.receive(release.histories, release.version)
+        written = [
+            partition for partition in held if theirs[partition] is not NO_WRITES
+        ]
+        yield from core.holding.discard(written, is_suspect, lambda: core.clock)
+        self.histories.update(release.histories)
+        self.gaps.update(release.gaps)
+        return opened
+
+    def accepts(
+        self, key: bytes, value: bytes, version: int, merges: Iterable[Merge]
+    ) -> bool:
+        """Return whether to merge an arriving entry, given all merges in progress."""
+        core, hashed = self._core, key_hash(key)
+        partition = partition_of(hashed)
+        if core.store.shared.tags.covers(version, tags_of(value)):
+            # The store forgets old tag invalidations, trusting that senders had them.
+            cursor = core.outbox.cursors.read().get(self._sender)
+            if cursor is not None and cursor.behind and not cursor.absent:
+                return False
+        histories = [
+            merge._their_writes.get(partition, NO_WRITES)  # noqa: SLF001
+            for merge in merges
+            if merge is not self
+        ]
+        if hashed not in self._discarded:
+            histories.append(core.recovery.lineage.get(partition))
+            histories.append(self._our_gaps.get(partition, NO_WRITES))
+        if any(history.may_supersede(hashed, version) for history in histories):
+            return core.store.get(key, hashed, core.now) is not None
+        return True
+
+    def inherit(self, finished: Merge) -> None:
+        """Stop restoring entries of which another sender's history has doubts."""
+        self._discarded = {
+            hashed
+            for hashed in self._discarded
+            if not finished.histories.get(
+                partition_of(hashed), NO_WRITES
+            ).may_supersede(hashed, 1)
+        }

@@ -1,0 +1,1 @@
+"""Delivery of invalidations to hosts that missed them (hinted handoff)."""

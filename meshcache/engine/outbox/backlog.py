@@ -1,0 +1,179 @@
+"""Send a host the broadcasts that it may have missed, one batch at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from typing import Final, final
+
+from meshcache.clock import NEVER
+from meshcache.codec.messages import Written
+from meshcache.codec.recovery import (
+    MAX_BATCH_RECORDS,
+    ApplyInvalidations,
+    Delivery,
+    Invalidation,
+    InvalidationsApplied,
+    Scope,
+)
+from meshcache.engine.core import Core
+from meshcache.engine.outbox.broadcast import make_legacy_message
+from meshcache.engine.partitions.peers import Peer
+from meshcache.engine.requests.calls import Answer, Calls
+from meshcache.engine.requests.gather import Gather
+from meshcache.model import home_of
+from meshcache.store.recovery.cursors import Cursor
+from meshcache.store.recovery.log import Logged, Progress
+from meshcache.store.recovery.outbox import Word
+
+__all__ = ["Backlogs", "take_batch"]
+
+BATCH_RECORDS: Final = MAX_BATCH_RECORDS // 2
+BATCH_BYTES: Final = 64_000
+
+
+def take_batch(records: Iterable[Logged]) -> list[Logged]:
+    """Return as many of the first *records* as one message should carry."""
+    batch, size = [], 0
+    for logged in records:
+        batch.append(logged)
+        size += logged.end - logged.position
+        if len(batch) == BATCH_RECORDS or size > BATCH_BYTES:
+            break
+    return batch
+
+
+@final
+class Backlogs:
+    """The backlogs that this node is sending. Confined to the driver thread.
+
+    Args:
+        core: of the engine.
+        calls: to other nodes.
+        progressed: called when the next batch can be sent.
+    """
+
+    def __init__(
+        self, core: Core, calls: Calls, progressed: Callable[[], None]
+    ) -> None:
+        self._core = core
+        self._calls = calls
+        self._progressed = progressed
+        self._sending: set[int] = set()
+        self._created_at: dict[int, float] = {}
+
+    def send_all(self, cursors: list[Cursor]) -> None:
+        """Send the next batch to each host that is behind and reachable."""
+        for store in self._created_at.keys() - {cursor.store for cursor in cursors}:
+            del self._created_at[store]
+        for cursor in cursors:
+            peers = [p for p in self._core.peers.of(home_of(cursor.store)) if p.usable]
+            if peers and cursor.store not in self._sending:
+                self._sending.add(cursor.store)
+                self._send_next(cursor, self._core.rng.choice(peers))
+
+    def _send_next(self, cursor: Cursor, peer: Peer) -> None:
+        core, log, revision = (
+            self._core,
+            self._core.outbox.broadcasts,
+            peer.member.revision,
+        )
+        if revision and cursor.end and cursor.store not in self._created_at:
+            # The reply tells the store's age, which spares a new host the whole log.
+            self.send(peer, [], Delivery.BACKLOG, partial(self._finish, cursor, None))
+            return
+        start, head = max(cursor.start, log.tail), log.head
+        batch = take_batch(log.read(start))
+        if not batch and log.tail <= start < head:
+            self._sending.discard(cursor.store)
+            core.run(core.outbox.reset_broadcasts(core.now), lambda _: None)
+            return
+        since = max(cursor.since, self._created_at.get(cursor.store, 0.0))
+        if not revision and not cursor.lost_at:
+            since = NEVER
+        records = [e.record for e in batch if self._is_needed(e, cursor, since, peer)]
+        if cursor.start < (batch[0].position if batch else start) and revision:
+            records += self._list_overwritten(since)
+        end = batch[-1].end if batch else start
+        done = partial(self._finish, cursor, end)
+        core.counters.outbox_sent += len(records)
+        if end >= cursor.end:
+            self.send(peer, records, Delivery.BACKLOG_END, done)
+        elif records:
+            self.send(peer, records, Delivery.BACKLOG, done)
+        else:
+            self._finish(cursor, end, delivered=True)
+
+    def _is_needed(
+        self, logged: Logged, cursor: Cursor, since: float, peer: Peer
+    ) -> bool:
+        words, record = self._core.outbox.words, logged.record
+        if record.scope is Scope.KEY:
+            # The host may have executed this write after it was declared dead.
+            stalled = record.numbers == (cursor.store,) and logged.at < cursor.met_at
+            return stalled and logged.at >= since and peer.member.revision > 0
+        recent = words[Word.PENDING_FROM] <= logged.position < words[Word.PENDING_TO]
+        if logged.progress is Progress.PENDING and recent:
+            return True  # Even a new host may have been handed entries that it covers.
+        if not peer.member.revision:  # It cannot skip duplicates.
+            unconfirmed = logged.progress is Progress.SENDING
+            return unconfirmed or since <= logged.at <= cursor.met_at
+        return logged.at >= since
+
+    def _list_overwritten(self, since: float) -> Iterator[Invalidation]:
+        times = self._core.outbox.times
+        if times[Word.OTHERS_LOST_AT] and times[Word.OTHERS_LOST_AT] >= since:
+            yield Invalidation(0, Scope.EVERYTHING)
+        elif times[Word.TAGS_LOST_AT] and times[Word.TAGS_LOST_AT] >= since:
+            yield Invalidation(0, Scope.ALL_TAGS)
+
+    def _finish(self, cursor: Cursor, end: int | None, delivered: bool) -> None:  # noqa: FBT001
+        def release(_none: None = None) -> None:
+            self._sending.discard(cursor.store)
+            if delivered:
+                self._progressed()
+
+        if delivered and end is not None:
+            self._core.run(self._core.outbox.advance(cursor, end), release)
+        else:
+            release()
+
+    def send(
+        self,
+        peer: Peer,
+        records: list[Invalidation],
+        delivery: Delivery,
+        done: Callable[[bool], None],
+    ) -> None:
+        """Send one batch, and tell *done* whether the peer has applied it."""
+        if not peer.member.revision:
+            self._send_legacy(peer, records, done)
+            return
+        core, sent_at = self._core, self._core.now
+
+        def answered(answer: Answer | None) -> None:
+            if isinstance(answer, InvalidationsApplied):
+                self._created_at[peer.member.store] = sent_at - answer.uptime_ms / 1000
+                if not answer.has_backlog:
+                    core.run(core.outbox.mark_synced(peer.member.store), lambda _: None)
+            done(isinstance(answer, InvalidationsApplied))
+
+        body = core.store.shared.host, delivery, 0, tuple(records)
+        self._calls.ask(
+            peer, lambda rid, epoch: ApplyInvalidations(rid, epoch, *body), answered
+        )
+
+    def _send_legacy(
+        self, peer: Peer, records: list[Invalidation], done: Callable[[bool], None]
+    ) -> None:
+        if not records:
+            done(True)
+            return
+        gather = Gather[Answer | None](
+            len(records),
+            None,
+            lambda answers: done(all(isinstance(a, Written) for a in answers)),
+        )
+        for index, record in enumerate(records):
+            message = partial(make_legacy_message, record)
+            self._calls.ask(peer, message, partial(gather.put, index))

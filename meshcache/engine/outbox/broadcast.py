@@ -1,0 +1,135 @@
+"""Send a clear or a tag invalidation to every host while the caller waits.
+
+There are two rounds. During the first, a host that has applied the invalidation may
+still read a stale value from one that has not, and cache it. The second round removes
+those copies. It carries the greatest version of any host, so that it also covers
+entries on their way from a host whose clock is ahead. If the first round missed a host,
+the second asks the others to deliver the record too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import final
+
+from meshcache.codec.messages import Clear, Data, InvalidateTags, Written
+from meshcache.codec.recovery import (
+    ApplyInvalidations,
+    Delivery,
+    Invalidation,
+    InvalidationsApplied,
+    Scope,
+)
+from meshcache.engine.core import Core
+from meshcache.engine.ops import Broadcast, Ticket, Unreached, WriteResults
+from meshcache.engine.outbox.receiver import apply_record
+from meshcache.engine.partitions.peers import Peer
+from meshcache.engine.requests.calls import Answer, Calls, Loss
+from meshcache.engine.requests.gather import Gather
+from meshcache.engine.requests.scatter import RETRY
+from meshcache.model import home_of
+from meshcache.store.changes import DONE
+
+__all__ = ["Broadcasting", "make_legacy_message"]
+
+
+def make_legacy_message(record: Invalidation, rid: int, epoch: int) -> Data:
+    """Return the narrowest message of revision 0 that covers a broadcast."""
+    budget_ms = 1000  # Receivers ignore it.
+    if record.scope is Scope.TAGS:
+        return InvalidateTags(rid, epoch, budget_ms, record.numbers)
+    return Clear(rid, epoch, budget_ms, record.name.decode(errors="surrogatepass"))
+
+
+@final
+class Broadcasting:
+    """One broadcast in progress. Confined to the driver thread."""
+
+    def __init__(self, core: Core, calls: Calls, ticket: Ticket, op: Broadcast) -> None:
+        self._core = core
+        self._calls = calls
+        self._ticket = ticket
+        self._patient = op.patient
+        self._record = op.record
+        self._delivery = Delivery.LIVE
+        self._version = core.store.new_version(core.wall_ns)
+        self._deadline = 0.0
+        self._missed: dict[bytes, Unreached] = {}
+
+    def start(self) -> None:
+        """Run both rounds, and complete the ticket with the hosts that were missed."""
+        if self._core.holding.has_cluster:
+            self._run_round(self._start_second_round)
+        else:
+            unknown = Unreached("the cluster (no seed has answered)", unknown=False)
+            self._core.complete(self._ticket, WriteResults((unknown,)))
+
+    def _start_second_round(self) -> None:
+        if self._list_failures():
+            self._delivery = Delivery.RELAY
+        else:
+            self._record = self._record._replace(id=0)
+        steps = apply_record(self._core, self._record, self._version)
+        self._core.run(steps, lambda _: self._run_round(self._finish))
+
+    def _finish(self) -> None:
+        self._core.complete(self._ticket, WriteResults((*self._list_failures(), DONE)))
+
+    def _list_failures(self) -> list[Unreached]:
+        return [why for home, why in self._missed.items() if self._is_owner(home)]
+
+    def _is_owner(self, home: bytes) -> bool:
+        """Return whether a host must confirm. One that has gone gets a backlog."""
+        if any(peer.member.weight for peer in self._core.peers.of(home)):
+            return True
+        return int.from_bytes(home[:8]) in self._core.holding.hosts()
+
+    def _run_round(self, done: Callable[[], None]) -> None:
+        core = self._core
+        # The store may list hosts that this process has not met yet.
+        homes = {*map(home_of, core.holding.hosts())}
+        homes |= {peer.member.home for peer in core.peers}
+        homes -= {core.me.home, *self._missed}
+        if not homes:
+            done()
+            return
+        gather = Gather[None](len(homes), None, lambda _: done())
+        self._deadline = core.now + core.config.request_timeout
+        for index, home in enumerate(sorted(homes)):
+            self._send(home, partial(gather.put, index, None), unsure=False)
+
+    def _send(self, home: bytes, done: Callable[[], None], *, unsure: bool) -> None:
+        """Send to one node of a host, and retry with any of them until the deadline."""
+        core = self._core
+        peer = max(core.peers.of(home), key=lambda peer: peer.usable, default=None)
+
+        def answered(answer: Answer) -> None:
+            if isinstance(answer, InvalidationsApplied):
+                self._version = max(self._version, answer.version)
+            if isinstance(answer, InvalidationsApplied | Written):
+                done()
+            else:
+                lost(Loss.AVOIDED)
+
+        def lost(why: Loss) -> None:
+            unknown, peers = unsure or why is not Loss.AVOIDED, core.peers.of(home)
+            waits = self._patient or not peers or not all(p.avoided for p in peers)
+            if waits and core.now + RETRY < self._deadline and self._is_owner(home):
+                retry = partial(self._send, home, done, unsure=unknown)
+                core.timers.at(core.now + RETRY, lambda _now: retry())
+                return
+            address = "" if peer is None else peer.member.data_address
+            self._missed[home] = Unreached(address, unknown)
+            done()
+
+        if peer is None or not self._calls.start(
+            peer, partial(self._make_message, peer), self._deadline, answered, lost
+        ):
+            lost(Loss.AVOIDED)
+
+    def _make_message(self, peer: Peer, rid: int) -> Data:
+        if not peer.member.revision:
+            return make_legacy_message(self._record, rid, peer.member.epoch)
+        terms = self._core.store.shared.host, self._delivery, self._version
+        return ApplyInvalidations(rid, peer.member.epoch, *terms, (self._record,))

@@ -1,0 +1,72 @@
+"""The engine's entry point for invalidations that concern more than a key's owner."""
+
+from __future__ import annotations
+
+from typing import Final, TypeAlias, final
+
+from meshcache.codec.mail import Route
+from meshcache.codec.messages import Clear, InvalidateTags
+from meshcache.codec.recovery import ApplyInvalidations, DeleteReplicas
+from meshcache.engine.core import Core
+from meshcache.engine.ops import (
+    Broadcast,
+    HandOverOutbox,
+    InvalidateReplicas,
+    OutboxOperation,
+    Ticket,
+)
+from meshcache.engine.outbox.broadcast import Broadcasting
+from meshcache.engine.outbox.courier import Courier
+from meshcache.engine.outbox.receiver import serve_invalidations, serve_legacy
+from meshcache.engine.outbox.replicas import delete_replicas, serve_delete
+from meshcache.engine.requests.calls import Calls
+from meshcache.engine.requests.writes import Writes
+from meshcache.store.recovery.outbox import Word
+
+__all__ = ["InvalidationRequest", "Invalidations"]
+
+InvalidationRequest: TypeAlias = (
+    ApplyInvalidations | DeleteReplicas | Clear | InvalidateTags
+)
+
+
+@final
+class Invalidations:
+    """Dispatches operations and requests. Confined to the driver thread."""
+
+    def __init__(self, core: Core, calls: Calls, writes: Writes) -> None:
+        self._core = core
+        self._calls = calls
+        self.courier: Final = Courier(core, calls, writes)
+
+    def ask(self, ticket: Ticket, op: OutboxOperation) -> None:
+        """Start an operation of this process."""
+        match op:
+            case Broadcast():
+                Broadcasting(self._core, self._calls, ticket, op).start()
+            case InvalidateReplicas():
+                delete_replicas(self._core, self._calls, ticket, op)
+            case HandOverOutbox():
+                self.courier.hand_over(ticket)
+            case _:
+                self.courier.wake()
+
+    def serve(self, route: Route, message: InvalidationRequest) -> None:
+        """Serve a request of another host."""
+        match message:
+            case ApplyInvalidations():
+                serve_invalidations(self._core, route, message)
+                outbox = self._core.outbox
+                if outbox.words[Word.PENDING] or outbox.must_discard:
+                    self.courier.wake()
+            case DeleteReplicas():
+                serve_delete(self._core, route, message)
+            case _:
+                serve_legacy(self._core, route, message)
+
+    def update_gauges(self) -> None:
+        """Copy the state of the outbox into the engine's counters. Thread-safe."""
+        core, counters = self._core, self._core.counters
+        counters.outbox_pending = core.recovery.pending.count()
+        counters.outbox_hosts_behind = len(self.courier.list_behind())
+        counters.outbox_overflows = core.outbox.words[Word.OVERFLOWS]

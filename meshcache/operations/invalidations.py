@@ -1,0 +1,104 @@
+"""Record unconfirmed invalidations in the outbox, and hide the values they cover."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from meshcache.clock import monotonic, time_ns
+from meshcache.codec.messages import Item, Status, Verb, When
+from meshcache.codec.recovery import Invalidation, Scope
+from meshcache.engine.ops import DeliverOutbox, Got, InvalidateReplicas, Unreached
+from meshcache.hashing import key_hash, partition_of
+from meshcache.operations.steps import Steps
+from meshcache.runtime.runtime import Runtime
+from meshcache.store.changes import DONE, Clock, WriteResult
+from meshcache.store.recovery.log import Progress
+
+__all__ = [
+    "abandon_writes",
+    "cancel_queued",
+    "find_queued",
+    "has_backups",
+    "is_invalidated",
+    "record_writes",
+]
+
+
+def is_invalidated(runtime: Runtime, key: bytes, hashed: int, found: object) -> bool:
+    """Return whether *found* is a value that a pending invalidation covers."""
+    pending = runtime.recovery.pending
+    if not pending or not isinstance(found, Got):
+        return False
+    return pending.covers(key, found.value, runtime.routes[partition_of(hashed)])
+
+
+def _supersedes(verb: Verb, item: Item) -> bool:
+    """Return whether a write makes the old value stale, whatever that value is."""
+    return item.when == When.ANYTHING and (verb is Verb.SET or _removes(verb, item))
+
+
+def _removes(verb: Verb, item: Item) -> bool:
+    if item.when == When.PROGRAM:
+        return False
+    return verb is Verb.DELETE or (verb is not Verb.INCR and not item.ttl_ms)
+
+
+def record_writes(
+    runtime: Runtime,
+    verb: Verb,
+    items: Sequence[Item],
+    results: Sequence[WriteResult | Unreached],
+) -> Steps[None]:
+    """Queue a delete for each unconfirmed set or delete, and update the backups."""
+    outbox, failed, removed, stalled = runtime.recovery.outbox, [], [], []
+    for item, result in zip(items, results, strict=True):
+        if isinstance(result, WriteResult):
+            done = result.status is Status.HIT or item.when == When.ANYTHING
+            if done and _removes(verb, item):
+                removed.append(item.key)
+        elif _supersedes(verb, item):
+            failed.append(item.key)
+            if result.unknown and result.store and not _removes(verb, item):
+                # A paused owner executes the set when it resumes, however late.
+                stalled.append(Invalidation(0, Scope.KEY, item.key, (result.store,)))
+    if failed:
+        yield from outbox.queue_keys(failed, Clock(monotonic(), time_ns()))
+        runtime.tell(DeliverOutbox())
+    if stalled:
+        yield from outbox.log(stalled, monotonic(), Progress.CONFIRMED)
+    if (keys := failed + removed) and has_backups(runtime):
+        yield InvalidateReplicas(tuple((key, key_hash(key)) for key in keys))
+
+
+def find_queued(runtime: Runtime, verb: Verb, items: Sequence[Item]) -> list[list[int]]:
+    """Return, for each item, the queued deletes that its success makes unnecessary."""
+    pending = runtime.recovery.pending
+    return [
+        [*pending.find_key(item.key)]
+        if _supersedes(verb, item) or item.when == When.NOTHING
+        else []
+        for item in items
+    ]
+
+
+def cancel_queued(
+    runtime: Runtime,
+    queued: list[list[int]],
+    results: Sequence[WriteResult | Unreached],
+) -> Steps[None]:
+    """Remove the deletes from `find_queued` whose items have succeeded."""
+    pairs = zip(queued, results, strict=True)
+    if obsolete := [at for found, result in pairs if result == DONE for at in found]:
+        yield from runtime.recovery.outbox.confirm_keys(obsolete)
+
+
+def abandon_writes(runtime: Runtime, verb: Verb, items: Sequence[Item]) -> None:
+    """Queue deletes for the writes of a caller that was cancelled or interrupted."""
+    if keys := [item.key for item in items if _supersedes(verb, item)]:
+        runtime.recovery.outbox.defer_keys(keys, Clock(monotonic(), time_ns()))
+        runtime.tell(DeliverOutbox())
+
+
+def has_backups(runtime: Runtime) -> bool:
+    """Return whether keys are replicated to other hosts."""
+    return runtime.config.replicas > 0 and not runtime.alone

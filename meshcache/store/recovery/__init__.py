@@ -1,0 +1,1 @@
+"""What a host remembers in shared memory to recover from failures between hosts."""

@@ -1,0 +1,299 @@
+"""The invalidations that other hosts may have missed, shared by a host's processes.
+
+The outbox has two logs:
+
+- `keys` has the keys whose set or delete was not confirmed. Each stays until its owner
+  has deleted it. When the log is full, a key's whole partition is invalidated instead.
+- `broadcasts` has every tag invalidation and clear applied on this host, whichever
+  host issued it. A cursor says which of them another host still needs. When the log is
+  full it overwrites the oldest, and a host that needed those discards entries instead.
+
+`engine/outbox` delivers both. Methods that take the store's lock are generators, like
+those of the store. If a paused process holds that lock, the change is kept in this
+process and made later.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final, final
+
+from xxhash import xxh3_64_intdigest
+
+from meshcache.codec.fields import MAX_UNTAGGED
+from meshcache.codec.recovery import Invalidation, Scope
+from meshcache.hashing import bare, key_hash, partition_of
+from meshcache.store.changes import Clock
+from meshcache.store.recovery.cursors import CURSORS_BYTES, Cursor, Cursors
+from meshcache.store.recovery.log import Log, Progress
+from meshcache.store.store import Pauses, Store, Stuck
+
+__all__ = ["OUTBOX_FIXED_BYTES", "Outbox", "Word"]
+
+LOOKBACK: Final = 5.0
+"""Seconds before the last contact from which an absent host needs broadcasts."""
+
+MAX_DEFERRED: Final = 10_000
+"""Changes that a process keeps while the store's lock is unavailable."""
+
+LOCKED_KEYS: Final = 1024
+"""Keys that are queued under one lock."""
+
+_HEADER_BYTES: Final = 128
+OUTBOX_FIXED_BYTES: Final = _HEADER_BYTES + CURSORS_BYTES
+
+
+class Word:
+    """The words of the outbox's header. Those named `_AT` are monotonic seconds."""
+
+    PENDING: Final = 0  # Whether either log has a pending record.
+    PENDING_FROM: Final = 1  # No broadcast before this position is pending,
+    PENDING_TO: Final = 2  # and none from this one on.
+    SCANNED: Final = 3  # No broadcast before this position is still being sent.
+    CREATED_AT: Final = 4
+    TAGS_LOST_AT: Final = 5  # The newest overwritten tag invalidation,
+    OTHERS_LOST_AT: Final = 6  # and the newest overwritten broadcast of another kind.
+    COURIER: Final = 7  # The node that delivers, and the end of its lease.
+    COURIER_EXPIRES_AT: Final = 8
+    DISCARD_TAGGED: Final = 9  # Tagged entries up to this version must be discarded,
+    DISCARD_ALL: Final = 10  # and all entries up to this one.
+    OVERFLOWS: Final = 11
+    LAST_ID: Final = 12
+
+
+@final
+class Outbox:
+    """A host's outbox in *memory*, which starts zeroed. Thread-safe."""
+
+    def __init__(self, store: Store, memory: memoryview, now: float) -> None:
+        self._store = store
+        self.words: Final = memory[:_HEADER_BYTES].cast("Q")
+        self.times: Final = memory[:_HEADER_BYTES].cast("d")
+        self.cursors: Final = Cursors(memory[_HEADER_BYTES:OUTBOX_FIXED_BYTES])
+        logs = memory[OUTBOX_FIXED_BYTES:]
+        half = len(logs) // 2 & ~7
+        self.keys: Final = Log(logs[:half])
+        self.broadcasts: Final = Log(logs[half : 2 * half])
+        self.deferred: Final = deque[Callable[[], object]]()
+        self.times[Word.CREATED_AT] = self.times[Word.CREATED_AT] or now
+
+    @property
+    def must_discard(self) -> bool:
+        """Whether this host has entries that lost invalidations may have covered."""
+        return bool(self.words[Word.DISCARD_TAGGED] or self.words[Word.DISCARD_ALL])
+
+    @property
+    def has_undelivered(self) -> bool:
+        """Whether some invalidation was not confirmed, and has not been delivered."""
+        return bool(self.words[Word.PENDING] or self.deferred)
+
+    # --- keys --------------------------------------------------------------------
+
+    def queue_keys(self, keys: Sequence[bytes], clock: Clock) -> Pauses[None]:
+        """Record that the owners of *keys* must delete them."""
+        for first in range(0, len(keys), LOCKED_KEYS):
+            batch = keys[first : first + LOCKED_KEYS]
+            yield from self._change(partial(self._queue_keys, batch, clock))
+
+    def defer_keys(self, keys: Sequence[bytes], clock: Clock) -> None:
+        """Have *keys* queued by the next `flush`, for a caller that cannot wait."""
+        self._defer(partial(self._queue_keys, keys, clock))
+
+    def _queue_keys(self, keys: Sequence[bytes], clock: Clock) -> None:
+        self.words[Word.PENDING] = 1
+        overflow: dict[bytes, set[int]] = {}
+        for key in keys:
+            record = Invalidation(0, Scope.KEY, key)
+            if self.keys.has_room(record):
+                self.keys.append(record, clock.now, Progress.PENDING)
+                continue
+            cache = bare(key).partition(b"\0")[0]
+            overflow.setdefault(cache, set()).add(partition_of(key_hash(key)))
+            self.words[Word.OVERFLOWS] += 1
+        self._store.renew({partition_of(key_hash(key)) for key in keys})
+        for cache, partitions in overflow.items():
+            self._queue_partitions(partitions, cache, clock)
+
+    def queue_partitions(
+        self, partitions: Collection[int], clock: Clock
+    ) -> Pauses[None]:
+        """Invalidate whole partitions here, and record that every host must."""
+        return self._change(partial(self._queue_partitions, partitions, b"", clock))
+
+    def _queue_partitions(
+        self, partitions: Collection[int], cache: bytes, clock: Clock
+    ) -> None:
+        """Nodes of revision 0 cannot invalidate partitions, and clear *cache*."""
+        self._store.drop(partitions, clock.wall_ns)
+        ordered = tuple(sorted(partitions))
+        for first in range(0, len(ordered), MAX_UNTAGGED):
+            numbers = ordered[first : first + MAX_UNTAGGED]
+            record = Invalidation(0, Scope.PARTITIONS, cache, numbers)
+            self._append(record, clock.now, Progress.PENDING)
+
+    def confirm_keys(self, positions: Iterable[int]) -> Pauses[None]:
+        """Remove the records of keys that have been deleted or overwritten since."""
+
+        def confirm() -> None:
+            for position in positions:
+                self.keys.update(position, Progress.CONFIRMED)
+            left = (e for e in self.keys.read() if e.progress is Progress.PENDING)
+            self.keys.truncate(next((e.position for e in left), self.keys.head))
+            self._update_pending()
+
+        return self._change(confirm)
+
+    # --- broadcasts --------------------------------------------------------------
+
+    def log(
+        self, records: Sequence[Invalidation], now: float, progress: Progress
+    ) -> Pauses[list[tuple[Invalidation, int]]]:
+        """Append broadcasts, and give an id to those that have none.
+
+        Returns:
+            each record with its position; nothing if the append had to be deferred.
+        """
+        logged: list[tuple[Invalidation, int]] = []
+        appends = (self._append(record, now, progress) for record in records)
+        yield from self._change(lambda: logged.extend(appends))
+        return logged
+
+    def _append(
+        self, record: Invalidation, now: float, progress: Progress
+    ) -> tuple[Invalidation, int]:
+        log = self.broadcasts
+        if not record.id:
+            seed = self.words[Word.LAST_ID] ^ self._store.shared.host
+            self.words[Word.LAST_ID] = number = xxh3_64_intdigest(b"%f" % now, seed)
+            record = Invalidation(number, *record[1:])
+        while not log.has_room(record):
+            oldest = log.get(log.tail)
+            if oldest is None:
+                self._reset_broadcasts(now)
+                break
+            tags = oldest.record.scope is Scope.TAGS
+            word = Word.TAGS_LOST_AT if tags else Word.OTHERS_LOST_AT
+            self.times[word] = max(self.times[word], oldest.at)
+            log.truncate(oldest.end)
+        position = log.append(record, now, progress)
+        if progress is Progress.PENDING:
+            self._mark_pending(position)
+        return record, position
+
+    def _reset_broadcasts(self, now: float) -> None:
+        self.times[Word.OTHERS_LOST_AT] = now
+        self.broadcasts.truncate(self.broadcasts.head)
+
+    def reset_broadcasts(self, now: float) -> Pauses[None]:
+        """Empty a corrupt log, as if all its records had been overwritten."""
+        return self._change(partial(self._reset_broadcasts, now))
+
+    def finish_broadcast(self, position: int, *, confirmed: bool) -> Pauses[None]:
+        """Record whether every host that is present has confirmed a broadcast."""
+        if confirmed:
+            update = partial(self.broadcasts.update, position, Progress.CONFIRMED)
+            return self._change(update)
+        return self._change(partial(self._mark_pending, position))
+
+    def _mark_pending(self, position: int) -> None:
+        words, head = self.words, self.broadcasts.head
+        words[Word.PENDING] = 1
+        earlier = words[Word.PENDING_FROM] if words[Word.PENDING_TO] else position
+        words[Word.PENDING_FROM], words[Word.PENDING_TO] = min(earlier, position), head
+        logged = self.broadcasts.get(position)
+        at = 0.0 if logged is None else logged.at
+        for cursor in self.cursors.read().values():
+            if not cursor.absent:
+                self.cursors.write(_rewind(cursor, position, at)._replace(end=head))
+        self.broadcasts.update(position, Progress.PENDING)
+
+    def _update_pending(self) -> None:
+        words = self.words
+        queued = self.keys.head != self.keys.tail
+        words[Word.PENDING] = queued or words[Word.PENDING_TO] > 0
+
+    def release_broadcasts(self) -> Pauses[None]:
+        """Stop treating broadcasts as pending once no present host needs them."""
+
+        def release() -> None:
+            cursors, end = self.cursors.read().values(), self.words[Word.PENDING_TO]
+            if not any(c.behind and not c.absent and c.start < end for c in cursors):
+                self.words[Word.PENDING_TO] = 0
+                self._update_pending()
+
+        return self._change(release)
+
+    # --- other hosts -------------------------------------------------------------
+
+    def track_hosts(
+        self, present: Collection[int], last_contact: Callable[[int], float], now: float
+    ) -> None:
+        """Start a backlog for each host that has come or gone. Requires the lock."""
+        cursors = self.cursors.read()
+        for store, cursor in cursors.items():
+            if not cursor.absent and store not in present:
+                lost_at = last_contact(store)
+                lost = _rewind(cursor, 0, lost_at - LOOKBACK)
+                lost = lost._replace(absent=True, synced=False, lost_at=lost_at)
+                self.cursors.write(lost)
+        for store in {*present} - {self._store.shared.host}:
+            cursor, head = cursors.get(store, Cursor(store)), self.broadcasts.head
+            if cursor.absent:
+                self.cursors.write(cursor._replace(absent=False, met_at=now, end=head))
+
+    def advance(self, sent: Cursor, position: int) -> Pauses[None]:
+        """Record that a host has applied its backlog up to *position*."""
+
+        def advance() -> None:
+            cursor = self.cursors.read().get(sent.store)
+            if cursor is None or cursor.absent:
+                return
+            if (cursor.start, cursor.since) == (sent.start, sent.since):
+                behind = position < cursor.end
+                self.cursors.write(cursor._replace(start=position, behind=behind))
+
+        return self._change(advance)
+
+    def mark_synced(self, store: int) -> Pauses[None]:
+        """Record that another host's backlog for this one has been applied."""
+
+        def mark() -> None:
+            cursor = self.cursors.read().get(store, Cursor(store))
+            self.cursors.write(cursor._replace(synced=True))
+
+        return self._change(mark)
+
+    # --- locking -----------------------------------------------------------------
+
+    def _change(self, change: Callable[[], None]) -> Pauses[None]:
+        try:
+            yield from self._store.alone(change)
+        except Stuck:
+            self._defer(change)
+
+    def _defer(self, change: Callable[[], object]) -> None:
+        if len(self.deferred) < MAX_DEFERRED:
+            self.deferred.append(change)
+        else:
+            self.words[Word.OVERFLOWS] += 1
+
+    def flush(self) -> Pauses[None]:
+        """Make the deferred changes, if the lock is available."""
+
+        def apply() -> None:
+            while self.deferred:
+                self.deferred.popleft()()
+
+        if self.deferred:
+            with suppress(Stuck):
+                yield from self._store.alone(apply)
+
+
+def _rewind(cursor: Cursor, position: int, since: float) -> Cursor:
+    """Return *cursor* with a backlog that starts no later than the given point."""
+    if cursor.behind:
+        position, since = min(position, cursor.start), min(since, cursor.since)
+    return cursor._replace(start=position, since=since, behind=True)

@@ -1,0 +1,49 @@
+"""Discard entries that may be stale, without counting that as a write."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from typing import Final
+
+from meshcache.hashing import key_hash, partition_of
+from meshcache.store.changes import Clock
+from meshcache.store.partitions import pack
+from meshcache.store.record import Carried
+from meshcache.store.segment import Code
+from meshcache.store.store import ANY_USE, Pauses, Store
+
+__all__ = ["purge"]
+
+STEP_BYTES: Final = 64_000
+"""Bytes of entries that are checked between two pauses."""
+
+STEP_PAUSE: Final = 0.0001
+
+
+def purge(
+    store: Store,
+    partitions: Collection[int],
+    is_suspect: Callable[[Carried], bool],
+    read_clock: Callable[[], Clock],
+) -> Pauses[set[int]]:
+    """Expire the suspect entries of held partitions; return the partitions changed.
+
+    An entry is replaced by an expired one of the same version. So a newer write is left
+    alone, and a host that still has that version can hand it back.
+    """
+    bits, cursor, changed = pack(partitions), 0, set[int]()
+    while partitions:
+        now, wall_ns = read_clock()
+        cursor, entries = store.walk(cursor, bits, now, STEP_BYTES, ANY_USE)
+        for key, _, version, _ in filter(is_suspect, entries):
+            # The store only merges entries that are alive at the time that it is given.
+            code = yield from store.merge((key, b"", version, now), now - 1, wall_ns)
+            partition = partition_of(key_hash(key))
+            changed.add(partition)
+            if code == Code.TOO_LARGE:
+                store.drop((partition,), wall_ns)
+        if not cursor:
+            break
+        yield STEP_PAUSE
+    store.tell_watchers()
+    return changed
