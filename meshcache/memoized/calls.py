@@ -28,12 +28,14 @@ from meshcache.memoized.arguments import OBJECTS, Binder, Bound
 from meshcache.memoized.contents import list_dict_orders, snapshot
 from meshcache.operations.options import Settings
 
-__all__ = ["NO_KEY_METHOD", "PLAIN_TYPES", "Call", "CallKeys"]
+__all__ = ["NO_KEY_METHOD", "Call", "CallKeys", "are_plain"]
 
 Spelling: TypeAlias = tuple[int | str | bytes, ...]
 
 PLAIN_TYPES: Final = frozenset({int, str, type(None)})
 """Types that need no encoding in the near cache. `True == 1 == 1.0` rules out more."""
+
+are_plain: Final = PLAIN_TYPES.issuperset
 
 NO_KEY_METHOD: Final = (AttributeError, TypeError)
 """What calling `__cache_key__` raises if it is missing or a plain attribute."""
@@ -78,6 +80,8 @@ class CallKeys:
     Attributes:
         needs_original_call: whether a decorator or `key=` can see how the arguments
             were passed, so that they must not be bound to the signature first.
+        has_short_keys: whether the near key of a call with only plain positional
+            arguments is `(args,)`, which the wrapper looks up without binding them.
     """
 
     def __init__(self, function: Callable[..., Any], settings: Settings) -> None:
@@ -89,6 +93,8 @@ class CallKeys:
         self.is_method: Final = bool(kept) and kept[0] in OBJECTS
         number = _number_wrapper(function) if settings.name is None else 0
         self._wrapper: Spelling = (f"#{number}",) if number else ()
+        is_simple = settings.key is None and self.binder.whole and not number
+        self.has_short_keys: Final = self._is_wrapped and is_simple
 
     def canonical_key(self, bound: Bound) -> object:
         """Return canonical arguments as a key for the near cache."""
@@ -98,7 +104,7 @@ class CallKeys:
             except NO_KEY_METHOD:
                 pass  # The encoding raises, with advice.
             else:
-                if PLAIN_TYPES.issuperset(map(type, parts)):
+                if are_plain(map(type, parts)):
                     return (type(bound[0]), *parts)
         for argument in bound:
             if type(argument) not in PLAIN_TYPES:
@@ -143,6 +149,8 @@ class CallKeys:
             elif _DICT_MARK in canonical:
                 spelling += tuple(list_dict_orders(keyed, []))
         near_key = (canonical, spelling) if spelling else canonical
+        if self.has_short_keys and not kwargs and are_plain(map(type, args)):
+            near_key = (args,)
         return Call(args, kwargs, bound, canonical, spelling, near_key)
 
     def _encode_if_shiftable(

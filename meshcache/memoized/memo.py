@@ -17,7 +17,7 @@ from meshcache.engine.ops import LoadKey
 from meshcache.errors import SerializationError, ValueTooLarge
 from meshcache.hashing import bare, key_hash
 from meshcache.memoized.arguments import Bound
-from meshcache.memoized.calls import PLAIN_TYPES, Call, CallKeys
+from meshcache.memoized.calls import Call, CallKeys, are_plain
 from meshcache.memoized.contents import is_mutable
 from meshcache.memoized.names import code_of
 from meshcache.model import MISSING
@@ -146,9 +146,7 @@ class Memo:
         )
         loader = partial(self.function, *call.args, **call.kwargs)
         request = LoadRequest(call.near_key, op, loader, policy, self._errors)
-        if settings.key is not None or not PLAIN_TYPES.issuperset(
-            map(type, call.bound)
-        ):
+        if settings.key is not None or not are_plain(map(type, call.bound)):
             request.matches_key = partial(
                 self.keys.matches, call, call.args, call.kwargs
             )

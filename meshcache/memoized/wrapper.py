@@ -14,10 +14,10 @@ from typing import Any, Final
 
 from meshcache.clock import monotonic
 from meshcache.memoized.arguments import RESERVED
-from meshcache.memoized.calls import NO_KEY_METHOD
+from meshcache.memoized.calls import NO_KEY_METHOD, are_plain
 from meshcache.memoized.memo import Memo
 from meshcache.model import MISSING
-from meshcache.operations.reads import ABSENT, read_host
+from meshcache.operations.reads import ABSENT, near_value, read_host
 from meshcache.runtime.chain import inherit_tags
 from meshcache.store.near import VISITED_MAX
 
@@ -72,11 +72,20 @@ def build_wrapper(memo: Memo) -> Callable[..., Any]:
     """Return the wrapper, which is `async def` if the function is."""
     if not memo.keys.needs_original_call and not memo.binder.has_reserved_names:
         return _compile_wrapper(memo)
+    region, is_short = memo.region, memo.keys.has_short_keys
 
     def call(*args: Any, **kwargs: Any) -> Any:
+        if is_short and region.entries and not kwargs and are_plain(map(type, args)):
+            value = near_value(region, (args,))
+            if value is not MISSING:
+                return value
         return memo.call(args, kwargs)
 
     async def acall(*args: Any, **kwargs: Any) -> Any:
+        if is_short and region.entries and not kwargs and are_plain(map(type, args)):
+            value = near_value(region, (args,))
+            if value is not MISSING:
+                return value
         return await memo.acall(args, kwargs)
 
     return acall if memo.is_async else call

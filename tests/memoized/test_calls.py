@@ -65,6 +65,17 @@ def test_a_function_may_call_itself_with_another_order(cache):
     assert ["a", "b"] == normalize({"b": 1, "a": 1})
 
 
+def test_a_decorated_function_has_near_hits_unless_bypassed(cache):
+    connection = SimpleNamespace(name="old")
+    cached = cache.memoize(pass_on(read_row, connection))
+    cached(1)
+    connection.name = "new"
+
+    assert ["old", "new"] == [cached(1)[0], cached(True)[0]]
+    with meshcache.bypass():
+        assert "new" == cached(1)[0]
+
+
 def test_two_wrappers_of_one_function_do_not_share(cache):
     one, two = (cache.memoize(pass_on(read_row, SimpleNamespace(name=n))) for n in "12")
 

@@ -100,7 +100,7 @@ def plain_function() -> None:
     function.set(User())  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue]
     function.key_for("7")  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
     function.uncached(7, True)  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue]
-    users.memoize(maxsize=128)  # type: ignore[call-overload]  # pyright: ignore[reportCallIssue]
+    users.memoize(maxsize=128)
     users.memoize(ttl="60")  # type: ignore[call-overload]  # pyright: ignore[reportArgumentType, reportCallIssue]
 
 
