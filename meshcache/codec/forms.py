@@ -1,8 +1,7 @@
-"""How instances of a class become a payload, and how a payload becomes an instance.
+"""Conversion between instances of a class and payloads of supported types.
 
-Neither `__init__` nor `__new__` of the class runs when one comes back: it may validate,
-count or derive, and what it derives need not be what was there. In return nothing may
-hide outside of what is taken; an instance that has more is refused.
+Decoding runs neither `__init__` nor `__new__` of the class, because they may validate,
+count or derive different values. An instance with state outside its payload is refused.
 """
 
 from __future__ import annotations
@@ -43,11 +42,11 @@ class Kind(Enum):
 
 
 class Known(NamedTuple):
-    """A class whose instances can travel.
+    """The encoding of one class.
 
     `take` turns an instance into its payload and `make` does the reverse. Both raise
-    ValueError for what would not come back the same, and whatever the application's
-    own functions raise.
+    ValueError if the round trip would change the value, and pass on the errors of the
+    application's own functions.
     """
 
     cls: type[Any]
@@ -61,10 +60,10 @@ class Known(NamedTuple):
 
 
 def enum_token(member: Enum) -> str | int:
-    """Return what stands for *member*: its name, or the number of a Flag.
+    """Return the name of *member*, or the number of a Flag.
 
     Raises:
-        ValueError: the class would not give this member back.
+        ValueError: the class does not map that token back to this member.
     """
     cls = type(member)
     token = member._value_ if isinstance(member, Flag) else member._name_
@@ -84,7 +83,7 @@ def enum_member(cls: type[Enum], token: object) -> Enum:
 
 
 def enumeration(cls: type[Enum], name: str) -> Known:
-    """Return how an Enum travels: by its members' names, a Flag by its number."""
+    """Return the encoding of an Enum: by member name, or by number for a Flag."""
     return Known(
         cls, name, Kind.ENUM, enum_token, lambda token: enum_member(cls, token)
     )
@@ -92,15 +91,14 @@ def enumeration(cls: type[Enum], name: str) -> Known:
 
 # --- fields ----------------------------------------------------------------------
 
-_HARMLESS: Final = frozenset({"__orig_class__", "_attrs_cached_hash"})
-"""Attributes that `typing` and attrs set, and nobody's equality looks at."""
+_IGNORED_ATTRIBUTES: Final = frozenset({"__orig_class__", "_attrs_cached_hash"})
+"""Attributes that `typing` and attrs set, and that do not affect equality."""
 
 
 def field_names(cls: type[Any]) -> tuple[str, ...] | None:
     """Return the fields of a class that `@dataclass` itself decorates, or None.
 
-    A subclass that is not decorated inherits the fields and may hold more than they
-    say, so it is no dataclass here.
+    An undecorated subclass inherits the fields but may have more state.
     """
     if "__dataclass_fields__" not in cls.__dict__:
         return None
@@ -108,7 +106,7 @@ def field_names(cls: type[Any]) -> tuple[str, ...] | None:
 
 
 def structured(cls: type[Any]) -> tuple[str, ...] | None:
-    """Return the fields of a dataclass, a class of attrs or a model of pydantic."""
+    """Return the fields of a dataclass, an attrs class or a pydantic model."""
     if _is_model(cls):
         return tuple(cls.__pydantic_fields__)
     if "__attrs_attrs__" in cls.__dict__:
@@ -117,10 +115,10 @@ def structured(cls: type[Any]) -> tuple[str, ...] | None:
 
 
 def structure(cls: type[Any], name: str) -> Known | None:
-    """Return how a class travels that is `structured`; None for any other.
+    """Return the encoding of a `structured` class; None for any other class.
 
     Raises:
-        TypeError: it cannot be made from its fields alone.
+        TypeError: it cannot be built from its fields alone.
     """
     fields = structured(cls)
     if fields is None:
@@ -134,9 +132,9 @@ def structure(cls: type[Any], name: str) -> Known | None:
 def _by_fields(
     cls: type[Any], fields: tuple[str, ...]
 ) -> tuple[Callable[[Any], object], Callable[[Any], object]]:
-    names, check = frozenset(fields), _nothing_but(cls, fields)
+    names, check = frozenset(fields), _make_state_check(cls, fields)
     hashing = getattr(cls.__hash__, "__code__", None)
-    forgets = hashing is not None and "_attrs_cached_hash" in hashing.co_names
+    caches_hash = hashing is not None and "_attrs_cached_hash" in hashing.co_names
 
     def take(instance: Any) -> object:
         check(instance)
@@ -151,19 +149,19 @@ def _by_fields(
         instance = object.__new__(cls)
         for field in fields:
             object.__setattr__(instance, field, payload[field])
-        if forgets:  # Its hash is made of strings, and those differ between processes.
+        if caches_hash:  # String hashes differ between processes.
             object.__setattr__(instance, "_attrs_cached_hash", None)
         return instance
 
     return take, make
 
 
-def _nothing_but(cls: type[Any], names: Iterable[str]) -> Callable[[Any], None]:
-    """Return what refuses an instance that has more than the attributes *names*.
+def _make_state_check(cls: type[Any], names: Iterable[str]) -> Callable[[Any], None]:
+    """Return a check that rejects instances with attributes other than *names*.
 
-    A `cached_property` can be computed again and may stay behind.
+    A `cached_property` is allowed, since it can be computed again.
     """
-    kept = _HARMLESS.union(names, _cached_properties(cls))
+    kept = _IGNORED_ATTRIBUTES.union(names, _cached_properties(cls))
     slots = _slots(cls) - kept
     if not slots and not cls.__dictoffset__:
         return lambda _instance: None
@@ -204,7 +202,7 @@ def _slots(cls: type[Any]) -> frozenset[str]:
 
 
 def _is_model(cls: type[Any]) -> bool:
-    # Who has a model has imported it. Version 1 has no such attribute.
+    # A model implies that pydantic is imported. Version 1 lacks the attribute.
     pydantic = sys.modules.get("pydantic")
     base = getattr(pydantic, "BaseModel", None)
     return base in cls.__mro__ and hasattr(base, "__pydantic_fields_set__")
@@ -216,7 +214,7 @@ def is_frozen_model(cls: type[Any]) -> bool:
 
 
 def _model(cls: type[Any], name: str, fields: frozenset[str]) -> Known:
-    """Return how a model travels: by the state that pydantic pickles, unvalidated."""
+    """Return the encoding of a model: the state that pydantic pickles."""
     cached, order = _cached_properties(cls), tuple(cls.__pydantic_fields__)
     base = sys.modules["pydantic"].BaseModel
     new: Callable[[type[Any]], Any] = base.__new__
@@ -253,7 +251,7 @@ def _model(cls: type[Any], name: str, fields: frozenset[str]) -> Known:
     return Known(cls, name, Kind.DATACLASS, take, make)
 
 
-# --- subclasses of what is built in ----------------------------------------------
+# --- subclasses of built-in classes ----------------------------------------------
 
 _HEAP_TYPE: Final = 1 << 9
 _IMMUTABLE_TYPE: Final = 1 << 8
@@ -266,14 +264,16 @@ def _is_python_class(cls: type[Any]) -> bool:
 
 
 class _Base(NamedTuple):
-    """A built-in class: the content of a subclass's instance, and an instance of it."""
+    """Functions that extract and restore the content of a built-in base class."""
 
     content: type[Any]
     take: Callable[[Any], Any]
     make: Callable[[type[Any], Any], object]
 
 
-def _filled(base: type[Any], fill: Callable[[Any, Any], None]) -> Callable[..., object]:
+def _make_filler(
+    base: type[Any], fill: Callable[[Any, Any], None]
+) -> Callable[..., object]:
     new: Callable[..., object] = base.__new__
 
     def make(cls: type[Any], content: object) -> object:
@@ -292,7 +292,7 @@ def _datetime(value: datetime) -> datetime:
     return datetime.combine(_date(value), datetime.timetz(value))
 
 
-def _again(cls: type[date], plain: date) -> object:
+def _rebuild_date(cls: type[date], plain: date) -> object:
     arguments = plain.__reduce_ex__(4)[1]  # Earlier protocols drop `fold`.
     return type(plain).__new__(cls, *arguments)
 
@@ -306,21 +306,23 @@ _BASES: Final[dict[type[Any], _Base]] = {
     frozenset: _Base(
         list, lambda value: [*frozenset.__iter__(value)], frozenset.__new__
     ),
-    list: _Base(list, list.copy, _filled(list, list.extend)),
+    list: _Base(list, list.copy, _make_filler(list, list.extend)),
     # `dict.copy` would call the `__getitem__` of a subclass that overrides `__iter__`.
     dict: _Base(
-        dict, lambda value: dict(dict.items(value)), _filled(dict, dict.update)
+        dict, lambda value: dict(dict.items(value)), _make_filler(dict, dict.update)
     ),
-    set: _Base(list, lambda value: [*set.__iter__(value)], _filled(set, set.update)),
-    datetime: _Base(datetime, _datetime, _again),
-    date: _Base(date, _date, _again),
+    set: _Base(
+        list, lambda value: [*set.__iter__(value)], _make_filler(set, set.update)
+    ),
+    datetime: _Base(datetime, _datetime, _rebuild_date),
+    date: _Base(date, _date, _rebuild_date),
 }
 
 
 def like_built_in(cls: type[Any], name: str) -> Known | None:
-    """Return how a subclass of a built-in class travels: as that, and by its own name.
+    """Return the encoding of a subclass of a built-in class: its name and content.
 
-    None is for a class that is no such, or that may hold more than the built-in one.
+    Returns None for other classes, and for those that may have hidden state.
     """
     built_in = next((base for base in cls.__mro__ if base in _BASES), None)
     if built_in is None or built_in is cls:
@@ -329,7 +331,7 @@ def like_built_in(cls: type[Any], name: str) -> Known | None:
     if not all(map(_is_python_class, above)):
         return None
     expected, plain, again = _BASES[built_in]
-    check = _nothing_but(cls, ())
+    check = _make_state_check(cls, ())
     if is_named_tuple(cls):
         return _named_tuple(cls, name, check)
 

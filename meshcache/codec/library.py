@@ -1,7 +1,7 @@
 """Classes of the standard library and of numpy that need no registration.
 
-Each is found by name, so that none is imported for its sake; a value that holds one
-brings its module in. These modules, and no others, are imported for what arrives.
+Classes are matched by name, so a module is imported only when a value needs it.
+Decoding imports no modules except those named here and in `zones`.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ if TYPE_CHECKING:
 
 __all__ = ["bring_in", "in_library", "is_immutable", "named_in_library"]
 
-_BROUGHT_IN: Final = frozenset({"http", "markupsafe"})
+_IMPORTABLE_MODULES: Final = frozenset({"http", "markupsafe"})
 """Modules whose classes are like built-in ones, and may be needed before anything in
 this process has imported them."""
 
 
 class _Form(NamedTuple):
-    """What becomes of an instance, and how a class makes one of that."""
+    """Functions that turn an instance into a payload, and back."""
 
     take: Callable[[Any], object]
     make: Callable[[type[Any], Any], object]
@@ -78,7 +78,7 @@ _ARRAY: Final = "numpy:ndarray"
 _NUMBER: Final = "numpy:generic"
 
 
-def _described(dtype: Any) -> object:
+def _describe_dtype(dtype: Any) -> object:
     formats = import_module("numpy.lib.format")
     described = formats.dtype_to_descr(dtype)
     if dtype.hasobject or formats.descr_to_dtype(described) != dtype:
@@ -96,7 +96,12 @@ def _dtype(described: object) -> Any:
 def _take_array(value: Any) -> object:
     columns = value.flags.f_contiguous and not value.flags.c_contiguous
     order = "F" if columns else "C"
-    return [_described(value.dtype), list(value.shape), order, value.tobytes(order)]
+    return [
+        _describe_dtype(value.dtype),
+        list(value.shape),
+        order,
+        value.tobytes(order),
+    ]
 
 
 def _make_array(cls: type[Any], parts: Any) -> object:
@@ -104,11 +109,11 @@ def _make_array(cls: type[Any], parts: Any) -> object:
     value = cls(shape, _dtype(described), data, order=order)
     if value.nbytes != len(data):
         raise ValueError("an array of another size")
-    return value.copy(order)  # What lies in bytes cannot be changed.
+    return value.copy(order)  # An array backed by bytes is read-only.
 
 
 def _take_number(value: Any) -> object:
-    return [_described(value.dtype), value.tobytes()]
+    return [_describe_dtype(value.dtype), value.tobytes()]
 
 
 def _make_number(_cls: type[Any], parts: Any) -> object:
@@ -149,7 +154,7 @@ _FORMS: Final[dict[str, _Form]] = {
 
 
 def in_library(cls: type[Any]) -> Known | None:
-    """Return how instances of *cls* travel, if it is one of the table."""
+    """Return the encoding of *cls*, if the table has it."""
     module = cls.__module__
     if module == "numpy" and sys.modules[module].generic in cls.__mro__:
         return _known(cls, _NUMBER)
@@ -168,14 +173,14 @@ def is_immutable(name: str) -> bool:
 
 
 def named_in_library(name: str) -> Known | None:
-    """Return the same by name; imports the module if need be."""
+    """Return the encoding of a class by its name, importing its module if needed."""
     return _known(_class(name), name) if name in _FORMS else None
 
 
 def bring_in(name: str) -> None:
-    """Import the module of a class called *name*, if it is one of a few."""
+    """Import the module of the class *name*, if it is on the allow list."""
     module = name.partition(":")[0]
-    if module in _BROUGHT_IN:
+    if module in _IMPORTABLE_MODULES:
         import_module(module)
 
 

@@ -252,6 +252,10 @@ class _Walk:
         # These modules may not be loaded yet, so they count by source in any process.
         for statement in summary.imports:
             self._add_files(sources.find_imported_files(statement, file))
+            if statement.module == "django.conf" and "django.conf" in sys.modules:
+                conf = self._module(vars(sys.modules["django.conf"]))
+                names = summary.names | summary.strings
+                self._add_reference(conf, Reference("settings"), names)
         if summary.names & _DYNAMIC_IMPORTS or {"sys", "modules"} <= summary.names:
             self._add_package(file)
 

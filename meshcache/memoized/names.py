@@ -1,10 +1,9 @@
-"""What can be memoized, and what all processes call it.
+"""The name and variant under which all processes know a memoized function.
 
-Functions of one name and one source share their values, in this process and in all
-others. The name comes from the file, so a script and its import are one function, and
-to invalidate by it ends the values of every source. What a function holds besides its
-arguments (a closure, the object of a bound method) either becomes part of the key or
-has to be vouched for by `name=`.
+Functions with the same name and variant share their results. The name comes from the
+file, so a script and its import are one function, and an invalidation by name reaches
+every variant. State besides the arguments (a closure, the object of a bound method)
+must be part of the key, unless `name=` declares that it does not matter.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ _COMPILED: Final = tuple(EXTENSION_SUFFIXES)
 
 
 def code_of(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Return what says of what kind *function* is: of an object, its `__call__`."""
+    """Return the function that a call runs: for an object, its `__call__`."""
     if isinstance(function, FunctionType | MethodType | partial | type):
         return function
     called: Callable[..., Any] = type(function).__call__
@@ -64,7 +63,7 @@ def wraps(function: object, settings: Settings) -> TypeGuard[Wrapped]:
 
 
 def check_kind(function: object) -> None:
-    """Refuse what cannot be memoized, and say why."""
+    """Raise ConfigError if *function* cannot be memoized."""
     if isinstance(function, property | cached_property):
         kind = type(function).__name__
         raise ConfigError(f"put @{kind} above @memoize, so that it wraps the memoized")
@@ -82,7 +81,7 @@ def check_kind(function: object) -> None:
 
 
 def loader_name(function: Callable[..., Any], name: object) -> str:
-    """Return what all processes call *function*, so that they mean the same."""
+    """Return the name of *function*, which is the same in every process."""
     if name is not None:
         if not isinstance(name, str) or not name.isprintable() or "|" in name:
             raise ConfigError(f"name={name!r:.80} is not printable text without |")
@@ -92,7 +91,7 @@ def loader_name(function: Callable[..., Any], name: object) -> str:
     qualified = getattr(function, "__qualname__", "<unnamed>")
     if "<lambda>" in qualified or "<unnamed>" in qualified:
         raise ConfigError(f"{function!r} has no name of its own; pass name=")
-    if _holds(function):
+    if _has_bound_state(function):
         raise ConfigError(
             f"{function!r} holds an object or arguments, in which another of that "
             "name may differ and must not share; pass name= to say that they may, or "
@@ -129,7 +128,7 @@ def variant_of(function: Callable[..., Any], settings: Settings) -> bytes:
 
 
 def _inside(function: Any) -> Any:
-    """Return what a method, a partial or a decorated function has inside."""
+    """Return the callable inside a method, a partial or a decorated function."""
     for name in ("__func__", "func", "__wrapped__"):
         if (inner := getattr(function, name, None)) is not None:
             return inner
@@ -142,12 +141,12 @@ def _file_of(function: object) -> Path | None:
     file = getattr(module, "__file__", None)
     if file is None or file.endswith(_COMPILED):
         return None
-    # Links as they are: to a new release, they are the same place.
+    # Symbolic links stay unresolved, so `current/` is one place across releases.
     return Path(os.path.abspath(file))  # noqa: PTH100
 
 
-def _holds(function: Callable[..., Any]) -> bool:
-    """Whether it was given an object or arguments that are no part of the key."""
+def _has_bound_state(function: Callable[..., Any]) -> bool:
+    """Return whether *function* is bound to state that is not part of the key."""
     # A builtin function has its module there.
     holder = getattr(function, "__self__", None)
     held = holder is not None and not isinstance(holder, ModuleType)

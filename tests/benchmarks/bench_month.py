@@ -132,7 +132,7 @@ def run(requests: int) -> list[dict[str, float]]:
             cluster="month",
             runtime_dir=folder,
             linger=0,
-            max_bytes=max(3_000_000, 160 * requests),
+            max_bytes=max(3_000_000, 200 * requests),
             near_entries=requests // 50,
         ) as node,
     ):
@@ -153,11 +153,11 @@ def run(requests: int) -> list[dict[str, float]]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--requests", type=int, default=100_000, help="per day")
-    parser.add_argument("--quick", action="store_true", help="8,000 requests per day")
+    parser.add_argument("--requests", type=int, default=30_000, help="per day")
+    parser.add_argument("--quick", action="store_true", help="5,000 requests per day")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
-    days = run(8000 if options.quick else options.requests)
+    days = run(5000 if options.quick else options.requests)
     if options.json:
         print(json.dumps(days, indent=2))
         return

@@ -56,6 +56,13 @@ def with_django():
 
 
 @meshcache.memoize
+def with_import():
+    from django.conf import settings
+
+    return settings.RATE
+
+
+@meshcache.memoize
 def with_sqlalchemy():
     with Session() as session:
         return session.get(Row, 1)
@@ -74,7 +81,13 @@ def with_pydantic() -> Price:
 
 if __name__ == "__main__":
     Base.metadata.create_all(engine)
-    for function in with_django, with_sqlalchemy, with_flask, with_pydantic:
+    for function in (
+        with_django,
+        with_import,
+        with_sqlalchemy,
+        with_flask,
+        with_pydantic,
+    ):
         if sys.argv[1:]:
             function.uncached()
         with meshcache.bypass():

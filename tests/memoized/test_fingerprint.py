@@ -267,4 +267,4 @@ def test_workers_of_a_real_application_agree():
     first = identify(PYTHONHASHSEED="1")
     assert first == identify("warm", PYTHONHASHSEED="2", HOSTNAME="pod-2")
     other = identify(SHOP_DB="b", SHOP_RATE="21")
-    assert [False] * 4 == [a == b for a, b in zip(first, other, strict=True)]
+    assert [False] * 5 == [a == b for a, b in zip(first, other, strict=True)]
