@@ -111,7 +111,8 @@ class Keyspace:
                 remote[len(entries)] = full_key, hashed
             entries.append(entry)
         if remote:
-            results = yield from read_remote(runtime, list(remote.values()))
+            located = list(remote.values())
+            results = yield from read_remote(runtime, located, ask_owner=True)
             for index, got in zip(remote, results, strict=True):
                 if got is None:
                     counters.miss()
@@ -250,7 +251,7 @@ class Keyspace:
         """
         runtime, deadline = self.runtime, monotonic() + _CONTENTION_TIMEOUT
         while monotonic() < deadline:
-            got = yield from read_one(runtime, key, hashed)
+            got = yield from read_one(runtime, key, hashed, ask_owner=True)
             entry = None if got is None else (got.value, got.version, got.expires)
             record = Record(entry, monotonic(), program.context)
             revision = record.version if record.exists else -record.version
@@ -264,7 +265,7 @@ class Keyspace:
             written = yield from writes.write_one(self._region, runtime, Verb.SET, item)
             if written.status is Status.HIT:
                 if any(map(callable, replies)):  # A reply includes the new CAS token.
-                    got = yield from read_one(runtime, key, hashed)
+                    got = yield from read_one(runtime, key, hashed, ask_owner=True)
                     if got is not None and got.value == body:
                         record.version = got.version
                 return Result.render(revision, replies)

@@ -1,81 +1,96 @@
-"""Members with gateways, and the clients that people use."""
+"""Nodes with gateways, the real servers, and a raw client."""
 
 from __future__ import annotations
 
+import getpass
+import shutil
 import socket
+import subprocess
+import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Any
 
 import pytest
 
 import meshcache
 
-HERE = "127.0.0.1:0"
+ANY_PORT = "127.0.0.1:0"
 
 
 def port_of(node: meshcache.Node, which: str = "redis") -> int:
-    """Return where a node serves clients: tests let the system choose."""
+    """Return the port that the system chose for a node's gateway."""
     address = node._gateways.address_of(which)
     assert address is not None
     return address.port
 
 
 class Wire:
-    """A connection on which a test says exactly what it wants."""
+    """A connection that sends exactly the bytes it is given."""
 
     def __init__(self, port: int) -> None:
-        self.socket = socket.create_connection(("127.0.0.1", port), timeout=10)
+        self.socket = socket.create_connection(("127.0.0.1", port), timeout=60)
+        self._reader = self.socket.makefile("rb")
+
+    def close(self) -> None:
+        self._reader.close()
+        self.socket.close()
 
     def say(self, data: bytes) -> None:
         self.socket.sendall(data)
 
     def read(self, size: int) -> bytes:
-        """Return *size* bytes, or fewer if the connection ends before."""
-        got = b""
-        while len(got) < size and (more := self.socket.recv(size - len(got))):
-            got += more
-        return got
+        """Return *size* bytes, or fewer if the connection ends first."""
+        return self._reader.read(size)
+
+    def read_line(self) -> bytes:
+        line = self._reader.readline()
+        assert line.endswith(b"\r\n"), f"the connection ended after {line!r}"
+        return line[:-2]
 
     def ask(self, data: bytes, expected: bytes) -> None:
-        """Say something, and hear exactly this."""
+        """Send *data*, and assert that the reply is *expected*."""
         self.say(data)
         assert expected == self.read(len(expected))
 
-    def call(self, *parts: object) -> Any:
-        """Say a command of RESP, and return its reply as Python has it."""
+    @staticmethod
+    def encode(*parts: object) -> bytes:
         words = [p if isinstance(p, bytes) else str(p).encode() for p in parts]
         bulks = (b"$%d\r\n%b\r\n" % (len(word), word) for word in words)
-        self.say(b"*%d\r\n%b" % (len(words), b"".join(bulks)))
+        return b"*%d\r\n%b" % (len(words), b"".join(bulks))
+
+    def call(self, *parts: object) -> Any:
+        """Send a Redis command, and return its decoded reply."""
+        self.say(self.encode(*parts))
+        return self.reply()
+
+    def transact(self, *commands: str) -> Any:
+        """Run commands between MULTI and EXEC, and return the reply to EXEC."""
+        lines = "\r\n".join(["MULTI", *commands, "EXEC\r\n"])
+        self.ask(lines.encode(), b"+OK\r\n" + len(commands) * b"+QUEUED\r\n")
         return self.reply()
 
     def reply(self) -> Any:
-        """Return the next reply: an error as its text, after a minus."""
-        line = b""
-        while not line.endswith(b"\r\n"):
-            more = self.socket.recv(1)
-            assert more, f"the connection ended after {line!r}"
-            line += more
-        kind, rest = line[:1], line[1:-2]
-        if line in {b"_\r\n", b"*-1\r\n"}:
+        """Decode the next RESP reply. An error is its text, after a minus sign."""
+        line = self.read_line()
+        kind, rest = line[:1], line[1:]
+        if line in {b"_", b"*-1", b"$-1"}:
             return None
         if kind == b"$":
-            return None if rest == b"-1" else self.read(int(rest) + 2)[:-2]
+            return self.read(int(rest) + 2)[:-2]
         if kind in {b"*", b">"}:
             return [self.reply() for _ in range(int(rest))]
         if kind == b"%":
             return {self.reply(): self.reply() for _ in range(int(rest))}
-        return int(rest) if kind == b":" else line[:-2].removeprefix(b"+").decode()
+        return int(rest) if kind == b":" else line.removeprefix(b"+").decode()
 
     def over(self) -> bytes:
-        """Return all that comes until the other side closes the connection."""
-        got = b""
-        try:
-            while more := self.socket.recv(65_536):
-                got += more
-        except ConnectionResetError:
-            pass
-        return got
+        """Return everything that arrives until the server closes the connection."""
+        received = b""
+        with suppress(ConnectionResetError):
+            while more := self._reader.read1():
+                received += more
+        return received
 
 
 @pytest.fixture
@@ -84,9 +99,9 @@ def wire() -> Iterator[Callable[[int], Wire]]:
     with ExitStack() as stack:
 
         def connect(port: int) -> Wire:
-            made = Wire(port)
-            stack.callback(made.socket.close)
-            return made
+            client = Wire(port)
+            stack.callback(client.close)
+            return client
 
         yield connect
 
@@ -98,12 +113,46 @@ def port_of_fixture() -> Callable[..., int]:
 
 @pytest.fixture(scope="module")
 def member(make_standing) -> Any:
-    """A member that serves clients of both kinds."""
-    return make_standing({"redis": HERE, "memcached": HERE})[0]
+    """A node with both gateways."""
+    return make_standing({"redis": ANY_PORT, "memcached": ANY_PORT})[0]
 
 
 @pytest.fixture(scope="module")
 def hosts(make_standing) -> Any:
-    """Two hosts, each with gateways."""
-    here = {"redis": HERE, "memcached": HERE, "host_lane": False}
-    return make_standing(here, here)
+    """Two hosts, each with both gateways."""
+    settings = {"redis": ANY_PORT, "memcached": ANY_PORT, "host_lane": False}
+    return make_standing(settings, settings)
+
+
+def run_server(port: int, *command: str) -> Iterator[int]:
+    if shutil.which(command[0]) is None:
+        pytest.skip(f"needs {command[0]}")
+    with subprocess.Popen(
+        [*command, "--port", str(port)], stdout=subprocess.DEVNULL
+    ) as server:
+        try:
+            while True:
+                assert server.poll() is None, f"{command[0]} has exited"
+                with suppress(ConnectionRefusedError):
+                    Wire(port).close()
+                    break
+                time.sleep(0.02)
+            yield port
+        finally:
+            server.kill()
+
+
+@pytest.fixture(scope="module")
+def real_redis(free_port) -> Iterator[int]:
+    """The port of a redis-server."""
+    yield from run_server(
+        free_port(), "redis-server", "--bind", "127.0.0.1", "--save", ""
+    )
+
+
+@pytest.fixture(scope="module")
+def real_memcached(free_port) -> Iterator[int]:
+    """The port of a memcached."""
+    yield from run_server(
+        free_port(), "memcached", "-l", "127.0.0.1", "-u", getpass.getuser()
+    )

@@ -1,28 +1,54 @@
-"""The clients that people use, as they are: a short form of what was run by hand."""
+"""Client libraries return the same from two hosts as from the real servers.
+
+The Python libraries are in the `clients` extra. For the Node libraries, install
+`libraries/package.json` with `npm install` in any directory, and set `NODE_PATH` to its
+`node_modules`.
+"""
 
 from __future__ import annotations
 
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
 import pytest
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(600)]
+
+LIBRARIES = Path(__file__).with_name("libraries")
 
 
-@pytest.mark.parametrize("protocol", [2, 3])
-def test_redis_py(member, port_of, protocol):
-    redis = pytest.importorskip("redis")
-    with redis.Redis(port=port_of(member), db=5, protocol=protocol) as client:
-        client.flushdb()
-        assert client.set("k", "v", ex=30, nx=True)
-        assert (b"v", 30) == (client.get("k"), client.ttl("k"))
-        assert [b"k"] == list(client.scan_iter("k*"))
-        with client.lock("lock", timeout=5) as lock:
-            assert lock.extend(5)
-            assert lock.reacquire()
-            assert not client.lock("lock", blocking=False).acquire()
-        with client.pipeline() as pipe:
-            assert [True, 3, b"3"] == pipe.set("n", 1).incrby("n", 2).get("n").execute()
-        client.transaction(lambda pipe: (pipe.multi(), pipe.incr("n")), "n")
-        assert b"4" == client.getdel("n")
+@pytest.fixture
+def compare(hosts, port_of, real_redis, real_memcached, wire):
+    def run(program, script, ports, options):
+        wire(ports[0]).call("FLUSHALL")
+        wire(ports[2]).ask(b"flush_all\r\n", b"OK\r\n")
+        command = [program, LIBRARIES / script, *map(str, ports), *options]
+        return json.loads(subprocess.check_output(command, timeout=280))
+
+    def compare_results(program, script, *options):
+        ports = [port_of(n, which) for which in ("redis", "memcached") for n in hosts]
+        expected = run(
+            program, script, 2 * [real_redis] + 2 * [real_memcached], options
+        )
+        assert all(expected.values())
+        assert expected == run(program, script, ports, options)
+        # Some libraries hide errors.
+        assert [0, 0] == [node.stats()["gateways"]["unsupported"] for node in hosts]
+
+    return compare_results
+
+
+@pytest.mark.parametrize("parser", ["python", "hiredis"])
+def test_python_libraries(compare, parser):
+    compare(sys.executable, "scenarios.py", parser)
+
+
+@pytest.mark.skipif("NODE_PATH" not in os.environ, reason="needs NODE_PATH")
+def test_node_libraries(compare):
+    compare("node", "scenarios.js")
 
 
 def test_redis_py_as_client_of_a_cluster(hosts, port_of, until):
@@ -37,20 +63,3 @@ def test_redis_py_as_client_of_a_cluster(hosts, port_of, until):
             client.get(f"k{number}") for number in range(50)
         }
         assert 50 == client.dbsize(target_nodes=client.PRIMARIES)
-
-
-def test_pymemcache(member, port_of):
-    base = pytest.importorskip("pymemcache.client.base")
-    serde = pytest.importorskip("pymemcache.serde")
-    address = ("127.0.0.1", port_of(member, "memcached"))
-    client = base.Client(address, serde=serde.pickle_serde)
-    client.flush_all()
-    for value in (b"bytes", "text ü", 7, {"a": [1]}):
-        assert client.set("k", value, expire=30)
-        assert value == client.get("k")
-    value, cas = client.gets("k")
-    assert client.cas("k", 1, cas)
-    assert client.cas("k", 2, cas) is False
-    assert 3 == client.incr("k", 2)
-    assert client.delete("k", noreply=False)
-    client.close()

@@ -98,13 +98,6 @@ def test_memcached_answers_for_all_too(hosts, wire, port_of):
         assert b"70" == python.get(key.decode())
 
 
-def kept(client, key):
-    """Return a value that a client may keep: nothing has ended it on its way."""
-    while isinstance(found := client.call("GET", key), list):
-        client.reply()
-    return found
-
-
 def test_a_client_hears_of_writes_at_the_other_host(clients):
     one, two = clients
     one.call("HELLO", 3)
@@ -112,9 +105,18 @@ def test_a_client_hears_of_writes_at_the_other_host(clients):
     one.call("MSET", *(part for key in KEYS for part in (key, 1)))
     told = set()
     for key in KEYS:
-        assert b"1" == kept(one, key)
+        assert b"1" == one.call("GET", key)
         two.call("SET", key, 2)
         kind, (stale,) = one.reply()
         told.add((kind, stale))
 
     assert {(b"invalidate", key) for key in KEYS} == told
+
+
+def test_a_lagging_replica_is_not_read(make_standing, wire, port_of, until):
+    settings = {"redis": "127.0.0.1:0", "host_lane": False, "replicas": 1}
+    nodes = make_standing(settings, settings)
+    until(lambda: all(node.settled for node in nodes))
+    one, two = (wire(port_of(node)) for node in nodes)
+    for key in 4 * KEYS:
+        assert b"%d" % one.call("INCR", key) == two.call("GET", key)

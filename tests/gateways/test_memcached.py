@@ -176,3 +176,33 @@ def test_a_number_of_thousands_of_digits_is_none(memcached):
         assert memcached.read(12) == b"CLIENT_ERROR"
         while memcached.read(1) != b"\n":
             pass
+
+
+def test_a_get_may_name_thousands_of_keys(memcached, python):
+    python.set("last", "v")
+    keys = b" ".join(b"%0100d" % number for number in range(2000))
+
+    memcached.ask(b"get %b last\r\n" % keys, b"VALUE last 0 1\r\nv\r\nEND\r\n")
+
+
+def test_noreply_suppresses_errors(memcached, python):
+    python.set("k", "text")
+
+    memcached.ask(b"incr k 1 noreply\r\ntouch k x noreply\r\nmn\r\n", b"MN\r\n")
+
+
+def test_an_oversized_add_keeps_the_old_value(memcached, python):
+    python.set("k", "old")
+    data = bytes(MAX_VALUE_BYTES + 1)
+    memcached.ask(b"add k 0 0 %d\r\n%b\r\n" % (len(data), data), b"SERVER_ERROR")
+
+    assert "old" == python.get("k")
+
+
+def test_the_binary_protocol_is_refused_at_once(member, wire, port_of):
+    client = wire(port_of(member, "memcached"))
+    client.say(b"\x80\x0b" + bytes(10) + b"1234" + bytes(8))
+    reply = client.over()
+
+    assert (b"\x81\x0b", b"\0\x83", b"1234") == (reply[:2], reply[6:8], reply[12:16])
+    assert b"use the text protocol" in reply

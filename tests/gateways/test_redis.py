@@ -339,3 +339,62 @@ def test_null_is_encoded_in_the_protocol_of_the_connection(redis, protocol, null
     redis.ask(b"GET k\r\n", null)
     redis.ask(b"GET k\r\nGET k\r\nSET k 1 XX\r\n", 3 * null)
     redis.ask(b"MGET k\r\n", b"*1\r\n" + null)
+
+
+def test_a_hash_is_a_dict_to_python_and_keeps_its_ttl(redis, python):
+    assert [2, 1] == redis.transact("HSET h a 1 b 2", "EXPIRE h 1000")
+    assert 6 == redis.call("HINCRBY", "h", "a", 5)
+    assert {b"a": b"6", b"b": b"2"} == python.get("h")
+    assert 900 < redis.call("TTL", "h") <= 1000
+    assert [2, 0] == redis.transact("HDEL h a b", "EXISTS h")
+    python.set("h", {"a": [1]})
+    assert redis.call("HSET", "h", "b", 1).startswith("-WRONGTYPE")
+
+
+@pytest.mark.parametrize("kind", [b"string", b"hash", b"set"])
+def test_scan_filters_by_type_with_cursors_that_fit_a_double(redis, kind):
+    redis.transact("SET string 1", "HSET hash a 1", "SADD set a")
+    cursor, found = redis.call("SCAN", 0, "TYPE", kind)
+    while cursor != b"0":
+        assert int(cursor) < 2**53
+        cursor, page = redis.call("SCAN", cursor, "TYPE", kind)
+        found += page
+
+    assert [kind] == found
+
+
+def test_long_keys_are_distinct_and_can_be_deleted_by_pattern(redis):
+    one, two = ("long:" + 50_000 * "ü" + end for end in "12")
+    redis.call("MSET", one, 1, two, 2)
+
+    assert [b"1", b"2"] == redis.call("MGET", one, two)
+    assert 2 == redis.call("DEL", *redis.call("KEYS", "long:*"))
+    assert 0 == redis.call("EXISTS", one, two)
+
+
+def test_unsupported_features_are_logged_once_and_counted(redis, member, caplog):
+    before = member.stats()["gateways"]["unsupported"]
+    for name in ("ZADD", "zadd"):
+        redis.call(name, "secret", 1, "a")
+        redis.call("EVAL", "return 7", 1, "secret")
+        redis.call("CLIENT", "MAINT_NOTIFICATIONS", "ON")
+
+    assert before + 4 == member.stats()["gateways"]["unsupported"]
+    assert 1 == caplog.text.upper().count("ZADD")
+    assert 1 == caplog.text.count(sha1(b"return 7").hexdigest())
+    assert "secret" not in caplog.text
+
+
+def test_a_script_on_several_keys_is_refused(redis):
+    redis.call("MSET", "a", "me", "b", "me")
+
+    assert "one call for each key" in redis.call("EVALSHA", RELEASE, 2, "a", "b", "me")
+    assert 2 == redis.call("DBSIZE")
+
+
+def test_a_read_inside_a_transaction_is_tracked(redis):
+    redis.call("HELLO", 3)
+    redis.call("CLIENT", "TRACKING", "ON")
+
+    assert [None, "OK"] == redis.transact("GET k", "SET k 1")
+    assert [b"invalidate", [b"k"]] == redis.reply()
