@@ -1,6 +1,6 @@
 """Client libraries return the same from two hosts as from the real servers.
 
-The Python libraries are in the `clients` extra. For the Node libraries, install
+The Python libraries are in the `dev` extra. For the Node libraries, install
 `libraries/package.json` with `npm install` in any directory, and set `NODE_PATH` to its
 `node_modules`.
 """
