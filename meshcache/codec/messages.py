@@ -515,6 +515,10 @@ class Invalidate(NamedTuple):
     that the reader keeps of that host's. One without partitions repeats the number last
     used, and so tells a reader that it has missed nothing. `generations` are what the
     partitions have now, as answers to reads have them.
+
+    A second word for each partition may follow the generations, which older peers
+    ignore. It names the written keys: their count times 2^40, plus a byte for each
+    (bits 24 to 31 of its hash). 0 means that any key may have changed.
     """
 
     sender: Id

@@ -271,7 +271,6 @@ def write_remote(
     None for what was not done: the engine knows whom else to ask.
     """
     question = _Question(WRITE, (bytes((verb,)),), [*map(change, items)], None)
-    partitions = [hashed >> PARTITION_SHIFT for _, hashed in keys]
     by_host, _ = yield from _by_host(runtime, keys, list(range(len(keys))))
     by_host.pop(runtime.me.home, None)
     parts = _parts(runtime, question, by_host)
@@ -280,7 +279,7 @@ def write_remote(
     wrote = runtime.upstreams.wrote
     for (part, at), came in zip(parts, answers, strict=True):
         # So that all processes of this host read what one of them has written.
-        runtime.store.renew({partitions[index] for index in at})
+        runtime.store.renew_keys([keys[index][1] for index in at])
         if came is None:
             if not part.upstream.gone:
                 runtime.silent(part.upstream)
@@ -291,7 +290,7 @@ def write_remote(
         for index, (status, number, _, generation, _) in zip(at, came, strict=False):
             if status in _ENDS:
                 found[index] = WriteResult(_ENDS[status], number)
-                wrote(partitions[index], generation)
+                wrote(keys[index][1], generation)
     return found
 
 
@@ -306,11 +305,10 @@ def _ask(
     found += [question.lost] * len(keys)
     left = _look_at_copies(runtime, question, keys, found)
     silent: list[int] = []
-    generations, tags = runtime.generations, runtime.tags
     copies = runtime.config.replicas
     patient_until, first = min(until, monotonic() + TAKEOVER), True
     while left and monotonic() < until:
-        seen = tags.moves
+        seen = runtime.tags.moves
         by_host, before = yield from _by_host(runtime, keys, left)
         here, _ = by_host.pop(runtime.me.home, ((), ()))
         away = _look_here(runtime, question, keys, here, found)
@@ -333,8 +331,8 @@ def _ask(
                         next_time = again if moved and first else soon
                         (next_time if moved or item[2] else away).append(index)
                         continue
-                    partition = keys[index][1] >> PARTITION_SHIFT
-                    stamp = Stamp(generations, partition, before[index], tags, seen)
+                    stamp = runtime.store.stamp(keys[index][1])
+                    stamp.generation, stamp.seen = before[index], seen
                     found[index] = _outcome(runtime, stamp, item)
                 again += at[len(items) :]
             elif part.upstream.gone:

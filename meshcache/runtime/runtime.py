@@ -51,7 +51,6 @@ from meshcache.runtime.news import News
 from meshcache.runtime.stores import enter_host
 from meshcache.runtime.tickets import AsyncTicket, SyncTicket
 from meshcache.runtime.waiters import Waiters
-from meshcache.store.layout import SEGMENT_SHIFT
 from meshcache.store.near import Near
 from meshcache.store.recovery.state import RecoveryState
 from meshcache.store.segment import Code
@@ -372,7 +371,7 @@ class Runtime:
         """
         if len(key) > self.max_key_bytes or len(value) > self.config.max_value_bytes:
             return False
-        write, now = self._writes[hashed >> SEGMENT_SHIFT], monotonic()
+        write, now = self._writes[hashed >> self.store.shift], monotonic()
         expires = NEVER if ttl_ms < 0 else now + ttl_ms / 1000
         code: int = write(key, hashed, value, expires, now, time_ns())
         if code < Code.VERSION:
@@ -387,7 +386,7 @@ class Runtime:
             return
         value, now = done.value if done.ttl_ms else None, monotonic()
         expires = expiry_of(done.ttl_ms, now)
-        finish = self.store.segments[done.hashed >> SEGMENT_SHIFT].finish
+        finish = self.store.segments[done.hashed >> self.store.shift].finish
         arguments = done.lease, done.key, done.hashed, value, expires, now, time_ns()
         if finish(*arguments, parcel) in {Code.BUSY, *range(Code.RESERVE, 64)}:
             self.tell(done)

@@ -1,4 +1,4 @@
-"""What a host's store counts. All processes of the host count together."""
+"""The counters of a host's store. All processes of the host count together."""
 
 from __future__ import annotations
 
@@ -12,24 +12,20 @@ __all__ = ["Counted", "SegmentCounters", "StoreCounters"]
 
 @dataclass(slots=True)
 class SegmentCounters(Counters):
-    """What lies in each segment's header, in this order."""
+    """The counters in each segment's header, in this order."""
 
-    entries: int = gauge("entries, the dead that nobody has come across included")
+    entries: int = gauge("entries, including dead ones that are not reclaimed yet")
     evicted_dead: int = counter(
-        "expired or invalidated entries whose room was used again"
+        "expired or invalidated entries whose memory was reclaimed"
     )
-    evicted_unexpired: int = counter("good entries removed for room: size by this")
+    evicted_unexpired: int = counter("live entries evicted: size the store by this")
     index_conflicts: int = counter(
-        "of these, entries removed because a newcomer's set of 16 slots was full"
+        "of these, entries removed because a new key's set of 16 slots was full"
     )
     ghost_hits: int = counter("keys stored again that had been evicted not long before")
-    promoted: int = counter(
-        "entries that were read twice in small, and went on to main"
-    )
-    reinserted: int = counter("entries that were read in main, and went round again")
-    resets: int = counter(
-        "segments emptied because something in them made no sense; should be 0"
-    )
+    promoted: int = counter("entries moved from the small ring to the main ring")
+    reinserted: int = counter("entries relocated within the main ring")
+    resets: int = counter("segments emptied because they were corrupt; should be 0")
 
 
 @dataclass(slots=True)
@@ -41,8 +37,9 @@ class StoreCounters(SegmentCounters):
     max_bytes: int = gauge("the most that the store may take", "bytes")
     processes: int = gauge("processes that share the store")
     checksum_misses: int = counter(
-        "reads of this process that missed because an entry changed under their hands"
+        "reads of this process that missed because a writer disturbed them"
     )
+    lock_retries: int = counter("times that this process retried a segment's lock")
 
 
 class Counted:

@@ -394,6 +394,7 @@ class Store(SegmentAccess):
                 counts.bytes += words[ring + Ring.HEAD] - words[ring + Ring.TAIL]
                 counts.reserved += words[ring + Ring.ROOM]
         counts.max_bytes = self.shared.words[Part.BYTES]
+        counts.lock_retries = self.lock_retries
         counts.processes = processes
         counts.checksum_misses = sum(segment.torn for segment in self.segments)
         return counts.as_dict()

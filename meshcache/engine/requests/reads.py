@@ -50,7 +50,7 @@ from meshcache.store.changes import (
     change,
     change_many,
 )
-from meshcache.store.layout import INCOMPLETE, ROWS, SEGMENT_SHIFT
+from meshcache.store.layout import INCOMPLETE, ROWS
 from meshcache.store.lending import lend
 from meshcache.store.partitions import State, state_of
 from meshcache.store.record import MAX_KEY_BYTES, Entry
@@ -108,7 +108,7 @@ def read(  # noqa: PLR0917 - as the compiled one
         partition = hashed >> PARTITION_SHIFT
         # Before the value: a write in between shows by another generation.
         generation = shared.generations[partition]
-        found = segments[hashed >> SEGMENT_SHIFT].get(key, hashed, now)
+        found = segments[hashed * len(segments) >> 64].get(key, hashed, now)
         if takes and (found is None or found.version <= want_of(string)[0]):
             return None
         if found is not None:

@@ -30,7 +30,8 @@ from meshcache.engine.partitions.peers import Peer
 from meshcache.engine.requests.calls import Answer, Calls
 from meshcache.engine.requests.gather import Gather
 from meshcache.engine.requests.subscriptions import Subscriptions
-from meshcache.store.history import unpack_hashes
+from meshcache.hashing import partition_of
+from meshcache.store.history import digest_of, pack_digests, unpack_hashes
 from meshcache.store.layout import LEAVING_BIT
 
 __all__ = ["Upstream", "Upstreams"]
@@ -86,7 +87,7 @@ class Upstreams:
     def __init__(self, core: Core, calls: Calls) -> None:
         self._core = core
         self._waiters: dict[bytes, list[Callable[[], None]]] = {}
-        self._wrote: dict[int, int] = {}
+        self._wrote: dict[int, tuple[int, int]] = {}
         self.by_host: Final[dict[bytes, Upstream]] = {}
         self.prepare: Callable[[Upstream], None] = lambda _upstream: None
         self.find_port_holder: Callable[[str], tuple[str, str] | None] = lambda _: None
@@ -238,19 +239,23 @@ class Upstreams:
             some = unpack_hashes(partition, keys.get(partition, 0))
             if not some:
                 whole.append(partition)
-            elif len(some) > 1 or self._wrote.get(partition) != told[partition]:
+            elif self._wrote.get(partition) != (told[partition], keys[partition]):
                 hashes += some
         store.renew(whole)
         store.renew_keys(hashes)
         for partition, generation in told.items():
             self.heard[partition] = generation
 
-    def wrote(self, partition: int, generation: int) -> None:
-        """Record a partition's generation after this process wrote to it. Thread-safe.
+    def wrote(self, hashed: int, generation: int) -> None:
+        """Record the generation after this process wrote a remote key. Thread-safe.
 
-        Near caches were invalidated by the write, so its invalidation can be skipped.
+        The writer has invalidated that key already, so its invalidation is skipped.
+        Until that arrives, other keys of the partition may have changed unnoticed.
         """
-        self.heard[partition] = self._wrote[partition] = generation
+        partition, key = partition_of(hashed), bytes([digest_of(hashed)])
+        self._wrote[partition] = generation, pack_digests(key)
+        if self.heard[partition] != generation:
+            self.heard[partition] = 0
 
     def give_up(self, peer: Peer) -> None:
         """Stop sending requests to *peer*."""
