@@ -195,6 +195,11 @@ class Exchange:
         """Wait until there is a page, or until this request has to render it."""
         if self._is_replay:
             return
+        key = self._build_key(record)
+        local = self._site.pages.read_fresh(key)
+        if local is not None and self.request.accepts(local, _now()):
+            self._hit = local
+            return
         decided = asyncio.Event()
 
         async def render() -> Page | None:
@@ -206,7 +211,7 @@ class Exchange:
 
         async def fetch() -> Page | None:
             try:
-                page = await self._site.pages.fetch(self._build_key(record), render)
+                page = await self._site.pages.fetch(key, render)
                 if page is None or not self.request.accepts(page, _now()):
                     return None
                 if not decided.is_set():

@@ -21,6 +21,7 @@ from meshcache.cache import Cache, Options
 from meshcache.clock import monotonic, time_ns
 from meshcache.errors import MeshCacheError
 from meshcache.integrations.responses.rules import Page
+from meshcache.operations.reads import read_local
 from meshcache.operations.ttl import MAX_TTL
 from meshcache.store.layout import Shared as Part
 from meshcache.store.shared import Shared
@@ -144,6 +145,12 @@ class PageStore:
                 ):
                     return wanted
         return None
+
+    def read_fresh(self, key: bytes) -> Page | None:
+        """Return the page under *key* if this host has it and it needs no refresh."""
+        region = self._pages.region
+        found = read_local(region, region.runtime or region.bind(), key)
+        return Page(*found) if isinstance(found, tuple | list) else None
 
     async def fetch(
         self, key: bytes, render: Callable[[], Awaitable[Page | None]]
