@@ -538,7 +538,7 @@ class _Walk:
 
 
 def _check_unchanged(file: str, module: str) -> None:
-    if sources.changed_since_import(file, module):
+    if file and sources.changed_since_import(file, module):  # Generated code has none.
         raise ValueError(f"{file} changed after the process started; restart it")
 
 
