@@ -64,6 +64,7 @@ from meshcache.engine.handover.departures import DepartureRequest, Departures
 from meshcache.engine.handover.finding import Finding
 from meshcache.engine.handover.hosts import Hosts
 from meshcache.engine.handover.joining import answer_without_cluster
+from meshcache.engine.handover.probation import Probation
 from meshcache.engine.handover.wanted import keys_read_by
 from meshcache.engine.loads.client import LoadClient
 from meshcache.engine.loads.server import LoadServer
@@ -113,6 +114,7 @@ class Engine:
         founder: whether this process has found it empty.
         expecting: whether others are looked for. If so nothing is held before discovery
             has found somebody or nobody.
+        probation: whether to take no partitions at first.
     """
 
     def __init__(  # noqa: PLR0913 - what describes the store has defaults
@@ -128,7 +130,10 @@ class Engine:
         lingered: array[int] | None = None,
         founder: bool = True,
         expecting: bool = False,
+        probation: bool = False,
     ) -> None:
+        withheld = me.weight if probation else 0
+        me = me._replace(weight=me.weight - withheld)
         placement = Placement()
         table = placement.update([me])
         self.recovery: Final = RecoveryState(store, recovery, now)
@@ -165,8 +170,9 @@ class Engine:
         self._keeping = Keeping(core)
         self._copies = CopyFinding(core, self._calls, self._keeping)
         self.swim = Swim(me, Settings.of(config), rng)
-        wake_courier = self._invalidations.courier.wake
-        self._hosts = Hosts(core, self.swim, self._arrivals, wake_courier)
+        self.probation: Final = Probation(core, withheld, self._announce)
+        wake = self._invalidations.courier.wake
+        self._hosts = Hosts(core, self.swim, self._arrivals, wake, self.probation)
         parts = self.swim, self.upstreams, self._hosts
         self._routing = Routing(core, placement, *parts)
         if not expecting:
@@ -208,7 +214,7 @@ class Engine:
     @property
     def searching(self) -> bool:
         """Whether the seeds have been silent for longer than a request may take."""
-        return self._hosts.joining.overdue and not self.settled
+        return self._hosts.joining.searching
 
     def listen(self, port: int) -> None:
         """Have this node told at *port* of what happens in the store; see `woken`."""
@@ -295,11 +301,19 @@ class Engine:
 
         That begins when all nodes of the host have said so.
         """
-        core = self._core
-        core.now = now
-        if core.me.weight:
-            self._take(self.swim.announce(core.me._replace(weight=0), now))
+        self._core.now, self.probation.weight = now, 0
+        if self.me.weight:
+            self._announce(0)
         return self._out()
+
+    def end_probation(self, now: float) -> list[Effect]:
+        """Ask for this host's share of the partitions, if that was put off."""
+        self._core.now = now
+        self.probation.end()
+        return self._out()
+
+    def _announce(self, weight: int) -> None:
+        self._take(self.swim.announce(self.me._replace(weight=weight), self._core.now))
 
     @property
     def remaining(self) -> int:

@@ -70,9 +70,7 @@ def _add(counted: dict[str, int], read: Callable[[], dict[str, int]]) -> None:
 class Lifecycle:
     """One participant in a cluster, as its caches see it. Thread-safe."""
 
-    make_runtime: Callable[[Config, Callable[[Told | Moving], None]], Runtime] = (
-        staticmethod(create_runtime)
-    )
+    make_runtime: Callable[..., Runtime] = staticmethod(create_runtime)
     """What it runs on; `meshcache.testing` has one without threads and sockets."""
 
     def __init__(self, **settings: Unpack[Keywords]) -> None:
@@ -117,22 +115,27 @@ class Lifecycle:
             self._running()
         return self
 
-    def _running(self) -> Runtime | None:
-        """Return the runtime, started if need be; None when disabled or stopped."""
-        runtime = self._runtime
-        if runtime is not None:
-            return runtime
-        with self._lock:
-            if self._runtime is None and not self._disabled and not self._stopped:
-                self._launch()
-            return self._runtime
+    def _running(self, *, lazy: bool = False) -> Runtime | None:
+        """Return the runtime, started if need be; None when disabled or stopped.
 
-    def _launch(self) -> None:
+        A *lazy* caller only wants to use a cache, and may be a short-lived job.
+        """
+        runtime = self._runtime
+        if runtime is None:
+            with self._lock:
+                if self._runtime is None and not self._disabled and not self._stopped:
+                    self._launch(lazy=lazy)
+                runtime = self._runtime
+        if runtime is not None and not lazy:
+            runtime.end_probation()
+        return runtime
+
+    def _launch(self, *, lazy: bool) -> None:
         if self._forked:
             self._forked = False
             _log.info("started again in process %d, after a fork", os.getpid())
         config = replace(self.config, host_lane=False) if self._alone else self.config
-        runtime = self.make_runtime(config, self._heard)
+        runtime = self.make_runtime(config, self._heard, lazy=lazy)
         for loader in self._loaders.values():
             runtime.register(loader)
         self._runtime = runtime
@@ -297,7 +300,7 @@ class Lifecycle:
         with self._lock:
             self._attached.add(region)
             self._count(region.counters)
-            runtime = self._running()
+            runtime = self._running(lazy=True)
             # Under the lock, or a stop at this moment would be overwritten.
             region.rebind(runtime)
             return runtime

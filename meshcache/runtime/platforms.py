@@ -31,14 +31,16 @@ _EXTENSION_MISSING: Final = (
 _log = logging.getLogger("meshcache.node")
 
 
-def create_runtime(config: Config, told: Callable[[Told | Moving], None]) -> Runtime:
+def create_runtime(
+    config: Config, told: Callable[[Told | Moving], None], *, lazy: bool = False
+) -> Runtime:
     """Start a cluster member, or a process-local runtime where there can be none."""
     if not SUPPORTED:
         _warn_once(_PROCESS_LOCAL)
         return LocalRuntime(config, told)
     if describe_extension() == _EXTENSION_MISSING:
         _warn_once(_EXTENSION_MISSING)
-    return Runtime(config, told)
+    return Runtime(config, told, lazy=lazy)
 
 
 def describe_extension() -> str | None:

@@ -47,10 +47,12 @@ from meshcache.runtime.driver import Driver, Told
 from meshcache.runtime.fork import close_inherited
 from meshcache.runtime.loaders import Loader, Loaders
 from meshcache.runtime.loops import Loops
+from meshcache.runtime.member_log import log_change
 from meshcache.runtime.news import News
 from meshcache.runtime.stores import enter_host
 from meshcache.runtime.tickets import AsyncTicket, SyncTicket
 from meshcache.runtime.waiters import Waiters
+from meshcache.store.layout import Shared
 from meshcache.store.near import Near
 from meshcache.store.recovery.state import RecoveryState
 from meshcache.store.segment import Code
@@ -101,8 +103,15 @@ class Runtime:
         ConfigError: it could not listen or register; nothing is left running.
     """
 
-    def __init__(self, config: Config, told: Callable[[Told | Moving], None]) -> None:
+    def __init__(
+        self,
+        config: Config,
+        told: Callable[[Told | Moving], None],
+        *,
+        lazy: bool = False,
+    ) -> None:
         self.config = config
+        self._lazy = lazy
         self.near = Near(config.near_entries, config.near_bytes)
         self.loops = Loops()
         self.background = Background(config, self.loops)
@@ -196,6 +205,7 @@ class Runtime:
             recovery=map_recovery(self.store, self.place.path),
             lingered=self.place.lingered,
             founder=self.place.founder,
+            probation=self._lazy and bool(config.seeds) and not self._owns_partitions(),
             expecting=config.directory or bool(config.seeds),
         )
         self.place.lingered = None
@@ -221,6 +231,16 @@ class Runtime:
             lambda by, frame: answers.answer(by, frame, monotonic()), answers
         )
         self._driver.post(lambda engine, at: engine.join((), at))
+
+    def _owns_partitions(self) -> bool:
+        shared = self.store.shared
+        return shared.host in shared.hosts[: 2 * shared.words[Shared.HOSTS] : 2]
+
+    def end_probation(self) -> None:
+        """Make a lazily started node take partitions; see `engine.handover`."""
+        if self._engine.probation.weight:
+            self._driver.post(Engine.end_probation)
+            self._find_out(lambda _engine: 0)
 
     # --- what the edges find out -------------------------------------------------
 
@@ -273,7 +293,7 @@ class Runtime:
         # when another thread looks.
         self._members = self._engine.members()
         if isinstance(news, Changed):
-            _log_change(self.me, news)
+            log_change(self.me, news)
         if isinstance(news, Outbid):
             self._move("somebody speaks for this node; it goes on as a new member")
             return
@@ -567,28 +587,3 @@ def _directory(config: Config) -> Directory | None:
         return None
     path = directory_path(config.cluster, config.runtime_dir, os.environ)
     return Directory(path)
-
-
-def _log_change(me: Member, change: Changed) -> None:
-    """Write one line for each thing that happens to a member, its parts as extras."""
-    member = change.member
-    before = "new" if change.previous is None else change.previous.name
-    parts = {
-        "mesh_node": me.node_id.hex(),
-        "mesh_member": member.node_id.hex(),
-        "mesh_address": member.address,
-        "mesh_epoch": member.epoch,
-        "mesh_incarnation": member.incarnation,
-        "mesh_previous": before,
-        "mesh_state": member.state.name,
-    }
-    _log.info(
-        "%s: member %s at %s: %s -> %s (incarnation %d)",
-        me.name,
-        member.name,
-        member.address,
-        before,
-        member.state.name,
-        member.incarnation,
-        extra=parts,
-    )

@@ -18,6 +18,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from enum import IntEnum
 from functools import lru_cache
+from itertools import compress, count
 from struct import pack as pack_words
 from struct import unpack as unpack_words
 from typing import Final
@@ -144,21 +145,20 @@ def _rounded(floor: int) -> int:
 
 def pack(partitions: Iterable[int]) -> bytes:
     """Return a set of partitions as a bit for each."""
-    bits = bytearray(PARTITIONS // 8)
+    digits, one = bytearray(b"0") * PARTITIONS, ord("1")
     for partition in partitions:
-        bits[partition >> 3] |= 1 << (partition & 7)
-    return bytes(bits)
+        digits[partition] = one
+    return int(digits[::-1], 2).to_bytes(PARTITIONS // 8, "little")
 
 
-_SET: Final = [tuple(b for b in range(8) if byte >> b & 1) for byte in range(256)]
-"""The bits that are set in each byte."""
+_DIGIT_VALUES: Final = bytes.maketrans(b"01", b"\0\1")
 
 
 def unpack(bits: bytes) -> list[int]:
     """Return the partitions whose bits are set, in order."""
-    some = bits.lstrip(b"\0")  # Mostly neighbours.
-    octets = enumerate(some.rstrip(b"\0"), len(bits) - len(some))
-    return [at << 3 | bit for at, byte in octets if byte for bit in _SET[byte]]
+    digits = f"{int.from_bytes(bits, 'little'):b}".encode()[::-1]
+    first = max(0, digits.find(b"1"))
+    return list(compress(count(first), digits[first:].translate(_DIGIT_VALUES)))
 
 
 def packed(words: Collection[int]) -> bytes:

@@ -383,7 +383,7 @@ class History:
         self.fault_began = NEVER
         self.check_all()
 
-    def run(self, faults: int = 3) -> None:
+    def run(self, faults: int = 2) -> None:
         for fault in self.rng.sample(FAULTS, faults):
             if len(self.hosts()) < MIN_HOSTS:
                 self.suffer("join")

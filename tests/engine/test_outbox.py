@@ -7,6 +7,7 @@ import pytest
 from meshcache.codec.keys import full_key
 from meshcache.engine.backups.copying import Copying
 from meshcache.engine.handover.joining import FOUNDING_TIMEOUT
+from meshcache.engine.handover.probation import PROBATION_SECONDS
 from meshcache.engine.ops import Done, HandOverOutbox
 from meshcache.engine.outbox.courier import Courier
 from meshcache.errors import PeerUnavailable
@@ -330,3 +331,20 @@ def test_the_first_host_starts_a_cluster(world, seeds, resolved, seconds):
 
     assert waited == pytest.approx(seconds, abs=0.2)
     assert call(mesh, 0, "aadd", "lock", 1, mode="raise")
+
+
+@slow
+def test_a_lazily_started_host_takes_partitions_only_once_it_has_lasted(world):
+    mesh = world()
+    mesh.lazy_hosts = {"host-0", "host-1"}
+    fill(mesh, 1, 1)
+    assert mesh.simulator.now < 1.0  # The first host does not wait.
+    mesh.start(1, 2)
+    call(mesh, 1, "aclear", mode="raise")
+    mesh.simulator.advance(PROBATION_SECONDS - 1.0)
+    assert mesh.held("host-0") == PARTITIONS
+    assert count_old(mesh, 0) == 0
+
+    mesh.simulator.advance(4.0)
+    assert mesh.held("host-1") > PARTITIONS / 3
+    assert count_old(mesh, 1, "other") == len(KEYS)

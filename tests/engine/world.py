@@ -161,6 +161,7 @@ class World:
     Attributes:
         hidden: a host whose nodes advertise an unreachable address.
         old_hosts: hosts whose nodes announce wire revision 0.
+        lazy_hosts: hosts whose nodes were started by the use of a cache.
         requests: how many direct requests of each kind were sent.
     """
 
@@ -177,6 +178,7 @@ class World:
         self.skew = skew or {}
         self.hidden = hidden
         self.old_hosts: set[str] = set()
+        self.lazy_hosts: set[str] = set()
         self.requests: Counter[int] = Counter()
         self._waiting: dict[object, Callable[[Any], None]] = {}
         self._recovery: dict[str, mmap] = {}
@@ -218,6 +220,7 @@ class World:
             recovery=self._recovery[me.host],
             founder=founder,
             expecting=True,
+            probation=me.host in self.lazy_hosts,
         )
 
     # --- who takes part -----------------------------------------------------------

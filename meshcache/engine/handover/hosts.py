@@ -16,6 +16,7 @@ from meshcache.engine.effects import Retabled
 from meshcache.engine.handover.arrivals import Arrivals
 from meshcache.engine.handover.joining import Joining
 from meshcache.engine.handover.merging import find_unmerged
+from meshcache.engine.handover.probation import Probation
 from meshcache.engine.partitions.readers import BEAT
 from meshcache.membership.machine import Swim
 from meshcache.store.store import Pauses
@@ -43,6 +44,7 @@ class Hosts:
         swim: the membership machine.
         arrivals: moves partitions when the list has changed.
         wake_courier: starts the delivery of the outbox.
+        probation: withholds the weight of a node that may be short-lived.
     """
 
     def __init__(
@@ -51,11 +53,13 @@ class Hosts:
         swim: Swim,
         arrivals: Arrivals,
         wake_courier: Callable[[], None],
+        probation: Probation,
     ) -> None:
         self._core = core
         self._arrivals = arrivals
         self._wake_courier = wake_courier
         self.joining: Final = Joining(core, swim)
+        self._probation = probation
         self._heard: set[int] = set()
         self._dropped: dict[int, float] = {}
         self._changing = False
@@ -82,7 +86,7 @@ class Hosts:
         core = self._core
         self._wake_courier()
         busy = self._changing or core.leaving or core.retabling
-        if busy or not self.joining.is_finished():
+        if busy or not self.joining.is_finished() or self._probation.end_if_due():
             return
         hosts, known = self.weights(), core.holding.hosts()
         gone = {store for store in self._heard if store not in hosts}

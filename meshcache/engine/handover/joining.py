@@ -49,7 +49,15 @@ class Joining:
         self._dialled_at: dict[str, float] = {}
         self._refused: set[str] = set()
         self._met_at = NEVER
-        self.overdue = False
+        self._overdue = False
+
+    @property
+    def searching(self) -> bool:
+        """Whether no owner has been found within a request timeout. Thread-safe."""
+        core = self._core
+        if not core.holding.opened:
+            return self._overdue
+        return not core.holding.has_cluster and not core.peers  # A lone observer.
 
     def expect(self, addresses: set[str], *, resolved: bool = True) -> None:
         """Take the addresses of other hosts, and whether every lookup has answered."""
@@ -68,15 +76,18 @@ class Joining:
         core = self._core
         finished = core.holding.opened or self._knows_cluster()
         late = core.now - core.born >= max(core.config.request_timeout, FOUNDER_FIRST)
-        if late and not finished and not self.overdue:
+        if late and not finished and not self._overdue:
             core.out.append(Retabled(core.table))  # Wakes the thread that is starting.
-        self.overdue = late and not finished
+        self._overdue = late and not finished
         return finished
 
     def _knows_cluster(self) -> bool:
         core = self._core
         age, timeout = core.now - core.born, core.config.request_timeout
-        if any(member.home != core.me.home for member in core.table.members):
+        others = (
+            peer.member for peer in core.peers if peer.member.home != core.me.home
+        )
+        if any(other.weight or other.address in self._dialled_at for other in others):
             self._met_at = min(self._met_at, core.born if age < timeout else core.now)
         if not core.founder and age < FOUNDER_FIRST:
             return False

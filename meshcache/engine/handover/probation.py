@@ -1,0 +1,47 @@
+"""Keep a short-lived job from taking partitions.
+
+A script that only uses a cache starts a node as a side effect, and usually exits within
+seconds. Moving a share of the cluster's data there and back would put that data at risk
+for nothing. Such a node therefore joins with weight 0, and announces its real weight
+once it has lasted, or as soon as the cluster has no other owner.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, final
+
+from meshcache.engine.core import Core
+
+__all__ = ["PROBATION_SECONDS", "Probation"]
+
+PROBATION_SECONDS: Final = 10.0
+
+
+@final
+class Probation:
+    """The `weight` that a node has yet to announce. Confined to the driver thread."""
+
+    def __init__(
+        self, core: Core, weight: int, announce: Callable[[int], None]
+    ) -> None:
+        self._core = core
+        self._announce = announce
+        self.weight = weight
+
+    def end(self) -> None:
+        """Ask for this host's share of the partitions now."""
+        weight, self.weight = self.weight, 0
+        if weight:
+            self._announce(weight)
+
+    def end_if_due(self) -> bool:
+        """End the probation if it has lost its purpose; return whether it did."""
+        if not self.weight:
+            return False
+        core = self._core
+        owners = {member.home for member in core.table.members}
+        lasted = core.now >= core.born + PROBATION_SECONDS
+        if lasted or not owners or core.me.home in owners:
+            self.end()
+        return not self.weight

@@ -1,0 +1,78 @@
+"""Real nodes that start as jobs, or before their seeds answer."""
+
+from __future__ import annotations
+
+import socket
+import time
+from uuid import uuid4
+
+import pytest
+
+from meshcache import Cache, Node, PeerUnavailable
+from meshcache.engine.handover import joining, probation
+
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
+
+
+@pytest.fixture
+def make_host(monkeypatch):
+    monkeypatch.setattr(probation, "PROBATION_SECONDS", 600.0)
+    monkeypatch.setattr(joining, "FOUNDING_TIMEOUT", 600.0)
+    common = {"cluster": uuid4().hex, "secret": uuid4().hex, "bind": "127.0.0.1:0"}
+    nodes = []
+
+    def make(**settings):
+        nodes.append(Node(directory=False, host_lane=False, **common, **settings))
+        return nodes[-1]
+
+    yield make
+    for node in nodes:
+        node.stop(2.0)
+
+
+def wait_until(condition):
+    deadline = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.02)
+
+
+def test_a_job_takes_no_partitions_until_it_is_probed(make_host):
+    site = make_host().start()
+    Cache("c", node=site).set("key", "old")
+    job = make_host(seeds=site.me.address, request_timeout=10)
+
+    assert Cache("c", node=job).delete("key")
+    wait_until(lambda: len(site.members()) == 2)
+    assert [member for member in site.members() if member.weight] == [site.me]
+
+    wait_until(lambda: job.ready)
+    assert job.stats()["engine"]["partitions_moved"] > 4000
+
+
+def test_a_clear_before_the_seeds_resolve_raises_and_is_delivered(make_host):
+    def look_up():
+        if not answers:
+            raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure")
+        return answers
+
+    site, answers = make_host().start(), []
+    cache = Cache("c", node=site)
+    cache.set("key", "old")
+    late = make_host(seeds=look_up)
+
+    with pytest.raises(PeerUnavailable, match="no seed has answered"):
+        Cache("c", node=late).clear()
+    assert late.stats()["engine"]["outbox_pending"] == 1
+    assert not late.ready
+
+    answers.append(site.me.address)
+    wait_until(lambda: late.stats()["engine"]["outbox_pending"] == 0)
+    assert cache.get("key") is None
+
+
+def test_the_first_host_starts_although_its_seed_name_does_not_exist_yet(make_host):
+    def look_up():
+        raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+
+    assert Cache("c", node=make_host(seeds=look_up, request_timeout=10)).add("lock", 1)
