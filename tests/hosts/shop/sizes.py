@@ -1,0 +1,4 @@
+"""How much data the application has."""
+
+PRODUCTS = 400
+UNTOUCHED_KEYS = 2000
