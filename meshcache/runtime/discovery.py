@@ -141,6 +141,8 @@ class DiscoveryThread:
     def _look(self) -> None:
         siblings = self._look_around()
         self.siblings = frozenset(siblings)
+        if siblings and self._seeds and self._last is None:
+            self._found(sorted(siblings), self._sharing)  # A lookup may be slow.
         addresses = siblings | self._look_abroad()
         if (addresses, self.resolved) != self._last:
             self._last = addresses, self.resolved

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import threading
+
 import pytest
 
 from meshcache import Node
@@ -36,6 +38,32 @@ def test_new_worker_of_a_ready_host_is_ready(make_node, until, start_moving):
     start_moving()
 
     assert make_node(gossip_interval=0.01).ready
+
+
+def test_host_stays_ready_after_taking_over_partitions(make_node, until, start_moving):
+    other = make_node(gossip_interval=0.01, host_lane=False)
+    first = make_node(gossip_interval=0.01).wait_ready(peers=1)
+    until(lambda: first.ready)
+    other.stop()
+    until(lambda: len(first.table().members) == 1 and first.settled)
+    start_moving()
+
+    assert make_node(gossip_interval=0.01).ready
+
+
+def test_new_worker_finds_its_siblings_while_dns_is_slow(make_node, until):
+    answered = threading.Event()
+
+    def resolve():
+        answered.wait()
+        return []
+
+    make_node(gossip_interval=0.01, directory_interval=3600).wait_ready()
+    try:
+        second = make_node(gossip_interval=0.01, seeds=[resolve])
+        until(lambda: len(second.members()) == 2)
+    finally:
+        answered.set()
 
 
 def test_restarted_host_must_settle_again(node, until, start_moving):

@@ -399,7 +399,7 @@ class Holding:
 
     def settle(self) -> None:
         """Note that it is settled which partitions are this host's."""
-        self._store.shared.words[Part.OPENED] = 1
+        self._store.shared.words[Part.OPENED] |= 1  # Another bit records readiness.
 
     def receive(self, given: Collection[int], version: int) -> Pauses[list[int]]:
         """Own partitions that another host has released; their entries will follow.
