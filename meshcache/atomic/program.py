@@ -37,15 +37,18 @@ class Result(NamedTuple):
     Attributes:
         revision: identifies the key's state before the program ran.
         replies: one for each command; none if the revision was not the expected one.
+        deleted: whether the program removed the key.
     """
 
     revision: int
     replies: list[bytes]
+    deleted: bool
 
     @staticmethod
-    def render(revision: int, replies: list[Reply]) -> Result:
+    def render(record: Record, revision: int, replies: list[Reply]) -> Result:
         """Build the result, after the record has been given its new version."""
-        return Result(revision, [r if isinstance(r, bytes) else r() for r in replies])
+        encoded = [r if isinstance(r, bytes) else r() for r in replies]
+        return Result(revision, encoded, record.changed and record.value is None)
 
     def encode(self) -> bytes:
         """Return the wire format."""
@@ -55,8 +58,8 @@ class Result(NamedTuple):
     def decode(data: bytes) -> Result | None:
         """Parse the wire format; return None if it is malformed."""
         match _unpack(data):
-            case [int(revision), list(replies)] if _are_bytes(replies):
-                return Result(revision, replies)
+            case [int(revision), list(replies), bool(deleted)] if _are_bytes(replies):
+                return Result(revision, replies, deleted)
         return None
 
 

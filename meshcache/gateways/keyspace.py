@@ -24,12 +24,13 @@ from meshcache.gateways.parsing import Request
 from meshcache.hashing import key_hash
 from meshcache.nodes import Node
 from meshcache.operations import writes
+from meshcache.operations.invalidations import record_writes
 from meshcache.operations.listing import scan_keys
 from meshcache.operations.remote import read_one, read_remote
 from meshcache.operations.steps import Steps
 from meshcache.redaction import redact_key
 from meshcache.runtime.runtime import Runtime
-from meshcache.store.layout import SEGMENT_SHIFT
+from meshcache.store.changes import DONE
 from meshcache.store.programs import run_program
 from meshcache.store.store import Stuck
 
@@ -69,7 +70,12 @@ class Keyspace:
         return runtime
 
     def locate(self, key: bytes) -> tuple[bytes, int]:
-        """Return the store's key for a client's key, and its hash.
+        """Return the store's key for a client's key, and its hash."""
+        full_key = self._encode_key(key)
+        return full_key, key_hash(full_key)
+
+    def _encode_key(self, key: bytes) -> bytes:
+        """Return the store's key for a client's key.
 
         The end of a key over `max_key_bytes` is replaced by a digest. SCAN returns that
         shortened key, which refers to the same entry.
@@ -78,16 +84,17 @@ class Keyspace:
             digest = blake2b(key, digest_size=20).hexdigest().encode()
             key = key[: self._max_key_bytes - len(digest)] + digest
         is_text = key.isascii() or _is_utf8(key)
-        full_key = (self._str_prefix if is_text else self._bytes_prefix) + key
-        return full_key, key_hash(full_key)
+        return (self._str_prefix if is_text else self._bytes_prefix) + key
 
     # --- reads: a key whose owner is unreachable is a miss -----------------------
 
     def peek(self, key: bytes) -> Any:
         """Return a local value that has no metadata, None, or else `NEEDS_READ`."""
-        runtime = self.runtime
-        full_key, hashed = self.locate(key)
-        entry = runtime.gets[hashed >> SEGMENT_SHIFT](full_key, hashed, monotonic())
+        runtime = self._region.runtime or self.runtime
+        hashed = key_hash(full_key := self._encode_key(key))
+        entry = runtime.gets[hashed >> runtime.store.shift](
+            full_key, hashed, monotonic()
+        )
         if entry is None and runtime.store.holds(hashed):
             self._region.counters.miss()
             return None
@@ -102,7 +109,7 @@ class Keyspace:
         entries: list[tuple[bytes, int, float] | None] = []
         remote: dict[int, tuple[bytes, int]] = {}
         for full_key, hashed in map(self.locate, keys):
-            entry = runtime.gets[hashed >> SEGMENT_SHIFT](full_key, hashed, now)
+            entry = runtime.gets[hashed >> runtime.store.shift](full_key, hashed, now)
             if entry is not None:
                 counters.host()
             elif runtime.store.holds(hashed):
@@ -144,7 +151,7 @@ class Keyspace:
         self, key: bytes, value: bytes, ttl_ms: int, reply: bytes, flags: int = 0
     ) -> bytes | Steps[bytes]:
         """Store a value. Return *reply* if that is done, or else steps that do."""
-        full_key, hashed = self.locate(key)
+        hashed = key_hash(full_key := self._encode_key(key))
         body = self._encode(full_key, value, flags)
         if self.runtime.set_now(full_key, hashed, body, ttl_ms):
             return reply
@@ -156,7 +163,7 @@ class Keyspace:
 
     def set_many(self, items: dict[bytes, bytes]) -> Steps[None]:
         """Store values without a TTL, with one request to each other owner."""
-        keys = [self.locate(key)[0] for key in items]
+        keys = list(map(self._encode_key, items))
         bodies = list(map(self._encode, keys, items.values()))
         _, results = yield from writes.write_many(
             self._region, self.runtime, Verb.SET, keys, bodies, [NEVER] * len(keys)
@@ -166,7 +173,7 @@ class Keyspace:
 
     def delete(self, keys: list[bytes]) -> Steps[int]:
         """Delete keys, and return how many existed."""
-        full_keys = [self.locate(key)[0] for key in dict.fromkeys(keys)]
+        full_keys = list(map(self._encode_key, dict.fromkeys(keys)))
         return writes.delete_many(self._region, self.runtime, full_keys)
 
     def clear(self) -> Steps[None]:
@@ -203,10 +210,17 @@ class Keyspace:
             PeerTimeout: the commands may or may not have run.
             PeerUnavailable, ValueTooLarge: they did not run.
         """
-        store, wall_ns = self.runtime.store, time_ns()
-        full_key, hashed = self.locate(key)
+        runtime = self._region.runtime or self.runtime
+        store, wall_ns = runtime.store, time_ns()
+        hashed = key_hash(full_key := self._encode_key(key))
         context = Context(protocol, wall_ns // 1_000_000, self._max_value_bytes)
         program = Program(context, commands, expected)
+        pending = runtime.recovery.pending
+        if pending and [*pending.find_key(full_key)]:
+            # Deliver a queued delete first, or the commands would see the stale value.
+            item = Item(full_key, b"", 0)
+            yield from writes.write_one(self._region, runtime, Verb.DELETE, item)
+        result: Result | Status | None = None
         if store.holds(hashed):
             clock = monotonic(), wall_ns
             try:
@@ -216,11 +230,14 @@ class Keyspace:
                     f"key {redact_key(full_key)} was not written: a paused process on "
                     "this host holds a store lock; retry when it has resumed or exited"
                 ) from None
-            if isinstance(result, Result):
-                return result
+        if not isinstance(result, Result):
             if result is Status.TOO_LARGE:
                 raise self._size_error(full_key)
-        return (yield from self._send_program(full_key, hashed, program))
+            result = yield from self._send_program(full_key, hashed, program)
+        if result.deleted:  # As after DEL, the replica must not bring the key back.
+            item = Item(full_key, b"", 0)
+            yield from record_writes(runtime, Verb.DELETE, [item], [DONE])
+        return result
 
     def _send_program(self, key: bytes, hashed: int, program: Program) -> Steps[Result]:
         item = Item(key, program.encode(), 0, when=When.PROGRAM)
@@ -258,7 +275,7 @@ class Keyspace:
             replies = program.apply(record, revision)
             # A miss may be a failed read, so the owner has to confirm it.
             if got is not None and not record.changed:
-                return Result.render(revision, replies)
+                return Result.render(record, revision, replies)
             body, expires = record.encode()
             ttl_ms = ttl_of(expires, monotonic())
             item = Item(key, body or b"", ttl_ms, when=record.version)
@@ -268,7 +285,7 @@ class Keyspace:
                     got = yield from read_one(runtime, key, hashed, ask_owner=True)
                     if got is not None and got.value == body:
                         record.version = got.version
-                return Result.render(revision, replies)
+                return Result.render(record, revision, replies)
             yield random() * _MAX_RETRY_DELAY
         raise PeerUnavailable(
             f"key {redact_key(key)} was not written: other clients keep changing it, "

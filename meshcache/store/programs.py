@@ -68,7 +68,7 @@ def run_program(
             if code == Code.CHANGED:
                 continue
             record.version = code
-        return Result.render(revision, replies)
+        return Result.render(record, revision, replies)
 
 
 def serve_program(

@@ -10,8 +10,10 @@ from msgpack import packb
 
 import meshcache
 from meshcache.atomic.program import Program
-from meshcache.clock import monotonic
+from meshcache.clock import monotonic, time_ns
 from meshcache.gateways import keyspace
+from meshcache.operations.steps import run as run_steps
+from meshcache.store.changes import Clock
 
 slow = pytest.mark.slow
 NUMBERS = count()
@@ -192,3 +194,36 @@ def test_an_owner_declines_a_program_that_it_cannot_run(commands):
     assert Program.decode(valid) is not None
     assert Program.decode(valid[:-1]) is None
     assert Program.decode(packb([[2, 0, 99], commands, None])) is None
+
+
+@slow
+def test_a_command_does_not_see_a_value_whose_delete_is_queued(
+    hosts, wire, port_of, key
+):
+    client, space = wire(port_of(hosts[0])), keyspace.Keyspace("redis:0", hosts[0])
+    client.call("SET", key, "stale")
+    full_key, clock = space.locate(key.encode())[0], Clock(monotonic(), time_ns())
+    run_steps(
+        space.runtime, space.runtime.recovery.outbox.queue_keys([full_key], clock)
+    )
+
+    assert client.call("GETEX", key, "EX", 99) is None
+
+
+@slow
+def test_getdel_removes_the_replica_before_it_replies(
+    make_standing, wire, port_of, until
+):
+    settings = {"redis": "127.0.0.1:0", "host_lane": False, "replicas": 1}
+    nodes = make_standing(settings, settings)
+    until(lambda: all(node.settled for node in nodes))
+    key, space = find_remote_key(nodes[0]), keyspace.Keyspace("redis:0", nodes[0])
+
+    def get_replica():
+        return space.runtime.store.get_copy(*space.locate(key.encode()), monotonic())
+
+    for client in 5 * [wire(port_of(node)) for node in nodes]:
+        client.call("SET", key, "token")
+        until(get_replica)
+        assert b"token" == client.call("GETDEL", key)
+        assert get_replica() is None

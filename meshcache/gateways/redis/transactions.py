@@ -106,7 +106,8 @@ def _run_transaction(
     key = commands[0][1] if commands else next(iter(watched))[1]
     if readonly and not watched:  # It fails open, like any read.
         (record,) = yield from session.read([key])
-        result = Result.render(0, Program(record.context, commands).apply(record, 0))
+        program = Program(record.context, commands)
+        result = Result.render(record, 0, program.apply(record, 0))
     else:
         expected = watched.get((keyspace, key))
         result = yield from keyspace.execute(key, commands, session.protocol, expected)
