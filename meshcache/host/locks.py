@@ -4,9 +4,9 @@ All locks of a store are single bytes of one small file, which is never mapped: 
 kernel a process is one owner, and loses all its record locks on a file when it closes
 any descriptor of it. So each process opens that file once and keeps it open.
 
-    0 to 3    the segments
     4         the shared part
     5         the gate: files are made, removed, entered and left under it
+    64 on     the segments; each replacement of a segment takes another byte
     4096 on   one byte for each process that lives in the store
 """
 
@@ -21,7 +21,7 @@ from struct import Struct
 from typing import Final, final
 
 from meshcache.clock import monotonic
-from meshcache.store.layout import PROCESSES, SEGMENTS
+from meshcache.store.layout import PROCESSES
 
 try:
     import fcntl
@@ -30,10 +30,19 @@ except ImportError:  # pragma: no cover - Windows: each process is a host of its
 else:
     SUPPORTED = True
 
-__all__ = ["GATE", "LIVES_AT", "SHARED", "SUPPORTED", "ByteLock", "Locks"]
+__all__ = [
+    "GATE",
+    "LIVES_AT",
+    "SEGMENTS_AT",
+    "SHARED",
+    "SUPPORTED",
+    "ByteLock",
+    "Locks",
+]
 
-SHARED: Final = SEGMENTS
-GATE: Final = SEGMENTS + 1
+SHARED: Final = 4
+GATE: Final = 5
+SEGMENTS_AT: Final = 64
 LIVES_AT: Final = 4096
 
 _MOMENT: Final = 0.1

@@ -27,6 +27,7 @@ from meshcache.host.files import (
     pass_gate,
     remove_store,
 )
+from meshcache.host.locks import SEGMENTS_AT
 from meshcache.host.memory import boot, reserver
 from meshcache.store import layout as at
 from meshcache.store.layout import MAGIC, MAIN, PAGE, SMALL, Layout, Ring, Words
@@ -94,6 +95,7 @@ def _convert(
         for name in map(str, range(_OLD_SEGMENTS)):
             memory = _convert_segment((old / name).replace(new / name))
             header = memoryview(memory)[:PAGE].cast("Q")
+            header[Words.LOCK] = SEGMENTS_AT + int(name)
             segment = open_segment(shared.memory, memory)
             while header[Words.SCRUB_SLOT] < Layout.of(header).slots:
                 if segment.scrub():

@@ -17,7 +17,7 @@ from typing import Final
 
 from meshcache.clock import monotonic, time_ns
 from meshcache.host.files import create, pass_gate
-from meshcache.host.locks import GATE
+from meshcache.host.locks import GATE, LIVES_AT, SEGMENTS_AT
 from meshcache.host.pressure import lift_caps
 from meshcache.host.stores import Place
 from meshcache.store.entries import Entries
@@ -25,7 +25,7 @@ from meshcache.store.layout import (
     MAIN,
     OFFSETS_AT,
     PAGE,
-    SEGMENTS,
+    SEGMENTS_MAX,
     SMALL,
     Layout,
     Ring,
@@ -46,8 +46,8 @@ first; what is left then is lost."""
 _VERSIONS: Final = 1 << 24
 """More than the entries that are copied within that time."""
 
-_BYTES: Final = 4096
-"""Numbers of bytes to lock, which the segments take in turn."""
+_SEGMENT_BYTES_MIN: Final = 400_000
+"""A store keeps its number of segments, so it cannot shrink below this for each."""
 
 _LOOK: Final = 256
 """Entries between two looks at the clock."""
@@ -68,8 +68,10 @@ def fit(place: Place) -> None:
         # Another process may have done it just now, or some of it.
         place.store.follow()
         if wanted != shared.words[Part.BYTES]:
-            for number in range(SEGMENTS):
-                _replace(place, place.path, number, Layout.for_bytes(wanted))
+            count = len(place.store.segments)
+            layout = Layout.for_bytes(max(wanted, count * _SEGMENT_BYTES_MIN), count)
+            for number in range(count):
+                _replace(place, place.path, number, layout)
             _log.info("the store has %d bytes now: %s", wanted, place.path)
             shared.words[Part.BYTES] = wanted
     except (OSError, Stuck) as error:
@@ -86,9 +88,8 @@ def _replace(place: Place, path: Path, number: int, layout: Layout) -> None:
     rooms = old[SMALL + Ring.ROOM] + old[MAIN + Ring.ROOM]
     reserved = min(layout.total, layout.logs_at + rooms)
     memory = create(fresh, layout.total, reserved)
-    byte = (old[Words.LOCK] + SEGMENTS + 2) % _BYTES
-    while byte <= GATE:
-        byte += SEGMENTS
+    byte = old[Words.LOCK] + SEGMENTS_MAX
+    byte = byte if byte < LIVES_AT else SEGMENTS_AT + number
     format_segment(memory, layout, reserved=False, lock=byte)
     words = memoryview(memory)[:PAGE].cast("Q")
     room = reserved - layout.logs_at

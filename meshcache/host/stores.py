@@ -3,7 +3,7 @@
     <arena_dir or /dev/shm>/meshcache-<uid>/<cluster>.<layout>/
         locks      see locks.py; the only file that is never mapped
         shared     the part that all segments share
-        0 to 3     the segments
+        0, 1, ...  the segments
 
 All this is done behind a gate, one of the locks. A process lives in the store while it
 has locked its own byte; the kernel frees that with the process, however it ends. The
@@ -45,7 +45,15 @@ from meshcache.host.files import (
     remove_other_layouts,
     remove_store,
 )
-from meshcache.host.locks import GATE, LIVES_AT, SHARED, SUPPORTED, ByteLock, Locks
+from meshcache.host.locks import (
+    GATE,
+    LIVES_AT,
+    SEGMENTS_AT,
+    SHARED,
+    SUPPORTED,
+    ByteLock,
+    Locks,
+)
 from meshcache.host.memory import boot, private, reserver
 from meshcache.host.migration import migrate
 from meshcache.host.wakes import Sleepers, Waker
@@ -59,6 +67,7 @@ from meshcache.store.layout import (
     ROWS,
     ROWS_AT,
     SEGMENTS,
+    SEGMENTS_MAX,
     SMALL,
     WATCHERS,
     Layout,
@@ -345,6 +354,7 @@ def enter(
     linger: float = 0.0,
     greenlets: bool = False,
     make: bool = True,
+    segments: int = SEGMENTS,
 ) -> Place:
     """Return this process's place in the store at *path*, which is made if need be.
 
@@ -354,12 +364,13 @@ def enter(
         linger: seconds for which it is kept after its last process.
         greenlets: whether gevent has made threads greenlets.
         make: whether to make it; else somebody has to live there.
+        segments: how many it gets, if this process makes it.
 
     Raises:
         NoStore: there is no room, no right, or no way to do it on this system.
     """
     path = path.with_name(f"{path.name}.{LAYOUT}")
-    layout = Layout.for_bytes(max_bytes)
+    Layout.for_bytes(max_bytes, segments)  # Raises ConfigError for an impossible size.
     if not SUPPORTED:
         raise NoStore("this system has no record locks")
     if not boot():
@@ -368,7 +379,7 @@ def enter(
         place = _places.get(path)
         if place is None or not place.stands:
             try:
-                place = _enter(path, layout if make else None, max_bytes, greenlets)
+                place = _enter(path, segments if make else None, max_bytes, greenlets)
             except ConfigError as error:
                 raise NoStore(str(error)) from error
             except (OSError, ValueError, OverflowError) as error:
@@ -381,7 +392,7 @@ def enter(
 
 def _enter(
     path: Path,
-    layout: Layout | None,
+    segments: int | None,
     max_bytes: int,
     greenlets: bool,  # noqa: FBT001 - passed on
 ) -> Place:
@@ -394,7 +405,7 @@ def _enter(
             continue  # The last to leave has removed the folder just now.
         try:
             if pass_gate(locks) and is_same_file(path / "locks", locks.fd):
-                return _enter_gated(path, locks, layout, max_bytes, greenlets)
+                return _enter_gated(path, locks, segments, max_bytes, greenlets)
         except BaseException:
             locks.close()
             raise
@@ -405,25 +416,26 @@ def _enter(
 def _enter_gated(
     path: Path,
     locks: Locks,
-    layout: Layout | None,
+    segments: int | None,
     max_bytes: int,
     greenlets: bool,  # noqa: FBT001 - passed on
 ) -> Place:
     founder, found = not locks.anybody(), None
-    if founder and layout is None:
+    if founder and segments is None:
         raise ValueError("nobody lives there")
-    if founder and layout is not None:
+    if founder and segments is not None:
         migrated = migrate(path, _open_unshared)
-        found = _revive(path, None if migrated else max_bytes)
+        found = _revive(path, None if migrated else max_bytes, segments)
         if found is None:
-            _make(path, layout, max_bytes)
+            _make(path, segments, max_bytes)
     shared = map_existing(path / "shared")
     if not Shared.is_whole(shared, boot()):
         raise ValueError("what lies there is no store of this boot")
-    memories = [map_existing(path / str(number)) for number in range(SEGMENTS)]
+    numbers = range(Shared(shared).words[Part.SEGMENTS])
+    memories = [map_existing(path / str(number)) for number in numbers]
     slot = _free_slot(locks)
     me = random.SystemRandom().getrandbits(47) + 1 << 16 | slot
-    row = array("Q", [me, max_bytes if layout else 0, 0, 0])
+    row = array("Q", [me, max_bytes if segments else 0, 0, 0])
     Shared(shared).processes[4 * slot : 4 * slot + 4] = row
     place = Place(shared, memories, path=path, locks=locks, me=me, greenlets=greenlets)
     place.founder, place.lingered = founder, found
@@ -444,7 +456,7 @@ def _open_unshared(shared: mmap, memory: mmap) -> Segment:
     return Place(shared, [memory]).store.segments[0]
 
 
-def _revive(path: Path, max_bytes: int | None) -> array[int] | None:
+def _revive(path: Path, max_bytes: int | None, segments: int) -> array[int] | None:
     """Return the floors of a store in which nobody lives, if it may go on."""
     try:
         memory = map_existing(path / "shared")
@@ -459,7 +471,8 @@ def _revive(path: Path, max_bytes: int | None) -> array[int] | None:
     alone = words[Part.OPENED] and words[Part.HOSTS] <= 1
     files = (path / str(number) for number in range(words[Part.SEGMENTS]))
     fits = max_bytes in {None, words[Part.BYTES]} and all(map(Path.exists, files))
-    if late or not alone or not fits:
+    # More segments than wanted would be too small for the largest value.
+    if late or not alone or not fits or words[Part.SEGMENTS] > segments:
         return None
     floors = array("Q", shared.floors)
     shared.floors[:] = array("Q", [CLOSED]) * PARTITIONS
@@ -471,20 +484,23 @@ def _revive(path: Path, max_bytes: int | None) -> array[int] | None:
     return floors
 
 
-def _make(path: Path, layout: Layout, max_bytes: int) -> None:
+def _make(path: Path, segments: int, max_bytes: int) -> None:
     """Make the files, empty, with room behind their tables."""
-    for name in ("shared", *map(str, range(SEGMENTS))):
+    for name in ("shared", *map(str, range(SEGMENTS_MAX))):
         (path / name).unlink(missing_ok=True)
-    for number in range(SEGMENTS):
+    layout = Layout.for_bytes(max_bytes, segments)
+    for number in range(segments):
         memory = create(path / str(number), layout.total, layout.logs_at)
-        format_segment(memory, layout, reserved=False, lock=number)
+        format_segment(memory, layout, reserved=False, lock=SEGMENTS_AT + number)
         words = memoryview(memory)[:PAGE].cast("Q")
         take = reserver(memory, path / str(number))
         if any(grow(words, ring, take) for ring in (SMALL, MAIN)):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     size = shared_bytes(max_bytes)
     memory = create(path / "shared", size, size)
-    Shared.format(memory, host=_new_id(), boot=boot(), max_bytes=max_bytes)
+    Shared.format(
+        memory, host=_new_id(), boot=boot(), max_bytes=max_bytes, segments=segments
+    )
 
 
 def _new_id() -> int:

@@ -69,8 +69,9 @@ enum {
     WORD_SCRUB_EPOCH,
     WORD_SCRUB_SLOT,
     WORD_BONUS = 44,
-    WORD_EVICTED = 48,
-    WORD_RETURNED = 52,
+    WORD_EVICTED = 45,
+    WORD_RETURNED = 47,
+    WORD_MISSES = 256,
 };
 enum { HEAD, TAIL, SIZE, ROOM };
 enum { ENTRIES, DEAD, UNEXPIRED, CONFLICTS, GHOSTS, PROMOTED, REINSERTED, RESETS };
@@ -88,7 +89,8 @@ enum {
     RANKS = 4,
     RANK_SHIFT = 6,
     AGE_MAX = 63,
-    GHOST_AGE = 8,
+    GHOST_AGE = 16,
+    MISS_SLOTS = 1024,
     FULL = 1,
     TOO_LARGE = 4,
     RESERVE = 8,
@@ -588,12 +590,19 @@ entries_copy(const entries *self, uint64_t offset, const uint8_t *key, size_t le
     return look;
 }
 
+/* Where the fingerprint of a key is noted when a read misses it. */
+static inline uint16_t *
+miss_of(const entries *self, uint64_t hashed)
+{
+    return (uint16_t *)(self->words + WORD_MISSES) + (hashed >> 32) % MISS_SLOTS;
+}
+
 /* The use byte of a slot after a read; see store/policy.py. */
 static inline uint8_t
 use_after_read(uint8_t use)
 {
     int rank = use >> RANK_SHIFT;
-    rank += rank < RANKS - 1 && (!rank || (use & AGE_MAX) > 1);
+    rank += rank < RANKS - 1;
     return (uint8_t)(rank << RANK_SHIFT | 1);
 }
 
@@ -634,6 +643,8 @@ entries_look(const entries *self, const uint8_t *key, size_t length, uint64_t ha
             __atomic_store_n(self->uses + slot, use_after_read(use), __ATOMIC_RELAXED);
         return LOOK_FOUND;
     }
+    if (floor_of(self, hashed, 0) < LEAVING)
+        __atomic_store_n(miss_of(self, hashed), print, __ATOMIC_RELAXED);
     return LOOK_NONE;
 }
 

@@ -37,7 +37,7 @@ evict_slot(entries *self, size_t slot)
 {
     entries_count(self, UNEXPIRED, 1);
     account_at(self, meta_at(self, self->offsets[slot]))[ACCOUNT_EVICTIONS]++;
-    self->words[WORD_EVICTED + (self->uses[slot] >> RANK_SHIFT)] += EVENT_WEIGHT;
+    self->words[WORD_EVICTED + (self->uses[slot] > AGE_MAX)] += EVENT_WEIGHT;
     entries_unlink(self, slot, 1);
 }
 
@@ -280,18 +280,18 @@ fits_pinned(entries *self, uint32_t offset, uint64_t size, int merged, double no
 
 /* The use byte of a key that is stored, given its SLOT (-1 for none) and OFFSET. */
 static uint8_t
-choose_use(entries *self, int64_t slot, uint32_t offset)
+choose_use(entries *self, uint64_t hashed, int64_t slot, uint32_t offset)
 {
-    if (slot < 0)
-        return 1;
+    if (slot < 0 || (!offset && (self->uses[slot] & AGE_MAX) > AGE_LINEAR))
+        return (uint8_t)((*miss_of(self, hashed) != print_of(hashed)) << RANK_SHIFT | 1);
     unsigned rank = self->uses[slot] >> RANK_SHIFT;
     unsigned age = self->uses[slot] & AGE_MAX;
     if (!offset && age <= GHOST_AGE) {
         entries_count(self, GHOSTS, 1);
-        self->words[WORD_RETURNED + rank] += EVENT_WEIGHT;
+        self->words[WORD_RETURNED + (rank > 0)] += EVENT_WEIGHT;
     }
-    if (!offset)
-        rank = age > AGE_LINEAR ? 0 : rank + (rank < RANKS - 1);
+    if (!offset || !rank)
+        return use_after_read(self->uses[slot]);
     return (uint8_t)(rank << RANK_SHIFT | 1);
 }
 
@@ -331,7 +331,7 @@ entries_put(entries *self, const request *of, uint64_t version, int merged)
         return code;
     if (!offset)
         policy_age(self, size);
-    uint8_t use = choose_use(self, slot, offset);
+    uint8_t use = choose_use(self, of->hashed, slot, offset);
     if (slot < 0)
         slot = claim_slot(self, of->hashed, of->now);
     if (slot < 0)

@@ -5,7 +5,7 @@
 #include "entries.h"
 
 enum {
-    TICKS_PER_TURNOVER = 16,
+    TICKS_PER_TURNOVER = 32,
     AGE_LINEAR = 32,
     SLOW_TICKS = 8,
     AGING_SLOTS_MIN = 64,
@@ -24,31 +24,26 @@ policy_score(const entries *self, unsigned use)
     uint64_t rank = use >> RANK_SHIFT;
     if (age > AGE_LINEAR)
         age = AGE_LINEAR + (age - AGE_LINEAR) * SLOW_TICKS;
-    uint64_t bonus = smaller(self->words[WORD_BONUS + rank], BONUS_MAX);
-    return age * SCORE_SCALE / (BONUS_UNIT + bonus + (rank > 1 ? rank * 4 : 0));
+    uint64_t bonus = smaller(self->words[WORD_BONUS], BONUS_MAX);
+    return age * SCORE_SCALE / (BONUS_UNIT + (rank ? bonus * (rank + 1) / 2 : 0));
 }
 
-/* Give more time to the ranks whose evicted keys return more often than unread ones. */
+/* Move the bonus one step, and let the evidence decay. */
 static void
 policy_adapt(entries *self)
 {
     uint64_t *evicted = self->words + WORD_EVICTED;
     uint64_t *returned = self->words + WORD_RETURNED;
-    uint64_t *bonuses = self->words + WORD_BONUS;
-    for (int rank = 1; rank < RANKS; rank++) {
-        uint64_t bonus = smaller(bonuses[rank], BONUS_MAX);
-        uint64_t step = (BONUS_UNIT + bonus) / 8;
-        uint64_t gain = returned[rank] * (evicted[0] + EVENT_WEIGHT);
-        uint64_t loss = returned[0] * (evicted[rank] + EVENT_WEIGHT);
-        if (gain > loss)
-            bonus = smaller(bonus + step, BONUS_MAX);
-        else
-            subtract(&bonus, step);
-        bonuses[rank] = bonus > bonuses[rank - 1] ? bonus : bonuses[rank - 1];
-    }
-    for (int rank = 0; rank < RANKS; rank++) {
-        evicted[rank] = evicted[rank] * 3 / 4;
-        returned[rank] = returned[rank] * 3 / 4;
+    uint64_t bonus = smaller(self->words[WORD_BONUS], BONUS_MAX);
+    uint64_t step = (BONUS_UNIT + bonus) / 8;
+    if (returned[1] * (evicted[0] + EVENT_WEIGHT) > returned[0] * (evicted[1] + EVENT_WEIGHT))
+        bonus += step;
+    else
+        subtract(&bonus, step);
+    self->words[WORD_BONUS] = bonus;
+    for (int group = 0; group < 2; group++) {
+        evicted[group] = evicted[group] * 3 / 4;
+        returned[group] = returned[group] * 3 / 4;
     }
 }
 

@@ -108,6 +108,8 @@ class Entries:
             forgotten = tag_state[State.FORGOTTEN]
             slot, offset = self.find(key, hashed)
             if not offset:
+                if floors[partition] < LEAVING_BIT:
+                    self.policy.note_miss(hashed)
                 return None
             entry = self.copy(offset, key)
             if entry is None:

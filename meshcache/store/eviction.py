@@ -23,7 +23,7 @@ from meshcache.store.accounts import INTERNAL, PINNED
 from meshcache.store.counters import Counted
 from meshcache.store.entries import Entries
 from meshcache.store.layout import MAIN, UNIT, WAYS, Ring, Words
-from meshcache.store.policy import AGE_MAX, GHOST_AGE, PROTECTED
+from meshcache.store.policy import AGE_MAX, GHOST_AGE, PROTECTED, RANK_SHIFT
 from meshcache.store.record import (
     PAD,
     RELOCATED,
@@ -97,7 +97,7 @@ class Allocator:
             return code
         if not offset:
             entries.policy.age(size)
-        use = self._choose_use(slot, offset)
+        use = self._choose_use(hashed, slot, offset)
         if slot < 0 and (slot := self._claim_slot(hashed, now)) < 0:
             return TOO_LARGE
         old = entries.offsets[slot]  # Making room may have relocated or evicted it.
@@ -139,15 +139,15 @@ class Allocator:
 
     # --- slots -------------------------------------------------------------------
 
-    def _choose_use(self, slot: int, offset: int) -> int:
+    def _choose_use(self, hashed: int, slot: int, offset: int) -> int:
         """Return the use byte of a key that is stored, given what `find` returned."""
         if slot < 0:
-            return 1
+            return self._entries.policy.admit(hashed)
         use = self._entries.uses[slot]
         if offset:
-            return use & ~AGE_MAX | 1
+            return max(use >> RANK_SHIFT, 1) << RANK_SHIFT | 1
         self._entries.count(Counted.GHOSTS, use & AGE_MAX <= GHOST_AGE)
-        return self._entries.policy.revive(use)
+        return self._entries.policy.admit(hashed, use)
 
     def _claim_slot(self, hashed: int, now: float) -> int:
         """Return a slot for a new key: unused, else the oldest ghost's, else freed."""

@@ -76,6 +76,7 @@ __all__ = [
     "Row",
     "Shared",
     "Words",
+    "count_segments",
     "shared_bytes",
 ]
 
@@ -95,7 +96,7 @@ UNIT: Final = 8
 WAYS: Final = 16
 """Slots in one set of the index. A key can use any slot of its set."""
 
-SLOT_BYTES: Final = 64
+SLOT_BYTES: Final = 80
 """Bytes of log for each slot of the index."""
 
 ROWS: Final = 1024
@@ -147,6 +148,7 @@ _SMALL_SHARE: Final = 0.10
 """The small ring's share of the logs."""
 _LOGS_MAX: Final = 8 << 32
 _LOGS_MIN: Final = 4096
+_SEGMENT_BYTES_MIN: Final = 32_000_000
 _SHARED_CHARGE_MIN: Final = 600_000
 
 
@@ -200,6 +202,16 @@ def shared_bytes(max_bytes: int) -> int:
     return RECENT_TAGS_AT + 32 * min(max(rows, 1024), 1 << 18)
 
 
+def count_segments(max_bytes: int, max_value_bytes: int) -> int:
+    """Return how many segments a new store gets.
+
+    More segments mean less lock contention, but the largest value must fit into the
+    main ring of one, beside pinned entries.
+    """
+    least = max(_SEGMENT_BYTES_MIN, max_value_bytes * 4 // 3)
+    return 1 << min(max(max_bytes // least, SEGMENTS), SEGMENTS_MAX).bit_length() - 1
+
+
 class Words:
     """Word numbers in a segment's header."""
 
@@ -224,9 +236,10 @@ class Words:
     AGING_BYTES: Final = 38  # Ageing that is due and not done yet.
     SCRUB_EPOCH: Final = 39  # The tag epoch of the current scrub, and its position.
     SCRUB_SLOT: Final = 40
-    BONUS: Final = 44  # Three arrays with a word for each rank; see policy.py.
-    EVICTED: Final = 48
-    RETURNED: Final = 52
+    BONUS: Final = 44  # See policy.py.
+    EVICTED: Final = 45  # Two counts each: of rank 0, and of the other ranks.
+    RETURNED: Final = 47
+    MISSES: Final = 256  # Fingerprints of recently missed keys, to the header's end.
 
 
 class Ring:

@@ -2,17 +2,20 @@
 
 Each slot has a *use* byte, which readers update without a lock:
 
-    rank  2 bits  0 if never read; rises with reads in different ticks
+    rank  2 bits  rises with each read
     age   6 bits  1 after a read or write, plus the ticks since then
 
 Time is measured in new keys. A *turnover* is as many bytes of new keys as the segment
-holds, and has 16 ticks. Writers age the index a few slots at a time.
+holds, and has 32 ticks. Writers age the index a few slots at a time.
+
+A key that is stored right after a read missed it can evidently be loaded again, and
+most such keys are never read. It starts at rank 0. Any other key, such as a session,
+was written to be read later, and starts at rank 1.
 
 An entry's *score* is its age divided by the lifetime of its rank, and high scores are
-evicted first. With equal lifetimes that is LRU. The lifetimes adapt: if the evicted
-keys of a rank return more often than evicted unread keys do, that rank gets a *bonus*.
-Without such evidence the bonus decays, so entries that were popular once do not keep
-new ones out.
+evicted first. With equal lifetimes that is LRU. While evicted keys of the higher ranks
+return more often than those of rank 0, the higher ranks get a growing *bonus*.
+Otherwise the bonus decays.
 """
 
 from __future__ import annotations
@@ -34,13 +37,13 @@ __all__ = [
 RANKS: Final = 4
 RANK_SHIFT: Final = 6
 AGE_MAX: Final = 63
-GHOST_AGE: Final = 8
+GHOST_AGE: Final = 16
 """The age up to which the return of an evicted key counts as a wrong eviction."""
 
 PROTECTED: Final = RANKS - 1 << RANK_SHIFT | 1
 """The use byte after a conditional write, such as `add` or `incr`."""
 
-_TICKS_PER_TURNOVER: Final = 16
+_TICKS_PER_TURNOVER: Final = 32
 _AGE_LINEAR: Final = 32
 _SLOW_TICKS: Final = 8
 """Above `_AGE_LINEAR`, one step of age is this many ticks."""
@@ -56,9 +59,7 @@ _U64: Final = 2**64 - 1
 
 
 def _after_read(use: int) -> int:
-    rank = use >> RANK_SHIFT
-    rank += rank < RANKS - 1 and (not rank or use & AGE_MAX > 1)
-    return rank << RANK_SHIFT | 1
+    return min((use >> RANK_SHIFT) + 1, RANKS - 1) << RANK_SHIFT | 1
 
 
 def _aging_table(limit: int) -> bytes:
@@ -75,32 +76,37 @@ _AGE_ALL: Final = _aging_table(AGE_MAX)
 class Policy:
     """The policy's state in one segment, for the holder of its lock."""
 
-    __slots__ = ("_uses", "_words")
+    __slots__ = ("_misses", "_uses", "_words")
 
     def __init__(self, words: memoryview[int], uses: memoryview[int]) -> None:
         self._words = words
         self._uses = uses
+        self._misses = words[Words.MISSES :].cast("B").cast("H")
 
     def score(self, use: int) -> int:
         """Return the eviction score of a use byte."""
         age, rank = use & AGE_MAX, use >> RANK_SHIFT
         if age > _AGE_LINEAR:
             age = _AGE_LINEAR + (age - _AGE_LINEAR) * _SLOW_TICKS
-        bonus = min(self._words[Words.BONUS + rank], _BONUS_MAX)
-        return (
-            age * _SCORE_SCALE // (_BONUS_UNIT + bonus + (rank * 4 if rank > 1 else 0))
-        )
+        bonus = rank and min(self._words[Words.BONUS], _BONUS_MAX) * (rank + 1) // 2
+        return age * _SCORE_SCALE // (_BONUS_UNIT + bonus)
+
+    def note_miss(self, hashed: int) -> None:
+        """Remember that a read missed a key. Needs no lock."""
+        self._misses[(hashed >> 32) % len(self._misses)] = hashed & 0xFFFF or 1
 
     def note_eviction(self, use: int) -> None:
         """Count the eviction of a live entry."""
-        self._note(Words.EVICTED + (use >> RANK_SHIFT))
+        self._note(Words.EVICTED + (use > AGE_MAX))
 
-    def revive(self, ghost: int) -> int:
-        """Return the use byte of a key that is stored again, given its ghost's."""
-        age, rank = ghost & AGE_MAX, ghost >> RANK_SHIFT
-        if age <= GHOST_AGE:
-            self._note(Words.RETURNED + rank)
-        return 1 if age > _AGE_LINEAR else min(rank + 1, RANKS - 1) << RANK_SHIFT | 1
+    def admit(self, hashed: int, ghost: int = AGE_MAX) -> int:
+        """Return the use byte of a new key, given its ghost's if it has one."""
+        if ghost & AGE_MAX > _AGE_LINEAR:
+            missed = self._misses[(hashed >> 32) % len(self._misses)]
+            return (missed != (hashed & 0xFFFF or 1)) << RANK_SHIFT | 1
+        if ghost & AGE_MAX <= GHOST_AGE:
+            self._note(Words.RETURNED + (ghost > AGE_MAX))
+        return AFTER_READ[ghost]
 
     def _note(self, word: int) -> None:
         self._words[word] = self._words[word] + _EVENT_WEIGHT & _U64
@@ -124,18 +130,14 @@ class Policy:
             self._adapt()
 
     def _adapt(self) -> None:
-        """Move each rank's bonus one step, and let the evidence decay."""
-        bonuses, evicted, returned = (
-            self._words[first : first + RANKS]
-            for first in (Words.BONUS, Words.EVICTED, Words.RETURNED)
-        )
-        for rank in range(1, RANKS):
-            bonus = min(bonuses[rank], _BONUS_MAX)
-            step = (_BONUS_UNIT + bonus) // 8
-            gain = returned[rank] * (evicted[0] + _EVENT_WEIGHT)
-            loss = returned[0] * (evicted[rank] + _EVENT_WEIGHT)
-            bonus = min(bonus + step, _BONUS_MAX) if gain > loss else bonus - step
-            bonuses[rank] = max(bonus, bonuses[rank - 1])
-        for rank in range(RANKS):
-            evicted[rank] = evicted[rank] * 3 // 4
-            returned[rank] = returned[rank] * 3 // 4
+        """Move the bonus one step, and let the evidence decay."""
+        words = self._words
+        evicted, returned = words[Words.EVICTED :], words[Words.RETURNED :]
+        bonus = min(words[Words.BONUS], _BONUS_MAX)
+        step = (_BONUS_UNIT + bonus) // 8
+        gain = returned[1] * (evicted[0] + _EVENT_WEIGHT)
+        loss = returned[0] * (evicted[1] + _EVENT_WEIGHT)
+        words[Words.BONUS] = bonus + step if gain > loss else max(bonus - step, 0)
+        for group in (0, 1):
+            evicted[group] = evicted[group] * 3 // 4
+            returned[group] = returned[group] * 3 // 4

@@ -15,7 +15,7 @@ from meshcache.store.counters import Counted
 from meshcache.store.layout import CLOSED, MAIN, PAGE, Ring, Words
 from meshcache.store.partitions import pack
 from meshcache.store.scans import SCAN_ENTRIES
-from meshcache.store.segment import Code
+from meshcache.store.segment import ANY, Code
 
 TAG = 5 | 6 << 32
 VALUE = bytes(400)
@@ -82,26 +82,30 @@ def test_unread_new_entries_displace_entries_that_are_no_longer_read(bench, read
 
 
 def run_skewed_traffic(bench, misses, seed=1):
-    rng = random.Random(seed)
+    """Read popular keys and one-off keys; return the loads of popular ones."""
+    rng, reloads = random.Random(seed), 0
     while misses:
         hot = rng.random() < 0.6
         key = b"c\0%d" % rng.randrange(CAPACITY * 3 // 4 if hot else 10**9)
         if bench.get(key) is None:
             bench.put(key, VALUE)
             misses -= 1
+            reloads += hot
+    return reloads
 
 
-def test_popular_keys_outlast_a_scan_that_would_empty_an_lru_cache(bench):
-    run_skewed_traffic(bench, 5 * CAPACITY)
-
-    fill(bench, b"scan", CAPACITY)
-
-    assert 120 < count_stored(bench, [b"c\0%d" % n for n in range(CAPACITY * 3 // 4)])
-
-
-def test_a_conditional_write_lasts_as_long_as_under_lru(bench):
+def test_keys_that_are_loaded_and_never_read_do_not_displace_popular_ones(bench):
     run_skewed_traffic(bench, 4 * CAPACITY)
-    added = fill(bench, b"added", 10, b"1", expected=0)
+
+    assert run_skewed_traffic(bench, 500, seed=2) < 75
+
+
+@pytest.mark.parametrize("expected", [0, ANY], ids=["add", "set"])
+def test_a_key_written_for_later_lasts_as_long_as_under_lru(bench, expected):
+    run_skewed_traffic(bench, 4 * CAPACITY)
+    if not expected:  # `add` and `incr` read the key first.
+        assert 0 == count_stored(bench, keys(b"added", 10))
+    added = fill(bench, b"added", 10, b"1", expected=expected)
 
     # With the popular keys, this touches more keys than the segment holds.
     run_skewed_traffic(bench, CAPACITY * 3 // 4, seed=2)
