@@ -142,8 +142,8 @@ class Config(Deprecated):
         "127.0.0.1:0",
         unit=Unit("host:port", _read_bind),
         meaning="Where members talk to this one; port 0 is any free one.",
-        choose="Loopback for one host; a fixed port where others use it as a seed, "
-        "of which the first of several workers has it and the rest get a free one.",
+        choose="Loopback for one host; a fixed port for several. One worker of a host "
+        "holds it, and the others use the 512 ports that start 10,000 above it.",
     )
     data_port: int = count(
         0,

@@ -1,8 +1,7 @@
-"""Where a socket listens, and under which address others find it.
+"""Bind listening sockets, and find this machine's address.
 
-This runs on the node's own threads. gevent would wait there with a hub, and two threads
-that make their first one at the same time may wait for each other for ever. So the
-functions here are those that it leaves alone.
+This runs on the node's own threads, so it uses only functions that gevent does not
+patch. Two threads that create their first gevent hub at the same time can deadlock.
 """
 
 from __future__ import annotations
@@ -53,7 +52,7 @@ def listen(host: str, port: int) -> Socket | None:
 
 
 def bind(listener: zmq.Socket[bytes], host: str, port: int) -> bool:
-    """Listen at a host, by number or by name; port 0 is any free one."""
+    """Bind to an IP address or name; return False if that fails. Port 0 is any."""
     try:
         # ZeroMQ takes a name here for a network interface, so it is looked up first.
         found = look_up(host, port)[4][0]
@@ -70,8 +69,8 @@ def look_up(host: str, port: int) -> Found:
     Raises:
         OSError: the name is not known.
     """
-    # Bytes are taken as they are. A str would load the tables of all the world's
-    # scripts, which a process that has given up its rights may not be able to read.
+    # A str would import the IDNA codec, which a process that has dropped its
+    # privileges may not be able to read.
     return getaddrinfo(host.encode(), port, type=socket.SOCK_STREAM)[0]
 
 
@@ -90,8 +89,8 @@ def default_route() -> str:
     found = _own_address(socket.AF_INET) or _own_address(socket.AF_INET6)
     if found is None:
         raise ConfigError(
-            "bind is a wildcard and this machine has no default route to tell its "
-            "address by; say advertise= with the address that peers can reach"
+            "bind is a wildcard and this machine has no default route to take its "
+            "address from; set advertise= to the address that peers can reach"
         )
     return found
 
@@ -101,13 +100,13 @@ def _own_address(family: socket.AddressFamily) -> str | None:
     with closing(Socket(family, socket.SOCK_DGRAM)) as probe:
         try:
             # A UDP socket picks its source address on connect, without a packet.
-            probe.connect((_ELSEWHERE[family], 9))
+            probe.connect((_DOCUMENTATION_ADDRESSES[family], 9))
         except OSError:
             return None
         return str(probe.getsockname()[0])
 
 
-_ELSEWHERE: Final = {
+_DOCUMENTATION_ADDRESSES: Final = {
     socket.AF_INET: "192.0.2.1",
     socket.AF_INET6: "2001:db8::1",
 }

@@ -51,6 +51,9 @@ Requests that a host's store can answer are no messages: `codec/requests.py` has
 layout. They go over plain TCP, each after its length (4 bytes, little-endian), and
 within TLS where the cluster has a key.
 
+Frames for a worker whose port is blocked go through its host's fixed port, in the
+envelope of `codec/relay.py` (revision 1).
+
 ## Frames
 
 | bytes | what |
