@@ -32,6 +32,7 @@ from meshcache.memoized.function import memoized
 from meshcache.memoized.handles import AsyncMemoized, Memoized
 from meshcache.memoized.many import AsyncManyMemoized, ManyMemoized, memoized_many
 from meshcache.model import MISSING, UNSET, Unset
+from meshcache.operations.audit import add_audit
 from meshcache.operations.entry import CacheEntry, entry
 from meshcache.operations.freshness import StorePolicy, TtlOf
 from meshcache.operations.load_many import Batch, load_many
@@ -47,7 +48,7 @@ from meshcache.operations.options import (
 )
 from meshcache.operations.reads import ABSENT, contains, read, read_local, read_many
 from meshcache.operations.region import Home, Region
-from meshcache.operations.steps import Steps, arun, run
+from meshcache.operations.steps import arun, run
 from meshcache.operations.ttl import Seconds, checked_timeout, checked_ttl
 from meshcache.runtime.chain import current
 from meshcache.runtime.failures import BUILTIN
@@ -131,6 +132,8 @@ class Cache(Writing):
             does not reach its owner is counted and logged, and returns as if nothing
             had been stored: `incr` counts from its `initial`, all else is False. It
             does not wait for an owner that is known to be silent either.
+        audit: the share of hits, such as 0.001, that also run their loader in the
+            background. An outdated entry is counted, logged and invalidated.
         node: the node to use. None is the default node; a callable returns one.
 
     Raises:
@@ -160,6 +163,9 @@ class Cache(Writing):
         )
         super().__init__(region)
         self._made_by: Final = partial(Cache, name, node=node, **options)
+        if region.freshness.audit:  # Wrapped here, so that other caches pay nothing.
+            for call in (self.get_or_load, self.aget_or_load):
+                setattr(self, call.__name__, add_audit(call, region, self._request))
 
     def __copy__(self) -> Cache:
         """Return this cache: it has nothing that a copy could change."""
@@ -294,8 +300,8 @@ class Cache(Writing):
         value: Value = read_local(self.region, runtime, key)
         if value is not MISSING and value is not ABSENT:
             return value
-        steps = self._load(runtime, key, loader, ttl, tags, load_timeout)
-        loaded: Value = run(runtime, steps)
+        request = self._request(runtime, key, loader, ttl, tags, load_timeout)
+        loaded: Value = run(runtime, load(self.region, runtime, request))
         return loaded
 
     @overload
@@ -336,8 +342,8 @@ class Cache(Writing):
         value = read_local(self.region, runtime, key)
         if value is not MISSING and value is not ABSENT:
             return value
-        steps = self._load(runtime, key, loader, ttl, tags, load_timeout)
-        return await arun(runtime, steps)
+        request = self._request(runtime, key, loader, ttl, tags, load_timeout)
+        return await arun(runtime, load(self.region, runtime, request))
 
     def _recipe(self, ttl: TtlOf, tags: Tags) -> StorePolicy:
         if ttl is UNSET and not tags:
@@ -346,21 +352,20 @@ class Cache(Writing):
             self.region.ttl_ms(ttl)
         return StorePolicy(ttl, self._none_ttl, tags=self.region.tag_hashes(tags))
 
-    def _load(  # noqa: PLR0917
+    def _request(  # noqa: PLR0917
         self,
         runtime: Runtime | None,
         key: object,
         loader: Callable[[], Any],
-        ttl: TtlOf,
-        tags: Tags,
-        load_timeout: Seconds | None,
-    ) -> Steps[Any]:
+        ttl: TtlOf = UNSET,
+        tags: Tags = (),
+        load_timeout: Seconds | None = None,
+    ) -> LoadRequest:
         region, timeout = self.region, patience(runtime, checked_timeout(load_timeout))
         policy = self._recipe(ttl, tags)
         full, hashed = region.full(runtime, key)
         op = LoadKey(full, hashed, "", 0, b"", current(), timeout, 0, policy.tags)
-        wanted = LoadRequest(region.near_key(key), op, loader, policy, BUILTIN)
-        return load(region, runtime, wanted)
+        return LoadRequest(region.near_key(key), op, loader, policy, BUILTIN)
 
     def get_or_load_many(
         self,
@@ -466,8 +471,8 @@ class Cache(Writing):
                     context. "owner" has a process of the host that holds the key run
                     it, if that has it too: for loads that take much and need nothing
                     but their arguments.
-                stale, stale_if_error, early, soft_timeout: as for `Cache`; unset, the
-                    cache's own.
+                stale, stale_if_error, early, soft_timeout, audit: as for `Cache`;
+                    unset, the cache's own.
                 none_ttl: seconds to live for `None`; unset, the cache's own, else as
                     for any other value.
                 errors, error_ttl: exceptions of these classes are cached for so many
@@ -515,7 +520,7 @@ class Cache(Writing):
             function: the loader.
             **options: those of `memoize` that make sense here: ttl, name, version,
                 tags (words alone), stale, stale_if_error, early, soft_timeout,
-                none_ttl, cache_if and load_timeout.
+                audit, none_ttl, cache_if and load_timeout.
 
         Raises:
             ConfigError: the function cannot be memoized so, or an option is wrong.

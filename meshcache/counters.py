@@ -1,7 +1,7 @@
 """Counters and gauges: each is declared once, with its unit and its meaning.
 
-A part of the node that counts has a dataclass of them. `node.stats()`, the page
-docs/reference/metrics.md and every exporter are made from these declarations:
+Each component declares its metrics in a dataclass. `node.stats()`, the exporters and
+docs/reference/metrics.md are generated from these declarations:
 
     @dataclass(slots=True)
     class LoadCounters(Counters):
@@ -12,6 +12,7 @@ docs/reference/metrics.md and every exporter are made from these declarations:
 from __future__ import annotations
 
 from dataclasses import field, fields
+from functools import cache
 from typing import Any, Literal, NamedTuple
 
 __all__ = ["Counters", "Metric", "counter", "gauge"]
@@ -49,6 +50,7 @@ class Counters:
     __slots__ = ()
 
     @classmethod
+    @cache
     def metrics(cls) -> tuple[Metric, ...]:
         """Return what each number means, in the order of their declaration."""
         found = fields(cls)  # type: ignore[arg-type] # each subclass is a dataclass

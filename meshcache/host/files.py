@@ -22,6 +22,7 @@ from meshcache.store.layout import PAGE, Shared
 __all__ = [
     "GATE_TIMEOUT",
     "create",
+    "create_once",
     "is_same_file",
     "map_existing",
     "open_locks",
@@ -54,6 +55,17 @@ def create(path: Path, size: int, reserved: int) -> mmap:
         return map_file(fd, size)
     finally:
         os.close(fd)
+
+
+def create_once(path: Path, size: int) -> None:
+    """Create a file of zeros atomically, unless another process does so first."""
+    draft = path.with_suffix(f".{os.urandom(8).hex()}")
+    try:
+        create(draft, size, size).close()
+        with suppress(FileExistsError):
+            os.link(draft, path)
+    finally:
+        draft.unlink(missing_ok=True)
 
 
 def map_existing(path: Path, size: int | None = None) -> mmap:

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import logging
-import os
-from contextlib import suppress
 from mmap import mmap
 from pathlib import Path
 
-from meshcache.host.files import create, map_existing
+from meshcache.host.files import create_once, map_existing
 from meshcache.host.memory import private
 from meshcache.store.layout import Shared
 from meshcache.store.recovery.state import recovery_bytes
@@ -49,10 +47,4 @@ def _create(path: Path, size: int) -> None:
     for other in path.parent.glob("recovery-*"):
         if other.stem != path.name:
             other.unlink(missing_ok=True)
-    draft = path.with_suffix(f".{os.urandom(8).hex()}")
-    try:
-        create(draft, size, size).close()
-        with suppress(FileExistsError):
-            os.link(draft, path)
-    finally:
-        draft.unlink(missing_ok=True)
+    create_once(path, size)

@@ -22,6 +22,7 @@ from meshcache.memoized.methods import method, rewrap
 from meshcache.memoized.names import check_kind, loader_name, variant_of, wraps
 from meshcache.memoized.returned import codec_for
 from meshcache.memoized.wrapper import build_wrapper
+from meshcache.operations.audit import add_audit
 from meshcache.operations.options import Settings
 from meshcache.operations.region import Region
 from meshcache.operations.steps import Steps, arun, run
@@ -91,6 +92,8 @@ def memoized(
     check_kind(function)
     memo = Memo(function, region_of(function, cache, settings), settings)
     wrapper = build_wrapper(memo)
+    if settings.freshness.audit:
+        wrapper = add_audit(wrapper, memo.region, memo.request_for)
     update_wrapper(wrapper, function)
     vars(wrapper).update(_collect_handles(memo))
     if settings.fill == "owner":

@@ -128,6 +128,12 @@ class Memo:
             value = read_host(region, runtime, key, call.bound, monotonic(), full)
         return MISSING if value is ABSENT else value
 
+    def request_for(
+        self, runtime: Runtime, /, *args: Any, **kwargs: Any
+    ) -> LoadRequest:
+        """Return the request that would load this call."""
+        return self._build_request(runtime, self.keys.identify(args, kwargs))
+
     def _build_request(self, runtime: Runtime | None, call: Call) -> LoadRequest:
         full, hashed = self._locate(runtime, call)
         name, packed = self._pack_for_owner(call)
@@ -231,6 +237,8 @@ class Memo:
             if not policy.remembers(error):
                 raise
             return region.encode_error(failure_of(error), policy)
+        finally:
+            region.counters.record_load_time(started)
         try:
             return region.encode_loaded(
                 value, _shareable_policy(policy, scope), monotonic() - started

@@ -69,12 +69,14 @@ class Freshness(NamedTuple):
             XFetch; Vattani et al., VLDB 8(8), 2015, algorithm 2).
         soft_timeout: seconds to wait for a load where there is an old value to give;
             0 is to its end.
+        audit: the share of hits that are compared with a new load.
     """
 
     stale: float = 0.0
     stale_if_error: float = 0.0
     early: float = 0.0
     soft_timeout: float = 0.0
+    audit: float = 0.0
 
     @property
     def keep_ms(self) -> int:

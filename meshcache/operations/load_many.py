@@ -24,6 +24,7 @@ from meshcache.codec.messages import Lease as StoreLease
 from meshcache.engine.ops import Busy, Got, Granted, Here, LoadKey
 from meshcache.errors import RecursiveLoad
 from meshcache.operations.around import around
+from meshcache.operations.audit import MAX_AUDITS, start_audit
 from meshcache.operations.freshness import Age, StorePolicy
 from meshcache.operations.lease import UNASKED, Absent, PendingLoad, take_here
 from meshcache.operations.loads import (
@@ -133,6 +134,8 @@ class _Loading:
         region, keys = self.region, list(dict.fromkeys(self.batch.keys))
         values: dict[Any, Any] = {}
         if runtime is not None:
+            if region.freshness.audit:
+                yield from self._audit_sample(runtime, keys)
             read_held(region, runtime, keys, values)
         missing = [self._known(runtime, key) for key in keys if key not in values]
         if runtime is not None:
@@ -144,6 +147,13 @@ class _Loading:
         for _ in range(len(keys) - len(values)):
             region.counters.miss()
         return {key: values[key] for key in keys if key in values}
+
+    def _audit_sample(self, runtime: Runtime, keys: list[Any]) -> Steps[None]:
+        region, random = self.region, self.region.random
+        sample = [key for key in keys if random.random() < region.freshness.audit]
+        for key in random.sample(sample, min(len(sample), MAX_AUDITS)):
+            request = self.wanted(self._known(runtime, key))
+            yield from start_audit(region, runtime, request)
 
     def _known(self, runtime: Runtime | None, key: Any) -> _Key:
         """Return a key as all know it."""
@@ -260,7 +270,10 @@ class _Loading:
         failed: BaseException = Absent()
         try:
             step = RunHere(loader, scope, batch.timeout)
-            brought = _checked(batch.loader, (yield step))
+            try:
+                brought = _checked(batch.loader, (yield step))
+            finally:
+                self.region.counters.record_load_time(began, len(keys))
             self._check_shareable(scope)
             cost = monotonic() - began
             for key in (key.key for key in keys if key.key in brought):

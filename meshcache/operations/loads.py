@@ -328,6 +328,7 @@ def load_with_lease(
         try:
             value = yield RunHere(request.loader, scope, op.timeout, pending.give_up)
         finally:
+            region.counters.record_load_time(started)
             if request.in_background:
                 _check_arguments(request, scope)
         return (yield from pending.complete(value, monotonic() - started, scope))
@@ -339,8 +340,11 @@ def load_with_lease(
 def load_alone(region: Region, request: LoadRequest) -> Steps[CachedValue]:
     """Run the loader for this caller only, without a lease."""
     region.counters.loads()
-    scope = _create_scope(region, request.op)
-    value = yield RunHere(request.loader, scope, request.op.timeout)
+    scope, started = _create_scope(region, request.op), monotonic()
+    try:
+        value = yield RunHere(request.loader, scope, request.op.timeout)
+    finally:
+        region.counters.record_load_time(started)
     if request.in_background:
         _check_arguments(request, scope)
     return CachedValue(value, Age.FRESH, UNSTORED)

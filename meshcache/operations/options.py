@@ -53,6 +53,7 @@ class Options(TypedDict, total=False):
     soft_timeout: Seconds | None
     none_ttl: Ttl
     on_unreachable: Literal["raise", "ignore"]
+    audit: float
 
 
 class _Memoized(TypedDict, total=False):
@@ -66,6 +67,7 @@ class _Memoized(TypedDict, total=False):
     none_ttl: Ttl
     cache_if: Callable[[Any], bool] | None
     load_timeout: Seconds | None
+    audit: float | Unset
 
 
 class MemoizeOptions(_Memoized, total=False):
@@ -149,11 +151,22 @@ def _soft(seconds: object, what: str) -> float:
     return 0.0 if seconds is None else checked_timeout(seconds, what)
 
 
+def _checked_share(share: object, what: str) -> float:
+    if isinstance(share, bool) or not (
+        isinstance(share, int | float) and 0 <= share <= 1
+    ):
+        raise ConfigError(
+            f"{what}={share!r} must be a share from 0 to 1, such as 0.001"
+        )
+    return float(share)
+
+
 _WINDOWS: Final[dict[str, Callable[[object, str], float]]] = {
     "stale": checked_seconds,
     "stale_if_error": checked_seconds,
     "early": lambda early, _: checked_early(early),
     "soft_timeout": _soft,
+    "audit": _checked_share,
 }
 
 

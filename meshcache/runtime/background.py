@@ -49,15 +49,14 @@ Task: TypeAlias = Callable[[], Coroutine[Any, Any, object]]
 
 @dataclass(slots=True)
 class RefreshCounters(Counters):
-    """Values loaded again behind their readers."""
+    """Background refreshes, including audits."""
 
-    started: int = counter("begun")
+    started: int = counter("refreshes started")
     failed: int = counter(
-        "of these, those whose load failed: the old value stayed, and the key "
-        "rests for refresh_pause"
+        "refreshes whose load failed; the key is not retried for refresh_pause"
     )
-    refused: int = counter("not begun, because max_refreshes were under way")
-    flying: int = gauge("under way")
+    refused: int = counter("refreshes skipped because max_refreshes were in progress")
+    flying: int = gauge("refreshes in progress")
 
 
 @final
@@ -137,6 +136,10 @@ class Background:
             work = self._loops.begin(loop, partial(self._leave_loop, loop, refresh))
             task.add_done_callback(partial(self._task_ended, refresh, work))
         return ended
+
+    def is_running(self, key: bytes) -> bool:
+        """Whether a refresh of *key* is in progress."""
+        return key in self._flying
 
     def is_backing_off(self, key: bytes) -> bool:
         """Whether a load of *key* has failed so lately that it is not tried again."""

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from itertools import count, islice
 from typing import Final, final
 
+from meshcache.clock import monotonic
 from meshcache.counters import Counters, counter
 
 __all__ = ["OTHERS", "TIERS", "Outcomes", "ReadCounters", "Tiers"]
@@ -14,39 +15,31 @@ __all__ = ["OTHERS", "TIERS", "Outcomes", "ReadCounters", "Tiers"]
 
 @dataclass(slots=True)
 class Tiers(Counters):
-    """Reads of this process's caches, by the tier that answered."""
+    """Reads, by the tier that answered."""
 
-    near: int = counter("answered by this process's decoded objects")
-    host: int = counter(
-        "answered from the memory of this host: this node's own range, or a sibling's"
-    )
-    peer: int = counter("answered by the owner, which had it")
-    fill: int = counter("answered by a load, wherever it ran")
+    near: int = counter("hits in the near cache")
+    host: int = counter("hits in this host's store")
+    peer: int = counter("hits on another host")
+    fill: int = counter("misses answered by a load, wherever it ran")
     local: int = counter(
-        "answered by a loader that ran here for this process alone, because the "
-        "mesh could not answer"
+        "misses answered by a load that was not shared, for example because the "
+        "owner was unreachable"
     )
-    miss: int = counter("not answered: nothing was stored and no loader was given")
+    miss: int = counter("misses without a loader")
 
 
 @dataclass(slots=True)
 class Outcomes(Counters):
-    """What else became of reads, beside the tier that answered, and of writes."""
+    """Loads, and unusual outcomes of reads and writes."""
 
-    loads: int = counter(
-        "runs of a loader in this process, for its own callers and for peers"
-    )
+    loads: int = counter("loader calls, for local callers and for peers")
     raised: int = counter(
-        "reads of this process that ended with a loader's error or its time-out, "
-        "or would have but for an old value"
+        "reads whose load failed or timed out, even if a stale value was served"
     )
-    stale: int = counter("reads of this process that were given a value beyond its ttl")
-    waited: int = counter(
-        "reads of this process that found a load of this host under way, and waited"
-    )
+    stale: int = counter("reads that were served an expired value")
+    waited: int = counter("reads that waited for another caller's load on this host")
     unstored: int = counter(
-        "results of loads in this process that could not be stored, being too large "
-        "or of a type that the codec does not take"
+        "loaded values that were too large to store, or that the codec rejected"
     )
     unwritten: int = counter(
         'writes that did not reach their owner, in caches with on_unreachable="ignore"'
@@ -55,19 +48,19 @@ class Outcomes(Counters):
 
 TIERS: Final = tuple(metric.name for metric in Tiers.metrics())
 OTHERS: Final = tuple(metric.name for metric in Outcomes.metrics())
+_AUDITS: Final = "audits", "audit_errors", "audit_mismatches"
+_SUMS: Final = "loaded_keys", "load_micros", "mismatch_age_micros"
 
 
 @final
 class ReadCounters:
-    """One counter per tier, and for loads, reads that raised and old values, to call.
-
-    Thread-safe: no count is lost.
+    """The counters of one cache or function. Call an attribute to count. Thread-safe.
 
     `next` on an `itertools.count` is one step for the interpreter, so it loses
     nothing where `+= 1` from two threads would; and it costs no more.
     """
 
-    __slots__ = ("__weakref__", "_counts", "_start", *TIERS, *OTHERS)
+    __slots__ = ("__weakref__", "_counts", "_start", "_sums", *TIERS, *OTHERS)
 
     near: Callable[[], int]
     host: Callable[[], int]
@@ -83,32 +76,45 @@ class ReadCounters:
     unwritten: Callable[[], int]
 
     def __init__(self) -> None:
-        self._counts = {name: count() for name in (*TIERS, *OTHERS)}
-        self._start = dict.fromkeys(self._counts, 0)
-        for name, counted in self._counts.items():
-            setattr(self, name, counted.__next__)
+        self._counts = {name: count() for name in (*TIERS, *OTHERS, *_AUDITS)}
+        self._sums = dict.fromkeys(_SUMS, 0)
+        self._start = dict.fromkeys((*TIERS, *OTHERS), 0)
+        for name in self._start:
+            setattr(self, name, self._counts[name].__next__)
 
     def at(self, tier: str) -> None:
-        """Count a read that *tier* answered."""
+        """Count a read that *tier* answered, or another event by its name."""
         next(self._counts[tier])
 
     def add(self, tier: str, reads: int) -> None:
-        """Count so many *reads* that *tier* answered."""
+        """Count several *reads* that *tier* answered."""
         next(islice(self._counts[tier], reads, reads), None)
 
+    def record_load_time(self, started: float, keys: int = 1) -> None:
+        """Add a load of *keys* keys that ends now."""
+        micros = int((monotonic() - started) * 1e6)
+        # The GIL is not released within an addition that calls nothing.
+        self._sums["load_micros"] += micros
+        self._sums["loaded_keys"] += keys
+
+    def record_mismatch(self, age: float) -> None:
+        """Count an outdated entry that an audit found *age* seconds after its write."""
+        micros = int(age * 1e6)
+        self._sums["mismatch_age_micros"] += micros
+        self.at("audit_mismatches")
+
     def as_dict(self) -> dict[str, int]:
-        """Return what has been counted since the start or the last `reset`."""
-        start = self._start
-        return {t: _value(c) - start[t] for t, c in self._counts.items()}
+        """Return the tiers and outcomes since the start or the last `reset`."""
+        return {t: _value(self._counts[t]) - n for t, n in self._start.items()}
 
     def reader(self) -> Callable[[], dict[str, int]]:
-        """Return a function that reads all counts, resets or not, and outlives this."""
-        counts = self._counts
+        """Return a function that reads all counts, even after this object is gone."""
+        counts = {name: self._counts[name] for name in self._start}
         return lambda: {t: _value(c) for t, c in counts.items()}
 
     def reset(self) -> None:
-        """Count from nothing again. What `reader` returned goes on counting."""
-        self._start = {t: _value(c) for t, c in self._counts.items()}
+        """Restart `as_dict` at zero. A `reader` is not affected."""
+        self._start = {t: _value(self._counts[t]) for t in self._start}
 
 
 def _value(counter: count[int]) -> int:

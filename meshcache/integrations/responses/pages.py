@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple, final
 
 from meshcache.cache import Cache, Options
 from meshcache.clock import monotonic, time_ns
-from meshcache.errors import MeshCacheError
+from meshcache.errors import ConfigError, MeshCacheError
 from meshcache.integrations.responses.rules import Page
 from meshcache.operations.reads import read_local
 from meshcache.operations.ttl import MAX_TTL
@@ -74,6 +74,11 @@ class PageStore:
     """The pages and index records of one cache. An unreachable cluster is a miss."""
 
     def __init__(self, name: str, options: Options) -> None:
+        if options.get("audit"):
+            raise ConfigError(
+                "the response cache does not support audit=; set it on the functions "
+                "that the endpoint calls"
+            )
         self.name: Final = name
         self._pages = Cache(name, **options)
         self._records = Cache(

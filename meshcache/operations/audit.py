@@ -1,0 +1,159 @@
+"""The staleness audit: compare a sample of hits with their loader's current result.
+
+An application changes its database first and invalidates a moment later, so one
+difference proves nothing. An entry is a mismatch only if it keeps its version for
+`GRACE_PERIOD`, and a second load still differs. An audit takes no lease and stores
+nothing. It runs as a background refresh under one of a few fixed keys, which bounds the
+audits of a process: a sample whose slot is busy is dropped.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from functools import partial
+from inspect import iscoroutinefunction
+from typing import Any, Final
+
+from meshcache.clock import monotonic, time_ns, time_of
+from meshcache.codec.comparison import have_same_content
+from meshcache.codec.envelope import Kind, unwrap
+from meshcache.codec.messages import Item, Status, Verb
+from meshcache.engine.ops import Got, LoadKey
+from meshcache.operations.around import around
+from meshcache.operations.lease import Absent
+from meshcache.operations.loads import LoadRequest
+from meshcache.operations.region import Region
+from meshcache.operations.remote import read_one
+from meshcache.operations.steps import Refresh, RunHere, Steps, arun, run
+from meshcache.operations.writes import write_one
+from meshcache.redaction import redact_key
+from meshcache.runtime.chain import loading, must_skip_store
+from meshcache.runtime.runtime import Runtime
+from meshcache.runtime.tracing import title
+from meshcache.store.record import Entry
+
+__all__ = ["MAX_AUDITS", "add_audit", "start_audit"]
+
+GRACE_PERIOD: Final = 2.0
+"""Seconds that an application may take between a change and its invalidation."""
+
+POLL_INTERVAL: Final = 0.05
+
+MAX_AUDITS: Final = 4
+"""Concurrent audits in a process. They also leave half of `loader_threads` free."""
+
+_log = logging.getLogger("meshcache.audit")
+
+
+def add_audit(
+    call: Callable[..., Any], region: Region, build_request: Callable[..., LoadRequest]
+) -> Callable[..., Any]:
+    """Wrap *call* to audit a sample of its hits.
+
+    *build_request* takes the runtime, followed by the arguments of *call*.
+    """
+    share, draw = region.freshness.audit, region.random.random
+
+    def audited(*args: Any, **kwargs: Any) -> Any:
+        if draw() < share and (runtime := region.bind()):
+            request = build_request(runtime, *args, **kwargs)
+            run(runtime, start_audit(region, runtime, request))
+        return call(*args, **kwargs)
+
+    async def aaudited(*args: Any, **kwargs: Any) -> Any:
+        if draw() < share and (runtime := region.bind()):
+            request = build_request(runtime, *args, **kwargs)
+            await arun(runtime, start_audit(region, runtime, request))
+        return await call(*args, **kwargs)
+
+    return aaudited if iscoroutinefunction(call) else audited
+
+
+def start_audit(region: Region, runtime: Runtime, request: LoadRequest) -> Steps[None]:
+    """Start a background audit if the read of *request* is about to be a hit."""
+    slots = max(1, min(MAX_AUDITS, runtime.config.loader_threads // 2))
+    slot = b"\0audit %d" % (request.op.hashed % slots)
+    if must_skip_store() or runtime.background.is_running(slot):
+        return
+    near = region.entries.get(request.near_key)
+    if (near and near.lives(monotonic())) or (yield from _read(runtime, request.op)):
+        # The caller and each of the two loads may change mutable arguments.
+        copy = request.snapshot
+        loads = (copy(request), copy(request)) if copy else (request, request)
+        yield Refresh(slot, partial(_audit, region, runtime, *loads), 0.0)
+
+
+def _read(runtime: Runtime, op: LoadKey) -> Steps[Entry | Got | None]:
+    """Return the owner's entry, without counting a read."""
+    if runtime.store.holds(op.hashed):
+        return runtime.store.get(op.key, op.hashed, monotonic())
+    return (yield from read_one(runtime, op.key, op.hashed, ask_owner=True))
+
+
+def _audit(
+    region: Region, runtime: Runtime, first: LoadRequest, second: LoadRequest
+) -> Steps[None]:
+    try:
+        entry = yield from _read(runtime, first.op)
+        if not entry or unwrap(entry.value).fresh_until(entry.expires) <= monotonic():
+            return
+        age = max(0, time_ns() - time_of(entry.version)) / 1e9
+        if (
+            (yield from _loads_other_value(region, first, entry.value))
+            and (yield from _outlasts_grace_period(runtime, first.op, entry.version))
+            and (yield from _loads_other_value(region, second, entry.value))
+        ):
+            item = Item(first.op.key, b"", 0, when=entry.version)
+            deleted = yield from write_one(region, runtime, Verb.DELETE, item)
+            if deleted.status is Status.HIT:
+                _report_mismatch(region, item.key, age)
+    except Exception as error:  # noqa: BLE001 - a database outage must not cost entries
+        region.counters.at("audit_errors")
+        _log.debug("An audit of %s raised %s", title(region.name), type(error).__name__)
+    region.counters.at("audits")
+
+
+def _loads_other_value(
+    region: Region, request: LoadRequest, stored: bytes
+) -> Steps[bool]:
+    """Run the loader, and return whether its outcome contradicts the entry."""
+    op, policy, codec = request.op, request.policy, region.codec
+    envelope = unwrap(stored).opened()
+    scope = loading((op.hashed,), cache=region.name, key=op.key)
+    try:
+        value = yield RunHere(around(request.loader), scope, op.timeout)
+    except Exception as error:
+        if not isinstance(error, Absent) and not policy.remembers(error):
+            raise
+        differs = envelope.kind is Kind.VALUE
+    else:
+        if policy.cache_if is not None and not policy.cache_if(value):
+            return False
+        body = codec.encode(value)
+        differs = envelope.kind is Kind.ERROR or not (
+            body == envelope.body
+            or have_same_content(codec.decode(body), codec.decode(envelope.body))
+        )
+    has_same_key = request.matches_key is None or request.matches_key()
+    return differs and has_same_key and not scope.private
+
+
+def _outlasts_grace_period(runtime: Runtime, op: LoadKey, version: int) -> Steps[bool]:
+    for _ in range(round(GRACE_PERIOD / POLL_INTERVAL)):
+        yield POLL_INTERVAL
+        entry = None if runtime.closed else (yield from _read(runtime, op))
+        if entry is None or entry.version != version:
+            return False
+    return True
+
+
+def _report_mismatch(region: Region, key: bytes, age: float) -> None:
+    _log.warning(
+        "%s served an outdated value for key %s, stored %.1f s earlier. The audit has "
+        "invalidated it. Look for code that changes this data without invalidating it.",
+        title(region.name),
+        redact_key(key),
+        age,
+    )
+    region.counters.record_mismatch(age)
