@@ -81,7 +81,8 @@ def test_sibling_replaces_a_subscriber_that_exits(hosts, ending):
         assert {value} == hosts.read()
 
 
-def test_sibling_replaces_a_paused_subscriber(hosts):
+def test_sibling_replaces_a_paused_subscriber(world):
+    hosts = TwoHosts(world(probe_interval=30))  # Membership does not notice the pause.
     hosts.simulator.pause(hosts.pop_subscriber(), SILENCE + 1)
     hosts.write("new")
     hosts.simulator.advance(SILENCE)
