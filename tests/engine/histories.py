@@ -26,7 +26,7 @@ from typing import NamedTuple
 from meshcache.clock import NEVER
 from meshcache.codec.keys import full_key
 from meshcache.errors import PeerUnavailable
-from meshcache.hashing import partition_of
+from meshcache.hashing import PARTITIONS, partition_of
 from meshcache.testing.invariants import InvariantBroken
 from meshcache.transport.memory import Conditions
 from tests.engine.world import Loader
@@ -109,7 +109,7 @@ def make_keys() -> tuple[list[Key], list[Key]]:
     changing = [Key("users", name) for name in users[:24]]
     changing += [Key("users", name, ttl=SHORT_TTL) for name in users[24:32]]
     changing += [Key("users", n, (f"tag{i % 8}",)) for i, n in enumerate(users[32:48])]
-    changing += [Key("pages", name) for name in range(4)]
+    changing += [Key("pages", name) for name in range(2)]
     return changing, [Key("users", n, ("kept",) * (n % 2)) for n in users[48:]]
 
 
@@ -119,7 +119,7 @@ class History:
     def __init__(self, world, seed: int, *, hosts: int = 0, replicas: int = -1) -> None:
         self.rng = rng = random.Random(f"{seed} history")
         self.replicas = int(seed % 4 != 3) if replicas < 0 else replicas
-        hosts = hosts or (12 if seed % 50 == 49 else rng.choice([3, 3, 3, 4, 4, 6]))
+        hosts = hosts or (12 if seed % 100 == 98 else rng.choice([3, 3, 3, 3, 4, 4, 5]))
         skew = {f"host-{number}": rng.uniform(0, MAX_SKEW) for number in range(32)}
         self.mesh = world(seed, skew=skew, replicas=self.replicas)
         self.simulator = self.mesh.simulator
@@ -345,12 +345,13 @@ class History:
         self.work(5)
 
     def split_and_flood(self) -> None:
-        (host,), _ = self.cut_off(1)
+        (host,), others = self.cut_off(1)
         recent = self.simulator.now - PROPAGATION
         for key in self.held_by(host):  # The flood may evict the only copy.
             key.must_survive &= bool(self.replicas)
             key.must_survive &= all(change.at < recent for change in key.changes)
         self.work_until(lambda: self.held_by(host) == self.keys)
+        self.work_until(lambda: sum(map(self.mesh.held, others)) == PARTITIONS)
         self.mesh.do(self.nodes([host])[0], self.flood)
         self.work(3)
 

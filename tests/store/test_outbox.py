@@ -10,6 +10,7 @@ from meshcache.host.stores import enter_private
 from meshcache.store import store as store_module
 from meshcache.store.changes import Clock
 from meshcache.store.recovery.cursors import Cursor
+from meshcache.store.recovery.lineage import NO_WRITES
 from meshcache.store.recovery.log import Log, Progress
 from meshcache.store.recovery.outbox import Word
 from meshcache.store.recovery.state import RecoveryState
@@ -87,3 +88,8 @@ def test_without_a_file_the_outbox_is_private_and_a_warning_says_so(tmp_path, ca
 
     assert state.pending.count() == 1
     assert "Cannot share the invalidation outbox" in caplog.text
+
+
+def test_a_partition_that_a_sibling_has_just_dropped_reports_no_writes():
+    """Its floor is above every version, and would empty the owner's copy."""
+    assert open_state().lineage.get(5) == NO_WRITES

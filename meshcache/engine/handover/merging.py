@@ -38,10 +38,10 @@ REUNION_TIMEOUT: Final = 3.0
 """Seconds that a merge waits for backlogs, and for the other hosts of a split."""
 
 SAME_SPLIT: Final = 30.0
-"""Hosts whose last contacts are this close may have been lost in the same split."""
+"""Hosts that disappeared within these seconds may have been lost in the same split."""
 
 CONTACT_MARGIN: Final = 1.5
-"""Hosts whose last contacts are this close are taken to have been lost together."""
+"""Seconds by which one host must outlast another not to count as lost with it."""
 
 MERGE_WINDOW: Final = 120.0
 """Seconds after a host's return during which its entries may date from its absence."""
@@ -189,7 +189,9 @@ class Merge:
         """Own the released partitions, and discard what the sender may have written."""
         core, floors = self._core, self._core.store.shared.floors
         held = [p for p in release.histories if floors[p] < LEAVING_BIT]
-        theirs = widen_by_gaps(release.histories, release.gaps)
+        alive = core.holding.hosts()  # The sender may not have met them all again yet.
+        unknown = [gap for gap in release.gaps if gap.store not in alive]
+        theirs = widen_by_gaps(release.histories, unknown)
         self._their_writes |= theirs
         missed = partial(_was_missed, core, self._sender)
         gaps = core.recovery.lineage.list_gaps(held, missed)

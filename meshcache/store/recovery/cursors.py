@@ -21,7 +21,7 @@ class Cursor(NamedTuple):
         store: its id.
         start, end: the part of the log that it needs, if it is `behind`.
         since: it needs no record older than this.
-        lost_at: the last contact before its latest absence; 0 if it has had none.
+        lost_at: a time by which its latest absence had begun; 0 if it has had none.
         met_at: when it first appeared, or last returned.
         behind: whether it has a backlog, which may be empty.
         absent: whether it has left or was declared dead.

@@ -19,6 +19,7 @@ from meshcache.clock import version_at
 from meshcache.codec.recovery import MAX_GAPS, HistoryGap
 from meshcache.hashing import PARTITIONS
 from meshcache.store.history import written_bits
+from meshcache.store.layout import CLOSED
 from meshcache.store.partitions import floor_of, pack, unpack
 from meshcache.store.shared import Shared
 
@@ -95,7 +96,9 @@ class Lineage:
     def get(self, partition: int) -> WriteHistory:
         """Return the history of a partition that this host holds or is handing over."""
         shared = self._shared
-        floor, horizon = floor_of(shared.floors[partition]), self._horizons[partition]
+        word, horizon = shared.floors[partition], self._horizons[partition]
+        # A sibling may have dropped the partition just now. That is not a write.
+        floor = 0 if word == CLOSED else floor_of(word)
         written = shared.written[partition]
         if not (floor or horizon or written):
             return NO_WRITES

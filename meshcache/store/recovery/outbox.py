@@ -36,6 +36,9 @@ __all__ = ["OUTBOX_FIXED_BYTES", "Outbox", "Word"]
 LOOKBACK: Final = 5.0
 """Seconds before the last contact from which an absent host needs broadcasts."""
 
+MIN_DETECTION_TIME: Final = 3.5
+"""A host that is declared dead has been out of reach for about this long or longer."""
+
 MAX_DEFERRED: Final = 10_000
 """Changes that a process keeps while the store's lock is unavailable."""
 
@@ -235,8 +238,8 @@ class Outbox:
         cursors = self.cursors.read()
         for store, cursor in cursors.items():
             if not cursor.absent and store not in present:
-                lost_at = last_contact(store)
-                lost = _rewind(cursor, 0, lost_at - LOOKBACK)
+                lost = _rewind(cursor, 0, last_contact(store) - LOOKBACK)
+                lost_at = max(last_contact(store), now - MIN_DETECTION_TIME)
                 lost = lost._replace(absent=True, synced=False, lost_at=lost_at)
                 self.cursors.write(lost)
         for store in {*present} - {self._store.shared.host}:
