@@ -54,10 +54,10 @@ MAX_FILES: Final = 10_000
 _HOST_VARIABLES: Final = {"HOSTNAME", "POD_NAME", "POD_IP", "DYNO"}
 _PER_PROCESS: Final = _HOST_VARIABLES | {
     *("getpid", "gethostname", "getfqdn", "uname", "current_process", "mkdtemp"),
-    *("time", "time_ns", "monotonic", "perf_counter", "now", "utcnow"),
     *("uuid1", "uuid4", "urandom", "random", "token_hex", "token_urlsafe"),
 }
 """A value made from one of these differs in every worker; none could share results."""
+_CLOCKS: Final = {"time", "time_ns", "monotonic", "perf_counter", "now", "utcnow"}
 _ARGUMENT_PARSERS: Final = {"parse_args", "parse_known_args", "docopt"}
 _DYNAMIC_GLOBALS: Final = {"globals", "eval", "exec"}
 _DYNAMIC_IMPORTS: Final = {"import_module", "__import__", "import_string"}
@@ -469,11 +469,14 @@ class _Walk:
         """Return whether a global is made from the process id, the clock or similar."""
         for home, statement in self._find_statements(module, name, seen):
             summary = statement.summary
-            if summary.names & _PER_PROCESS or summary.strings & _HOST_VARIABLES:
+            if summary.names & _CLOCKS or _reads_process_identity(summary):
                 return True
             for used, _ in summary.references:
-                is_data = not _is_code(home.namespace.get(used))
-                if is_data and self._is_per_process(home, used, seen):
+                value = home.namespace.get(used)
+                if type(value) is FunctionType:
+                    if _reads_process_identity(summarize_code(value.__code__)):
+                        return True
+                elif not _is_code(value) and self._is_per_process(home, used, seen):
                     return True
         return False
 
@@ -521,13 +524,12 @@ class _Walk:
             self._files.add(file)
             if len(self._files) > MAX_FILES:
                 raise ValueError(f"it may use more than {MAX_FILES} source files")
-            summary = sources.summarize_file(file)
+            summary, imported = sources.summarize_file(file)
             if str(file) in self._loaded_files:
                 _check_unchanged(str(file), self._loaded_files[str(file)])
             self._record(f"the file {file.name}", summary.digest)
             self._add_inputs(summary)
-            for statement in summary.imports:
-                pending += sources.find_imported_files(statement, file)
+            pending += imported
 
     @cached_property
     def _loaded_files(self) -> dict[str, str]:
@@ -540,6 +542,11 @@ class _Walk:
 def _check_unchanged(file: str, module: str) -> None:
     if file and sources.changed_since_import(file, module):  # Generated code has none.
         raise ValueError(f"{file} changed after the process started; restart it")
+
+
+def _reads_process_identity(summary: CodeSummary) -> bool:
+    named = summary.names & _PER_PROCESS or summary.strings & _HOST_VARIABLES
+    return bool(named) or Reference("id") in summary.references
 
 
 def _is_code(value: object) -> bool:

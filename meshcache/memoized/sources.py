@@ -11,6 +11,7 @@ import sys
 import time
 from collections.abc import Iterator
 from functools import lru_cache
+from itertools import chain
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -33,11 +34,11 @@ _LIBRARY_FOLDERS: Final = (
     f"{Path(__file__).parents[1]}{os.sep}",
 )
 _IMPORT: Final = re.compile(
-    r"(?:\bfrom +([\w.]+) +)?\bimport +(\([^)]*\)|(?:\\\n|[^\n#;])+)"
+    r"\n[ \t]*(?:from +([\w.]+) +)?import +(\([^)]*\)|(?:\\\n|[^\n#;])+)"
 )
 _DOTTED_NAME: Final = re.compile(r"\w[\w.]*")
 _QUOTED_WORD: Final = re.compile(r"""["'](\w+)["']""")
-_WORD: Final = re.compile(r"\w+")
+_COMMAND_LINE_NAMES: Final = "argv", "parse_args", "parse_known_args", "docopt"
 
 
 class Home(NamedTuple):
@@ -76,22 +77,23 @@ def find_imported_files(statement: Import, importer: Path) -> Iterator[Path]:
     elif parts[0] in sys.stdlib_module_names:
         return
     else:
-        roots = _find_roots(parts[0], (str(home_of(importer).root), *sys.path))
+        roots = _find_roots(parts[0], importer.parent, tuple(sys.path))
     modules = [parts[: end + 1] for end in range(len(parts))] or [[]]
     modules += ([*parts, name] for name in statement.names)
     for root in roots:
-        for path in (root.joinpath(*names) for names in modules):
-            yield from filter(
-                os.path.isfile, (path / "__init__.py", Path(f"{path}.py"))
-            )
+        for names in modules:
+            path = "/".join([str(root), *names])
+            candidates = f"{path}/__init__.py", f"{path}.py"
+            yield from map(Path, filter(os.path.isfile, candidates))
 
 
-@lru_cache(maxsize=256)
-def _find_roots(package: str, search_path: tuple[str, ...]) -> list[Path]:
+@lru_cache(maxsize=1024)
+def _find_roots(package: str, start: Path, search_path: tuple[str, ...]) -> list[Path]:
     """Return the folders that contain a top-level module or package."""
     from importlib.util import find_spec  # noqa: PLC0415 - slow to import, rarely used
 
-    folders = [Path(entry).absolute() for entry in search_path]
+    folders = [home_of(start / "module.py").root]
+    folders += (Path(entry).absolute() for entry in search_path)
     try:
         spec = find_spec(package)  # An editable install may not be on the path.
     except (ImportError, ValueError):
@@ -114,24 +116,31 @@ def list_package_files(folder: Path) -> Iterator[Path]:
         yield from (Path(parent, name) for name in sorted(files) if name[-3:] == ".py")
 
 
-def summarize_file(file: Path) -> CodeSummary:
-    """Summarize a whole file by its text, which is much faster than parsing it."""
+def summarize_file(file: Path) -> tuple[CodeSummary, list[Path]]:
+    """Return the summary of a whole file, and the files that it imports."""
     try:
-        text = file.read_text("utf-8", "replace")
+        return _summarize_text(file, xxh3_64_hexdigest(file.read_bytes()))
     except OSError:
-        return CodeSummary()
+        return CodeSummary(), []
+
+
+@lru_cache(maxsize=4096)
+def _summarize_text(file: Path, digest: str) -> tuple[CodeSummary, list[Path]]:
+    """Search the text, which is much faster than parsing it."""
+    text = file.read_text("utf-8", "replace")
     summary = CodeSummary(
-        digest=xxh3_64_hexdigest(text.encode()),
-        names=set(_WORD.findall(text)),
+        digest=digest,
+        names={name for name in _COMMAND_LINE_NAMES if name in text},
         strings=set(_QUOTED_WORD.findall(text)),
     )
-    for module, imported in _IMPORT.findall(text):
+    for module, imported in _IMPORT.findall("\n" + text.replace(";", "\n")):
         names = tuple(_DOTTED_NAME.findall(imported))
         if module:
             summary.imports.append(Import(module, names))
         else:
             summary.imports += (Import(name, ()) for name in names)
-    return summary
+    files = (find_imported_files(statement, file) for statement in summary.imports)
+    return summary, list(dict.fromkeys(chain.from_iterable(files)))
 
 
 def changed_since_import(file: str | Path, module: str) -> bool:

@@ -208,6 +208,7 @@ WORKER_STATE = {
     "class": app("class C:\n n = 0\n def count(self): C.n += 1", "C().count()"),
     "attribute": app("def count(): count.n += 1\ncount.n = 0", "count()"),
     "worker id": app("import uuid\nID = uuid.uuid4()\nNAME = f'w{ID}'", "len(NAME)"),
+    "id from a helper": app("import os\ndef f(): return os.urandom(8)\nID = f()", "ID"),
     "lock": app("import threading\nL = threading.Lock()", "L.locked()"),
     "unused option": app(PARSER + "p.set_defaults(db=1)\nA = p.parse_args()", "A.db"),
     "ignored": app("import sys\nW = sys.argv[1]  # meshcache: ignore", "len(W)"),
