@@ -169,6 +169,10 @@ class Tunnels:
         if now >= tunnel.request_at:
             entry = str(tunnel.entry)
             name = f"{entry}/{link.plane.name}"
+            existing = self._carriers.by_address.get(name)
+            if existing is not None and existing.lost and not tunnel.requested:
+                # A new link must not inherit the backoff of a long outage.
+                self._carriers.close(name)
             tunnel.carrier = self._carriers.connect(name, entry, link.plane)
             if tunnel.carrier is not None:
                 self._carriers.send(tunnel.carrier, tunnel.envelope.wrap())

@@ -34,11 +34,13 @@ def worker(monkeypatch):
 def firewalled(worker):
     """A port holder, its sibling, and a caller that reaches only the fixed port."""
     holder, sibling, caller = worker(), worker(), worker(observer=True)
-    dial = caller.transport._sockets.dial
-    caller.transport._sockets.dial = lambda to, plane: dial(
-        to if to == holder.control else CLOSED_PORT, plane
-    )
+    allow_only(caller, holder.control)
     return holder, sibling, caller
+
+
+def allow_only(caller, address):
+    sockets, dial = caller.transport._sockets, caller.transport._sockets.dial
+    sockets.dial = lambda to, *rest: dial(to if to == address else CLOSED_PORT, *rest)
 
 
 def exchange(caller, target, *others, plane="control"):
@@ -148,6 +150,19 @@ def test_loss_of_the_whole_host_is_reported(firewalled, monkeypatch):
     sibling.close()
 
     until(lambda: caller.lost == [sibling.control], caller)
+
+
+def test_new_link_does_not_wait_for_the_backoff_of_an_outage(worker):
+    holder, sibling = worker(), worker()
+    caller = worker(observer=True, reconnect_min=60, reconnect_max=60)
+    allow_only(caller, holder.control)
+    holder.close()
+    caller.send(sibling.control, b"lost")
+    until(lambda: caller.lost, caller)
+    until(lambda: len(sibling.transport.ports) == 2, sibling)
+    caller.transport.forget(sibling.control)
+
+    assert b"reply" == exchange(caller, sibling).frame
 
 
 def test_direct_connection_replaces_the_tunnel(firewalled):
