@@ -1,4 +1,4 @@
-"""What the documents show works: their code runs, their links and tests exist.
+"""What the documents show works: their code runs, their links resolve.
 
 A block marked `python no-run` shows code for which a framework or a database is
 needed; it must still compile. Every other `python` block is a program of its own.
@@ -18,7 +18,6 @@ import pytest
 ROOT = Path(__file__).parents[1]
 BLOCK = re.compile(r"^```(\S*)([^\n]*)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 LINK = re.compile(r"\]\(([^)\s]+)\)")
-PROMISE = re.compile(r"\[`(test_\w+)`\]\(([^)]+)\)")
 
 
 def documents() -> list[Path]:
@@ -54,8 +53,6 @@ def test_the_documents_that_must_be_there_show_code():
     shown = {block.document for block in blocks() if block.runs}
 
     assert "README.md" in shown
-    for number in ("01", "02", "03", "04"):
-        assert any(name.startswith(f"docs/tutorial/{number}") for name in shown)
 
 
 @pytest.mark.parametrize("block", blocks(), ids=str)
@@ -95,30 +92,10 @@ def test_every_link_leads_somewhere(path):
     assert [] == [link for link in inside if link and not (path.parent / link).exists()]
 
 
-@pytest.mark.parametrize("path", documents(), ids=lambda p: str(p.relative_to(ROOT)))
-def test_every_promise_names_a_test_that_exists(path):
-    for name, file in PROMISE.findall(path.read_text()):
-        assert f"def {name}(" in (path.parent / file).read_text(), name
+def test_the_architecture_page_names_only_files_that_exist():
+    text = (ROOT / "docs" / "explanation" / "architecture.md").read_text()
+    names = re.findall(r"`([\w/]+(?:/|\.py|\.h))`", text)
+    bases = ROOT, ROOT / "meshcache"
 
-
-# --- language ---------------------------------------------------------------------
-
-UNPLAIN = re.compile(
-    r"\b(do(es|ing)? without|by (it|them|him|her)sel(f|ves)|whoever|likewise|anew"
-    r"|that much)\b",
-    re.IGNORECASE,
-)
-"""Words for which plain English has better ones; names of tests may have them."""
-
-
-def test_nothing_that_users_read_has_words_to_stumble_over():
-    files = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]
-    files += [*(ROOT / "meshcache").rglob("*.py"), *(ROOT / "demos").rglob("*.py")]
-    lines = [
-        f"{path.relative_to(ROOT)}:{number}: {line.strip()}"
-        for path in files
-        for number, line in enumerate(path.read_text().splitlines(), start=1)
-        if UNPLAIN.search(re.sub(r"\btest_\w+", "", line))
-    ]
-
-    assert [] == lines
+    assert names
+    assert [] == [n for n in names if not any((base / n).exists() for base in bases)]

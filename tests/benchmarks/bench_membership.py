@@ -2,11 +2,10 @@
 
 Everything is in virtual time, so the figures do not depend on the machine; the same
 seeds give the same tables. The papers are SWIM (Das et al., DSN 2002) and Lifeguard
-(arXiv 1707.00788v2). `docs/explanation/membership.md` holds the results of a full run
-and says what was modelled.
+(arXiv 1707.00788v2). Their members had no connections to lose, so heartbeats are off.
 
     python tests/benchmarks/bench_membership.py [--quick] [--json] [--only NAME]
-        [--plots docs/explanation/membership]
+        [--plots FOLDER]
 """
 
 from __future__ import annotations

@@ -95,6 +95,7 @@ class Shell:
             except subprocess.TimeoutExpired:
                 server.kill()  # An idle worker of RQ may go on for minutes.
                 server.wait()
+        self.servers.clear()
 
 
 def free_port() -> str:
@@ -131,18 +132,29 @@ def write(shell: Shell, text: str) -> None:
         ("workers", "rq"),
     ],
 )
-def test_a_page_that_is_followed_word_for_word_works(page, needs, shell, until):
+def test_a_guide_works_word_for_word_twice(page, needs, shell, until):
     pytest.importorskip(needs)
-    asked = 0
-    for language, text in BLOCK.findall((PAGES / f"{page}.md").read_text()):
+    for _ in range(2):
+        follow(PAGES / f"{page}.md", shell, until)
+        shell.close()
+
+
+def test_the_tutorial_prints_what_it_says_twice(shell, until):
+    for _ in range(2):
+        follow(PAGES.parent / "tutorial.md", shell, until)
+
+
+def follow(page: Path, shell: Shell, until) -> None:
+    """Write a page's files, run its commands in order, and compare their output."""
+    compared = 0
+    for language, text in BLOCK.findall(page.read_text()):
         if language == "python":
             write(shell, text)
         elif text.startswith("$ "):
             for dialogue in text.removeprefix("$ ").split("\n$ "):
-                command, _, answer = dialogue.partition("\n")
-                # A server takes a moment to start.
-                until(lambda c=command, a=answer: shell.run(c) == a.strip(), 60)
-                asked += 1
+                command, _, output = dialogue.partition("\n")
+                assert output.strip() == shell.run(command), command
+                compared += 1
         else:
             for command in text.splitlines():
                 if SERVER.search(command):
@@ -151,4 +163,4 @@ def test_a_page_that_is_followed_word_for_word_works(page, needs, shell, until):
                 elif not command.startswith("pip install "):
                     assert not shell.run(command)
 
-    assert asked
+    assert compared

@@ -1,0 +1,76 @@
+site_name: meshcache
+theme:
+  name: readthedocs
+  highlightjs: false
+markdown_extensions:
+  - pymdownx.highlight:
+      noclasses: true
+  - pymdownx.superfences:
+      relaxed_headers: true
+validation:
+  omitted_files: warn
+  anchors: warn
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          options:
+            heading_level: 3
+            show_root_heading: true
+            show_source: false
+            show_bases: false
+            inherited_members: true
+            members_order: source
+            filters: ["!^_"]
+            docstring_section_style: list
+nav:
+  - index.md
+  - tutorial.md
+  - Frameworks:
+      - how-to/django.md
+      - how-to/flask.md
+      - how-to/fastapi.md
+      - how-to/litestar.md
+      - how-to/dogpile.md
+      - how-to/workers.md
+      - how-to/serve-redis-clients.md
+  - Caching:
+      - how-to/replace-lru-cache.md
+      - how-to/keep-it-fresh.md
+      - how-to/follow-your-data.md
+      - how-to/count-and-lock.md
+      - how-to/test-your-app.md
+  - Operations:
+      - how-to/deploy.md
+      - how-to/size-it.md
+      - how-to/run-a-server.md
+      - how-to/observe-it.md
+      - how-to/dashboard.md
+      - how-to/trace-it.md
+      - how-to/debug-a-split.md
+      - how-to/test-your-cluster.md
+  - Reference:
+      - reference/api.md
+      - reference/configuration.md
+      - reference/cli.md
+      - reference/errors.md
+      - reference/metrics.md
+      - reference/gateways.md
+      - reference/platforms.md
+      - reference/wire.md
+      - reference/glossary.md
+  - Design:
+      - explanation/architecture.md
+      - explanation/consistency.md
+      - explanation/security.md
+      - explanation/performance.md
+      - explanation/memoize.md
+      - explanation/code-identity.md
+      - explanation/single-flight.md
+      - explanation/eviction.md
+      - explanation/membership.md
+      - explanation/threads.md
+  - Project:
+      - changelog.md
+      - contributing.md
