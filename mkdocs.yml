@@ -24,6 +24,9 @@ plugins:
             members_order: source
             filters: ["!^_"]
             docstring_section_style: list
+            docstring_options:  # Options are typed as **kwargs and documented by name.
+              warn_unknown_params: false
+              warn_missing_types: false
 nav:
   - index.md
   - tutorial.md
