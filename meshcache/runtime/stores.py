@@ -12,6 +12,7 @@ from meshcache.config import Config
 from meshcache.config.place import directory_path
 from meshcache.host.projects import register_project
 from meshcache.host.stores import NoStore, Place, clean, enter, enter_private
+from meshcache.store.layout import count_segments
 from meshcache.transport.keys import stretch
 from meshcache.transport.threads import is_patched
 
@@ -70,6 +71,7 @@ def enter_host(config: Config) -> Place:
                 linger=config.linger,
                 greenlets=greenlets,
                 make=not config.observer,
+                segments=count_segments(config.max_bytes, config.max_value_bytes),
             )
         except NoStore as error:
             if str(error) not in _told and not config.observer:
