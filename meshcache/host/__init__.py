@@ -1,1 +1,1 @@
-"""What the processes of a host share: files, locks, memory, and who lives there."""
+"""The files, locks and memory that the processes of a host share."""

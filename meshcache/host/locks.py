@@ -1,8 +1,8 @@
-"""Locks that a process holds among those of its host, and that end with it.
+"""Locks between the processes of a host, which the kernel releases at exit.
 
-All locks of a store are single bytes of one small file, which is never mapped: to the
-kernel a process is one owner, and loses all its record locks on a file when it closes
-any descriptor of it. So each process opens that file once and keeps it open.
+Each lock is one byte of a small file that is never mapped. A process loses all its
+record locks on a file when it closes any descriptor of it, so each process opens the
+file once and keeps it open.
 
     4         the shared part
     5         the gate: files are made, removed, entered and left under it
@@ -45,14 +45,14 @@ GATE: Final = 5
 SEGMENTS_AT: Final = 64
 LIVES_AT: Final = 4096
 
-_MOMENT: Final = 0.1
+_STATE_CACHE_SECONDS: Final = 0.1
 _FLOCK: Final = Struct("hhqqi0q")
 """The `struct flock` of Linux: kind, whence, start, length and the holder's pid."""
 
 
 @final
 class Locks:
-    """The open file. Thread-safe, but for threads that want the same byte."""
+    """The open lock file. It excludes other processes, but not other threads."""
 
     __slots__ = ("_running", "fd")
 
@@ -61,7 +61,7 @@ class Locks:
         self.fd = fd
 
     def take(self, byte: int, length: int = 1) -> bool:
-        """Lock bytes if no other process has; what this process has it keeps."""
+        """Lock a range of bytes; return False if another process holds any of them."""
         try:
             fcntl.lockf(self.fd, fcntl.LOCK_EX | fcntl.LOCK_NB, length, byte)
         except OSError:
@@ -82,32 +82,32 @@ class Locks:
         return True
 
     def is_slow(self, byte: int) -> bool:
-        """Whether who has locked that byte was not stopped, and will go on.
+        """Return whether the holder of *byte* is runnable, rather than paused.
 
-        That is another process that waits for a processor; or, if no other has it, a
-        thread of this one, as those that answer other hosts in C. Only Linux tells.
+        If no other process holds it, a thread of this one does, such as the compiled
+        request server. Only Linux provides this information.
         """
-        pid = self._holder(byte)
+        pid = self._find_holder(byte)
         with suppress(OSError):
             return pid is None or b"R" in map(
-                _state, Path(f"/proc/{pid}/task").iterdir()
+                _read_state, Path(f"/proc/{pid}/task").iterdir()
             )
         return False
 
     def is_stopped(self, byte: int) -> bool:
-        """Whether a signal has stopped the other process that has locked that byte.
+        """Return whether a signal has paused the process that holds *byte*.
 
-        Hundreds of threads may ask, so a no holds for a moment.
+        Hundreds of threads may call this, so a negative answer is cached briefly.
         """
         if monotonic() < self._running.get(byte, 0.0):
             return False
-        pid = self._holder(byte)
-        stopped = bool(pid) and _state(Path(f"/proc/{pid}")) == b"T"
-        self._running[byte] = 0.0 if stopped else monotonic() + _MOMENT
+        pid = self._find_holder(byte)
+        stopped = bool(pid) and _read_state(Path(f"/proc/{pid}")) == b"T"
+        self._running[byte] = 0.0 if stopped else monotonic() + _STATE_CACHE_SECONDS
         return stopped
 
-    def _holder(self, byte: int) -> int | None:
-        """Return the other process that has a byte: None if none has, 0 if unknown."""
+    def _find_holder(self, byte: int) -> int | None:
+        """Return the pid of the other process holding *byte*; None, or 0 if unknown."""
         if sys.platform.startswith("linux") and self.fd >= 0:
             asked = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, byte, 1, 0)
             with suppress(OSError):
@@ -117,25 +117,25 @@ class Locks:
         return 0
 
     def anybody(self) -> bool:
-        """Whether another process lives in the store; only if this one does not."""
+        """Return whether any process uses the store. The caller must not be one."""
         if self.take(LIVES_AT, PROCESSES):
             self.free(LIVES_AT, PROCESSES)
             return False
         return True
 
     def close(self) -> None:
-        """Let go of everything."""
-        # Forgotten before it is closed, so that a child forked in between does not
-        # close a number that is no longer ours.
+        """Close the file, which releases all locks."""
+        # Clear the attribute first, so that a child forked in between does not close a
+        # reused descriptor.
         fd, self.fd = self.fd, -1
         if fd >= 0:
             os.close(fd)
 
 
-def _state(thread: Path) -> bytes:
+def _read_state(thread: Path) -> bytes:
     """Return R if it runs or would on a free processor, T if it was stopped."""
     with suppress(OSError):  # The thread has ended.
-        # The state follows the name, which stands in brackets and may have some.
+        # The state follows the name, which is in parentheses and may contain some.
         return thread.joinpath("stat").read_bytes().rpartition(b") ")[2][:1]
     return b""
 
@@ -157,7 +157,7 @@ class ByteLock:
         self.holder = 0
 
     def take(self) -> bool:
-        """Take it, if nobody has it."""
+        """Acquire the lock if it is free."""
         if not self._inner.acquire(blocking=False):
             return False
         if self._locks is None or self._locks.take(self._byte):
@@ -167,7 +167,7 @@ class ByteLock:
         return False
 
     def free(self) -> None:
-        """Let go of it. Does no harm if it is not held."""
+        """Release the lock. Harmless if it is not held."""
         if self._inner.locked():
             self.holder = 0
             if self._locks is not None:
@@ -175,10 +175,7 @@ class ByteLock:
             self._inner.release()
 
     def is_slow(self) -> bool:
-        """Whether who has it will go on, late as it may be: it was not stopped.
-
-        That is another thread of this process, or a process that waits for a processor.
-        """
+        """Return whether another thread or a runnable process holds the lock."""
         if self.holder:
             return self.holder != get_ident()
         return self._locks is not None and self._locks.is_slow(self._byte)

@@ -1,17 +1,17 @@
-"""The store of a host: made, found, entered, left and removed.
+"""Create, open, leave and remove the store of a host.
 
     <arena_dir or /dev/shm>/meshcache-<uid>/<cluster>.<layout>/
         locks      see locks.py; the only file that is never mapped
         shared     the part that all segments share
         0, 1, ...  the segments
 
-All this is done behind a gate, one of the locks. A process lives in the store while it
-has locked its own byte; the kernel frees that with the process, however it ends. The
-last process to leave removes the store, unless it is to linger. What a killed process
-leaves behind is removed at the next start of any cluster of this user, or by `clean`.
+These operations hold one lock, the *gate*. A process counts as a user of the store
+while it holds its own byte of the lock file. The last process to leave removes the
+store, unless it is set to linger. A store that killed processes left behind is removed
+when any cluster of this user next starts, or by `clean`.
 
-A process that cannot share has a store in memory of its own, and so is a host of its
-own. In one process all nodes of a cluster share one place in the store.
+A process that cannot use shared memory gets a private store, and counts as a separate
+host. All nodes of a cluster in one process share one `Place`.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ WEIGHT_BYTES: Final = 16_000_000
 """Bytes of a store for each unit of a host's weight."""
 
 _RETIRED: Final = 2
-"""The word of a process's row that says that it is about to leave."""
+"""The word in a process's row that is set when it begins to shut down."""
 
 _NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.ENOMEM})
 
@@ -104,8 +104,8 @@ _places: dict[Path, Place] = {}
 _guard = RLock()
 
 
-def _in_child() -> None:
-    """Have no place in any store: a lock is not inherited."""
+def _close_after_fork() -> None:
+    """Close the parent's stores after a fork, because locks are not inherited."""
     global _guard  # noqa: PLW0603 - a thread of the parent may have it
     _guard = RLock()
     for place in list(_places.values()):
@@ -114,26 +114,23 @@ def _in_child() -> None:
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_in_child)
+    os.register_at_fork(after_in_child=_close_after_fork)
 
 
 class NoStore(Exception):
-    """There can be no shared store here. Nothing was left behind.
-
-    The message says why, and what to do about it.
-    """
+    """A shared store cannot be used. The message gives the reason and the remedy."""
 
 
 @final
 class Place:
-    """This process's place in a store. Thread-safe.
+    """This process's handle on a store. Thread-safe.
 
     Attributes:
-        store: what it is a place in.
-        founder: whether nobody lived there when this process came.
-        lingered: the floors of the partitions then, if the store may go on as it was.
-        path: its folder; None for memory of this process alone.
-        locks: of that folder.
+        store: the open store.
+        founder: whether no other process used the store when this one opened it.
+        lingered: the partitions' floors, if a lingering store was reused.
+        path: the store's directory; None for a private store.
+        locks: its lock file.
     """
 
     def __init__(
@@ -170,12 +167,12 @@ class Place:
         )
 
     def memory(self, number: int) -> mmap:
-        """Return the memory of a segment, as it lies in its file."""
+        """Map a segment's file."""
         assert self.path is not None
         return map_existing(self.path / str(number))
 
     def _reopen(self, number: int) -> Parts:
-        """Return the segment that has taken the place of one that was there."""
+        """Open the replacement of a resized segment."""
         memory = self._memories[number] = self.memory(number)
         self._sleepers[number] = Sleepers(memory, greenlets=self._greenlets)
         return self.open(number, memory)
@@ -211,7 +208,7 @@ class Place:
         return made, words, rows, lock
 
     def _alive(self, holder: int) -> bool:
-        """Whether the process that has a lease lives."""
+        """Return whether the process with this id is still running."""
         slot = holder & 0xFFFF
         if holder == self._me or self.locks is None or slot >= PROCESSES:
             return holder == self._me
@@ -219,13 +216,13 @@ class Place:
         return known and self.locks.is_taken(LIVES_AT + slot)
 
     def _reserver(self, number: int) -> Reserve:
-        """Return what takes memory behind a segment's bytes, in its file."""
+        """Return the function that reserves memory in a segment's file."""
         if self.path is None:
             return lambda _start, _end: True
         return reserver(self._memories[number], self.path / str(number))
 
     def sleep(self, lease: Lease, hashed: int, seconds: float) -> None:
-        """Sleep until somebody's lease has ended, for so long at most."""
+        """Sleep until another caller's lease ends, for at most *seconds*."""
         sleepers = self._sleepers[hashed >> self.store.shift]
         sleepers.sleep(ROWS_AT + 8 * ROW_WORDS * lease.row, lease.token, seconds)
 
@@ -237,11 +234,11 @@ class Place:
 
     @property
     def weight(self) -> int:
-        """What this host's share of the partitions goes by: the size of its store."""
+        """This host's weight in placement, which follows the size of its store."""
         return max(1, self.store.shared.words[Part.BYTES] // WEIGHT_BYTES)
 
     def processes(self) -> list[int]:
-        """Return the `max_bytes` of each process that lives in the store."""
+        """Return the `max_bytes` of each process that uses the store."""
         rows = self.store.shared.processes.tolist()
         if self.locks is None:
             return [self.store.shared.words[Part.BYTES]]
@@ -249,7 +246,7 @@ class Place:
         return [size for holder, size in pairs if holder and self._alive(holder)]
 
     def retire(self) -> bool:
-        """Say that this process is about to leave; return whether it is the last."""
+        """Mark this process as shutting down; return whether it is the last one."""
         if self.locks is None:
             return True
         gated = pass_gate(self.locks)
@@ -300,7 +297,7 @@ class Place:
             self.close()
 
     def close(self) -> None:
-        """Let go of it, as a forked child does at once: there it is the parent's."""
+        """Close this handle without changing the store, as a forked child must."""
         # A thread that is late must not write without a lock.
         for segment in self.store.segments:
             segment.abandon()
@@ -310,10 +307,10 @@ class Place:
 
     @property
     def stands(self) -> bool:
-        """Whether its path still leads to it, so that newcomers will share it.
+        """Whether the path still names this store, so that new processes share it.
 
-        A process that has become another user's cannot see that. It keeps what it has,
-        unless a segment was replaced, which it cannot open.
+        A process that has changed its user cannot check that. It keeps the store unless
+        a segment was replaced, because it could not open the replacement.
         """
         if self.path is None or self.locks is None:
             return True
@@ -329,12 +326,12 @@ class Place:
 def enter_private(
     max_bytes: int, *, greenlets: bool = False, host: int | None = None
 ) -> Place:
-    """Return a place in a store in memory of this process alone.
+    """Create a store in this process's private memory.
 
     Args:
-        max_bytes: what it may hold.
-        greenlets: whether gevent has made threads greenlets.
-        host: the store's id, by which hosts are told apart; a random one by default.
+        max_bytes: its size.
+        greenlets: whether gevent has patched threading.
+        host: the store's id in the cluster; random by default.
     """
     layout = Layout.for_bytes(max_bytes)
     shared = private(shared_bytes(max_bytes))
@@ -356,25 +353,25 @@ def enter(
     make: bool = True,
     segments: int = SEGMENTS,
 ) -> Place:
-    """Return this process's place in the store at *path*, which is made if need be.
+    """Open the store at *path*, creating it if necessary.
 
     Args:
-        path: without the number of the layout, which is added.
-        max_bytes: what all of it may take, if this process makes it.
-        linger: seconds for which it is kept after its last process.
-        greenlets: whether gevent has made threads greenlets.
-        make: whether to make it; else somebody has to live there.
-        segments: how many it gets, if this process makes it.
+        path: without the layout number, which is appended.
+        max_bytes: the size of a new store.
+        linger: seconds to keep the store after its last process exits.
+        greenlets: whether gevent has patched threading.
+        make: if False, fail unless another process is using the store.
+        segments: the number of segments of a new store.
 
     Raises:
-        NoStore: there is no room, no right, or no way to do it on this system.
+        NoStore: memory, permission or platform support is missing.
     """
     path = path.with_name(f"{path.name}.{LAYOUT}")
     Layout.for_bytes(max_bytes, segments)  # Raises ConfigError for an impossible size.
     if not SUPPORTED:
-        raise NoStore("this system has no record locks")
+        raise NoStore("this system does not support fcntl record locks")
     if not boot():
-        raise NoStore("this system does not tell boots apart")
+        raise NoStore("this system provides no boot id, which expiry times need")
     with _guard:
         place = _places.get(path)
         if place is None or not place.stands:
@@ -383,7 +380,7 @@ def enter(
             except ConfigError as error:
                 raise NoStore(str(error)) from error
             except (OSError, ValueError, OverflowError) as error:
-                raise NoStore(f"{path}: {_explain(error)}") from error
+                raise NoStore(f"{path}: {_describe_error(error)}") from error
             _places[path] = place
             place.beat(linger)
         place.users += 1
@@ -402,7 +399,7 @@ def _enter(
             secure(path, "arena_dir")
             locks = open_locks(path, os.O_CREAT)
         except FileNotFoundError:
-            continue  # The last to leave has removed the folder just now.
+            continue  # The last process has just removed the directory.
         try:
             if pass_gate(locks) and is_same_file(path / "locks", locks.fd):
                 return _enter_gated(path, locks, segments, max_bytes, greenlets)
@@ -410,7 +407,7 @@ def _enter(
             locks.close()
             raise
         locks.close()
-    raise BlockingIOError(errno.EAGAIN, "others do not let go of its gate")
+    raise BlockingIOError(errno.EAGAIN, "timed out waiting for the store's lock")
 
 
 def _enter_gated(
@@ -422,18 +419,18 @@ def _enter_gated(
 ) -> Place:
     founder, found = not locks.anybody(), None
     if founder and segments is None:
-        raise ValueError("nobody lives there")
+        raise ValueError("no process is using this store")
     if founder and segments is not None:
         migrated = migrate(path, _open_unshared)
         found = _revive(path, None if migrated else max_bytes, segments)
         if found is None:
-            _make(path, segments, max_bytes)
+            _create_files(path, segments, max_bytes)
     shared = map_existing(path / "shared")
     if not Shared.is_whole(shared, boot()):
-        raise ValueError("what lies there is no store of this boot")
+        raise ValueError("the store is damaged; stop its processes to replace it")
     numbers = range(Shared(shared).words[Part.SEGMENTS])
     memories = [map_existing(path / str(number)) for number in numbers]
-    slot = _free_slot(locks)
+    slot = _claim_slot(locks)
     me = random.SystemRandom().getrandbits(47) + 1 << 16 | slot
     row = array("Q", [me, max_bytes if segments else 0, 0, 0])
     Shared(shared).processes[4 * slot : 4 * slot + 4] = row
@@ -443,12 +440,12 @@ def _enter_gated(
     return place
 
 
-def _free_slot(locks: Locks) -> int:
-    """Lock the byte of a process that does not live any more, or never has."""
+def _claim_slot(locks: Locks) -> int:
+    """Lock a free process slot, and return its number."""
     for slot in range(PROCESSES):
         if locks.take(LIVES_AT + slot):
             return slot
-    raise ValueError(f"{PROCESSES} processes live there already")
+    raise ValueError(f"{PROCESSES} processes, the maximum, already use this store")
 
 
 def _open_unshared(shared: mmap, memory: mmap) -> Segment:
@@ -457,7 +454,7 @@ def _open_unshared(shared: mmap, memory: mmap) -> Segment:
 
 
 def _revive(path: Path, max_bytes: int | None, segments: int) -> array[int] | None:
-    """Return the floors of a store in which nobody lives, if it may go on."""
+    """Prepare a lingering store for reuse; return its floors, or None if unusable."""
     try:
         memory = map_existing(path / "shared")
     except (OSError, ValueError):
@@ -467,7 +464,7 @@ def _revive(path: Path, max_bytes: int | None, segments: int) -> array[int] | No
     shared = Shared(memory)
     words = shared.words
     late = time.time() > words[Part.LIVED] + words[Part.LINGER]
-    # While others lived on, what lies here may have been changed there.
+    # Other hosts may have changed its keys since.
     alone = words[Part.OPENED] and words[Part.HOSTS] <= 1
     files = (path / str(number) for number in range(words[Part.SEGMENTS]))
     fits = max_bytes in {None, words[Part.BYTES]} and all(map(Path.exists, files))
@@ -484,8 +481,8 @@ def _revive(path: Path, max_bytes: int | None, segments: int) -> array[int] | No
     return floors
 
 
-def _make(path: Path, segments: int, max_bytes: int) -> None:
-    """Make the files, empty, with room behind their tables."""
+def _create_files(path: Path, segments: int, max_bytes: int) -> None:
+    """Create the files of an empty store, and reserve memory for their tables."""
     for name in ("shared", *map(str, range(SEGMENTS_MAX))):
         (path / name).unlink(missing_ok=True)
     layout = Layout.for_bytes(max_bytes, segments)
@@ -508,21 +505,18 @@ def _new_id() -> int:
 
 
 def clean(user: Path, *, now: float | None = None) -> list[Path]:
-    """Remove the stores of this user in which nobody has lived for their linger.
+    """Remove this user's idle stores whose linger has ended; return their paths.
 
     Args:
-        user: the folder in which the stores of all clusters lie.
-        now: wall seconds.
-
-    Returns:
-        those that were removed.
+        user: the directory that holds the stores of all clusters.
+        now: wall time in seconds.
     """
     removed: list[Path] = []
     if not SUPPORTED or not user.is_dir():
         return removed
     for path in sorted(user.iterdir()):
         with _guard:
-            # To open a file of locks is to lose those that this process has on it.
+            # Opening and closing our own lock file would release our locks.
             ours = is_secure(path) and (path / "locks").is_file()
             if path in _places or not ours:
                 continue
@@ -532,12 +526,12 @@ def clean(user: Path, *, now: float | None = None) -> list[Path]:
     return removed
 
 
-def _explain(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     number = getattr(error, "errno", None)
     text = getattr(error, "strerror", None) or str(error)
     if number in _NO_ROOM:
         return (
-            f"no room ({text}); make it larger, as with `docker run --shm-size`, lower "
-            "max_bytes, or set arena_dir="
+            f"not enough shared memory ({text}); add more, as with "
+            "`docker run --shm-size`, lower max_bytes, or set arena_dir="
         )
     return text

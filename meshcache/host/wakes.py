@@ -1,10 +1,8 @@
-"""Waking threads, event loops and nodes of other processes.
+"""Wake threads, event loops and nodes in other processes.
 
-A thread that waits for a load sleeps on the first word of its lease (a futex), and the
-process that ends the lease wakes it. An event loop, or a node, has a port of loopback
-and is sent an empty datagram. Both only hasten what would be found anyway: a waiter
-waits looks again now and then. So where there is no futex, or a datagram is lost, it is
-later by some milliseconds and nothing else.
+A thread that waits for a load sleeps on the first word of the lease (a futex). An event
+loop or node listens on a loopback port for an empty datagram. Waiters also poll, so a
+missing futex or a lost datagram only costs a few milliseconds.
 """
 
 from __future__ import annotations
@@ -25,19 +23,19 @@ from typing import Any, Final, final
 
 __all__ = ["Port", "Sleepers", "Waker"]
 
-_NUMBERS: Final = {"x86_64": 202, "aarch64": 98}
+_FUTEX_SYSCALLS: Final = {"x86_64": 202, "aarch64": 98}
 """The system call `futex` of Linux."""
 _WAIT, _WAKE = 0, 1
-_ALL: Final = 0x7FFF_FFFF
+_WAKE_ALL: Final = 0x7FFF_FFFF
 
-LOOK: Final = 0.005
-"""Seconds between two looks where threads cannot be woken."""
+POLL_INTERVAL: Final = 0.005
+"""Seconds between polls where threads cannot be woken."""
 
 
 @cache
 def _futex() -> Callable[..., Any] | None:
     """Return the system call, if this system has it."""
-    number = _NUMBERS.get(platform.machine())
+    number = _FUTEX_SYSCALLS.get(platform.machine())
     if not sys.platform.startswith("linux") or number is None:
         return None
     call = CDLL(None).syscall
@@ -47,7 +45,7 @@ def _futex() -> Callable[..., Any] | None:
 
 @final
 class Sleepers:
-    """The threads that sleep on words of one memory, of whatever process.
+    """Lets threads of any process sleep on words of shared memory.
 
     Args:
         memory: shared by all of them.
@@ -62,23 +60,23 @@ class Sleepers:
         self._call = None if greenlets else _futex()
 
     def sleep(self, at: int, value: int, seconds: float) -> None:
-        """Sleep while the word at that byte has *value*, for so long at most."""
+        """Sleep while the word at that position has *value*, for at most *seconds*."""
         if self._call is None:
-            time.sleep(min(seconds, LOOK))
+            time.sleep(min(seconds, POLL_INTERVAL))
             return
         whole = int(seconds)
         limit = struct.pack("ll", whole, int((seconds - whole) * 1e9))
         self._call(self._address + at, _WAIT, value & 0xFFFF_FFFF, limit)
 
     def wake(self, at: int) -> None:
-        """Wake all that sleep on that word."""
+        """Wake every thread that sleeps on that word."""
         if self._call is not None:
-            self._call(self._address + at, _WAKE, _ALL, None)
+            self._call(self._address + at, _WAKE, _WAKE_ALL, None)
 
 
 @final
 class Port:
-    """A port of loopback at which a process is woken. Thread-safe."""
+    """A loopback port on which a process receives wake-ups. Thread-safe."""
 
     __slots__ = ("number", "socket")
 
@@ -89,19 +87,19 @@ class Port:
         self.number: Final[int] = self.socket.getsockname()[1]
 
     def drain(self) -> None:
-        """Take what has come."""
+        """Discard the pending wake-ups."""
         with suppress(OSError):
             while True:
                 self.socket.recv(1)
 
     def close(self) -> None:
-        """Give the port back."""
+        """Close the port."""
         self.socket.close()
 
 
 @final
 class Waker:
-    """Wakes ports. Thread-safe. It opens a socket with the first wake."""
+    """Sends wake-ups to ports, opening its socket on first use. Thread-safe."""
 
     __slots__ = ("_socket",)
 
@@ -119,6 +117,6 @@ class Waker:
             sender.sendto(b"", ("127.0.0.1", port))
 
     def close(self) -> None:
-        """Give the socket back."""
+        """Close the socket."""
         if self._socket is not None:
             self._socket.close()

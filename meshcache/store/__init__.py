@@ -1,1 +1,1 @@
-"""What is kept, where, and until when: near, the range store, generations."""
+"""The host store and the near cache: storage, eviction and invalidation."""

@@ -1,7 +1,7 @@
-"""What a write does to one key: set, touch, delete, count.
+"""The write operations on one key: set, touch, delete and incr.
 
-Each reads what is there, decides, and writes on condition that it is still there; if it
-is not, it begins again. So nothing is decided under the lock.
+Each reads the entry, computes the result, and writes it if the entry's version is
+unchanged; otherwise it retries. So no value is decoded under the lock.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from meshcache.hashing import partition_of
 from meshcache.store.programs import serve_program
 from meshcache.store.record import Entry
 from meshcache.store.segment import ANY, LEFT, REMOVED, Code
-from meshcache.store.segment import DONE as DONE_SO
+from meshcache.store.segment import DONE as APPLIED
 from meshcache.store.store import Pauses, Store, Stuck
 
 __all__ = [
@@ -35,7 +35,7 @@ __all__ = [
 
 
 class WriteResult(NamedTuple):
-    """How one key of a write went. `number` is INCR's result, encoded."""
+    """The result of writing one key. `number` is the encoded result of INCR."""
 
     status: Status
     number: bytes
@@ -60,10 +60,10 @@ _PLAIN: Final = frozenset({Verb.SET, Verb.DELETE})
 def change(
     store: Store, verb: Verb, item: Item, hashed: int, clock: Clock
 ) -> Pauses[WriteResult]:
-    """Do one write of a key whose partition this host holds.
+    """Apply one write to a key that this host owns.
 
     Raises:
-        Stuck: it was not done, and not even what was there before could be ended.
+        Stuck: the write was not applied, and the old value is still there.
     """
     if item.when == When.PROGRAM:
         served = yield from serve_program(store, item.key, hashed, item.value, clock)
@@ -72,9 +72,9 @@ def change(
     while True:
         entry = None if blind else store.get(item.key, hashed, clock.now)
         found = current(entry, clock.now)
-        if not _is_met(item, entry, found):
+        if not _meets_condition(item, entry, found):
             return NOTHING
-        wanted = _wanted(verb, item, found, clock.now)
+        wanted = _plan_write(verb, item, found, clock.now)
         if isinstance(wanted, WriteResult):
             return wanted
         value, expires, result = wanted
@@ -86,7 +86,7 @@ def change(
         except Stuck:
             if not blind and verb is not Verb.DELETE:
                 raise
-            # A value cannot be kept, but nobody is to read the one before it.
+            # The new value cannot be stored, but the old one must not be served.
             store.drop((partition_of(hashed),), clock.wall_ns)
             return result
         if code != Code.CHANGED:
@@ -96,7 +96,7 @@ def change(
 def change_many(
     store: Store, verb: Verb, items: Sequence[Item], clock: Clock
 ) -> Pauses[list[WriteResult | None]]:
-    """Do what `change` does with many items; None for what is to be done alone."""
+    """Apply a batch of writes; None marks an item that needs `change`."""
     if verb not in _PLAIN or any(item.when != When.ANYTHING for item in items):
         return [None] * len(items)
     outcomes = yield from store.write_many(
@@ -108,13 +108,13 @@ def change_many(
     results = {
         LEFT: None,
         REMOVED: DONE,
-        DONE_SO: DONE if verb is Verb.SET else NOTHING,
+        APPLIED: DONE if verb is Verb.SET else NOTHING,
     }
     return [*map(results.__getitem__, outcomes)]
 
 
-def _is_met(item: Item, entry: Entry | None, found: Entry | None) -> bool:
-    """Whether what must be there for *item* is: *entry*, or *found* if it is fresh."""
+def _meets_condition(item: Item, entry: Entry | None, found: Entry | None) -> bool:
+    """Return whether an item's condition holds; *found* is *entry* if it is fresh."""
     match item.when:
         case When.ANYTHING:
             return True
@@ -128,10 +128,10 @@ def _is_met(item: Item, entry: Entry | None, found: Entry | None) -> bool:
             return entry is not None and entry.version == version
 
 
-def _wanted(
+def _plan_write(
     verb: Verb, item: Item, found: Entry | None, now: float
 ) -> WriteResult | tuple[bytes | None, float, WriteResult]:
-    """Return what a write comes to, or what to store for it, and its result then."""
+    """Return the value, expiry and result of a write, or only the result of a no-op."""
     expires = expiry_of(item.ttl_ms, now)
     match verb:
         case Verb.SET:
@@ -145,10 +145,10 @@ def _wanted(
                 return None, 0.0, DONE
             return found.value, expires + unwrap(found.value).keep_ms / 1000, DONE
         case _:
-            return _counted(item, found, expires)
+            return _plan_incr(item, found, expires)
 
 
-def _counted(
+def _plan_incr(
     item: Item, found: Entry | None, expires: float
 ) -> WriteResult | tuple[bytes | None, float, WriteResult]:
     envelope = Envelope(item.value) if found is None else unwrap(found.value)
@@ -163,10 +163,7 @@ def _counted(
 
 
 def current(entry: Entry | None, now: float) -> Entry | None:
-    """Return *entry* if it is a value whose ttl is not over, though it may be kept.
-
-    What no reader can make out is none.
-    """
+    """Return *entry* unless it is stale, a cached error or unreadable."""
     if entry is None or not entry.value.startswith(MARK):
         return entry
     try:

@@ -1,10 +1,8 @@
-"""Which near entries are read most, found out without a cost to those who read them.
+"""Find the most read near entries, at no cost to readers.
 
-A reader raises an entry's `visited` up to a maximum, which says too little of a popular
-one. So for a moment the counts of all are set so low that no reader comes to the
-maximum: then each read counts. Afterwards every entry has what it had, and what it has
-earned meanwhile. One that is evicted within that moment may have been a popular one,
-which costs a read of this host's store.
+Readers increment an entry's `visited` only up to a small maximum. To count every read,
+the counters are briefly set far below zero, and restored afterwards. A popular entry
+may be evicted meanwhile, which costs one read from the host store.
 """
 
 from __future__ import annotations
@@ -18,7 +16,7 @@ from meshcache.store.near import VISITED_MAX, NearEntry
 __all__ = ["WATCHED", "Read", "count_reads"]
 
 WATCHED: Final = 20_000
-"""Entries that are looked at. Of more, it is those that have been here for longest."""
+"""The most entries to sample. The oldest are chosen."""
 
 _LOW: Final = -(1 << 40)
 
@@ -35,13 +33,11 @@ class Read(NamedTuple):
 def count_reads(
     shelves: Iterable[dict[Hashable, NearEntry]], wait: Callable[[], object]
 ) -> list[Read]:
-    """Return what is read while *wait* does not return.
-
-    One caller at a time. Reads and writes by other threads go on.
+    """Return the entries that other threads read while *wait* runs. Not reentrant.
 
     Args:
-        shelves: the entries of different shelves; a `Read` says by number, which.
-        wait: waits, say for a tenth of a second.
+        shelves: the entries of each shelf; a `Read` refers to one by its index.
+        wait: sleeps for the sampling period.
     """
     watched = list(shelves)
     earned: dict[tuple[int, Hashable], int] = {}

@@ -1,12 +1,12 @@
-"""Loads under way: a small table beside the entries of a segment.
+"""The table of a segment's loads in progress.
 
-The first caller that misses a key takes its lease, a row of this table. Everybody else
-who misses it waits for that row to end: threads sleep on its first word, event loops
-are told by their port. A row is a few words (`layout.Row`).
+The first caller that misses a key takes its lease, a row of this table (`layout.Row`).
+Later callers wait for that row: threads sleep on its first word, and event loops
+register a port.
 
-A write takes the key out of the row. What is being loaded is then not stored, and
-nobody joins any more; callers that wait since before still get it. A lease is over when
-its token is wiped, when its time is over, or when its holder has died.
+A delete detaches the key from the row. The load's result is then not stored and no new
+waiter joins, but earlier waiters still receive it. A lease ends when its token is
+cleared, when it times out, or when its holder dies.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _SHIFTS: Final = (0, 16, 32, 48)
 
 
 Wake: TypeAlias = Callable[[int, bool, tuple[int, ...]], None]
-"""Wakes those who waited for a row: threads if any do, and event loops by port."""
+"""Wakes the waiters of a row, given whether threads wait, and the loops' ports."""
 
 
 @final
@@ -78,10 +78,9 @@ class Leases:
     def stands(
         self, row: int, key: bytes, hashed: int, now_ns: int, tags: tuple[int, ...]
     ) -> bool:
-        """Whether a load goes on, and nothing was invalidated since it began.
+        """Return whether a load is still running and has not been invalidated.
 
-        If its value will bear other *tags* than the caller's, that is not known once
-        any tag was invalidated.
+        If its tags differ from the caller's *tags*, any tag invalidation counts.
         """
         at, shared = row * ROW_WORDS, self._shared
         born = self._rows[at + Row.BORN]
@@ -89,18 +88,21 @@ class Leases:
             self._rows[at + Row.UNTIL] >= now_ns
             and born >= shared.floors[hashed >> PARTITION_SHIFT]
             and not shared.covers_key(born, key)
-            and not (born < shared.words[Part.TAGGED] and self._is_off(row, born, tags))
+            and not (
+                born < shared.words[Part.TAGGED]
+                and self._may_be_invalidated(row, born, tags)
+            )
             and self._alive(self._rows[at + Row.HOLDER])
         )
 
-    def _is_off(self, row: int, born: int, tags: tuple[int, ...]) -> bool:
+    def _may_be_invalidated(self, row: int, born: int, tags: tuple[int, ...]) -> bool:
         wanted = self._rows[row * ROW_WORDS + Row.TAGS]
         return wanted != sum(tags) & _U64 or self._shared.tags.covers(born, tags)
 
     def join(self, row: int, port: int) -> Lease:
-        """Wait for somebody's lease: a thread, or an event loop by its port.
+        """Register a waiter: an event loop by its port, or a thread if that is 0.
 
-        A loop for which there is no room is not told, and looks again.
+        A loop that finds no space in the row is not woken, and polls instead.
         """
         at, rows = row * ROW_WORDS, self._rows
         lease = Lease(row, rows[at + Row.TOKEN], 0)
@@ -126,7 +128,7 @@ class Leases:
         born: int,
         tags: tuple[int, ...] = (),
     ) -> Lease:
-        """Grant the lease of a key that nobody loads."""
+        """Grant the lease of a key that is not being loaded."""
         row = self._free_row(hashed, now_ns)
         if row < 0:
             generation = self._shared.generations[hashed >> PARTITION_SHIFT]
@@ -144,7 +146,7 @@ class Leases:
         return Lease(row, token, born)
 
     def _free_row(self, hashed: int, now_ns: int) -> int:
-        """Return a row that nobody has, or whose load is over; -1 if there is none."""
+        """Return a row that is free or whose load is abandoned; -1 if there is none."""
         rows, first = self._rows, hashed % (ROWS // LEASE_WAYS) * LEASE_WAYS
         for row in range(first, first + LEASE_WAYS):
             if not rows[row * ROW_WORDS + Row.TOKEN]:
@@ -158,7 +160,7 @@ class Leases:
         return -1
 
     def holds(self, lease: Lease) -> bool:
-        """Whether *lease* is not over."""
+        """Return whether *lease* still has its row."""
         return self._rows[lease.row * ROW_WORDS + Row.TOKEN] == lease.token
 
     def version_of(self, row: int) -> int:
@@ -184,16 +186,16 @@ class Leases:
         return self._rows[lease.row * ROW_WORDS + Row.KEY] == (hashed or 1)
 
     def is_waited_for(self, row: int) -> bool:
-        """Whether anybody waits."""
+        """Return whether the load in *row* has waiters."""
         at = row * ROW_WORDS
         return bool(self._rows[at + Row.WAITED] or self._rows[at + Row.PORTS])
 
     def detach(self, row: int) -> None:
-        """Let nobody join any more, and what is loaded not be stored."""
+        """Refuse new waiters, and keep the load's result from being stored."""
         self._rows[row * ROW_WORDS + Row.KEY] = 0
 
     def end(self, row: int) -> None:
-        """Free a row, and remember who is to be woken."""
+        """Free a row, and queue its waiters to be woken."""
         at, rows = row * ROW_WORDS, self._rows
         waited = bool(rows[at + Row.WAITED])
         words = rows[at + Row.PORTS : at + Row.PORTS + PORTS].tolist()

@@ -1,7 +1,7 @@
-"""The leases that callers on other hosts have.
+"""Leases held by callers on other hosts.
 
-The row of each says whose it is, whichever process of this host has lent it. So what a
-caller had is found when it is gone, and nobody keeps a list.
+Each lease's row names its caller, so any process of this host can find and end the
+leases of a member that has left.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ _U64: Final = 0xFFFF_FFFF_FFFF_FFFF
 def lend(  # noqa: PLR0917
     store: Store, hashed: int, lease: Lease, caller: bytes, route: Hashable, number: int
 ) -> None:
-    """Note which member has a lease of this process, and by which request.
+    """Record which member holds a lease that this process granted.
 
     Args:
-        store: this host's.
+        store: this host's store.
         hashed: the key's hash.
-        lease: the member's from now on.
-        caller: its node id.
-        route: by which the request has come.
-        number: the request's, among those of its route.
+        lease: the granted lease.
+        caller: the member's node id.
+        route: the connection of its request.
+        number: the request's number on that connection.
     """
     if lease.row >= 0:
         rows, at = store.rows[hashed >> store.shift], lease.row * ROW_WORDS
@@ -38,7 +38,7 @@ def lend(  # noqa: PLR0917
 
 
 def lent_to(store: Store, caller: bytes) -> Iterator[tuple[Lease, int]]:
-    """Yield the leases of a member, each with the hash of a key that lies beside it."""
+    """Yield the leases of a member, each with a hash that selects its segment."""
     for lease, hashed, _ in _find(store, Row.CALLER, _member(caller)):
         yield lease, hashed
 

@@ -1,7 +1,7 @@
-"""Which keys there are: a walk through a store, a stretch at a time.
+"""List the keys of a store incrementally.
 
-A cursor is a place in the index. A key keeps its place in there as long as its segment
-has one size, so a walk finds each key that is there from its beginning to its end.
+A cursor is a position in the index. A key keeps its slot unless the store is resized,
+so a scan returns every key that exists for its whole duration.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from meshcache.store.store import Pauses, Store
 
 __all__ = ["list_keys"]
 
-LOOKED_AT: Final = 1024
-"""Entries that are looked at while the lock of their segment is held."""
+ENTRIES_PER_STEP: Final = 1024
+"""Entries to check under one acquisition of a segment's lock."""
 
-STRETCH: Final = 65_536
-"""Places of the index in one stretch."""
+SLOTS_PER_STEP: Final = 65_536
+"""Slots to scan in one call."""
 
 _CURSOR_BITS: Final = 34
 """A cursor has the segment in its highest bits, and the slot in the rest."""
@@ -40,7 +40,7 @@ def list_keys(
         the cursor to go on with, 0 after the last key; and the keys.
 
     Raises:
-        Stuck: a process that stands still has the lock.
+        Stuck: a paused process holds the lock.
     """
     segments, shift = len(store.segments), store.shift - 64 + _CURSOR_BITS
     number, slot = cursor >> shift, cursor & (1 << shift) - 1
@@ -48,21 +48,21 @@ def list_keys(
         return 0, []
     found: list[bytes] = []
 
-    def look() -> None:
+    def scan() -> None:
         nonlocal slot
         memory = store.headers[number].obj
         assert isinstance(memory, mmap)
         entries = Entries(store.shared, memory)
-        offsets = entries.offsets[slot : slot + STRETCH].tolist()
+        offsets = entries.offsets[slot : slot + SLOTS_PER_STEP].tolist()
         taken = [at for at, offset in enumerate(offsets) if offset]
-        end = taken[LOOKED_AT] if len(taken) > LOOKED_AT else len(offsets)
-        for at in taken[:LOOKED_AT]:
+        end = taken[ENTRIES_PER_STEP] if len(taken) > ENTRIES_PER_STEP else len(offsets)
+        for at in taken[:ENTRIES_PER_STEP]:
             key = entries.key_at(offsets[at])
             if key.startswith(prefix) and entries.present(key, key_hash(key), now):
                 found.append(key)
         slot = slot + end if slot + end < entries.layout.slots else 0
 
-    yield from store.locked(number, look)
+    yield from store.locked(number, scan)
     if slot:
         return number << shift | slot, found
     return (number + 1 << shift if number + 1 < segments else 0), found

@@ -1,25 +1,17 @@
-"""A process's own small cache of decoded objects: what a read asks first.
+"""The near cache: a process's own decoded objects, which every read checks first.
 
-A hit is a dict lookup, a generation check, an expiry check and a mark (`Near.get`,
-which hot paths spell out). It takes no lock and allocates nothing, so any thread may do
-it. A reader judges what it found by the generation of this very moment, so an entry
-that was replaced or evicted meanwhile is used only while it is still right.
+A hit is a dict lookup, a generation check, an expiry check and a counter update
+(`Near.get`, which hot paths inline). It takes no lock. The generation is checked at the
+time of the read, so an entry that was just replaced or evicted is only used while it is
+still valid.
 
-Writers take a lock. It is the one lock below `transport`: near belongs to the
-application's threads, and the driver thread never touches it. It can be re-entered,
-because a collected object's finalizer or a signal handler may run in the middle of a
-writer and call the cache; such a call finds the cache busy and leaves its queues alone.
+Writers take a lock, which the I/O thread never does. It is reentrant, because a
+finalizer or signal handler may call the cache in the middle of a write; such a call
+stores nothing.
 
-**When there is no room**, in entries or in weight, S3-FIFO says what stays (Yang et
-al., "FIFO queues are all you need for cache eviction", SOSP'23, section 4). A newcomer
-enters *small*; what is read while it waits there moves on to *main*, the rest is
-evicted and leaves a ghost, its hash. At the end of main an entry that was read goes
-round again, with its count lowered by one; an unread one is evicted. A newcomer that
-the ghosts remember enters main directly.
-
-While the cache fills for the first time, what does not fit small goes straight to main,
-so that of a loop much longer than the cache a part stays. A newcomer that is heavier
-than small's share empties small before it takes from main, and is the next to leave.
+Eviction is S3-FIFO (Yang et al., SOSP 2023, section 4), as docs/explanation/eviction.md
+describes. A new entry that is heavier than the small queue's share empties that queue
+first, and is the next to be evicted.
 """
 
 from __future__ import annotations
@@ -40,17 +32,18 @@ from meshcache.store.history import digest_of, digests_between
 __all__ = ["VISITED_MAX", "Near", "NearCounters", "NearEntry", "NearShelf", "admits"]
 
 VISITED_MAX: Final = 3
-"""Where `visited` stops. More would let an entry that was once popular stay long."""
+"""The limit of `visited`. A higher one would keep once-popular entries too long."""
 
-_SMALL: Final = 0.10
-"""Small's share of the room."""
+_SMALL_SHARE: Final = 0.10
+"""The small queue's share of the capacity."""
 _CHANCES_MAX: Final = 1000
-"""Entries that one newcomer may spare before it evicts read ones too: without a
-bound, one insertion after a busy time would walk all of main three times."""
-_DOOR: Final = 2
-"""Keys that were asked for lately and are remembered, for each entry that is kept."""
-_CHEAP, _SOONER = 256, 16
-"""A value below so many bytes is soon decoded: it must be asked for so much sooner."""
+"""Entries that one insertion may spare. Without a limit it could traverse the main
+queue three times.
+"""
+_DOOR_SLOTS_PER_ENTRY: Final = 2
+"""Recently requested keys to remember, for each entry of capacity."""
+_SMALL_VALUE_BYTES, _WINDOW_DIVISOR = 256, 16
+"""Values below this size decode quickly, so their window is this many times shorter."""
 
 
 @dataclass(slots=True)
@@ -70,11 +63,11 @@ class NearCounters(Counters):
 @final
 @dataclass(slots=True, eq=False)
 class NearEntry:
-    """A decoded value, until when it may be used, and the stamp it was read under.
+    """A decoded value, its expiry, and the stamp that it was read under.
 
-    It belongs to one key for ever, and gets another value only while it is stale. So a
-    reader has to look at the generation first. Readers raise `visited`, without a lock:
-    two at once may lose a count or pass the maximum by one, and neither matters.
+    An entry always belongs to the same key. Its value changes only while its generation
+    is outdated, so readers must check the generation first. They increment `visited`
+    without a lock; a lost count is harmless.
     """
 
     key: Hashable
@@ -92,7 +85,7 @@ class NearEntry:
     visited: int = 0
 
     def lives(self, now: float) -> bool:
-        """Whether it may still be used."""
+        """Return whether the entry is neither expired nor invalidated."""
         return self.expires > now and (
             self.table[self.partition] == self.generation or self.revalidate()
         )
@@ -118,10 +111,10 @@ class NearEntry:
 @final
 @dataclass(slots=True, weakref_slot=True, eq=False)
 class NearShelf:
-    """Some of a cache's entries, with keys of their own; room is of the whole cache.
+    """A namespace of keys within the near cache, sharing its capacity.
 
-    So a reader that knows its shelf finds an entry by a plain key, where one dict for
-    all would need a tuple made and hashed at each look. One of no cache stays empty.
+    Readers look up plain keys in it, instead of building and hashing a tuple. A shelf
+    without a `near` stays empty.
     """
 
     name: str
@@ -144,28 +137,27 @@ class _Queue(OrderedDict[NearEntry, None]):
 class Near:
     """Decoded objects, at most *max_entries* and *max_bytes* of weight. Thread-safe.
 
-    An entry's weight is the length of its encoded value, which is what is known of
-    its size.
+    An entry's weight is the length of its encoded value.
 
     Attributes:
-        door: the hashes of keys that were asked for lately; empty while there is room.
+        door: the hashes of recently requested keys; empty until the cache is full.
     """
 
     def __init__(self, max_entries: int, max_bytes: int) -> None:
         self._max_entries = max_entries
-        # Turned off: whatever comes is heavier than nothing, and refused.
+        # With a negative limit, every entry is refused.
         self._max_bytes = max_bytes if max_entries else -1
-        # Weak, so that a shelf is forgotten with its last entry and its last reader.
+        # Weak, so that a shelf is freed with its last entry and its last reader.
         self._shelves: WeakValueDictionary[str, NearShelf] = WeakValueDictionary()
         self._counters = NearCounters()
-        # Each takes the place of another one. No key is expected to hash to 0.
+        # Hashes of evicted keys, direct-mapped. No key is expected to hash to 0.
         self._ghosts = array("q", bytes(8 * max_entries))
         self._lock = RLock()
         self._busy = False
         self._clear()
 
     def _clear(self) -> None:
-        """Let every entry go, and fill as if for the first time."""
+        """Drop every entry, and start filling as if for the first time."""
         for shelf in list(self._shelves.values()):
             shelf.entries.clear()
         self._small, self._main = _Queue(), _Queue()
@@ -184,7 +176,7 @@ class Near:
         return self._counters.as_dict() | {"entries": len(self), "bytes": self.weight}
 
     def shelf(self, name: str) -> NearShelf:
-        """Return the shelf of that name. It exists as long as somebody holds it."""
+        """Return the shelf of that name, which exists while it is referenced."""
         with self._lock:
             return self._shelves.setdefault(name, NearShelf(name, self))
 
@@ -208,7 +200,7 @@ class Near:
         shelf: NearShelf,
         tags: tuple[int, ...] = (),
     ) -> None:
-        """Keep *value*, which was read under *stamp*; not if that no longer stands."""
+        """Cache *value*, unless its *stamp* is outdated."""
         table, partition, generation = stamp.table, stamp.partition, stamp.generation
         checkpoint = stamp.history.checkpoint(partition) if stamp.history else None
         with self._lock:
@@ -240,7 +232,7 @@ class Near:
                 self._busy = False
 
     def _store(self, entry: NearEntry, old: NearEntry | None, now: float) -> None:
-        """Keep *entry* in place of the *old* one, which goes in any case."""
+        """Remove the *old* entry, and store *entry* if it is unexpired and fits."""
         if old is not None:
             del old.queue[old], old.shelf.entries[old.key]
             old.queue.weight -= old.weight
@@ -263,8 +255,8 @@ class Near:
         """Return whether small would be over its share with one more of that weight."""
         small = self._small
         return (
-            len(small) >= _SMALL * self._max_entries
-            or small.weight + weight > _SMALL * self._max_bytes
+            len(small) >= _SMALL_SHARE * self._max_entries
+            or small.weight + weight > _SMALL_SHARE * self._max_bytes
         )
 
     def _make_room(self, weight: int, now: float) -> None:
@@ -274,7 +266,9 @@ class Near:
             len(small) + len(main) >= self._max_entries
             or small.weight + main.weight + weight > self._max_bytes
         ):
-            self.door = self.door or array("Q", [0]) * (_DOOR * self._max_entries)
+            self.door = self.door or array("Q", [0]) * (
+                _DOOR_SLOTS_PER_ENTRY * self._max_entries
+            )
             is_next = not main or (small and self._small_is_full(weight))
             queue = small if is_next else main
             entry, _ = queue.popitem(last=False)
@@ -296,15 +290,16 @@ class Near:
 
 
 def admits(door: array[int], hashed: int, generation: int, size: int) -> bool:
-    """Return whether a value of this host's store is worth keeping, by `Near.door`.
+    """Return whether a value from the host store is worth caching; see `Near.door`.
 
-    While there is room, always. After that, if the key was asked for not long ago and
-    in the same *generation*: a copy would have been of use by now. To keep one costs
-    several reads of the store (TinyLFU's doorkeeper, TOS'17, section 3.4.2). Threads
-    that ask at once may both be told either.
+    Caching costs as much as several reads from the store. So a full cache admits a key
+    only if it was requested recently under the same *generation* (TinyLFU's doorkeeper,
+    TOS 2017, section 3.4.2). Races between threads are harmless.
     """
     asked = hashed ^ generation
-    places = len(door) // _SOONER + 1 if size < _CHEAP else len(door)
+    places = (
+        len(door) // _WINDOW_DIVISOR + 1 if size < _SMALL_VALUE_BYTES else len(door)
+    )
     if not door or door[slot := asked % places] == asked:
         return True
     door[slot] = asked

@@ -1,4 +1,4 @@
-"""What a load leaves for the callers that waited, where nothing is stored."""
+"""Parcels: results that a load passes to its waiters when it stores nothing."""
 
 from __future__ import annotations
 
@@ -14,19 +14,18 @@ __all__ = ["AGAIN", "FAILED", "VALUE", "Parcel", "look", "pack"]
 VALUE: Final = b"="
 FAILED: Final = b"!"
 AGAIN: Final = b""
-"""The kinds of what a load leaves for those who waited, where nothing is stored: a
-value as it would be stored, an error; or nothing, so that each has to ask again."""
+"""The kinds of parcel: an encoded value, an error, or a request to retry."""
 
 
 class Parcel(NamedTuple):
-    """What a load has left, without its kind."""
+    """The result that a load left for its waiters."""
 
     kind: bytes
     content: bytes
 
 
 def pack(kind: bytes, key: bytes, content: bytes) -> bytes:
-    """Return a parcel of what a load of *key* came to."""
+    """Encode the result of a load of *key* as a parcel."""
     return kind + _variant(key) + content
 
 
@@ -37,9 +36,9 @@ def _variant(key: bytes) -> bytes:
 def look(
     store: Store, lease: Lease, key: bytes, hashed: int, now: float
 ) -> Parcel | None:
-    """Return what became of a load that somebody else had; None if it goes on.
+    """Return the result of another caller's load; None if it is still running.
 
-    What other code has loaded is not for this caller, which has to ask again.
+    A result for another variant of the key becomes a request to retry.
     """
     if not store.is_over(lease, hashed):
         return None

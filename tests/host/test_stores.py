@@ -214,7 +214,7 @@ def test_a_store_that_was_removed_is_not_entered_again(path):
 
 
 def test_observers_enter_only_where_somebody_lives(path):
-    with pytest.raises(NoStore, match="nobody lives there"):
+    with pytest.raises(NoStore, match="no process is using"):
         enter(path, SIZE, make=False)
     with another(path):
         enter(path, SIZE, make=False).leave()
@@ -225,7 +225,7 @@ def test_without_room_there_is_no_store_and_nothing_is_left(path, monkeypatch):
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(files, "reserve", full)
-    with pytest.raises(NoStore, match=r"no room .*lower max_bytes"):
+    with pytest.raises(NoStore, match=r"not enough shared memory .*lower max_bytes"):
         enter(path, SIZE)
 
     monkeypatch.undo()
