@@ -1,13 +1,12 @@
-"""The demo: several processes on two hosts, one application, no server, two kills.
+"""Run the demo: several processes on two simulated hosts share one cache.
 
     python demos/launch.py              or: meshcache demo
     python demos/launch.py --nodes 8 --seconds 60
     python demos/launch.py --trace keys.txt.gz --no-kill --json
 
-Starts the processes, replays requests in each, kills one of them and then all of one
-host, starts them again, and says whether the mesh kept its promises: exit code 0, or 1
-with the broken one named. The hosts are all on this machine: each has a store of its
-own, and all else is as if a network lay between them.
+It replays requests in each process, kills one process and then a whole host, and
+restarts them. The exit code is 0 if all checks pass, and 1 otherwise. Both hosts run on
+this machine, each with its own store.
 """
 
 # ruff: noqa: PLC0415 - what is imported late is found by _find_imports
@@ -62,7 +61,9 @@ def _parser() -> argparse.ArgumentParser:
     add = parser.add_argument
     add("--nodes", type=int, default=4, metavar="N", help="processes (default 4)")
     add("--hosts", type=int, default=2, metavar="H", help="hosts (default 2)")
-    add("--seconds", type=float, default=20.0, metavar="S", help="replay (default 20)")
+    add(
+        "--seconds", type=float, default=20.0, metavar="S", help="duration (default 20)"
+    )
     add(
         "--trace",
         type=Path,
@@ -74,10 +75,10 @@ def _parser() -> argparse.ArgumentParser:
         type=int,
         default=_RATE,
         metavar="R",
-        help=f"requests a second and process, 0 for flat out (default {_RATE})",
+        help=f"requests per second per process, 0 for no limit (default {_RATE})",
     )
     add("--json", action="store_true", help="print the summary as JSON, no screen")
-    add("--no-kill", action="store_true", help="let every process live")
+    add("--no-kill", action="store_true", help="do not kill any process")
     add("--worker", help=argparse.SUPPRESS)
     return parser
 
@@ -119,7 +120,7 @@ def _work(job: str) -> int:
 
 def _launch(options: argparse.Namespace) -> int:
     from launcher.run import run
-    from launcher.story import Plan
+    from launcher.scenario import Plan
 
     plan = Plan(
         nodes=options.nodes,
@@ -132,7 +133,7 @@ def _launch(options: argparse.Namespace) -> int:
     try:
         return run(plan, _HERE, as_json=options.json)
     except KeyboardInterrupt:
-        print("interrupted: every process has been ended", file=sys.stderr)
+        print("interrupted: all processes were stopped", file=sys.stderr)
         return _INTERRUPTED
 
 

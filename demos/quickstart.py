@@ -1,4 +1,4 @@
-"""Run this in two terminals: each second is worked out once, by one of the two."""
+"""Run this in two terminals: each value is computed once, by one of the two."""
 
 import os
 import sys
@@ -12,7 +12,7 @@ seconds = meshcache.Cache("seconds", ttl=60)
 
 @seconds.memoize
 def work_out(second: int) -> str:
-    """Return who worked out a second, which takes a while."""
+    """Simulate a slow computation, and return which process ran it."""
     time.sleep(0.2)
     return f"{second} was worked out by process {os.getpid()}"
 

@@ -1,8 +1,7 @@
-"""The application: the three questions, memoized over the mesh.
+"""The demo application: three memoized queries.
 
-This is all a program has to do to share its loads with every other process of the
-cluster. Around each load stands a witness that the launcher provides: so the number
-of loads in the summary is the application's own count, not the cache's.
+The launcher wraps each load in a context manager, so the summary reports the
+application's own count of loads rather than the cache's.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ Loader = Callable[..., Any]
 Witness = Callable[[Request], AbstractContextManager[None]]
 """Entered around each load, on whatever thread runs it."""
 
-_TTL_S: Final = 300  # far beyond a run, so that a second load has no excuse
+_TTL_S: Final = 300  # longer than a run, so expiry never causes a load
 
 
 @final
@@ -59,5 +58,5 @@ class Application:
         }
 
     def is_right(self, request: Request, answer: Any) -> bool:
-        """Return whether the database itself would have answered so."""
+        """Return whether the database gives the same answer."""
         return bool(getattr(self._queries, request.loader)(*request.args) == answer)

@@ -1,6 +1,6 @@
-"""The queries: three questions about airports, each a few milliseconds of SQLite.
+"""Three queries about airports, each taking a few milliseconds in SQLite.
 
-Nothing here knows of a cache. Thread-safe: every thread has its own connection.
+They use no cache. Each thread has its own connection.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ FROM airport WHERE country = ? GROUP BY region ORDER BY airports DESC, region
 
 @final
 class Queries:
-    """The three questions, asked of one database file."""
+    """The three queries on one database file."""
 
     def __init__(self, path: Path) -> None:
         self._path = path

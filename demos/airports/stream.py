@@ -1,4 +1,4 @@
-"""The requests: who asks what, how often, and in which order.
+"""Generate the demo's requests.
 
 Popularity follows Zipf's law over a catalogue that is shuffled with a fixed seed, so
 every process agrees on what is popular while each asks in an order of its own. A
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 __all__ = ["SEED", "Request", "catalogue", "from_trace", "zipf"]
 
 SEED: Final = 1906
-"""Of the catalogue's order, and with the slot of each process's own order."""
+"""Seeds the catalogue's order and, with the slot, each process's request order."""
 
 _CATALOGUE: Final = 2000
 _EXPONENT: Final = 0.95
@@ -30,22 +30,21 @@ _TRACE_RADIUS_KM: Final = 100
 
 
 class Request(NamedTuple):
-    """One question to the application: which loader, with which arguments."""
+    """One request: a loader's name and its arguments."""
 
     loader: str
     args: tuple[str | int, ...]
 
     @property
     def key(self) -> str:
-        """The request as one word. Equal for equal requests only."""
+        """A string that identifies the request."""
         return ":".join((self.loader, *map(str, self.args)))
 
 
 def catalogue(codes: Sequence[str], countries: Sequence[str]) -> list[Request]:
-    """Return the requests the stream makes, the most popular first.
+    """Return the possible requests, the most popular first.
 
-    Of all the questions one could ask, a fixed sample: small enough that a run of
-    twenty seconds gets from the first load to a cache that answers nearly all.
+    The sample is small enough that a twenty-second run warms the cache.
     """
     requests = [Request("within", (code, km)) for code in codes for km in _RADII_KM]
     requests += [Request("nearest", (code, _ABOVE_FT)) for code in codes]

@@ -1,1 +1,1 @@
-"""Runs an application in several processes and watches what their mesh does."""
+"""Run an application in several processes and observe their cluster."""

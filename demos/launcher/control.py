@@ -1,8 +1,7 @@
-"""The launcher's hold on its workers: start them, hear them, end them, leave none.
+"""Start, monitor and stop the worker processes.
 
-Each worker is a process with a pipe in and a pipe out. A thread per worker reads what
-it says into one queue; everything else happens on the launcher's main thread, which
-alone changes what is recorded here.
+Each worker has an input and an output pipe. One thread per worker reads its messages
+into a shared queue; only the main thread changes the recorded state.
 """
 
 from __future__ import annotations
@@ -47,7 +46,7 @@ _WORDS: Final = 2000
 
 @final
 class Worker:
-    """One process, and the last it said of itself. Confined to the main thread."""
+    """One process and its last reported state. Confined to the main thread."""
 
     def __init__(self, slot: int, command: Sequence[str]) -> None:
         self.slot = slot
@@ -73,16 +72,16 @@ class Worker:
             process_group=0,
         )
 
-    def say(self, message: Message) -> None:
-        """Send a command. One to a process that has ended is lost, as it must be."""
+    def send(self, message: Message) -> None:
+        """Send a command; it is dropped if the process has exited."""
         self.dismissed = self.dismissed or isinstance(message, Stop)
         assert self.process.stdin is not None
         with contextlib.suppress(OSError, ValueError):
             self.process.stdin.write(encode(message))
             self.process.stdin.flush()
 
-    def hear(self, message: Message) -> None:
-        """Take note of what the process says of itself."""
+    def receive(self, message: Message) -> None:
+        """Record a message from the process."""
         match message:
             case Started(node):
                 self.node = node
@@ -96,7 +95,7 @@ class Worker:
                 self.synced = True
 
     def kill(self) -> None:
-        """End the process as a crash would: SIGKILL, no farewell."""
+        """Kill the process with SIGKILL, as a crash would."""
         self.dismissed = True
         os.kill(self.process.pid, signal.SIGKILL)
 
@@ -138,7 +137,7 @@ class Fleet:
         if slot in self.workers:
             self.former.append(self.workers[slot])
         worker = self.workers[slot] = Worker(slot, self._command(slot))
-        threading.Thread(target=self._hear, args=(worker,), daemon=True).start()
+        threading.Thread(target=self._receive, args=(worker,), daemon=True).start()
         return worker
 
     @property
@@ -153,15 +152,15 @@ class Fleet:
             worker for _, worker in sorted(self.workers.items()) if not worker.ended
         ]
 
-    def say(self, message: Message) -> None:
+    def send(self, message: Message) -> None:
         """Send a command to every living worker."""
         for worker in self.living:
-            worker.say(message)
+            worker.send(message)
 
     def wait(self, until: Callable[[], bool], timeout: float) -> bool:
-        """Listen until something holds; return whether it did in time.
+        """Process messages until a condition holds; return whether it did in time.
 
-        A worker that ends unbidden ends the waiting too: the story cannot go on.
+        A worker that exits unexpectedly also ends the wait.
         """
         deadline = time.monotonic() + timeout
         while not until():
@@ -182,8 +181,8 @@ class Fleet:
         return merged
 
     def close(self) -> None:
-        """End every process, by its id: first asked, then made to."""
-        self.say(Stop())
+        """Stop every process gracefully, and kill those that do not exit."""
+        self.send(Stop())
         self.crashed, crashed = [], self.crashed
         self.wait(lambda: not self.living, _STOP_S)
         self.crashed = crashed
@@ -196,7 +195,7 @@ class Fleet:
 
     @staticmethod
     def _exits(worker: Worker) -> bool:
-        # Its pipe is closed: it is on its way out and needs but a moment.
+        # Its pipe is closed, so it is about to exit.
         if not worker.ended:
             return False
         with contextlib.suppress(subprocess.TimeoutExpired):
@@ -208,7 +207,7 @@ class Fleet:
             self._next_tick = now + _TICK_S
             self.on_tick()
 
-    def _hear(self, worker: Worker) -> None:
+    def _receive(self, worker: Worker) -> None:
         assert worker.process.stdout is not None
         for line in worker.process.stdout:
             if line.endswith("\n"):  # SIGKILL may cut the last one short
@@ -234,4 +233,4 @@ class Fleet:
                 if not worker.dismissed:
                     self.crashed.append(worker)
             case _:
-                worker.hear(message)
+                worker.receive(message)

@@ -1,4 +1,4 @@
-"""A picture as rich draws it: the members, the hash space, the tiers, the events.
+"""Render a snapshot with rich: members, hash space, tiers and events.
 
 Everything fits 80 columns and 24 lines, and grows with the terminal: wider bars, more
 events, more members.
@@ -13,13 +13,13 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from launcher.space import NOBODY, sample
+from launcher.ownership import NOBODY, sample
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
-    from launcher.picture import Picture, Row
-    from launcher.promises import Promise
+    from launcher.checks import Promise
+    from launcher.snapshot import Row, Snapshot
 
 __all__ = ["draw", "verdict"]
 
@@ -58,28 +58,28 @@ _EIGHTHS: Final = " ▏▎▍▌▋▊▉█"
 _MS_FROM_US: Final = 1000.0
 
 
-def draw(picture: Picture, width: int, height: int) -> RenderableType:
-    """Return the picture for a terminal of so many columns and lines."""
+def draw(snapshot: Snapshot, width: int, height: int) -> RenderableType:
+    """Return the rendering for a terminal of the given size."""
     width = min(width - 1, _MAX_WIDTH)
     room = height - _FIXED_LINES
-    members = min(len(picture.rows), max(room - _LEAST_EVENTS, 1))
+    members = min(len(snapshot.rows), max(room - _LEAST_EVENTS, 1))
     return Group(
-        _title(picture, width),
-        _progress(picture, width),
+        _title(snapshot, width),
+        _progress(snapshot, width),
         Text(),
-        _members(picture, members, width),
+        _members(snapshot, members, width),
         Text(),
-        *_mosaic(picture, width),
+        *_mosaic(snapshot, width),
         Text(),
-        _tiers(picture, width),
-        _loads(picture),
+        _tiers(snapshot, width),
+        _loads(snapshot),
         Text(),
-        *_events(picture, room - members, width),
+        *_events(snapshot, room - members, width),
     )
 
 
 def verdict(promises: list[Promise]) -> RenderableType:
-    """Return the promises, each with its mark and its numbers."""
+    """Return a table of the checks and their results."""
     table = Table.grid(padding=(0, 2))
     for promise in promises:
         mark = Text("✓", "bold green") if promise.kept else Text("✗", "bold red")
@@ -91,36 +91,37 @@ def verdict(promises: list[Promise]) -> RenderableType:
     return table
 
 
-def _title(picture: Picture, width: int) -> Text:
+def _title(snapshot: Snapshot, width: int) -> Text:
     title = Text("meshcache demo", "bold")
     title.append(
-        f"   {picture.nodes} processes · one application · no server", "not bold dim"
+        f"   {snapshot.nodes} processes · one application · no server", "not bold dim"
     )
-    clock = f"{picture.elapsed_s:.1f} s"
+    clock = f"{snapshot.elapsed_s:.1f} s"
     title.append(clock.rjust(width - len(title)), "not bold dim")
     return title
 
 
-def _progress(picture: Picture, width: int) -> Table:
+def _progress(snapshot: Snapshot, width: int) -> Table:
     row = Table.grid(padding=(0, 1))
     tail = (
-        f"{picture.done:4.0%}  {picture.requests:,} reads  {picture.per_second:,.0f}/s"
+        f"{snapshot.done:4.0%}  {snapshot.requests:,} reads"
+        f"  {snapshot.per_second:,.0f}/s"
     )
     bar = ProgressBar(
         total=1.0,
-        completed=picture.done,
-        width=max(10, width - len(picture.phase) - len(tail) - 2),
+        completed=snapshot.done,
+        width=max(10, width - len(snapshot.phase) - len(tail) - 2),
         complete_style="#4cc9f0",
         finished_style="#90be6d",
     )
-    row.add_row(Text(picture.phase, "#4cc9f0"), bar, Text(tail))
+    row.add_row(Text(snapshot.phase, "#4cc9f0"), bar, Text(tail))
     return row
 
 
-def _members(picture: Picture, most: int, width: int) -> Table:
+def _members(snapshot: Snapshot, most: int, width: int) -> Table:
     table = _table()
     table.add_column(
-        "member" if most >= len(picture.rows) else f"of {len(picture.rows)}"
+        "member" if most >= len(snapshot.rows) else f"of {len(snapshot.rows)}"
     )
     table.add_column("node", style="dim")
     table.add_column("pid", justify="right", style="dim")
@@ -130,9 +131,9 @@ def _members(picture: Picture, most: int, width: int) -> Table:
     table.add_column("reads", justify="right")
     # The bars are as wide as the largest share, with room for it to grow on a death.
     full = max(8, width - 70)
-    largest = max((row.share for row in picture.rows), default=0.0)
-    scale = max(largest, 1.35 / picture.nodes)
-    for row in picture.rows[:most]:
+    largest = max((row.share for row in snapshot.rows), default=0.0)
+    scale = max(largest, 1.35 / snapshot.nodes)
+    for row in snapshot.rows[:most]:
         bar = _bar(row.share / scale, full, _colour(row.slot))
         share = Text.assemble(bar, f" {row.share:5.1%}")
         table.add_row(*_named(row), share, f"{row.ranges:,}", f"{row.requests:,}")
@@ -149,10 +150,10 @@ def _named(row: Row) -> tuple[RenderableType, ...]:
     )
 
 
-def _mosaic(picture: Picture, width: int) -> list[Text]:
+def _mosaic(snapshot: Snapshot, width: int) -> list[Text]:
     # Two cells to a character: the upper half in one colour, the lower in another.
-    total = len(picture.owners)
-    cells = sample(picture.owners, 2 * _MOSAIC_ROWS * width)
+    total = len(snapshot.owners)
+    cells = sample(snapshot.owners, 2 * _MOSAIC_ROWS * width)
     every = f", one in {total // len(cells)} of" if total > len(cells) else ":"
     title = f"owners in the order of the hash space{every} {total:,} partitions"
     lines = [Text(title if total else "owners: no table yet", "dim")]
@@ -166,7 +167,7 @@ def _mosaic(picture: Picture, width: int) -> list[Text]:
     return lines
 
 
-def _tiers(picture: Picture, width: int) -> Table:
+def _tiers(snapshot: Snapshot, width: int) -> Table:
     table = _table()
     table.add_column("answered by")
     table.add_column("", style="dim")
@@ -175,10 +176,10 @@ def _tiers(picture: Picture, width: int) -> Table:
     table.add_column("share", justify="right")
     table.add_column("p50", justify="right")
     table.add_column("p99", justify="right")
-    total = max(1, picture.requests)
-    for tier, reads in picture.hits.items():
+    total = max(1, snapshot.requests)
+    for tier, reads in snapshot.hits.items():
         colour = _TIER_COLOURS[tier]
-        latency = picture.latency_us.get(tier, {})
+        latency = snapshot.latency_us.get(tier, {})
         table.add_row(
             Text(tier, colour),
             _TIER_MEANS[tier],
@@ -191,21 +192,21 @@ def _tiers(picture: Picture, width: int) -> Table:
     return table
 
 
-def _loads(picture: Picture) -> Text:
+def _loads(snapshot: Snapshot) -> Text:
     text = Text.assemble(
-        (f"{picture.distinct:,}", "bold"),
+        (f"{snapshot.distinct:,}", "bold"),
         " distinct keys, ",
-        (f"{picture.loads:,}", "bold"),
+        (f"{snapshot.loads:,}", "bold"),
         " loads in all processes",
     )
-    if picture.loads == picture.distinct > 0:
+    if snapshot.loads == snapshot.distinct > 0:
         text.append("   each loaded once", "green")
     return text
 
 
-def _events(picture: Picture, most: int, width: int) -> list[Text]:
+def _events(snapshot: Snapshot, most: int, width: int) -> list[Text]:
     lines = []
-    for event in picture.events[-min(max(most, 1), _EVENTS) :]:
+    for event in snapshot.events[-min(max(most, 1), _EVENTS) :]:
         line = Text.assemble((f"{event.at_s:6.2f} s  ", "dim"), event.text)
         line.truncate(width, overflow="ellipsis")
         lines.append(line)

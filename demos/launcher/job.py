@@ -1,4 +1,4 @@
-"""A job: what the launcher gives a worker on its command line."""
+"""The configuration that the launcher passes on a worker's command line."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class Job:
         return json.dumps(asdict(self))
 
     def stream(self) -> Callable[[], Iterator[Request]]:
-        """Return what begins this slot's requests again each time it is called."""
+        """Return a function that starts this slot's request stream from the top."""
         path = Path(self.database)
         airports = codes(path)
         if self.trace is None:

@@ -1,7 +1,6 @@
-"""The replay inside a worker: requests at a steady pace, every answer measured.
+"""Replay requests at a steady rate inside a worker, and time each one.
 
-Which tier answered is read off the node's own counters: one thread asks, so exactly
-one counter has moved since the read before.
+Only one thread reads, so the node counter that changed shows which tier answered.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ _CHECK_EVERY: Final = 500
 
 @final
 class Player:
-    """Asks what a stream asks. `run` has a thread of its own; the rest is thread-safe.
+    """Replays a request stream. `run` needs its own thread; the rest is thread-safe.
 
     `begin` makes the stream, the same one each time. `tier` names the tier that
     answered last. `rate` is requests a second, 0 as many as can be.
@@ -65,18 +64,18 @@ class Player:
         self._going.set()
 
     def pause(self) -> None:
-        """Return once the request in hand is answered and no other will be asked."""
+        """Stop after the current request, and wait for it."""
         if self._going.is_set():
             self._going.clear()
             self._rested.wait()
 
     def progress(self) -> Progress:
-        """Return the counters as they stand."""
+        """Return the current counters."""
         latency = {
             tier: {str(bucket): n for bucket, n in dict(seen.counts).items()}
             for tier, seen in dict(self._latency).items()
         }
-        # From the same look: one more request may just have been answered.
+        # Use the same snapshot: another request may just have finished.
         answered = sum(sum(counts.values()) for counts in latency.values())
         return Progress(
             requests=answered + self._failed,
@@ -87,16 +86,16 @@ class Player:
         )
 
     def run(self) -> None:
-        """Replay whenever told to, for ever."""
+        """Replay requests whenever the player is resumed. Never returns."""
         while self._going.wait():
             stream = self._stream()
             self.position = 0
             due = time.monotonic()
             while self._going.is_set():
                 for request in islice(stream, self._burst):
-                    self._ask(request)
-                # After a slow answer the pace goes on from here: a backlog made up
-                # in a hurry would measure the hurry.
+                    self._run_request(request)
+                # Do not catch up after a slow answer: the burst would distort the
+                # latencies.
                 now = time.monotonic()
                 due = max(due + self._pause_s, now)
                 time.sleep(due - now)
@@ -107,7 +106,7 @@ class Player:
             return self._begin()
         return cycle(list(islice(self._begin(), self._limit)))
 
-    def _ask(self, request: Request) -> None:
+    def _run_request(self, request: Request) -> None:
         if request not in self._known:
             self._known.add(request)
             self.asked.append(request)

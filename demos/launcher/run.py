@@ -1,4 +1,4 @@
-"""One run, from the database to the verdict."""
+"""Set up a run of the demo, and report its result."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from typing import TYPE_CHECKING, Final
 from airports.database import build
 from rich.console import Console
 
-from launcher.chronicle import Chronicle
+from launcher.checks import broken, check
 from launcher.control import Fleet
 from launcher.draw import verdict
 from launcher.job import Job
-from launcher.promises import broken, check
+from launcher.scenario import Scenario
 from launcher.screen import screen_on
-from launcher.story import Story
+from launcher.timeline import Timeline
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from launcher.story import Plan
+    from launcher.scenario import Plan
     from launcher.summary import Summary
 
 __all__ = ["run"]
@@ -47,14 +47,14 @@ def run(plan: Plan, script: Path, *, as_json: bool) -> int:
         screen_on(console) as screen,
     ):
         fleet = Fleet(_commands(plan, script, Path(stores)))
-        chronicle = Chronicle(fleet, screen, plan.nodes)
-        story = Story(plan, fleet, chronicle)
+        timeline = Timeline(fleet, screen, plan.nodes)
+        scenario = Scenario(plan, fleet, timeline)
         try:
-            story.tell()
-            chronicle.close()
+            scenario.run()
+            timeline.close()
         finally:
             fleet.close()
-    return _report(story.summary(), fleet, console, as_json=as_json)
+    return _report(scenario.summary(), fleet, console, as_json=as_json)
 
 
 def _commands(plan: Plan, script: Path, stores: Path) -> Callable[[int], list[str]]:

@@ -1,4 +1,4 @@
-"""The screen: a picture drawn with rich on a terminal, plain lines anywhere else."""
+"""Show progress: a live display on a terminal, and plain lines elsewhere."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from launcher.draw import draw
 if TYPE_CHECKING:
     from rich.console import Console
 
-    from launcher.picture import Event, Picture
+    from launcher.snapshot import Event, Snapshot
 
 __all__ = ["Lines", "Screen", "Terminal", "screen_on"]
 
@@ -22,21 +22,21 @@ class Screen(Protocol):
     """Shows a run as it goes. Confined to the main thread."""
 
     def __enter__(self) -> Self:
-        """Begin."""
+        """Start the display."""
 
     def __exit__(self, *_: object) -> None:
         """Leave the terminal as it was found."""
 
-    def show(self, picture: Picture) -> None:
-        """Show the moment."""
+    def show(self, snapshot: Snapshot) -> None:
+        """Show a snapshot."""
 
-    def tell(self, event: Event) -> None:
-        """Tell an event; pictures that follow repeat it."""
+    def log_event(self, event: Event) -> None:
+        """Show an event."""
 
 
 @final
 class Terminal:
-    """A picture that is redrawn in place."""
+    """A display that is redrawn in place."""
 
     def __init__(self, console: Console) -> None:
         self._console = console
@@ -48,21 +48,21 @@ class Terminal:
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Leave the last picture standing."""
+        """Leave the last frame on the screen."""
         self._live.stop()
 
-    def show(self, picture: Picture) -> None:
-        """Draw the picture over the one before."""
+    def show(self, snapshot: Snapshot) -> None:
+        """Replace the previous frame."""
         width, height = self._console.size
-        self._live.update(draw(picture, width, height), refresh=True)
+        self._live.update(draw(snapshot, width, height), refresh=True)
 
-    def tell(self, event: Event) -> None:
-        """Leave it to the next picture, which lists the latest events."""
+    def log_event(self, event: Event) -> None:
+        """Do nothing: the next frame lists the latest events."""
 
 
 @final
 class Lines:
-    """A line an event, and one every two seconds in between."""
+    """Prints a line for each event, and a progress line every two seconds."""
 
     def __init__(self, console: Console) -> None:
         self._console = console
@@ -73,21 +73,21 @@ class Lines:
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Leave nothing to undo."""
+        """Do nothing."""
 
-    def show(self, picture: Picture) -> None:
-        """Print where the run stands, from time to time."""
-        if picture.elapsed_s < self._next_s:
+    def show(self, snapshot: Snapshot) -> None:
+        """Print the progress if it is due."""
+        if snapshot.elapsed_s < self._next_s:
             return
-        self._next_s = picture.elapsed_s + _LINE_EVERY_S
-        tiers = "  ".join(f"{tier} {n:,}" for tier, n in picture.hits.items())
+        self._next_s = snapshot.elapsed_s + _LINE_EVERY_S
+        tiers = "  ".join(f"{tier} {n:,}" for tier, n in snapshot.hits.items())
         self._print(
-            picture.elapsed_s,
-            f"{picture.phase} {picture.done:.0%}  {picture.requests:,} reads"
-            f"  ({tiers})  {picture.loads:,} loads of {picture.distinct:,} keys",
+            snapshot.elapsed_s,
+            f"{snapshot.phase} {snapshot.done:.0%}  {snapshot.requests:,} reads"
+            f"  ({tiers})  {snapshot.loads:,} loads of {snapshot.distinct:,} keys",
         )
 
-    def tell(self, event: Event) -> None:
+    def log_event(self, event: Event) -> None:
         """Print the event."""
         self._print(event.at_s, event.text)
 

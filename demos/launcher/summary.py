@@ -1,4 +1,4 @@
-"""The summary of a run: the numbers, and nothing derived from wishes."""
+"""The measurements of a run."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _NAMED = 3
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """What happened, in numbers. `None` is what the run did not get to."""
+    """The measurements; `None` for a phase that the run did not reach."""
 
     nodes: int
     hosts: int

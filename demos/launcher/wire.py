@@ -1,10 +1,10 @@
-"""What launcher and worker say to each other: one JSON object a line, over pipes.
+"""The messages between launcher and worker: one JSON object per line, over pipes.
 
     launcher -> worker   Replay  Pause  Sync  Stop
     worker -> launcher   Started  View  Progress  Asked  Loaded  Paused  Synced  Trouble
 
-A pipe keeps order and outlives its writer, so what a worker said before SIGKILL is
-read all the same. End of file tells either side that the other is gone.
+Messages that a worker sent before SIGKILL are still read, in order. End of file means
+that the other side has exited.
 """
 
 from __future__ import annotations
@@ -34,19 +34,19 @@ __all__ = [
 
 @dataclass(frozen=True, slots=True)
 class Replay:
-    """Replay requests. With a limit, begin again after so many: ask nothing new."""
+    """Replay requests. With a limit, repeat only that many of the first ones."""
 
     limit: int | None
 
 
 @dataclass(frozen=True, slots=True)
 class Pause:
-    """Finish the request in hand, then rest; answered by `Paused`."""
+    """Pause after the current request; answered by `Paused`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Sync:
-    """Answer with `Synced`: everything said before has then been read."""
+    """Request a `Synced`, which follows all earlier messages."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +63,7 @@ class Started:
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """What a node believes: the members, and who owns which partition.
+    """A node's view of the members and the partition owners.
 
     `owners` has one letter per partition: its owner's place in `order`, from
     `chr(48)` on. While nobody owns anything it is empty.
@@ -104,7 +104,7 @@ class Loaded:
 
 @dataclass(frozen=True, slots=True)
 class Paused:
-    """The replay rests, after so many requests of the stream."""
+    """The replay has paused at this position of the stream."""
 
     position: int
 

@@ -1,7 +1,7 @@
 """A worker: one process that embeds a node, serves the application and measures it.
 
-Three threads: the main one obeys the launcher, one replays requests, one reports.
-Standard output belongs to the protocol; whatever else is printed goes to the log.
+One thread executes the launcher's commands, one replays requests, and one reports.
+Standard output carries the protocol; other output goes to the log.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from typing import IO, TYPE_CHECKING, Final, final
 from airports.app import Application
 
 import meshcache
+from launcher.inspection import Tiers, view_of
 from launcher.player import Player
-from launcher.sight import Tiers, view_of
 from launcher.wire import (
     Asked,
     Loaded,
@@ -54,22 +54,22 @@ _NEAR_ENTRIES: Final = 500  # fewer than there are keys, so that every tier has 
 
 
 def work(job: Job) -> int:
-    """Be a worker until the launcher says stop or is gone; return the exit code."""
+    """Run a worker until the launcher stops it or exits; return the exit code."""
     with os.fdopen(os.dup(1), "w", encoding="utf-8") as pipe:
         os.dup2(2, 1)
-        Worker(job, Voice(pipe)).obey()
+        Worker(job, Sender(pipe)).run_commands()
     return 0
 
 
 @final
-class Voice:
-    """The way to the launcher. Thread-safe."""
+class Sender:
+    """Sends messages to the launcher. Thread-safe."""
 
     def __init__(self, pipe: IO[str]) -> None:
         self._pipe = pipe
         self._lock = threading.Lock()
 
-    def say(self, message: Message) -> None:
+    def send(self, message: Message) -> None:
         """Send one message, whole."""
         line = encode(message)
         with self._lock:
@@ -81,8 +81,8 @@ class Voice:
 class Worker:
     """The node, the application on it, and the replay of requests against both."""
 
-    def __init__(self, job: Job, voice: Voice) -> None:
-        self._voice = voice
+    def __init__(self, job: Job, sender: Sender) -> None:
+        self._sender = sender
         self._slowest_load_ns = 0
         self._seen: View | None = None
         self._reporting = threading.Lock()
@@ -97,9 +97,9 @@ class Worker:
         tiers = Tiers(self._node)
         self._player = Player(application, job.stream(), tiers.last, job.rate)
 
-    def obey(self) -> None:
-        """Do what the launcher says until it says stop or its pipe closes."""
-        self._voice.say(Started(self._node.me.node_id.hex()))
+    def run_commands(self) -> None:
+        """Execute the launcher's commands until `Stop` or the end of its pipe."""
+        self._sender.send(Started(self._node.me.node_id.hex()))
         for errand in (self._player.run, self._watch):
             threading.Thread(target=_or_end, args=(errand,), daemon=True).start()
         for line in sys.stdin:
@@ -108,10 +108,10 @@ class Worker:
                     self._player.resume(limit)
                 case Pause():
                     self._player.pause()
-                    self._voice.say(Paused(self._player.position))
+                    self._sender.send(Paused(self._player.position))
                 case Sync():
                     self._report()
-                    self._voice.say(Synced())
+                    self._sender.send(Synced())
                 case Stop():
                     break
         self._player.pause()
@@ -121,7 +121,7 @@ class Worker:
 
     @contextmanager
     def _witness(self, request: Request) -> Iterator[None]:
-        self._voice.say(Loaded(request.key))
+        self._sender.send(Loaded(request.key))
         started = time.perf_counter_ns()
         yield
         spent = time.perf_counter_ns() - started
@@ -132,29 +132,29 @@ class Worker:
         while True:
             time.sleep(_LOOK_S)
             looks += 1
-            self._look()
+            self._report_view()
             if looks % _LOOKS_PER_REPORT == 0:
                 self._report()
 
-    def _look(self) -> None:
+    def _report_view(self) -> None:
         seen = view_of(self._node, self._seen)
         if seen != self._seen:
             self._seen = seen
-            self._voice.say(seen)
+            self._sender.send(seen)
 
     def _report(self) -> None:
-        # One at a time: what a report has taken must be sent before `Synced` is.
+        # A report in progress must be sent before `Synced`.
         with self._reporting:
             asked, player = self._player.asked, self._player
             keys = [asked.popleft().key for _ in range(len(asked))]
             troubles = player.troubles
             texts = [troubles.popleft() for _ in range(len(troubles))]
             if keys:
-                self._voice.say(Asked(keys))
+                self._sender.send(Asked(keys))
             for text in texts:
-                self._voice.say(Trouble(text))
+                self._sender.send(Trouble(text))
             progress = player.progress()
-            self._voice.say(
+            self._sender.send(
                 replace(
                     progress,
                     slowest_load_ns=self._slowest_load_ns,
@@ -168,7 +168,7 @@ def _or_end(errand: Callable[[], None]) -> None:
     try:
         errand()
     except BrokenPipeError:
-        pass  # The launcher is gone. The main thread hears of it, and ends the node.
+        pass  # The launcher has exited. The main thread will stop the node.
     except meshcache.NodeClosed:
         pass  # The main thread is ending it, and has yet to remove the store.
     except BaseException:  # noqa: BLE001 - told in the log, and ended

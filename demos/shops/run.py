@@ -36,7 +36,7 @@ SERVERS = {
 
 
 def free_port() -> int:
-    """Return a port that nobody listens on."""
+    """Return a free port."""
     with socket.create_server(("127.0.0.1", 0)) as listening:
         return int(listening.getsockname()[1])
 
@@ -71,7 +71,7 @@ def running(command: str, port: int, **env: str) -> Iterator[int]:
 
 
 def middle(rounds: list[Visit]) -> Visit:
-    """Return the medians of some rounds, and the sum of what failed."""
+    """Return the medians of some rounds, and the total of failed requests."""
     return Visit(
         median(one.per_second for one in rounds),
         median(one.p50 for one in rounds),

@@ -1,4 +1,4 @@
-"""Clients that ask a web server for one page again and again, and take the time."""
+"""HTTP clients that request one page in a loop and measure the latency."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ REQUEST = b"GET / HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n"
 
 
 class Visit(NamedTuple):
-    """What came of some seconds of requests."""
+    """The results of one round of requests."""
 
     per_second: float
     p50: float
@@ -21,7 +21,7 @@ class Visit(NamedTuple):
 
 @final
 class Visitor(asyncio.Protocol):
-    """One client with one connection, which asks as soon as it has its answer."""
+    """A client that sends its next request as soon as it has a response."""
 
     def __init__(self) -> None:
         self.times: list[float] = []
@@ -30,7 +30,7 @@ class Visitor(asyncio.Protocol):
         self._answer = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Ask for the first page."""
+        """Send the first request."""
         assert isinstance(transport, asyncio.Transport)
         self.transport = transport
         self._ask()
@@ -40,7 +40,7 @@ class Visitor(asyncio.Protocol):
         self.transport.write(REQUEST)
 
     def data_received(self, data: bytes) -> None:
-        """Ask again once the answer is whole."""
+        """Send the next request when the response is complete."""
         self._answer += data
         head, end, body = self._answer.partition(b"\r\n\r\n")
         if not end:
@@ -54,7 +54,7 @@ class Visitor(asyncio.Protocol):
         self._ask()
 
     def connection_lost(self, _: Exception | None) -> None:
-        """Say that it is over."""
+        """Signal that this client has finished."""
         self.gone.set_result(None)
 
 
@@ -82,5 +82,5 @@ async def _visit(port: int, clients: int, seconds: float) -> Visit:
 
 
 def visit(port: int, clients: int, seconds: float) -> Visit:
-    """Let *clients* ask for *seconds*; return how they were served."""
+    """Run *clients* for *seconds*, and return their results."""
     return asyncio.run(_visit(port, clients, seconds))

@@ -4,7 +4,7 @@ import io
 
 import pytest
 from launcher.draw import draw
-from launcher.picture import Event, Picture, Row
+from launcher.snapshot import Event, Row, Snapshot
 from rich.console import Console
 
 
@@ -15,7 +15,7 @@ def drawn(picture, width, height):
 
 
 def picture(nodes, owners):
-    return Picture(
+    return Snapshot(
         nodes,
         phase="replaying",
         done=0.5,
@@ -52,7 +52,7 @@ def test_four_members_and_three_events_fit_the_smallest_terminal():
 
 
 def test_picture_of_nothing_yet_can_be_drawn():
-    assert drawn(Picture(4), 80, 24)
+    assert drawn(Snapshot(4), 80, 24)
 
 
 def test_picture_says_when_every_key_was_loaded_once():

@@ -97,7 +97,7 @@ def test_interrupted_demo_ends_every_process(environment):
 
     assert 2 == len(workers)
     assert 130 == demo.returncode
-    assert "every process has been ended" in errors
+    assert "all processes were stopped" in errors
     assert not any(runs(pid) for pid in workers)
 
 

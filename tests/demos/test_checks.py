@@ -3,7 +3,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from launcher.promises import broken, check
+from launcher.checks import broken, check
 from launcher.summary import Summary
 
 GOOD = Summary(

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 from hypothesis import given
 from hypothesis import strategies as st
-from launcher.space import NOBODY, Moved, moved, ranges, sample, translate
+from launcher.ownership import NOBODY, Moved, moved, ranges, sample, translate
 
 OWNERS = st.text(alphabet="012", min_size=1, max_size=64)
 

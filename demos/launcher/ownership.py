@@ -1,4 +1,4 @@
-"""The hash space as a picture: one letter per partition, and what can be read off it.
+"""Compare and sample maps of partition owners.
 
 An owner map is a string as `View.owners` has it: the letter at place p names the
 owner of partition p.
@@ -17,7 +17,7 @@ NOBODY: Final = chr(_FIRST - 1)
 
 
 class Moved(NamedTuple):
-    """What changed between two owner maps when one member went."""
+    """The difference between two owner maps after a member left."""
 
     to: dict[str, int]
     """How many of its partitions each other owner took."""
@@ -31,12 +31,12 @@ def letter(place: int) -> str:
 
 
 def translate(owners: str, names: dict[str, str]) -> str:
-    """Return the map with each letter replaced; letters without a name are nobody's."""
+    """Return the map with each letter replaced; unknown letters become `NOBODY`."""
     return owners.translate({ord(was): names.get(was, NOBODY) for was in set(owners)})
 
 
 def moved(before: str, after: str, gone: str) -> Moved:
-    """Return where the partitions of *gone* went. Both maps must speak one alphabet."""
+    """Return where the partitions of *gone* went. Both maps use the same letters."""
     assert len(before) == len(after)
     to: Counter[str] = Counter()
     bystanders = 0

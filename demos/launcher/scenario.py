@@ -1,8 +1,7 @@
-"""The story of a run: gather, replay, count, kill a process, kill a host, start again.
+"""The scenario: join, replay, kill a process, kill a host, restart.
 
-Each chapter returns whether the story can go on. What a chapter learns goes into the
-facts, and the facts become the summary; whether that is good enough is for
-`promises` to say.
+Each phase records its measurements and returns whether the run can continue. `checks`
+evaluates the resulting summary.
 """
 
 from __future__ import annotations
@@ -12,17 +11,17 @@ import time
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final, final
 
-from launcher.picture import owner_map
-from launcher.promises import CONVERGE_S, DETECT_S, REJOIN_S
-from launcher.space import NOBODY, letter, moved, translate
+from launcher.checks import CONVERGE_S, DETECT_S, REJOIN_S
+from launcher.ownership import NOBODY, letter, moved, translate
+from launcher.snapshot import owner_map
 from launcher.summary import Summary, hits, latency_us, not_once
 from launcher.wire import Pause, Replay, Sync
 
 if TYPE_CHECKING:
-    from launcher.chronicle import Chronicle
     from launcher.control import Fleet, Worker
+    from launcher.timeline import Timeline
 
-__all__ = ["Plan", "Story"]
+__all__ = ["Plan", "Scenario"]
 
 _REST_S: Final = 10.0
 _KILL_AT: Final = 0.35
@@ -47,13 +46,13 @@ class Plan:
 
 
 @final
-class Story:
+class Scenario:
     """One run of a fleet. Confined to the main thread."""
 
-    def __init__(self, plan: Plan, fleet: Fleet, chronicle: Chronicle) -> None:
+    def __init__(self, plan: Plan, fleet: Fleet, timeline: Timeline) -> None:
         self._plan = plan
         self._fleet = fleet
-        self._chronicle = chronicle
+        self._timeline = timeline
         self._positions: dict[int, int] = {}
         self._hosts = plan.hosts
         self._killed: list[Worker] = []
@@ -61,12 +60,17 @@ class Story:
             plan.nodes, plan.hosts, plan.seconds, plan.trace, kill=plan.kill
         )
 
-    def tell(self) -> None:
-        """Run the chapters in order, until the last or the first that fails."""
+    def run(self) -> None:
+        """Run the phases in order, and stop at the first that fails."""
         killing = [self._kill_process, self._kill_host, self._start_again]
         if not self._plan.kill:
             killing = []
-        for chapter in (self._gather, self._first_replay, *killing, self._finish):
+        for chapter in (
+            self._start_workers,
+            self._first_replay,
+            *killing,
+            self._finish,
+        ):
             if not chapter():
                 break
 
@@ -93,15 +97,15 @@ class Story:
             troubles=fleet.troubles,
         )
 
-    def _gather(self) -> bool:
-        self._chronicle.enter("starting", (0.0, 0.0), CONVERGE_S)
+    def _start_workers(self) -> bool:
+        self._timeline.enter("starting", (0.0, 0.0), CONVERGE_S)
         for slot in range(self._plan.nodes):
             last = self._fleet.start(slot)
         if not self._fleet.wait(self._all_agree, CONVERGE_S):
             return False
         took_s = time.monotonic() - last.started_s
-        self._learn(converged_s=took_s)
-        self._chronicle.tell(
+        self._record(converged_s=took_s)
+        self._timeline.log_event(
             f"{self._plan.nodes} members agree on one table,"
             f" {took_s:.2f} s after the last was started"
         )
@@ -109,26 +113,26 @@ class Story:
 
     def _first_replay(self) -> bool:
         until = _KILL_AT if self._plan.kill else 1.0
-        self._fleet.say(Replay(None))
-        if not (self._spend("replaying", 0.0, until) and self._rest()):
+        self._fleet.send(Replay(None))
+        if not (self._spend("replaying", 0.0, until) and self._pause_workers()):
             return False
         fleet = self._fleet
         self._positions = {worker.slot: worker.paused or 1 for worker in fleet.living}
-        self._learn(
+        self._record(
             loads_before_kill=fleet.loaded.total(),
             not_once=not_once(fleet.loaded, fleet.asked),
         )
-        self._chronicle.tell(
+        self._timeline.log_event(
             f"replay held: {fleet.loaded.total():,} loads"
             f" of {len(fleet.asked):,} distinct keys"
         )
         return True
 
     def _kill_process(self) -> bool:
-        # From here on nothing new is asked: whatever is loaded, a kill has cost.
+        # No new keys are requested from here on, so any load is caused by a kill.
         for worker in self._fleet.living:
-            worker.say(Replay(self._positions[worker.slot]))
-        self._chronicle.enter("replaying", (_KILL_AT, _KILL_AT), 1.0)
+            worker.send(Replay(self._positions[worker.slot]))
+        self._timeline.enter("replaying", (_KILL_AT, _KILL_AT), 1.0)
         if not self._pass_time(_UNDERWAY_S):
             return False
         victim = self._fleet.workers[
@@ -137,11 +141,11 @@ class Story:
         if self._plan.nodes == self._hosts:
             return True  # Each is a host of its own.
         before = self._owners()
-        self._chronicle.enter("one process down", (_KILL_AT, _HOST_AT), self._part_s(0))
+        self._timeline.enter("one process down", (_KILL_AT, _HOST_AT), self._part_s(0))
         ends_s = time.monotonic() + self._part_s(0)
         victim.kill()
         self._killed.append(victim)
-        self._chronicle.tell(
+        self._timeline.log_event(
             f"{victim.label} killed: SIGKILL to process {victim.process.pid}"
         )
         if not self._fleet.wait(self._all_agree_without_killed, DETECT_S):
@@ -150,8 +154,8 @@ class Story:
             return False
         gone = sum(a != b for a, b in zip(before, self._owners(), strict=True))
         again = self._fleet.loaded.total() - (self._facts.loads_before_kill or 0)
-        self._learn(moved_by_process=gone, loads_by_process=again)
-        self._chronicle.tell(
+        self._record(moved_by_process=gone, loads_by_process=again)
+        self._timeline.log_event(
             f"its host has gone on without it: {gone:,} partitions moved,"
             f" {again:,} keys were loaded again"
         )
@@ -163,53 +167,53 @@ class Story:
         host = self._hosts - 1
         victims = [w for w in self._fleet.living if w.slot % self._hosts == host]
         before = self._owners()
-        self._chronicle.enter("one host down", (_HOST_AT, _START_AT), self._part_s(1))
+        self._timeline.enter("one host down", (_HOST_AT, _START_AT), self._part_s(1))
         asked, killed_s = self._survivors_asked(victims), time.monotonic()
         for victim in victims:
             victim.kill()
         self._killed += victims
         names = " and ".join(victim.label for victim in victims)
-        self._chronicle.tell(f"host {host + 1} killed: {names}")
+        self._timeline.log_event(f"host {host + 1} killed: {names}")
         if not self._fleet.wait(self._all_agree_without_killed, DETECT_S):
             return False
         took_s = time.monotonic() - killed_s
-        self._learn(detected_s=took_s)
-        self._chronicle.tell(
+        self._record(detected_s=took_s)
+        self._timeline.log_event(
             f"all survivors call it dead, {took_s:.2f} s after the kill"
         )
-        self._tell_what_moved(before, letter(host))
+        self._log_moves(before, letter(host))
         went_on = self._pass_time(killed_s + self._part_s(1) - time.monotonic())
-        self._learn(requests_while_down=self._survivors_asked(victims) - asked)
+        self._record(requests_while_down=self._survivors_asked(victims) - asked)
         return went_on
 
     def _start_again(self) -> bool:
-        self._chronicle.enter("all back", (_START_AT, 1.0), self._part_s(2))
+        self._timeline.enter("all back", (_START_AT, 1.0), self._part_s(2))
         for victim in self._killed:
             worker = self._fleet.start(victim.slot)
-        self._chronicle.tell(f"{len(self._killed)} processes started again")
+        self._timeline.log_event(f"{len(self._killed)} processes started again")
         if not self._fleet.wait(self._all_agree, REJOIN_S):
             return False
         took_s = time.monotonic() - worker.started_s
-        self._learn(rejoined_s=took_s)
+        self._record(rejoined_s=took_s)
         for victim in self._killed:
             again = self._fleet.workers[victim.slot]
-            again.say(Replay(self._positions[victim.slot]))
-        self._chronicle.tell(
+            again.send(Replay(self._positions[victim.slot]))
+        self._timeline.log_event(
             f"{self._plan.nodes} members agree again, {took_s:.2f} s later"
         )
         until_s = worker.started_s + self._part_s(2)
-        return self._pass_time(until_s - time.monotonic()) and self._rest()
+        return self._pass_time(until_s - time.monotonic()) and self._pause_workers()
 
     def _finish(self) -> bool:
-        self._chronicle.enter("done", (1.0, 1.0), 1.0)
+        self._timeline.enter("done", (1.0, 1.0), 1.0)
         again = self._fleet.loaded.total() - (self._facts.loads_before_kill or 0)
         if self._plan.kill:
-            self._chronicle.tell(f"{again:,} keys were loaded again since the kill")
+            self._timeline.log_event(f"{again:,} keys were loaded again since the kill")
         return True
 
     def _spend(self, phase: str, start: float, end: float) -> bool:
         seconds = (end - start) * self._plan.seconds
-        self._chronicle.enter(phase, (start, end), seconds)
+        self._timeline.enter(phase, (start, end), seconds)
         return self._pass_time(seconds)
 
     def _part_s(self, part: int) -> float:
@@ -221,18 +225,18 @@ class Story:
         self._fleet.wait(lambda: False, seconds)
         return not self._fleet.crashed
 
-    def _rest(self) -> bool:
-        # Twice, because a worker at rest may still load what another one waits for:
-        # only after all rest has each of them said its last.
+    def _pause_workers(self) -> bool:
+        # Twice, because a paused worker may still run a load for another one. The
+        # counts are final only after all have paused.
         for worker in self._fleet.living:
             worker.paused, worker.synced = None, False
-        self._fleet.say(Pause())
+        self._fleet.send(Pause())
         if not self._fleet.wait(
             lambda: all(worker.paused is not None for worker in self._fleet.living),
             _REST_S,
         ):
             return False
-        self._fleet.say(Sync())
+        self._fleet.send(Sync())
         return self._fleet.wait(
             lambda: all(worker.synced for worker in self._fleet.living), _REST_S
         )
@@ -273,20 +277,20 @@ class Story:
         hosts = {letter(w): letter(w % self._hosts) for w in range(self._plan.nodes)}
         return translate(owner_map(self._fleet), hosts)
 
-    def _tell_what_moved(self, before: str, host: str) -> None:
+    def _log_moves(self, before: str, host: str) -> None:
         after = self._owners()
         gone = moved(before, after, host)
-        self._learn(
+        self._record(
             partitions_moved=sum(gone.to.values()) - gone.to.get(NOBODY, 0),
             partitions_orphaned=after.count(NOBODY) + after.count(host),
             bystanders_moved=gone.bystanders,
         )
         others = f"{gone.bystanders:,} others moved" if gone.bystanders else "no others"
-        self._chronicle.tell(
+        self._timeline.log_event(
             f"its {sum(gone.to.values()):,} partitions are owned again; {others}"
         )
 
-    def _learn(self, **facts: Any) -> None:
+    def _record(self, **facts: Any) -> None:
         self._facts = replace(self._facts, **facts)
 
 

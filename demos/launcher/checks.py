@@ -1,4 +1,4 @@
-"""What the mesh promises, held against the summary of a run."""
+"""Check the summary of a run against the cache's guarantees."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ CONVERGE_S: Final = 20.0
 DETECT_S: Final = 15.0
 REJOIN_S: Final = 10.0
 READ_S: Final = 1.0
-"""The one time-out that a read may cost, whatever dies."""
+"""The single timeout that a read may wait for when a peer fails."""
 
 _BUSY_S: Final = 0.5  # what a machine with fewer cores than workers may add
 
 
 class Promise(NamedTuple):
-    """One thing a run must show: its name, whether it held, and the numbers."""
+    """One check: its name, whether it passed, and the measurements."""
 
     name: str
     kept: bool
@@ -35,7 +35,7 @@ class Promise(NamedTuple):
 
 
 def check(run: Summary) -> list[Promise]:
-    """Return every promise that a run was to show, kept or broken."""
+    """Return the result of every check that applies to a run."""
     promises = [_converged(run), _loaded_once(run), _answered(run), _in_time(run)]
     if run.kill:
         promises += [_costs_nothing(run)] if run.nodes > run.hosts else []
@@ -45,7 +45,7 @@ def check(run: Summary) -> list[Promise]:
 
 
 def broken(promises: list[Promise]) -> list[Promise]:
-    """Return the promises that did not hold."""
+    """Return the checks that failed."""
     return [promise for promise in promises if not promise.kept]
 
 

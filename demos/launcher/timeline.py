@@ -1,4 +1,4 @@
-"""The chronicle: what is happening now, what has happened, and when."""
+"""The timeline of a run: its phases and events."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ from collections import deque
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, final
 
-from launcher.picture import Event, picture
+from launcher.snapshot import Event, take_snapshot
 
 if TYPE_CHECKING:
     from launcher.control import Fleet
     from launcher.screen import Screen
 
-__all__ = ["Chronicle"]
+__all__ = ["Timeline"]
 
 _RATE_TICKS: Final = 10
 
 
 @final
-class Chronicle:
+class Timeline:
     """Keeps a run's clock and events, and the screen up to date with them.
 
     Confined to the main thread; the fleet calls `tick` whenever it waits.
@@ -43,16 +43,16 @@ class Chronicle:
         self._phase_began_s, self._phase_s = time.monotonic(), max(seconds, 0.1)
         self.tick()
 
-    def tell(self, text: str) -> None:
+    def log_event(self, text: str) -> None:
         """Record an event of this moment."""
         event = Event(self._elapsed_s(), text)
         self._events.append(event)
-        self._screen.tell(event)
+        self._screen.log_event(event)
         self.tick()
 
     def tick(self) -> None:
-        """Show this moment."""
-        now = picture(self._fleet, self._nodes)
+        """Update the screen."""
+        now = take_snapshot(self._fleet, self._nodes)
         elapsed_s = self._elapsed_s()
         self._answered.append((elapsed_s, now.requests))
         self._screen.show(
@@ -67,7 +67,7 @@ class Chronicle:
         )
 
     def close(self) -> None:
-        """Show this moment as the last one: what follows is only the leaving."""
+        """Update the screen for the last time, before the workers shut down."""
         self.tick()
         self._fleet.on_tick = lambda: None
 

@@ -1,10 +1,10 @@
-"""What a worker can see of its own node: who answered, who is there, who owns what."""
+"""Inspect a worker's node: the answering tier, the members and the owners."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, final
 
-from launcher.space import letter
+from launcher.ownership import letter
 from launcher.summary import TIERS
 from launcher.wire import View
 
@@ -16,7 +16,7 @@ __all__ = ["Tiers", "view_of"]
 
 @final
 class Tiers:
-    """Tells which tier answered the last read. For a thread that alone reads."""
+    """Finds the tier that answered the last read. Requires a single reading thread."""
 
     def __init__(self, node: meshcache.Node) -> None:
         self._node = node
@@ -35,7 +35,7 @@ class Tiers:
 
 
 def view_of(node: meshcache.Node, known: View | None) -> View:
-    """Return what the node believes; the owner map is made only for a new table."""
+    """Return the node's view; the owner map is rebuilt only when the table changed."""
     table = node.table()
     states = {member.node_id.hex(): member.state.name for member in node.members()}
     if known is not None and known.epoch == table.epoch:

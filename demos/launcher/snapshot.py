@@ -1,4 +1,4 @@
-"""What the screen shows at one moment, as plain data made from the fleet."""
+"""A snapshot of the workers' state, as plain data for the screen."""
 
 from __future__ import annotations
 
@@ -6,20 +6,20 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from launcher.space import letter, ranges, translate
+from launcher.ownership import letter, ranges, translate
 from launcher.summary import hits, latency_us
 
 if TYPE_CHECKING:
     from launcher.control import Fleet, Worker
 
-__all__ = ["Event", "Picture", "Row", "owner_map", "picture"]
+__all__ = ["Event", "Row", "Snapshot", "owner_map", "take_snapshot"]
 
 _FROM_GOOD_TO_BAD: Final = ("alive", "joining", "left", "suspect", "dead", "gone")
 
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """Something worth telling, and when it happened."""
+    """An event and its time."""
 
     at_s: float
     text: str
@@ -40,8 +40,8 @@ class Row:
 
 
 @dataclass(frozen=True, slots=True)
-class Picture:
-    """All that is on the screen. `owners` speaks of slots, not of node ids."""
+class Snapshot:
+    """Everything on the screen. `owners` refers to slots, not node ids."""
 
     nodes: int
     phase: str = ""
@@ -62,11 +62,11 @@ class Picture:
         return sum(self.hits.values())
 
 
-def picture(fleet: Fleet, nodes: int) -> Picture:
-    """Return the picture of a fleet, without what only the story knows."""
+def take_snapshot(fleet: Fleet, nodes: int) -> Snapshot:
+    """Return a snapshot of the fleet, without the scenario's phase and events."""
     owners, latency = owner_map(fleet), fleet.latency()
     runs = ranges(owners)
-    return Picture(
+    return Snapshot(
         nodes,
         rows=[
             Row(
@@ -90,7 +90,7 @@ def picture(fleet: Fleet, nodes: int) -> Picture:
 
 
 def owner_map(fleet: Fleet) -> str:
-    """Return who owns what, by slot, as the first living worker believes it."""
+    """Return the partition owners by slot, as the first live worker sees them."""
     slots = {worker.node: letter(worker.slot) for worker in fleet.everyone}
     for worker in fleet.living:
         if worker.view is not None:
@@ -114,6 +114,6 @@ def _state(fleet: Fleet, worker: Worker) -> str:
         return "starting"
     if len(said) == 1:
         return next(iter(said))
-    # The members do not agree yet: say what the worst news is, and how many have it.
+    # The members disagree: show the worst state, and how many report it.
     worst = max(said, key=_FROM_GOOD_TO_BAD.index)
     return f"{worst} {said[worst]}/{said.total()}"
