@@ -71,6 +71,7 @@ nav:
       - explanation/memoize.md
       - explanation/code-identity.md
       - explanation/single-flight.md
+      - explanation/store.md
       - explanation/eviction.md
       - explanation/membership.md
       - explanation/threads.md
