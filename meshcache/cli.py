@@ -39,6 +39,12 @@ from meshcache.host.stores import clean
 from meshcache.model import MISSING, UNSET, Member, State
 from meshcache.nodes import Node, NodeState
 from meshcache.operations.ttl import Ttl
+from meshcache.runtime.figures import (
+    CacheFigures,
+    collect_host_counts,
+    compute_figures,
+    merge_counts,
+)
 from meshcache.runtime.platforms import describe_extension
 from meshcache.runtime.stores import store_path
 
@@ -46,6 +52,7 @@ try:
     import click
     from rich.console import Console
     from rich.table import Table
+    from rich.text import Text
 except ModuleNotFoundError as missing:
     if (missing.name or "").partition(".")[0] not in {"click", "rich"}:
         raise
@@ -315,6 +322,62 @@ def _row(member: Member, partitions: int) -> dict[str, Any]:
         "partitions": partitions,
         "share": partitions / PARTITIONS,
     }
+
+
+_CACHE_COLUMNS: Final = {
+    "near_hits": "near",
+    "host_hits": "host",
+    "peer_hits": "peer",
+    "misses": "misses",
+    "loads": "loads",
+    "load_seconds": "load s",
+    "saved_seconds": "saved s",
+    "errors": "errors",
+    "entries": "entries",
+    "bytes": "bytes",
+    "evictions": "evicted",
+    "audit_mismatches": "outdated",
+}
+
+
+@main.command()
+@_joining
+@_json
+@click.option(
+    "--sort",
+    type=click.Choice([metric.name for metric in CacheFigures.metrics()]),
+    default="load_seconds",
+    show_default=True,
+    help="The figure to sort by, greatest first.",
+)
+def caches(*, as_json: bool, sort: str, **place: Any) -> None:
+    """Show the hits, loads and memory of each cache and memoized function."""
+    with _observer(**place) as here:
+        reports, members = here.reports(), here.members()
+    hosts = collect_host_counts(members, reports)
+    if silent := {m.home for m in members if m.routable and m.weight} - hosts.keys():
+        click.echo(
+            f"The totals omit {len(silent)} host(s) that did not answer or that run an "
+            "older release.",
+            err=True,
+        )
+    figures = compute_figures(merge_counts(hosts.values()))
+    rows = dict(sorted(figures.items(), key=lambda item: -item[1][sort]))
+    if as_json:
+        click.echo(json.dumps(rows, indent=2))
+        return
+    table = Table("name", box=None, pad_edge=False)
+    for heading in ("hit %", *_CACHE_COLUMNS.values()):
+        table.add_column(heading, justify="right")
+    for name, row in rows.items():
+        hits = row["near_hits"] + row["host_hits"] + row["peer_hits"]
+        reads = hits + row["misses"]
+        table.add_row(
+            Text(name if name.isprintable() else ascii(name)),
+            f"{100 * hits / reads:.1f}" if reads else "-",
+            *(f"{round(row[key], 2):,}" for key in _CACHE_COLUMNS),
+        )
+    Console(width=1000).print(table)  # Wide enough never to cut a name or a number.
 
 
 @main.command()

@@ -19,7 +19,7 @@ from click.testing import CliRunner
 from meshcache import cli
 
 ROOT = Path(__file__).parents[1]
-JOINING = ("status", "dashboard", "get", "set", "delete", "explain")
+JOINING = ("status", "caches", "dashboard", "get", "set", "delete", "explain")
 
 
 @pytest.fixture
@@ -194,3 +194,22 @@ def test_missing_extra_is_one_line_that_says_what_to_install(tmp_path, absent):
     assert 2 == ended.returncode
     assert 1 == ended.stderr.count("\n")
     assert "pip install 'meshcache[cli]'" in ended.stderr
+
+
+@pytest.mark.slow
+def test_caches_sums_the_hosts_and_prints_names_literally(
+    meshcache, make_pair, cluster
+):
+    name = "[red]:smile:"
+    for key, node in enumerate(make_pair(host_lane=False)):
+        node.cache("a").get_many(range(5))
+        function = node.cache(name).memoize(name="f")(abs)
+        for _ in range(4):
+            function(key)
+
+    table = meshcache("caches", "--cluster", cluster, "--sort", "loads").stdout
+    found = json.loads(meshcache("caches", "--cluster", cluster, "--json").stdout)
+
+    rows = [line.split()[:2] for line in table.splitlines()[1:]]
+    assert [[f"{name}|f", "75.0"], ["a", "0.0"]] == rows
+    assert (10, 2) == (found["a"]["misses"], found[f"{name}|f"]["loads"])

@@ -17,6 +17,7 @@ from meshcache.store.partitions import State as Partition
 from meshcache.store.partitions import state_of
 
 PARTS = {
+    "caches",
     "native",
     "state",
     "reads",
@@ -330,7 +331,7 @@ def test_what_a_cache_has_counted_outlives_it(node):
     gc.collect()
 
     assert 20 == node.stats()["reads"]["miss"]
-    assert 0 == len(node._read_counters)
+    assert 0 == len(node._ledger)
     assert 0 == len(node._attached)
 
 

@@ -1,1 +1,1 @@
-"""The node's numbers for what watches it; each module needs the extra of its name."""
+"""Exporters of metrics and traces. Each needs the extra of the same name."""

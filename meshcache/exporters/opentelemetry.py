@@ -1,10 +1,10 @@
-"""The node's numbers, and spans of loads, for OpenTelemetry.
+"""Export a node's metrics, and spans for its loads, to OpenTelemetry.
 
     from meshcache.exporters.opentelemetry import observe, trace
     observe()
     trace()
 
-Numbers are read when they are collected, and cost nothing between.
+Counters cover the whole host, so do not sum them over its processes.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
-from typing import Any, final
+from typing import Any, Final, final
 
 from opentelemetry.metrics import (
     CallbackOptions,
@@ -30,72 +30,79 @@ from opentelemetry.trace import (
     get_tracer_provider,
 )
 
-from meshcache.counters import Metric
+from meshcache.clock import monotonic
+from meshcache.exporters.series import Series, list_series
 from meshcache.nodes import Node, node
 from meshcache.redaction import are_keys_shown
-from meshcache.runtime.metrics import READS, SECTIONS
 from meshcache.runtime.tracing import title, trace_with
 
 __all__ = ["observe", "trace"]
 
+_SNAPSHOT_SECONDS: Final = 1.0
+
 
 def observe(
-    provider: MeterProvider | None = None, of: Callable[[], Node] = node
+    provider: MeterProvider | None = None,
+    of: Callable[[], Node] = node,
+    *,
+    per_process: bool = False,
 ) -> None:
-    """Have all numbers of a node collected, as `meshcache.<section>.<name>`.
-
-    Reads are one metric, `meshcache.reads`, with the tier that answered as attribute.
+    """Register every metric as `meshcache.<section>.<name>`.
 
     Args:
-        provider: of meters; None is the global one.
-        of: returns the node; by default the one of this process.
+        provider: the meter provider; by default the global one.
+        of: returns the node; by default this process's node.
+        per_process: export this process's counters instead of the host's. Use it if
+            every process pushes its own series and you sum them.
     """
     meter = (provider or get_meter_provider()).get_meter("meshcache")
-    for section, counters in SECTIONS.items():
-        if section == READS:
-            meter.create_observable_counter(
-                "meshcache.reads",
-                [partial(_tiers, of)],
-                description="reads, by the tier that answered",
-            )
-            continue
-        for metric in counters.metrics():
-            name = ".".join(filter(None, ("meshcache", section, metric.name)))
-            look = [partial(_one, of, section, metric)]
-            unit = {"bytes": "By", "seconds": "s"}.get(metric.unit, "")
-            if metric.kind == "counter":
-                meter.create_observable_counter(name, look, unit, metric.meaning)
-            else:
-                meter.create_observable_gauge(name, look, unit, metric.meaning)
-
-
-def _one(
-    of: Callable[[], Node], section: str, metric: Metric, _: CallbackOptions
-) -> Iterable[Observation]:
-    stats = of().stats()
-    value = (stats.get(section, {}) if section else stats).get(metric.name)
-    return () if value is None else (Observation(value),)
-
-
-def _tiers(of: Callable[[], Node], _: CallbackOptions) -> Iterable[Observation]:
-    for tier, count in of().stats()[READS].items():
-        yield Observation(count, {"tier": tier})
-
-
-def trace(provider: TracerProvider | None = None) -> None:
-    """Have a span made of each call that waits for a load, wherever that runs.
-
-    One that another process runs (`fill="owner"`) has a span of its own there, in the
-    same trace. What this host's memory answers makes no span.
-
-    Args:
-        provider: of tracers; None is the global one.
-    """
-    trace_with(_Spans((provider or get_tracer_provider()).get_tracer("meshcache")))
+    snapshot = _Snapshot(lambda: of().stats() if per_process else of().host_stats())
+    for series in list_series():
+        name, metric = series.format_name("."), series.metric
+        callbacks = [partial(snapshot.observe, series)]
+        unit = {"bytes": "By", "seconds": "s"}.get(metric.unit, "")
+        if metric.kind == "counter":
+            meter.create_observable_counter(name, callbacks, unit, metric.meaning)
+        else:
+            meter.create_observable_gauge(name, callbacks, unit, metric.meaning)
 
 
 @final
-class _Waiting:
+class _Snapshot:
+    """Reads the stats once per collection, which calls back once for each metric."""
+
+    def __init__(self, read_stats: Callable[[], Mapping[str, Any]]) -> None:
+        self._read_stats = read_stats
+        self._stats: Mapping[str, Any] = {}
+        self._served: set[Series] = set()
+        self._expires = 0.0
+
+    def observe(self, series: Series, _: CallbackOptions) -> Iterable[Observation]:
+        if series in self._served or monotonic() >= self._expires:
+            self._stats, self._served = self._read_stats(), set()
+            self._expires = monotonic() + _SNAPSHOT_SECONDS
+        self._served.add(series)
+        return [
+            Observation(value, dict(zip(series.labels, labels, strict=True)))
+            for labels, value in series.read(self._stats)
+        ]
+
+
+def trace(provider: TracerProvider | None = None) -> None:
+    """Create a span for each call that waits for a load. Local hits create none.
+
+    A load that runs in another process (`fill="owner"`) adds a span to the same trace.
+
+    Args:
+        provider: the tracer provider; by default the global one.
+    """
+    trace_with(
+        _SpanFactory((provider or get_tracer_provider()).get_tracer("meshcache"))
+    )
+
+
+@final
+class _ReadSpan:
     """The span of a call that waits for a value."""
 
     def __init__(self, span: Span) -> None:
@@ -111,8 +118,8 @@ class _Waiting:
 
 
 @final
-class _Spans:
-    """Makes the spans; see `meshcache.runtime.tracing.Tracer`."""
+class _SpanFactory:
+    """Creates the spans; see `meshcache.runtime.tracing.Tracer`."""
 
     def __init__(self, tracer: Tracer) -> None:
         self._tracer = tracer
@@ -134,12 +141,12 @@ class _Spans:
                 raise
 
     @contextmanager
-    def read(self, region: str) -> Iterator[_Waiting]:
+    def read(self, region: str) -> Iterator[_ReadSpan]:
         name = title(region)
         with self._start_span(
             f"get {name}", attributes={"meshcache.cache": name}
         ) as span:
-            yield _Waiting(span)
+            yield _ReadSpan(span)
 
     def load(
         self, region: str, headers: Mapping[str, str]

@@ -1,10 +1,9 @@
-"""The node's numbers for Prometheus.
+"""Export a node's metrics to Prometheus.
 
     from prometheus_client import REGISTRY
     REGISTRY.register(MeshCacheCollector())
 
-They are read when they are scraped, and cost nothing between. Every process has numbers
-of its own, so each has to be scraped, or to push.
+Counters cover the whole host, so it does not matter which worker answers a scrape.
 """
 
 from __future__ import annotations
@@ -15,49 +14,43 @@ from typing import final
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from meshcache.counters import Metric as Declared
+from meshcache.exporters.series import list_series
 from meshcache.nodes import Node, node
-from meshcache.runtime.metrics import READS, SECTIONS
 
 __all__ = ["MeshCacheCollector"]
 
 
 @final
 class MeshCacheCollector(Collector):
-    """All numbers of a node, as `meshcache_<section>_<name>`. Thread-safe.
-
-    Reads are one metric, `meshcache_reads_total`, with the tier that answered as label.
+    """Collects every metric as `meshcache_<section>_<name>`. Thread-safe.
 
     Args:
-        of: returns the node; by default the one of this process.
+        of: returns the node; by default this process's node.
+        per_process: export this process's counters instead of the host's. Use it if
+            you scrape every process and sum the results.
     """
 
-    def __init__(self, of: Callable[[], Node] = node) -> None:
+    def __init__(
+        self, of: Callable[[], Node] = node, *, per_process: bool = False
+    ) -> None:
         self._node = of
+        self._per_process = per_process
 
     def describe(self) -> list[Metric]:
-        """Return nothing, so that to register this does not start a node."""
+        """Return nothing, so that registering the collector creates no node."""
         return []
 
     def collect(self) -> Iterator[Metric]:
-        """Yield what the node counts, as far as it runs."""
-        tiers = CounterMetricFamily(
-            "meshcache_reads", "reads, by the tier that answered", labels=["tier"]
-        )
-        stats = self._node().stats()
-        for section, counters in SECTIONS.items():
-            values = stats.get(section, {}) if section else stats
-            for metric in counters.metrics():
-                value = values.get(metric.name)
-                if value is not None and section == READS:
-                    tiers.add_metric([metric.name], value)
-                elif value is not None:
-                    yield _family(section, metric, value)
-        yield tiers
-
-
-def _family(section: str, metric: Declared, value: int) -> Metric:
-    name = "_".join(filter(None, ("meshcache", section, metric.name)))
-    unit = metric.unit if not metric.name.endswith(metric.unit) else ""
-    kind = CounterMetricFamily if metric.kind == "counter" else GaugeMetricFamily
-    return kind(name, metric.meaning, value=value, unit=unit)
+        """Yield the metrics that have a value."""
+        source = self._node()
+        stats = source.stats() if self._per_process else source.host_stats()
+        for series in list_series():
+            _, kind, unit, meaning = series.metric
+            create = CounterMetricFamily if kind == "counter" else GaugeMetricFamily
+            family = create(
+                series.format_name("_"), meaning, labels=series.labels, unit=unit
+            )
+            for labels, value in series.read(stats):
+                family.add_metric(labels, value)
+            if family.samples:
+                yield family

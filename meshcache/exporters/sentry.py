@@ -1,4 +1,4 @@
-"""Spans for Sentry: its view of caches, and loads that belong to their callers' traces.
+"""Create Sentry spans for cache reads and loads.
 
 import sentry_sdk
 from meshcache.exporters.sentry import trace
@@ -25,22 +25,21 @@ from meshcache.runtime.tracing import title, trace_with
 __all__ = ["trace"]
 
 _LOADED: Final = frozenset({"fill", "local"})
-"""The tiers of what was not in the cache."""
+"""The tiers that count as a miss."""
 _ORIGIN: Final = "auto.cache.meshcache"
 _READ: Final = {"sentry.op": "cache.get", "sentry.origin": _ORIGIN}
 _LOAD: Final = {"sentry.op": "function", "sentry.origin": _ORIGIN}
 
 
 def trace() -> None:
-    """Have each read of a `Cache` make a `cache.get` span, within a transaction.
+    """Create a `cache.get` span for each read of a `Cache` within a transaction.
 
-    It has `cache.key` and `cache.hit`, so that Sentry knows the miss rate. A memoized
-    function makes a span when a call waits for a load, and none when memory answers:
-    that would take many times as long as the answer.
+    Sentry computes the miss rate from its `cache.key` and `cache.hit`. A memoized call
+    creates a span only if it waits for a load, as a span costs far more than a hit.
 
     Keys are sent as a keyed hash, unless `meshcache.show_keys()` was called.
     """
-    trace_with(_Spans())
+    trace_with(_SpanFactory())
     for name, around in _AROUND.items():
         method = getattr(Cache, name)
         if not hasattr(method, "__wrapped__"):
@@ -51,10 +50,10 @@ def trace() -> None:
 
 
 @contextmanager
-def _reading(cache: Cache, *keys: object) -> Iterator[Callable[[bool], None]]:
-    """Make a span of the body, which tells whether something was found."""
+def _trace_read(cache: Cache, *keys: object) -> Iterator[Callable[[bool], None]]:
+    """Run the body in a span; yield a function that records whether it was a hit."""
     outer = sentry_sdk.get_current_span()
-    if outer is None or not outer.sampled or _is_of_sentry(outer):
+    if outer is None or not outer.sampled or _has_cache_span(outer):
         yield lambda _found: None
         return
     show = str if are_keys_shown() else redact_key
@@ -64,79 +63,79 @@ def _reading(cache: Cache, *keys: object) -> Iterator[Callable[[bool], None]]:
         yield lambda found: span.set_attribute("cache.hit", found)
 
 
-def _is_of_sentry(outer: Span) -> bool:
-    """Whether this very read has a span already, as one of Django's cache has."""
+def _has_cache_span(outer: Span) -> bool:
+    """Whether Sentry already traces this read, as it does for Django's cache."""
     known = outer.get_attributes()
     return known.get("sentry.op") == "cache.get" and known["sentry.origin"] != _ORIGIN
 
 
-def _get(method: Callable[..., Any]) -> Callable[..., Any]:
+def _wrap_get(method: Callable[..., Any]) -> Callable[..., Any]:
     def get(self: Cache, key: object, default: Any = None) -> Any:
-        with _reading(self, key) as tell:
+        with _trace_read(self, key) as record_hit:
             value = method(self, key, MISSING)
-            tell(value is not MISSING)
+            record_hit(value is not MISSING)
         return default if value is MISSING else value
 
     return get
 
 
-def _aget(method: Callable[..., Any]) -> Callable[..., Any]:
+def _wrap_aget(method: Callable[..., Any]) -> Callable[..., Any]:
     async def aget(self: Cache, key: object, default: Any = None) -> Any:
-        with _reading(self, key) as tell:
+        with _trace_read(self, key) as record_hit:
             value = await method(self, key, MISSING)
-            tell(value is not MISSING)
+            record_hit(value is not MISSING)
         return default if value is MISSING else value
 
     return aget
 
 
-def _get_many(method: Callable[..., Any]) -> Callable[..., Any]:
+def _wrap_get_many(method: Callable[..., Any]) -> Callable[..., Any]:
     def get_many(self: Cache, keys: Any) -> Any:
         keys = list(keys)
-        with _reading(self, *keys) as tell:
+        with _trace_read(self, *keys) as record_hit:
             values = method(self, keys)
-            tell(bool(values))
+            record_hit(bool(values))
         return values
 
     return get_many
 
 
-def _aget_many(method: Callable[..., Any]) -> Callable[..., Any]:
+def _wrap_aget_many(method: Callable[..., Any]) -> Callable[..., Any]:
     async def aget_many(self: Cache, keys: Any) -> Any:
         keys = list(keys)
-        with _reading(self, *keys) as tell:
+        with _trace_read(self, *keys) as record_hit:
             values = await method(self, keys)
-            tell(bool(values))
+            record_hit(bool(values))
         return values
 
     return aget_many
 
 
-def _get_or_load(method: Callable[..., Any]) -> Callable[..., Any]:
+def _wrap_get_or_load(method: Callable[..., Any]) -> Callable[..., Any]:
     def get_or_load(self: Cache, key: object, *args: Any, **kwargs: Any) -> Any:
-        with _reading(self, key) as tell:
-            tell(True)  # Unless `_Waiting` knows better.
+        with _trace_read(self, key) as record_hit:
+            record_hit(True)  # `_ReadSpan` corrects this after a load.
             return method(self, key, *args, **kwargs)
 
     return get_or_load
 
 
-def _aget_or_load(method: Callable[..., Any]) -> Callable[..., Any]:
+def _wrap_aget_or_load(method: Callable[..., Any]) -> Callable[..., Any]:
     async def aget_or_load(self: Cache, key: object, *args: Any, **kwargs: Any) -> Any:
-        with _reading(self, key) as tell:
-            tell(True)
+        with _trace_read(self, key) as record_hit:
+            record_hit(True)
             return await method(self, key, *args, **kwargs)
 
     return aget_or_load
 
 
 _AROUND: Final = {
-    "get": _get,
-    "aget": _aget,
-    "get_many": _get_many,
-    "aget_many": _aget_many,
-    "get_or_load": _get_or_load,
-    "aget_or_load": _aget_or_load,
+    "get": _wrap_get,
+    "aget": _wrap_aget,
+    "get_many": _wrap_get_many,
+    "aget_many": _wrap_aget_many,
+    "get_or_load": _wrap_get_or_load,
+    "aget_or_load": _wrap_aget_or_load,
 }
 
 
@@ -144,7 +143,7 @@ _AROUND: Final = {
 
 
 @final
-class _Waiting:
+class _ReadSpan:
     """The span of a call that waits for a value, if there is one."""
 
     def __init__(self, span: Span | None) -> None:
@@ -165,18 +164,18 @@ class _Waiting:
 
 
 @final
-class _Spans:
-    """Makes the spans; see `meshcache.runtime.tracing.Tracer`."""
+class _SpanFactory:
+    """Creates the spans; see `meshcache.runtime.tracing.Tracer`."""
 
     @contextmanager
-    def read(self, region: str) -> Iterator[_Waiting]:
+    def read(self, region: str) -> Iterator[_ReadSpan]:
         outer = sentry_sdk.get_current_span()
         if outer is None or "|" not in region:
-            # A `Cache`'s read is in a span of `_reading`.
-            yield _Waiting(outer)
+            # A `Cache`'s read is in a span of `_trace_read`.
+            yield _ReadSpan(outer)
             return
         with sentry_sdk.start_span(name=title(region), attributes=_LOAD) as span:
-            yield _Waiting(span)
+            yield _ReadSpan(span)
 
     @contextmanager
     def load(self, region: str, headers: Mapping[str, str]) -> Iterator[None]:

@@ -104,8 +104,9 @@ def _audit(
             and (yield from _outlasts_grace_period(runtime, first.op, entry.version))
             and (yield from _loads_other_value(region, second, entry.value))
         ):
+            # A TTL of 0 deletes. Unlike DELETE, it also confirms a cached error.
             item = Item(first.op.key, b"", 0, when=entry.version)
-            deleted = yield from write_one(region, runtime, Verb.DELETE, item)
+            deleted = yield from write_one(region, runtime, Verb.SET, item)
             if deleted.status is Status.HIT:
                 _report_mismatch(region, item.key, age)
     except Exception as error:  # noqa: BLE001 - a database outage must not cost entries

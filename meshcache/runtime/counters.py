@@ -109,8 +109,8 @@ class ReadCounters:
 
     def reader(self) -> Callable[[], dict[str, int]]:
         """Return a function that reads all counts, even after this object is gone."""
-        counts = {name: self._counts[name] for name in self._start}
-        return lambda: {t: _value(c) for t, c in counts.items()}
+        counts, sums = self._counts, self._sums
+        return lambda: {t: _value(c) for t, c in counts.items()} | sums
 
     def reset(self) -> None:
         """Restart `as_dict` at zero. A `reader` is not affected."""

@@ -30,10 +30,10 @@ _log = logging.getLogger("meshcache.events")
 
 @dataclass(slots=True)
 class EventCounters(Counters):
-    """Changes of members, and those who `subscribe` to them."""
+    """Membership events, delivered to the callbacks of `subscribe`."""
 
-    subscribers: int = gauge("callbacks that are told of changes")
-    dropped: int = counter("changes lost because too many waited for a slow subscriber")
+    subscribers: int = gauge("subscribed callbacks")
+    dropped: int = counter("events dropped because a subscriber's queue was full")
     failed: int = counter("calls of a subscriber that raised")
 
 

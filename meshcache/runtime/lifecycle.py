@@ -14,7 +14,7 @@ from dataclasses import replace
 from enum import Enum
 from threading import RLock
 from typing import Any, Final, Self, Unpack
-from weakref import WeakSet, finalize
+from weakref import WeakSet
 
 from meshcache import native
 from meshcache.clock import monotonic
@@ -24,17 +24,28 @@ from meshcache.engine.effects import Changed, MakeReport
 from meshcache.engine.ops import ReportMade
 from meshcache.errors import ConfigError
 from meshcache.runtime.attached import Attached
-from meshcache.runtime.counters import OTHERS, TIERS, ReadCounters
+from meshcache.runtime.counters import OTHERS, TIERS
 from meshcache.runtime.deprecated_stats import add_deprecated_stats
 from meshcache.runtime.driver import Told
 from meshcache.runtime.events import Events
+from meshcache.runtime.figures import compute_figures
 from meshcache.runtime.fork import watch
 from meshcache.runtime.gateways import Gateways
+from meshcache.runtime.ledger import Ledger
 from meshcache.runtime.loaders import Loader
 from meshcache.runtime.local import LocalRuntime
 from meshcache.runtime.platforms import create_runtime
 from meshcache.runtime.readiness import Readiness
 from meshcache.runtime.runtime import Moving, Runtime
+from meshcache.runtime.totals import (
+    Publisher,
+    Sample,
+    add_usage,
+    find_counter_file,
+    read_counts,
+    replace_counters,
+)
+from meshcache.store.accounts import Usage
 from meshcache.transport.threads import start_thread
 
 __all__ = ["STOP_TIMEOUT", "Lifecycle", "NodeState", "running"]
@@ -61,12 +72,6 @@ class NodeState(Enum):
     """MESHCACHE_DISABLE is set: every cache is empty and every loader runs."""
 
 
-def _add(counted: dict[str, int], read: Callable[[], dict[str, int]]) -> None:
-    """Keep what a cache has counted that is no more, such as one request's."""
-    for tier, number in read().items():
-        counted[tier] += number
-
-
 class Lifecycle:
     """One participant in a cluster, as its caches see it. Thread-safe."""
 
@@ -83,8 +88,8 @@ class Lifecycle:
         self._alone = False
         self._loaders: dict[LoaderName, Loader] = {}
         self._attached: WeakSet[Attached] = WeakSet()
-        self._read_counters: WeakSet[ReadCounters] = WeakSet()
-        self._counted: dict[str, int] = dict.fromkeys((*TIERS, *OTHERS), 0)
+        self._ledger = Ledger()
+        self._publisher: Publisher | None = None
         self._events = Events()
         self._gateways = Gateways()
         self._readiness = Readiness()
@@ -138,12 +143,14 @@ class Lifecycle:
         runtime = self.make_runtime(config, self._heard, lazy=lazy)
         for loader in self._loaders.values():
             runtime.register(loader)
+        self._publisher = Publisher(runtime.place, self._take_sample)
+        runtime.on_housekeeping = self._publisher.publish_if_due
         self._runtime = runtime
         try:
             if not isinstance(runtime, LocalRuntime):
                 self._gateways.open(self, self.config)
         except ConfigError:
-            self._runtime = None
+            self._detach_runtime()
             runtime.stop(0.0)
             raise
         _running.add(self)
@@ -163,46 +170,80 @@ class Lifecycle:
     def _move(self) -> None:
         """Start again as a new member, in another store, while the caches are used."""
         with self._lock:
-            runtime, self._runtime = self._runtime, None
+            runtime = self._detach_runtime()
             self._rebind()
         if runtime is not None:
             runtime.stop(STOP_TIMEOUT)
             self._running()
 
-    def stats(self) -> dict[str, Any]:
-        """Return every counter of this node, nested by part.
+    def _detach_runtime(self) -> Runtime | None:
+        """Publish the runtime's last counts, and return it for the caller to stop."""
+        if self._publisher is not None:
+            self._publisher.close()
+        runtime, self._runtime = self._runtime, None
+        return runtime
 
-        `reads` has the reads of this process by the tier that answered, `raised` those
-        that ended with a loader's error, `stale` those that were given an old value,
-        `loads` how often a loader ran here, `waited` those that waited for another's;
-        docs/reference/metrics.md explains each.
+    def stats(self) -> dict[str, Any]:
+        """Return this process's metrics, nested by section.
+
+        `caches` has the figures of each cache, and of each memoized function as
+        `cache|function`. docs/reference/metrics.md explains every key.
         """
-        runtime = self._runtime
+        stats, counts = self._take_sample()
+        runtime, publisher = self._runtime, self._publisher
+        stats["caches"] = compute_figures(
+            add_usage(counts, runtime.store if runtime else None),
+            read_counts(publisher.file if publisher else None),
+        )
+        return stats
+
+    def host_stats(self) -> dict[str, Any]:
+        """Return `stats` with each counter summed over this host's processes.
+
+        The sums include processes that have exited, and lag by about a second. This
+        does not start the node: numbers that are unknown without it are left out.
+        """
+        if self._disabled:
+            return self.stats()
+        runtime, publisher = self._runtime, self._publisher
+        if publisher is not None:
+            publisher.publish()
+        file = publisher.file if publisher else find_counter_file(self.config)
+        stats = self._take_sample().stats
+        replace_counters(stats, file)
+        counts = add_usage(read_counts(file), runtime.store if runtime else None)
+        stats["caches"] = compute_figures(counts)
+        for figures in () if runtime else stats["caches"].values():
+            for key in Usage._fields:
+                del figures[key]
+        return stats
+
+    def _take_sample(self) -> Sample:
+        runtime, counts = self._runtime, self._ledger.read()
         parts: dict[str, Any] = {} if runtime is None else runtime.stats()
-        with self._lock:
-            counted = [counters.reader()() for counters in self._read_counters]
-        counted.append(self._counted)
-        reads = {tier: sum(c[tier] for c in counted) for tier in TIERS}
-        others = {what: sum(c[what] for c in counted) for what in OTHERS}
+        rows = counts.values()
         stats = {
             "state": self.state.value,
             "native": native.built,
-            "reads": reads,
-            **others,
+            "reads": {tier: sum(row.get(tier, 0) for row in rows) for tier in TIERS},
+            **{key: sum(row.get(key, 0) for row in rows) for key in OTHERS},
             "events": self._events.stats(),
             "gateways": self._gateways.stats(),
             **parts,
         }
-        return add_deprecated_stats(stats) if parts else stats
+        return Sample(add_deprecated_stats(stats) if parts else stats, counts)
 
     def _report(self) -> None:
         """Find out what somebody wants to know of this node, and tell."""
         from meshcache.runtime.report import hottest, report  # noqa: PLC0415 - seldom
 
-        runtime = self._runtime
-        if runtime is not None:
+        runtime, publisher = self._runtime, self._publisher
+        if runtime is not None and publisher is not None:
+            publisher.publish()  # Before the pause, so that siblings report it too.
             keys = hottest(list(self._attached))
-            body = report(self.stats(), keys, runtime.store.shared.floors)
+            caches = add_usage(read_counts(publisher.file), runtime.store)
+            stats = self._take_sample().stats
+            body = report(stats, keys, runtime.store.shared.floors, caches)
             runtime.tell(ReportMade(body))
 
     def drain(self, timeout: float = STOP_TIMEOUT) -> int:
@@ -240,9 +281,11 @@ class Lifecycle:
                 left,
                 timeout,
             )
+        if self._publisher is not None:
+            self._publisher.publish()  # The gateways' counters end with them.
         ended = self._gateways.stop(max(0.0, end - monotonic()))
         with self._lock:
-            runtime, self._runtime = self._runtime, None
+            runtime = self._detach_runtime()
             self._stopped = True
             self._readiness = Readiness()
             self._rebind()
@@ -276,6 +319,8 @@ class Lifecycle:
         runtime, self._runtime = self._runtime, None
         self._lock = RLock()
         self._readiness = Readiness()
+        self._publisher = None
+        self._ledger.after_fork_in_child()
         self._events.after_fork_in_child()
         self._gateways.abandon_after_fork()
         self._rebind()
@@ -299,7 +344,7 @@ class Lifecycle:
         """Give *region* the runtime, now and whenever it is another; return it."""
         with self._lock:
             self._attached.add(region)
-            self._count(region.counters)
+            self._ledger.track(region.name, region.counters)
             runtime = self._running(lazy=True)
             # Under the lock, or a stop at this moment would be overwritten.
             region.rebind(runtime)
@@ -318,21 +363,14 @@ class Lifecycle:
         """Leave out of `stats` what *regions* have counted on other nodes."""
         with self._lock:
             for region in regions:
-                self._count(region.counters)
-                for tier, number in region.counters.reader()().items():
-                    self._counted[tier] -= number
+                self._ledger.track(region.name, region.counters)
+                self._ledger.exclude_past(region.counters)
 
     def catch_up(self) -> None:
         """Do what is due by now, if this node runs: time has been moved."""
         runtime = self._runtime
         if runtime is not None:
             runtime.catch_up()
-
-    def _count(self, counters: ReadCounters) -> None:
-        """Have what *counters* counts show up in `stats`, also when it is gone."""
-        if counters not in self._read_counters:
-            self._read_counters.add(counters)
-            finalize(counters, _add, self._counted, counters.reader()).atexit = False
 
 
 # Kept alive by this: one that nobody holds any more still is a member.

@@ -11,11 +11,11 @@ from meshcache.runtime.background import RefreshCounters
 from meshcache.runtime.counters import Outcomes, Tiers
 from meshcache.runtime.events import EventCounters
 from meshcache.runtime.gateways import ClientCounters
-from meshcache.store.counters import StoreCounters
+from meshcache.store.counters import SegmentCounters, StoreCounters
 from meshcache.store.near import NearCounters
 from meshcache.transport.arrivals import Garbage, Traffic
 
-__all__ = ["READS", "SECTIONS"]
+__all__ = ["PROCESS_COUNTERS", "READS", "SECTIONS"]
 
 READS: Final = "reads"
 """The section whose numbers are one metric, told apart by the tier that answered."""
@@ -34,3 +34,16 @@ SECTIONS: Final[dict[str, type[Counters]]] = {
     "garbage": Garbage,
 }
 """What declares each section of `node.stats()`; "" is its top level."""
+
+_KEPT_BY_THE_STORE: Final = {
+    ("engine", "outbox_overflows"),
+    *(("store", metric.name) for metric in SegmentCounters.metrics()),
+}
+
+PROCESS_COUNTERS: Final = {
+    f"{section}.{metric.name}": (section, metric.name)
+    for section, counters in SECTIONS.items()
+    for metric in counters.metrics()
+    if metric.kind == "counter" and (section, metric.name) not in _KEPT_BY_THE_STORE
+}
+"""The section and key of each counter that is summed over a host's processes."""

@@ -3,7 +3,8 @@
     {
       "process": "gunicorn 4711",
       "at": seconds of this process's clock,
-      "stats": as `Node.stats` has it,
+      "stats": `Node.stats`, without its "caches",
+      "caches": the host's raw counts by cache; see `figures`,
       "hottest": [{"cache", "hash", "key", "partition", "reads"}, ...],
       "arriving": "", "leaving": ""
     }
@@ -29,6 +30,7 @@ from meshcache.clock import monotonic
 from meshcache.codec.keys import decode_key
 from meshcache.errors import KeyRefused
 from meshcache.runtime.attached import Attached
+from meshcache.runtime.figures import Counts
 from meshcache.store.hottest import Read, count_reads
 from meshcache.store.partitions import State, pack, state_of
 from meshcache.transport.threads import allocate_lock
@@ -101,13 +103,17 @@ def moving(floors: Sequence[int]) -> dict[str, str]:
 
 
 def report(
-    stats: Mapping[str, Any], keys: list[dict[str, Any]], floors: Sequence[int]
+    stats: Mapping[str, Any],
+    keys: list[dict[str, Any]],
+    floors: Sequence[int],
+    caches: Counts,
 ) -> bytes:
     """Return it all as one piece of JSON."""
     told = {
         "process": f"{program(sys.argv)} {os.getpid()}",
         "at": monotonic(),
         "stats": stats,
+        "caches": caches,
         "hottest": keys,
         **moving(floors),
     }

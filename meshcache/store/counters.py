@@ -30,16 +30,14 @@ class SegmentCounters(Counters):
 
 @dataclass(slots=True)
 class StoreCounters(SegmentCounters):
-    """The memory that this node's host shares: what all its processes have stored."""
+    """The store that the processes of a host share."""
 
     bytes: int = gauge("used by entries, dead or alive, and gaps", "bytes")
     reserved: int = gauge("taken from the system so far", "bytes")
     max_bytes: int = gauge("the most that the store may take", "bytes")
     processes: int = gauge("processes that share the store")
-    checksum_misses: int = counter(
-        "reads of this process that missed because a writer disturbed them"
-    )
-    lock_retries: int = counter("times that this process retried a segment's lock")
+    checksum_misses: int = counter("reads that missed because of a concurrent write")
+    lock_retries: int = counter("retries of a segment's lock")
 
 
 class Counted:

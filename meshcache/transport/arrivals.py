@@ -22,32 +22,28 @@ class Arrival(NamedTuple):
 @final
 @dataclass(slots=True)
 class Traffic(Counters):
-    """What the transport counts."""
+    """Network traffic and connections."""
 
-    frames_sent: int = counter("traffic on both planes")
-    frames_received: int = counter("traffic on both planes")
-    bytes_sent: int = counter("traffic on both planes", "bytes")
-    bytes_received: int = counter("traffic on both planes", "bytes")
+    frames_sent: int = counter("frames sent on the control and data planes")
+    frames_received: int = counter("frames received on both planes")
+    bytes_sent: int = counter("size of the frames sent", "bytes")
+    bytes_received: int = counter("size of the frames received", "bytes")
     frames_relayed: int = counter(
         "frames passed between other hosts and siblings whose ports they cannot reach"
     )
-    dropped_full: int = counter("frames for a peer that takes no more")
+    dropped_full: int = counter("frames dropped because a peer's queue was full")
     dropped_stale: int = counter("frames that waited too long for a connection")
     dropped_large: int = counter("frames over the plane's limit, not sent")
-    unroutable: int = counter("answers whose connection is gone")
+    unroutable: int = counter("replies dropped because their connection had closed")
     malformed: int = counter("messages with several parts or a bad relay header")
-    links_opened: int = counter("connections to peers begun")
-    links_idled: int = counter(
-        "of these, closed because nothing went over them for link_idle"
-    )
+    links_opened: int = counter("connections opened to peers")
+    links_idled: int = counter("connections closed after link_idle without traffic")
     refused_keys: int = counter("connections without the cluster's secret")
     endless: int = counter(
-        "connections closed because more came by them than a message takes, or because "
-        "too many large messages were under way"
+        "connections closed for an oversized message, or too many large ones at once"
     )
     errors: int = counter(
-        "turns of the I/O thread, or messages, that failed; should be 0, and the log "
-        "says why"
+        "unexpected errors on the I/O thread, which are logged; should be 0"
     )
     discovery_failures: int = counter("failed look-ups of seeds or the directory")
 
@@ -56,9 +52,9 @@ class Traffic(Counters):
 class Garbage(Counters):
     """Frames that were dropped, by reason."""
 
-    magic: int = counter("no frame of this protocol")
-    protocol: int = counter("of a version that this node does not speak")
-    cluster: int = counter("of a cluster with another name")
-    kind: int = counter("of a kind of message that this node does not know")
-    body: int = counter("whose body cannot be read")
-    field: int = counter("with a field out of its bounds")
+    magic: int = counter("frames of another protocol")
+    protocol: int = counter("frames of an unsupported protocol version")
+    cluster: int = counter("frames for another cluster")
+    kind: int = counter("frames of an unknown message type")
+    body: int = counter("frames that could not be decoded")
+    field: int = counter("frames with a field out of range")

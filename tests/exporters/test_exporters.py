@@ -65,4 +65,28 @@ def test_opentelemetry_gets_each_number_and_reads_by_tier(node):
     assert 1 == found["meshcache.loads"].data.data_points[0].value
     assert "By" == found["meshcache.store.max_bytes"].unit
     count = sum(len(c.metrics()) for name, c in SECTIONS.items() if name != "reads")
-    assert count + 1 == len(found)
+    assert count + 1 == sum(not name.startswith("meshcache.cache.") for name in found)
+    (loads,) = found["meshcache.cache.loads"].data.data_points
+    assert (1, {"cache": "users", "function": ""}) == (loads.value, loads.attributes)
+
+    node.cache("users").get_or_load(8, int)
+    data = reader.get_metrics_data().resource_metrics[0].scope_metrics[0].metrics
+    assert [2] == [
+        m.data.data_points[0].value for m in data if m.name == "meshcache.loads"
+    ]
+
+
+@pytest.mark.parametrize(("per_process", "expected"), [(False, 2), (True, 1)])
+def test_counters_cover_the_host_or_the_process(make_pair, per_process, expected):
+    from meshcache.exporters.prometheus import MeshCacheCollector
+
+    one, two = make_pair()
+    for key, each in enumerate((one, two)):
+        each.cache('a "b"').memoize(name="f")(abs)(key)
+    two.stop()
+    registry = prometheus.CollectorRegistry()
+    registry.register(MeshCacheCollector(lambda: one, per_process=per_process))
+
+    labels = {"cache": 'a "b"', "function": "f"}
+    assert expected == registry.get_sample_value("meshcache_cache_loads_total", labels)
+    assert expected == registry.get_sample_value("meshcache_loads_total")

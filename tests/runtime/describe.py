@@ -7,6 +7,7 @@ from inspect import cleandoc
 from typing import Final
 
 from meshcache.runtime.deprecated_stats import DEPRECATED_STATS
+from meshcache.runtime.figures import CacheFigures
 from meshcache.runtime.metrics import SECTIONS
 
 __all__ = ["page"]
@@ -16,9 +17,23 @@ _INTRODUCTION: Final = """\
 
 <!-- Made by `python -m tests.runtime.describe > docs/reference/metrics.md`. -->
 
-`node.stats()` returns these numbers in nested dicts, one for each section.
-A *counter* grows from the start of the node; a *gauge* says how things are now.
-The sections from `near` on are there while the node runs.
+`node.stats()` returns these metrics in nested dicts, one per section.
+A *counter* only grows; a *gauge* is a current value.
+The sections from `near` on are present while the node runs.
+
+| source | counters cover |
+|---|---|
+| `node.stats()` | this process; those that the store keeps cover the host |
+| `node.host_stats()`, exporters | all processes of the host, past and present |
+
+Gauges of the store and the outbox describe the host; other gauges describe the process.
+`store.max_bytes` is exported as `meshcache_store_max_bytes` to Prometheus, where
+counters end in `_total`, and as `meshcache.store.max_bytes` to OpenTelemetry.
+`reads` is one metric with the label `tier`.
+
+`caches` has a dict for each cache, and for each memoized function as `cache|function`.
+These are exported as `meshcache_cache_<key>` with the labels `cache` and `function`.
+The three hit counters are one metric, `meshcache_cache_hits`, with the label `tier`.
 
 At the top level, `state` is the node's state as text, and `native` says whether the
 compiled functions are in use.
@@ -31,7 +46,7 @@ def page() -> str:
 
 
 def _sections() -> Iterator[str]:
-    for name, section in SECTIONS.items():
+    for name, section in ({"caches": CacheFigures} | SECTIONS).items():
         title = f"`{name}`" if name else "Top level"
         yield f"## {title}\n"
         yield f"{cleandoc(section.__doc__ or '').partition(chr(10))[0]}\n"

@@ -1,0 +1,71 @@
+# Alert rules for meshcache. They assume one scrape target per host or pod.
+# Check changes with: promtool test rules alerts_test.yml
+groups:
+  - name: meshcache
+    rules:
+      - alert: MeshcacheLowHitRatio
+        expr: |
+          sum by (job, cache, function) (rate(meshcache_cache_misses_total[10m])) > 1
+          and
+          sum by (job, cache, function) (rate(meshcache_cache_misses_total[10m]))
+            > 9 * sum by (job, cache, function) (rate(meshcache_cache_hits_total[10m]))
+        for: 30m
+        labels: {severity: info}
+        annotations:
+          summary: Fewer than 10 % of reads hit. Check the TTL, and whether keys repeat.
+
+      - alert: MeshcacheLoadsFailing
+        expr: |
+          sum by (job, cache, function) (rate(meshcache_cache_errors_total[5m]))
+            > 0.1 * sum by (job, cache, function) (rate(meshcache_cache_loads_total[5m]))
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: More than one read fails per ten loads. Check the loader's data source.
+
+      - alert: MeshcacheOutdatedValues
+        expr: sum by (job, cache, function) (increase(meshcache_cache_audit_mismatches_total[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: The audit found an outdated value. Look for a missing invalidation.
+
+      - alert: MeshcacheValuesNotStored
+        expr: sum by (job, cache, function) (rate(meshcache_cache_unstored_total[5m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Loaded values are too large or cannot be encoded. The log says which.
+
+      - alert: MeshcacheStoreTooSmall
+        expr: increase(meshcache_store_evicted_unexpired_total[10m]) > meshcache_store_entries
+        for: 30m
+        labels: {severity: info}
+        annotations:
+          summary: Evictions replace the whole store within ten minutes. Raise max_bytes.
+
+      - alert: MeshcacheInvalidationsUndelivered
+        expr: meshcache_engine_outbox_pending + meshcache_engine_outbox_hosts_behind > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Other hosts may be serving invalidated values. Run meshcache doctor.
+
+      - alert: MeshcacheWritesIgnored
+        expr: rate(meshcache_unwritten_total[2m]) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Writes do not reach their owner. Run meshcache doctor.
+
+      - alert: MeshcacheMembersFlapping
+        expr: increase(meshcache_membership_false_suspicions_total[10m]) > 5 * meshcache_store_processes
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Live members keep missing probes. Check for packet loss and CPU throttling.
+
+      - alert: MeshcacheInternalErrors
+        expr: increase(meshcache_store_resets_total[15m]) + increase(meshcache_transport_errors_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A store segment was corrupt, or the I/O thread raised an error. See the log.

@@ -1,0 +1,72 @@
+"""The metrics that the exporters share, and how each is read from a node's stats."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from meshcache.counters import Metric
+from meshcache.runtime.figures import CacheFigures
+from meshcache.runtime.metrics import READS, SECTIONS
+
+__all__ = ["Series", "list_series"]
+
+Stats: TypeAlias = Mapping[str, Any]
+Points: TypeAlias = Iterator[tuple[tuple[str, ...], float]]
+
+_HITS: Final = {"near_hits": "near", "host_hits": "host", "peer_hits": "peer"}
+_CACHE_LABELS: Final = "cache", "function"
+
+
+class Series(NamedTuple):
+    """An exported metric. `read` yields its label values and numbers."""
+
+    section: str
+    metric: Metric
+    labels: tuple[str, ...]
+    read: Callable[[Stats], Points]
+
+    def format_name(self, separator: str) -> str:
+        """Return the exported name."""
+        parts = "meshcache", self.section, self.metric.name
+        return separator.join(filter(None, parts))
+
+
+def list_series() -> Iterator[Series]:
+    """Yield every exported metric."""
+    reads = Metric(READS, "counter", "", "reads, by the tier that answered")
+    yield Series("", reads, ("tier",), _read_tiers)
+    for section, counters in SECTIONS.items():
+        for metric in counters.metrics() if section != READS else ():
+            yield Series(section, metric, (), partial(_read_one, section, metric.name))
+    hits = Metric("hits", "counter", "", "hits, by the tier that answered")
+    yield Series("cache", hits, (*_CACHE_LABELS, "tier"), _read_hits)
+    for metric in CacheFigures.metrics():
+        if metric.name not in _HITS:
+            read = partial(_read_caches, metric.name)
+            yield Series("cache", metric, _CACHE_LABELS, read)
+
+
+def _read_one(section: str, key: str, stats: Stats) -> Points:
+    values = stats.get(section, {}) if section else stats
+    if key in values:
+        yield (), values[key]
+
+
+def _read_tiers(stats: Stats) -> Points:
+    for tier, count in stats[READS].items():
+        yield (tier,), count
+
+
+def _read_caches(key: str, stats: Stats) -> Points:
+    for name, figures in stats["caches"].items():
+        if key in figures:
+            cache, _, function = name.partition("|")
+            yield (cache, function), figures[key]
+
+
+def _read_hits(stats: Stats) -> Points:
+    for key, tier in _HITS.items():
+        for labels, count in _read_caches(key, stats):
+            yield (*labels, tier), count

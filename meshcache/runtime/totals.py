@@ -1,0 +1,188 @@
+"""Host-wide totals: each process adds the increase of its counters to a shared file.
+
+Reads count in private memory, so hits pay nothing for this. A process publishes about
+once a second, before it reads the totals, and when it stops. The totals come from the
+file alone, so they never fall, whichever process reads them.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from _thread import RLock
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from time import thread_time
+from typing import Any, Final, NamedTuple, final
+
+from meshcache.clock import monotonic
+from meshcache.config import Config
+from meshcache.host.counters import LOCK_BYTE, CounterFile
+from meshcache.host.locks import SUPPORTED, ByteLock
+from meshcache.host.stores import Place
+from meshcache.runtime.figures import COLUMNS, Counts, merge_counts, shorten_name
+from meshcache.runtime.metrics import PROCESS_COUNTERS
+from meshcache.runtime.stores import store_path
+from meshcache.store.layout import LAYOUT
+from meshcache.store.store import Store
+from meshcache.transport.threads import pause
+
+__all__ = [
+    "Publisher",
+    "Sample",
+    "add_usage",
+    "find_counter_file",
+    "read_counts",
+    "replace_counters",
+]
+
+PUBLISH_INTERVAL: Final = 1.0
+MAX_CPU_SHARE: Final = 0.01
+"""A process whose stats are costly to collect publishes less often than that."""
+
+CLOSE_ATTEMPTS: Final = 100
+RETRY_DELAY: Final = 0.005
+
+_log = logging.getLogger("meshcache.store")
+
+# The nodes of a process share its file locks, so they need a thread lock in common.
+_guard = RLock()
+
+
+def _reset_guard() -> None:
+    global _guard  # noqa: PLW0603 - a thread of the parent may hold it
+    _guard = RLock()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_reset_guard)
+
+
+class Sample(NamedTuple):
+    """A process's sections of `Node.stats`, and its counts by cache."""
+
+    stats: dict[str, Any]
+    counts: Counts
+
+
+@final
+class Publisher:
+    """Adds one running node's counts to its host's totals. Thread-safe.
+
+    Counts from before its creation are left out: an earlier publisher has added them,
+    perhaps in the parent of a forked process.
+    """
+
+    def __init__(self, place: Place, take_sample: Callable[[], Sample]) -> None:
+        self.file: Final = _open_or_warn(place)
+        self._lock = ByteLock(place.locks, LOCK_BYTE)
+        self._take_sample: Callable[[], Sample] | None = take_sample
+        self._published = _to_rows(take_sample())
+        self._due = monotonic() + PUBLISH_INTERVAL
+
+    def publish_if_due(self) -> None:
+        """Publish if `PUBLISH_INTERVAL` has passed."""
+        if monotonic() >= self._due:
+            started = thread_time()
+            self.publish()
+            rest = (thread_time() - started) / MAX_CPU_SHARE
+            self._due = monotonic() + max(PUBLISH_INTERVAL, rest)
+
+    def publish(self) -> bool:
+        """Add the new counts. If the file is locked, keep them and return False."""
+        take_sample = self._take_sample
+        if take_sample is None:
+            return True
+        metrics, caches = _to_rows(take_sample())
+        with _guard:
+            if self._take_sample is None or not self._lock.take():
+                return False
+            try:
+                self.file.metrics.add(_take_increase(metrics, self._published[0]))
+                self.file.caches.add(_take_increase(caches, self._published[1]))
+            finally:
+                self._lock.free()
+        return True
+
+    def close(self) -> None:
+        """Publish for the last time. Call it before leaving the store."""
+        for _ in range(CLOSE_ATTEMPTS):
+            if self.publish():
+                break
+            pause(RETRY_DELAY)
+        with _guard:
+            self._take_sample = None
+
+
+def _open_or_warn(place: Place) -> CounterFile:
+    if place.path is not None:
+        try:
+            return CounterFile.open(place.path, create=True)
+        except (OSError, ValueError) as error:
+            _log.warning(
+                "Cannot share counters in %s: %s. Exported metrics will cover only "
+                "this process. Free some space there, or set arena_dir.",
+                place.path,
+                error,
+            )
+    return CounterFile()
+
+
+def _to_rows(sample: Sample) -> tuple[dict[str, list[int]], dict[str, list[int]]]:
+    stats = sample.stats
+    metrics = {
+        name: [(stats.get(section, {}) if section else stats).get(key, 0)]
+        for name, (section, key) in PROCESS_COUNTERS.items()
+    }
+    caches = {
+        name: [counts.get(column, 0) for column in COLUMNS]
+        for name, counts in sample.counts.items()
+    }
+    return metrics, caches
+
+
+def _take_increase(
+    rows: Mapping[str, list[int]], published: dict[str, list[int]]
+) -> dict[str, list[int]]:
+    """Return how far *rows* exceed *published*, and raise that to match."""
+    increase = {}
+    for name, row in rows.items():
+        if row != published.get(name):
+            old = published.get(name, [0] * len(row))
+            new = published[name] = list(map(max, row, old))
+            increase[name] = [a - b for a, b in zip(new, old, strict=True)]
+    return increase
+
+
+def find_counter_file(config: Config) -> CounterFile | None:
+    """Return the file that a node with these settings would share, if it exists."""
+    if not SUPPORTED or not config.host_lane:
+        return None
+    try:
+        return CounterFile.open(Path(f"{store_path(config)}.{LAYOUT}"), create=False)
+    except (OSError, ValueError):
+        return None
+
+
+def read_counts(file: CounterFile | None) -> Counts:
+    """Return a host's counts by cache."""
+    rows = {} if file is None else file.caches.read()
+    return {name: dict(zip(COLUMNS, row, strict=False)) for name, row in rows.items()}
+
+
+def add_usage(counts: Counts, store: Store | None) -> Counts:
+    """Return *counts* with each name's entries, bytes and evictions in *store*."""
+    usage = {} if store is None else store.usage()
+    parts = [{shorten_name(name): each._asdict()} for name, each in usage.items()]
+    return merge_counts([counts, *parts])
+
+
+def replace_counters(stats: dict[str, Any], file: CounterFile | None) -> None:
+    """Put the host's totals in place of a process's counters; drop them if unknown."""
+    totals = {} if file is None else file.metrics.read()
+    for name, (section, key) in PROCESS_COUNTERS.items():
+        values = stats.setdefault(section, {}) if section else stats
+        if file is None:
+            values.pop(key, None)
+        else:
+            values[key] = totals.get(name, [0])[0]

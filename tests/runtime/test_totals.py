@@ -1,0 +1,141 @@
+"""Figures per cache, and host-wide totals that never fall."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from contextlib import suppress
+
+import pytest
+
+import meshcache
+from meshcache.host.counters import MAX_NAMES, CounterFile
+from meshcache.runtime import counters
+from meshcache.runtime.figures import compute_figures
+from meshcache.runtime.ledger import Ledger
+
+
+@pytest.fixture
+def node(make_node):
+    return make_node(linger=600)
+
+
+def test_each_function_has_its_own_figures(solo, name, monkeypatch):
+    clock = counters.monotonic
+    monkeypatch.setattr(counters, "monotonic", lambda: clock() + 1000)
+    cache = solo.cache(name)
+    useful = cache.memoize(name="useful")(lambda n: 1 / n)
+    useless = cache.memoize_many(name="useless", version=2)(
+        lambda keys: dict.fromkeys(keys, 1)
+    )
+    for n in (1, 1, 1, 1, 0):
+        with suppress(ZeroDivisionError):
+            useful(n)
+    useless([1, 2, 3, 4]), useless([4])
+    cache.get("absent")
+
+    figures = solo.stats()["caches"]
+    keys = "near_hits", "misses", "loads", "errors", "entries"
+    keys += "load_seconds", "saved_seconds"
+    for suffix, expected in {
+        "|useful": [3, 1, 2, 1, 1, 2000, 3000],
+        "|useless": [1, 4, 1, 0, 4, 1000, 250],
+        "": [0, 1, 0, 0, 0, 0, 0],
+    }.items():
+        assert pytest.approx(expected, 0.01) == [
+            figures[name + suffix][k] for k in keys
+        ]
+    assert figures == solo.host_stats()["caches"]
+
+
+def test_a_process_without_loads_estimates_by_those_of_its_host():
+    host = {"c": {"loaded_keys": 2, "load_micros": 1_000_000}}
+
+    assert 5 == compute_figures({"c": {"host": 10}}, host)["c"]["saved_seconds"]
+
+
+def test_a_long_name_has_one_row(solo):
+    solo.cache("€" * 100).get_or_load(1, int)
+
+    (row,) = [row for name, row in solo.host_stats()["caches"].items() if "€" in name]
+    assert (1, 1) == (row["loads"], row["entries"])
+
+
+def test_totals_survive_restarts_and_need_no_running_node(node, cluster, tmp_path):
+    cache = node.cache("c")
+    for _ in range(2):
+        node.start()
+        cache.get(1)
+        node.stop()
+    idle = meshcache.Node(cluster=cluster, runtime_dir=tmp_path)
+
+    for stats in (node.host_stats(), idle.host_stats()):
+        assert 2 == stats["reads"]["miss"] == stats["caches"]["c"]["misses"]
+        assert (
+            "evictions" not in stats["caches"]["c"]
+        )  # A zero would look like a reset.
+    assert "new" == idle.state.value
+
+
+def test_unknown_totals_are_left_out(cluster, tmp_path):
+    assert (
+        {}
+        == meshcache.Node(cluster=cluster, runtime_dir=tmp_path).host_stats()["reads"]
+    )
+
+
+def test_counts_wait_while_the_file_is_locked(node, until):
+    cache, lock = node.cache("c"), node._publisher._lock
+    until(lock.take)
+    cache.get(1)
+    assert 0 == node.host_stats()["reads"]["miss"]
+    lock.free()
+
+    assert 1 == node.host_stats()["reads"]["miss"]
+
+
+@pytest.mark.parametrize("share", [1, 0.5])
+def test_a_damaged_file_does_not_stop_a_node(node, tmp_path, share):
+    node.stop()
+    (path,) = tmp_path.rglob("counters")
+    path.write_bytes(b"\xff" * int(path.stat().st_size * share))
+
+    assert 0 == node.start().cache("c").get_or_load(1, int)
+    assert 1 == node.host_stats()["caches"]["c"]["entries"]
+
+
+def test_names_beyond_the_limit_are_counted_together():
+    ledger, table = Ledger(), CounterFile().caches
+    for number in range(MAX_NAMES + 10):
+        each = counters.ReadCounters()
+        each.miss()
+        ledger.track(str(number), each)
+        table.add({str(number): [1]})
+
+    assert MAX_NAMES + 1 == len(ledger.read()) == len(table.read())
+    assert 10 == ledger.read()["(other)"]["miss"] == table.read()["(other)"][0]
+
+
+FORKING = """
+import os, sys, meshcache
+node = meshcache.start(cluster=sys.argv[1], runtime_dir=sys.argv[2])
+cache = meshcache.Cache("c")
+cache.get_many(range(100))
+if not os.fork():
+    cache.get_many(range(10))
+    node.stop()
+    os._exit(0)
+os.wait()
+cache.get(1)
+sys.stdin.read()
+"""
+
+
+@pytest.mark.slow
+def test_forked_and_killed_processes_count_once(node, cluster, tmp_path, until):
+    command = [sys.executable, "-c", FORKING, cluster, tmp_path]
+    with subprocess.Popen(command, stdin=subprocess.PIPE) as process:
+        until(lambda: node.host_stats()["reads"]["miss"] >= 111, 60)
+        process.kill()
+
+    assert 111 == node.host_stats()["caches"]["c"]["misses"]
