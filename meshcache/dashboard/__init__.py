@@ -1,12 +1,12 @@
-"""A page that shows a cluster as it lives: who is there, who owns what, what is read.
+"""A read-only web page with a cluster's caches, members and traffic.
 
     meshcache dashboard --cluster shop
 
-serves it on this machine, and in an ASGI application it can be mounted:
+serves it on this machine. An ASGI application can also mount it:
 
     from meshcache.dashboard.asgi import Dashboard
     app.mount("/cache", Dashboard(token=os.environ["DASHBOARD_TOKEN"]))
 
-It only looks. `history` keeps what was seen, `watch` asks the members, `pages` answers
-browsers; the page itself is one file without anything from elsewhere.
+`watch` polls the members, `history` keeps the results, and `pages` answers browsers.
+The page is a single file that loads no other resources.
 """

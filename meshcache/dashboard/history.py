@@ -1,13 +1,13 @@
-"""What has been seen of a cluster lately, second by second, as the page wants it.
+"""The recent history of a cluster, in the form that the page displays.
 
-Pure: time is an argument. Times are seconds of the wall clock, as the page shows them.
+Times are wall-clock seconds, and are passed in as arguments.
 """
 
 from __future__ import annotations
 
 from base64 import b64encode
 from collections import Counter, deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from itertools import islice
 from typing import Any, Final, NamedTuple, TypeAlias, final
 
@@ -15,100 +15,108 @@ from meshcache.hashing import PARTITIONS
 from meshcache.model import Member, NodeId, State
 from meshcache.placement.table import Table, rehomed
 from meshcache.runtime.counters import TIERS
+from meshcache.runtime.figures import (
+    Counts,
+    collect_host_counts,
+    compute_figures,
+    merge_counts,
+)
 
-__all__ = ["COUNTED", "KEEP", "History"]
+__all__ = ["COUNTED", "RETENTION", "History"]
 
-KEEP: Final = 600.0
-"""Seconds of which the page shows something."""
+RETENTION: Final = 600.0
+"""Seconds of history on the page."""
 MAX_MOMENTS: Final = 1200
 MAX_MEMBERS: Final = 4096
-"""Members that are remembered; of more, those that are gone are forgotten first."""
-HOTTEST: Final = 12
-"""Keys that are shown."""
-_FADES: Final = 0.7
-"""What counts of a key's earlier reads when new ones are known: single moments jump."""
+"""Above this number, departed members are dropped early."""
+MAX_HOT_KEYS: Final = 12
+_DECAY: Final = 0.7
+"""The weight of a key's earlier read rate in its moving average."""
 
 COUNTED: Final = (*TIERS, "loads")
-"""The numbers of a moment, in order: what all members did in a second."""
+"""The cluster-wide rates in each sample, in order."""
 
 _GONE: Final = frozenset({State.DEAD.name.lower(), State.LEFT.name.lower()})
-_NOTHING: Final = (0.0,) * len(COUNTED)
+_ZEROS: Final = (0.0,) * len(COUNTED)
 
-Told: TypeAlias = Mapping[NodeId, Mapping[str, Any]]
+Reports: TypeAlias = Mapping[NodeId, Mapping[str, Any]]
 
 
 class _Count(NamedTuple):
-    """What a member had counted, when by its own clock."""
+    """A member's counters, with the time on its own clock."""
 
     at: float
     numbers: tuple[int, ...]
 
 
 @final
-class _Seen:
-    """A member: how it is now, what became of it before, and what it does a second."""
+class _MemberHistory:
+    """A member's state changes and current rates."""
 
     def __init__(self, member: Member, now: float) -> None:
         self.member = member
         self.process = ""
+        self.is_observer = True
         self.changes: list[tuple[float, str]] = [(now, member.state.name.lower())]
         self.count: _Count | None = None
-        self.rates: tuple[float, ...] = _NOTHING
+        self.rates: tuple[float, ...] = _ZEROS
         self.store: Mapping[str, int] = {}
         self.moving: dict[str, str] = {}
 
-    def follow(self, member: Member, now: float) -> None:
+    def update_state(self, member: Member, now: float) -> None:
         state = member.state.name.lower()
         if self.changes[-1][1] != state:
             self.changes.append((now, state))
         self.member = member
-        # Of what was long ago, the last state is how the time that is shown began.
-        while len(self.changes) > 1 and self.changes[1][0] < now - KEEP:
+        self.is_observer &= not member.weight  # A node loses its weight as it leaves.
+        # Keep one older change: it gives the state at the start of the window.
+        while len(self.changes) > 1 and self.changes[1][0] < now - RETENTION:
             del self.changes[0]
 
-    def hear(self, told: Mapping[str, Any]) -> None:
-        """Take a report, and tell by the one before what was done a second."""
-        stats = told["stats"]
-        self.process = told["process"]
+    def add_report(self, report: Mapping[str, Any]) -> None:
+        """Compute rates from the difference to the previous report."""
+        stats = report["stats"]
+        self.process = report["process"]
         numbers = (*(stats["reads"][tier] for tier in TIERS), stats["loads"])
         before = self.count
-        self.count = _Count(told["at"], numbers)
+        self.count = _Count(report["at"], numbers)
         if before is not None and self.count.at > before.at:
             seconds = self.count.at - before.at
             pairs = zip(numbers, before.numbers, strict=True)
             self.rates = tuple(max(0, a - b) / seconds for a, b in pairs)
         self.store = stats.get("store", {})
-        self.moving = {name: told[name] for name in ("arriving", "leaving")}
+        self.moving = {name: report[name] for name in ("arriving", "leaving")}
 
-    def rest(self) -> None:
-        """Note that it does nothing any more."""
-        self.count, self.rates = None, _NOTHING
+    def mark_departed(self) -> None:
+        """Reset the rates."""
+        self.count, self.rates = None, _ZEROS
         self.moving = {}
 
 
 @final
 class History:
-    """The last minutes of a cluster. For one thread at a time."""
+    """The last minutes of a cluster. Not thread-safe."""
 
     def __init__(self) -> None:
-        self._seen: dict[tuple[NodeId, int], _Seen] = {}
+        self._seen: dict[tuple[NodeId, int], _MemberHistory] = {}
         self._moments: deque[tuple[float, ...]] = deque(maxlen=MAX_MOMENTS)
-        self._heat: dict[tuple[str, str], dict[str, Any]] = {}
+        self._hot_keys: dict[tuple[str, str], dict[str, Any]] = {}
+        self._caches: dict[bytes, Counts] = {}
         self._begun = False
         self._moved: tuple[float, int] | None = None
         self._table: Table | None = None
         self._shares: dict[NodeId, float] = {}
 
     def add(
-        self, now: float, members: Iterable[Member], table: Table, told: Told
+        self, now: float, members: Sequence[Member], table: Table, reports: Reports
     ) -> None:
-        """Take what is so at *now*.
+        """Add a sample.
 
         Args:
-            now: later than what was added before.
-            members: everybody who is to be shown, in whatever state.
-            table: who owns what.
-            told: what those have reported who did; see `Node.reports`.
+            now: later than the previous sample.
+            members: the members to show, in any state.
+            table: the partition table.
+            reports: the result of `Node.reports`.
         """
         if table is not self._table:
             moved = (
@@ -126,66 +134,72 @@ class History:
         for member in members:
             here.add((member.node_id, member.epoch))
             seen = self._seen.setdefault(
-                (member.node_id, member.epoch), _Seen(member, now)
+                (member.node_id, member.epoch), _MemberHistory(member, now)
             )
-            seen.follow(member, now)
+            seen.update_state(member, now)
             if member.state > State.SUSPECT:
-                seen.rest()
-            elif member.node_id in told:
-                seen.hear(told[member.node_id])
-        self._forget(now, here)
+                seen.mark_departed()
+            elif member.node_id in reports:
+                seen.add_report(reports[member.node_id])
+        self._drop_departed(now, here)
         if self._begun:
-            columns = zip(
-                _NOTHING, *(s.rates for s in self._seen.values()), strict=True
-            )
+            columns = zip(_ZEROS, *(s.rates for s in self._seen.values()), strict=True)
             self._moments.append((round(now, 2), *(round(sum(c), 1) for c in columns)))
-        # What is done in a second is known from the second report on.
-        self._begun = self._begun or bool(told)
-        self._warm(told)
+        # A rate needs two reports.
+        self._begun = self._begun or bool(reports)
+        self._update_hot_keys(reports)
+        # A host that is too busy to report keeps its previous counts.
+        counts = self._caches | collect_host_counts(members, reports)
+        homes = {member.home for member in members if member.state <= State.SUSPECT}
+        self._caches = {home: counts[home] for home in homes & counts.keys()}
 
-    def _forget(self, now: float, known: set[tuple[NodeId, int]]) -> None:
-        """Let go of members that are gone, when nothing of them is shown any more."""
+    def _drop_departed(self, now: float, known: set[tuple[NodeId, int]]) -> None:
+        """Drop members that departed before the window."""
         for identity, seen in list(self._seen.items()):
             if identity in known:
                 continue
             if seen.changes[-1][1] not in _GONE:
-                # Another process has taken its place, or it was forgotten unseen.
+                # It was replaced or removed between two polls.
                 seen.changes.append((now, "dead"))
-                seen.rest()
+                seen.mark_departed()
             too_many = len(self._seen) > MAX_MEMBERS
-            if too_many or seen.changes[-1][0] < now - KEEP:
+            if too_many or seen.changes[-1][0] < now - RETENTION:
                 del self._seen[identity]
 
-    def _warm(self, told: Told) -> None:
-        """Add up the hottest keys, and let those of before fade."""
-        for key in self._heat.values():
-            key["reads"] *= _FADES
-        for one in told.values():
+    def _update_hot_keys(self, reports: Reports) -> None:
+        """Update the moving average of each hot key, summed over the members."""
+        for key in self._hot_keys.values():
+            key["reads"] *= _DECAY
+        for one in reports.values():
             for hot in one["hottest"]:
                 place = hot["cache"], hot["hash"]
-                known = self._heat.setdefault(place, hot | {"reads": 0.0})
-                known["reads"] += (1 - _FADES) * hot["reads"]
-        kept = sorted(self._heat.items(), key=lambda item: -item[1]["reads"])
-        self._heat = {k: hot for k, hot in kept[: 8 * HOTTEST] if hot["reads"] >= 1}
-
-    # --- as the page wants it ----------------------------------------------------
+                known = self._hot_keys.setdefault(place, hot | {"reads": 0.0})
+                known["reads"] += (1 - _DECAY) * hot["reads"]
+        kept = sorted(self._hot_keys.items(), key=lambda item: -item[1]["reads"])
+        self._hot_keys = {
+            k: hot for k, hot in kept[: 8 * MAX_HOT_KEYS] if hot["reads"] >= 1
+        }
 
     def since(self, after: float, epoch: str, *, names: bool) -> dict[str, Any]:
-        """Return all there is to show, to a page that knows a part of it.
+        """Return the data for a page, without the parts that it already has.
 
         Args:
-            after: the time of the last moment that it has; 0 for none.
-            epoch: that of the table that it has; empty for none.
-            names: whether keys may be shown, and not just hashes of them.
+            after: the time of its latest sample; 0 for none.
+            epoch: the epoch of its partition table; empty for none.
+            names: include keys as well as their hashes.
         """
         table = self._table
         if table is None:
             return {"members": [], "moments": [], "hottest": [], "table": None}
-        members = [self._row(seen) for seen in self._seen.values()]
+        members = [
+            self._format_member(seen)
+            for seen in self._seen.values()
+            if not (seen.is_observer and seen.changes[-1][1] in _GONE)
+        ]
         members.sort(
             key=lambda row: (row["state"] in _GONE, row["home"], row["started"])
         )
-        hottest = [hot.copy() for hot in islice(self._heat.values(), HOTTEST)]
+        hottest = [hot.copy() for hot in islice(self._hot_keys.values(), MAX_HOT_KEYS)]
         for hot in hottest:
             owner = table.owner(hot["partition"])
             hot["owner"] = None if owner is None else owner.node_id.hex()
@@ -194,15 +208,16 @@ class History:
                 del hot["key"]
         return {
             "counted": COUNTED,
-            "keep": KEEP,
+            "keep": RETENTION,
             "members": members,
             "moments": [moment for moment in self._moments if moment[0] > after],
             "hottest": hottest,
+            "caches": compute_figures(merge_counts(self._caches.values())),
             "moved": self._moved,
-            "table": _owners(table, epoch),
+            "table": _encode_owners(table, epoch),
         }
 
-    def _row(self, seen: _Seen) -> dict[str, Any]:
+    def _format_member(self, seen: _MemberHistory) -> dict[str, Any]:
         member = seen.member
         return {
             "id": member.node_id.hex(),
@@ -223,8 +238,8 @@ class History:
         }
 
 
-def _owners(table: Table, known: str) -> dict[str, Any]:
-    """Return who owns each partition, unless the page knows that."""
+def _encode_owners(table: Table, known: str) -> dict[str, Any]:
+    """Return each partition's owner, unless the page has this table."""
     epoch = f"{table.epoch:016x}"
     if epoch == known:
         return {"epoch": epoch}

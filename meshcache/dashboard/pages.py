@@ -1,9 +1,8 @@
-"""What a browser is answered: the page, its data, or why not.
+"""The dashboard's HTTP responses: the page, its data and errors.
 
-A dashboard has no login. So unless it is told that something stands before it, it
-answers requests of this machine alone: from a loopback address, to a name that stands
-for one (else any page that the user opens could have its own name point here and read
-along), and not passed on by a proxy.
+There is no login here. Unless it is public, the dashboard answers only requests that
+come from a loopback address, name a loopback host (which prevents DNS rebinding), and
+have not passed a proxy.
 """
 
 from __future__ import annotations
@@ -25,18 +24,18 @@ __all__ = ["Answer", "Pages", "is_local"]
 
 _PAGE: Final = Path(__file__).with_name("page.html")
 _FORWARDED: Final = frozenset({"forwarded", "x-forwarded-for", "x-real-ip", "via"})
-_READING: Final = frozenset({"GET", "HEAD"})
+_READ_METHODS: Final = frozenset({"GET", "HEAD"})
 
-TO_OTHERS: Final = """\
-The dashboard answers this machine alone, as it has no login.
+_LOCAL_ONLY: Final = """\
+The dashboard answers only this machine, because it has no login.
 
 From elsewhere, forward the port: ssh -L 7950:localhost:7950 HOST
-Or say that others may see it: `meshcache dashboard --insecure --bind ...`.
+Or allow everyone: `meshcache dashboard --insecure --bind ...`.
 """
 
 
 class Answer(NamedTuple):
-    """A response, whole."""
+    """A complete HTTP response."""
 
     status: HTTPStatus
     headers: dict[str, str]
@@ -47,17 +46,17 @@ def is_local(client: str | None, headers: Mapping[str, str]) -> bool:
     """Whether a request comes from this machine, and was meant for it.
 
     Args:
-        client: the address that it came from, if that is known.
-        headers: by their names in lower case.
+        client: the peer address, if known.
+        headers: keyed by lower-case name.
     """
     if client is None or not _FORWARDED.isdisjoint(headers):
         return False
     try:
-        came = parse(f"[{client}]" if ":" in client else client, default_port=1)
-        meant = parse(headers.get("host", ""), default_port=80)
+        peer = parse(f"[{client}]" if ":" in client else client, default_port=1)
+        target = parse(headers.get("host", ""), default_port=80)
     except ValueError:
         return False
-    return came.loopback and meant.loopback
+    return peer.loopback and target.loopback
 
 
 @final
@@ -65,9 +64,9 @@ class Pages:
     """Answers requests for a dashboard. Thread-safe.
 
     Args:
-        watch: has what is shown.
-        names: whether keys are shown, and not just hashes of them.
-        public: whether everybody is answered.
+        watch: the source of the data.
+        names: show keys instead of their hashes.
+        public: answer requests from anywhere.
     """
 
     def __init__(self, watch: Watch, *, names: bool, public: bool) -> None:
@@ -76,7 +75,7 @@ class Pages:
         self._public = public
         self._page = _PAGE.read_bytes()
         inline = {
-            f"{kind}-src": _hashes(self._page, tag)
+            f"{kind}-src": _hash_inline(self._page, tag)
             for kind, tag in (("script", b"script"), ("style", b"style"))
         }
         rules = {"default-src": "'none'", "connect-src": "'self'", **inline}
@@ -100,29 +99,33 @@ class Pages:
         """Return the response to a request.
 
         Args:
-            method: as in "GET".
-            path: below where the dashboard is.
-            query: what follows the question mark.
-            headers: by their names in lower case.
-            client: the address that it comes from; None if that is not known.
+            method: such as "GET".
+            path: relative to the mount point.
+            query: the query string.
+            headers: keyed by lower-case name.
+            client: the peer address, if known.
         """
         if not self._public and not is_local(client, headers):
-            return self.answer_text(HTTPStatus.FORBIDDEN, TO_OTHERS)
-        if method not in _READING:
-            return self.answer_text(HTTPStatus.METHOD_NOT_ALLOWED, "It only looks.\n")
+            return self.answer_text(HTTPStatus.FORBIDDEN, _LOCAL_ONLY)
+        if method not in _READ_METHODS:
+            return self.answer_text(
+                HTTPStatus.METHOD_NOT_ALLOWED, "The dashboard is read-only.\n"
+            )
         if path in {"", "/"}:
             return self._answer(HTTPStatus.OK, "text/html", self._page)
         if path != "/data":
-            return self.answer_text(HTTPStatus.NOT_FOUND, "There is one page: /\n")
-        asked = parse_qs(query)
+            return self.answer_text(
+                HTTPStatus.NOT_FOUND, "Not found. The dashboard is at /\n"
+            )
+        parameters = parse_qs(query)
         try:
-            after = float(asked.get("after", ["0"])[0])
+            after = float(parameters.get("after", ["0"])[0])
         except ValueError:
             return self.answer_text(
-                HTTPStatus.BAD_REQUEST, "after= is a time in seconds.\n"
+                HTTPStatus.BAD_REQUEST, "after= must be a time in seconds.\n"
             )
-        epoch = asked.get("table", [""])[0]
-        shown = self._watch.look(after, epoch, names=self._names)
+        epoch = parameters.get("table", [""])[0]
+        shown = self._watch.get_view(after, epoch, names=self._names)
         body = json.dumps(shown, separators=(",", ":")).encode()
         return self._answer(HTTPStatus.OK, "application/json", body)
 
@@ -138,8 +141,8 @@ class Pages:
         return Answer(status, self._headers | own, body)
 
 
-def _hashes(page: bytes, tag: bytes) -> str:
-    """Return the hashes by which a browser knows what is the page's own."""
+def _hash_inline(page: bytes, tag: bytes) -> str:
+    """Return the CSP hashes of the page's inline *tag* elements."""
     found = re.findall(b"<%b>(.*?)</%b>" % (tag, tag), page, re.DOTALL)
     digests = [b64encode(sha256(each).digest()).decode() for each in found]
     return " ".join(f"'sha256-{digest}'" for digest in digests)

@@ -1,4 +1,4 @@
-"""A web server for the dashboard alone, with what Python brings."""
+"""A standalone HTTP server for the dashboard, built on the standard library."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from meshcache.errors import ConfigError
 __all__ = ["Server"]
 
 MAX_THREADS: Final = 64
-"""Threads of the process, about; connections beyond that are closed."""
+"""New connections are closed while the process has this many threads."""
 
 
 @final
 class _Request(BaseHTTPRequestHandler):
-    """One request; the connection ends with it."""
+    """Handles one request per connection."""
 
     timeout = 10.0
     server: Server
 
     def do_GET(self) -> None:
-        """Answer."""
+        """Send the response."""
         path, _, query = self.path.partition("?")
         headers = {name.lower(): value for name, value in self.headers.items()}
         pages, client = self.server.pages, self.client_address[0]
@@ -38,19 +38,19 @@ class _Request(BaseHTTPRequestHandler):
             self.wfile.write(answer.body)
 
     def do_HEAD(self) -> None:
-        """Answer without the body."""
+        """Send the response without its body."""
         self.do_GET()
 
     def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 - its name
-        """Say nothing: a page asks every second."""
+        """Log nothing, because the page polls every second."""
 
 
 @final
 class Server(ThreadingHTTPServer):
-    """Listens from its making on; `serve_forever` serves, `shutdown` ends that.
+    """Binds its address when created. Call `serve_forever`, and later `shutdown`.
 
     Raises:
-        ConfigError: it cannot listen there.
+        ConfigError: the address cannot be bound.
     """
 
     def __init__(self, at: Address, pages: Pages) -> None:
@@ -62,12 +62,12 @@ class Server(ThreadingHTTPServer):
         except OSError as error:
             raise ConfigError(
                 f"the dashboard cannot listen at {at}: {error.strerror or error}; "
-                "choose another place by --bind HOST:PORT"
+                "choose another address with --bind HOST:PORT"
             ) from error
 
     @property
     def url(self) -> str:
-        """Where a browser of this machine finds it."""
+        """The URL for a browser on this machine."""
         host, port = self.server_address[:2]
         name = host.decode() if isinstance(host, bytes) else str(host)
         if name in {"0.0.0.0", "::", "127.0.0.1"}:  # noqa: S104 - compared, not bound
@@ -75,5 +75,5 @@ class Server(ThreadingHTTPServer):
         return f"http://{f'[{name}]' if ':' in name else name}:{port}/"
 
     def verify_request(self, request: Any, client_address: Any) -> bool:
-        """Close what comes when there is too much already."""
+        """Refuse connections beyond `MAX_THREADS`."""
         return active_count() < MAX_THREADS

@@ -99,3 +99,29 @@ def test_it_fits_a_phone(open_page):
     page = open_page(viewport={"width": 360, "height": 740})
 
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+
+
+def test_members_are_grouped_by_host(open_page):
+    rows = open_page().locator("#members tr")
+
+    assert ["group", "", "group", ""] == rows.evaluate_all(
+        "r => r.map(e => e.className)"
+    )
+
+
+def test_caches_are_summed_over_hosts_and_sortable(open_page, pair):
+    for first, node in enumerate(pair):
+        for key in range(first, 10, 2):
+            node.cache("<b>cold</b>").get_or_load(key, int)
+            node.cache("warm").get_or_load(first, int)
+    page = open_page()
+    names, ratios, loads = (
+        playwright.expect(page.locator(f"#caches td:nth-child({n})")) for n in (1, 2, 7)
+    )
+
+    page.click("#columns [data-key=loads]")
+    loads.to_have_text(["10", "2"])
+    names.to_have_text(["<b>cold</b>", "warm"])
+    page.keyboard.press("Enter")
+    ratios.to_have_text(["80 %", "0 %"])
+    assert "Loads" == page.inner_text("[aria-sort=ascending]")

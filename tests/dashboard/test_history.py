@@ -6,7 +6,7 @@ from base64 import b64decode
 
 import pytest
 
-from meshcache.dashboard.history import COUNTED, KEEP, History
+from meshcache.dashboard.history import COUNTED, RETENTION, History
 from meshcache.hashing import PARTITIONS
 from meshcache.model import Member, NodeId, State
 from meshcache.placement.placement import Placement
@@ -92,7 +92,7 @@ def test_states_are_remembered_for_as_long_as_they_are_shown(table):
 
     history.add(103.0, [ANN], table, {})
     assert 2 == len(all_of(history)["members"])
-    history.add(103.0 + KEEP, [ANN], table, {})
+    history.add(103.0 + RETENTION, [ANN], table, {})
     assert 1 == len(all_of(history)["members"])
 
 
@@ -125,3 +125,26 @@ def test_partitions_that_changed_hosts_are_counted(table):
     at, moved = all_of(history)["moved"]
     assert 101.0 == at
     assert PARTITIONS * 0.45 < moved < PARTITIONS * 0.55
+
+
+def test_departed_observers_are_hidden_but_drained_nodes_are_not(table):
+    history, observer = History(), ANN._replace(weight=0)
+    history.add(100.0, [observer, BOB], table, {})
+    assert 2 == len(all_of(history)["members"])
+
+    gone = [m._replace(weight=0, state=State.LEFT) for m in (observer, BOB)]
+    history.add(101.0, gone, table, {})
+
+    assert [BOB.node_id.hex()] == [row["id"] for row in all_of(history)["members"]]
+
+
+def test_cache_figures_count_each_host_once(table):
+    history, sibling, old_release = History(), member(3), member(4)
+    members, reports = [ANN, sibling, BOB, old_release], told(old_release, 9)
+    for each, at, loads in (ANN, 2, 11), (sibling, 1, 10), (BOB, 1, 100):
+        reports |= told(each, at)
+        reports[each.node_id]["caches"] = {"c": {"loads": loads}}
+    history.add(100.0, members, table, reports)
+    history.add(101.0, members, table, {})
+
+    assert 111 == all_of(history)["caches"]["c"]["loads"]
