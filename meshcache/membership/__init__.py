@@ -1,4 +1,4 @@
-"""Who is in the cluster and who lives: SWIM with Lifeguard, as a pure machine.
+"""Cluster membership and failure detection: SWIM with Lifeguard, without I/O.
 
-`machine.Swim` is the whole of it; every other module is one of its nouns.
+`machine.Swim` is the entry point.
 """

@@ -1,7 +1,7 @@
-"""Local health: how far this node trusts its own clock and network (Lifeguard IV.A).
+"""The local health score (Lifeguard section IV.A).
 
-A node that misses answers may be the slow one itself. The score rises with every sign
-of that and falls with every probe that goes well; all its time-outs stretch with it.
+A node that misses acks may itself be slow. Each sign of that raises the score, each
+successful probe lowers it, and all of the node's timeouts scale with it.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ __all__ = ["Awareness"]
 
 @final
 class Awareness:
-    """A counter between 0 (well) and *limit* (do not trust me). Driver thread only."""
+    """A score from 0 (healthy) to *limit*. Confined to the driver thread."""
 
     __slots__ = ("_limit", "score")
 
@@ -23,17 +23,17 @@ class Awareness:
 
     @property
     def well(self) -> bool:
-        """Whether nothing speaks against this node."""
+        """Whether the score is 0."""
         return self.score == 0
 
-    def better(self, by: int = 1) -> None:
-        """Note *by* signs that this node is well."""
+    def lower_score(self, by: int = 1) -> None:
+        """Lower the score by *by*."""
         self.score = max(0, self.score - by)
 
-    def worse(self, by: int = 1) -> None:
-        """Note *by* signs that this node is slow."""
+    def raise_score(self, by: int = 1) -> None:
+        """Raise the score by *by*."""
         self.score = min(self._limit, self.score + by)
 
-    def stretch(self, seconds: float) -> float:
-        """Return *seconds* as long as the present health makes them."""
+    def scale_timeout(self, seconds: float) -> float:
+        """Return a timeout of *seconds*, scaled by the score."""
         return seconds * (self.score + 1)

@@ -1,10 +1,9 @@
-"""The transmit queue: news on their way to everybody (SWIM section 4.1).
+"""The queue of membership updates to gossip (SWIM section 4.1).
 
-Each piece of news rides on messages that are sent anyway, least-sent first, until it
-has been sent `limit` times; by then all have heard it with high probability. Newer news
-of a member take the place of older. Good news (joins) and bad (suspicions, deaths,
-farewells) wait in lists of their own and are drawn equally, so that a burst of one
-kind does not starve the other. Accusations travel in a third, with gossip alone.
+Updates are piggybacked on other messages, least-sent first. After `limit` transmissions
+every member has one with high probability. A newer update about a member replaces an
+older one. Joins and failures have separate queues, so that a burst of one kind cannot
+starve the other. Accusations have a third, used only by `Gossip`.
 """
 
 from __future__ import annotations
@@ -24,10 +23,9 @@ V = TypeVar("V")
 
 @final
 class Queue(Generic[K, V]):
-    """News in the order of how often they have been sent. Driver thread only.
+    """Updates ordered by their transmission count. Confined to the driver thread.
 
-    A bucket for each count, each in order of arrival, so that drawing costs what is
-    drawn and not what waits.
+    Each count has a FIFO bucket, so a draw costs time only for what it returns.
     """
 
     __slots__ = ("_buckets",)
@@ -45,25 +43,25 @@ class Queue(Generic[K, V]):
         return any(key in bucket for bucket in self._buckets)
 
     def put(self, key: K, news: V) -> None:
-        """Add news that have not been sent yet, in place of older ones of *key*."""
+        """Queue an update, replacing any older one under *key*."""
         self.drop(key)
         self._buckets[0][key] = news
 
     def drop(self, key: K) -> None:
-        """Forget the news of *key*, if there are any."""
+        """Remove the update under *key*, if any."""
         for bucket in self._buckets:
             if key in bucket:
                 del bucket[key]
                 return
 
     def draw(self, room: int, limit: int) -> list[V]:
-        """Return up to *room* news, least-sent first, and count them as sent."""
+        """Return up to *room* updates, least-sent first, and count them as sent."""
         taken: list[tuple[int, dict[K, V]]] = []
         for sent, bucket in enumerate(self._buckets):
             if room <= 0:
                 break
             if bucket:
-                part = self._take(sent, room)
+                part = self._pop_bucket(sent, room)
                 taken.append((sent + 1, part))
                 room -= len(part)
         for sent, part in taken:
@@ -71,8 +69,8 @@ class Queue(Generic[K, V]):
                 self._put_back(sent, part)
         return [news for _, part in taken for news in part.values()]
 
-    def _take(self, sent: int, room: int) -> dict[K, V]:
-        """Return the whole bucket, or as much of it as there is room for."""
+    def _pop_bucket(self, sent: int, room: int) -> dict[K, V]:
+        """Remove and return as much of a bucket as fits."""
         bucket = self._buckets[sent]
         if len(bucket) <= room:
             self._buckets[sent] = {}
@@ -90,7 +88,7 @@ class Queue(Generic[K, V]):
 
 @final
 class Broadcasts:
-    """Good news, bad news and accusations. Confined to the driver thread."""
+    """The queues of joins, failures and accusations. Confined to the driver thread."""
 
     __slots__ = ("_accusations", "_bad", "_good")
 
@@ -109,29 +107,29 @@ class Broadcasts:
         return node_id in self._good or node_id in self._bad
 
     def put(self, member: Member) -> None:
-        """Queue the newest word on a member, in place of any older."""
+        """Queue a member's record, replacing any older one."""
         self.drop(member.node_id)
         good = member.state is State.ALIVE
         (self._good if good else self._bad).put(member.node_id, member)
 
     def drop(self, node_id: NodeId) -> None:
-        """Forget the news of a member, if there are any."""
+        """Remove the queued update about a member, if any."""
         self._good.drop(node_id)
         self._bad.drop(node_id)
 
     def accuse(self, accusation: Accusation) -> None:
-        """Queue the name of one who accuses."""
+        """Queue an accusation."""
         self._accusations.put((accusation.subject, accusation.accuser), accusation)
 
-    def acquit(self, node_id: NodeId, accusers: Iterable[NodeId]) -> None:
-        """Forget who accused a member that is not suspect any more."""
+    def drop_accusations(self, node_id: NodeId, accusers: Iterable[NodeId]) -> None:
+        """Remove the accusations against a member that is no longer suspect."""
         for accuser in accusers:
             self._accusations.drop((node_id, accuser))
 
     def draw(self, room: int, limit: int) -> list[Member]:
-        """Return up to *room* news of members: half bad, half good, or what there is.
+        """Return up to *room* updates, evenly from joins and failures.
 
-        News above *limit* transmissions are gone.
+        An update is removed after *limit* transmissions.
         """
         half = max(room // 2, room - len(self._good))
         news = self._bad.draw(half, limit)

@@ -1,4 +1,4 @@
-"""What the parts of the membership machine share: the members, the news, the outbox."""
+"""The state shared by the parts of the membership machine."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ MAX_CONTACTS: Final = 256
 @final
 @dataclass(slots=True, eq=False)
 class Core:
-    """The state that the parts work on. Confined to the driver thread.
+    """The members, the gossip queue and the effects. Confined to the driver thread.
 
-    `now` is the time of the input in hand; `out` gathers its effects. `contested` are
-    addresses that several members claim, and that somebody must ask about.
+    `now` is the time of the current input, and `out` collects its effects. `contested`
+    has the addresses that several members claim, which must be pinged.
     """
 
     settings: Settings
@@ -47,37 +47,37 @@ class Core:
 
     @property
     def live_count(self) -> int:
-        """How many members are alive or suspect, this node among them."""
+        """The number of alive or suspect members, including this node."""
         return self.roster.live_count + 1
 
     @property
     def retransmit_limit(self) -> int:
-        """How often each piece of news is sent."""
+        """How many times each update is sent."""
         return self.settings.retransmit_limit(self.live_count)
 
     def next_seq(self) -> int:
-        """Return a number for a message that will be answered."""
+        """Return the sequence number for a new request."""
         self.seq += 1
         return self.seq
 
-    def tell(self, member: Member) -> None:
-        """Queue the newest word on a member for everybody."""
+    def gossip_member(self, member: Member) -> None:
+        """Queue a member's record for gossip."""
         self.broadcasts.put(member)
         self.wake_gossip()
 
-    def tell_accuser(self, accusation: Accusation) -> None:
-        """Queue the name of an accuser for everybody."""
+    def gossip_accusation(self, accusation: Accusation) -> None:
+        """Queue an accusation for gossip."""
         self.broadcasts.accuse(accusation)
         self.wake_gossip()
 
     def wake_gossip(self) -> None:
-        """Plan the next round of gossip, if none is planned."""
+        """Schedule the next gossip round, unless one is scheduled."""
         if self.gossip_at == NEVER:
             next_round = self.gossiped_at + self.settings.gossip_interval
             self.gossip_at = max(self.now, next_round)
 
-    def news(self, first: tuple[Member, ...] = ()) -> tuple[Member, ...]:
-        """Return what a message carries: *first*, and the least-sent news."""
+    def draw_updates(self, first: tuple[Member, ...] = ()) -> tuple[Member, ...]:
+        """Return the updates for one message: *first*, then the least-sent ones."""
         if not self.broadcasts:
             return first
         room = self.settings.max_updates - len(first)
@@ -87,15 +87,15 @@ class Core:
             return tuple(news)
         return first + tuple(member for member in news if member not in first)
 
-    def speaks_ill_of(self, member: Member) -> bool:
-        """Whether a message to *member* has to say what is thought of it."""
+    def must_notify(self, member: Member) -> bool:
+        """Return whether a message to *member* must include its own state."""
         return member.state > State.ALIVE and self.settings.buddy
 
     def ping(self, member: Member, seq: int) -> None:
-        """Ping a member; one that is ill thought of is told so, and can object."""
-        ill = (member,) if self.speaks_ill_of(member) else ()
+        """Ping a member, including any suspicion of it so that it can refute that."""
+        ill = (member,) if self.must_notify(member) else ()
         self.send_ping(
-            member.address, seq, member.node_id, member.epoch, self.news(ill)
+            member.address, seq, member.node_id, member.epoch, self.draw_updates(ill)
         )
 
     def send_ping(
@@ -106,7 +106,7 @@ class Core:
         epoch: int,
         news: tuple[Member, ...],
     ) -> None:
-        """Ping the process meant, or any node that lives there if *target* is empty."""
+        """Ping one process, or any node at the address if *target* is empty."""
         roster = self.roster
         ping = Ping(seq, roster.me, target, epoch, roster.checksum, news)
         self.out.append(Send(address, ping))
@@ -114,20 +114,19 @@ class Core:
     def acknowledge(
         self, route: Route, seq: int, subject: NodeId, news: tuple[Member, ...]
     ) -> None:
-        """Say along *route* that *subject* is alive."""
+        """Reply along *route* that *subject* is alive."""
         roster = self.roster
         ack = Ack(seq, roster.me, subject, roster.checksum, news)
         self.out.append(Reply(route, ack))
 
-    def ask(self, address: str) -> None:
-        """Ask the node at *address* to say who it is."""
-        self.send_ping(address, self.expect_answer(address), b"", 0, self.news())
+    def ping_address(self, address: str) -> None:
+        """Ping whichever node listens at *address*."""
+        self.send_ping(
+            address, self.expect_answer(address), b"", 0, self.draw_updates()
+        )
 
     def expect_answer(self, address: str) -> int:
-        """Return a number by which an answer proves that its sender lives there.
-
-        Nobody can guess it who was not asked.
-        """
+        """Return an unguessable sequence number; its ack verifies the address."""
         if len(self.contacts) >= MAX_CONTACTS:
             del self.contacts[next(iter(self.contacts))]
         seq = self.rng.getrandbits(64)

@@ -1,4 +1,4 @@
-"""What the membership machine counts."""
+"""The counters of the membership machine."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = ["MembershipCounters"]
 @final
 @dataclass(slots=True)
 class MembershipCounters(Counters):
-    """Plain numbers, each from the node's start. Confined to the driver thread."""
+    """Totals since the node started. Confined to the driver thread."""
 
     probes: int = counter("probes begun, in turn or because a connection was lost")
     acks: int = counter("probes answered, directly or through a helper")

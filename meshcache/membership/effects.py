@@ -1,4 +1,4 @@
-"""What the membership machine asks its driver to do, and what it tells it."""
+"""The effects that the membership machine returns to its driver."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ __all__ = ["Changed", "Effect", "Outbid", "Reached", "Unreached"]
 class Changed(NamedTuple):
     """A member is new, or its state, epoch, addresses, host or weight has changed.
 
-    `previous` is the state it had, or None for a new member. A raised incarnation
-    alone is no change. This node reports itself too: when it joins and leaves.
+    `previous` is its earlier state, or None if it is new. A new incarnation alone is
+    not reported. This node reports its own join and leave too.
     """
 
     member: Member
@@ -22,20 +22,17 @@ class Changed(NamedTuple):
 
 
 class Outbid(NamedTuple):
-    """Others believe something of this node that it cannot contradict any more.
-
-    It has to start again, as a new member.
-    """
+    """This node cannot refute a report about itself, and must restart with a new id."""
 
 
 class Reached(NamedTuple):
-    """A member has connected to this node, which may own something from now on."""
+    """A member has connected to this node, which may now own partitions."""
 
 
 class Unreached(NamedTuple):
-    """Nobody answers at the address at which a node says that it lives.
+    """A node does not answer at its advertised address. Emitted once.
 
-    Told once. If it is this node's own address, no member has connected to it.
+    For this node's own address, it means that no member has connected.
     """
 
     address: str

@@ -1,4 +1,4 @@
-"""Whole lists of members, in parts that fit control frames."""
+"""Split the member list into parts that fit in control frames."""
 
 from __future__ import annotations
 
@@ -6,18 +6,18 @@ from typing import Final
 
 from meshcache.model import Member
 
-__all__ = ["MEMBER_MAX", "in_parts", "size_of"]
+__all__ = ["MAX_MEMBER_BYTES", "size_of", "split_members"]
 
-MEMBER_MAX: Final = 640
-"""Bytes: as many members as `Settings.max_updates` allows fit a control frame."""
+MAX_MEMBER_BYTES: Final = 640
+"""Bytes of one member, so that `Settings.max_updates` of them fit in a frame."""
 
 PART_MEMBERS: Final = 200
 PART_BYTES: Final = 48 * 1024
 FIXED_BYTES: Final = 48
-"""What a member takes on the wire besides its three strings."""
+"""The encoded size of a member without its three strings."""
 
 
-def in_parts(members: list[Member]) -> list[list[Member]]:
+def split_members(members: list[Member]) -> list[list[Member]]:
     """Return *members* in parts that fit a control frame; at least one part."""
     parts: list[list[Member]] = [[]]
     total = 0
@@ -32,6 +32,6 @@ def in_parts(members: list[Member]) -> list[list[Member]]:
 
 
 def size_of(member: Member) -> int:
-    """Return about how many bytes a member takes on the wire, rather more than less."""
+    """Return an upper estimate of a member's encoded size."""
     strings = member.address + member.data_address + member.host
     return FIXED_BYTES + len(strings.encode(errors="surrogatepass"))

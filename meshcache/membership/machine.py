@@ -1,44 +1,37 @@
-"""One node's part in membership: SWIM with Lifeguard, as a pure machine.
+"""The membership state machine of one node: SWIM with Lifeguard, without I/O.
 
-Inputs are `join`, `seeds`, `receive`, `tick`, `leave`, `suspect`, `connection_lost`,
-`connection_made`, `proof_of_death` and `announce`; each returns the effects it calls
-for. Time and randomness are arguments. `deadline` says when `tick` has something to do.
+Each input returns its effects. Time and randomness are arguments, and `deadline` says
+when to call `tick`.
 
-Finding out who died. Each node watches the few members that follow it (`watch`), and
-pings one of them in each period. No answer in `probe_timeout`: k helpers ping it too.
-No answer by the end of the period: it is SUSPECT, and DEAD unless it objects in time;
-the more independent accusers, the less time. A lost connection starts such a probe at
-once, out of turn, and is never a verdict. Only proof of death is: the process is known
-to be gone. But a lost connection is stronger evidence than a lost answer, and a
-suspicion that others have confirmed ends sooner on it (`suspicion_unlinked`): the
-kernel answers for a process that is busy or stopped.
+**Failure detection.** Each node pings one of its few successors (`watch`) in every
+period. After `probe_timeout`, helpers ping it too. Without an ack by the end of the
+period it is SUSPECT, and then DEAD unless it refutes that in time. Independent accusers
+shorten that time. A lost connection starts a probe at once and shortens a confirmed
+suspicion (`suspicion_unlinked`), because a busy or paused process keeps its
+connections. Only proof of death skips the suspicion.
 
-Finding out who is slow. Missing answers, accusations of this node and late ticks all
-say that this node may be the slow one: its health score stretches its own time-outs. A
-tick that comes late accuses nobody and re-arms what ran out meanwhile, since the
-answers may still be in the queue. A ping to a suspect carries the suspicion, so that it
-can object in one round trip, by raising its incarnation.
+**Local health.** Missing acks, accusations and late ticks suggest that this node is the
+slow one, and lengthen its timeouts. A late tick accuses no member and restarts expired
+timers, since the acks may be queued. A ping to a suspect carries the suspicion, so the
+suspect can refute it in one round trip by raising its incarnation.
 
-Telling everybody. News ride on pings and acks, and on gossip to a few members every
-`gossip_interval` while there are any. Every message carries its sender's own record;
-that is how a joiner gets known. A node that believes something worse of a member than
-that member or a third party says, says so: the accused cannot object to what it never
-hears.
+**Dissemination.** Updates are piggybacked on pings and acks, and gossiped to a few
+members every `gossip_interval`. Every message carries its sender's record. A node that
+hears an outdated report of a suspect or dead member replies with what it knows.
 
-Agreeing in the end. Acks carry a checksum of who lives; a difference leads to an
-exchange of whole lists (push/pull), at most every second and less often while it does
-not help, and one member is chosen for it every `push_pull_interval` anyway. DEAD in a
-list is hearsay and taken as SUSPECT if we know better; in gossip it is the verdict of
-somebody who waited, and believed if the member could have objected to a suspicion. The
-dead and the seeds are tried again for ever, so a healed partition merges.
+**Anti-entropy.** Acks carry a checksum of the live members. A mismatch starts a full
+exchange of lists (push/pull), at most once a second and with backoff; one also happens
+every `push_pull_interval`. DEAD in a list only makes a live member SUSPECT. DEAD in
+gossip is accepted if the member had time to refute a suspicion. Dead members and seeds
+are retried, so a healed split merges.
 
-Who speaks and is no member is pinged where it says that it lives, and is one as soon as
-it answers from there. What it says of others does not count before.
+**Admission.** An unknown node becomes a member once it answers a ping at its advertised
+address. Until then, its reports about others are ignored.
 
-Addresses are reused. A ping names the process it is meant for and others drop it. When
-two members claim one address, it is asked who lives there; only a process that answers
-there, and is newer, makes the older one DEAD, and only once: if that one objects, two
-hosts advertise the same address and probing has to decide.
+**Address reuse.** A ping names its target process, and other processes drop it. When
+two members claim one address, that address is pinged. A newer process that answers
+makes the older one DEAD, but only once: if the older one refutes that, two hosts
+advertise the same address, and probing decides.
 """
 
 from __future__ import annotations
@@ -58,24 +51,24 @@ from meshcache.codec.messages import (
     PingReq,
     PushPull,
 )
+from meshcache.membership.admission import Admission, Reachability, strip_updates
 from meshcache.membership.awareness import Awareness
-from meshcache.membership.belief import INCARNATION_MAX, Belief
 from meshcache.membership.core import Core
 from meshcache.membership.counters import MembershipCounters
 from meshcache.membership.detector import Detector
 from meshcache.membership.effects import Changed, Effect, Reached
-from meshcache.membership.lists import MEMBER_MAX, in_parts, size_of
+from meshcache.membership.lists import MAX_MEMBER_BYTES, size_of, split_members
 from meshcache.membership.roster import Record, Roster
 from meshcache.membership.rules import supersedes
 from meshcache.membership.seeds import Seeds
 from meshcache.membership.settings import Settings
-from meshcache.membership.strangers import Strangers, Visitors, only_about
+from meshcache.membership.view import INCARNATION_MAX, View
 from meshcache.model import Member, NodeId, State
 
 __all__ = ["Swim"]
 
-FAREWELLS: Final = 3
-"""Rounds in which a leaving node says so; each reaches `gossip_fanout` members."""
+LEAVE_ROUNDS: Final = 3
+"""Rounds of leave announcements; each reaches `gossip_fanout` members."""
 
 _SYNC_DELAY: Final = 1.0
 
@@ -85,28 +78,28 @@ class Swim:
     """The membership machine of one node. Confined to the driver thread."""
 
     __slots__ = (
-        "_belief",
+        "_admission",
         "_core",
         "_detector",
-        "_farewell_at",
-        "_farewells",
-        "_farewells_left",
+        "_leave_at",
+        "_leave_rounds",
+        "_leave_targets",
         "_planned",
         "_push_pull_at",
+        "_reachability",
         "_reconnect_at",
         "_running",
         "_seeds",
-        "_strangers",
         "_sync_at",
         "_sync_delay",
         "_synced",
-        "_visitors",
+        "_view",
         "settings",
     )
 
     def __init__(self, me: Member, settings: Settings, rng: random.Random) -> None:
         assert me.state is State.ALIVE
-        assert size_of(me) <= MEMBER_MAX
+        assert size_of(me) <= MAX_MEMBER_BYTES
         self.settings = settings
         self._core = Core(
             settings,
@@ -115,21 +108,21 @@ class Swim:
             Awareness(settings.max_health),
             seq=rng.getrandbits(48),
         )
-        self._belief = Belief(self._core)
-        self._detector = Detector(self._core, self._belief)
+        self._view = View(self._core)
+        self._detector = Detector(self._core, self._view)
         self._seeds = Seeds(settings.seed_interval, rng)
-        self._strangers = Strangers(self._core)
-        self._visitors = Visitors(self._core)
+        self._admission = Admission(self._core)
+        self._reachability = Reachability(self._core)
         self._running = False
         self._planned = -NEVER
         self._synced = False
         self._sync_at = -NEVER
         self._sync_delay = _SYNC_DELAY
-        self._push_pull_at = self._reconnect_at = self._farewell_at = NEVER
-        self._farewells: list[str] = []
-        self._farewells_left = FAREWELLS
+        self._push_pull_at = self._reconnect_at = self._leave_at = NEVER
+        self._leave_targets: list[str] = []
+        self._leave_rounds = LEAVE_ROUNDS
 
-    # --- what it knows ----------------------------------------------------------
+    # --- state ------------------------------------------------------------------
 
     @property
     def me(self) -> Member:
@@ -138,44 +131,40 @@ class Swim:
 
     @property
     def counters(self) -> MembershipCounters:
-        """What has happened, in numbers."""
+        """The membership counters."""
         return self._core.counters
 
     @property
     def checksum(self) -> int:
-        """A number that is equal on nodes which agree on who lives."""
+        """A hash that is equal on nodes that agree on the live members."""
         return self._core.roster.checksum
 
     @property
     def health(self) -> int:
-        """0 when this node is well; higher, up to `max_health`, when it is slow."""
+        """The local health score: 0 if healthy, up to `max_health` if slow."""
         return self._core.awareness.score
 
     @property
     def queued(self) -> int:
-        """How many pieces of news wait to be sent."""
+        """The number of updates waiting to be gossiped."""
         return len(self._core.broadcasts)
 
     @property
     def left(self) -> bool:
-        """Whether the farewell has been said and the node may close."""
+        """Whether the leave has been announced, so that the node may close."""
         return self.me.state is State.LEFT and not self._running
 
     def owners(self) -> tuple[Member, ...]:
         """Return the members that share the partitions.
 
-        This node has a part as soon as another has connected to it, for then others
-        know of it. If it is alone it has everything.
+        This node is included if it is alone, or once another has connected to it.
         """
         owners = tuple(member for member in self.members() if member.routable)
         others = tuple(member for member in owners if member is not self.me)
-        return owners if self._visitors.came or not others else others
+        return owners if self._reachability.confirmed or not others else others
 
     def members(self) -> tuple[Member, ...]:
-        """Return all members: this node, the suspects, the dead and the departed.
-
-        The same tuple until something changes.
-        """
+        """Return all members in any state; the same tuple until one changes."""
         return self._core.roster.members()
 
     def member(self, node_id: NodeId) -> Member | None:
@@ -192,7 +181,7 @@ class Swim:
     # --- inputs -----------------------------------------------------------------
 
     def join(self, seeds: Iterable[str], now: float) -> list[Effect]:
-        """Start to take part, and ask the seeds who is there."""
+        """Start the protocol, and contact the seeds."""
         assert not self._running
         if self.me.state is State.LEFT:
             return []
@@ -202,58 +191,58 @@ class Swim:
         self._detector.round_at = now + uniform(0, settings.probe_interval)
         self._push_pull_at = now + settings.push_pull_interval * uniform(0.5, 1.5)
         self._reconnect_at = now + settings.reconnect_interval * uniform(0.9, 1.1)
-        self._belief.say_of_myself(self.me)
+        self._view.update_self(self.me)
         core.out.append(Changed(self.me, None))
         self._replace_seeds(seeds)
         return self._effects()
 
     def seeds(self, addresses: Iterable[str], now: float) -> list[Effect]:
-        """Take *addresses* for the seeds from now on; ask the new ones at once."""
-        if self._takes_part(now):
+        """Replace the seeds, and contact the new ones at once."""
+        if self._is_active(now):
             self._replace_seeds(addresses)
         return self._effects()
 
     def receive(self, message: Control, route: Route, now: float) -> list[Effect]:
-        """Take in a message that came along *route*."""
+        """Handle a message that arrived along *route*."""
         self._core.now = now
         sender = message.sender
         if not self._running or sender.state not in (State.ALIVE, State.LEFT):
             return self._effects()
         if sender.node_id == self.me.node_id:
-            self._hear_myself(message, route)
+            self._handle_own_message(message, route)
             return self._effects()
-        if isinstance(message, Ping) and not self._visitors.came:
-            # Pings go by connections that their senders have made.
-            self._visitors.came = True
+        if isinstance(message, Ping) and not self._reachability.confirmed:
+            # A ping arrives on a connection that its sender has opened.
+            self._reachability.confirmed = True
             self._core.out.append(Reached())
-        if self._is_proven(message) or self._belief.knows(sender):
-            self._belief.learn(sender)
-            self._belief.restore_link(sender.node_id, sender.epoch)
+        if self._is_proven(message) or self._view.knows(sender):
+            self._view.apply_report(sender)
+            self._view.restore_link(sender.node_id, sender.epoch)
         else:
-            self._meet(sender)
-            message = only_about(self.me, message)
+            self._admit(sender)
+            message = strip_updates(self.me, message)
         self._dispatch(message, route)
         return self._effects()
 
     def tick(self, now: float) -> list[Effect]:
-        """Do all that is due."""
+        """Run the timers that are due."""
         self._core.now = now
         due = self.deadline()
         if due is None or now < due:
             return []
         if self.me.state is State.LEFT:
-            self._say_farewell()
+            self._announce_leave()
             return self._effects()
-        # News of others can end a suspicion earlier than was planned. That is not late.
+        # A confirmation can move a deadline into the past. That is not a late tick.
         if now - max(due, self._planned) > self.settings.late_after:
-            self._distrust_myself()
+            self._recover_from_stall()
         self._detector.tick()
-        self._belief.reap_suspects()
+        self._view.reap_suspects()
         self._contact_seeds()
         self._begin_push_pull()
         self._reconnect()
         self._gossip()
-        self._visitors.look()
+        self._reachability.warn_if_unreached()
         self._planned = self.deadline() or now
         return self._effects()
 
@@ -262,82 +251,80 @@ class Swim:
         if not self._running:
             return None
         if self.me.state is State.LEFT:
-            return self._farewell_at
+            return self._leave_at
         soonest = min(
             self._detector.deadline(),
             self._core.gossip_at,
             self._push_pull_at,
             self._reconnect_at,
         )
-        for other in (self._belief.deadline(), self._seeds.deadline()):
+        for other in (self._view.deadline(), self._seeds.deadline()):
             if other is not None and other < soonest:
                 soonest = other
         return soonest
 
     def leave(self, now: float) -> list[Effect]:
-        """Say farewell. `left` turns true when it has been said often enough.
+        """Announce a graceful leave; `left` becomes true when that is done.
 
-        A node that has not joined has nobody to say it to, and is never to join.
+        A node that has not joined announces nothing, and can no longer join.
         """
         if not self._running:
             self._core.roster.put(self.me._replace(state=State.LEFT), now)
-        elif self._takes_part(now):
+        elif self._is_active(now):
             core = self._core
             core.roster.put(self.me._replace(state=State.LEFT), now)
             core.out.append(Changed(self.me, State.ALIVE))
-            self._farewells = [member.address for member in core.roster.live()]
-            core.rng.shuffle(self._farewells)
-            self._say_farewell()
+            self._leave_targets = [member.address for member in core.roster.live()]
+            core.rng.shuffle(self._leave_targets)
+            self._announce_leave()
         return self._effects()
 
     def suspect(self, address: str, now: float) -> list[Effect]:
-        """Take note that the node at *address* let a request go unanswered."""
-        if self._takes_part(now):
-            for record in self._living_at(address):
+        """Probe the node at *address*, because a request to it timed out."""
+        if self._is_active(now):
+            for record in self._find_live_at(address):
                 self._detector.suspect(record.member)
         return self._effects()
 
     def connection_lost(self, address: str, now: float) -> list[Effect]:
-        """Take note that the connection to *address* was refused or broke."""
-        if self._takes_part(now):
-            for record in self._living_at(address):
-                self._belief.lose_link(record)
+        """Handle a refused or broken connection to *address*."""
+        if self._is_active(now):
+            for record in self._find_live_at(address):
+                self._view.lose_link(record)
                 self._detector.suspect_unlinked(record.member)
         return self._effects()
 
     def connection_made(self, address: str, now: float) -> list[Effect]:
-        """Take note that there is a connection to *address*, and a process behind it.
+        """Handle a completed handshake with *address*.
 
-        Not one that the kernel alone has accepted: it does that for a stopped process.
+        A TCP connection is not enough: the kernel accepts one for a paused process.
         """
-        if self._takes_part(now):
-            for record in self._living_at(address):
+        if self._is_active(now):
+            for record in self._find_live_at(address):
                 member = record.member
-                self._belief.restore_link(member.node_id, member.epoch)
+                self._view.restore_link(member.node_id, member.epoch)
         return self._effects()
 
     def proof_of_death(self, node_id: NodeId, epoch: int, now: float) -> list[Effect]:
-        """Take note that this process is known to be gone."""
-        if self._takes_part(now) and node_id != self.me.node_id:
-            self._belief.prove_dead(node_id, epoch)
+        """Declare a process dead that is known to have exited."""
+        if self._is_active(now) and node_id != self.me.node_id:
+            self._view.prove_dead(node_id, epoch)
         return self._effects()
 
     def announce(self, me: Member, now: float) -> list[Effect]:
-        """Tell everybody that this node's addresses, host or weight have changed."""
+        """Gossip a change of this node's addresses, host or weight."""
         assert me[:2] == self.me[:2]
-        assert size_of(me) <= MEMBER_MAX
-        if self._takes_part(now):
+        assert size_of(me) <= MAX_MEMBER_BYTES
+        if self._is_active(now):
             raised = min(self.me.incarnation + 1, INCARNATION_MAX)
-            self._belief.say_of_myself(
-                me._replace(incarnation=raised, state=State.ALIVE)
-            )
+            self._view.update_self(me._replace(incarnation=raised, state=State.ALIVE))
             self._core.out.append(Changed(self.me, State.ALIVE))
         return self._effects()
 
-    # --- strangers --------------------------------------------------------------
+    # --- admission --------------------------------------------------------------
 
     def _is_proven(self, message: Control) -> bool:
-        """Whether *message* answers what was sent to its sender's own address."""
+        """Return whether *message* answers a ping to its sender's address."""
         sender = message.sender
         return (
             isinstance(message, Ack)
@@ -345,105 +332,105 @@ class Swim:
             and self._core.contacts.get(message.seq) == sender.address
         )
 
-    def _meet(self, stranger: Member) -> None:
-        """Find out whether *stranger* lives where it says."""
+    def _admit(self, stranger: Member) -> None:
+        """Verify the advertised address of an unknown node."""
         known = self.member(stranger.node_id)
         if stranger.state is State.ALIVE and (
             known is None or supersedes(stranger, known)
         ):
-            self._strangers.visit(stranger.address)
+            self._admission.verify_address(stranger.address)
 
     # --- messages ---------------------------------------------------------------
 
     def _dispatch(self, message: Control, route: Route) -> None:
         match message:
             case Ping():
-                self._learn_all(message.updates)
+                self._apply_updates(message.updates)
                 self._on_ping(message, route)
             case Ack():
-                self._learn_all(message.updates)
+                self._apply_updates(message.updates)
                 self._on_ack(message)
             case PingReq():
-                self._learn_all(message.updates)
-                self._answer_ill_thought(message.sender, route)
+                self._apply_updates(message.updates)
+                self._reply_with_suspicion(message.sender, route)
                 self._on_ping_req(message, route)
             case Nack():
-                self._learn_all(message.updates)
-                self._detector.nacked(message)
+                self._apply_updates(message.updates)
+                self._detector.handle_nack(message)
             case Gossip():
-                self._learn_all(message.updates)
+                self._apply_updates(message.updates)
                 for accusation in message.accusations:
-                    self._belief.confirm(accusation)
-                self._answer_ill_thought(message.sender, route)
+                    self._view.confirm(accusation)
+                self._reply_with_suspicion(message.sender, route)
             case PushPull():
                 self._on_push_pull(message, route)
 
-    def _hear_myself(self, message: Control, route: Route) -> None:
-        """Answer a ping of our own: some seed is this very node."""
+    def _handle_own_message(self, message: Control, route: Route) -> None:
+        """Handle this node's own ping, sent to a seed that is its own address."""
         core = self._core
         if isinstance(message, Ping):
             core.acknowledge(route, message.seq, self.me.node_id, ())
         elif isinstance(message, Ack) and message.seq in core.contacts:
             seed = core.contacts.pop(message.seq)
-            self._seeds.answered(seed, core.now, self.me.node_id)
+            self._seeds.handle_ack(seed, core.now, self.me.node_id)
 
     def _on_ping(self, ping: Ping, route: Route) -> None:
         me, core = self.me, self._core
         if ping.target and (ping.target, ping.target_epoch) != (me.node_id, me.epoch):
             core.counters.misaddressed += 1
             return
-        news = core.news(self._belief.ill_of(ping.sender))
+        news = core.draw_updates(self._view.find_refutable(ping.sender))
         core.acknowledge(route, ping.seq, me.node_id, news)
 
     def _on_ack(self, ack: Ack) -> None:
         core = self._core
         contact = core.contacts.pop(ack.seq, None)
         if contact is not None and ack.subject == ack.sender.node_id:
-            self._seeds.answered(contact, core.now, ack.sender.node_id)
-            self._strangers.answered(contact)
-            self._belief.lives_at(contact, ack.sender)
-        self._detector.answered(ack)
-        self._compare(ack, asked=contact is not None)
+            self._seeds.handle_ack(contact, core.now, ack.sender.node_id)
+            self._admission.handle_ack(contact)
+            self._view.confirm_address(contact, ack.sender)
+        self._detector.handle_ack(ack)
+        self._compare_checksums(ack, asked=contact is not None)
 
     def _on_ping_req(self, request: PingReq, route: Route) -> None:
         if request.target != self.me.node_id:
-            self._detector.help(request, route)
+            self._detector.relay_probe(request, route)
         elif request.target_epoch == self.me.epoch:
             core = self._core
-            core.acknowledge(route, request.seq, self.me.node_id, core.news())
+            core.acknowledge(route, request.seq, self.me.node_id, core.draw_updates())
 
-    def _answer_ill_thought(self, sender: Member, route: Route) -> None:
-        accusation = self._belief.ill_of(sender)
+    def _reply_with_suspicion(self, sender: Member, route: Route) -> None:
+        accusation = self._view.find_refutable(sender)
         if accusation:
             self._core.out.append(Reply(route, Gossip(self.me, accusation)))
 
     def _on_push_pull(self, message: PushPull, route: Route) -> None:
         for member in message.members:
-            self._belief.learn(member, hearsay=True)
+            self._view.apply_report(member, hearsay=True)
         if message.answer:
-            for part in self._whole_list(answer=False):
+            for part in self._make_push_pull(answer=False):
                 self._core.out.append(Reply(route, part))
         else:
             self._synced = True
 
-    # --- what is due ------------------------------------------------------------
+    # --- timers -----------------------------------------------------------------
 
-    def _distrust_myself(self) -> None:
-        """Accuse nobody of what this node may have slept through."""
+    def _recover_from_stall(self) -> None:
+        """Extend all timeouts, since this node may have missed acks while stalled."""
         core = self._core
         core.counters.late += 1
-        core.awareness.worse()
-        self._detector.distrust()
-        grace = core.awareness.stretch(self.settings.probe_interval)
-        self._belief.suspicions.postpone(core.now + grace)
+        core.awareness.raise_score()
+        self._detector.restart_timeouts()
+        grace = core.awareness.scale_timeout(self.settings.probe_interval)
+        self._view.suspicions.postpone(core.now + grace)
 
     def _contact_seeds(self) -> None:
         core = self._core
         for address in self._seeds.due(core.now, alone=not core.roster.live()):
-            if self._living_at(address) or self._is_port_of_a_member(address):
-                continue  # Its watchers ask.
+            if self._find_live_at(address) or self._is_port_of_a_member(address):
+                continue  # Its watchers probe it.
             core.counters.seed_contacts += 1
-            core.ask(address)
+            core.ping_address(address)
 
     def _is_port_of_a_member(self, seed: str) -> bool:
         # A seed with another IP address may be a load balancer in front of many.
@@ -468,7 +455,7 @@ class Swim:
             self._push_pull(core.rng.choice(alive).address)
 
     def _reconnect(self) -> None:
-        """Try one of the dead again; in all, about one node does so each time."""
+        """Ping a dead member; about one node of the cluster does in each interval."""
         core = self._core
         if core.now < self._reconnect_at:
             return
@@ -507,34 +494,36 @@ class Swim:
         core = self._core
         room = self.settings.max_updates // 2
         drawn = core.broadcasts.draw_accusations(room, core.retransmit_limit)
-        ill = {member.node_id: member} if core.speaks_ill_of(member) else {}
+        ill = {member.node_id: member} if core.must_notify(member) else {}
         accusations = []
         for accusation in drawn:
-            accused = self._belief.accused(accusation)
+            accused = self._view.accused(accusation)
             if accused is not None:
                 ill[accused.node_id] = accused
                 accusations.append(accusation)
-        gossip = Gossip(self.me, core.news(tuple(ill.values())), tuple(accusations))
+        gossip = Gossip(
+            self.me, core.draw_updates(tuple(ill.values())), tuple(accusations)
+        )
         core.out.append(Send(member.address, gossip))
 
-    def _say_farewell(self) -> None:
-        """Tell the next few members that this node leaves, round after round."""
-        if self._farewells_left == 0 or not self._farewells:
+    def _announce_leave(self) -> None:
+        """Send one round of leave announcements."""
+        if self._leave_rounds == 0 or not self._leave_targets:
             self._running = False
             return
         core = self._core
-        self._farewells_left -= 1
+        self._leave_rounds -= 1
         fanout = self.settings.gossip_fanout
-        told, later = self._farewells[:fanout], self._farewells[fanout:]
-        self._farewells = later + told
+        told, later = self._leave_targets[:fanout], self._leave_targets[fanout:]
+        self._leave_targets = later + told
         for address in told:
-            core.out.append(Send(address, Gossip(self.me, core.news())))
-        self._farewell_at = core.now + self.settings.gossip_interval
+            core.out.append(Send(address, Gossip(self.me, core.draw_updates())))
+        self._leave_at = core.now + self.settings.gossip_interval
 
-    # --- lists ------------------------------------------------------------------
+    # --- anti-entropy -----------------------------------------------------------
 
-    def _compare(self, ack: Ack, *, asked: bool) -> None:
-        """Exchange lists with a node that sees other members alive than we do."""
+    def _compare_checksums(self, ack: Ack, *, asked: bool) -> None:
+        """Start a push/pull with a node whose checksum differs."""
         core = self._core
         if ack.checksum == self.checksum:
             self._sync_delay = _SYNC_DELAY
@@ -549,12 +538,12 @@ class Swim:
     def _push_pull(self, address: str) -> None:
         core = self._core
         core.counters.push_pulls += 1
-        core.out += [Send(address, part) for part in self._whole_list(answer=True)]
+        core.out += [Send(address, part) for part in self._make_push_pull(answer=True)]
 
-    def _whole_list(self, *, answer: bool) -> list[PushPull]:
-        """Return the list of all others, in parts; the last one asks for an answer."""
+    def _make_push_pull(self, *, answer: bool) -> list[PushPull]:
+        """Return the member list as messages; the last may request a reply."""
         others = [member for member in self.members() if member is not self.me]
-        parts = in_parts(others)
+        parts = split_members(others)
         return [
             PushPull(
                 self.me,
@@ -565,25 +554,25 @@ class Swim:
             for part in parts
         ]
 
-    # --- small things -----------------------------------------------------------
+    # --- helpers ----------------------------------------------------------------
 
-    def _living_at(self, address: str) -> list[Record]:
+    def _find_live_at(self, address: str) -> list[Record]:
         records = self._core.roster.at(address)
         return [r for r in records if r.live and r.member is not self.me]
 
-    def _takes_part(self, now: float) -> bool:
+    def _is_active(self, now: float) -> bool:
         self._core.now = now
         return self._running and self.me.state is State.ALIVE
 
-    def _learn_all(self, updates: tuple[Member, ...]) -> None:
+    def _apply_updates(self, updates: tuple[Member, ...]) -> None:
         for member in updates:
-            self._belief.learn(member)
+            self._view.apply_report(member)
 
     def _effects(self) -> list[Effect]:
-        """Return the effects of the input, the questions it raised among them."""
+        """Return the current input's effects, with pings to contested addresses."""
         core = self._core
         for address in dict.fromkeys(core.contested):
-            self._strangers.visit(address)
+            self._admission.verify_address(address)
         core.contested.clear()
         effects, core.out = core.out, []
         return effects

@@ -1,11 +1,9 @@
-"""Probes: one round of asking, and asking for others.
+"""Direct and indirect probes (SWIM section 3.1, Lifeguard section IV.A).
 
-    t = 0         Ping to the target
-    timeout       no answer: PingReq to k helpers
-    0.8 timeout later, each helper without an answer sends a Nack
-    interval      the verdict; an answer that comes late but before it counts
-
-(SWIM section 3.1, Lifeguard section IV.A.)
+t = 0              Ping to the target
+timeout            no ack: PingReq to k helpers
+0.8 timeout later  each helper without an ack sends a Nack
+interval           the probe fails, unless an ack has arrived
 """
 
 from __future__ import annotations
@@ -15,19 +13,19 @@ from typing import Final, final
 from meshcache.codec.mail import Route
 from meshcache.model import NodeId
 
-__all__ = ["NACK_AT", "Probe", "Relay"]
+__all__ = ["NACK_FRACTION", "Probe", "Relay"]
 
-NACK_AT: Final = 0.8
-"""The part of the budget after which a helper says that it heard nothing."""
+NACK_FRACTION: Final = 0.8
+"""The fraction of its time budget after which a helper sends a nack."""
 
 
-_LATE_ANSWER: Final = 4.0
-"""For how many budgets a late answer is still passed on."""
+_LATE_ACK_BUDGETS: Final = 4.0
+"""Time budgets during which a late ack is still relayed."""
 
 
 @final
 class Probe:
-    """One round of asking one member. Confined to the driver thread."""
+    """One probe of one member. Confined to the driver thread."""
 
     __slots__ = (
         "ends_at",
@@ -52,11 +50,11 @@ class Probe:
 
     @property
     def deadline(self) -> float:
-        """When something has to be done about it."""
+        """The time of the probe's next step."""
         return self.ends_at if self.indirect_at is None else self.indirect_at
 
     def nack(self, helper: NodeId) -> bool:
-        """Note that a helper is well and heard nothing; return whether that is new."""
+        """Record a helper's nack; return whether it is the first from that helper."""
         if helper not in self.helpers or helper in self.nacked:
             return False
         self.nacked.append(helper)
@@ -75,10 +73,10 @@ class Relay:
         self.route = route
         self.origin_seq = origin_seq
         self.target = target
-        self.nack_at: float | None = now + NACK_AT * budget
-        self.ends_at = now + _LATE_ANSWER * budget
+        self.nack_at: float | None = now + NACK_FRACTION * budget
+        self.ends_at = now + _LATE_ACK_BUDGETS * budget
 
     @property
     def deadline(self) -> float:
-        """When something has to be done about it."""
+        """The time of the relay's next step."""
         return self.ends_at if self.nack_at is None else self.nack_at

@@ -1,9 +1,8 @@
-"""The roster: every member this node knows, and the questions asked about them.
+"""The table of all members that this node knows.
 
-What is derived is kept: the lists by state are made again only after a change, and the
-checksum and the counts move along with each. The dead and the departed stay as
-tombstones, so that old news do not bring them back, until they are forgotten or their
-place is needed.
+Lists by state are cached, and the checksum and counts are updated incrementally. Dead
+and departed members remain as tombstones, so that old updates cannot revive them, until
+they expire or the table is full.
 """
 
 from __future__ import annotations
@@ -20,26 +19,26 @@ __all__ = ["Record", "Roster"]
 
 @final
 class Record:
-    """A member and what this node alone knows of it. Driver thread only."""
+    """A member with this node's local knowledge. Confined to the driver thread."""
 
     __slots__ = ("displaced", "heard", "member", "proven", "since", "unlinked")
 
     def __init__(self, member: Member, now: float) -> None:
         self.member = member
         self.since = now
-        """When it came to its present state."""
+        """When the member entered its current state."""
         self.heard = now
-        """When there was last a word of it, or a new connection to it."""
+        """The time of its last message or new connection."""
         self.proven = False
-        """Its process is known to be gone, so no word of its own can be newer."""
+        """Its process is known to have exited, so it cannot refute its death."""
         self.displaced = False
-        """A newer process has answered at its address. Held against it only once."""
+        """A newer process has answered at its address. This counts only once."""
         self.unlinked = False
-        """This node's connection to it is lost, and no word of it has come since."""
+        """The connection to it was lost, and no message has arrived since."""
 
     @property
     def live(self) -> bool:
-        """Whether it is alive, or still has time to say so."""
+        """Whether the member is alive or suspect."""
         return self.member.state <= State.SUSPECT
 
 
@@ -77,10 +76,10 @@ class Roster:
         self.alive_count = 0
         """How many others are alive and not suspect."""
         self.checksum = _hash_of(me)
-        """A number that is equal on nodes which agree on who lives.
+        """A hash that is equal on nodes that agree on the live members.
 
-        Incarnation is in it because it versions addresses and weight. State is not: a
-        suspicion is on its way out either way, and tombstones go at different times.
+        It covers incarnations, which version addresses and weights. It omits states:
+        suspicions are temporary, and tombstones expire at different times.
         """
         self._index(me)
 
@@ -92,7 +91,7 @@ class Roster:
         return self._records.get(node_id)
 
     def put(self, member: Member, now: float) -> None:
-        """Store the newest word on a member."""
+        """Store a member's latest record."""
         record = self._records.get(member.node_id)
         self._count(record.member if record else None, member)
         if member.node_id == self.me.node_id:
@@ -109,11 +108,11 @@ class Roster:
         self._members = self._live = self._alive = self._linked = None
 
     def heard(self, member: Member) -> float:
-        """Return when there was last a word of a member."""
+        """Return the time of the last contact with a member."""
         return self._records[member.node_id].heard
 
     def has_room(self) -> bool:
-        """Return whether a new member may come in, giving up a tombstone if need be."""
+        """Return whether a new member fits, evicting a tombstone if necessary."""
         if len(self._records) < self._limit:
             return True
         gone = [record for record in self._records.values() if not record.live]
@@ -122,10 +121,10 @@ class Roster:
         return bool(gone)
 
     def forget(self, before: float, observers: float = -inf) -> list[NodeId]:
-        """Drop the dead and departed of before then; return who they were.
+        """Remove the tombstones older than *before*, and return their ids.
 
-        Those who owned nothing are dropped if they went before *observers*: a command
-        line that looks at the cluster every few seconds is somebody new each time.
+        Members of weight 0 use the cutoff *observers*, because every run of the command
+        line adds one.
         """
         old = [
             record
@@ -139,7 +138,7 @@ class Roster:
         return [record.member.node_id for record in old]
 
     def at(self, address: str) -> list[Record]:
-        """Return everybody, dead or alive, whose control address this is."""
+        """Return the members, in any state, that have this control address."""
         return [self._records[node_id] for node_id in self._by_address.get(address, ())]
 
     def members(self) -> tuple[Member, ...]:
@@ -159,12 +158,12 @@ class Roster:
         return self._live
 
     def unlink(self, record: Record, *, lost: bool) -> None:
-        """Note that the connection to a member is lost, or is there again."""
+        """Record that the connection to a member was lost or restored."""
         record.unlinked = lost
         self._linked = None
 
     def linked(self) -> tuple[Member, ...]:
-        """Return those of the live whose connection is not lost."""
+        """Return the live members whose connection is not lost."""
         if self._linked is None:
             records = self._records
             self._linked = tuple(
@@ -181,11 +180,11 @@ class Roster:
         return self._alive
 
     def dead(self, since: float) -> list[Member]:
-        """Return the members that have died since then."""
+        """Return the members that died after *since*."""
         return [r.member for r in self._dead.values() if r.since >= since]
 
     def _count(self, known: Member | None, member: Member | None) -> None:
-        """Move counts and checksum from what was known of a member to what is now."""
+        """Update the counts and the checksum for a changed member."""
         for word, sign in ((known, -1), (member, 1)):
             if word is None or word.state > State.SUSPECT:
                 continue

@@ -1,13 +1,11 @@
-"""Which of two reports about the same member wins.
+"""The precedence of reports about a member.
 
-Every node hears of every other node many times, out of order and from different
-mouths. `supersedes` is the single rule that decides whether a report replaces what is
-already believed. It is a strict total order, so the belief of a node is the greatest
-report it has heard, whatever the order, and all nodes settle on the same one (SWIM
-section 4.2). Two departures from the paper, both memberlist's: a verdict of DEAD does
-not outrank a higher incarnation, so that a member wrongly buried can come back by its
-own word; and the stored incarnation rises even when the state stays, or an old ALIVE
-between two verdicts would bring back the dead.
+Reports arrive repeatedly and out of order. `supersedes` is a strict total order, so all
+nodes converge on the greatest report (SWIM section 4.2).
+
+Two rules follow memberlist rather than the paper. DEAD does not outrank a higher
+incarnation, so a member wrongly declared dead can rejoin. And the stored incarnation
+rises even if the state does not change; otherwise an old ALIVE could revive the member.
 """
 
 from __future__ import annotations
@@ -20,8 +18,7 @@ __all__ = ["accuses", "supersedes"]
 def supersedes(new: Member, known: Member) -> bool:
     """Return whether *new* replaces *known*. Both must name the same member.
 
-    A newer process beats an older one, then a higher incarnation beats a lower one,
-    then the worse news wins, or a suspicion could never spread.
+    The newer epoch wins, then the higher incarnation, then the worse state.
     """
     assert new.node_id == known.node_id
     return (new.epoch, new.incarnation, new.state) > (
@@ -32,10 +29,7 @@ def supersedes(new: Member, known: Member) -> bool:
 
 
 def accuses(known: Member, heard: Member) -> bool:
-    """Return whether *known* is bad news that the sender of *heard* has to be told.
-
-    It is when *heard* says better of the same process and does not supersede.
-    """
+    """Return whether *known* is a newer, worse state of the process in *heard*."""
     return (
         known.epoch == heard.epoch
         and known.incarnation >= heard.incarnation

@@ -1,9 +1,7 @@
-"""Seeds: addresses to ask again and again who lives there, for ever.
+"""The schedule for contacting seeds.
 
-A cluster that split may have forgotten its other half; seeds are what brings the halves
-back together. An address that does not answer is asked sooner at first, then less and
-less often, down to once in `interval`; a node that is alone does not slow down below
-once a second, since until somebody answers there is no cluster.
+Seeds are retried forever, because the sides of a long split may have forgotten each
+other. Retries back off up to `interval`, or up to one second while the node is alone.
 """
 
 from __future__ import annotations
@@ -17,7 +15,7 @@ from meshcache.model import NodeId
 __all__ = ["MAX_SEEDS", "Seeds"]
 
 MAX_SEEDS: Final = 256
-"""Discovery may return a whole data centre; any few of it are enough."""
+"""Discovery may return thousands of addresses, and any few are enough."""
 
 _FIRST_RETRY: Final = 0.25
 _ALONE_RETRY: Final = 1.0
@@ -44,7 +42,7 @@ class Seeds:
         self.responders: dict[str, NodeId] = {}
 
     def replace(self, addresses: Iterable[str], now: float) -> None:
-        """Take *addresses* for the seeds from now on. New ones are due at once."""
+        """Replace the seeds. New ones are due at once."""
         known = self._next
         wanted = list(dict.fromkeys(addresses))[:MAX_SEEDS]
         self._next = {address: known.get(address, now) for address in wanted}
@@ -55,7 +53,7 @@ class Seeds:
         self._deadline = min(self._next.values(), default=None)
 
     def due(self, now: float, *, alone: bool) -> list[str]:
-        """Return the addresses to contact now, and plan the next time for each."""
+        """Return the addresses to contact now, and schedule their next attempts."""
         if self._deadline is None or now < self._deadline:
             return []
         due = [address for address, at in self._next.items() if at <= now]
@@ -65,7 +63,7 @@ class Seeds:
             self._plan(address, now, min(delay, _ALONE_RETRY) if alone else delay)
         return due
 
-    def answered(self, address: str, now: float, node: NodeId | None = None) -> None:
+    def handle_ack(self, address: str, now: float, node: NodeId | None = None) -> None:
         """Note that *node* answered at *address*: the next contact can wait."""
         if address in self._next:
             if node is not None:

@@ -1,7 +1,7 @@
-"""The formulas made of the numbers that the membership machine obeys.
+"""The membership settings, and the timeouts derived from them.
 
-Sources: SWIM (Das et al., DSN 2002), Lifeguard (arXiv 1707.00788), and the defaults
-that hashicorp/memberlist ships for a local network. Seconds are real seconds.
+Sources: SWIM (Das et al., DSN 2002), Lifeguard (arXiv 1707.00788), and the LAN defaults
+of hashicorp/memberlist.
 """
 
 from __future__ import annotations
@@ -22,23 +22,23 @@ _SCALE_FROM: Final = 32
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings(Membership):
-    """How one node takes part in membership. All nodes should use the same.
+    """The membership settings of a node. All nodes should use the same.
 
     Attributes:
-        buddy: a member that is spoken to hears at once what is thought of it, so that a
-            suspect can object in one round trip.
+        buddy: include a suspicion in messages to the suspect, so that it can refute it
+            in one round trip.
     """
 
     buddy: bool = True
 
     @property
     def forget_observers_after(self) -> float:
-        """When a departed member that owned nothing is forgotten: two exchanges on."""
+        """Seconds for which the tombstone of a member of weight 0 is kept."""
         return 2 * self.push_pull_interval
 
     @classmethod
     def of(cls, config: object) -> Self:
-        """Return what of *config* membership obeys; the rest is for studies."""
+        """Return the membership settings in *config*, with defaults for the rest."""
         shared = (f.name for f in fields(cls) if hasattr(config, f.name))
         return cls(**{name: getattr(config, name) for name in shared})
 
@@ -52,28 +52,28 @@ class Settings(Membership):
 
     @property
     def late_after(self) -> float:
-        """A tick this much later than it was due says that this node is slow."""
+        """The delay of a tick from which this node counts as stalled."""
         return self.probe_timeout / 2
 
     def retransmit_limit(self, live: int) -> int:
-        """Return how often one node sends one piece of news, at *live* members."""
+        """Return how many times a node sends each update, given *live* members."""
         return self.retransmit_mult * ceil(log10(live + 1))
 
     def suspicion_bounds(self, live: int) -> tuple[float, float]:
-        """Return the shortest and the longest suspicion, at *live* members."""
+        """Return the minimum and maximum suspicion timeout, given *live* members."""
         shortest = self.suspicion_alpha * max(1.0, log10(live)) * self.probe_interval
         return shortest, shortest * self.suspicion_beta
 
     def confirmations(self, live: int) -> int:
-        """Return how many confirmations a suspicion needs to be at its shortest.
+        """Return how many confirmations reduce a suspicion to its minimum timeout.
 
-        *live* counts those who could accuse, and the accused. With up to three there
-        may be nobody left to confirm, so none is asked for.
+        *live* counts the possible accusers and the suspect. With up to three, there may
+        be no node left to confirm, so the result is 0.
         """
         return min(self.suspicion_confirmations, live - 2) if live > _QUICK_LIVE else 0
 
     def push_pull_every(self, live: int) -> float:
-        """Return the push/pull interval: longer in large clusters, as lists grow."""
+        """Return the push/pull interval, which grows with the cluster."""
         if live <= _SCALE_FROM:
             return self.push_pull_interval
         return self.push_pull_interval * (ceil(log2(live / _SCALE_FROM)) + 1)

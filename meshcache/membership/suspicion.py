@@ -1,18 +1,16 @@
-"""Suspicion: the time a silent member has to object (Lifeguard section IV.B).
+"""The time that a suspect has to refute a suspicion (Lifeguard section IV.B).
 
-It starts long, because one accuser may be wrong, and shrinks with the logarithm of the
-accusers who came to the same belief by their own probes:
+It starts long, because one accuser may be wrong, and shrinks as others confirm:
 
     timeout = longest - (longest - shortest) * ln(C + 1) / ln(K + 1)
 
-C is the number of accusers after the first, K how many bring it to the shortest. Only
-the first K + 1 accusations are passed on.
+C is the number of confirmations, and K of them give the shortest timeout. Only the
+first K + 1 accusations are gossiped.
 
-The shortest grows with the logarithm of the members, as memberlist's does. It need not
-where this node has lost its connection to the suspect as well: the kernel answers for a
-process that is busy or stopped, so that it keeps its connections. That is one node's
-evidence, so it counts only when K others have confirmed, and for nothing where there is
-nobody to confirm, or while this node has reason to doubt itself.
+The shortest timeout grows with the logarithm of the cluster size, as in memberlist. A
+lower one applies if this node has also lost its connection to the suspect, since a busy
+or paused process keeps its connections. That requires K > 0 confirmations and a local
+health score of 0.
 """
 
 from __future__ import annotations
@@ -60,10 +58,10 @@ class Suspicion:
         self.unlinked = False
 
     def confirm(self, accuser: NodeId) -> bool:
-        """Note an accuser; return whether it is a new one that others should hear of.
+        """Record an accuser; return whether the accusation should be gossiped.
 
-        The first one known is taken for the one who raised it and confirms nothing:
-        the suspicion itself may arrive ahead of its accuser's name.
+        The first accuser is assumed to have raised the suspicion, which can arrive
+        before its accusation, and does not count as a confirmation.
         """
         if accuser in self.accusers or len(self.accusers) > self.needed:
             return False
@@ -71,11 +69,11 @@ class Suspicion:
         return True
 
     def postpone(self, until: float) -> None:
-        """Grant the suspect at least until then."""
+        """Set the earliest time at which the suspicion can expire."""
         self._not_before = max(self._not_before, until)
 
     def deadline(self, *, well: bool = False) -> float:
-        """Return when the suspect is taken for dead by a node that is *well* or not."""
+        """Return when the suspicion expires; *well* means a healthy local node."""
         end = min(self.latest, self.began + self._timeout(well=well))
         return max(self._not_before, end)
 
@@ -107,11 +105,11 @@ class Suspicions:
         return len(self._by_id)
 
     def get(self, node_id: NodeId) -> Suspicion | None:
-        """Return the suspicion of a member, if it is under one."""
+        """Return the suspicion of a member, if any."""
         return self._by_id.get(node_id)
 
     def unconfirmed(self, accuser: NodeId) -> list[NodeId]:
-        """Return whom *accuser* accuses, and not as many others as it takes."""
+        """Return the suspects of *accuser* that still need confirmations."""
         return [
             node_id
             for node_id, one in self._by_id.items()
@@ -119,7 +117,7 @@ class Suspicions:
         ]
 
     def start(self, node_id: NodeId, suspicion: Suspicion) -> None:
-        """Put a member under suspicion that is under none."""
+        """Start a suspicion of a member that has none."""
         assert node_id not in self._by_id
         self._by_id[node_id] = suspicion
         self._fresh = False
@@ -132,7 +130,7 @@ class Suspicions:
         return suspicion
 
     def confirm(self, node_id: NodeId, accuser: NodeId) -> bool:
-        """Note an accuser; return whether others should hear of it."""
+        """Record an accuser; return whether the accusation should be gossiped."""
         suspicion = self._by_id.get(node_id)
         if suspicion is None:
             return False
@@ -140,32 +138,32 @@ class Suspicions:
         return suspicion.confirm(accuser)
 
     def unlink(self, node_id: NodeId, *, lost: bool) -> None:
-        """Note that the connection to a member is lost, or is there again."""
+        """Record that the connection to a member was lost or restored."""
         suspicion = self._by_id.get(node_id)
         if suspicion is not None:
             suspicion.unlinked = lost
             self._fresh = False
 
-    def hasten(self, node_id: NodeId, until: float) -> None:
-        """Grant a suspect no more than until then."""
+    def limit_deadline(self, node_id: NodeId, until: float) -> None:
+        """Set the latest time at which a suspicion expires."""
         suspicion = self._by_id[node_id]
         suspicion.latest = min(suspicion.latest, until)
         self._fresh = False
 
     def require(self, needed: int) -> None:
-        """Ask for *needed* confirmations from now on: there may be fewer accusers."""
+        """Change the number of confirmations needed, as the cluster size changes."""
         for suspicion in self._by_id.values():
             suspicion.needed = needed
         self._fresh = False
 
     def postpone(self, until: float) -> None:
-        """Grant every suspect at least until then."""
+        """Set the earliest time at which any suspicion can expire."""
         for suspicion in self._by_id.values():
             suspicion.postpone(until)
         self._fresh = False
 
     def due(self, now: float, *, well: bool = False) -> list[NodeId]:
-        """Return the members whose time is over, to a node that is *well* or not."""
+        """Return the members whose suspicions have expired."""
         deadline = self.deadline(well=well)
         if deadline is None or now < deadline:
             return []
@@ -173,7 +171,7 @@ class Suspicions:
         return [key for key, end in ends.items() if end <= now]
 
     def deadline(self, *, well: bool = False) -> float | None:
-        """Return when the first suspect's time is over; None without a suspect."""
+        """Return when the first suspicion expires; None if there is none."""
         if not self._fresh or well is not self._well:
             times = [one.deadline(well=well) for one in self._by_id.values()]
             self._deadline = min(times, default=None)

@@ -1,13 +1,11 @@
-"""Whom a node watches: the few members that follow it in the order of their ids.
+"""The members that a node probes: its few successors in the order of ids.
 
-SWIM probes everybody in turn, and with connections that is one from each member to each
-other. So each member is probed by the same few, over connections that stay; everybody
-else hears of it by gossip. Nobody chooses: who agrees on the members agrees on who
-watches whom, and an id is a random number.
+SWIM probes all members in turn, which would need a connection between every pair. Here
+each member has a few fixed watchers, enough to confirm a suspicion. Ids are random, and
+nodes that agree on the members agree on the watchers.
 
-There are as many watchers as confirm a suspicion by their own probes. Those who fall
-silent are watched on, and others step in for them at once, as many as are silent: so a
-few that are cut off from the many try all of them in a logarithm of rounds.
+A silent member stays watched, and one more is added for each. So a small group that is
+cut off probes all other members in a logarithmic number of rounds.
 """
 
 from __future__ import annotations
@@ -22,11 +20,11 @@ __all__ = ["Watch"]
 
 @final
 class Watch:
-    """The members that this node probes, in turn. Confined to the driver thread.
+    """The members that this node probes in turn. Confined to the driver thread.
 
     Args:
         roster: all members.
-        watchers: by how many others each is watched, if there are so many.
+        watchers: the number of nodes that watch each member.
     """
 
     __slots__ = ("_at", "_live", "_roster", "_watched", "_watchers")
@@ -39,8 +37,8 @@ class Watch:
         self._at = NodeId(b"")
 
     def next(self) -> Member | None:
-        """Return the member whose turn it is."""
-        self.review()
+        """Return the next member to probe."""
+        self.update_targets()
         order = [*self._watched]
         if not order:
             return None
@@ -48,8 +46,8 @@ class Watch:
         self._at = order[at % len(order)]
         return self._watched[self._at]
 
-    def review(self) -> list[Member]:
-        """Look at who is there, and return those watched from now on for the silent."""
+    def update_targets(self) -> list[Member]:
+        """Update the watched members; return those added because others are silent."""
         live = self._roster.live()
         if live is self._live:
             return []

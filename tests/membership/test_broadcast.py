@@ -89,7 +89,7 @@ def test_who_accused_one_that_is_acquitted_is_forgotten_and_nobody_else():
         broadcasts.accuse(accusation)
     broadcasts.draw_accusations(1, LIMIT)
 
-    broadcasts.acquit(x, [y, z])
+    broadcasts.drop_accusations(x, [y, z])
 
     assert [of_y] == broadcasts.draw_accusations(9, LIMIT)
 

@@ -19,12 +19,12 @@ from meshcache.codec.messages import (
     PingReq,
     PushPull,
 )
-from meshcache.membership.belief import INCARNATION_MAX, MAX_PROOFS
 from meshcache.membership.detector import MAX_FAILED
 from meshcache.membership.effects import Changed, Outbid, Unreached
 from meshcache.membership.machine import Swim
 from meshcache.membership.probe import Probe
 from meshcache.membership.settings import Settings
+from meshcache.membership.view import INCARNATION_MAX, MAX_PROOFS
 from meshcache.model import State
 
 A, S, D, L = State.ALIVE, State.SUSPECT, State.DEAD, State.LEFT
@@ -361,7 +361,7 @@ def test_independent_accusers_shorten_a_suspicion(story, member, ann):
 
     began = tale.now
     tale.hears(tale.gossip(others[0], suspicion, accusations=accused_by(others[0])))
-    end = tale.swim._belief.suspicions.deadline
+    end = tale.swim._view.suspicions.deadline
     assert 24.0 == end() - began
 
     tale.hears(tale.gossip(others[3], accusations=accused_by(others[0])))
@@ -405,7 +405,7 @@ def test_an_accusation_of_another_incarnation_confirms_nothing(story, member, an
         )
     )
 
-    assert 24.0 == tale.swim._belief.suspicions.deadline() - began
+    assert 24.0 == tale.swim._view.suspicions.deadline() - began
 
 
 def test_a_second_suspect_leaves_fewer_accusers_to_wait_for(story, member, ann, bob):
@@ -413,7 +413,7 @@ def test_a_second_suspect_leaves_fewer_accusers_to_wait_for(story, member, ann, 
     began = tale.now
 
     def time_of_ann():
-        return tale.swim._belief.suspicions.get(ann.node_id).deadline() - began
+        return tale.swim._view.suspicions.get(ann.node_id).deadline() - began
 
     tale.hears(tale.gossip(member("eve"), ann._replace(state=S)))
     assert 24.0 == time_of_ann()
@@ -445,7 +445,7 @@ def test_missing_nacks_speak_against_this_node_and_received_ones_do_not(
 
 def test_a_node_that_is_unwell_takes_more_time(story, member, ann, sent):
     tale = story(ann, *crowd(member, 3))
-    tale.swim._core.awareness.worse(3)
+    tale.swim._core.awareness.raise_score(3)
     tale.calls("suspect", ann.address)
     began = tale.now
 
@@ -459,7 +459,7 @@ def test_a_node_that_is_unwell_takes_more_time(story, member, ann, sent):
 
 def test_a_probe_that_is_answered_makes_well_again(story, ann, sent):
     tale = story(ann)
-    tale.swim._core.awareness.worse(2)
+    tale.swim._core.awareness.raise_score(2)
 
     tale.hears(ack(first_ping(tale, sent, to=ann), ann))
 
@@ -916,7 +916,7 @@ def accused(story, member, ann):
 
     def time_to_object():
         tale.hears(tale.gossip(others[0], suspect, accusations=names))
-        return tale.swim._belief.deadline() - 100.0
+        return tale.swim._view.deadline() - 100.0
 
     tale.time_to_object = time_to_object
     return tale
@@ -947,7 +947,7 @@ def test_a_request_that_timed_out_says_nothing_about_the_connection(accused, ann
 
 def test_who_doubts_itself_waits_as_long_as_ever(accused, ann):
     accused.calls("connection_lost", ann.address)
-    accused.swim._core.awareness.worse()
+    accused.swim._core.awareness.raise_score()
 
     assert NORMAL == accused.time_to_object()
 
@@ -999,7 +999,7 @@ def test_a_link_to_an_earlier_process_or_address_is_no_evidence(
     accused.meets(newer)
     accused.hears(accused.gossip(member("m1"), newer._replace(state=S)))
 
-    assert not accused.swim._belief.suspicions.get(ann.node_id).unlinked
+    assert not accused.swim._view.suspicions.get(ann.node_id).unlinked
 
 
 def test_an_answer_that_comes_after_the_verdict_is_counted_and_clears_the_evidence(
@@ -1008,7 +1008,7 @@ def test_an_answer_that_comes_after_the_verdict_is_counted_and_clears_the_eviden
     tale = story(ann, bob)
     [ping] = sent(tale.calls("connection_lost", ann.address), Ping, to=ann)
     tale.until(tale.now + 0.51)
-    suspicion = tale.swim._belief.suspicions.get(ann.node_id)
+    suspicion = tale.swim._view.suspicions.get(ann.node_id)
     assert suspicion.unlinked
 
     tale.hears(ack(ping, bob, subject=ann.node_id))

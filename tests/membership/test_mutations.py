@@ -20,7 +20,7 @@ import pytest
 
 from meshcache.codec.mail import Reply
 from meshcache.codec.messages import Ping
-from meshcache.membership import belief, broadcast, core, detector, machine
+from meshcache.membership import broadcast, core, detector, machine, view
 from meshcache.membership.settings import Settings
 from meshcache.membership.suspicion import Suspicion
 from meshcache.membership.watch import Watch
@@ -222,7 +222,7 @@ def unwell() -> None:
         simulator.crash(23, silent=True)
         for _ in range(60):
             for swim in simulator.machines:
-                swim._core.awareness.worse()
+                swim._core.awareness.raise_score()
             simulator.advance(0.1)
         assert total(simulator, "deaths") == 0
 
@@ -422,21 +422,21 @@ def _supersedes_good_news(new: Any, known: Any) -> bool:
 
 
 def _refute_without_raising(self: Any, heard: Any) -> None:
-    self.say_of_myself(self._core.roster.me)
+    self.update_self(self._core.roster.me)
 
 
 def _refute_without_blame(self: Any, heard: Any) -> None:
     me = self._core.roster.me
-    self.say_of_myself(me._replace(incarnation=heard.incarnation + 1))
+    self.update_self(me._replace(incarnation=heard.incarnation + 1))
 
 
 def _first_target(self: Any) -> Any:
-    self.review()
+    self.update_targets()
     return next(iter(self._watched.values()), None)
 
 
 def _blame_for_all(self: Any, probe: Any) -> None:
-    self._core.awareness.worse(len(probe.helpers) - len(probe.nacked))
+    self._core.awareness.raise_score(len(probe.helpers) - len(probe.nacked))
 
 
 def _draw_for_ever(self: Any, room: int, limit: int) -> Any:
@@ -456,7 +456,7 @@ def _raise_others(self: Any, member: Any) -> None:
     _ACCEPT(self, member)
 
 
-_ACCEPT = belief.Belief.accept
+_ACCEPT = view.View.update_member
 
 
 def _count_everybody(self: Any, accuser: Any) -> bool:
@@ -479,7 +479,7 @@ _TIMEOUT = Suspicion._timeout
 def _dead_at_once(self: Any, node_id: Any, epoch: int) -> None:
     record = self._core.roster.get(node_id)
     if record is not None and record.live:
-        self.accept(record.member._replace(state=State.DEAD))
+        self.update_member(record.member._replace(state=State.DEAD))
 
 
 def _ping_without_name(self: Any, ping: Any, route: Any) -> None:
@@ -491,7 +491,7 @@ def _answer_for_any(self: Any, ack: Any) -> None:
 
 
 def _verdict_of_lost_connection(self: Any, member: Any) -> None:
-    self._belief.accept(member._replace(state=State.DEAD))
+    self._view.update_member(member._replace(state=State.DEAD))
 
 
 def _never_reap(self: Any) -> None:
@@ -515,41 +515,42 @@ def _no_address_check(self: Any, member: Any) -> None:
 
 
 MUTATIONS: tuple[Mutation, ...] = (
-    Mutation("a higher incarnation wins", belief, "supersedes", _supersedes_by_state),
-    Mutation("old news change nothing", belief, "supersedes", _supersedes_always),
+    Mutation("a higher incarnation wins", view, "supersedes", _supersedes_by_state),
+    Mutation("old news change nothing", view, "supersedes", _supersedes_always),
     Mutation(
         "a newer process beats an older",
-        belief,
+        view,
         "supersedes",
         _supersedes_without_epoch,
     ),
     Mutation(
         "at one incarnation the worse news win",
-        belief,
+        view,
         "supersedes",
         _supersedes_good_news,
     ),
     Mutation(
-        "only a member raises its incarnation", belief.Belief, "accept", _raise_others
+        "only a member raises its incarnation",
+        view.View,
+        "update_member",
+        _raise_others,
     ),
-    Mutation("the accused object", belief.Belief, "_refute", _nothing),
+    Mutation("the accused object", view.View, "_refute", _nothing),
     Mutation(
         "an objection has a higher incarnation",
-        belief.Belief,
+        view.View,
         "_refute",
         _refute_without_raising,
     ),
     Mutation(
         "an objection counts against this node's health",
-        belief.Belief,
+        view.View,
         "_refute",
         _refute_without_blame,
     ),
-    Mutation(
-        "suspects are reaped in time", belief.Belief, "reap_suspects", _never_reap
-    ),
-    Mutation("silence is a suspicion first", belief.Belief, "accuse", _dead_at_once),
-    Mutation("the accuser is named to all", core.Core, "tell_accuser", _nothing),
+    Mutation("suspects are reaped in time", view.View, "reap_suspects", _never_reap),
+    Mutation("silence is a suspicion first", view.View, "accuse", _dead_at_once),
+    Mutation("the accuser is named to all", core.Core, "gossip_accusation", _nothing),
     Mutation("an accuser counts once", Suspicion, "confirm", _count_everybody),
     Mutation(
         "confirmations shorten a suspicion",
@@ -563,9 +564,7 @@ MUTATIONS: tuple[Mutation, ...] = (
         "_timeout",
         lambda self, well: self._shortest,
     ),
-    Mutation(
-        "a lost link hastens what is confirmed", belief.Belief, "lose_link", _nothing
-    ),
+    Mutation("a lost link hastens what is confirmed", view.View, "lose_link", _nothing),
     Mutation(
         "a lost link alone hastens nothing",
         Suspicion,
@@ -578,7 +577,7 @@ MUTATIONS: tuple[Mutation, ...] = (
     Mutation(
         "who is unwell waits as ever", core.Awareness, "well", property(lambda _: True)
     ),
-    Mutation("a word restores the link", belief.Belief, "restore_link", _nothing),
+    Mutation("a word restores the link", view.View, "restore_link", _nothing),
     Mutation(
         "a lost link makes for a brief probe",
         detector.Detector,
@@ -586,23 +585,26 @@ MUTATIONS: tuple[Mutation, ...] = (
         detector.Detector.suspect,
     ),
     Mutation(
-        "an ended suspicion leaves no news", broadcast.Broadcasts, "acquit", _nothing
+        "an ended suspicion leaves no news",
+        broadcast.Broadcasts,
+        "drop_accusations",
+        _nothing,
     ),
     Mutation("the watched are probed in turn", Watch, "next", _first_target),
-    Mutation("accusations are repeated", belief.Belief, "insist", _nothing),
+    Mutation("accusations are repeated", view.View, "repeat_accusations", _nothing),
     Mutation(
         "who cannot be reached need not help",
         detector.Detector,
-        "_doubt_myself",
+        "_update_health",
         _blame_for_all,
     ),
     Mutation("helpers are asked", detector.Detector, "_ask_helpers", _ask_nobody),
-    Mutation("helpers pass the answer on", detector.Detector, "help", _nothing),
+    Mutation("helpers pass the answer on", detector.Detector, "relay_probe", _nothing),
     Mutation("helpers without an answer say so", detector.Detector, "_nack", _nothing),
     Mutation(
         "an answer ends only the probe it is for",
         detector.Detector,
-        "answered",
+        "handle_ack",
         _answer_for_any,
     ),
     Mutation(
@@ -617,9 +619,9 @@ MUTATIONS: tuple[Mutation, ...] = (
         "suspect_unlinked",
         _nothing,
     ),
-    Mutation("health stretches time", core.Awareness, "worse", _nothing),
-    Mutation("health comes back", core.Awareness, "better", _nothing),
-    Mutation("late ticks accuse nobody", machine.Swim, "_distrust_myself", _nothing),
+    Mutation("health stretches time", core.Awareness, "raise_score", _nothing),
+    Mutation("health comes back", core.Awareness, "lower_score", _nothing),
+    Mutation("late ticks accuse nobody", machine.Swim, "_recover_from_stall", _nothing),
     Mutation(
         "a ping for another process is dropped",
         machine.Swim,
@@ -629,21 +631,23 @@ MUTATIONS: tuple[Mutation, ...] = (
     Mutation("news are sent more than once", broadcast.Queue, "draw", _draw_once),
     Mutation("news are not sent for ever", broadcast.Queue, "draw", _draw_for_ever),
     Mutation("news go out between probes", machine.Swim, "_gossip", _no_gossip),
-    Mutation("lists that differ are exchanged", machine.Swim, "_compare", _nothing),
+    Mutation(
+        "lists that differ are exchanged", machine.Swim, "_compare_checksums", _nothing
+    ),
     Mutation("the dead are tried again", machine.Swim, "_reconnect", _no_reconnect),
-    Mutation("the departing say farewell", machine.Swim, "_say_farewell", _nothing),
+    Mutation("the departing say farewell", machine.Swim, "_announce_leave", _nothing),
     Mutation(
         "an address has one process",
-        belief.Belief,
-        "_contest",
+        view.View,
+        "_check_address",
         _no_address_check,
     ),
     Mutation(
         "the accused are told (buddy)",
         core.Core,
-        "speaks_ill_of",
+        "must_notify",
         lambda self, member: False,
-        also=((belief.Belief, "ill_of", lambda self, member: ()),),
+        also=((view.View, "find_refutable", lambda self, member: ()),),
     ),
 )
 

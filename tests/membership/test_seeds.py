@@ -12,7 +12,7 @@ def contacts(seeds: Seeds, until: float, *, alone: bool, answers=False) -> list[
         for address in seeds.due(at, alone=alone):
             times.append(at)
             if answers:
-                seeds.answered(address, at)
+                seeds.handle_ack(address, at)
     return times
 
 
@@ -53,7 +53,7 @@ def test_new_seeds_are_due_at_once_and_known_ones_keep_their_time():
     seeds = Seeds(15.0, random.Random(1))
     seeds.replace(["a"], 0.0)
     seeds.due(0.0, alone=False)
-    seeds.answered("a", 0.0)
+    seeds.handle_ack("a", 0.0)
     seeds.replace(["a", "b"], 5.0)
 
     assert ["b"] == seeds.due(5.0, alone=False)

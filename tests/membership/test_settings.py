@@ -43,11 +43,11 @@ def test_a_setting_out_of_its_bounds_is_refused(wrong):
 
 def test_health_stays_between_well_and_the_limit():
     awareness = Awareness(8)
-    awareness.better()
-    assert 1.0 == awareness.stretch(1.0)
+    awareness.lower_score()
+    assert 1.0 == awareness.scale_timeout(1.0)
 
-    awareness.worse(20)
-    assert 9.0 == awareness.stretch(1.0)
+    awareness.raise_score(20)
+    assert 9.0 == awareness.scale_timeout(1.0)
 
-    awareness.better()
-    assert 4.0 == awareness.stretch(0.5)
+    awareness.lower_score()
+    assert 4.0 == awareness.scale_timeout(0.5)

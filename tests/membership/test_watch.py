@@ -71,7 +71,7 @@ def test_others_step_in_for_the_silent_who_are_watched_on():
     before = watched(watch)
     silent = next(iter(before))
     roster.put(roster.get(silent).member._replace(state=State.SUSPECT), 1.0)
-    [new] = watch.review()
+    [new] = watch.update_targets()
 
     assert new.node_id not in before
     assert before | {new.node_id} == watched(watch)
@@ -81,13 +81,13 @@ def test_who_hears_of_nobody_tries_everybody_in_a_logarithm_of_rounds():
     me, *others = crowd(101)
     roster = roster_of(me, others)
     watch = Watch(roster, 4)
-    watch.review()
+    watch.update_targets()
     rounds = 0
     silent = watched(watch)
     while len(silent) < 100:
         for node_id in silent:
             roster.put(roster.get(node_id).member._replace(state=State.SUSPECT), 1.0)
-        silent |= {member.node_id for member in watch.review()}
+        silent |= {member.node_id for member in watch.update_targets()}
         rounds += 1
 
     assert rounds <= 5
@@ -97,8 +97,8 @@ def test_a_newcomer_is_no_reason_to_hurry():
     me, *others = crowd(24)
     roster = roster_of(me, others[:10])
     watch = Watch(roster, 4)
-    watch.review()
+    watch.update_targets()
     for member in others[10:]:
         roster.put(member, 1.0)
 
-    assert [] == watch.review()
+    assert [] == watch.update_targets()

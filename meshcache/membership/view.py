@@ -1,8 +1,8 @@
-"""Belief: what this node makes of what it hears about members.
+"""This node's view of the cluster: how it applies reports about members.
 
-All reports come through `learn`, all changes of state through `accept`, whatever their
-cause; so whatever must follow a change (news, suspicion, probing order, the effect
-`Changed`, a question about the address) follows it always.
+Every report goes through `apply_report` and every state change through `update_member`.
+So each change is always gossiped, starts or ends a suspicion, emits `Changed`, and
+checks for an address conflict.
 """
 
 from __future__ import annotations
@@ -17,164 +17,165 @@ from meshcache.membership.rules import accuses, supersedes
 from meshcache.membership.suspicion import Suspicion, Suspicions
 from meshcache.model import Member, NodeId, State
 
-__all__ = ["INCARNATION_MAX", "Belief"]
+__all__ = ["INCARNATION_MAX", "View"]
 
 INCARNATION_MAX: Final = 2**32 - 1
 
 MAX_PROOFS: Final = 1024
-"""Dead processes that are remembered although nobody has spoken of them yet."""
+"""Proofs of death that are kept for processes that this node has not met yet."""
 
 
 @final
-class Belief:
+class View:
     """The members as this node sees them. Confined to the driver thread."""
 
     __slots__ = ("_core", "_proofs", "suspicions")
 
     def __init__(self, core: Core) -> None:
         self._core = core
-        # Epochs of processes that are known to be gone, and that we have not met yet.
+        # The epochs of dead processes that this node has not met yet.
         self._proofs: dict[NodeId, int] = {}
         self.suspicions = Suspicions()
 
     def knows(self, sender: Member) -> bool:
-        """Return whether *sender* is a living member, and lives where we think."""
+        """Return whether *sender* is a live member with the known address."""
         record = self._core.roster.get(sender.node_id)
         if record is None or not record.live:
             return False
         known = record.member
         return (known.epoch, known.address) == (sender.epoch, sender.address)
 
-    def learn(self, heard: Member, *, hearsay: bool = False) -> None:
-        """Believe *heard* if it is news. *hearsay* is what a list says of the dead."""
+    def apply_report(self, heard: Member, *, hearsay: bool = False) -> None:
+        """Apply *heard* if it is newer. *hearsay* marks an entry of a member list."""
         roster = self._core.roster
         if heard.node_id == roster.me.node_id:
-            self._hear_of_myself(heard)
+            self._apply_self_report(heard)
             return
         record = roster.get(heard.node_id)
         if record is None:
-            self._meet(heard, hearsay=hearsay)
+            self._admit(heard, hearsay=hearsay)
             return
         known = record.member
         if heard == known:
             return
         if not supersedes(heard, known):
-            self._correct(known, heard, hearsay=hearsay)
+            self._correct_report(known, heard, hearsay=hearsay)
             return
         if heard.epoch == known.epoch:
             if record.live and heard.state is State.DEAD:
-                self._weigh(record, heard, hearsay=hearsay)
+                self._apply_death_report(record, heard, hearsay=hearsay)
                 return
             if record.proven and heard.state <= State.SUSPECT:
                 heard = heard._replace(state=State.DEAD)
-        self.accept(heard)
+        self.update_member(heard)
 
-    def _weigh(self, record: Record, verdict: Member, *, hearsay: bool) -> None:
-        """Believe a verdict on a living member if it has had time to object.
+    def _apply_death_report(
+        self, record: Record, verdict: Member, *, hearsay: bool
+    ) -> None:
+        """Accept a death report if the member has had time to refute it.
 
-        Members hear of a suspicion long before the verdict. Where they have not, who
-        says so was cut off from all of us, or the process is known to be gone: the
-        member has one period left.
+        A suspicion normally arrives long before the death. If none has, the reporter
+        was cut off or has proof of death, and the member gets one more probe interval.
         """
         period = self._core.settings.probe_interval
         suspicion = self.suspicions.get(verdict.node_id)
         warned = suspicion is not None and suspicion.began + period <= self._core.now
         if not hearsay and (warned or record.unlinked):
-            self.accept(verdict)
+            self.update_member(verdict)
             return
         suspect = verdict._replace(state=State.SUSPECT)
         if supersedes(suspect, record.member):
-            self.accept(suspect)
+            self.update_member(suspect)
         if not hearsay:
-            self.suspicions.hasten(verdict.node_id, self._core.now + period)
+            self.suspicions.limit_deadline(verdict.node_id, self._core.now + period)
 
-    def accept(self, member: Member) -> None:
-        """Make *member* the belief, and see to all that follows."""
+    def update_member(self, member: Member) -> None:
+        """Store a member's new record, gossip it, and emit the resulting effects."""
         core = self._core
         record = core.roster.get(member.node_id)
         known = record.member if record else None
         core.counters.updates_merged += 1
         core.roster.put(member, core.now)
-        core.tell(member)
-        self._follow_state(known, member)
+        core.gossip_member(member)
+        self._update_suspicion(known, member)
         if known is None:
             core.out.append(Changed(member, None))
         elif (known.epoch, known[3:]) != (member.epoch, member[3:]):
             core.out.append(Changed(member, known.state))
         moved = known is None or known.address != member.address
         if moved and member.state <= State.SUSPECT:
-            self._contest(member)
+            self._check_address(member)
 
-    def say_of_myself(self, me: Member) -> None:
-        """Make *me* this node's own record, and tell everybody."""
+    def update_self(self, me: Member) -> None:
+        """Replace this node's own record, and gossip it."""
         core = self._core
         core.roster.put(me, core.now)
-        core.tell(me)
+        core.gossip_member(me)
 
     def accuse(self, node_id: NodeId, epoch: int) -> None:
-        """Take note that this node's own probe of a process had no answer."""
+        """Suspect a process because this node's probe of it failed."""
         core = self._core
         record = core.roster.get(node_id)
         if record is None or not record.live or record.member.epoch != epoch:
             return
         if record.member.state is State.ALIVE:
-            self.accept(record.member._replace(state=State.SUSPECT))
+            self.update_member(record.member._replace(state=State.SUSPECT))
         accuser = core.roster.me.node_id
         if self.suspicions.confirm(node_id, accuser):
             core.counters.accusations += 1
-            self._tell_accuser(record.member)
+            self._gossip_accusation(record.member)
 
-    def insist(self) -> None:
-        """Accuse once more whom not enough others accuse.
+    def repeat_accusations(self) -> None:
+        """Gossip this node's unconfirmed accusations again.
 
-        Who is cut off has told those that it could not reach.
+        The first attempt may have gone only to unreachable members.
         """
         for node_id in self.suspicions.unconfirmed(self._core.roster.me.node_id):
             record = self._core.roster.get(node_id)
             assert record is not None
-            self._tell_accuser(record.member)
+            self._gossip_accusation(record.member)
 
-    def _tell_accuser(self, member: Member) -> None:
+    def _gossip_accusation(self, member: Member) -> None:
         node_id, epoch, incarnation = member[:3]
         me = self._core.roster.me.node_id
-        self._core.tell_accuser(Accusation(node_id, epoch, incarnation, me))
+        self._core.gossip_accusation(Accusation(node_id, epoch, incarnation, me))
 
     def confirm(self, accusation: Accusation) -> None:
-        """Take note that another node's probe of a suspect had no answer either."""
+        """Record that another node's probe of a suspect failed too."""
         core = self._core
         record = core.roster.get(NodeId(accusation.subject))
         if record is None or not _is_about(accusation, record.member):
             return
         accuser = NodeId(accusation.accuser)
         if self.suspicions.confirm(record.member.node_id, accuser):
-            core.tell_accuser(accusation)
+            core.gossip_accusation(accusation)
 
     def accused(self, accusation: Accusation) -> Member | None:
-        """Return the suspect that an accusation is still about."""
+        """Return the subject of an accusation, if it is still suspect."""
         record = self._core.roster.get(NodeId(accusation.subject))
         if record is None or not _is_about(accusation, record.member):
             return None
         return record.member
 
-    def ill_of(self, member: Member) -> tuple[Member, ...]:
-        """Return what *member* should hear about itself, if we think ill of it."""
+    def find_refutable(self, member: Member) -> tuple[Member, ...]:
+        """Return the suspicion or death that *member* needs to refute, if any."""
         record = self._core.roster.get(member.node_id)
         if record is None or not accuses(record.member, member):
             return ()
         return (record.member,) if self._core.settings.buddy else ()
 
     def deadline(self) -> float | None:
-        """Return when the time of the first suspect is over."""
+        """Return when the first suspicion times out."""
         return self.suspicions.deadline(well=self._core.awareness.well)
 
     def lose_link(self, record: Record) -> None:
-        """Take note that this node's connection to a member was refused or broke."""
+        """Record that the connection to a member was refused or broke."""
         self._core.roster.unlink(record, lost=True)
         self._core.counters.links_lost += 1
         self.suspicions.unlink(record.member.node_id, lost=True)
 
     def restore_link(self, node_id: NodeId, epoch: int) -> None:
-        """Take note of a word of a process, or of a new connection to it."""
+        """Record a message from a process, or a new connection to it."""
         record = self._core.roster.get(node_id)
         if record is None or record.member.epoch != epoch:
             return
@@ -184,18 +185,18 @@ class Belief:
             self.suspicions.unlink(node_id, lost=False)
 
     def reap_suspects(self) -> None:
-        """Take for dead those whose time to object is over."""
+        """Declare the members dead whose suspicions have timed out."""
         core = self._core
         for node_id in self.suspicions.due(core.now, well=core.awareness.well):
             record = core.roster.get(node_id)
             assert record is not None
             core.counters.verdicts += 1
-            self.accept(record.member._replace(state=State.DEAD))
+            self.update_member(record.member._replace(state=State.DEAD))
 
     def prove_dead(self, node_id: NodeId, epoch: int) -> None:
-        """Take note that a process is known to be gone, whatever it said before.
+        """Declare a process dead on proof, whatever it has reported.
 
-        Also of one that is yet to be heard of: others may not know.
+        The proof is kept for an unknown process, which others may still report alive.
         """
         record = self._core.roster.get(node_id)
         if record is None and len(self._proofs) < MAX_PROOFS:
@@ -204,28 +205,28 @@ class Belief:
             return
         record.proven = True
         if record.live:
-            self.accept(record.member._replace(state=State.DEAD))
+            self.update_member(record.member._replace(state=State.DEAD))
 
-    def lives_at(self, address: str, member: Member) -> None:
-        """Take note that *member* answered what was sent to *address*."""
+    def confirm_address(self, address: str, member: Member) -> None:
+        """Displace older members at *address*, where *member* has answered."""
         for record in self._core.roster.at(address):
             if record.live and record.member.epoch < member.epoch:
                 self._displace(record.member.node_id)
 
-    def _meet(self, heard: Member, *, hearsay: bool) -> None:
-        # A list may be the only place where somebody long dead is still known; taking
-        # that in would pass tombstones on for ever, each node starting the day again.
+    def _admit(self, heard: Member, *, hearsay: bool) -> None:
+        # Ignore unknown dead members in a list. Each node would restart their retention
+        # time, and the tombstones would circulate forever.
         if hearsay and heard.state >= State.DEAD:
             return
         if not self._core.roster.has_room():
             self._core.counters.refused += 1
             return
-        self.accept(heard)
+        self.update_member(heard)
         if self._proofs.get(heard.node_id) == heard.epoch:
             self.prove_dead(heard.node_id, heard.epoch)
 
-    def _correct(self, known: Member, heard: Member, *, hearsay: bool) -> None:
-        """Spread a verdict again where an older ALIVE is still about."""
+    def _correct_report(self, known: Member, heard: Member, *, hearsay: bool) -> None:
+        """Gossip a death again if an outdated ALIVE is still circulating."""
         if heard[:4] == known[:4]:
             return
         core = self._core
@@ -236,13 +237,13 @@ class Belief:
             and accuses(known, heard)
             and known.node_id not in core.broadcasts
         ):
-            core.tell(known)
+            core.gossip_member(known)
 
-    def _follow_state(self, known: Member | None, member: Member) -> None:
+    def _update_suspicion(self, known: Member | None, member: Member) -> None:
         was = None if known is None else known.state
         ended = self.suspicions.end(member.node_id)
         if ended is not None:
-            self._core.broadcasts.acquit(member.node_id, ended.accusers)
+            self._core.broadcasts.drop_accusations(member.node_id, ended.accusers)
         if member.state is State.SUSPECT:
             self._begin_suspicion(member.node_id)
         if was is not member.state:
@@ -277,7 +278,7 @@ class Belief:
         elif state is State.ALIVE and was is not None:
             counters.resurrections += 1
 
-    def _hear_of_myself(self, heard: Member) -> None:
+    def _apply_self_report(self, heard: Member) -> None:
         core = self._core
         me = core.roster.me
         if heard.epoch != me.epoch:
@@ -285,10 +286,9 @@ class Belief:
                 core.counters.conflicts += 1
                 core.out.append(Outbid())
         elif heard.incarnation < me.incarnation:
-            # The sender has not heard our last word; if it is an accusation it
-            # is older than our answer, which goes round once more.
+            # The sender has missed our latest refutation, so gossip it again.
             if heard.state > State.ALIVE and me.node_id not in core.broadcasts:
-                core.tell(me)
+                core.gossip_member(me)
         elif heard.state > me.state or heard.incarnation > me.incarnation:
             self._refute(heard)
 
@@ -302,13 +302,13 @@ class Belief:
         if heard.incarnation >= INCARNATION_MAX:
             core.out.append(Outbid())
             return
-        self.say_of_myself(me._replace(incarnation=heard.incarnation + 1))
-        core.awareness.worse()
+        self.update_self(me._replace(incarnation=heard.incarnation + 1))
+        core.awareness.raise_score()
         core.counters.refutations += 1
         core.gossip_at = core.now
 
-    def _contest(self, member: Member) -> None:
-        """Find out who lives at the address of *member*, if others claim it too."""
+    def _check_address(self, member: Member) -> None:
+        """Resolve a conflict if other members have the address of *member*."""
         core = self._core
         me = core.roster.me
         if member.address == me.address:
@@ -326,7 +326,7 @@ class Belief:
         if not record.displaced:
             record.displaced = True
             core.counters.displaced += 1
-            self.accept(record.member._replace(state=State.DEAD))
+            self.update_member(record.member._replace(state=State.DEAD))
 
 
 def _is_about(accusation: Accusation, member: Member) -> bool:
