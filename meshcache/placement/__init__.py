@@ -1,5 +1,4 @@
-"""Who owns which slice of the hash space.
+"""The assignment of partitions to hosts.
 
-Nodes never negotiate: each computes the same table from the same members. Members
-come in from membership, tables go out to routing, and neither is known here.
+Nodes do not negotiate: each computes the same table from the same members.
 """

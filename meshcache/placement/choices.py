@@ -1,13 +1,11 @@
-"""Each partition's first choice among the nodes, kept up to date as they change.
+"""The preferred host of each partition, updated incrementally.
 
-The first choice is the host with the highest score, so it depends on who is there and
-not on who came first. A host that comes is scored against all partitions; of a host
-that goes, only its own partitions choose again.
+The host with the highest score is preferred, whatever the order of joins. A new host is
+scored against all partitions. When a host leaves, only its partitions are rescored.
 
-Where hosts differ in weight, a score s becomes s^(1/weight), with s from 0 to 1. So
-each host is chosen in proportion to its weight, and a change of one weight moves only
-what that host gains or loses (Schindelhauer and Schomaker, "Weighted distributed hash
-tables", SPAA'05).
+With unequal weights, a score s between 0 and 1 becomes s^(1/weight). Each host is then
+preferred in proportion to its weight, and changing one weight moves only that host's
+partitions (Schindelhauer and Schomaker, "Weighted distributed hash tables", SPAA'05).
 """
 
 from __future__ import annotations
@@ -32,31 +30,31 @@ _NOBODY: Final = NodeId(b"")
 
 @final
 class Choices:
-    """The nodes, and for each partition the one that it would go to if it could.
+    """The nodes, and the preferred node of each partition.
 
-    `first` and `nodes` are for reading; `change` replaces the nodes. About 260 KB,
-    whatever the number of nodes. Confined to the driver thread.
+    `first` and `nodes` are read-only. Takes about 260 KB for any number of nodes.
+    Confined to the driver thread.
     """
 
     __slots__ = ("_best", "_weights", "first", "nodes")
 
     def __init__(self) -> None:
         self.nodes: frozenset[NodeId] = frozenset()
-        # Of each node; 0 where all weigh the same, and scores are plain.
+        # All 0 if the weights are equal, in which case scores are unweighted.
         self._weights: dict[NodeId, int] = {}
         self.first: list[NodeId] = [_NOBODY] * PARTITIONS
-        # Of who was chosen. Numbers in an array take a fifth of the memory.
+        # The winning scores. An array takes a fifth of the memory of a list.
         self._best = array("Q", bytes(8 * PARTITIONS))
 
     def change(self, weights: Mapping[NodeId, int], most: int | None = None) -> bool:
-        """Let these nodes and no others be chosen from, each by its weight.
+        """Replace the set of nodes.
 
         Args:
-            weights: of all nodes that there are.
-            most: how many newcomers may be scored now.
+            weights: the weight of every node.
+            most: the maximum number of new nodes to score in this call.
 
         Returns:
-            whether that was all; if not, the others are yet to be chosen from.
+            whether all new nodes have been scored.
         """
         differ = len(set(weights.values())) > 1
         wanted = {node: weight * differ for node, weight in weights.items()}
@@ -73,13 +71,13 @@ class Choices:
         return len(self.nodes) == len(weights)
 
     def scores(self, node: NodeId, partitions: Iterable[int]) -> Iterator[int]:
-        """Return how much *node* and each of *partitions* want each other."""
+        """Return the score of *node* for each of *partitions*."""
         return _scores(node, partitions, self._weights[node])
 
     def order(self, partition: int) -> list[tuple[int, NodeId]]:
-        """Return all nodes with their scores for *partition*, inverted.
+        """Return all nodes with their inverted scores for *partition*.
 
-        The least is who wants it most, and of equal scores the smaller id.
+        The smallest item is the preferred node. The smaller id wins a tie.
         """
         weights = self._weights
         plain = map(score, weights, repeat(partition))
@@ -89,7 +87,7 @@ class Choices:
         return [(~_weighted(s, weight), node) for s, (node, weight) in pairs]
 
     def _release(self, gone: frozenset[NodeId]) -> list[int]:
-        """Return the partitions that chose one of *gone*, now without a choice."""
+        """Unassign and return the partitions that preferred a node in *gone*."""
         if not gone:
             return []
         orphans = members(held_by(self.first, gone))
@@ -107,16 +105,16 @@ def contest(
     best: array[int],
     weight: int,
 ) -> None:
-    """Give *node* those of *partitions* where it beats the present choice.
+    """Make *node* the preferred host of those *partitions* where it scores highest.
 
-    Of equal scores the smaller id wins, or the order of joining would show.
+    The smaller id wins a tie, so that the order of joins does not matter.
 
     Args:
         node: the host.
-        partitions: that it wants.
-        first: the present choice of each partition there is.
-        best: its scores.
-        weight: of the node; 0 where all weigh the same.
+        partitions: the partitions to score.
+        first: the preferred host of every partition.
+        best: the scores of those hosts.
+        weight: the node's weight; 0 if all weights are equal.
     """
     before = map(best.__getitem__, partitions)
     scores = _scores(node, partitions, weight)

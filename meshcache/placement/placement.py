@@ -1,15 +1,13 @@
-"""From members to the partition table, the same on every node.
+"""Compute the partition table from the members.
 
-    members --> hosts --> Choices --> seat --> owners --> Table
-                          (kept)     (new)
+    members --> hosts --> Choices --> balance --> owners --> Table
 
-Partitions are placed on hosts, each by its weight. Which member of a host answers for a
-partition is a second step, which moves no entry, as they all have the same memory.
+Partitions are assigned to hosts by weight, and then to the members of each host. The
+second step moves no data, since those members share a store.
 
-The table is a function of the routable members and of nothing else: not of the order
-they came in, nor of tables before. Only the first choices are kept between updates,
-for scoring all hosts again is what would take time; they have no history either.
-Observers, the dead and those who left own nothing; suspects keep what they have.
+The table depends only on the routable members, not on their order or on earlier tables.
+Only the preferred hosts are cached, because scoring is the slow part. Suspects keep
+their partitions; observers, dead and departed members own none.
 """
 
 from __future__ import annotations
@@ -18,8 +16,8 @@ from typing import TYPE_CHECKING, Final, final
 
 from meshcache.hashing import PARTITIONS
 from meshcache.model import NodeId
+from meshcache.placement.balancing import NODES_MAX, balance, capacities
 from meshcache.placement.choices import Choices
-from meshcache.placement.seating import NODES_MAX, capacities, seat
 from meshcache.placement.table import NOBODY, Table
 
 if TYPE_CHECKING:
@@ -29,22 +27,21 @@ if TYPE_CHECKING:
 
 __all__ = ["Placement"]
 
-SCORED_AT_ONCE: Final = 4
-"""Hosts that `ready` scores in one call, about."""
+HOSTS_PER_STEP: Final = 4
+"""The approximate number of hosts that `ready` scores in one call."""
 
-KEPT: Final = 4
-"""Sets of hosts for which it is remembered how partitions are placed on them."""
+CACHED_PLACEMENTS: Final = 4
+"""Sets of hosts whose assignments are cached."""
 
 
 @final
 class Placement:
-    """The present table, and what is kept to make the next one quickly.
+    """The current table, and the caches for computing the next.
 
-    A host that is new takes some 2 ms, for it is scored against every partition. So
-    after a change of many, call `ready` now and then until it is true, and `update`
-    takes no longer than after any other.
+    Scoring a new host takes about 2 ms. After many have joined, call `ready` until it
+    returns True, so that `update` does not block.
 
-    Confined to the driver thread; the tables are for everybody.
+    Confined to the driver thread. The tables are thread-safe.
     """
 
     __slots__ = ("_choices", "_placed", "table")
@@ -55,16 +52,16 @@ class Placement:
         self.table = self.table_of(())
 
     def ready(self, members: Iterable[Member]) -> bool:
-        """Score a few of the hosts that are new; return whether none are left."""
+        """Score a few new hosts; return whether all have been scored."""
         hosts = _hosts_of(_routable(members))
         known = frozenset(hosts.items()) in self._placed
-        return known or self._choices.change(hosts, SCORED_AT_ONCE)
+        return known or self._choices.change(hosts, HOSTS_PER_STEP)
 
     def update(self, members: Iterable[Member]) -> Table:
-        """Return the table for *members*: the same object if it is the same table.
+        """Return the table for *members*: the same object if nothing has changed.
 
-        A member that only has news of itself, such as an address, an incarnation or
-        a suspicion, gives a new table of the same epoch and with the same owners.
+        A new address, incarnation or suspicion gives a new table with the same epoch
+        and owners.
         """
         routable = _routable(members)
         if routable != self.table.members:
@@ -76,19 +73,15 @@ class Placement:
         return Table(routable, self.place(_hosts_of(routable)))
 
     def place(self, hosts: Mapping[NodeId, int]) -> list[bytes]:
-        """Return the host of each partition; `NOBODY` if there is none.
+        """Return the host of each partition; `NOBODY` if there are no hosts.
 
-        Args:
-            hosts: the weight of each by what names it.
-
-        Returns:
-            a list that nobody changes, and often the same for the same *hosts*.
+        *hosts* maps host ids to weights. The result is cached and must not be changed.
         """
         assert len(hosts) <= NODES_MAX
         name = frozenset(hosts.items())
         found = self._placed.get(name)
         if found is None:
-            if len(self._placed) >= KEPT:
+            if len(self._placed) >= CACHED_PLACEMENTS:
                 del self._placed[next(iter(self._placed))]
             found = self._placed[name] = self._assign(hosts)
         return found
@@ -97,7 +90,7 @@ class Placement:
         self._choices.change(hosts)
         if len(hosts) <= 1:
             return [*(hosts or (NOBODY,))] * PARTITIONS
-        return [*seat(self._choices, capacities(hosts))]
+        return [*balance(self._choices, capacities(hosts))]
 
 
 def _hosts_of(members: Iterable[Member]) -> dict[NodeId, int]:
@@ -110,9 +103,6 @@ def _hosts_of(members: Iterable[Member]) -> dict[NodeId, int]:
 
 
 def _routable(members: Iterable[Member]) -> tuple[Member, ...]:
-    """Return the members that own partitions, sorted by id.
-
-    Should an id be there twice, its latest epoch speaks for it.
-    """
+    """Return the members that own partitions, sorted by id, in their latest epochs."""
     latest = {member.node_id: member for member in sorted(members)}
     return tuple(member for member in latest.values() if member.routable)

@@ -1,9 +1,8 @@
-"""How much a node and a partition want each other (highest random weight).
+"""Rendezvous hashing (highest random weight).
 
-Thaler and Ravishankar, "Using name-based mappings to increase hit rates" (1998): every
-pair has a score that anybody can compute, and the partition goes to the node that
-scores highest. Another node's coming or going changes no score, so a partition moves
-only if the node it wants most has come or gone.
+Thaler and Ravishankar, "Using name-based mappings to increase hit rates" (1998). Every
+node has a fixed score for every partition, and the highest wins. So a partition moves
+only when its highest-scoring node joins or leaves.
 """
 
 from __future__ import annotations
@@ -17,7 +16,6 @@ __all__ = ["score"]
 score: Final = xxh3_64_intdigest
 """`score(node_id, partition)`: xxh3-64 of the id, seeded with the partition.
 
-The bare function, without a wrapper around it: a join calls it 16,384 times. The
-scores are part of the protocol, for nodes that score differently own differently
-(tests/placement/test_table.py holds the golden table).
+There is no wrapper, because a join calls it 16,384 times. Scores are part of the
+protocol; tests/placement/test_table.py has the golden table.
 """

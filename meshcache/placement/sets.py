@@ -1,10 +1,9 @@
-"""Sets of partitions as bytes, a 1 for each that is in it.
+"""Sets of partitions as bytes: one byte per partition, 1 if it is in the set.
 
-A look at all 16,384 takes Python a millisecond, in which the application's threads wait
-for the interpreter, and while hosts come and go each node has dozens. Bytes are
-compared, joined and searched in C.
+A Python loop over all 16,384 holds the GIL for a millisecond, and a membership change
+needs dozens. Operations on bytes run in C.
 
-*homes* are lists with the host of each partition, by `Member.home`.
+*homes* lists the host of each partition, by `Member.home`.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ NONE: Final = bytes(PARTITIONS)
 ALL: Final = b"\1" * PARTITIONS
 
 EVERY: Final = tuple(range(PARTITIONS))
-"""All partitions. To make 16,384 numbers takes as long as to look at them."""
+"""All partition numbers, cached: creating them costs as much as the loop."""
 
 
 @native.held_by
@@ -46,13 +45,13 @@ def held_by(homes: Sequence[bytes], hosts: AbstractSet[bytes]) -> bytes:
 
 @native.differing
 def differing(old: Sequence[bytes], new: Sequence[bytes]) -> bytes:
-    """Return the partitions that another host has in the *new* homes."""
+    """Return the partitions whose host differs between *old* and *new*."""
     return bytes(map(ne, old, new))
 
 
 @native.tally
 def tally(homes: Sequence[bytes]) -> dict[bytes, int]:
-    """Return how many partitions each host has that has any."""
+    """Return the number of partitions of each host."""
     return Counter(homes)
 
 

@@ -1,4 +1,4 @@
-"""Who owns which partition, as one value that threads may share."""
+"""The immutable partition table."""
 
 from __future__ import annotations
 
@@ -18,18 +18,17 @@ NOBODY: Final = b""
 
 @final
 class Table:
-    """Who owns which partition. Never changes; a new table replaces it.
+    """The owner of each partition. Immutable and thread-safe.
 
-    `members` are those that own, sorted by id. `homes` has the host of each partition,
-    by `Member.home`, or `NOBODY`; the members of a host own its partitions in turn.
-    `epoch` names their identities: two nodes whose tables have the same epoch agree on
-    every owner. A table without members has epoch 0. Thread-safe, without a lock.
+    `members` are the owners, sorted by id. `homes` has each partition's host, by
+    `Member.home`, or `NOBODY`; a host's members own its partitions in turn. Tables with
+    the same `epoch` agree on every owner. An empty table has epoch 0.
     """
 
     __slots__ = ("_mates", "epoch", "homes", "members")
 
     def __init__(self, members: tuple[Member, ...], homes: list[bytes]) -> None:
-        """Take *homes* as they are: tables that place partitions alike share them."""
+        """Keep *homes* without copying, so that tables can share the list."""
         assert len(homes) == PARTITIONS
         self.homes: Final = homes
         self.members: Final = members
@@ -47,7 +46,7 @@ class Table:
         return [mates[partition % len(mates)] for partition, mates in of_each]
 
     def owner(self, partition: int) -> Member | None:
-        """Return who owns *partition*; None when nobody owns anything."""
+        """Return the owner of *partition*; None if the table is empty."""
         assert 0 <= partition < PARTITIONS
         if not self.members:
             return None
@@ -55,7 +54,7 @@ class Table:
         return self.members[mates[partition % len(mates)]]
 
     def owner_of(self, hashed: int) -> Member | None:
-        """Return who owns the partition of a 64-bit key hash."""
+        """Return the owner of a 64-bit key hash."""
         return self.owner(partition_of(hashed))
 
     def count(self, node_id: NodeId) -> int:
@@ -75,7 +74,7 @@ class Table:
 
 
 def rehomed(old: list[bytes], new: list[bytes]) -> list[int]:
-    """Return the partitions that another host has in the *new* homes of a table."""
+    """Return the partitions whose host has changed in *new*."""
     return [] if old is new else members(differing(old, new))
 
 

@@ -8,14 +8,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from meshcache.hashing import PARTITIONS
+from meshcache.placement.balancing import NODES_MAX, balance, capacity
 from meshcache.placement.choices import Choices
 from meshcache.placement.score import score
-from meshcache.placement.seating import NODES_MAX, capacity, seat
 
 
 def seated(choices, seats):
     """Seat all partitions where each node has so many seats."""
-    return seat(choices, dict.fromkeys(choices.nodes, seats))
+    return balance(choices, dict.fromkeys(choices.nodes, seats))
 
 
 def choices_of(nodes):

@@ -1,12 +1,10 @@
-"""First choices, corrected so that no node holds more than its share allows.
+"""Limit each node to its share of the partitions.
 
-Partitions ask nodes for a seat and nodes have a limited number of them. A full node
-keeps those it scores highest with; a partition that is turned away, now or later, asks
-the next node of its own order. This is deferred acceptance (Gale and Shapley, 1962).
-Its outcome does not depend on the order in which partitions ask (McVitie and Wilson,
-1971), so it is a function of the nodes alone, and small changes of the nodes change it
-little. Few partitions are ever turned away, and only for those is a whole order of
-nodes computed.
+A full node keeps the partitions for which it scores highest. A rejected partition tries
+its next preferred node. This is deferred acceptance (Gale and Shapley, 1962). The
+result does not depend on the order of the attempts (McVitie and Wilson, 1971), and
+changes little when the nodes do. Only the few rejected partitions need a full ranking
+of nodes.
 """
 
 from __future__ import annotations
@@ -25,20 +23,18 @@ if TYPE_CHECKING:
     from meshcache.model import NodeId
     from meshcache.placement.choices import Choices
 
-__all__ = ["NODES_MAX", "capacities", "capacity", "seat"]
+__all__ = ["NODES_MAX", "balance", "capacities", "capacity"]
 
 NODES_MAX: Final = PARTITIONS // 2
-"""How many nodes can own partitions. With fewer than two partitions each, "an equal
-share" means nothing."""
+"""The maximum number of owners. Equal shares need at least two partitions each."""
 
 
 def capacity(nodes: float) -> int:
-    """Return how many partitions one may hold that has a share of one in *nodes*.
+    """Return the maximum partitions of a node whose share is 1 / *nodes*.
 
-    A tenth above its share. Beyond 64 nodes that is less than 1.6 standard deviations
-    of an unbounded share (its variance is its mean), and a tighter bound would turn
-    away, and move at every change, more partitions than balance is worth: from there
-    on it is 1.6 standard deviations. Measured in docs/decisions/0002-placement.md.
+    The limit is 10 % above the share. Beyond 64 nodes it is 1.6 standard deviations of
+    an unbounded share instead: a tighter one would move too many partitions at each
+    change. `meshcache bench placement` measures this.
     """
     assert 0 < nodes <= NODES_MAX
     tenth = int(11 * PARTITIONS // (10 * nodes))
@@ -53,20 +49,20 @@ def capacities(weights: Mapping[NodeId, int]) -> dict[NodeId, int]:
     return {node: capacity(total / weight) for node, weight in weights.items()}
 
 
-def seat(choices: Choices, seats: Mapping[NodeId, int]) -> list[NodeId]:
-    """Return the owner of each partition when no node has more than its *seats*."""
+def balance(choices: Choices, seats: Mapping[NodeId, int]) -> list[NodeId]:
+    """Return the owner of each partition, given each node's capacity in *seats*."""
     assert sum(seats.values()) >= PARTITIONS
-    seating = _Seating(choices, seats)
-    seating.settle()
-    return seating.owners
+    balancer = _Balancer(choices, seats)
+    balancer.settle()
+    return balancer.owners
 
 
 @final
-class _Seating:
-    """One run of deferred acceptance, from the first choices to the owners.
+class _Balancer:
+    """One run of deferred acceptance.
 
-    A node is in `_lowest` once it is full: a heap of (score, partition), so the one
-    it would give up next is on top. It stays full, for it only ever exchanges.
+    `_lowest` has a heap of (score, partition) for each full node, with the next
+    partition to reject on top. A full node stays full.
     """
 
     __slots__ = ("_asks", "_choices", "_held", "_lowest", "_nodes", "_seats", "owners")
@@ -81,13 +77,13 @@ class _Seating:
         self.owners = choices.first.copy()
 
     def settle(self) -> None:
-        """Turn away what is over the limit, until everybody has a seat."""
+        """Reassign rejected partitions until no node is over its capacity."""
         away = [p for node in self._nodes for p in self._trim(node)]
         while away:
             away.extend(self._place(away.pop()))
 
     def _trim(self, node: NodeId) -> list[int]:
-        """Return the partitions that *node* cannot keep of those that chose it."""
+        """Return the partitions that exceed the capacity of *node*."""
         over = self._held[node] - self._seats[node]
         if over <= 0:
             return []
@@ -95,7 +91,7 @@ class _Seating:
         return [heappop(lowest)[1] for _ in range(over)]
 
     def _place(self, partition: int) -> list[int]:
-        """Seat *partition* at the best node that takes it; return whom it unseats."""
+        """Assign *partition* to the best accepting node; return any it displaces."""
         asks = self._order(partition)
         while True:
             inverse, node = heappop(asks)
@@ -109,7 +105,7 @@ class _Seating:
                 return [heapreplace(lowest, (~inverse, partition))[1]]
 
     def _heap(self, node: NodeId) -> list[tuple[int, int]]:
-        """Return the heap of *node*, which has just become full or was already."""
+        """Return the heap of a full node, creating it if necessary."""
         lowest = self._lowest.get(node)
         if lowest is None:
             held = members(held_by(self.owners, {node}))
@@ -119,11 +115,11 @@ class _Seating:
         return lowest
 
     def _order(self, partition: int) -> list[tuple[int, NodeId]]:
-        """Return the nodes that *partition* has not asked yet, the best on top."""
+        """Return a heap of the nodes that *partition* has not tried yet."""
         order = self._asks.get(partition)
         if order is None:
             order = self._choices.order(partition)
             heapify(order)
-            heappop(order)  # the first choice has turned it away
+            heappop(order)  # The preferred node has rejected it.
             self._asks[partition] = order
         return order
