@@ -1,8 +1,7 @@
-"""Where other nodes may be found: addresses, and never a word to who is there.
+"""Find the addresses of other nodes, without contacting them.
 
-All this may block, so it is asked from the discovery thread and never from the I/O
-thread. Nothing here remembers an answer for long: what is true of a network now need
-not be in a minute.
+These calls may block, so they run on the discovery thread, never on the I/O thread.
+Results are not cached, because addresses change.
 """
 
 from meshcache.discovery.directory import Directory, Record, Scan

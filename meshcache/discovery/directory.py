@@ -1,23 +1,18 @@
-"""The same-host directory: how the processes of one user find each other.
+"""The directory in which one user's processes on a machine find each other.
 
     <runtime_dir, $XDG_RUNTIME_DIR or /tmp>/meshcache-<uid>/<cluster>/<node id>.node
 
-One small file per node, JSON, and an exclusive `flock` on it that its owner holds for
-as long as it lives. The kernel drops the lock with the process, however that ends, so
-a free lock is proof of death, and the only proof accepted: a process that stopped
-answering still holds its own.
+Each node holds an exclusive `flock` on a small JSON file. The kernel releases the lock
+when the process exits, so a free lock is proof of death. A hung process keeps its lock.
 
-Register: write the record under a temporary name, lock it, rename it. A visible file
-is therefore complete, and locked unless its owner is gone.
-Leave: empty the file, unlink it, close it. Empty is the mark of a clean farewell. Then
-scan once more, so that the last to leave leaves nothing of those that were killed.
-Scan: keep each sibling's file open and try its lock. While that fails the sibling
-lives. Once it succeeds the owner is gone; the file, unless it is empty, was left by a
-death. As every sibling has the file open, each sees the death for itself, even when
-another has unlinked the file before.
+- Register: write a temporary file, lock it, rename it. A visible file is complete.
+- Leave: truncate, unlink and close the file. An empty file marks a graceful leave. A
+  final scan removes the files of killed siblings.
+- Scan: keep each sibling's file open and try its lock. If that succeeds and the file is
+  not empty, the sibling was killed. Every sibling sees this, even after an unlink.
 
-A lock belongs to the open file, which a forked child shares. The child must close its
-copy and never unlock it (`abandon_after_fork`), or the parent would look dead.
+A forked child shares the lock. It must close the file without unlocking it
+(`abandon_after_fork`), or the parent would look dead.
 """
 
 from __future__ import annotations
@@ -47,13 +42,13 @@ else:
 __all__ = ["Directory", "Record", "Scan"]
 
 FILES_MAX: Final = 1024
-"""Files looked at in one scan, so a full directory costs bounded time."""
+"""The maximum number of files that one scan examines."""
 
 RECORD_MAX: Final = 4096
 """Bytes of a file that are read."""
 
 REGISTER_ATTEMPTS: Final = 16
-"""Temporary names tried, each lost to a sibling's sweep in the same microseconds."""
+"""Attempts to register. A sibling's cleanup can remove a new temporary file."""
 
 _SUFFIX: Final = ".node"
 _TEMPORARY: Final = ".tmp"
@@ -62,12 +57,12 @@ _NODE_ID_BYTES: Final = 16
 _OPEN: Final = (
     os.O_RDWR  # NFS grants an exclusive lock only on a file open for writing
     | getattr(os, "O_NOFOLLOW", 0)
-    | getattr(os, "O_NONBLOCK", 0)  # a FIFO somebody put here must not hold us up
+    | getattr(os, "O_NONBLOCK", 0)  # Do not block on a FIFO.
 )
 
 
 class Record(NamedTuple):
-    """One node of this machine, as its file says; *store* is that of its host."""
+    """The contents of a node's file; *store* is the id of its host's store."""
 
     node_id: NodeId
     epoch: int
@@ -77,7 +72,7 @@ class Record(NamedTuple):
 
 
 class Scan(NamedTuple):
-    """What changed and what stands: siblings alive, and those that died since."""
+    """The live siblings, and those that have died since the last scan."""
 
     alive: tuple[Record, ...]
     died: tuple[Record, ...]
@@ -93,12 +88,12 @@ class _Sibling(NamedTuple):
 
 @final
 class Directory:
-    """This node's place among the processes of the host. Confined to one thread.
+    """This node's registration and its siblings. Confined to one thread.
 
     Attributes:
-        path: the directory; made when it is first needed.
-        reason: why same-host discovery is off on this system, or None. When it is
-            off, registering does nothing and nobody is found.
+        path: the directory, created on first use.
+        reason: why this system does not support the directory, or None. If it is set,
+            registering does nothing and scans are empty.
     """
 
     __slots__ = ("_died", "_fd", "_inode", "_own", "_siblings", "path", "reason")
@@ -115,11 +110,11 @@ class Directory:
     def register(
         self, node_id: NodeId, epoch: int, address: str, pid: int, store: int = 0
     ) -> None:
-        """Make this node known to its siblings until it leaves or ends.
+        """Make this node visible to its siblings until it leaves or exits.
 
         Raises:
-            ConfigError: the directory is not ours alone.
-            OSError: the file cannot be written or locked. Nothing was left behind.
+            ConfigError: other users can access the directory.
+            OSError: the file cannot be written or locked. No file is left behind.
         """
         assert self._own is None
         if self.reason is not None:
@@ -130,55 +125,47 @@ class Directory:
         self._own = record
 
     def unregister(self) -> None:
-        """Say farewell and stop watching. Does nothing the second time.
-
-        Siblings that were killed lose their files now, as nobody may look after us.
+        """Remove this node's file, and those of killed siblings. Idempotent.
 
         Raises:
-            OSError: the file could not be removed. It is empty, which says farewell.
+            OSError: the file could not be removed. It is empty, so it marks a leave.
         """
         try:
             if self._own is not None:
                 own, self._own = self._own, None
-                self._withdraw(_file_name(own))
+                self._remove_own_file(_file_name(own))
                 with suppress(OSError, ConfigError):
                     self.records()
         finally:
-            self._forget()
+            self._close_sibling()
 
     def abandon_after_fork(self) -> None:
-        """In a forked child: let go of what is the parent's, and change nothing of it.
-
-        Only closes. To unlock would unlock for the parent, whose lock it is.
-        """
+        """Close inherited files in a forked child, leaving the parent's lock held."""
         self._own = None
-        self._let_go()
-        self._forget()
+        self._close_file()
+        self._close_sibling()
         self._died.clear()
 
     def records(self) -> list[Record]:
-        """Return the siblings that live, and keep deaths for the next `scan`."""
+        """Return the live siblings, and keep any deaths for the next `scan`."""
         if self.reason is not None:
             return []
         secure(self.path)
-        names = self._names()
+        names = self._list_files()
         for name in list(self._siblings):
-            self._watch(name)
+            self._check_sibling(name)
         own = _file_name(self._own) if self._own else ""
         for name in names:
             if name.endswith(_TEMPORARY):
-                self._sweep(name)
+                self._remove_orphan(name)
             elif name not in self._siblings and name != own:
-                self._meet(name)
+                self._open_sibling(name)
         if own and (self._fd < 0 or _inode(self.path / own) != self._inode):
-            self._return(own)
+            self._register_again(own)
         return [sibling.record for sibling in self._siblings.values()]
 
     def scan(self) -> Scan:
-        """Return the siblings that live and those found dead since the last scan.
-
-        Each is found once. One that left has not died.
-        """
+        """Return the live siblings, and those killed since the last scan."""
         alive = tuple(self.records())
         died = tuple(self._died)
         self._died.clear()
@@ -199,14 +186,13 @@ class Directory:
             raise
 
     def _write(self, temporary: Path, content: bytes) -> bool:
-        """Make a locked file; False when a sibling's sweep got hold of it first."""
+        """Create a locked file; return False if a sibling's cleanup took it first."""
         try:
             self._fd = os.open(temporary, _OPEN | os.O_CREAT | os.O_EXCL, 0o600)
         except FileExistsError:
             return False
         try:
-            # Until it is locked, a sibling's sweep may take it for an orphan. With both
-            # the lock and the name ours, no sweep can have it any more.
+            # A sibling may remove the file as an orphan until it is locked.
             locked = _lock(self._fd, fcntl.LOCK_EX)
             self._inode = os.fstat(self._fd).st_ino
             if locked and _inode(temporary) == self._inode:
@@ -221,32 +207,32 @@ class Directory:
     def _discard(self, temporary: Path) -> None:
         with suppress(FileNotFoundError):
             temporary.unlink()
-        self._let_go()
+        self._close_file()
 
-    def _withdraw(self, name: str) -> None:
+    def _remove_own_file(self, name: str) -> None:
         if self._fd < 0:
             return
         try:
-            # Emptied first, so that a sibling who has it open knows it for a farewell.
+            # Truncate first, so that siblings with the file open see a leave.
             os.ftruncate(self._fd, 0)
             self._remove(name, self._inode)
         finally:
-            self._let_go()
+            self._close_file()
 
-    def _let_go(self) -> None:
-        # Forgotten before it is closed, so that a child forked in between does not
-        # close a number that is no longer ours.
+    def _close_file(self) -> None:
+        # Clear the descriptor before closing it. A child forked in between must not
+        # close a reused number.
         fd, self._fd, self._inode = self._fd, -1, -1
         if fd >= 0:
             os.close(fd)
 
-    def _return(self, name: str) -> None:
-        """Register again after somebody removed our file, or the whole directory."""
+    def _register_again(self, name: str) -> None:
+        """Register again if this node's file or the directory was removed."""
         assert self._own is not None
-        self._withdraw(name)
+        self._remove_own_file(name)
         self._publish(self._own)
 
-    def _names(self) -> set[str]:
+    def _list_files(self) -> set[str]:
         with os.scandir(self.path) as entries:
             ours = (
                 entry.name
@@ -255,8 +241,8 @@ class Directory:
             )
             return set(islice(ours, FILES_MAX))
 
-    def _watch(self, name: str) -> None:
-        """See whether a sibling still holds its lock; if not, learn how it went."""
+    def _check_sibling(self, name: str) -> None:
+        """Check a sibling's lock, and whether it left or was killed."""
         sibling = self._siblings[name]
         if not _lock(sibling.fd, fcntl.LOCK_SH):
             return
@@ -266,18 +252,17 @@ class Directory:
         del self._siblings[name]
         os.close(sibling.fd)
 
-    def _meet(self, name: str) -> None:
-        """Open a file that is new to us; keep it if its owner lives."""
+    def _open_sibling(self, name: str) -> None:
+        """Open a new file, and watch it if its owner is alive."""
         fd = self._open(name) if len(self._siblings) < FILES_MAX else -1
         if fd < 0:
             return
         kept = False
         try:
             inode = os.fstat(fd).st_ino
-            # Shared, so that siblings who look at the same moment do not take each
-            # other's lock for the owner's.
+            # A shared lock, so that concurrent scans do not look like the owner.
             if _lock(fd, fcntl.LOCK_SH):
-                # It may have come and died between two scans; who left has no record.
+                # It may have started and died between scans. A leave empties the file.
                 if died := _decode(os.pread(fd, RECORD_MAX, 0)):
                     self._died.append(died)
                 self._remove(name, inode)
@@ -288,8 +273,8 @@ class Directory:
             if not kept:
                 os.close(fd)
 
-    def _sweep(self, name: str) -> None:
-        """Remove a temporary file whose maker died before it could rename it."""
+    def _remove_orphan(self, name: str) -> None:
+        """Remove a temporary file whose creator died before renaming it."""
         fd = self._open(name)
         if fd < 0:
             return
@@ -300,7 +285,7 @@ class Directory:
             os.close(fd)
 
     def _open(self, name: str) -> int:
-        """Return a descriptor, or -1 for what vanished or was never a node's file."""
+        """Return a descriptor, or -1 if the file is gone or is not a node's."""
         try:
             fd = os.open(self.path / name, _OPEN)
         except OSError as error:
@@ -313,12 +298,12 @@ class Directory:
         return -1
 
     def _remove(self, name: str, inode: int) -> None:
-        """Unlink *name* if it is still the file we hold; another's is not touched."""
+        """Unlink *name* if it still refers to the open file."""
         path = self.path / name
         if _inode(path) == inode:
             path.unlink(missing_ok=True)
 
-    def _forget(self) -> None:
+    def _close_sibling(self) -> None:
         for sibling in self._siblings.values():
             os.close(sibling.fd)
         self._siblings.clear()
@@ -348,7 +333,7 @@ def _encode(record: Record) -> bytes:
 
 
 def _decode(content: bytes) -> Record | None:
-    """Return the record, or None for what no node wrote."""
+    """Return the record, or None if the data is not a valid one."""
     try:
         found = json.loads(content)
         node_id = bytes.fromhex(found["node_id"])

@@ -1,15 +1,14 @@
-"""From a seed to the addresses that it stands for now.
+"""Resolve seeds to numeric addresses.
 
-Names move: pods are replaced, and a record that did not exist when the first node
-started exists when the second does. So no answer is kept, and the transport is given
-numbers only, because a slow look-up inside ZeroMQ's I/O thread would hold up every
-connection of the process.
+Results are not cached, because DNS records change as pods are replaced. The transport
+gets only numeric addresses: a slow lookup on ZeroMQ's I/O thread would block every
+connection.
 """
 
 from __future__ import annotations
 
 import socket
-from _socket import getaddrinfo  # gevent leaves it alone
+from _socket import getaddrinfo  # Not patched by gevent.
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Final, TypeAlias
@@ -21,28 +20,28 @@ from meshcache.errors import ConfigError
 __all__ = ["ADDRESSES_MAX", "Resolver", "addresses_of", "system_resolver"]
 
 ADDRESSES_MAX: Final = 1024
-"""Addresses taken from one answer. They are only ways in: any of them will do."""
+"""The maximum addresses used from one answer. Any of them is enough to join."""
 
 Resolver: TypeAlias = Callable[[str, int], Iterable[str]]
-"""From a name and a port to the IP addresses behind it, or an `OSError`."""
+"""Resolves a name and a port to IP addresses, or raises `OSError`."""
 
 
 def system_resolver(name: str, port: int) -> list[str]:
-    """Return what the operating system says: A and AAAA records, the hosts file."""
+    """Resolve a name with the system resolver: A and AAAA records, the hosts file."""
     found = getaddrinfo(name.encode(), port, type=socket.SOCK_STREAM)
     return [str(sockaddr[0]) for _, _, _, _, sockaddr in found]
 
 
 def addresses_of(given: Seed, resolve: Resolver = system_resolver) -> list[str]:
-    """Return the control addresses, `host:port`, behind a seed. May block.
+    """Return the control addresses of a seed as `host:port`. May block.
 
     Raises:
-        OSError: they cannot be had now; ask again later. If the application's function
-            has raised, whatever it was, that is the `__cause__`.
-        ConfigError: that function has returned something that is no seed.
+        OSError: the lookup failed; retry later. If a seed function raised, its
+            exception is the `__cause__`.
+        ConfigError: a seed function returned an invalid seed.
     """
     if not isinstance(given, str):
-        return _behind(_returned(given), resolve)
+        return _resolve_all(_call_seed_function(given), resolve)
     address = parse(given.removeprefix(seed.DNS))
     if address.numeric:
         return [str(address)]
@@ -50,8 +49,8 @@ def addresses_of(given: Seed, resolve: Resolver = system_resolver) -> list[str]:
     return [str(Address(host, address.port)) for host in hosts]
 
 
-def _behind(seeds: Iterable[str], resolve: Resolver) -> list[str]:
-    """Return the addresses behind all that can be looked up now, if any can."""
+def _resolve_all(seeds: Iterable[str], resolve: Resolver) -> list[str]:
+    """Resolve several seeds; raise only if that yields no address."""
     found: list[str] = []
     failure: OSError | None = None
     for each in _distinct(seeds):
@@ -64,24 +63,24 @@ def _behind(seeds: Iterable[str], resolve: Resolver) -> list[str]:
     return _distinct(found)
 
 
-def _returned(function: Callable[[], Iterable[str]]) -> Iterator[str]:
-    """Yield what the application's own function returns, checked."""
+def _call_seed_function(function: Callable[[], Iterable[str]]) -> Iterator[str]:
+    """Call the application's seed function, and yield its validated results."""
     name = getattr(function, "__qualname__", repr(function))
     try:
         items = function()
-        # A lone string is an iterable of characters; surely it meant one seed.
+        # Treat a single string as one seed, not as an iterable of characters.
         for item in (items,) if isinstance(items, str) else items:
-            yield _checked(item, name)
+            yield _validate_seed(item, name)
     except (ConfigError, OSError):
         raise
     except Exception as error:
         raise OSError(f"seeds: {name}() raised {error!r:.200}") from error
 
 
-def _checked(item: object, name: str) -> str:
+def _validate_seed(item: object, name: str) -> str:
     if not isinstance(item, str):
         raise ConfigError(
-            f"seeds: {name}() returned {item!r:.80}, which is no string; "
+            f"seeds: {name}() returned {item!r:.80}, which is not a string; "
             "return host:port or dns://name:port"
         )
     try:

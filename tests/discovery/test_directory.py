@@ -26,7 +26,7 @@ def record(n):
 
 
 def die(directory):
-    directory._let_go()
+    directory._close_file()
 
 
 @pytest.fixture

@@ -92,8 +92,8 @@ def test_one_address_is_given_once():
     ("item", "reason"),
     [
         ("10.0.0.7:x", "'10.0.0.7:x' is not a valid seed: the port"),
-        (7946, "7946, which is no string"),
-        (["a:1"], r"\['a:1'\], which is no string"),
+        (7946, "7946, which is not a string"),
+        (["a:1"], r"\['a:1'\], which is not a string"),
     ],
 )
 def test_a_bad_item_is_named_with_the_function_that_returned_it(item, reason):
