@@ -15,7 +15,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, final
 
-from meshcache.config import address, seed, units
+from meshcache.config import address, secrets, seed, units
 from meshcache.config.address import Address
 from meshcache.config.deprecated import Deprecated, warn_about_deprecated
 from meshcache.config.environment import (
@@ -111,7 +111,7 @@ def _read_advertise(value: object) -> str:
 def _read_path(value: object) -> str:
     path = units.text(os.fspath(value) if isinstance(value, os.PathLike) else value)
     if not path or "\0" in path:
-        raise ValueError("not the path of a directory")
+        raise ValueError("not a valid path")
     try:
         return str(Path(path).expanduser().absolute())
     except RuntimeError as error:
@@ -171,13 +171,31 @@ class Config(Deprecated):
     secret: str | None = setting(
         None,
         unit=Unit("characters", read_secret, measure=len),
-        low=16,
-        high=1024,
+        low=secrets.MIN_LENGTH,
+        high=secrets.MAX_LENGTH,
         none="a random one for this user and host",
         hidden=True,
         meaning="What nodes prove to each other that they know.",
         choose="Random, the same on every node, kept out of the source: "
         '`python -c "import secrets; print(secrets.token_urlsafe())"`.',
+    )
+    accepted_secrets: tuple[str, ...] = setting(
+        (),
+        unit=Unit("secrets", secrets.read_secrets, measure=len),
+        high=secrets.MAX_ACCEPTED,
+        hidden=True,
+        meaning="Other secrets that peers may use; one per line in the environment.",
+        choose="The next or the previous secret, while it is being rotated.",
+    )
+    secret_file: str | None = setting(
+        None,
+        unit=Unit("characters", _read_path, measure=len),
+        low=1,
+        high=4096,
+        none="no file",
+        meaning="A file with the secret on its first line, and accepted_secrets on any "
+        "further lines. It is read once, when the node is created.",
+        choose="Use it instead of secret for a mounted Kubernetes or Docker secret.",
     )
     insecure: bool = flag(
         default=False,
@@ -241,6 +259,7 @@ class Config(Deprecated):
             spec.name: Setting.of(spec).read(spec.name, getattr(self, spec.name))
             for spec in fields(self)
         }
+        secrets.resolve_secrets(values)
         values["max_bytes"] = max(values["max_bytes"], _MIN_STORE_BYTES)
         if values["heartbeat_interval"] is None:
             timeout = values["heartbeat_timeout"]
@@ -281,6 +300,7 @@ class Config(Deprecated):
         for name, known in settings.items():
             if name not in overrides and (text := read_variable(environ, name)):
                 values[name] = known.read(PREFIX + name.upper(), text)
+        secrets.choose_source(values, overrides)
         return cls(**(values | overrides))
 
     @property

@@ -84,6 +84,8 @@ class Keywords(TypedDict, total=False):
     advertise: str | None
     seeds: Iterable[Seed] | Seed
     secret: str | None
+    accepted_secrets: Iterable[str] | str
+    secret_file: str | PathLike[str] | None
     insecure: bool
     strict: bool
     observer: bool

@@ -127,6 +127,8 @@ class Setting:
         """Return *value* as a person would write it; a hidden one as three dots."""
         if value is None:
             return "None"
+        if self.hidden and not value:
+            return "none"
         return "..." if self.hidden else self.unit.show(value)
 
     def _refusal(self, name: str, value: object, problem: str) -> ConfigError:

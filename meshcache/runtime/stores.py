@@ -10,6 +10,7 @@ from typing import Final
 
 from meshcache.config import Config
 from meshcache.config.place import directory_path
+from meshcache.host.labels import find_store, label_store
 from meshcache.host.projects import register_project
 from meshcache.host.stores import NoStore, Place, clean, enter, enter_private
 from meshcache.store.layout import count_segments
@@ -24,29 +25,36 @@ _log = logging.getLogger("meshcache.store")
 _told: set[str] = set()
 
 
-def _realm(config: Config) -> str:
-    """Return what processes must have in common that share a store.
-
-    Two secrets are two clusters, which never meet.
-    """
-    if config.secret is None:
-        return config.cluster
+def _name_store(config: Config, secret: str) -> str:
+    """Return the name of the store for a secret; different secrets share no store."""
     from hashlib import blake2b  # noqa: PLC0415 - see `stretch`
 
-    # A path is in logs and errors, so it is made of the key, not of the secret.
-    key = stretch(config.secret, config.cluster)
-    digest = blake2b(key, digest_size=8).hexdigest()
-    return f"{config.cluster}@{digest}"
+    # Paths appear in logs, so the name comes from the stretched key.
+    digest = blake2b(stretch(secret, config.cluster), digest_size=8).hexdigest()
+    return directory_path(f"{config.cluster}@{digest}", "/", os.environ).name
 
 
 def store_path(config: Config) -> Path:
-    """Return where the store of this host lies; the same for all of this user.
-
-    Memory is best kept in memory: without a setting that is /dev/shm, where there is
-    one, and else the place where nodes meet.
-    """
+    """Return the path of this host's store, by default in /dev/shm if that exists."""
     base = config.arena_dir or config.runtime_dir or _shared_memory()
-    return directory_path(_realm(config), base, os.environ)
+    path = directory_path(config.cluster, base, os.environ)
+    if config.secret is None:
+        return path
+    secrets = config.secret, *config.accepted_secrets
+    return find_store(path.parent, [_name_store(config, each) for each in secrets])
+
+
+def _record_secret(config: Config, place: Place) -> None:
+    """Let processes find the store once they no longer accept its previous secret."""
+    if config.secret is not None and place.path is not None and not config.observer:
+        try:
+            label_store(place.path, _name_store(config, config.secret))
+        except OSError as error:
+            _log.warning(
+                "cannot record the new secret in the store, so this host will get a "
+                "new store when the old secret is dropped: %s",
+                error,
+            )
 
 
 def _shared_memory() -> str | None:
@@ -83,5 +91,6 @@ def enter_host(config: Config) -> Place:
         else:
             if config.cluster == "default" and place.path is not None:
                 register_project(place.path, place.store.shared.host)
+            _record_secret(config, place)
             return place
     return enter_private(config.max_bytes, greenlets=greenlets)

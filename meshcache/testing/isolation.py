@@ -49,7 +49,8 @@ def isolated(**settings: Unpack[Keywords]) -> Iterator[Node]:
             where it listens and how it finds others have no effect.
     """
     wanted: dict[str, Any] = {"cluster": f"test-{uuid4().hex[:12]}"}
-    wanted |= _SMALL | settings | STANDALONE | {"secret": None}
+    wanted |= _SMALL | settings | STANDALONE
+    wanted |= {"secret": None, "secret_file": None, "accepted_secrets": ()}
     node = Node(**wanted)
     node.make_runtime = Alone
     before = _threads()

@@ -27,6 +27,7 @@ from meshcache.clock import monotonic
 from meshcache.config import Config
 from meshcache.config.place import directory_path, secure_one
 from meshcache.errors import ConfigError
+from meshcache.transport.keyring import Keyring
 
 try:
     import fcntl
@@ -79,9 +80,10 @@ class ClusterKey:
 
     Attributes:
         value: the key; None in a cluster that is `insecure`.
+        keyring: that key, and those of the accepted secrets.
     """
 
-    __slots__ = ("_path", "value")
+    __slots__ = ("_path", "keyring", "value")
 
     def __init__(self, config: Config) -> None:
         self._path: Path | None = None
@@ -90,6 +92,8 @@ class ClusterKey:
             self.value = stretch(config.secret, config.cluster)
         elif not config.insecure:
             self.value = self._from_host(config)
+        accepted = (stretch(each, config.cluster) for each in config.accepted_secrets)
+        self.keyring: Final = Keyring(self.value, accepted)
 
     def _from_host(self, config: Config) -> bytes:
         place = directory_path(config.cluster, config.runtime_dir, os.environ)

@@ -1,0 +1,88 @@
+"""The cluster's secrets, from settings or from a file. No error shows a secret."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+from meshcache.config.gateways import read_secret
+from meshcache.config.setting import check_expanded, refuse
+from meshcache.errors import ConfigError
+
+__all__ = [
+    "MAX_ACCEPTED",
+    "MAX_LENGTH",
+    "MIN_LENGTH",
+    "choose_source",
+    "read_secrets",
+    "resolve_secrets",
+]
+
+MIN_LENGTH: Final = 16
+MAX_LENGTH: Final = 1024
+MAX_ACCEPTED: Final = 3
+"""Additional secrets. Each can cost a failed handshake per connection."""
+
+_MAX_FILE_LENGTH: Final = 16_384
+
+
+def read_secrets(value: object) -> tuple[str, ...]:
+    """Parse a list of secrets, or a text with one on each line."""
+    items = value.split("\n") if isinstance(value, str) else value
+    if not isinstance(items, Iterable) or isinstance(items, bytes):
+        raise ValueError("expected a list of strings")  # noqa: TRY004 - as all units do
+    secrets = tuple(dict.fromkeys(filter(None, map(read_secret, items))))
+    for secret in secrets:
+        check_expanded("a secret", secret, hidden=True)
+        if not MIN_LENGTH <= len(secret) <= MAX_LENGTH:
+            raise ValueError(f"a secret has {MIN_LENGTH} to {MAX_LENGTH} characters")
+    return secrets
+
+
+def choose_source(values: dict[str, Any], keywords: Mapping[str, Any]) -> None:
+    """Drop the secrets in *values*, from the environment, that *keywords* override."""
+    if keywords.get("secret_file"):
+        values.pop("secret", None)
+    elif "secret" in keywords:
+        values.pop("secret_file", None)
+        if keywords["secret"] is None:
+            values.pop("accepted_secrets", None)
+    merged = {**values, **keywords}
+    if merged.get("secret") and merged.get("secret_file"):
+        raise ConfigError("secret and secret_file are both set; remove one of them")
+
+
+def resolve_secrets(values: dict[str, Any]) -> None:
+    """Fill in `secret` and `accepted_secrets` from `secret_file`, only once."""
+    path = values["secret_file"]
+    if path is not None and values["secret"] is None:
+        values["secret"], *others = _read_file(path)
+        accepted = read_secrets([*values["accepted_secrets"], *others])
+        if len(accepted) > MAX_ACCEPTED:
+            problem = (
+                f"more than {MAX_ACCEPTED} additional secrets; remove the old ones"
+            )
+            raise refuse("secret_file", path, problem)
+        values["accepted_secrets"] = accepted
+    if values["accepted_secrets"] and values["secret"] is None:
+        raise ConfigError("accepted_secrets needs a secret; set secret or secret_file")
+
+
+def _read_file(path: str) -> tuple[str, ...]:
+    try:
+        with Path(path).open(encoding="utf-8-sig") as file:
+            text = file.read(_MAX_FILE_LENGTH + 1)
+        if len(text) > _MAX_FILE_LENGTH:
+            problem = "the file is too large"
+        elif secrets := read_secrets(text):
+            return secrets
+        else:
+            problem = "the file is empty"
+    except OSError as error:
+        problem = f"cannot read the file ({error.strerror})"
+    except UnicodeError:
+        problem = "the file is not UTF-8 text"
+    except ValueError as error:
+        problem = str(error)
+    raise refuse("secret_file", path, f"{problem}; provide one secret on each line")
