@@ -1,7 +1,7 @@
-"""Pods that run the `shop` under gunicorn, configured as docs/how-to/deploy.md says.
+"""Pods in namespaces, set up from the manifests in demos/kubernetes.
 
-Each has its own network namespace and /dev/shm, and finds the others through DNS.
-Pods with an even number are behind a firewall that opens only ports 7946 and 7947.
+Each has its own network and /dev/shm, and finds the others through DNS. The ports of
+the NetworkPolicy are open, but on pods with an even number without the worker range.
 HTTP goes over Unix sockets, so a pod that is cut off still receives requests.
 """
 
@@ -13,6 +13,8 @@ import signal
 import socket
 import subprocess
 import sys
+import time
+from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from http.client import HTTPConnection, HTTPException
 from itertools import cycle
@@ -20,47 +22,51 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from tests.processes.namespaces import IP, Network
+from tests.hosts.manifests import DEMO, Template, build_firewall
+from tests.processes.namespaces import Network
 
 ROOT = Path(__file__).parents[2]
 WORKERS = 2
 ADDRESSES = 6
 NAME_SERVER = ADDRESSES + 1
-FIREWALL = """
-table inet firewall {
-    chain input {
-        type filter hook input priority 0;
-        iifname "eth0" tcp flags & (syn | ack) == syn tcp dport != { 7946, 7947 } drop
-    }
-}
+SECRET = "the first secret of the shop"
+MOUNTS = """set -e
+mount -t tmpfs -o size="$0" tmpfs /dev/shm
+mount --bind "$1" /etc/resolv.conf
+shift
+exec "$@"
 """
-MOUNTS = (
-    'mount -t tmpfs tmpfs /dev/shm && mount --bind "$0" /etc/resolv.conf && exec "$@"'
-)
 REQUEST_ERRORS = OSError, HTTPException
+
+
+def wait_until(condition: Callable[[], object], what: str) -> None:
+    deadline = time.monotonic() + 90
+    while True:
+        with suppress(*REQUEST_ERRORS):
+            if condition():
+                return
+        assert time.monotonic() < deadline, f"timed out waiting for {what}"
+        time.sleep(0.3)
 
 
 class Pod:
     """One gunicorn master and its workers."""
 
-    def __init__(self, deployment: Deployment, number: int) -> None:
+    def __init__(self, deployment: Deployment, number: int, *, demo: bool) -> None:
         self.number = number
         self._socket_path = f"{deployment.sockets}/{number}"
+        _, self._readiness_path = deployment.web.get_probe("readiness")
+        *command, application = deployment.web.container["command"]
+        command.append(f"--bind=unix:{self._socket_path}")
+        command.append(application if demo else "tests.hosts.shop.wsgi")
+        container = deployment.describe_container(deployment.web, number, command)
         with (deployment.folder / f"pod-{number}.log").open("a") as log:
-            self.process = subprocess.Popen(
-                [
-                    *deployment.network.prefix(number),  # Also unshares the mounts.
-                    *("sh", "-c", MOUNTS, deployment.folder / "resolv.conf"),
-                    *(sys.executable, "-m", "gunicorn", f"--workers={WORKERS}"),
-                    "--config=python:tests.hosts.shop.gunicorn_config",
-                    f"--bind=unix:{self._socket_path}",
-                    "tests.hosts.shop.wsgi",
-                ],
-                cwd=ROOT,
-                env=deployment.environment,
-                stderr=log,
-                process_group=0,
-            )
+            self.process = subprocess.Popen(**container, stderr=log, process_group=0)
+
+    def probe_readiness(self) -> bool:
+        """Return True, or raise if the pod fails its readiness probe."""
+        self.request(self._readiness_path)
+        return True
 
     def _connect(self) -> HTTPConnection:
         connection = HTTPConnection("shop")
@@ -124,26 +130,55 @@ class Deployment:
         self._numbers = cycle(range(1, ADDRESSES + 1))
         self._dns_delays: dict[str, float] = {}
         self.environment = {
-            "PATH": os.environ["PATH"],
+            "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+            "PYTHONPATH": str(ROOT),
             "HOME": self.sockets,
             "SHOP_DATABASE": str(folder / "shop.sqlite3"),
-            "MESHCACHE_CLUSTER": "shop",
-            "MESHCACHE_PRESET": "lan",
-            "MESHCACHE_SECRET": "a secret of the fault run",
-            "MESHCACHE_SEEDS": "dns://mesh.test:7946",
-            "MESHCACHE_REPLICAS": "1",
-            "MESHCACHE_RUNTIME_DIR": "/dev/shm",
         }
-        create = [sys.executable, "-m", "tests.hosts.shop.wsgi"]
-        subprocess.run(create, cwd=ROOT, env=self.environment, check=True)
+        self.web = Template("Deployment")
+        self.write_secrets(SECRET)
         for number in range(1, ADDRESSES + 1):
-            self._run_on(number, IP, "route", "add", "default", "dev", "eth0")
-            if number % 2 == 0:
-                self._run_on(number, "nft", FIREWALL)
+            self.run_on(number, "nft", build_firewall(ranges=number % 2 == 1))
         self._start_name_server()
 
-    def _run_on(self, number: int, *command: str) -> None:
-        subprocess.run([*self.network.prefix(number), *command], check=True)
+    def create_database(self) -> None:
+        command = [sys.executable, "-m", "tests.hosts.shop.wsgi"]
+        subprocess.run(command, env=self.environment, check=True)
+
+    def write_secrets(self, *secrets: str) -> None:
+        """Update the Secret, which workers read when they start."""
+        (self.folder / "secret").write_text("\n".join(secrets))
+
+    def run_on(self, number: int, *command: str) -> None:
+        prefix = self.network.prefix(number)
+        subprocess.run([*prefix, *command], env=self.environment, check=True)
+
+    def describe_container(
+        self, template: Template, number: int, command: list[str]
+    ) -> dict[str, Any]:
+        """Return the arguments of `Popen` that run *command* as a pod."""
+        mounts = "sh", "-c", MOUNTS, template.shm_size, self.folder / "resolv.conf"
+        own = template.build_environment(self.network.address(number), self.folder)
+        return {
+            # `ip netns exec` also unshares the mounts.
+            "args": [*self.network.prefix(number), *mounts, *command],
+            "cwd": DEMO,
+            "env": self.environment | own,
+        }
+
+    def run_job(self) -> subprocess.CompletedProcess[str]:
+        """Run the CronJob once."""
+        job, number = Template("CronJob"), self._allocate_address()
+        container = self.describe_container(job, number, job.container["command"])
+        return subprocess.run(
+            **container, capture_output=True, text=True, timeout=90, check=False
+        )
+
+    def _allocate_address(self) -> int:
+        in_use = {pod.number for pod in self.pods}
+        number = next(number for number in self._numbers if number not in in_use)
+        self.network.plug([number])
+        return number
 
     def _start_name_server(self) -> None:
         address = self.network.address(NAME_SERVER)
@@ -162,14 +197,12 @@ class Deployment:
         draft.write_text(json.dumps(self._dns_delays))
         draft.rename(self.folder / "zone.json")
 
-    def start_pod(self, dns_delay: float = 0.0) -> Pod:
-        """Start a pod at the next free address."""
-        in_use = {pod.number for pod in self.pods}
-        number = next(number for number in self._numbers if number not in in_use)
+    def start_pod(self, dns_delay: float = 0.0, *, demo: bool = False) -> Pod:
+        """Start a pod with the Django `shop`, or with the demo's own application."""
+        number = self._allocate_address()
         self._dns_delays[self.network.address(number)] = dns_delay
         self._publish_zone()
-        self.network.plug([number])
-        self.pods.append(pod := Pod(self, number))
+        self.pods.append(pod := Pod(self, number, demo=demo))
         self._stack.callback(pod.kill)
         return pod
 

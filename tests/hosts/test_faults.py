@@ -9,20 +9,16 @@ from __future__ import annotations
 
 import os
 import random
-import shutil
 import signal
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from importlib.util import find_spec
 
 import pytest
 
-from tests.hosts.pods import REQUEST_ERRORS, WORKERS, Deployment, Pod
+from tests.hosts.pods import REQUEST_ERRORS, WORKERS, Deployment, Pod, wait_until
 from tests.hosts.shop.sizes import PRODUCTS, UNTOUCHED_KEYS
-from tests.processes.namespaces import why_not
 
 LONG = bool(os.environ.get("TESTS_LONG"))
 DURATION = 15 * 60 if LONG else 0
@@ -30,23 +26,12 @@ OUTAGES = (2, 8, 15) if LONG else (8,)
 """Seconds. A host is declared dead after about 6."""
 
 FAULTS = os.environ.get("TESTS_FAULTS", "reload,kill,freeze,split,late_dns,replace")
-PODS = 4
 SESSIONS = 50
 DNS_DELAY = 3.0
 NEAR_STALENESS = 3.0
 """Seconds for which a near entry may outlive a lost invalidation."""
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
-
-
-def wait_until(condition: Callable[[], object], what: str) -> None:
-    deadline = time.monotonic() + 90
-    while True:
-        with suppress(*REQUEST_ERRORS):
-            if condition():
-                return
-        assert time.monotonic() < deadline, f"timed out waiting for {what}"
-        time.sleep(0.3)
 
 
 class Clients:
@@ -93,7 +78,7 @@ class Clients:
     def _probe(self) -> None:
         for pod in list(self.in_service):
             self.counts["probes"] += 1
-            pod.request("ready")
+            pod.probe_readiness()
 
     def _visit(self) -> None:
         rng = self._rng
@@ -118,12 +103,14 @@ class Clients:
 class FaultRun:
     """Injects the faults, and checks the cluster after each."""
 
-    def __init__(self, deployment: Deployment, clients: Clients) -> None:
+    def __init__(self, deployment: Deployment, clients: Clients, pods: int) -> None:
+        self.pod_count = pods
         self.deployment = deployment
         self.clients = clients
 
     def start(self) -> None:
-        for pod in [self.deployment.start_pod() for _ in range(PODS)]:
+        self.deployment.create_database()
+        for pod in [self.deployment.start_pod() for _ in range(self.pod_count)]:
             self._put_in_service(pod)
         wait_until(self.has_recovered, "the cluster to form")
         assert [] == pod.request("fill")["failed"]
@@ -133,7 +120,7 @@ class FaultRun:
         self.clients.start()
 
     def _put_in_service(self, pod: Pod) -> None:
-        wait_until(lambda: pod.request("ready") == {}, f"pod {pod.number} to be ready")
+        wait_until(pod.probe_readiness, f"pod {pod.number} to be ready")
         self.clients.in_service.append(pod)
 
     def kill(self, pod: Pod, outage: float) -> None:
@@ -170,12 +157,13 @@ class FaultRun:
         self._put_in_service(self.deployment.start_pod(dns_delay))
         self.clients.withdraw(pod)
         pod.process.terminate()
-        pod.process.wait(60)
+        pod.process.wait(self.deployment.web.spec["terminationGracePeriodSeconds"])
         self.deployment.remove_pod(pod)
 
     def has_recovered(self) -> bool:
         return all(
-            worker["settled"] and worker["states"] == ["ALIVE"] * PODS * WORKERS
+            worker["settled"]
+            and worker["states"] == ["ALIVE"] * self.pod_count * WORKERS
             for pod in self.deployment.pods
             for worker in pod.request_each("status")
         )
@@ -187,13 +175,18 @@ class FaultRun:
         reports = [r for pod in pods for r in pod.request_each("audit", sessions)]
         untouched = min(report["untouched"] for report in reports)
 
-        assert PODS * WORKERS == len({report["pid"] for report in reports})
+        assert self.pod_count * WORKERS == len({report["pid"] for report in reports})
         assert [] == [(r["pid"], r["stale"]) for r in reports if r["stale"]]
         for report in reports:
             assert clients.logged_in == report["logged_in"]
         assert untouched >= 0.99 * UNTOUCHED_KEYS, [r["untouched"] for r in reports]
         assert [] == clients.failures, "a pod in service failed a probe or a request"
         return untouched
+
+    def pause_and_audit(self) -> int:
+        with self.clients.customer_lock:
+            time.sleep(NEAR_STALENESS)
+            return self.audit()
 
     def print_state(self) -> None:
         for pod in self.deployment.pods:
@@ -204,24 +197,17 @@ class FaultRun:
         print(time.strftime("%X"), f"{fault}: pod {pod.number}, {outage} s", flush=True)
         getattr(self, fault)(pod, outage)
         wait_until(self.has_recovered, f"recovery from {fault}")
-        with self.clients.customer_lock:
-            time.sleep(NEAR_STALENESS)
-            print(f"  {self.audit()} of {UNTOUCHED_KEYS} untouched keys remain")
+        print(f"  {self.pause_and_audit()} of {UNTOUCHED_KEYS} untouched keys remain")
         self.clients.counts[fault] += 1
         time.sleep(0.5)  # The next fault should hit writes that were just confirmed.
 
 
 @pytest.mark.timeout(DURATION + 600)
-def test_no_fault_leaves_a_stale_value_or_empties_the_cache(tmp_path):
-    if not (find_spec("django") and find_spec("gunicorn") and shutil.which("nft")):
-        pytest.skip("needs Django, gunicorn and nftables")
-    if reason := why_not():
-        pytest.skip(reason)
+def test_no_fault_leaves_a_stale_value_or_empties_the_cache(deployment):
     faults = FAULTS.split(",")
     rng = random.Random(1)
-    print(f"the pods log to {tmp_path}")
     with ExitStack() as stack, ExitStack() as on_failure:
-        run = FaultRun(Deployment(tmp_path, stack), Clients(stack))
+        run = FaultRun(deployment, Clients(stack), pods=4)
         on_failure.callback(run.print_state)
         run.start()
         end = time.monotonic() + DURATION

@@ -1,0 +1,82 @@
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: shop
+spec:
+  replicas: 3
+  strategy:
+    rollingUpdate: {maxUnavailable: 0, maxSurge: 1}
+  selector:
+    matchLabels: {app: shop, component: web}
+  template:
+    metadata:
+      labels: {app: shop, component: web}
+    spec:
+      # Covers the preStop hook, running requests and the handover of the cache.
+      terminationGracePeriodSeconds: 60
+      automountServiceAccountToken: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        fsGroup: 10001
+        seccompProfile: {type: RuntimeDefault}
+      # An entry and its backup are on two pods, which should not fail together.
+      topologySpreadConstraints:
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app: shop, component: web}
+      containers:
+        - name: shop
+          image: meshcache-shop:1
+          command:
+            - gunicorn
+            - --config=gunicorn_config.py
+            - --workers=2
+            - --bind=0.0.0.0:8000
+            - app
+          envFrom:
+            - configMapRef: {name: shop-cache}
+          env:
+            - name: MESHCACHE_ADVERTISE
+              valueFrom:
+                fieldRef: {fieldPath: status.podIP}
+          ports:
+            - {name: http, containerPort: 8000}
+            - {name: mesh-control, containerPort: 7946}
+            - {name: mesh-data, containerPort: 7947}
+          startupProbe:
+            httpGet: {path: /live, port: http}
+            periodSeconds: 2
+            failureThreshold: 60
+          readinessProbe:
+            httpGet: {path: /ready, port: http}
+            periodSeconds: 2
+            timeoutSeconds: 3
+          # Liveness must not depend on the cache or on other pods.
+          livenessProbe:
+            httpGet: {path: /live, port: http}
+            timeoutSeconds: 5
+          lifecycle:
+            preStop:
+              exec: {command: [sleep, "5"]}  # Until no new requests arrive.
+          # The store in /dev/shm counts towards the memory limit.
+          resources:
+            requests: {cpu: 250m, memory: 512Mi}
+            limits: {memory: 512Mi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: shm, mountPath: /dev/shm}
+            - {name: tmp, mountPath: /tmp}
+            - {name: secret, mountPath: /etc/meshcache, readOnly: true}
+      volumes:
+        - name: shm
+          emptyDir: {medium: Memory, sizeLimit: 192Mi}  # Above MESHCACHE_MAX_BYTES.
+        - name: tmp
+          emptyDir: {}
+        - name: secret
+          secret: {secretName: shop-cache}
