@@ -41,37 +41,32 @@ which hosts there are, and to have their share come."""
 @final
 @dataclass(slots=True)
 class EngineCounters(Counters):
-    """Requests between this host and others, and loads for them."""
+    """Requests, replication and invalidations between hosts."""
 
-    served_hits: int = counter("keys answered to other hosts from this host's store")
-    served_misses: int = counter(
-        "keys that other hosts asked for and that were not there"
-    )
-    leases: int = counter("loads left to a caller on another host")
+    served_hits: int = counter("hits served to other hosts")
+    served_misses: int = counter("misses served to other hosts")
+    leases: int = counter("leases granted to callers on other hosts")
     runs: int = counter("loads that this node ran for callers on other hosts")
-    overloaded: int = counter("requests turned away at a bound")
+    overloaded: int = counter("requests refused because a limit was reached")
     local: int = counter("reads left to the caller because no owner could answer")
     timeouts: int = counter("requests that a peer did not answer in time")
-    lost: int = counter("requests whose peer went away")
+    lost: int = counter("requests whose peer disconnected")
     not_owner_sent: int = counter("requests refused because the key is not this host's")
     not_owner_received: int = counter(
-        "this node's requests that a peer refused so; some are normal when hosts come "
-        "and go"
+        "requests that a peer refused as not its own; normal while hosts join or leave"
     )
     wrong_epoch: int = counter("requests meant for an earlier process at this address")
-    late_answers: int = counter("answers that nobody waited for any more")
-    invalidations_sent: int = counter(
-        "messages about writes, to readers on other hosts"
-    )
-    invalidations_received: int = counter("messages about writes on other hosts")
+    late_answers: int = counter("replies that arrived after their request had ended")
+    invalidations_sent: int = counter("near-cache invalidations sent to other hosts")
+    invalidations_received: int = counter("near-cache invalidations received")
     invalidation_gaps: int = counter(
-        "messages found missing; all that was near of that host was dropped"
+        "lost invalidation messages; each drops the near entries from that host"
     )
     partitions_moved: int = counter("partitions that came to this host or left it")
     entries_arrived: int = counter("entries that other hosts handed over to this one")
-    entries_copied: int = counter("entries sent to hosts that keep copies")
+    entries_copied: int = counter("entries sent to backups")
     copies_behind: int = counter(
-        "times that a copy on another host began again: more was written than was sent"
+        "times that a backup fell too far behind and restarted"
     )
     outbox_sent: int = counter("invalidations that this node sent from the outbox")
     outbox_overflows: int = counter(
@@ -85,7 +80,7 @@ class EngineCounters(Counters):
     outbox_hosts_behind: int = gauge("live hosts for which this host has a backlog")
     calls_open: int = gauge("requests of this node without an answer")
     waiting: int = gauge("requests of other hosts that wait for a load")
-    readers: int = gauge("connections from other hosts that are told of writes")
+    readers: int = gauge("remote connections subscribed to invalidations")
     running: int = gauge("loads that this node runs for others")
 
 

@@ -15,47 +15,48 @@ __all__ = ["MembershipCounters"]
 class MembershipCounters(Counters):
     """Totals since the node started. Confined to the driver thread."""
 
-    probes: int = counter("probes begun, in turn or because a connection was lost")
+    probes: int = counter("probes started, on schedule or after a lost connection")
     acks: int = counter("probes answered, directly or through a helper")
     timeouts: int = counter("probes without a direct answer in time")
-    indirect_probes: int = counter("helpers asked")
+    indirect_probes: int = counter("requests to other members to probe a silent one")
     failures: int = counter("probes without any answer")
     late_acks: int = counter(
-        "of these, answered after all when they had ended: a network or a member "
-        "slower than probe_interval"
+        "failed probes that were answered later than probe_interval"
     )
-    relayed: int = counter("probes made for others")
-    nacks_sent: int = counter("'your target is silent', said and heard")
-    nacks: int = counter("'your target is silent', said and heard")
-    refutations: int = counter("accusations of this node, answered")
+    relayed: int = counter("probes sent on behalf of other members")
+    nacks_sent: int = counter("negative acknowledgements sent for indirect probes")
+    nacks: int = counter("negative acknowledgements received for indirect probes")
+    refutations: int = counter("suspicions of this node that it refuted")
     accusations: int = counter(
         "suspicions that this node raised or confirmed by its own probe"
     )
-    suspicions: int = counter("members that became suspect here, by any member's word")
-    false_suspicions: int = counter("suspects that came back")
-    deaths: int = counter("members taken for dead here, by any member's word")
-    verdicts: int = counter("of these, by this node's own suspicion running out")
+    suspicions: int = counter("members marked suspect, on any member's report")
+    false_suspicions: int = counter("suspects that turned out to be alive")
+    deaths: int = counter("members marked dead, on any member's report")
+    verdicts: int = counter(
+        "members marked dead because this node's suspicion timed out"
+    )
     links_lost: int = counter(
         "connections to living members that were refused, broke or fell silent"
     )
-    displaced: int = counter(
-        "of these, because a newer process answers at their address"
-    )
-    resurrections: int = counter("dead members that came back by their own word")
-    push_pulls: int = counter("exchanges of the whole list begun")
-    mismatches: int = counter("of these, because the checksums differed")
-    reconnects: int = counter("dead members tried again")
-    seed_contacts: int = counter("seeds tried")
-    visits: int = counter("strangers pinged where they say that they live")
-    updates_sent: int = counter("news sent, once for each message they rode on")
-    updates_merged: int = counter("news believed")
-    stale_dropped: int = counter("news older than what is known")
+    displaced: int = counter("members replaced by a newer process at the same address")
+    resurrections: int = counter("members marked dead that rejoined")
+    push_pulls: int = counter("exchanges of the full member list started")
+    mismatches: int = counter("full exchanges started because checksums differed")
+    reconnects: int = counter("attempts to contact dead members")
+    seed_contacts: int = counter("attempts to contact seeds")
+    visits: int = counter("pings to verify the address of an unknown member")
+    updates_sent: int = counter("gossip updates sent, counted once per message")
+    updates_merged: int = counter("gossip updates accepted")
+    stale_dropped: int = counter("gossip updates dropped as outdated")
     misaddressed: int = counter("probes meant for another process at this address")
     conflicts: int = counter(
-        "reports of this node that only another holder of its id can make; should be 0"
+        "signs that another process uses this node's id; should be 0"
     )
     refused: int = counter(
-        "members not taken in because the table is full, or too many come at once"
+        "members refused because the table was full or too many joined at once"
     )
-    forgotten: int = counter("dead and departed members dropped after their time")
-    late: int = counter("ticks so late that this node distrusted itself")
+    forgotten: int = counter("dead and departed members removed from the table")
+    late: int = counter(
+        "timer ticks so late that this node distrusted its own timeouts"
+    )

@@ -48,12 +48,12 @@ _SMALL_VALUE_BYTES, _WINDOW_DIVISOR = 256, 16
 
 @dataclass(slots=True)
 class NearCounters(Counters):
-    """Decoded objects of this process."""
+    """The near cache: a process's decoded objects."""
 
-    entries: int = gauge("entries")
-    bytes: int = gauge("their size as encoded", "bytes")
-    evictions: int = counter("entries removed for room")
-    evicted_unexpired: int = counter("of these, those that were still good")
+    entries: int = gauge("entries in the near cache")
+    bytes: int = gauge("encoded size of those entries", "bytes")
+    evictions: int = counter("entries evicted from the near cache")
+    evicted_unexpired: int = counter("evicted entries that were still valid")
     stale_dropped: int = counter(
         "entries that were expired or invalidated already when they were removed "
         "or replaced"

@@ -123,5 +123,5 @@ def test_caches_are_summed_over_hosts_and_sortable(open_page, pair):
     loads.to_have_text(["10", "2"])
     names.to_have_text(["<b>cold</b>", "warm"])
     page.keyboard.press("Enter")
-    ratios.to_have_text(["80 %", "0 %"])
+    ratios.to_have_text(["80.0 %", "0.0 %"])
     assert "Loads" == page.inner_text("[aria-sort=ascending]")
