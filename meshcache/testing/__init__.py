@@ -1,7 +1,6 @@
-"""Tools for testing what meshcache does to an application, and meshcache itself.
+"""Test helpers for applications that use meshcache, and for meshcache itself.
 
-Nothing here is a mock: the simulator runs the real machines over a real codec, on a
-network and a clock that do as they are told.
+The simulator runs the real state machines and codec on a virtual network and clock.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Chaos from the command line: many seeds in a row, or one seed again.
+"""Run chaos simulations from the command line.
 
 python -m meshcache.testing --seeds 500
 python -m meshcache.testing --seed 7
@@ -17,15 +17,15 @@ _SHOWN_EVERY = 50
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run what was asked for; return 1 if a seed failed."""
+    """Run the requested seeds; return 1 if any failed."""
     parser = argparse.ArgumentParser(
         prog="python -m meshcache.testing",
-        description="Chaos, then calm: does a simulated cluster settle?",
+        description="Check that a simulated cluster recovers from faults.",
     )
-    parser.add_argument("--seed", type=int, help="run this one seed and show it all")
-    parser.add_argument("--seeds", type=int, default=20, help="run so many seeds")
-    parser.add_argument("--first", type=int, default=0, help="begin with this seed")
-    parser.add_argument("--nodes", type=int, help="start so many nodes (3 to 12)")
+    parser.add_argument("--seed", type=int, help="run one seed and print the details")
+    parser.add_argument("--seeds", type=int, default=20, help="number of seeds to run")
+    parser.add_argument("--first", type=int, default=0, help="first seed")
+    parser.add_argument("--nodes", type=int, help="number of nodes (default: 3 to 12)")
     parser.add_argument("--seconds", type=float, default=60.0, help="of chaos")
     asked = parser.parse_args(arguments)
     if asked.seed is not None:
@@ -36,16 +36,18 @@ def main(arguments: list[str] | None = None) -> int:
 
 
 def _show(seed: int, nodes: int | None, seconds: float) -> None:
-    """Run one seed; its failure, if there is one, comes with a traceback."""
+    """Run one seed, and let a failure raise with its traceback."""
     report = run(seed, nodes=nodes, seconds=seconds)
     for deed in plan(seed, nodes or report.planned, seconds):
-        _say(f"{deed.at:8.2f}  {deed.what:8}  {deed}")
-    _say(_line(report))
+        _print_line(f"{deed.at:8.2f}  {deed.what:8}  {deed}")
+    _print_line(_line(report))
     for title, counter in (
         ("transitions", report.transitions),
         ("counters", report.counters),
     ):
-        _say(f"{title}: " + ", ".join(f"{k} {n}" for k, n in counter.most_common()))
+        _print_line(
+            f"{title}: " + ", ".join(f"{k} {n}" for k, n in counter.most_common())
+        )
 
 
 def _run_all(seeds: range, nodes: int | None, seconds: float) -> int:
@@ -57,11 +59,11 @@ def _run_all(seeds: range, nodes: int | None, seconds: float) -> int:
         except AssertionError as failure:
             failed.append(seed)
             notes = "; ".join(getattr(failure, "__notes__", ()))
-            _say(f"seed {seed}: {type(failure).__name__}: {failure} ({notes})")
+            _print_line(f"seed {seed}: {type(failure).__name__}: {failure} ({notes})")
         if (seed - seeds.start + 1) % _SHOWN_EVERY == 0:
-            _say(f"{seed - seeds.start + 1} seeds, {len(failed)} failed")
+            _print_line(f"{seed - seeds.start + 1} seeds, {len(failed)} failed")
     _summarise(reports)
-    _say(
+    _print_line(
         f"{len(seeds)} seeds, {len(failed)} failed, {process_time() - began:.0f} s CPU"
     )
     return 1 if failed else 0
@@ -71,12 +73,12 @@ def _summarise(reports: list[Report]) -> None:
     if not reports:
         return
     slowest = max(reports, key=lambda report: report.settled_in / report.bound)
-    _say(f"the nearest to its bound: {_line(slowest)}")
+    _print_line(f"the nearest to its bound: {_line(slowest)}")
     seen: Counter[str] = Counter()
     for report in reports:
         seen.update(report.transitions)
         seen.update(report.counters)
-    _say(", ".join(f"{name} {count}" for name, count in seen.most_common()))
+    _print_line(", ".join(f"{name} {count}" for name, count in seen.most_common()))
 
 
 def _line(report: Report) -> str:
@@ -86,7 +88,7 @@ def _line(report: Report) -> str:
     )
 
 
-def _say(text: str) -> None:
+def _print_line(text: str) -> None:
     sys.stdout.write(text + "\n")
 
 

@@ -1,13 +1,12 @@
-"""Chaos, then calm: a cluster is ill-treated at random, and must agree afterwards.
+"""Inject random faults into a simulated cluster, and check that it converges.
 
     report = run(seed=7)
     report = run(seed=7, nodes=40, settings=Settings(probe_interval=0.5))
     report = run(seed=7, script=my_script)
 
-`run` is a pure function: the seed decides the size of the cluster, the state of its
-network and every misfortune, and the same arguments give the same report. A run fails
-when an invariant breaks, or when the calm does not settle it within `settling_bound`;
-the error says how to see it again.
+The seed determines the cluster size, the network and the faults, so a run is
+repeatable. It fails if an invariant breaks, or if the nodes do not agree within
+`settling_bound` of the last fault. The error says how to reproduce it.
 """
 
 from __future__ import annotations
@@ -29,8 +28,8 @@ __all__ = ["DEEDS", "Deed", "NotSettled", "Report", "plan", "run", "settling_bou
 SEEDS: Final = (0, 1, 2)
 """The nodes that all others know by address."""
 
-FEWEST: Final = 3
-"""Nodes that are left running, whatever happens to the others."""
+MIN_RUNNING: Final = 3
+"""The minimum number of nodes that are left running."""
 
 DEEDS: Final[dict[str, int]] = {
     "crash": 4,
@@ -45,7 +44,7 @@ DEEDS: Final[dict[str, int]] = {
     "worsen": 2,
     "heal": 4,
 }
-"""What may befall a cluster, and how often in proportion."""
+"""The kinds of fault, with their relative frequencies."""
 
 _PAUSE_BETWEEN: Final = (0.1, 6.0)
 _MOST_NODES: Final = 12
@@ -53,15 +52,14 @@ _SETTLED_EVERY: Final = 0.25
 
 
 class NotSettled(AssertionError):
-    """The calm has lasted as long as it may, and the nodes still do not agree."""
+    """The nodes did not agree on the membership within `settling_bound`."""
 
 
 class Deed(NamedTuple):
-    """One misfortune: when, what, whom it befalls, and how long or far it goes.
+    """One fault: its time, kind, target and size.
 
-    `some` are the nodes on one side of it, where it has sides. `odd` makes it the
-    less usual kind: a crash that nobody notices, a restart under the old id, a cut in
-    one direction only.
+    `some` are the nodes on one side of a split. `odd` selects the rarer variant: a
+    silent crash, a restart with the old id, or a one-way cut.
     """
 
     at: float
@@ -75,7 +73,7 @@ class Deed(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """What came of one run. Times in virtual seconds, traffic as sent."""
+    """The result of one run. Times are virtual seconds; traffic is counted as sent."""
 
     seed: int
     planned: int
@@ -96,12 +94,10 @@ Script = Callable[[Simulator], None]
 
 
 def settling_bound(settings: Settings, nodes: int) -> float:
-    """Return for how long a calm may last until all agree.
+    """Return the seconds within which all nodes must agree after the last fault.
 
-    The steps that may have to follow one another: an exchange of lists brings what one
-    side does not know; a false suspicion runs its whole length; so does the true one of
-    a member that had died unseen, or was found only after it; and the news goes round,
-    doubling with each round of gossip.
+    It is the sum of the worst case's steps: a push/pull, a full false suspicion, a full
+    true suspicion, and the gossip rounds that spread the result.
     """
     _, longest = settings.suspicion_bounds(nodes)
     rounds = ceil(log2(max(2, nodes))) + 1
@@ -110,7 +106,7 @@ def settling_bound(settings: Settings, nodes: int) -> float:
 
 
 def plan(seed: int, nodes: int, seconds: float) -> list[Deed]:
-    """Return the misfortunes that *seed* has in store."""
+    """Return the faults that *seed* generates."""
     rng = random.Random(f"{seed} deeds")
     names, weights = list(DEEDS), list(DEEDS.values())
     deeds = []
@@ -143,24 +139,24 @@ def run(
     script: Script | None = None,
     make: MakeMachine | None = None,
 ) -> Report:
-    """Ill-treat a cluster for *seconds* of virtual time and see it settle.
+    """Inject faults for *seconds* of virtual time, and wait for convergence.
 
     Args:
-        seed: decides everything that is not given.
+        seed: determines everything that is not given.
         nodes: how many to start; by default 3 to 12.
-        seconds: how long the chaos lasts; a script decides for itself.
-        settings: what the machines obey.
-        conditions: the state of the network while the chaos lasts.
-        script: takes the place of the chaos.
-        make: builds another machine than `Swim`; see `Simulator`.
+        seconds: the duration of the faults, unless there is a script.
+        settings: the membership settings.
+        conditions: the network's delay and loss during the faults.
+        script: replaces the random faults.
+        make: builds a state machine other than `Swim`; see `Simulator`.
 
     Raises:
-        InvariantBroken: a machine did what no machine may do.
-        NotSettled: the nodes do not agree within `settling_bound`.
+        InvariantBroken: a node violated an invariant.
+        NotSettled: the nodes did not agree within `settling_bound`.
     """
     rng = random.Random(f"{seed} weather")
-    count = rng.randint(FEWEST, _MOST_NODES)
-    weather = _weather(rng)
+    count = rng.randint(MIN_RUNNING, _MOST_NODES)
+    weather = _draw_conditions(rng)
     settings = settings or Settings()
     simulator = Simulator(
         seed, settings=settings, conditions=conditions or weather, make=make
@@ -168,17 +164,17 @@ def run(
     try:
         simulator.start(nodes or count, seeds=SEEDS)
         if script is None:
-            _rage(simulator, plan(seed, nodes or count, seconds), seconds)
+            _inject_faults(simulator, plan(seed, nodes or count, seconds), seconds)
         else:
             script(simulator)
-        return _calm(simulator, settings, nodes or count)
+        return _await_convergence(simulator, settings, nodes or count)
     except AssertionError as failure:
         failure.add_note(f"replay: python -m meshcache.testing --seed {seed}")
         raise
 
 
-def _weather(rng: random.Random) -> Conditions:
-    """Return a network between good and wretched."""
+def _draw_conditions(rng: random.Random) -> Conditions:
+    """Return random network conditions."""
     badness = rng.random()
     return Conditions(
         delay=0.0002 + 0.02 * badness * rng.random(),
@@ -189,16 +185,18 @@ def _weather(rng: random.Random) -> Conditions:
     )
 
 
-def _rage(simulator: Simulator, deeds: list[Deed], seconds: float) -> None:
-    stage = _Stage(simulator)
+def _inject_faults(simulator: Simulator, deeds: list[Deed], seconds: float) -> None:
+    stage = _FaultInjector(simulator)
     for deed in deeds:
         simulator.advance(deed.at - simulator.now)
         stage.perform(deed)
     simulator.advance(seconds - simulator.now)
 
 
-def _calm(simulator: Simulator, settings: Settings, planned: int) -> Report:
-    """Mend everything, wait until all agree, and sum up."""
+def _await_convergence(
+    simulator: Simulator, settings: Settings, planned: int
+) -> Report:
+    """End all faults, wait for convergence, and return the report."""
     known = [seat for seat in simulator.seats if seat.index in SEEDS]
     if not any(seat.running for seat in known):
         simulator.restart(SEEDS[0], seeds=SEEDS)
@@ -212,12 +210,12 @@ def _calm(simulator: Simulator, settings: Settings, planned: int) -> Report:
             simulator.agreed, within=bound, every=_SETTLED_EVERY
         )
     except AssertionError as failure:
-        raise NotSettled(f"{failure}: {_differences(simulator)}") from None
+        raise NotSettled(f"{failure}: {_describe_disagreement(simulator)}") from None
     return _report(simulator, planned, settled, bound)
 
 
-def _differences(simulator: Simulator) -> str:
-    """Say who believes what it should not, for a person to look into."""
+def _describe_disagreement(simulator: Simulator) -> str:
+    """Describe the nodes whose member lists are wrong."""
     wrong = []
     for seat in simulator.running():
         assert seat.swim is not None
@@ -257,8 +255,8 @@ def _report(simulator: Simulator, planned: int, settled: float, bound: float) ->
 
 
 @final
-class _Stage:
-    """Performs deeds, as far as they make sense when their time has come."""
+class _FaultInjector:
+    """Injects faults, skipping those that no longer apply."""
 
     def __init__(self, simulator: Simulator) -> None:
         self._simulator = simulator
@@ -269,7 +267,7 @@ class _Stage:
         method(deed, seat)
 
     def _crash(self, deed: Deed, seat: Seat) -> None:
-        if self._may_go(seat):
+        if self._can_remove(seat):
             self._simulator.crash(deed.node, silent=deed.odd)
 
     def _restart(self, deed: Deed, seat: Seat) -> None:
@@ -279,7 +277,7 @@ class _Stage:
             self._simulator.restart(index, seeds=SEEDS, keep_id=deed.odd)
 
     def _leave(self, deed: Deed, seat: Seat) -> None:
-        if self._may_go(seat) and not seat.paused_until:
+        if self._can_remove(seat) and not seat.paused_until:
             self._simulator.leave(deed.node)
 
     def _newcomer(self, deed: Deed, seat: Seat) -> None:
@@ -318,5 +316,5 @@ class _Stage:
         del deed, seat
         self._simulator.heal()
 
-    def _may_go(self, seat: Seat) -> bool:
-        return seat.running and len(self._simulator.running()) > FEWEST
+    def _can_remove(self, seat: Seat) -> bool:
+        return seat.running and len(self._simulator.running()) > MIN_RUNNING

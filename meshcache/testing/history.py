@@ -1,16 +1,13 @@
-"""Was a read stale? A checker of histories that several processes recorded.
+"""Check recorded operations for stale reads and for linearizability.
 
-Each operation is recorded where it was made: its key, the number of the write that it
-made or whose value it returned, and the monotonic time when it began and ended. That
-clock is the same for all processes of one host, so their records can be put together.
-Numbers are unique within a key. A read that found nothing is no record: a cache may
-forget.
+A record has the key, the number of the value written or read, and the monotonic start
+and end times. Processes of one host share that clock, so their records can be merged.
+Numbers are unique within a key. Misses are not recorded, since a cache may evict.
 
-`stale_reads` asks what a cache has to promise: never a value that another write had
-replaced before the read began. `not_linearizable` asks for more, that all operations
-of a key fit one order. With unique numbers that is decided by comparing zones (Gibbons
-and Korach, "Testing Shared Memories", SIAM J. Comput. 26 (1997), section 4): a value's
-zone spans from the first end to the last start of the operations that touched it.
+`stale_reads` finds values that were replaced before the read began. `not_linearizable`
+is stricter: all operations on a key must fit one order. It compares zones (Gibbons and
+Korach, "Testing Shared Memories", SIAM J. Comput. 26 (1997), section 4). A value's zone
+spans from the first end to the last start of the operations on it.
 """
 
 from __future__ import annotations
@@ -28,7 +25,7 @@ Why: TypeAlias = Literal["overwritten", "not yet written", "never written"]
 
 
 class Write(NamedTuple):
-    """Value *number* was stored. One whose end is not known has `end=inf`."""
+    """A write of value *number*. Use `end=inf` if its outcome is unknown."""
 
     key: Hashable
     number: int
@@ -37,7 +34,7 @@ class Write(NamedTuple):
 
 
 class Read(NamedTuple):
-    """Value *number* was returned."""
+    """A read that returned value *number*."""
 
     key: Hashable
     number: int
@@ -46,23 +43,23 @@ class Read(NamedTuple):
 
 
 class Stale(NamedTuple):
-    """A read that cannot be right, and the reason."""
+    """An incorrect read, and the reason."""
 
     read: Read
     why: Why
 
 
 def stale_reads(writes: Iterable[Write], reads: Iterable[Read]) -> list[Stale]:
-    """Return the reads whose value had been replaced, or not been written, by then.
+    """Return the reads whose value was already replaced, or not yet written.
 
-    A write replaces those that ended before it began. Of two that overlap either may
-    be the later one, and neither makes a read of the other stale.
+    A write replaces those that ended before it began. Overlapping writes may take
+    effect in either order.
     """
     written = _by_key(writes)
     limits = {key: _limits(of_key) for key, of_key in written.items()}
     found = []
     for read in reads:
-        why = _why(read, limits.get(read.key, {}).get(read.number))
+        why = _explain_read(read, limits.get(read.key, {}).get(read.number))
         if why is not None:
             found.append(Stale(read, why))
     return found
@@ -71,15 +68,15 @@ def stale_reads(writes: Iterable[Write], reads: Iterable[Read]) -> list[Stale]:
 def not_linearizable(
     writes: Iterable[Write], reads: Iterable[Read]
 ) -> dict[Hashable, tuple[int, int]]:
-    """Return the keys whose operations fit no order, each with two values at odds.
+    """Return the keys that are not linearizable, each with two conflicting values.
 
-    It takes the reads that `stale_reads` has nothing against.
+    Pass only reads that `stale_reads` accepts.
     """
     zones: dict[Hashable, dict[int, tuple[float, float]]] = defaultdict(dict)
     for key, number, start, end in (*writes, *reads):
         first_end, last_start = zones[key].get(number, (inf, -inf))
         zones[key][number] = min(first_end, end), max(last_start, start)
-    odds = ((key, _at_odds(of_key)) for key, of_key in zones.items())
+    odds = ((key, _find_conflict(of_key)) for key, of_key in zones.items())
     return {key: pair for key, pair in odds if pair is not None}
 
 
@@ -91,7 +88,7 @@ def _by_key(writes: Iterable[Write]) -> dict[Hashable, list[Write]]:
 
 
 def _limits(writes: list[Write]) -> dict[int, tuple[float, float]]:
-    """Return for each value when it was first there, and when surely no longer."""
+    """Return the earliest and latest time at which each value could be read."""
     writes = sorted(writes, key=lambda write: write.start)
     starts = [write.start for write in writes]
     # The earliest end of the writes from each one on.
@@ -104,7 +101,7 @@ def _limits(writes: list[Write]) -> dict[int, tuple[float, float]]:
     }
 
 
-def _why(read: Read, limits: tuple[float, float] | None) -> Why | None:
+def _explain_read(read: Read, limits: tuple[float, float] | None) -> Why | None:
     if limits is None:
         return "never written"
     began, replaced = limits
@@ -113,8 +110,8 @@ def _why(read: Read, limits: tuple[float, float] | None) -> Why | None:
     return "overwritten" if read.start > replaced else None
 
 
-def _at_odds(zones: dict[int, tuple[float, float]]) -> tuple[int, int] | None:
-    """Return two values of one key of which neither can be the earlier."""
+def _find_conflict(zones: dict[int, tuple[float, float]]) -> tuple[int, int] | None:
+    """Return two values of one key that cannot be ordered."""
     forward = sorted(
         (first_end, last_start, number)
         for number, (first_end, last_start) in zones.items()

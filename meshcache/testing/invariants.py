@@ -1,9 +1,8 @@
-"""What must hold on every node after every step, whatever the network does.
+"""Invariants of the member list, checked on every node after every input.
 
-Each check looks at one node's member list before and after an input. They hold because
-of the rules in `meshcache.membership.rules` and nothing else, so a breach is a bug in
-the machine and never bad luck. `seen` counts the transitions that were checked: a run
-in which nobody died has proved nothing about death.
+They follow from `meshcache.membership.rules` under any network behaviour, so a
+violation is always a bug. `seen` counts the checked transitions, so that a test can
+confirm that it exercised them.
 """
 
 from __future__ import annotations
@@ -15,12 +14,12 @@ from meshcache.model import Member, NodeId, State
 
 __all__ = ["InvariantBroken", "Invariants"]
 
-_NEWS_PER_MEMBER: Final = 6
+_UPDATES_PER_MEMBER: Final = 6
 """A member's record, and an accusation by each of the first few accusers."""
 
 
 class InvariantBroken(AssertionError):
-    """A machine did what no machine may do. The text says which, and how to replay."""
+    """A node violated an invariant. The message says which, and how to reproduce it."""
 
 
 @final
@@ -40,12 +39,12 @@ class Invariants:
         before: tuple[Member, ...],
         after: tuple[Member, ...],
     ) -> None:
-        """Compare two successive lists of one observer.
+        """Compare two successive member lists of one node.
 
         Raises:
-            InvariantBroken: something that must hold does not.
+            InvariantBroken: the change violates an invariant.
         """
-        self._check_myself(observer, me, after)
+        self._check_own_record(observer, me, after)
         known = {member.node_id: member for member in before}
         for member in after:
             was = known.pop(member.node_id, None)
@@ -58,13 +57,13 @@ class Invariants:
             self._terminal.pop((observer, was.node_id), None)
 
     def check_bounds(self, observer: str, queued: int, members: int) -> None:
-        """Check that no more news wait than the members give reason for."""
+        """Check that the gossip queue is bounded by the number of members."""
         self._require(
-            queued <= _NEWS_PER_MEMBER * members,
+            queued <= _UPDATES_PER_MEMBER * members,
             f"{observer} queues {queued} news of {members} members",
         )
 
-    def _check_myself(
+    def _check_own_record(
         self, observer: str, me: Member, after: tuple[Member, ...]
     ) -> None:
         self._require(

@@ -1,9 +1,7 @@
-"""Fixtures for pytest, which finds this module by its entry point.
+"""The pytest plugin, loaded through its entry point.
 
-Where it does not, as without an install, the top-level `conftest.py` says
-`pytest_plugins = ["meshcache.testing.plugin"]`.
-
-Nothing here is used by anything but pytest, so that the package needs no pytest.
+If meshcache is not installed, add `pytest_plugins = ["meshcache.testing.plugin"]` to
+the top-level `conftest.py`. No other module imports this one, so pytest is optional.
 """
 
 from __future__ import annotations
@@ -29,22 +27,22 @@ _MARKER = "meshcache(**settings): settings of this test's default node of meshca
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add what can be said in the configuration file."""
-    text = "give every test a default node of meshcache of its own"
+    """Register the plugin's ini option."""
+    text = "give every test its own empty default meshcache node"
     parser.addini(_EVERY_TEST, text, type="bool", default=False)
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Make the marker known, and let stores end with the tests that made them."""
+    """Register the marker, and stop stores from lingering after the tests."""
     os.environ.setdefault("MESHCACHE_LINGER", "0")
     config.addinivalue_line("markers", _MARKER)
 
 
 @pytest.fixture
 def meshcache_node(request: pytest.FixtureRequest) -> Iterator[Node]:
-    """The default node, for this test alone: empty at its start, gone at its end.
+    """An empty default node for this test only.
 
-    `@pytest.mark.meshcache(near_ttl=5)` gives it settings.
+    Configure it with a marker: `@pytest.mark.meshcache(near_ttl=5)`.
     """
     marker = request.node.get_closest_marker("meshcache")
     settings = {} if marker is None else marker.kwargs
@@ -56,13 +54,13 @@ def meshcache_node(request: pytest.FixtureRequest) -> Iterator[Node]:
 def meshcache_time(
     meshcache_node: Node,  # noqa: ARG001 - ours, so that no other is stopped at the end
 ) -> Iterator[Time]:
-    """The time of caches, to be moved by `advance(seconds)`, on a node of its own."""
+    """The clock of an isolated node; move it with `advance(seconds)`."""
     with time_travel() as time:
         yield time
 
 
 @pytest.fixture(autouse=True)
 def _meshcache_isolate(request: pytest.FixtureRequest) -> None:
-    """Isolate each test, where the configuration file wants that."""
+    """Isolate every test if the ini option is set."""
     if request.config.getini(_EVERY_TEST):
         request.getfixturevalue("meshcache_node")

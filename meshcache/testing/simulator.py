@@ -1,4 +1,4 @@
-"""A whole cluster in one thread, under a virtual clock, from one seed.
+"""A deterministic cluster simulator with a virtual clock, in one thread.
 
     cluster = Simulator(seed=7)
     cluster.start(8)
@@ -6,11 +6,10 @@
     cluster.crash(3)
     cluster.advance_until(lambda: cluster.agreed(), within=30.0)
 
-It drives machines of the shape `receive`, `tick`, `deadline` over a `MemoryNetwork`, so
-the codec is exercised too. `make` builds them: by default `Swim`, but any machine of
-that shape will do; effects other than `Send` and `Reply` go to `on_effect`. Every host
-has a clock of its own that starts anywhere, because no machine may read another's.
-After every input the invariants are checked. The same seed gives the same `transcript`.
+It drives any `Machine`, by default `Swim`, over a `MemoryNetwork` that uses the real
+codec. Effects other than `Send` and `Reply` go to `on_effect`. Each host's clock has a
+random offset, and the invariants are checked after every input. The same seed gives the
+same `transcript`.
 """
 
 from __future__ import annotations
@@ -35,56 +34,56 @@ __all__ = ["Happening", "Machine", "MakeMachine", "Seat", "Simulator"]
 
 _EPOCH_NS: Final = 1_700_000_000_000_000_000
 _CLOCK_SPREAD: Final = 1e6
-_MOST_TICKS_AT_ONCE: Final = 100
+_MAX_TICKS_PER_INSTANT: Final = 100
 _ROUNDING: Final = 1e-9
-"""What a sum of two times may be short of, and a tick before its time does nothing."""
+"""Added to deadlines, so that rounding cannot make a tick early."""
 
 
 class Machine(Protocol):
-    """What the simulator can drive. `Swim` and the engine are of this shape."""
+    """A state machine that the simulator can drive, such as `Swim` or the engine."""
 
     def join(self, seeds: Iterable[str], now: float) -> Sequence[Any]:
-        """Start."""
+        """Start, and contact the seeds."""
         ...
 
     def receive(self, message: Any, route: Route, now: float) -> Sequence[Any]:
-        """Take in a message."""
+        """Handle a message."""
         ...
 
     def tick(self, now: float) -> Sequence[Any]:
-        """Do what is due."""
+        """Run the timers that are due."""
         ...
 
     def deadline(self) -> float | None:
-        """Return when something is due."""
+        """Return the time of the next timer."""
         ...
 
     def connection_lost(self, address: str, now: float) -> Sequence[Any]:
-        """Take note of a lost connection."""
+        """Handle a lost connection."""
         ...
 
     def connection_made(self, address: str, now: float) -> Sequence[Any]:
-        """Take note of a connection that was lost and is there again."""
+        """Handle a restored connection."""
         ...
 
     def leave(self, now: float) -> Sequence[Any]:
-        """Say farewell."""
+        """Start a graceful leave."""
         ...
 
     @property
     def left(self) -> bool:
-        """Whether it has been said, and the process may stop."""
+        """Whether the leave has been announced, so that the process may stop."""
         ...
 
 
 @final
 @dataclass(slots=True, eq=False)
 class Seat:
-    """A place in the cluster, and the process that has it at present."""
+    """A simulated address, and the process that currently listens there."""
 
     index: int
     life: int
-    """Counts the processes of a simulation; no two have the same."""
+    """A number that identifies the process within the simulation."""
     name: str
     address: str
     data_address: str
@@ -106,7 +105,7 @@ class Seat:
 
 
 class Happening(NamedTuple):
-    """A `Changed`, with the time and the index of the node that told it."""
+    """A `Changed`, with its time and the index of the node that emitted it."""
 
     at: float
     observer: int
@@ -155,9 +154,9 @@ class Simulator:
         self._lives = 0
         self._clocks: dict[str, float] = {}
         self.machines: list[Swim] = []
-        """All that ever took part, those that have crashed among them."""
+        """The machines of all processes, including crashed ones."""
 
-    # --- who takes part ---------------------------------------------------------
+    # --- nodes ------------------------------------------------------------------
 
     def start(
         self,
@@ -168,10 +167,10 @@ class Simulator:
         hosts: int = 0,
         label: str | None = None,
     ) -> list[Seat]:
-        """Start *count* more nodes, which know the nodes *seeds* by address.
+        """Start *count* more nodes, with the nodes at the indexes *seeds* as seeds.
 
-        They are spread over *hosts* hosts, or have one each. Those of another *label*
-        are another cluster's.
+        They are spread over *hosts* hosts, by default one each. *label* is the name of
+        their cluster.
         """
         begun = []
         for _ in range(count):
@@ -184,7 +183,7 @@ class Simulator:
         return begun
 
     def crash(self, index: int, *, silent: bool = False) -> None:
-        """Kill a node: its connections break, or nobody notices if *silent*."""
+        """Kill a node. Its connections are reset, or only time out if *silent*."""
         seat = self.seats[index]
         self.network.crash(seat.name, self.now, silent=silent)
         seat.running = False
@@ -200,8 +199,8 @@ class Simulator:
     ) -> Seat:
         """Start a new process at the addresses of one that has crashed or left.
 
-        With a *label*, it is another cluster's. With *keep_id*, it goes by the id of
-        the one before it, and only its epoch is newer.
+        *label* puts it in another cluster. With *keep_id* it reuses the old node id,
+        with a newer epoch.
         """
         old = self.seats[index]
         assert not old.running
@@ -212,24 +211,23 @@ class Simulator:
         return seat
 
     def leave(self, index: int) -> None:
-        """Let a node say farewell; it stops when it has."""
+        """Shut a node down gracefully."""
         seat = self.seats[index]
         self._apply(seat, seat.machine.leave(self._local(seat)))
 
-    # --- what befalls them ------------------------------------------------------
+    # --- faults -----------------------------------------------------------------
 
     def pause(self, index: int, seconds: float) -> None:
-        """Stop a node for a while, as SIGSTOP does. Messages wait for it."""
+        """Pause a node, as SIGSTOP does. Its messages are queued."""
         seat = self.seats[index]
         self.network.pause(seat.name)
         seat.paused_until = max(seat.paused_until, self.now + seconds)
         self._schedule(seat, seat.paused_until)
 
     def block(self, index: int, seconds: float) -> None:
-        """Let all that a node sends and all that comes to it wait for a while.
+        """Hold back a node's incoming and outgoing messages for *seconds*.
 
-        Its time goes on, and it acts on what it does not hear: the anomaly of the
-        Lifeguard paper (section V).
+        Its timers keep running, as in section V of the Lifeguard paper.
         """
         seat = self.seats[index]
         self.network.block(seat.name)
@@ -237,7 +235,7 @@ class Simulator:
         self.after(seconds, lambda: self._unblock(seat))
 
     def slow(self, index: int, seconds: float) -> None:
-        """Let a node be so much late with all that it does; 0 for no more."""
+        """Delay a node's messages and timers by *seconds*; 0 ends the delay."""
         seat = self.seats[index]
         seat.lag = seconds
         self.network.slow(seat.name, seconds)
@@ -257,7 +255,7 @@ class Simulator:
         one_way: bool = False,
         hold: bool = False,
     ) -> None:
-        """Let nothing through from *some* to *others*, nor back unless *one_way*."""
+        """Drop messages from *some* to *others*, and back unless *one_way*."""
         far = [self.seats[index].name for index in others]
         for index in some:
             near = self.seats[index].name
@@ -269,38 +267,38 @@ class Simulator:
     def worsen(
         self, some: Iterable[int], others: Iterable[int], conditions: Conditions
     ) -> None:
-        """Let what goes from *some* to *others* travel under *conditions*; one way."""
+        """Apply *conditions* to messages from *some* to *others*."""
         far = [self.seats[index].name for index in others]
         for index in some:
             for name in far:
                 self.network.between(self.seats[index].name, name, conditions)
 
     def heal(self) -> None:
-        """Mend every line: all that `partition` and `worsen` have done."""
+        """Undo every `partition` and `worsen`."""
         self.network.heal(self.now)
 
     # --- time -------------------------------------------------------------------
 
     def after(self, seconds: float, action: Action) -> None:
-        """Call *action* when so much time has passed."""
+        """Call *action* after *seconds* of virtual time."""
         self._order += 1
         heappush(self._due, (self.now + seconds, self._order, action))
 
     def advance(self, seconds: float) -> None:
-        """Let so much time pass.
+        """Run the simulation for *seconds*.
 
         Raises:
-            InvariantBroken: with the seed and the time to look at.
+            InvariantBroken: with the seed and the time of the violation.
         """
         self._run_to(self.now + seconds)
 
     def advance_until(
         self, condition: Callable[[], bool], *, within: float, every: float = 0.05
     ) -> float:
-        """Let time pass until *condition* holds; return how much it took.
+        """Run until *condition* is true, and return the seconds that it took.
 
         Raises:
-            AssertionError: it did not hold *within* so many seconds.
+            AssertionError: it was still false after *within* seconds.
         """
         began, limit = self.now, self.now + within
         while not condition():
@@ -311,20 +309,20 @@ class Simulator:
             self._run_to(min(self.now + every, limit))
         return self.now - began
 
-    # --- what came of it --------------------------------------------------------
+    # --- results ----------------------------------------------------------------
 
     def running(self) -> list[Seat]:
-        """Return the nodes that are up, paused ones among them."""
+        """Return the running nodes, including paused ones."""
         return [seat for seat in self.seats if seat.running]
 
     def believed(self, observer: int, subject: int) -> State | None:
-        """Return what one node believes of another's present or last process."""
+        """Return the state that one node has for another's latest process."""
         swim = self._swim(self.seats[observer])
         member = swim.member(self.seats[subject].me.node_id)
         return None if member is None else member.state
 
     def agreed(self) -> bool:
-        """Return whether every node has the running ones alive and suspects nobody."""
+        """Return whether every node lists exactly the running nodes as alive."""
         clusters: dict[str, set[tuple[Any, ...]]] = {}
         for seat in self.running():
             clusters.setdefault(seat.label, set()).add(seat.me[:2])
@@ -338,10 +336,10 @@ class Simulator:
 
     @property
     def transcript(self) -> str:
-        """A hash of all that has happened: equal for equal seeds and commands."""
+        """A hash of all delivered messages: equal for equal seeds and commands."""
         return self.network.transcript
 
-    # --- inside -----------------------------------------------------------------
+    # --- internals --------------------------------------------------------------
 
     def _make_swim(self, me: Member, rng: random.Random) -> Swim:
         return Swim(me, self._settings, rng)
@@ -451,17 +449,17 @@ class Simulator:
             if not seat.blocked_until:
                 self.network.resume(seat.name, self.now)
             if self.rng.random() < 1 / 2:
-                # A process that wakes may look at its mail or at the clock first.
+                # A resumed process may handle its messages or its timers first.
                 self._plan(seat)
                 return
-        self._notice_haste(seat)
+        self._check_progress(seat)
         self._apply(seat, seat.machine.tick(self._local(seat)))
 
-    def _notice_haste(self, seat: Seat) -> None:
-        """Fail for a machine whose deadline stays where it is, tick after tick."""
+    def _check_progress(self, seat: Seat) -> None:
+        """Fail if a machine's deadline does not advance over many ticks."""
         seat.ticks = seat.ticks + 1 if seat.ticked_at == self.now else 0
         seat.ticked_at = self.now
-        if seat.ticks > _MOST_TICKS_AT_ONCE:
+        if seat.ticks > _MAX_TICKS_PER_INSTANT:
             raise InvariantBroken(f"{seat.name} is due again and again")
 
     def _unblock(self, seat: Seat) -> None:
@@ -478,14 +476,14 @@ class Simulator:
             elif isinstance(effect, Reply):
                 network.reply(seat.name, effect.route, effect.message, now)
             else:
-                self._tell(seat, effect)
+                self._report_effect(seat, effect)
         self._check(seat)
         if seat.machine.left:
             self.crash(seat.index)
         elif seat.running:
             self._plan(seat)
 
-    def _tell(self, seat: Seat, effect: Any) -> None:
+    def _report_effect(self, seat: Seat, effect: Any) -> None:
         if isinstance(effect, Changed):
             self.history.append(Happening(self.now, seat.index, effect))
         if self._on_effect is not None:

@@ -1,15 +1,13 @@
-"""Time for tests: it goes forward when it is told to, and nobody sleeps.
+"""Move the clock of meshcache forward in tests, without sleeping.
 
     with time_travel() as time:
         users.set(7, "Ada", ttl=60)
         time.advance(61)
         assert users.get(7) is None
 
-The clocks of this package are builtins that every module holds by name, which costs
-nothing and cannot be changed from outside. So for as long as time can be moved, each of
-those names stands for a function that adds what time was moved by, and afterwards for
-the builtin again. The application's own clocks, and those of event loops, stay as they
-are: what sleeps or waits in real time goes on doing so.
+For speed, every module imports the clock functions by name. Inside the block those
+names are rebound to functions that add an offset. The application's clocks and those of
+event loops are not affected.
 """
 
 from __future__ import annotations
@@ -25,8 +23,8 @@ from meshcache.nodes import running
 
 __all__ = ["Time", "time_travel"]
 
-_MOST: Final = 10 * 365 * 86_400.0
-"""Seconds that time may be moved by: more than a few years is a slip of the pen."""
+_MAX_ADVANCE: Final = 10 * 365 * 86_400.0
+"""The largest step, in seconds. More is probably a mistake in the unit."""
 
 Clocks: TypeAlias = tuple[Callable[[], float], Callable[[], int]]
 
@@ -35,7 +33,7 @@ _travelling: Final = Lock()
 
 @final
 class Time:
-    """What the package takes for the time. Thread-safe."""
+    """The adjustable clock that meshcache uses inside `time_travel`. Thread-safe."""
 
     def __init__(self) -> None:
         self._moved_ns = 0
@@ -46,47 +44,46 @@ class Time:
 
     @property
     def moved(self) -> float:
-        """By how many seconds it is ahead."""
+        """The seconds by which this clock is ahead."""
         return self._moved_ns / 1e9
 
     def advance(self, seconds: float) -> None:
-        """Let *seconds* pass at once, for every node and cache of this process.
+        """Move the clock forward for every node and cache of this process.
 
-        On return, what has become due meanwhile is done: loads and leases that ran
-        out of time have ended, and each waiting caller has been told.
+        On return, expired loads and leases have ended and their callers have been
+        woken.
 
         Raises:
-            ValueError: time does not go back.
+            ValueError: *seconds* is negative, or more than ten years.
         """
-        if not 0 <= seconds <= _MOST:
-            raise ValueError(f"seconds={seconds!r}: time goes forward, by some years")
+        if not 0 <= seconds <= _MAX_ADVANCE:
+            raise ValueError(f"seconds={seconds!r}: must be between 0 and ten years")
         with self._lock:
             self._moved_ns += int(seconds * 1e9)
         for node in running():
             node.catch_up()
 
     def monotonic(self) -> float:
-        """Return monotonic seconds, as this package is to see them."""
+        """Return this clock's monotonic seconds."""
         return time.monotonic() + self._moved_ns / 1e9
 
     def time_ns(self) -> int:
-        """Return nanoseconds since the epoch, as this clock has it."""
+        """Return this clock's nanoseconds since the epoch."""
         return time.time_ns() + self._moved_ns
 
 
 @contextmanager
 def time_travel() -> Iterator[Time]:
-    """Let time be moved for a while.
+    """Yield a clock that can be moved forward.
 
-    What was stored meanwhile bears times that are yet to come. So if time was moved,
-    the nodes that run at the end are stopped, and each starts again, empty, when it is
-    used next.
+    Entries stored after a move have future timestamps. So at the end of the block,
+    running nodes are stopped if the clock was moved, and restart empty on next use.
 
     Raises:
-        RuntimeError: time can be moved already.
+        RuntimeError: `time_travel` is already active.
     """
     if not _travelling.acquire(blocking=False):
-        raise RuntimeError("time can be moved already; use what you have it by")
+        raise RuntimeError("time_travel() is already active; use its clock")
     moving = Time()
     real = (time.monotonic, time.time_ns)
     moved = (moving.monotonic, moving.time_ns)
@@ -104,7 +101,7 @@ def time_travel() -> Iterator[Time]:
 
 
 def _exchange(old: Clocks, new: Clocks) -> None:
-    """Let every name of the package that stands for one of *old* stand for its new."""
+    """Rebind every name in the package from the *old* clocks to the *new*."""
     by_id = {id(clock): other for clock, other in zip(old, new, strict=True)}
     for place in places():
         for name, value in list(place.items()):

@@ -126,7 +126,7 @@ def test_on_return_what_was_due_is_done(moving):
 @pytest.mark.parametrize("seconds", [-1, -1e-9, float("nan"), float("inf"), 1e12])
 def test_time_goes_forward_and_not_for_ever(seconds):
     with time_travel() as moving:
-        with pytest.raises(ValueError, match="forward"):
+        with pytest.raises(ValueError, match="between 0 and ten years"):
             moving.advance(seconds)
 
         assert 0 == moving.moved
