@@ -1,1 +1,1 @@
-"""The edges of a node: its I/O thread, its helpers, and what fork and exit do to it."""
+"""A node's threads and lifecycle: startup, I/O, fork and shutdown."""

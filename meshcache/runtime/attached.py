@@ -1,4 +1,4 @@
-"""What a node knows of the caches that are on it."""
+"""The interface through which a node sees its caches."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ __all__ = ["Attached"]
 
 
 class Attached(Protocol):
-    """What follows a node from one runtime to the next."""
+    """A cache that is rebound whenever its node restarts."""
 
     @property
     def name(self) -> str:
-        """What it is called."""
+        """The cache's name."""
 
     @property
     def counters(self) -> ReadCounters:
-        """What it counts."""
+        """The cache's counters."""
 
     @property
     def entries(self) -> dict[Hashable, NearEntry]:
-        """What lies near of it."""
+        """The cache's near entries."""
 
     def rebind(self, runtime: Runtime | None) -> None:
-        """Use *runtime* from now on; None is to ask again at the next use."""
+        """Use *runtime* from now on; with None, look it up on next use."""

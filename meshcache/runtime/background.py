@@ -1,14 +1,12 @@
-"""Loads that nobody waits for: old values are refreshed behind their readers.
+"""Refresh stale values in the background.
 
-At most one for each key in this process (and, by the store's leases, in the cluster),
-in the context of the first reader. Those of plain functions run on a few daemon
-threads, or where gevent has made threads greenlets, each in one. Those of `async def`
-run as tasks of the reader's event loop. If that ends before them, as with one
-`asyncio.run` for each request, they are done again on a thread, in a loop of their own.
+There is at most one refresh per key in a process, and leases extend that to the
+cluster. It runs in the first reader's context. Sync loaders run on daemon threads, or
+in greenlets under gevent. Async loaders run on the reader's event loop; if that loop
+ends first, as with one `asyncio.run` per request, they are rerun on a thread.
 
-What finds no room is not queued: the next reader of the old value asks again. After one
-that failed its key is left alone for a while, so that a loader in trouble is not called
-by every read.
+A refresh over the limit is dropped, and the next reader tries again. After a failure
+the key backs off, so that a failing loader is not called on every read.
 """
 
 from __future__ import annotations
@@ -61,11 +59,11 @@ class RefreshCounters(Counters):
 
 @final
 class _Refresh:
-    """One `async def` that is under way as a task of its reader's loop.
+    """An async refresh that runs on its reader's event loop.
 
     Attributes:
-        task: set as soon as there is one.
-        moved: whether it is done again elsewhere, since that loop does not go on.
+        task: its task, once created.
+        moved: whether it was restarted on a thread because the loop stopped.
     """
 
     __slots__ = ("context", "ended", "job", "key", "moved", "task")
@@ -81,12 +79,11 @@ class _Refresh:
 
 @final
 class Background:
-    """The refreshes of one node. Thread-safe.
+    """The background refreshes of one node. Thread-safe.
 
     Args:
-        config: how many threads there are at most, each started when first needed;
-            how many refreshes are under way at most; the pause after a failure.
-        loops: tells when an event loop does not go on.
+        config: the limits on threads and refreshes, and the backoff after a failure.
+        loops: detects stalled event loops.
     """
 
     def __init__(self, config: Config, loops: Loops) -> None:
@@ -107,25 +104,25 @@ class Background:
         self._counters = RefreshCounters()
 
     def stats(self) -> dict[str, int]:
-        """Return how many were started, failed, found no room, and are under way."""
+        """Return the counts of started, failed, dropped and running refreshes."""
         with self._lock:
             self._counters.flying = len(self._flying)
             return self._counters.as_dict()
 
     def start(self, key: bytes, job: Job) -> Future[object] | None:
-        """Have *job* run on a thread, unless one for *key* runs already; return it.
+        """Run *job* on a thread unless *key* is being refreshed; return the future.
 
-        None if *key* rests after a failure, or there is no room.
+        Return None if *key* is backing off, or too many refreshes are running.
         """
-        ended, fresh = self._enter(key)
+        ended, fresh = self._begin_refresh(key)
         if ended is not None and fresh:
             run = copy_context().run
             self._submit(lambda: self._run(key, ended, lambda: run(job)))
         return ended
 
     def start_task(self, key: bytes, job: Task) -> Future[object] | None:
-        """Have *job* run as a task of the running loop; see `start`."""
-        ended, fresh = self._enter(key)
+        """Run *job* as a task on the running loop; see `start`."""
+        ended, fresh = self._begin_refresh(key)
         if ended is not None and fresh:
             import asyncio  # noqa: PLC0415 - only tasks need it
 
@@ -142,32 +139,32 @@ class Background:
         return key in self._flying
 
     def is_backing_off(self, key: bytes) -> bool:
-        """Whether a load of *key* has failed so lately that it is not tried again."""
+        """Return whether a load of *key* failed too recently to be retried."""
         with self._lock:
-            return self._rests(key)
+            return self._is_in_backoff(key)
 
     def failed(self, key: bytes) -> None:
-        """Leave *key* alone for a while: somebody's load of it has failed."""
+        """Start the backoff of *key* after a failed load."""
         with self._lock:
-            self._rest(key)
+            self._start_backoff(key)
 
     def close(self) -> None:
-        """Start nothing any more, and let idle threads end."""
+        """Reject new refreshes, and let idle threads exit."""
         with self._lock:
             self._closed = True
             running, apart = self._running, list(self._apart)
         for loop, task in apart:
-            with suppress(RuntimeError):  # It has ended just now.
+            with suppress(RuntimeError):  # The loop has just closed.
                 loop.call_soon_threadsafe(task.cancel)
         for _ in range(running):
             self._jobs.put(None)
 
-    def _enter(self, key: bytes) -> tuple[Future[object] | None, bool]:
+    def _begin_refresh(self, key: bytes) -> tuple[Future[object] | None, bool]:
         with self._lock:
             ended = self._flying.get(key)
             if ended is not None:
                 return ended, False
-            if self._closed or self._rests(key):
+            if self._closed or self._is_in_backoff(key):
                 return None, False
             if len(self._flying) >= self._most:
                 self._counters.refused += 1
@@ -176,7 +173,7 @@ class Background:
             ended = self._flying[key] = Future()
             return ended, True
 
-    def _rests(self, key: bytes) -> bool:
+    def _is_in_backoff(self, key: bytes) -> bool:
         until = self._resting.get(key)
         if until is None:
             return False
@@ -185,19 +182,19 @@ class Background:
         del self._resting[key]
         return False
 
-    def _rest(self, key: bytes) -> None:
+    def _start_backoff(self, key: bytes) -> None:
         if len(self._resting) >= self._most:
             self._resting.clear()
         self._resting[key] = monotonic() + self._pause
 
-    def _leave(self, key: bytes, error: BaseException | None) -> None:
+    def _end_refresh(self, key: bytes, error: BaseException | None) -> None:
         with self._lock:
             self._flying.pop(key, None)
-            # One whose loop was closed, say, tells nothing about its loader.
+            # A cancellation does not mean that the loader is failing.
             if not isinstance(error, Exception):
                 return
             self._counters.failed += 1
-            self._rest(key)
+            self._start_backoff(key)
         _log.warning(
             "key %s could not be refreshed, and stays as it is: %s: %s",
             redact_key(key),
@@ -227,10 +224,10 @@ class Background:
         try:
             value = job()
         except BaseException as error:  # noqa: BLE001 - the waiting caller hears it
-            self._leave(key, error)
+            self._end_refresh(key, error)
             ended.set_exception(error)
         else:
-            self._leave(key, None)
+            self._end_refresh(key, None)
             ended.set_result(value)
 
     def _task_ended(
@@ -239,27 +236,27 @@ class Background:
         self._tasks.discard(task)
         self._loops.end(work)
         if task.cancelled():
-            # Nobody else has this task, so it is the loop that ends.
-            self._move(refresh)
+            # Only a closing loop can have cancelled this task.
+            self._restart_on_thread(refresh)
             return
         error = task.exception()
         if refresh.moved:
             return
-        self._leave(refresh.key, error)
+        self._end_refresh(refresh.key, error)
         if error is None:
             refresh.ended.set_result(task.result())
         else:
             refresh.ended.set_exception(error)
 
     def _leave_loop(self, loop: asyncio.AbstractEventLoop, refresh: _Refresh) -> bool:
-        """Go on elsewhere, unless the loop is only busy: readers have the old value."""
+        """Move the refresh to a thread, unless its loop is merely busy."""
         if loop.is_running():
             return False
-        self._move(refresh)
+        self._restart_on_thread(refresh)
         return True
 
-    def _move(self, refresh: _Refresh) -> None:
-        """Do it again on a thread, in an event loop of its own."""
+    def _restart_on_thread(self, refresh: _Refresh) -> None:
+        """Restart the refresh on a thread with its own event loop."""
         with self._lock:
             if refresh.moved or refresh.ended.done():
                 return
@@ -270,19 +267,19 @@ class Background:
             forget(refresh.task)
         key, ended, job = refresh.key, refresh.ended, refresh.job
         if closed:
-            self._leave(key, None)
+            self._end_refresh(key, None)
             ended.cancel()
             return
 
         def again() -> object:
             import asyncio  # noqa: PLC0415 - only tasks need it
 
-            return refresh.context.run(asyncio.run, self._alone(job))
+            return refresh.context.run(asyncio.run, self._run_in_own_loop(job))
 
         self._submit(lambda: self._run(key, ended, again))
 
-    async def _alone(self, job: Task) -> object:
-        """Do *job* in a loop that is there for nothing else, until `close`."""
+    async def _run_in_own_loop(self, job: Task) -> object:
+        """Run *job* in a dedicated event loop; `close` cancels it."""
         import asyncio  # noqa: PLC0415 - only tasks need it
 
         task = asyncio.create_task(job())

@@ -71,7 +71,7 @@ def tag(*tags: str) -> None:
     """
     for name in tags:
         if type(name) is not str or not name:
-            raise ConfigError(f"tag({name!r}): a tag is a word of text")
+            raise ConfigError(f"tag({name!r}): a tag must be a non-empty string")
     scope = _chain.get()
     if scope is not None and scope.open:
         scope.tags.extend(tags)

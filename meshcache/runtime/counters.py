@@ -1,4 +1,4 @@
-"""Counting reads by the tier that answered, from many threads, without a lock."""
+"""Lock-free counters of reads, by the tier that answered."""
 
 from __future__ import annotations
 
@@ -118,5 +118,5 @@ class ReadCounters:
 
 
 def _value(counter: count[int]) -> int:
-    # A count can be read without moving it by its repr alone: "count(5)".
+    # Only its repr, "count(5)", reveals a count without advancing it.
     return int(repr(counter)[6:-1])

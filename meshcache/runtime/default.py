@@ -1,8 +1,4 @@
-"""The process's default node: what `meshcache.start`, `stop` and `node` mean.
-
-This is the one place that holds state for the whole process, because a default is just
-that. Everything else takes a node.
-"""
+"""The default node, behind `meshcache.start`, `stop` and `node`."""
 
 from __future__ import annotations
 
@@ -30,7 +26,7 @@ __all__ = ["node", "register", "stand_in", "start", "stop"]
 
 @final
 class _Default:
-    """The default node, once there is one, and what it must know when it is made."""
+    """The default node, and the loaders to register when it is created."""
 
     def __init__(self) -> None:
         self.lock = Lock()
@@ -42,7 +38,7 @@ class _Default:
         watch(self)
 
     def after_fork_in_child(self) -> None:
-        """Have a lock that nobody of the parent holds."""
+        """Replace the lock, which a thread of the parent may hold."""
         self.lock = Lock()
 
     def ensure(self, settings: Keywords) -> Node:
@@ -61,7 +57,7 @@ _default: Final = _Default()
 
 
 def made_by(kind: type[Node]) -> None:
-    """Have the default node be of this kind, which offers more than caches need."""
+    """Set the class of the default node."""
     _default.make = kind
 
 
@@ -77,9 +73,9 @@ def node() -> Node:
 
 
 def stop(timeout: float = STOP_TIMEOUT) -> int:
-    """Stop the default node, if there is one; the next use makes another.
+    """Stop the default node, if any; the next use creates another.
 
-    It hands over first, and returns what could not be moved: see `Node.stop`.
+    Return the number of partitions that were not handed over; see `Node.stop`.
     """
     with _default.lock:
         found, stands_in = _default.node, _default.stands_in
@@ -93,7 +89,7 @@ def stop(timeout: float = STOP_TIMEOUT) -> int:
 
 
 def register(loader: Loader) -> None:
-    """Let peers of the default node, once it runs, have *loader* run here."""
+    """Let peers run *loader* in this process once the default node has started."""
     with _default.lock:
         _default.loaders[loader.loader_name] = loader
         found = _default.node
@@ -103,13 +99,13 @@ def register(loader: Loader) -> None:
 
 @contextmanager
 def stand_in(stand: Node) -> Iterator[list[Attached]]:
-    """Let *stand* be the default node for a while, whatever is started or stopped.
+    """Make *stand* the default node inside a `with` block.
 
-    `start` returns it, whatever its settings are, and `stop` empties it. All caches on
-    the default node use it from their next use on, and the old one again afterwards.
+    `start` returns it whatever the settings, and `stop` empties it. Caches switch to it
+    on their next use, and back after the block.
 
     Yields:
-        what the old one had been used by.
+        the caches that were attached to the previous default node.
     """
     with _default.lock:
         before, _default.node = _default.node, stand
@@ -131,10 +127,10 @@ def stand_in(stand: Node) -> Iterator[list[Attached]]:
 
 
 def _check_same(config: Config, settings: dict[str, Any]) -> None:
-    """Refuse to go on as if *settings* were in force where they are not."""
+    """Raise `ConfigError` if *settings* differ from those of the existing node."""
     preset = preset_values(settings.get("preset", "host"))
     held = {f.name: getattr(config, f.name) for f in fields(config)}
-    # All that is not asked about stays as it is: one setting bounds another.
+    # Keep the other settings, because some limit each other.
     rest = {name: value for name, value in held.items() if name not in preset}
     wanted = Config.load(os.environ, **(rest | settings))
     for name in {*preset, *settings} - {"preset"}:

@@ -1,8 +1,7 @@
-"""Looking for peers: a thread that may block, so that the I/O thread never does.
+"""The discovery thread, which does the blocking lookups for the I/O thread.
 
-It asks the same-host directory often, since that costs microseconds, and the seeds at
-their own pace, for ever: names are looked up again each time, and a seed that fails is
-logged once, counted, and asked again.
+It scans the same-host directory often, and resolves the seeds every `seed_interval`. A
+failing seed is logged once, counted, and retried forever.
 """
 
 from __future__ import annotations
@@ -34,19 +33,19 @@ _log = logging.getLogger("meshcache.discovery")
 
 @final
 class DiscoveryThread:
-    """Discovery for one node, on a thread of its own.
+    """The discovery thread of one node.
 
     Args:
-        config: which seeds, how often, and whether there is a directory.
+        config: the seeds and the intervals.
         directory: the same-host directory, or None.
-        found: takes all addresses known now, whenever they have changed, and those
-            among them that share the store of this host.
-        died: takes a process of this host whose lock was released by its death.
-        looked: called after each look.
+        found: called after a change with all addresses, and with those that share this
+            host's store.
+        died: called with each process of this machine that was killed.
+        looked: called after each scan.
 
     Attributes:
-        siblings: the control addresses of the living nodes of this host, as of the
-            last look; None before the first. Read by any thread.
+        siblings: the control addresses of this machine's other live nodes; None before
+            the first scan. Any thread may read it.
     """
 
     def __init__(
@@ -69,7 +68,7 @@ class DiscoveryThread:
         self._sharing: set[str] = set()
         self._me: Member | None = None
         self._registered = False
-        self._next_ask = 0.0
+        self._next_lookup = 0.0
         self._began = monotonic()
         self._last: tuple[set[str], bool] | None = None
         self._failing: set[object] = set()
@@ -85,7 +84,7 @@ class DiscoveryThread:
         return len(self._known) == len(self._seeds)
 
     def start(self, me: Member) -> None:
-        """Register in the directory and begin to look."""
+        """Register in the directory, and start the thread."""
         self._me = me
         self._register()
         if self._directory is None and not self._seeds:
@@ -95,67 +94,67 @@ class DiscoveryThread:
             self._join = start_thread("discovery", self._run)
 
     def stop(self, timeout: float) -> bool:
-        """Stop looking and leave the directory; False if that takes too long.
+        """Stop the thread and unregister; return False on timeout.
 
-        A look-up of a name cannot be cut short. What is left then, the kernel cleans.
+        A DNS lookup cannot be interrupted. The kernel then releases the lock at exit.
         """
         if not self._stopped:
             self._stopped = True
             self._stop.release()
         if self._join is not None and not self._join(timeout):
             return False
-        self._leave()
+        self._unregister()
         return True
 
     def abandon_after_fork(self) -> None:
-        """Let go of the parent's lock, in a child."""
+        """Close the parent's files in a forked child."""
         if self._directory is not None:
             self._directory.abandon_after_fork()
 
     def _register(self) -> None:
-        """Enter the directory; if that cannot be done now, at the next look."""
+        """Register in the directory. A failure is retried at the next scan."""
         me, directory = self._me, self._directory
         if directory is None or me is None or self._registered:
             return
         try:
             directory.register(me.node_id, me.epoch, me.address, os.getpid(), me.store)
         except (OSError, ConfigError) as error:
-            self._fail("directory", error)
+            self._record_failure("directory", error)
         else:
             self._registered = True
 
-    def _leave(self) -> None:
+    def _unregister(self) -> None:
         if self._directory is None:
             return
         try:
             self._directory.unregister()
         except OSError as error:
-            _log.info("a file was left behind, and is removed by others: %s", error)
+            _log.info("cannot remove this node's file; a sibling will: %s", error)
 
     def _run(self) -> None:
         while not self._stopped:
-            self._look()
+            self._scan()
             self._looked()
             self._stop.acquire(timeout=self._interval)
 
-    def _look(self) -> None:
-        siblings = self._look_around()
+    def _scan(self) -> None:
+        siblings = self._scan_directory()
         self.siblings = frozenset(siblings)
         if siblings and self._seeds and self._last is None:
             self._found(sorted(siblings), self._sharing)  # A lookup may be slow.
-        addresses = siblings | self._look_abroad()
+        addresses = siblings | self._resolve_seeds()
         if (addresses, self.resolved) != self._last:
             self._last = addresses, self.resolved
             self._found(sorted(addresses), self._sharing)
 
-    def _look_around(self) -> set[str]:
+    def _scan_directory(self) -> set[str]:
         if self._directory is None:
             return set()
         self._register()
         try:
             scan = self._directory.scan()
         except (OSError, ConfigError) as error:
-            self._fail("directory", error)
+            self._record_failure("directory", error)
             return set()
         if self._registered:
             self._failing.discard("directory")
@@ -177,30 +176,30 @@ class DiscoveryThread:
                 pids,
             )
 
-    def _look_abroad(self) -> set[str]:
-        """Return the addresses of all seeds, looked up again when it is time to."""
+    def _resolve_seeds(self) -> set[str]:
+        """Return the addresses of all seeds, resolving them again if that is due."""
         now = monotonic()
-        if now >= self._next_ask:
-            self._next_ask = now + self._seed_interval
+        if now >= self._next_lookup:
+            self._next_lookup = now + self._seed_interval
             for number, seed in enumerate(self._seeds):
-                self._ask(number, seed)
+                self._resolve_seed(number, seed)
             if not self.resolved and now < self._began + FOUNDING_TIMEOUT:
-                self._next_ask = min(self._next_ask, now + LOOKUP_RETRY)
+                self._next_lookup = min(self._next_lookup, now + LOOKUP_RETRY)
         return {address for known in self._known.values() for address in known}
 
-    def _ask(self, number: int, seed: Seed) -> None:
+    def _resolve_seed(self, number: int, seed: Seed) -> None:
         try:
             self._known[number] = addresses_of(seed)
         except (OSError, ConfigError) as error:
-            # What was found before stays good to try: a name server may be down.
-            self._fail(number, error)
+            # Keep the earlier addresses: the name server may be down.
+            self._record_failure(number, error)
             if isinstance(error, socket.gaierror) and error.errno in _NO_SUCH_NAME:
                 self._known.setdefault(number, [])
         else:
             self._failing.discard(number)
 
-    def _fail(self, source: object, error: Exception) -> None:
+    def _record_failure(self, source: object, error: Exception) -> None:
         self.failures += 1
         if source not in self._failing:
             self._failing.add(source)
-            _log.warning("discovery: %s; asking again, for ever", error)
+            _log.warning("discovery: %s; will keep retrying", error)

@@ -1,8 +1,8 @@
-"""Telling the application who came and who went, without waiting for it.
+"""Deliver membership changes to the application's callbacks.
 
-Each subscriber has a thread and a bounded queue of its own, so that a slow one delays
-neither the node nor another subscriber. A full queue loses its oldest change and counts
-the loss; a subscriber that sees that counter move looks at `Node.members` instead.
+Each subscriber has its own thread and bounded queue, so a slow one delays nothing else.
+A full queue drops its oldest change and counts that; the subscriber should then call
+`Node.members`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from meshcache.transport.threads import allocate_lock, start_thread
 __all__ = ["QUEUE", "Callback", "EventCounters", "Events"]
 
 QUEUE: Final = 1024
-"""Changes that wait for one subscriber."""
+"""The maximum number of queued changes per subscriber."""
 
 Callback: TypeAlias = Callable[[Changed], object]
 
@@ -39,10 +39,7 @@ class EventCounters(Counters):
 
 @final
 class Events:
-    """The subscribers of one node. Thread-safe.
-
-    They outlive the node's runs: a node that is started again tells the same ones.
-    """
+    """The subscribers of one node, kept across its restarts. Thread-safe."""
 
     def __init__(self) -> None:
         self._subscribers: tuple[_Subscriber, ...] = ()
@@ -50,7 +47,7 @@ class Events:
         self._counted = EventCounters()
 
     def subscribe(self, callback: Callback) -> Callable[[], None]:
-        """Have *callback* called with every change; return what ends that."""
+        """Call *callback* with every change; return a function that unsubscribes."""
         subscriber = _Subscriber(callback, self.count)
         with self._guard:
             self._subscribers = (*self._subscribers, subscriber)
@@ -64,7 +61,7 @@ class Events:
         return unsubscribe
 
     def publish(self, change: Changed) -> None:
-        """Hand *change* to every subscriber's queue. Waits for nobody."""
+        """Queue *change* for every subscriber, without blocking."""
         for subscriber in self._subscribers:
             subscriber.put(change)
 
@@ -75,25 +72,25 @@ class Events:
             self._counted.failed += failed
 
     def rest(self, until: float) -> None:
-        """Wait until all is told, but not beyond *until*, in monotonic seconds."""
+        """Wait until all changes are delivered, or until the monotonic time *until*."""
         for subscriber in self._subscribers:
             subscriber.wait(until - monotonic())
 
     def after_fork_in_child(self) -> None:
-        """Forget the parent's threads and what they had still to tell."""
+        """Discard the parent's threads and queued changes."""
         self._guard = allocate_lock()
         for subscriber in self._subscribers:
             subscriber.reset()
 
     def stats(self) -> dict[str, int]:
-        """Return how many subscribe, and how many changes were lost or failed."""
+        """Return the counts of subscribers, dropped changes and failed calls."""
         self._counted.subscribers = len(self._subscribers)
         return self._counted.as_dict()
 
 
 @final
 class _Subscriber:
-    """A callback, its queue, and a thread while there is something to tell."""
+    """A callback, its queue, and a thread while the queue is not empty."""
 
     def __init__(self, callback: Callback, count: Callable[..., None]) -> None:
         self._callback = callback
@@ -128,7 +125,7 @@ class _Subscriber:
                 join(timeout)
             except RuntimeError:
                 # The callback itself has stopped the node: it cannot wait for itself.
-                _log.debug("a subscriber stopped the node that tells it")
+                _log.debug("a subscriber's callback stopped its own node")
 
     def _run(self) -> None:
         while True:
@@ -137,7 +134,7 @@ class _Subscriber:
                     self._join = None
                     return
                 change = self._queue.popleft()
-            # SystemExit too: it would end this thread, and be the last thing told.
+            # Catch SystemExit too, which would end all further deliveries.
             try:
                 self._callback(change)
             except BaseException:  # noqa: BLE001 - logged and counted; nobody else can

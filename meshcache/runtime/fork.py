@@ -1,12 +1,10 @@
-"""What a fork does to a node: the child has none, until it uses one.
+"""Detach a forked child from its parent's node.
 
-A forked child inherits memory and descriptors and not one thread. Its copy of a node
-is a body without a pulse: sends vanish, a poll never returns, and the listening port
-stays taken for as long as the child lives. So the child lets go of everything at once,
-and its first use starts a node of its own with a new identity.
+A child inherits memory and descriptors but no threads, so its copy of the node cannot
+work and would keep the ports open. The child closes it at once, and starts a new node
+on first use.
 
-`os.register_at_fork` cannot be undone, so it is called once for the process, over a
-set that does not keep anything alive.
+`os.register_at_fork` cannot be undone, so one handler serves a weak set of objects.
 """
 
 from __future__ import annotations
@@ -26,17 +24,17 @@ _DESCRIPTORS: Final = (Path("/proc/self/fd"), Path("/dev/fd"))
 
 
 class Forkable(Protocol):
-    """Something that must know that it woke up in a child."""
+    """An object that must be reset in a forked child."""
 
     def after_fork_in_child(self) -> None:
-        """Let go of what belongs to the parent. Must not wait for any lock."""
+        """Release the parent's resources. Must not wait for any lock."""
 
 
 _watched: WeakSet[Forkable] = WeakSet()
 
 
 def watch(thing: Forkable) -> None:
-    """Tell *thing* when the process was forked, as long as it exists."""
+    """Notify *thing* in forked children for as long as it exists."""
     _watched.add(thing)
 
 
@@ -50,11 +48,10 @@ if hasattr(os, "register_at_fork"):
 
 
 def close_inherited(ports: set[int], addresses: set[str]) -> int:
-    """Close this child's copies of a parent's sockets; return how many there were.
+    """Close the node's sockets in a forked child, and return their number.
 
-    They are the sockets that listen at, or were accepted by, one of *ports*, and
-    those that are connected to one of *addresses*. As long as a child held them, the
-    port would stay taken and the death of the parent would not break a connection.
+    These are the sockets bound to *ports* or connected to *addresses*. Left open, they
+    would keep the ports in use and hide the parent's death from its peers.
     """
     directory = next((d for d in _DESCRIPTORS if d.is_dir()), None)
     if directory is None:
@@ -63,13 +60,15 @@ def close_inherited(ports: set[int], addresses: set[str]) -> int:
     for name in os.listdir(directory):  # noqa: PTH208 - names are all it takes
         fd = int(name)
         with suppress(OSError):
-            if stat.S_ISSOCK(os.fstat(fd).st_mode) and _ours(fd, ports, addresses):
+            if stat.S_ISSOCK(os.fstat(fd).st_mode) and _is_node_socket(
+                fd, ports, addresses
+            ):
                 os.close(fd)
                 closed += 1
     return closed
 
 
-def _ours(fd: int, ports: set[int], addresses: set[str]) -> bool:
+def _is_node_socket(fd: int, ports: set[int], addresses: set[str]) -> bool:
     with closing(Socket(fileno=os.dup(fd))) as copy:
         if copy.family not in {socket.AF_INET, socket.AF_INET6}:
             return False

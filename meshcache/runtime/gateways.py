@@ -1,7 +1,7 @@
-"""The gateways of a node: found by their entry points, as nothing here knows them.
+"""Load and run a node's gateways.
 
-A package that has one names it in the group `meshcache.gateways`, under the setting
-that says where it listens. The entry point is called with the node.
+A gateway is an entry point in the group `meshcache.gateways`, named after the setting
+with its address. The entry point is called with the node.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class ClientCounters(Counters):
 
 
 class Gateway(Protocol):
-    """A way into a node for clients of another protocol. Thread-safe."""
+    """A server for clients of another protocol. Thread-safe."""
 
     @property
     def setting(self) -> str:
@@ -47,7 +47,7 @@ class Gateway(Protocol):
 
     @property
     def counters(self) -> ClientCounters:
-        """What it has counted."""
+        """The gateway's counters."""
 
     def stop(self, timeout: float) -> bool:
         """Close it within *timeout* seconds; False if that took longer."""
@@ -61,52 +61,52 @@ class Gateway(Protocol):
 
 @final
 class Gateways:
-    """Those of one node. For the holder of the node's lock, but for `stats`."""
+    """The gateways of one node. Except for `stats`, callers hold the node's lock."""
 
     def __init__(self) -> None:
         self._open: list[Gateway] = []
 
     def open(self, node: object, config: Config) -> None:
-        """Open what the settings ask for, if it is not open.
+        """Start the configured gateways, unless they are running.
 
         Raises:
-            ConfigError: one cannot listen. Then none is open.
+            ConfigError: a gateway cannot listen. None is left running.
         """
         if self._open:
             return
         try:
             for setting in SETTINGS:
                 if getattr(config, setting) is not None:
-                    self._open.append(_made(setting, node))
+                    self._open.append(_load_gateway(setting, node))
         except ConfigError:
             self.stop(0.0)
             raise
 
     def stop(self, timeout: float) -> bool:
-        """Close all; False if one did not end in time."""
+        """Stop all gateways; return False on timeout."""
         end = monotonic() + timeout
         closing, self._open = self._open, []
         ended = [gateway.stop(max(0.0, end - monotonic())) for gateway in closing]
         return all(ended)
 
     def hear(self, channel: bytes, message: bytes) -> None:
-        """Tell all what another member has said on a channel."""
+        """Deliver a message that another member has published."""
         for gateway in list(self._open):
             gateway.deliver(channel, message)
 
     def abandon_after_fork(self) -> None:
-        """Let go of what is the parent's."""
+        """Close the parent's sockets in a forked child."""
         for gateway in self._open:
             gateway.abandon_after_fork()
         self._open = []
 
     def address_of(self, setting: str) -> Address | None:
-        """Return where clients are served, if this process does it."""
+        """Return a gateway's address, if this process is serving it."""
         found = (each.address for each in self._open if each.setting == setting)
         return next(found, None)
 
     def stats(self) -> dict[str, int]:
-        """Return what all have counted together."""
+        """Return the summed counters of all gateways."""
         total = ClientCounters().as_dict()
         for gateway in list(self._open):
             for name, number in gateway.counters.as_dict().items():
@@ -114,13 +114,13 @@ class Gateways:
         return total
 
 
-def _made(setting: str, node: object) -> Gateway:
+def _load_gateway(setting: str, node: object) -> Gateway:
     from importlib.metadata import entry_points  # noqa: PLC0415 - it is slow to import
 
     for point in entry_points(group=GROUP, name=setting):
         gateway: Gateway = point.load()(node)
         return gateway
     raise ConfigError(
-        f"{setting}: no gateway of that name is installed; install meshcache again, as "
-        "its entry points are not known"
+        f"{setting}: no gateway of that name is installed; reinstall meshcache to "
+        "register its entry points"
     )

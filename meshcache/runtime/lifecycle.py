@@ -1,6 +1,6 @@
-"""A node's life: started, stopped, forked, and the caches that are bound to it.
+"""Start, stop and fork a node, and keep its caches bound to it.
 
-`Node` adds what can be asked about the cluster. Caches need no more than this.
+Caches depend only on this class. `Node` adds the methods for inspecting the cluster.
 """
 
 from __future__ import annotations
@@ -53,17 +53,17 @@ __all__ = ["STOP_TIMEOUT", "Lifecycle", "NodeState", "running"]
 _log = logging.getLogger("meshcache.node")
 STOP_TIMEOUT: Final = 5.0
 EXIT_TIMEOUT: Final = 5.0
-"""Seconds for the end of a process. Most of it is for handing over."""
+"""Seconds for the shutdown at process exit, mostly for the handover."""
 
-SUCCESSOR: Final = 3.0
-"""Seconds before that, in which the last of a host's processes waits for a new one."""
+SUCCESSOR_TIMEOUT: Final = 3.0
+"""Seconds that a host's last process waits at exit for a replacement worker."""
 
-FAREWELL: Final = 1.0
-"""Seconds of a stop that are left for the farewell."""
+LEAVE_TIMEOUT: Final = 1.0
+"""Seconds of a shutdown that are reserved for announcing the leave."""
 
 
 class NodeState(Enum):
-    """Where a node is in its life."""
+    """The lifecycle state of a node."""
 
     NEW = "new"
     RUNNING = "running"
@@ -76,7 +76,7 @@ class Lifecycle:
     """One participant in a cluster, as its caches see it. Thread-safe."""
 
     make_runtime: Callable[..., Runtime] = staticmethod(create_runtime)
-    """What it runs on; `meshcache.testing` has one without threads and sockets."""
+    """Creates the runtime. `meshcache.testing` uses one without threads or sockets."""
 
     def __init__(self, **settings: Unpack[Keywords]) -> None:
         self.config: Final = Config.load(os.environ, **settings)
@@ -102,7 +102,7 @@ class Lifecycle:
 
     @property
     def state(self) -> NodeState:
-        """Where this node is in its life."""
+        """The lifecycle state of this node."""
         if self._disabled:
             return NodeState.DISABLED
         if self._stopped:
@@ -110,10 +110,10 @@ class Lifecycle:
         return NodeState.NEW if self._runtime is None else NodeState.RUNNING
 
     def start(self) -> Self:
-        """Start this node if it does not run. Safe to call again.
+        """Start this node unless it is running.
 
         Raises:
-            ConfigError: it cannot listen.
+            ConfigError: the node cannot listen on its address.
         """
         with self._lock:
             self._stopped = False
@@ -140,7 +140,7 @@ class Lifecycle:
             self._forked = False
             _log.info("started again in process %d, after a fork", os.getpid())
         config = replace(self.config, host_lane=False) if self._alone else self.config
-        runtime = self.make_runtime(config, self._heard, lazy=lazy)
+        runtime = self.make_runtime(config, self._handle_event, lazy=lazy)
         for loader in self._loaders.values():
             runtime.register(loader)
         self._publisher = Publisher(runtime.place, self._take_sample)
@@ -156,7 +156,7 @@ class Lifecycle:
         _running.add(self)
         _stop_before_exit()
 
-    def _heard(self, news: Told | Moving) -> None:
+    def _handle_event(self, news: Told | Moving) -> None:
         if isinstance(news, Changed):
             self._events.publish(news)
         elif isinstance(news, Publish):
@@ -165,10 +165,10 @@ class Lifecycle:
             start_thread("report", self._report)
         elif isinstance(news, Moving):
             self._alone = news.alone
-            start_thread("move", self._move)
+            start_thread("move", self._restart)
 
-    def _move(self) -> None:
-        """Start again as a new member, in another store, while the caches are used."""
+    def _restart(self) -> None:
+        """Restart as a new member, possibly in another store."""
         with self._lock:
             runtime = self._detach_runtime()
             self._rebind()
@@ -234,7 +234,7 @@ class Lifecycle:
         return Sample(add_deprecated_stats(stats) if parts else stats, counts)
 
     def _report(self) -> None:
-        """Find out what somebody wants to know of this node, and tell."""
+        """Build the report that a peer has requested, and pass it to the engine."""
         from meshcache.runtime.report import hottest, report  # noqa: PLC0415 - seldom
 
         runtime, publisher = self._runtime, self._publisher
@@ -247,15 +247,14 @@ class Lifecycle:
             runtime.tell(ReportMade(body))
 
     def drain(self, timeout: float = STOP_TIMEOUT) -> int:
-        """Hand what this host holds to other hosts, while the node goes on to serve.
+        """Hand this host's data over to other hosts, while the node keeps serving.
 
-        That begins when all processes of the host have drained or stopped; until then
-        the data stays where it is, and this returns at once. A drained node owns
-        nothing any more: stop it afterwards.
+        The handover starts once every process of the host has drained or stopped; until
+        then this returns at once. A drained node owns nothing, and should be stopped.
 
         Returns:
-            how many of the 16,384 partitions other hosts have not taken over within
-            *timeout* seconds. 0 also if there is no other host.
+            how many of the 16,384 partitions were not handed over within *timeout*
+            seconds; 0 if there is no other host.
         """
         runtime = self._runtime
         if runtime is None:
@@ -264,15 +263,14 @@ class Lifecycle:
         return runtime.drain(timeout)
 
     def stop(self, timeout: float = STOP_TIMEOUT) -> int:
-        """Say farewell to the cluster and close everything, within *timeout* seconds.
+        """Shut down gracefully within *timeout* seconds.
 
-        The last process of a host hands over what the host holds before (`drain`), and
-        this returns what that does. Loaders that run are not waited for. Reads through
-        a stopped node run their loaders and store nothing; writes raise `NodeClosed`.
-        `start` starts it again, as a new member.
+        The last process of a host calls `drain` first, and returns its result. Running
+        loaders are not awaited. Afterwards, reads run their loaders without caching and
+        writes raise `NodeClosed`, until `start` rejoins as a new member.
         """
         end = monotonic() + timeout
-        left = self.drain(timeout - min(FAREWELL, timeout / 2))
+        left = self.drain(timeout - min(LEAVE_TIMEOUT, timeout / 2))
         if left:
             _log.warning(
                 "%r: other hosts have not taken over %d of 16384 partitions within %s "
@@ -296,10 +294,10 @@ class Lifecycle:
         return left
 
     def stop_at_exit(self) -> None:
-        """Stop as the process ends, which need not be the end of its host."""
+        """Stop at process exit, after giving a replacement worker time to start."""
         runtime = self._runtime
         if runtime is not None:
-            runtime.await_successor(SUCCESSOR)
+            runtime.await_successor(SUCCESSOR_TIMEOUT)
         self.stop(EXIT_TIMEOUT)
 
     def renew(self, timeout: float = STOP_TIMEOUT) -> None:
@@ -315,7 +313,7 @@ class Lifecycle:
         self.stop()
 
     def after_fork_in_child(self) -> None:
-        """Let go of what belongs to the parent; the next use starts a node here."""
+        """Detach from the parent's runtime; the next use starts a new one."""
         runtime, self._runtime = self._runtime, None
         self._lock = RLock()
         self._readiness = Readiness()
@@ -334,14 +332,14 @@ class Lifecycle:
             region.rebind(None)
 
     def register(self, loader: Loader) -> None:
-        """Let peers have *loader* run in this process."""
+        """Let peers run *loader* in this process."""
         with self._lock:
             self._loaders[loader.loader_name] = loader
             if self._runtime is not None:
                 self._runtime.register(loader)
 
     def attach(self, region: Attached) -> Runtime | None:
-        """Give *region* the runtime, now and whenever it is another; return it."""
+        """Bind *region* to the current runtime and all later ones; return it."""
         with self._lock:
             self._attached.add(region)
             self._ledger.track(region.name, region.counters)
@@ -351,7 +349,7 @@ class Lifecycle:
             return runtime
 
     def release(self) -> list[Attached]:
-        """Let go of all caches: each asks at its next use which node to use."""
+        """Detach all caches, so that each looks up its node on next use."""
         with self._lock:
             attached = list(self._attached)
             self._attached.clear()
@@ -360,40 +358,40 @@ class Lifecycle:
         return attached
 
     def count_anew(self, regions: Iterable[Attached]) -> None:
-        """Leave out of `stats` what *regions* have counted on other nodes."""
+        """Exclude from `stats` the counts that *regions* made on other nodes."""
         with self._lock:
             for region in regions:
                 self._ledger.track(region.name, region.counters)
                 self._ledger.exclude_past(region.counters)
 
     def catch_up(self) -> None:
-        """Do what is due by now, if this node runs: time has been moved."""
+        """Run the timers that are due after a test has moved the clock."""
         runtime = self._runtime
         if runtime is not None:
             runtime.catch_up()
 
 
-# Kept alive by this: one that nobody holds any more still is a member.
+# Strong references: a running node stays a member even if the application drops it.
 _running: set[Lifecycle] = set()
 
 
 def running() -> list[Lifecycle]:
-    """Return the nodes of this process that run."""
+    """Return the running nodes of this process."""
     return list(_running)
 
 
 @atexit.register
 def _stop_all() -> None:
-    """Say farewell at exit, so that peers need not find out."""
+    """Leave gracefully at exit, so that peers need not detect a failure."""
     for node in list(_running):
         node.stop_at_exit()
 
 
 def _stop_before_exit() -> None:
-    """Have a child of `multiprocessing`, or of Celery, say farewell as well.
+    """Leave gracefully in children of `multiprocessing` and Celery too.
 
-    Such children end by `os._exit`, without `atexit`. Those of `multiprocessing` run
-    its finalizers before, and those of Celery's pool no more than a signal of Celery's.
+    They end with `os._exit`, which skips `atexit`. The former run finalizers first, and
+    the latter send a Celery signal.
     """
     for name in ("multiprocessing.util", "billiard.util"):
         util = sys.modules.get(name)

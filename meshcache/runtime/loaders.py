@@ -1,10 +1,8 @@
-"""Running the application's loaders for other nodes: a bounded pool, and its loops.
+"""Run the application's loaders on behalf of other nodes.
 
-A plain loader runs on one of a few daemon threads, never on the I/O thread. An
-`async def` loader runs as a task on the application's own loop, the one that the
-function was last used on; without such a loop it cannot run here and the asker loads
-for itself, as does one whose run was given to a loop that does not get to it. The
-engine asks for no more runs at once than `loader_threads`, so nothing queues.
+A sync loader runs in a bounded pool of daemon threads. An async loader runs on the
+event loop where the function was last used; if there is none, or it stalls, the caller
+loads instead. The engine starts at most `loader_threads` runs, so none is queued.
 """
 
 from __future__ import annotations
@@ -37,7 +35,7 @@ class CannotRun(Exception):
 
 
 Loaded: TypeAlias = tuple[bytes, int]
-"""What a loader brought, encoded, and for how many ms to keep it (0: not at all)."""
+"""An encoded result, and its TTL in milliseconds; 0 means do not store."""
 
 
 class Loader(Protocol):
@@ -56,25 +54,24 @@ class Loader(Protocol):
         """Whether it is `async def`."""
 
     def load(self, key: bytes, args: bytes) -> Loaded:
-        """Run a plain loader with what *args*, or else *key*, encodes."""
+        """Run a sync loader with the arguments encoded in *args*, or else in *key*."""
 
     def aload(self, key: bytes, args: bytes) -> Coroutine[Any, Any, Loaded]:
-        """Run an `async def` loader, as `run` does."""
+        """Run an async loader; see `load`."""
 
 
 @final
 class Loaders:
-    """The loaders of one node and the threads they run on for others.
+    """The registered loaders of one node, and their thread pool.
 
     `register` is thread-safe; `run` is confined to the driver thread.
 
     Args:
-        config: how many threads there will be at most, each started when first
-            needed, and after how long a task is cancelled. A thread cannot be; its
-            place is lost until its loader returns.
-        loops: tells when an event loop does not go on.
-        ended: takes the end of each run, from any thread; of one that was given up and
-            came to an end all the same, also the second.
+        config: the pool size and the load timeout. Only tasks can be cancelled; a
+            thread stays busy until its loader returns.
+        loops: detects stalled event loops.
+        ended: called from any thread when a run ends, and again if an abandoned run
+            finishes after all.
     """
 
     def __init__(
@@ -92,9 +89,9 @@ class Loaders:
         self._ended = ended
 
     def register(self, loader: Loader) -> Register:
-        """Add, or replace, a loader; return what the engine must know of them all.
+        """Add or replace a loader; return the engine's new list of loaders.
 
-        Beyond the limit a loader is left out, and its calls load where they are made.
+        A loader over `max_loaders` is skipped, and runs in its callers instead.
         """
         name = loader.loader_name
         if name in self._by_name or len(self._by_name) < self._most:
@@ -107,7 +104,7 @@ class Loaders:
         return Register(tuple(sorted(self._by_name)), frozenset(tasks))
 
     def run(self, effect: RunLoader) -> None:
-        """Start a run. Its end is told, also when it cannot be started."""
+        """Start a run. `ended` is called even if it cannot start."""
         name = LoaderName(effect.loader, effect.loader_version)
         loader = self._by_name.get(name)
         if loader is None:
@@ -141,7 +138,7 @@ class Loaders:
 
     def _run_task(self, loader: Loader, effect: RunLoader) -> None:
         loop = loader.loop
-        if loop is None or not loop.is_running() or self._loops.stands_still(loop):
+        if loop is None or not loop.is_running() or self._loops.is_stalled(loop):
             self._ended(RunEnded(effect.run))
             return
 
@@ -171,7 +168,7 @@ class Loaders:
     ) -> None:
         self._tasks.pop(work, None)
         self._loops.end(work)
-        # The loop went down, maybe before the task had begun: the caller shall load.
+        # The loop has shut down, so the caller must load instead.
         self._ended(RunEnded(effect.run) if task.cancelled() else task.result())
 
     async def _task(self, loader: Loader, effect: RunLoader) -> RunEnded:

@@ -1,11 +1,8 @@
-"""Event loops of the application that stand still while others wait for their work.
+"""Detect stalled event loops, so that other callers do not wait for their loads.
 
-A loop may be held up for seconds by something synchronous, end with its request, or be
-stopped until the next `run_until_complete`. Nobody shall wait for what such a loop has
-begun, or was given. So all who work on a loop for others say here how to give that up,
-and the I/O thread looks now and then: a loop that has been at something for
-`QUIET` seconds is asked to answer, and its work is given up if it has not after
-`PATIENCE` more.
+A loop may be blocked by sync code, closed, or stopped between `run_until_complete`
+calls. The I/O thread pings a loop whose work took `PING_AFTER` seconds, and abandons
+that work if the loop has not responded after `STALL_TIMEOUT` more.
 """
 
 from __future__ import annotations
@@ -23,24 +20,23 @@ if TYPE_CHECKING:
 
 __all__ = ["LOOK", "Loops", "Work", "forget"]
 
-QUIET: Final = 0.25
-PATIENCE: Final = 0.75
+PING_AFTER: Final = 0.25
+STALL_TIMEOUT: Final = 0.75
 
 LOOK: Final = 0.25
-"""Seconds between two looks, while any loop is at work."""
+"""Seconds between checks while any loop has work."""
 
 
 @final
 @dataclass(slots=True, eq=False)
 class Work:
-    """Something that an event loop is to do for others.
+    """Work on an event loop that other callers may be waiting for.
 
     Attributes:
-        loop: where it is done.
-        give_up: lets others do it. From then on it is nobody's concern what comes of
-            it here. False if it shall stay with its loop, for now.
-        since: when it was begun, or given.
-        given_up: whether others do it.
+        loop: the event loop.
+        give_up: releases the work to other callers; returns False to keep it for now.
+        since: when it was started or scheduled.
+        given_up: whether it has been released.
     """
 
     loop: asyncio.AbstractEventLoop
@@ -50,7 +46,7 @@ class Work:
 
 
 def forget(task: asyncio.Task[Any]) -> None:
-    """Let a task be collected that may never run again, with no error in the log."""
+    """Suppress asyncio's warning when this unfinished task is garbage collected."""
     setattr(task, "_log_destroy_pending", False)  # noqa: B010
 
 
@@ -64,13 +60,13 @@ class Loops:
         overruns: the time limits of slow loads on these loops.
     """
 
-    __slots__ = ("_asked", "_work", "overruns")
+    __slots__ = ("_pinged_at", "_work", "overruns")
 
     def __init__(self) -> None:
         self.overruns: Final = Overruns()
         self._work: set[Work] = set()
-        # Those that have not answered yet, and since when.
-        self._asked: WeakKeyDictionary[asyncio.AbstractEventLoop, float] = (
+        # The loops with an unanswered ping, and when it was sent.
+        self._pinged_at: WeakKeyDictionary[asyncio.AbstractEventLoop, float] = (
             WeakKeyDictionary()
         )
 
@@ -83,7 +79,7 @@ class Loops:
         return work
 
     def end(self, work: Work) -> None:
-        """Watch no more."""
+        """Stop monitoring this work."""
         self._work.discard(work)
 
     @property
@@ -91,22 +87,22 @@ class Loops:
         """Whether there is any work."""
         return bool(self._work)
 
-    def stands_still(self, loop: asyncio.AbstractEventLoop) -> bool:
-        """Whether *loop* is known not to answer."""
-        asked = self._asked.get(loop)
+    def is_stalled(self, loop: asyncio.AbstractEventLoop) -> bool:
+        """Return whether *loop* is known to be stalled."""
+        asked = self._pinged_at.get(loop)
         return loop.is_closed() or (
-            asked is not None and monotonic() > asked + PATIENCE
+            asked is not None and monotonic() > asked + STALL_TIMEOUT
         )
 
     def look(self) -> None:
-        """Ask the loops at work, and give up what those do that do not answer."""
+        """Ping the loops that have work, and abandon the work of stalled ones."""
         if not self._work:
             return
-        begun = monotonic() - QUIET
+        begun = monotonic() - PING_AFTER
         late = [work for work in self._work.copy() if work.since < begun]
         for loop in {work.loop for work in late}:
-            self._ask(loop)
-            if self.stands_still(loop):
+            self._ping_loop(loop)
+            if self.is_stalled(loop):
                 self._give_up([work for work in late if work.loop is loop])
 
     def _give_up(self, late: list[Work]) -> None:
@@ -115,11 +111,11 @@ class Loops:
             if work.given_up:
                 self.end(work)
 
-    def _ask(self, loop: asyncio.AbstractEventLoop) -> None:
-        if loop in self._asked or loop.is_closed():
+    def _ping_loop(self, loop: asyncio.AbstractEventLoop) -> None:
+        if loop in self._pinged_at or loop.is_closed():
             return
-        self._asked[loop] = monotonic()
+        self._pinged_at[loop] = monotonic()
         try:
-            loop.call_soon_threadsafe(self._asked.pop, loop, None)
+            loop.call_soon_threadsafe(self._pinged_at.pop, loop, None)
         except RuntimeError:  # It was closed just now.
-            del self._asked[loop]
+            del self._pinged_at[loop]

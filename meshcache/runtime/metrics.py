@@ -1,4 +1,4 @@
-"""Every number of `node.stats()`: where its section, unit and meaning are declared."""
+"""The declarations of the sections, units and meanings in `node.stats()`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from meshcache.transport.arrivals import Garbage, Traffic
 __all__ = ["PROCESS_COUNTERS", "READS", "SECTIONS"]
 
 READS: Final = "reads"
-"""The section whose numbers are one metric, told apart by the tier that answered."""
+"""The section that is exported as one metric, labelled by tier."""
 
 SECTIONS: Final[dict[str, type[Counters]]] = {
     "": Outcomes,
@@ -33,7 +33,7 @@ SECTIONS: Final[dict[str, type[Counters]]] = {
     "transport": Traffic,
     "garbage": Garbage,
 }
-"""What declares each section of `node.stats()`; "" is its top level."""
+"""The counters of each section of `node.stats()`; "" is the top level."""
 
 _KEPT_BY_THE_STORE: Final = {
     ("engine", "outbox_overflows"),

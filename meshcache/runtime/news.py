@@ -1,4 +1,4 @@
-"""Waiting for what the I/O thread does, such as the end of a start."""
+"""Wait for state changes on the I/O thread, from threads or greenlets."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from meshcache.transport.threads import is_patched
 
 __all__ = ["News"]
 
-LOOK: Final = 0.002
-"""Seconds between two looks of a greenlet, which no other thread can wake."""
+POLL_INTERVAL: Final = 0.002
+"""Seconds between the checks of a greenlet, which other threads cannot wake."""
 
 
 @final
 class News:
-    """Wakes who waits for something to become true. Thread-safe."""
+    """A condition variable that also works for greenlets. Thread-safe."""
 
     __slots__ = ("_changed",)
 
@@ -26,21 +26,21 @@ class News:
         self._changed = None if is_patched("threading") else Condition()
 
     def tell(self) -> None:
-        """Have everybody look again."""
+        """Wake all waiters."""
         if self._changed is not None:
             with self._changed:
                 self._changed.notify_all()
 
     def wait(self, timeout: float) -> None:
-        """Wait for any news."""
+        """Wait for the next notification."""
         if self._changed is None:
-            time.sleep(min(timeout, LOOK))
+            time.sleep(min(timeout, POLL_INTERVAL))
             return
         with self._changed:
             self._changed.wait(timeout)
 
     def wait_for(self, holds: Callable[[], bool], timeout: float) -> bool:
-        """Wait until something holds; False if it does not within *timeout* seconds."""
+        """Wait until a condition is true; return False after *timeout* seconds."""
         if self._changed is not None:
             with self._changed:
                 return self._changed.wait_for(holds, timeout)
@@ -48,5 +48,5 @@ class News:
         while not holds():
             if monotonic() > end:
                 return False
-            time.sleep(LOOK)
+            time.sleep(POLL_INTERVAL)
         return True

@@ -40,11 +40,11 @@ __all__ = ["HOTTEST", "MOMENT", "hottest", "moving", "program", "report"]
 MOMENT: Final = 0.1
 """Seconds for which reads are counted."""
 HOTTEST: Final = 20
-"""Keys that one process tells of."""
+"""The number of hot keys in a report."""
 PROGRAM: Final = 40
-"""Characters that are told of a program's name."""
+"""The maximum length of a program name in a report."""
 KEY: Final = 200
-"""Characters that are told of a key."""
+"""The maximum length of a key in a report."""
 
 _MOVES: Final = {
     State.PRECOPY: "arriving",
@@ -54,7 +54,7 @@ _MOVES: Final = {
 
 
 def hottest(regions: Sequence[Attached]) -> list[dict[str, Any]]:
-    """Return the keys that this process reads most, after a moment."""
+    """Sample this process's reads briefly, and return the most read keys."""
     shelves = {id(region.entries): region for region in regions}
     known = list(shelves.values())
     began = monotonic()
@@ -83,7 +83,7 @@ def _wait() -> None:
 
 
 def _readable(near_key: Hashable) -> str:
-    """Return how a key is written, as far as that is known here."""
+    """Return a readable form of a key, if this process knows one."""
     if type(near_key) is bytes:
         try:
             return repr(decode_key(near_key))
@@ -108,7 +108,7 @@ def report(
     floors: Sequence[int],
     caches: Counts,
 ) -> bytes:
-    """Return it all as one piece of JSON."""
+    """Return the report as JSON."""
     told = {
         "process": f"{program(sys.argv)} {os.getpid()}",
         "at": monotonic(),
@@ -121,7 +121,7 @@ def report(
 
 
 def program(arguments: Sequence[str]) -> str:
-    """Return what people call the program that was started with *arguments*."""
+    """Return the name of the program that was started with *arguments*."""
     ran = Path(arguments[0] if arguments else "")
     # `python -m uvicorn` runs uvicorn/__main__.py.
     name = ran.parent.name if ran.name == "__main__.py" else ran.name

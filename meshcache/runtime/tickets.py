@@ -1,9 +1,7 @@
-"""How an outcome gets from the I/O thread to its waiting caller.
+"""Deliver outcomes from the I/O thread to waiting callers.
 
-A thread waits on a lock, the cheapest hand-over there is, and a greenlet looks at one
-now and then. A task waits on a future of its own loop; all futures of one loop that are
-settled in one turn of the I/O thread are settled by a single `call_soon_threadsafe`,
-since each of those wakes the loop.
+A thread blocks on a lock, a greenlet polls one, and a task awaits a future. All futures
+of one loop that complete in one turn share a single `call_soon_threadsafe`.
 """
 
 from __future__ import annotations
@@ -24,11 +22,7 @@ _log = logging.getLogger("meshcache.runtime")
 
 @final
 class SyncTicket:
-    """One outcome for one waiting thread, or a greenlet.
-
-    Args:
-        green: whether it is a greenlet that shall wait.
-    """
+    """The outcome for one waiting thread, or for a greenlet if *green*."""
 
     __slots__ = ("_green", "_lock", "_outcome")
 
@@ -39,15 +33,14 @@ class SyncTicket:
         self._lock.acquire()
 
     def resolve(self, outcome: Outcome) -> None:
-        """Hand over *outcome*. Called once, by the I/O thread."""
+        """Deliver *outcome*. Called once, by the I/O thread."""
         self._outcome = outcome
         self._lock.release()
 
     def wait(self, timeout: float) -> Outcome:
-        """Wait for the outcome; `Closed` if there is none within *timeout* seconds.
+        """Wait for the outcome; return `Closed` after *timeout* seconds.
 
-        The engine ends every operation. The time-out is for an I/O thread that
-        has died.
+        The engine completes every operation, so a timeout means a dead I/O thread.
         """
         if self._green:
             await_lock(self._lock, timeout)
@@ -68,7 +61,7 @@ class AsyncTicket:
         self.outcome: Outcome = Closed()
 
     def settle(self) -> None:
-        """Hand over the outcome, on the loop's own thread."""
+        """Resolve the future. Runs on the loop's thread."""
         if not self.future.done():
             self.future.set_result(self.outcome)
 
@@ -78,7 +71,7 @@ Ticket: TypeAlias = SyncTicket | AsyncTicket
 
 @final
 class Wakeups:
-    """Settled tickets of tasks, gathered for one wake-up per loop. For one thread."""
+    """Completed tickets, batched into one wake-up per loop. Confined to one thread."""
 
     __slots__ = ("_by_loop",)
 
@@ -86,17 +79,12 @@ class Wakeups:
         self._by_loop: dict[asyncio.AbstractEventLoop, list[AsyncTicket]] = {}
 
     def add(self, ticket: AsyncTicket, outcome: Outcome) -> None:
-        """Have *ticket* settled at the next `flush`."""
+        """Resolve *ticket* at the next `flush`."""
         ticket.outcome = outcome
         self._by_loop.setdefault(ticket.loop, []).append(ticket)
 
     def flush(self) -> list[AsyncTicket]:
-        """Wake every loop that has something to settle.
-
-        Returns:
-            The tickets of loops that were closed with their tasks still waiting. What
-            they were told has reached nobody.
-        """
+        """Wake each loop that has outcomes; return the tickets of closed loops."""
         gone: list[AsyncTicket] = []
         if self._by_loop:
             by_loop, self._by_loop = self._by_loop, {}

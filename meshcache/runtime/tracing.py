@@ -1,11 +1,10 @@
-"""Where a tracer looks on: at calls that wait for a load, and at loads for others.
+"""Tracing hooks for calls that wait for a load, and for loads run for other nodes.
 
-`trace_with` takes a tracer; `meshcache.exporters` has some. What this host's memory
-answers is never traced: a span takes many times as long as such a read.
+Install a tracer from `meshcache.exporters` with `trace_with`. Local hits are not
+traced, because a span costs many times more than the read.
 
-The headers of a caller's span go with a call's arguments to the process that runs the
-load, so that its spans are of the same trace. One that does not know of traces cannot
-read such arguments, and leaves the load to the caller.
+The caller's trace headers travel with the arguments to the process that loads. A
+process that cannot decode them leaves the load to the caller.
 """
 
 from __future__ import annotations
@@ -28,65 +27,61 @@ __all__ = [
 ]
 
 MAX_HEADERS: Final = 16_384
-"""Bytes of headers that go with a call: twice what W3C has baggage take."""
+"""The maximum bytes of trace headers per call: twice the W3C baggage limit."""
 
 
 class Span(Protocol):
     """A call that waits for a value."""
 
     def headers(self) -> Mapping[str, str]:
-        """Return what lets another process continue the trace, as HTTP has it."""
+        """Return the HTTP headers that propagate this trace."""
 
     def answered(self, tier: str) -> None:
-        """Take note of the tier that answered: one of `stats()["reads"]`."""
+        """Record the tier that answered: a key of `stats()["reads"]`."""
 
 
 class Tracer(Protocol):
-    """Makes spans. Thread-safe, and raises nothing of its own."""
+    """Creates spans. Must be thread-safe, and must not raise."""
 
     def read(self, region: str) -> AbstractContextManager[Span]:
-        """Return what is around a call of this thread or task that waits for a value.
-
-        Args:
-            region: where it looks; see `title`.
-        """
+        """Return the span of a call that waits for a value in *region*; see `title`."""
 
     def load(
         self, region: str, headers: Mapping[str, str]
     ) -> AbstractContextManager[object]:
-        """Return what is around a load that this process runs for another.
+        """Return the span of a load that this process runs for another node.
 
         Args:
             region: as for `read`.
-            headers: those of the caller's span; empty if it has none.
+            headers: the caller's trace headers; empty if it has none.
         """
 
 
 _MARK: Final = b"\xff"
-"""No encoding of arguments begins with it. Then come 4 bytes of length, and headers."""
+"""Precedes a 4-byte length and the headers. Encoded arguments never start with it."""
 _NOTHING: Final = nullcontext()
 _tracer: Tracer | None = None
 
 
 def trace_with(chosen: Tracer | None) -> None:
-    """Have *chosen* make the spans of this process, in place of any other before."""
+    """Make *chosen* the tracer of this process."""
     global _tracer  # noqa: PLW0603 - one for the process, as the caches are
     _tracer = chosen
 
 
 def tracer() -> Tracer | None:
-    """Return what makes the spans of this process."""
+    """Return the tracer of this process, if any."""
     return _tracer
 
 
 def title(region: str) -> str:
-    """Return what people call a region: its cache, or the memoized function."""
+    """Return a region's display name: its cache or its memoized function."""
     cache, _, function = region.partition("|")
     return function.partition("|")[0] or cache
 
 
 def pack(headers: Mapping[str, str], args: bytes) -> bytes:
-    """Return *args* with *headers*; without, if there are none or they are too long."""
+    """Prefix *args* with *headers*, unless those are empty or too long."""
     packed = json.dumps(dict(headers)).encode()
     if not headers or len(packed) > MAX_HEADERS:
         return args
@@ -94,7 +89,7 @@ def pack(headers: Mapping[str, str], args: bytes) -> bytes:
 
 
 def unpack(args: bytes) -> tuple[dict[str, str], bytes]:
-    """Return what `pack` was given."""
+    """Return the headers and arguments that `pack` has joined."""
     if args[:1] != _MARK:
         return {}, args
     end = 5 + int.from_bytes(args[1:5], "little")
@@ -104,5 +99,5 @@ def unpack(args: bytes) -> tuple[dict[str, str], bytes]:
 def continued(
     region: str, headers: Mapping[str, str]
 ) -> AbstractContextManager[object]:
-    """Return what is around a load for a caller that sent these headers."""
+    """Return a span for a load that continues the caller's trace."""
     return _NOTHING if _tracer is None else _tracer.load(region, headers)

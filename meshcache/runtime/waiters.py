@@ -1,9 +1,7 @@
-"""Tasks that wait for a load of some process of this host.
+"""Wake tasks that wait for a load in any process of this host.
 
-Each event loop that has such tasks has a port, at which the process that ends a lease
-wakes it. The loop then looks which of its tasks have waited for that lease. A datagram
-may be lost, and a lease has room for so many ports, so the loop looks now and then all
-the same.
+Each event loop has a UDP port, to which the process that ends a lease sends a datagram.
+The loop also polls, because datagrams can be lost and a lease records few ports.
 """
 
 from __future__ import annotations
@@ -22,8 +20,8 @@ if TYPE_CHECKING:
 
 __all__ = ["Waiters"]
 
-LOOK: Final = 0.02
-"""Seconds between two looks of a loop that was not woken."""
+POLL_INTERVAL: Final = 0.02
+"""Seconds between the checks of a loop that was not woken."""
 
 
 class _Waiting(NamedTuple):
@@ -39,7 +37,7 @@ class _Loop:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._waiting: dict[asyncio.Future[None], _Waiting] = {}
-        self._looking = False  # Not the handle: it would keep the loop alive.
+        self._polling = False  # Not the handle: it would keep the loop alive.
         self.port: Port | None = None
         with suppress(OSError, NotImplementedError):
             port = Port()
@@ -53,10 +51,10 @@ class _Loop:
     def _woken(self) -> None:
         if self.port is not None:
             self.port.drain()
-        self._look()
+        self._resume_tasks()
 
-    def _look(self) -> None:
-        """Let those go on whose lease has ended, or whose time is over."""
+    def _resume_tasks(self) -> None:
+        """Resume the tasks whose lease has ended or whose timeout has passed."""
         now = monotonic()
         for future, (store, lease, hashed, until) in list(self._waiting.items()):
             if store.is_over(lease, hashed) or now >= until:
@@ -64,14 +62,14 @@ class _Loop:
                 if not future.done():
                     future.set_result(None)
 
-    def _look_later(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._look()
-        self._looking = bool(self._waiting)
-        if self._looking:
-            loop.call_later(LOOK, self._look_later, loop)
+    def _schedule_poll(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._resume_tasks()
+        self._polling = bool(self._waiting)
+        if self._polling:
+            loop.call_later(POLL_INTERVAL, self._schedule_poll, loop)
 
     def close(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Let those who wait ask again, and give the port back."""
+        """Resume all waiting tasks, and close the port."""
         for future in list(self._waiting):
             if not future.done():
                 future.set_result(None)
@@ -84,9 +82,9 @@ class _Loop:
         """Wait until a lease has ended."""
         future = loop.create_future()
         self._waiting[future] = waiting
-        if not self._looking:
-            self._looking = True
-            loop.call_later(LOOK, self._look_later, loop)
+        if not self._polling:
+            self._polling = True
+            loop.call_later(POLL_INTERVAL, self._schedule_poll, loop)
         try:
             await future
         finally:
@@ -105,19 +103,19 @@ class Waiters:
         )
 
     def close(self) -> None:
-        """Give all ports back."""
+        """Close all ports."""
         for loop, mine in list(self._loops.items()):
             try:
                 loop.call_soon_threadsafe(mine.close, loop)
-            except RuntimeError:  # It is closed, and nobody waits on it.
+            except RuntimeError:  # The loop is closed, so it has no waiters.
                 mine.close(loop)
 
     async def wait(
         self, store: Store, lease: Lease, hashed: int, port: int, seconds: float
     ) -> int:
-        """Wait until somebody's lease has ended; return the port of the running loop.
+        """Wait until another caller's lease ends; return the running loop's port.
 
-        If the lease does not know the caller by that *port*, it is returned at once.
+        Return at once if that is not *port*, so that the caller can register it.
         """
         import asyncio  # noqa: PLC0415 - only tasks need it
 

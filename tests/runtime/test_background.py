@@ -11,8 +11,7 @@ import pytest
 
 from meshcache.config import Config
 from meshcache.runtime.background import Background
-from meshcache.runtime.loops import PATIENCE as ANSWERS_WITHIN
-from meshcache.runtime.loops import QUIET, Loops
+from meshcache.runtime.loops import PING_AFTER, STALL_TIMEOUT, Loops
 from meshcache.testing import time_travel
 
 PATIENCE = 10.0
@@ -260,7 +259,7 @@ def test_it_leaves_a_loop_that_was_stopped_and_never_cancelled_it(
     refresh = loop.run_until_complete(request())
     if closed:
         loop.close()
-    for moment in (QUIET, ANSWERS_WITHIN):
+    for moment in (PING_AFTER, STALL_TIMEOUT):
         loops.look()
         assert not refresh.done()
         time.advance(moment + 0.1)

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from meshcache.runtime.loops import PATIENCE, QUIET, Loops
+from meshcache.runtime.loops import PING_AFTER, STALL_TIMEOUT, Loops
 from meshcache.testing import time_travel
 
 
@@ -18,7 +18,7 @@ def time():
 
 def look_for_long(loops, time):
     """Look as the I/O thread does, until every loop would have been given up."""
-    for moment in (0, QUIET, PATIENCE):
+    for moment in (0, PING_AFTER, STALL_TIMEOUT):
         time.advance(moment + 0.01)
         loops.look()
 
@@ -29,7 +29,7 @@ def test_a_loop_that_turns_keeps_its_work(time, runner):
     async def main():
         work = loops.begin(asyncio.get_running_loop(), lambda: given_up.append(1))
         for _ in range(20):
-            time.advance(QUIET + 0.01)
+            time.advance(PING_AFTER + 0.01)
             loops.look()
             await asyncio.sleep(0)
         return work.given_up
@@ -46,9 +46,9 @@ def test_work_of_a_loop_that_is_held_up_is_given_up_once(time, runner):
         work = loops.begin(loop, lambda: given_up.append(1) or True)
         look_for_long(loops, time)
         look_for_long(loops, time)
-        stood = work.given_up, loops.busy, loops.stands_still(loop)
+        stood = work.given_up, loops.busy, loops.is_stalled(loop)
         await asyncio.sleep(0)
-        return *stood, loops.stands_still(loop)
+        return *stood, loops.is_stalled(loop)
 
     assert (True, False, True, False) == runner.run(main())
     assert [1] == given_up
@@ -84,7 +84,7 @@ def test_a_loop_that_was_closed_is_known_at_once(time):
     loops, loop = Loops(), asyncio.new_event_loop()
     work = loops.begin(loop, lambda: True)
     loop.close()
-    time.advance(QUIET + 0.01)
+    time.advance(PING_AFTER + 0.01)
     loops.look()
 
     assert work.given_up
