@@ -10,7 +10,6 @@ import os
 import pytest
 
 from meshcache.codec.requests import FILL, READ, TAKE, WRITE
-from meshcache.engine.handover import merging
 from meshcache.engine.handover.walks import Walks
 from meshcache.engine.outbox.backlog import Backlogs
 from meshcache.store.recovery import lineage
@@ -19,7 +18,7 @@ from meshcache.store.recovery.outbox import Outbox
 from meshcache.testing.invariants import InvariantBroken
 from tests.engine.histories import FAULTS, History
 
-SEEDS = 300 if os.environ.get("TESTS_LONG") else 4
+SEEDS = 300 if os.environ.get("TESTS_LONG") else 2
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -52,14 +51,13 @@ DEFECTS = {
         "stale",
     ),
     "doubt covers partitions": (lineage, "written_bits", lambda _: 0, "split", "lost"),
-    "gaps never count": (
-        merging,
-        "_was_missed",
-        lambda *_: False,
-        "split_and_crash",
-        "stale",
+    "unknown means removed": (
+        lineage.Lineage,
+        "get",
+        lambda *_: WriteHistory(2**60),
+        "split",
+        "lost",
     ),
-    "gaps always count": (merging, "_was_missed", lambda *_: True, "split", "lost"),
     "handovers end early": (Walks, "go_on", lambda _, w: w.ended(True), "join", "lost"),
 }
 

@@ -1,0 +1,59 @@
+"""A third host that fails during a split takes its write history with it."""
+
+from __future__ import annotations
+
+import pytest
+
+from meshcache.engine.handover import hosts, merging
+from meshcache.hashing import PARTITIONS
+from tests.engine.test_outbox import KEYS, call, count_old, fill, recover
+
+pytestmark = pytest.mark.slow
+
+
+def isolate_host_2(world):
+    mesh = fill(world(), 3, 3)
+    mesh.simulator.partition([2], [0, 1])
+    mesh.simulator.advance_until(
+        lambda: (
+            mesh.held("host-0") + mesh.held("host-1")
+            == mesh.held("host-2")
+            == PARTITIONS
+        ),
+        within=60.0,
+        every=0.5,
+    )
+    return mesh
+
+
+@pytest.mark.parametrize("guarded", [True, False])
+@pytest.mark.parametrize("declared_dead", [True, False])
+def test_deletes_hold_if_their_owner_dies_in_the_split(
+    world, monkeypatch, declared_dead, guarded
+):
+    if not guarded:
+        monkeypatch.setattr(merging, "_was_missed", lambda *_: False)
+        monkeypatch.setattr(hosts, "find_unmerged", lambda *_: [])
+    mesh = isolate_host_2(world)
+    call(mesh, 0, "adelete_many", KEYS, mode="raise")
+    mesh.stop_host("host-1", silent=True)
+    survivors = count_old(mesh, 0, "other")
+    mesh.simulator.advance(20.0 if declared_dead else 0.0)
+    recover(mesh)
+
+    assert (count_old(mesh, 0) == 0) == guarded
+    assert count_old(mesh, 0, "other") > survivors
+
+
+def test_a_host_that_shuts_down_during_a_split_costs_no_data(world):
+    mesh = isolate_host_2(world)
+    call(mesh, 1, "adelete_many", KEYS, mode="raise")
+    seat = mesh.simulator.seats[1]
+    mesh._apply(seat, seat.machine.retire(mesh._now(seat)))
+    mesh.simulator.advance(5.0)
+    mesh.simulator.leave(1)
+    mesh.simulator.advance(2.0)
+    recover(mesh)
+
+    assert count_old(mesh, 2) == 0
+    assert count_old(mesh, 2, "other") == len(KEYS)
