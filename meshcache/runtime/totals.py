@@ -89,11 +89,15 @@ class Publisher:
             self._due = monotonic() + max(PUBLISH_INTERVAL, rest)
 
     def publish(self) -> bool:
-        """Add the new counts. If the file is locked, keep them and return False."""
+        """Add the new counts. On failure, keep them for later and return False."""
         take_sample = self._take_sample
         if take_sample is None:
             return True
-        metrics, caches = _to_rows(take_sample())
+        try:
+            metrics, caches = _to_rows(take_sample())
+        except Exception:  # noqa: BLE001 - must not end discovery or prevent a shutdown
+            _log.debug("Cannot collect this process's counters", exc_info=True)
+            return False
         with _guard:
             if self._take_sample is None or not self._lock.take():
                 return False

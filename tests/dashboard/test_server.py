@@ -61,5 +61,5 @@ def test_it_shows_every_member_with_what_it_does(pair, name, serve, until):
 def test_a_place_that_is_taken_is_an_error_with_what_to_do(serve, solo):
     with serve(solo) as url:
         taken = parse(url.removeprefix("http://").rstrip("/"))
-        with pytest.raises(ConfigError, match="choose another place by --bind"):
+        with pytest.raises(ConfigError, match="choose another address with --bind"):
             Server(taken._replace(host="127.0.0.1"), None)
