@@ -228,7 +228,7 @@ class Node(Lifecycle):
         runtime = self._running()
         if runtime is None:
             return {}
-        _, outcome = runtime.ask(GetReports())
+        outcome = runtime.ask(GetReports())
         if not isinstance(outcome, Reports):
             return {}
         return {node_id: json.loads(body) for node_id, body in outcome.found}
@@ -244,7 +244,7 @@ def _located(cache: str, key: object) -> tuple[bytes, int]:
 
 
 def _agreed(runtime: Runtime) -> bool:
-    _, outcome = runtime.ask(GetTables())
+    outcome = runtime.ask(GetTables())
     return isinstance(outcome, Tables) and len(set(outcome.epochs)) == 1
 
 

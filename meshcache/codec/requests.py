@@ -1,29 +1,36 @@
-"""What a host's store answers to other hosts, as bytes: requests of a fixed layout.
+"""The wire format of the request path: reads, writes and loads between hosts.
 
-They are most of what goes between hosts. So they are no messages (`messages`), and
-nothing is made of them but keys, values and leases. All numbers are little-endian.
+These make up most of the traffic, so they have a fixed layout instead of being
+`messages`. All numbers are little-endian.
 
-    READ    keys             what is stored of them
-    TAKE    terms, wants     the same, or the lease to load what is missing
-    FILL    fill, key, value what a lease has brought
-    WRITE   verb, changes    how each change went
+    1 READ         keys                       the stored values
+    2 TAKE         terms, wants               the same, or leases for the missing ones
+    3 FILL         fill, key, value           stores a leased load's value
+    4 WRITE        verb, changes              the result of each change
+    5 READ_WAIT    as READ                    may wait for a handover
+    6 LOAD         terms, want, loader, args  a TAKE that may wait, or run the loader
+    7 WRITE_WAIT   as WRITE                   may wait for a handover or a lock
+    8 READ_BACKUP  as READ                    also reads replicas
+
+Kinds 5 to 8 need a peer of wire revision 1.
 
     request    head, then count times: length (4 bytes) and bytes
-    answer     head, then count times: an item, and its bytes
-    head       kind (1 byte), 1 free, count (2), number (4), epoch (8)
-    item       status (1), 3 free, length (4), version (8), generation of the key's
-               partition (8), seconds left (8, a double)
-    terms      caller (16), for how many seconds a lease is wanted (8, a double),
-               hashes of the tags that the values will bear (8 each)
-    want       a version that will not do (8), the key
-    fill       lease (24), seconds that the value is good for (8, a double)
-    verb       what is done to each key (1): `messages.Verb`
-    change     ttl in ms (8), delta (8), when (8), length of the key (2), the key, the
+    reply      head, then count times: an item, and its bytes
+    head       kind (1 byte), 1 unused, count (2), number (4), epoch (8)
+    item       status (1), 3 unused, length (4), version (8), generation of the key's
+               partition (8), remaining TTL in seconds (8, a double)
+    terms      caller (16), duration of the lease in seconds (8, a double), hashes of
+               the values' tags (8 each)
+    want       the version that a value must exceed (8), the key
+    loader     version (4), name in UTF-8; empty if the caller runs the loader
+    fill       lease (24), TTL in seconds (8, a double)
+    verb       `messages.Verb` (1)
+    change     TTL in ms (8), delta (8), when (8), length of the key (2), the key, the
                value: `messages.Item`
 
-`number` is the request's, and its answer's. `epoch` names the process that is asked,
-and in an answer the one that was: another one has answered nothing. An answer may end
-before the last key. What is left is asked for again.
+A reply repeats its request's `number`, and replies may arrive out of order. `epoch`
+identifies the serving process; a process with another epoch executes nothing. A reply
+may end before the last key. The rest was not executed, and is requested again.
 """
 
 from __future__ import annotations
@@ -34,29 +41,46 @@ from typing import Final, NamedTuple, TypeAlias
 
 from meshcache import native
 from meshcache.codec.messages import Item as Change
-from meshcache.codec.messages import Lease, Status
+from meshcache.codec.messages import Lease, LoaderName, Status, Verb
 
 __all__ = [
     "AWAY",
     "BUSY",
+    "FAILED",
     "FILL",
     "HIT",
     "LEASED",
+    "LEASING_KINDS",
+    "LOAD",
+    "LOADED",
     "MAX_STRINGS",
     "MISS",
+    "PENDING",
     "READ",
+    "READ_BACKUP",
+    "READ_WAIT",
     "TAKE",
+    "TIMED_OUT",
     "U32_MAX",
+    "WAITING_FORM",
+    "WAITING_KINDS",
     "WANT_BYTES",
     "WRITE",
+    "WRITE_WAIT",
+    "WRITING_KINDS",
     "Answer",
     "Item",
+    "LoadSpec",
     "Request",
     "Terms",
     "answer",
     "answer_of",
     "change",
     "change_of",
+    "check_key",
+    "decode_load",
+    "decode_write",
+    "encode_loader",
     "fill",
     "fill_of",
     "head_of",
@@ -65,6 +89,7 @@ __all__ = [
     "parse",
     "request",
     "request_of",
+    "status_item",
     "terms",
     "terms_of",
     "want",
@@ -75,22 +100,42 @@ READ: Final = 1
 TAKE: Final = 2
 FILL: Final = 3
 WRITE: Final = 4
-"""The kinds. No message begins like one of them (`frames.MAGIC`)."""
+READ_WAIT: Final = 5
+LOAD: Final = 6
+WRITE_WAIT: Final = 7
+READ_BACKUP: Final = 8
+"""The kinds. No message starts with one of these bytes (`frames.MAGIC`)."""
+
+WAITING_FORM: Final = {READ: READ_WAIT, TAKE: LOAD, WRITE: WRITE_WAIT}
+WAITING_KINDS: Final = frozenset(WAITING_FORM.values())
+LEASING_KINDS: Final = frozenset({TAKE, LOAD})
+WRITING_KINDS: Final = frozenset({FILL, WRITE, WRITE_WAIT})
 
 MAX_STRINGS: Final = 0xFFFF
 U32_MAX: Final = 0xFFFF_FFFF
 """The greatest number of a request."""
 
-# Plain integers: an enum's are compared at ten times the price.
+# Plain integers, because comparing enum members takes ten times as long.
 MISS: Final = int(Status.MISS)
+"""Not stored. For a `LOAD`: the owner is overloaded, so the caller loads alone."""
 HIT: Final = int(Status.HIT)
 AWAY: Final = int(Status.NOT_OWNER)
-"""The host does not hold the key's partition. The version is the id of the store that
-does, or is about to: maybe its own. 0 if it does not know."""
+"""This host cannot serve the key now. The version is the store id of the owner, or of
+the host that is about to be; 0 if the caller should send the waiting form."""
 LEASED: Final = int(Status.LEASED)
-"""The caller shall load it. The bytes are the lease, the version is its store's id."""
+"""The caller must load the key. The bytes are the lease, the version its store id."""
 BUSY: Final = int(Status.BUSY)
-"""Somebody else is loading it."""
+"""Another caller is loading the key, or holds its lock."""
+LOADED: Final = 8
+"""The value of the load that a `LOAD` waited for; version 0 if it was not stored."""
+FAILED: Final = 9
+"""That load raised an exception. The bytes are a packed `Failure`."""
+TIMED_OUT: Final = 10
+"""That load did not end within the seconds of the terms."""
+PENDING: Final = 11
+"""A keep-alive: the request numbered by the version may take so many more seconds."""
+
+MAX_KEY_BYTES: Final = 0xFFFF
 
 MAX_SECONDS: Final = 86_400.0
 """The longest lease."""
@@ -136,6 +181,16 @@ class Terms(NamedTuple):
     tags: tuple[int, ...]
 
 
+class LoadSpec(NamedTuple):
+    """A decoded `LOAD`."""
+
+    terms: Terms
+    newer_than: int
+    key: bytes
+    loader: LoaderName
+    args: bytes
+
+
 @native.request
 def request(kind: int, number: int, epoch: int, strings: Sequence[bytes]) -> bytes:
     """Return a request, of at most `MAX_STRINGS` strings."""
@@ -147,7 +202,7 @@ def request(kind: int, number: int, epoch: int, strings: Sequence[bytes]) -> byt
 
 def head_of(frame: bytes) -> tuple[int, int, int] | None:
     """Return kind, number and epoch of the request in *frame*; None if it is none."""
-    if len(frame) < _HEAD.size or not READ <= frame[0] <= WRITE:
+    if len(frame) < _HEAD.size or not READ <= frame[0] <= READ_BACKUP:
         return None
     kind, _, number, epoch = _HEAD.unpack_from(frame)
     return kind, number, epoch
@@ -164,7 +219,7 @@ def request_of(frame: bytes) -> Request | None:
             strings.append(frame[first:at])
     except error:
         return None
-    if at != len(frame) or not READ <= kind <= WRITE:
+    if at != len(frame) or not READ <= kind <= READ_BACKUP:
         return None
     return Request(kind, number, epoch, strings)
 
@@ -265,3 +320,34 @@ def change_of(string: bytes) -> Change:
     if not length or end > len(string):
         raise ValueError("a change has a key")
     return Change(string[_CHANGE.size : end], string[end:], ttl_ms, delta, when)
+
+
+def status_item(status: int, data: bytes = b"") -> Item:
+    """Return an item without a version, a generation or a TTL."""
+    return status, data, 0, 0, 0.0
+
+
+def check_key(key: bytes) -> bytes:
+    """Return *key*, or raise ValueError if no store could hold it."""
+    if not 0 < len(key) <= MAX_KEY_BYTES:
+        raise ValueError(f"a key of {len(key)} bytes is not valid")
+    return key
+
+
+def decode_write(strings: Sequence[bytes]) -> tuple[Verb, list[Change]]:
+    """Decode the strings of a `WRITE`; raises as `terms_of`."""
+    (verb,), *changes = strings
+    return Verb(verb), [*map(change_of, changes)]
+
+
+def encode_loader(name: str, version: int) -> bytes:
+    """Return the third string of a `LOAD`."""
+    return _LENGTH.pack(version) + name.encode()
+
+
+def decode_load(strings: Sequence[bytes]) -> LoadSpec:
+    """Decode the strings of a `LOAD`; raises as `terms_of`."""
+    header, wanted, loader, args = strings
+    newer_than, key = want_of(wanted)
+    name = LoaderName(loader[_LENGTH.size :].decode(), *_LENGTH.unpack_from(loader))
+    return LoadSpec(terms_of(header), newer_than, check_key(key), name, args)

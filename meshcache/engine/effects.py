@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import NamedTuple, TypeAlias
 
-from meshcache.codec.mail import Reply, Send
+from meshcache.codec.mail import Reply, Route, Send
 from meshcache.engine.ops import Outcome, Ticket
 from meshcache.membership.effects import Changed, Outbid, Unreached
 from meshcache.placement.table import Table
@@ -21,6 +21,7 @@ __all__ = [
     "MakeReport",
     "Outbid",
     "Reply",
+    "Respond",
     "Retabled",
     "RunLoader",
     "Send",
@@ -33,6 +34,14 @@ class Complete(NamedTuple):
 
     ticket: Ticket
     outcome: Outcome
+
+
+class Respond(NamedTuple):
+    """Send a frame about request `number` on the TCP connection that it came from."""
+
+    route: Route
+    number: int
+    frame: bytes
 
 
 class RunLoader(NamedTuple):
@@ -59,6 +68,7 @@ class MakeReport(NamedTuple):
 Effect: TypeAlias = (
     Send
     | Reply
+    | Respond
     | Complete
     | RunLoader
     | Changed

@@ -21,7 +21,8 @@ from __future__ import annotations
 
 import random
 from array import array
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from functools import partial
 from mmap import mmap
 from typing import Any, Final, final
 
@@ -51,24 +52,22 @@ from meshcache.codec.messages import (
     Write,
     WrongCluster,
 )
+from meshcache.codec.requests import Request
 from meshcache.codec.subscriptions import SubscriptionNews, Unfollow
 from meshcache.config import Config
 from meshcache.engine import ops
 from meshcache.engine.backups.copying import Copying
-from meshcache.engine.backups.finding import CopyFinding
 from meshcache.engine.backups.keeping import Keeping
 from meshcache.engine.core import Core
 from meshcache.engine.effects import Changed, Effect
 from meshcache.engine.handover.arrivals import Arrivals
 from meshcache.engine.handover.departures import DepartureRequest, Departures
-from meshcache.engine.handover.finding import Finding
 from meshcache.engine.handover.hosts import Hosts
-from meshcache.engine.handover.joining import answer_without_cluster
 from meshcache.engine.handover.probation import Probation
-from meshcache.engine.handover.wanted import keys_read_by
-from meshcache.engine.loads.client import LoadClient
+from meshcache.engine.legacy.requests import LegacyClient, LegacyServer
 from meshcache.engine.loads.server import LoadServer
-from meshcache.engine.ops import Asked, Closed, Note, Operation, Ticket
+from meshcache.engine.ops import Asked, Closed, Done, Note, Operation, Ticket
+from meshcache.engine.outbox.deletes import Deletes
 from meshcache.engine.outbox.invalidations import InvalidationRequest, Invalidations
 from meshcache.engine.partitions.holding import Holding
 from meshcache.engine.partitions.peers import Peer, Peers
@@ -80,8 +79,9 @@ from meshcache.engine.requests.reads import Answers
 from meshcache.engine.requests.reports import Reports
 from meshcache.engine.requests.tables import Tables
 from meshcache.engine.requests.upstreams import Upstream, Upstreams
-from meshcache.engine.requests.writes import Writes
+from meshcache.engine.requests.waiting import WaitingRequests
 from meshcache.engine.routing import Routing
+from meshcache.engine.serving import Dispatcher
 from meshcache.membership.effects import Effect as SwimEffect
 from meshcache.membership.effects import Reached
 from meshcache.membership.machine import Swim
@@ -157,18 +157,19 @@ class Engine:
         self._calls = Calls(core, self._suspect)
         self.answers: Final = Answers(core)
         self.upstreams: Final = Upstreams(core, self._calls)
-        self._writes = Writes(core, self._calls)
-        self._invalidations = Invalidations(core, self._calls, self._writes)
-        self._client = LoadClient(core, self._calls, self.upstreams.subscriptions)
-        self._server = LoadServer(core)
+        waiting = WaitingRequests(core, self._fetch_arriving)
+        self._loads = LoadServer(core, self._fetch_arriving)
+        self._dispatcher = Dispatcher(core, waiting, self._loads)
+        self._legacy_client = LegacyClient(core, self._calls)
+        self._legacy_server = LegacyServer(core, waiting, self._loads)
+        self._deletes = Deletes(core, self._calls, waiting)
+        self._invalidations = Invalidations(core, self._calls, self._deletes)
         self._tables = Tables(core, self._calls)
         self._reports = Reports(core, self._calls)
         self._arrivals = Arrivals(core, self._calls)
         self._departures = Departures(core)
-        self._finding = Finding(core, self._calls)
         self._copying = Copying(core, self._calls)
         self._keeping = Keeping(core)
-        self._copies = CopyFinding(core, self._calls, self._keeping)
         self.swim = Swim(me, Settings.of(config), rng)
         self.probation: Final = Probation(core, withheld, self._announce)
         wake = self._invalidations.courier.wake
@@ -199,6 +200,7 @@ class Engine:
 
     def moved(self, hashed: int, home: bytes, holder: int = 0) -> bool:
         """Hear that a host does not hold a key; see `Core.moved`."""
+        self._core.counters.not_owner_received += 1
         return self._core.moved(hashed, home, holder)
 
     def place_of(self, address: str) -> str:
@@ -218,7 +220,7 @@ class Engine:
 
     def listen(self, port: int) -> None:
         """Have this node told at *port* of what happens in the store; see `woken`."""
-        self._server.port = port
+        self._loads.port = port
 
     # --- inputs ------------------------------------------------------------------
 
@@ -262,19 +264,20 @@ class Engine:
         self._core.now = now
         if self._core.leaving and isinstance(op, Asked):
             self._core.complete(ticket, Closed(taken=False))
-        elif self.searching and (outcome := answer_without_cluster(op)):
-            self._core.complete(ticket, outcome)
-        elif self._arrivals.idle:
-            self._operate(ticket, op)
         else:
-            wanted = keys_read_by(op)
-            self._arrivals.fetch(wanted, lambda: self._operate(ticket, op))
+            self._operate(ticket, op)
+        return self._out()
+
+    def serve(self, request: Request, route: Route, now: float) -> list[Effect]:
+        """Start a waiting request that arrived on a TCP connection."""
+        self._core.now = now
+        self._dispatcher.serve(route, request)
         return self._out()
 
     def woken(self, now: float) -> list[Effect]:
         """Hear that something was written, or a load has ended, in the store."""
         self._core.now = now
-        self._server.look()
+        self._loads.check_waiters()
         if not self._core.telling:
             self._core.follow_writes(now)
         self._copying.woken()
@@ -409,17 +412,15 @@ class Engine:
             case Pending():
                 self._calls.pending(message)
             case Cancel():
-                self._server.cancel(route, message)
+                self._loads.cancel(route, message.rid)
             case Invalidate() | Unfollow() | SubscriptionNews():
                 self.upstreams.receive(message, route)
             case PartitionsOffered():
                 self._arrivals.offered(message)
             case PartitionsTaken():
                 self._departures.taken(message)
-            case LeaseSet():
-                self._server.lease_set(message)
-            case LeaseRelease():
-                self._server.lease_release(message)
+            case LeaseSet() | LeaseRelease():
+                self._loads.leases.receive(message)
             case _:
                 self._receive_request(message, route)
 
@@ -430,23 +431,23 @@ class Engine:
             core.counters.wrong_epoch += message.epoch != core.me.epoch
             reason = Reason.LEAVING if core.leaving else Reason.WRONG_EPOCH
             core.reply(route, Refused(message.rid, reason))
-            return
-        if self._arrivals.idle:
-            self._serve(route, message)
         else:
-            wanted = keys_read_by(message)
-            self._arrivals.fetch(wanted, lambda: self._serve(route, message))
+            self._serve(route, message)
+
+    def _fetch_arriving(self, keys: Iterable[bytes], then: Callable[[], None]) -> None:
+        if self._arrivals.idle:
+            then()
+        else:
+            self._arrivals.fetch(keys, then)
 
     def _serve(self, route: Route, message: Any) -> None:
         match message:
-            case messages.FetchKeys():
-                self._finding.serve(route, message)
+            case messages.FetchKeys() | Load():
+                self._legacy_server.serve(route, message)
             case Follow():
                 self.upstreams.serve(route, message)
-            case Load():
-                self._server.serve(route, message)
             case Write():
-                self._writes.serve(route, message)
+                self._deletes.serve(route, message)
             case _ if isinstance(message, DepartureRequest):
                 self._departures.serve(route, message)
             case KeepCopies() | CopyEntries() | messages.FetchCopies():
@@ -464,16 +465,12 @@ class Engine:
 
     def _operate(self, ticket: Ticket, op: Operation) -> None:
         match op:
-            case ops.FetchKeys():
-                self._finding.ask(ticket, op)
-            case ops.FetchCopies():
-                self._copies.ask(ticket, op)
-            case ops.FollowHosts():
-                self.upstreams.ask(ticket, op)
-            case ops.LoadKey():
-                self._client.ask(ticket, op)
-            case ops.WriteKeys():
-                self._writes.write(ticket, op)
+            case ops.FollowHosts() | ops.SelectLoader() | ops.FindBackups():
+                self.upstreams.start(ticket, op)
+            case ops.FetchArriving(keys):
+                self._fetch_arriving(keys, partial(self._core.complete, ticket, Done()))
+            case ops.LegacyRequest():
+                self._legacy_client.send(ticket, op)
             case _ if isinstance(op, ops.OutboxOperation):
                 self._invalidations.ask(ticket, op)
             case ops.FindKeys():
@@ -487,16 +484,14 @@ class Engine:
 
     def _take_note(self, op: Note) -> None:
         match op:
-            case ops.EndLoad() if op.store == self._core.me.store:
-                self._server.end_here(op)
             case ops.EndLoad():
-                self._client.give_up(op)
+                self._loads.leases.end(op)
             case ops.CancelRequest(cancelled):
-                self._client.cancel(cancelled)
+                self._legacy_client.cancel(cancelled)
             case ops.RunEnded():
-                self._server.run_ended(op)
+                self._loads.on_run_ended(op)
             case ops.Register():
-                self._server.register(op)
+                self._loads.register(op)
             case ops.ReportMade(body):
                 self._reports.made(body)
 
@@ -539,7 +534,7 @@ class Engine:
         """Go on without a peer: its answers, its leases, its invalidations."""
         self.upstreams.lose_peer(peer, left=left)
         self._calls.lose(peer, left=left)
-        self._server.member_gone(peer.member.node_id)
+        self._loads.drop_member(peer.member.node_id)
 
     def _suspect(self, peer: Peer) -> None:
         """A peer was silent: have membership probe it now."""
@@ -589,9 +584,9 @@ class Engine:
         core, counters = self._core, self._core.counters
         self._invalidations.update_gauges()
         counters.calls_open = len(self._calls)
-        counters.waiting = self._server.waiting
+        counters.waiting = self._loads.waiting
         counters.readers = len(core.readers)
-        counters.running = self._server.running
+        counters.running = self._loads.running
         return {
             "membership": self.swim.counters.as_dict(),
             "engine": counters.as_dict(),

@@ -8,14 +8,15 @@ ticket. What is listed under `Note` has no outcome.
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final, NamedTuple, TypeAlias
 
 from meshcache.codec.failure import Failure
-from meshcache.codec.messages import Item, Lease, LoaderName, Verb
+from meshcache.codec.messages import Lease, LoaderName
 from meshcache.codec.recovery import Invalidation
+from meshcache.codec.requests import Item
 from meshcache.model import NodeId
 from meshcache.store.changes import WriteResult
 from meshcache.store.generations import Stamp
@@ -23,6 +24,7 @@ from meshcache.store.generations import Stamp
 __all__ = [
     "ALONE",
     "Asked",
+    "Backups",
     "Broadcast",
     "Busy",
     "CancelRequest",
@@ -30,9 +32,8 @@ __all__ = [
     "DeliverOutbox",
     "Done",
     "EndLoad",
-    "FetchCopies",
-    "FetchKeys",
-    "FetchedKeys",
+    "FetchArriving",
+    "FindBackups",
     "FindKeys",
     "FollowHosts",
     "GetReports",
@@ -42,6 +43,8 @@ __all__ = [
     "HandOverOutbox",
     "Here",
     "InvalidateReplicas",
+    "LegacyReply",
+    "LegacyRequest",
     "Listing",
     "LoadKey",
     "Note",
@@ -53,12 +56,14 @@ __all__ = [
     "ReportMade",
     "Reports",
     "RunEnded",
+    "SelectLoader",
+    "Selected",
     "Tables",
     "Ticket",
     "Tier",
     "TimedOut",
     "Unreached",
-    "WriteKeys",
+    "Unresponsive",
     "WriteResults",
 ]
 
@@ -80,30 +85,36 @@ class Tier(StrEnum):
 
 
 class FollowHosts(NamedTuple):
-    """Have a node of each of these hosts tell of writes, so that it can be read from.
-
-    Those that could be had are in `Engine.upstreams` afterwards.
-    """
+    """Select an upstream on each of these hosts. The outcome is `Unresponsive`."""
 
     hosts: tuple[bytes, ...]
 
 
-class FetchKeys(NamedTuple):
-    """The values of these full keys, given with their hashes, as far as stored.
+class SelectLoader(NamedTuple):
+    """Select the process that runs a key's loader. The outcome is `Selected`."""
 
-    For keys that a host does not answer for alone: their partitions are moving.
-    """
-
-    keys: tuple[tuple[bytes, int], ...]
+    hashed: int
 
 
-class FetchCopies(NamedTuple):
-    """The copies of these full keys, given with their hashes, as far as there are any.
+class FetchArriving(NamedTuple):
+    """Fetch these keys into this host's store, ahead of their partitions' handover."""
 
-    For keys whose host does not answer. The outcome is `FetchedKeys`.
-    """
+    keys: tuple[bytes, ...]
 
-    keys: tuple[tuple[bytes, int], ...]
+
+class FindBackups(NamedTuple):
+    """Find the hosts that may have replicas of the keys with these hashes."""
+
+    hashes: tuple[int, ...]
+
+
+class LegacyRequest(NamedTuple):
+    """Send a request to a peer of revision 0. `timeout` is that of a `LOAD`."""
+
+    node: NodeId
+    kind: int
+    strings: Sequence[bytes]
+    timeout: float
 
 
 class LoadKey(NamedTuple):
@@ -125,17 +136,6 @@ class LoadKey(NamedTuple):
     timeout: float
     newer_than: int = 0
     tags: tuple[int, ...] = ()
-
-
-class WriteKeys(NamedTuple):
-    """Change these keys, each at its owner.
-
-    One that is not `patient` does not wait for an owner that is known to be silent.
-    """
-
-    verb: Verb
-    items: tuple[tuple[Item, int], ...]
-    patient: bool = True
 
 
 class Broadcast(NamedTuple):
@@ -190,7 +190,6 @@ class EndLoad(NamedTuple):
     That is a value, a failure, or neither: then another one loads.
     """
 
-    ticket: Ticket
     store: int
     lease: Lease
     key: bytes
@@ -229,11 +228,11 @@ class ReportMade(NamedTuple):
 
 
 Asked: TypeAlias = (
-    FetchKeys
-    | FetchCopies
-    | FollowHosts
-    | LoadKey
-    | WriteKeys
+    FollowHosts
+    | SelectLoader
+    | FetchArriving
+    | FindBackups
+    | LegacyRequest
     | Broadcast
     | InvalidateReplicas
     | HandOverOutbox
@@ -269,10 +268,28 @@ class Done(NamedTuple):
     """The outcome of an operation that has no result."""
 
 
-class FetchedKeys(NamedTuple):
-    """The outcome of `FetchKeys`, in its order; None where nothing was found."""
+class Unresponsive(NamedTuple):
+    """The hosts that have no upstream because a node is silent, with its address."""
 
-    found: tuple[Got | None, ...]
+    addresses: Mapping[bytes, str]
+
+
+class Selected(NamedTuple):
+    """A node in `Upstreams.by_node`; None to use the host's upstream."""
+
+    node: NodeId | None
+
+
+class Backups(NamedTuple):
+    """The outcome of `FindBackups`: each key's first choice, then each one's second."""
+
+    candidates: tuple[list[bytes], list[bytes]]
+
+
+class LegacyReply(NamedTuple):
+    """The outcome of a `LegacyRequest`; None if the peer did not reply."""
+
+    items: Sequence[Item] | None
 
 
 @dataclass(slots=True)
@@ -329,7 +346,7 @@ class Unreached(NamedTuple):
 
 
 class WriteResults(NamedTuple):
-    """The outcome of `WriteKeys` or `Broadcast`, in order."""
+    """The outcome of `Broadcast`, in order."""
 
     results: tuple[WriteResult | Unreached, ...]
 
@@ -366,7 +383,10 @@ class Closed(NamedTuple):
 
 
 Outcome: TypeAlias = (
-    FetchedKeys
+    Unresponsive
+    | Selected
+    | Backups
+    | LegacyReply
     | Done
     | Got
     | Granted

@@ -15,7 +15,7 @@ from meshcache.codec.failure import Failure, packed, unpacked
 from meshcache.codec.fields import expiry_of
 from meshcache.codec.messages import Lease
 from meshcache.engine.ops import (
-    Busy,
+    ALONE,
     Closed,
     EndLoad,
     Got,
@@ -31,29 +31,18 @@ from meshcache.errors import LoadTimeout, SerializationError, ValueTooLarge
 from meshcache.operations.freshness import Age, StorePolicy
 from meshcache.operations.reads import UNSTORED, CachedValue, classify, keep_near
 from meshcache.operations.region import Region
-from meshcache.operations.remote import (
-    ALONE,
-    fill_remote,
-    is_soon_here,
-    read_copy,
-    read_one,
-    take_one,
-)
-from meshcache.operations.steps import Answer, Await, Steps
+from meshcache.operations.remote_leases import acquire_remote, fill_remote
+from meshcache.operations.steps import Await, Steps
 from meshcache.runtime.chain import loading
 from meshcache.runtime.failures import failure_of
 from meshcache.runtime.runtime import Runtime
-from meshcache.runtime.tickets import SyncTicket, Ticket
 from meshcache.store.near import admits
 from meshcache.store.record import Entry
 from meshcache.store.segment import UNSHARED, Code
 from meshcache.store.store import Stuck
 from meshcache.store.waits import AGAIN, FAILED, VALUE, look, pack
 
-__all__ = ["UNASKED", "Absent", "PendingLoad", "acquire", "take_here"]
-
-UNASKED: Final = SyncTicket()
-"""The ticket of an answer that did not go through the engine."""
+__all__ = ["Absent", "PendingLoad", "acquire", "take_here"]
 
 MIN_POLL_INTERVAL: Final = 0.02
 MAX_POLL_INTERVAL: Final = 0.5
@@ -70,57 +59,23 @@ class Absent(Exception):
     """A batch loader returned no value for this key, so a waiter loads it next."""
 
 
-def acquire(region: Region, runtime: Runtime, op: LoadKey) -> Steps[Answer]:
+def acquire(region: Region, runtime: Runtime, op: LoadKey) -> Steps[Outcome]:
     """Return the stored value of a key, the lease to load it, or an error."""
     until = monotonic() + op.timeout
     here = runtime.store.holds(op.hashed)
+    found: Outcome | Lease
     while not runtime.closed:
         if here:
-            found: Outcome | Lease = yield from take_here(runtime, op)
+            found = yield from take_here(runtime, op)
             if isinstance(found, Lease):
                 found = yield from _wait_here(region, runtime, op, until, found)
-            answer = Answer(UNASKED, found)
         else:
-            answer = yield from _acquire_there(runtime, op, until)
-        if type(answer.outcome) is not Here:
-            return answer
+            found = yield from acquire_remote(runtime, op, until)
+        if type(found) is not Here:
+            return found
         # The partition has moved to or from this host.
         here = not here
-    return Answer(UNASKED, Closed())
-
-
-def _acquire_there(runtime: Runtime, op: LoadKey, until: float) -> Steps[Answer]:
-    """Take the lease from another host's store, or have the engine wait for it there.
-
-    The engine also sends the requests whose loader may run on the owner.
-    """
-    found: Got | Granted | Busy | None
-    if not op.loader:
-        found = yield from take_one(
-            runtime,
-            op.key,
-            op.hashed,
-            op.timeout,
-            op.tags,
-            op.newer_than,
-        )
-        if not isinstance(found, Busy):
-            return Answer(UNASKED, found)
-        if (yield from is_soon_here(runtime, op.hashed)):
-            return Answer(UNASKED, Here())
-    elif not op.newer_than:
-        silent_at = monotonic() + runtime.config.request_timeout
-        found = yield from read_one(runtime, op.key, op.hashed)
-        if found is not None:
-            return Answer(UNASKED, found)
-        if monotonic() >= silent_at:
-            return Answer(UNASKED, ALONE)
-    answer: Answer = yield op._replace(timeout=max(0.001, until - monotonic()))
-    if isinstance(answer.outcome, Granted) and answer.outcome.lease is None:
-        copy = yield from read_copy(runtime, op.key, op.hashed)
-        if copy is not None and copy.version > op.newer_than:
-            return Answer(UNASKED, copy)
-    return answer
+    return Closed()
 
 
 def _wait_here(
@@ -141,7 +96,7 @@ def _wait_here(
             waited, op.hashed
         ):
             host = runtime.store.shared.host
-            runtime.finish(EndLoad(UNASKED, host, waited, op.key, op.hashed), None)
+            runtime.finish(EndLoad(host, waited, op.key, op.hashed), None)
         found = yield from take_here(runtime, op, port)
         if isinstance(found, Got):
             return replace(found, tier=Tier.FILL)
@@ -215,7 +170,7 @@ def _collect_parcel(
         return None
     if found.born:
         host = store.shared.host
-        given_back = EndLoad(UNASKED, host, found, op.key, op.hashed)
+        given_back = EndLoad(host, found, op.key, op.hashed)
         runtime.finish(given_back, None)
     if left.kind == VALUE:
         return Got(left.content, NEVER, 0, Tier.FILL, None)
@@ -231,7 +186,6 @@ class PendingLoad:
     near_key: object
     policy: StorePolicy
     granted: Granted
-    ticket: Ticket
     op: LoadKey
     strict: bool = False
     copy_result: bool = False
@@ -344,6 +298,6 @@ class PendingLoad:
         """End the lease without blocking, with a value or a parcel for the waiters."""
         granted, op = self.granted, self.op
         if granted.lease is not None:
-            lease = self.ticket, granted.store, granted.lease, op.key, op.hashed
+            lease = granted.store, granted.lease, op.key, op.hashed
             done = EndLoad(*lease, value, ttl_ms, failure)
             self.runtime.finish(done, parcel)

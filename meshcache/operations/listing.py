@@ -14,7 +14,7 @@ from xxhash import xxh3_64_intdigest
 from meshcache.clock import monotonic
 from meshcache.engine.ops import FindKeys, Listing
 from meshcache.errors import PeerUnavailable
-from meshcache.operations.steps import Answer, Steps
+from meshcache.operations.steps import Steps
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.listing import list_keys
 from meshcache.store.store import Stuck
@@ -70,9 +70,9 @@ def _scan_host(
                 "cannot list keys: a paused process on this host holds a store lock; "
                 "retry when it has resumed or exited"
             ) from None
-    answer: Answer = yield FindKeys(home, prefix, position)
-    if not isinstance(answer.outcome, Listing):
+    outcome = yield FindKeys(home, prefix, position)
+    if not isinstance(outcome, Listing):
         raise PeerUnavailable(
             "cannot list keys: a host did not respond; retry when it is reachable"
         )
-    return answer.outcome.cursor, list(answer.outcome.keys)
+    return outcome.cursor, list(outcome.keys)

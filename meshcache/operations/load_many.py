@@ -21,12 +21,12 @@ from xxhash import xxh3_128_digest
 
 from meshcache.clock import monotonic
 from meshcache.codec.messages import Lease as StoreLease
-from meshcache.engine.ops import Busy, Got, Granted, Here, LoadKey
+from meshcache.engine.ops import ALONE, Busy, Got, Granted, Here, LoadKey
 from meshcache.errors import RecursiveLoad
 from meshcache.operations.around import around
 from meshcache.operations.audit import MAX_AUDITS, start_audit
 from meshcache.operations.freshness import Age, StorePolicy
-from meshcache.operations.lease import UNASKED, Absent, PendingLoad, take_here
+from meshcache.operations.lease import Absent, PendingLoad, take_here
 from meshcache.operations.loads import (
     LoadRequest,
     RefreshDiscarded,
@@ -45,7 +45,7 @@ from meshcache.operations.reads import (
     read_held,
 )
 from meshcache.operations.region import Region
-from meshcache.operations.remote import ALONE, give_back, take_remote
+from meshcache.operations.remote_leases import release_leases, take_remote
 from meshcache.operations.steps import PENDING, Refresh, RunHere, Steps
 from meshcache.redaction import describe_callable
 from meshcache.runtime.chain import MAX_DEPTH, current, loading
@@ -248,7 +248,7 @@ class _Loading:
                 case Granted():
                     mine.append(key)
                     place = region, runtime, key.near_key, policy
-                    leases[key.key] = PendingLoad(*place, outcome, UNASKED, key.op)
+                    leases[key.key] = PendingLoad(*place, outcome, key.op)
         if mine:
             yield from self._load(mine, leases)
         if undecodable:
@@ -384,7 +384,7 @@ def _take(
         try:
             came = yield from take_remote(runtime, asked, *terms)
         except BaseException:
-            give_back(runtime, located, outcomes)
+            release_leases(runtime, located, outcomes)
             raise
         for index, one in zip(elsewhere, came, strict=True):
             outcomes[index] = one

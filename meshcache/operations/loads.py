@@ -34,7 +34,6 @@ from meshcache.runtime.chain import (
 )
 from meshcache.runtime.failures import error_of, tags_of_failure
 from meshcache.runtime.runtime import Runtime
-from meshcache.runtime.tickets import Ticket
 
 __all__ = [
     "ALONE_TIMEOUT",
@@ -267,14 +266,9 @@ def _fetch_or_load(
 ) -> Steps[CachedValue]:
     """Return the stored entry, another caller's outcome, or this caller's own."""
     op = request.op
-    answer = yield from acquire(region, runtime, op)
-    match answer.outcome:
+    match (yield from acquire(region, runtime, op)):
         case Granted() as granted:
-            return (
-                yield from load_with_lease(
-                    region, runtime, request, granted, answer.ticket
-                )
-            )
+            return (yield from load_with_lease(region, runtime, request, granted))
         case Got() as got:
             held = classify(region, runtime, request.near_key, got)
             if held is not None and (held.age is not Age.GONE or not op.newer_than):
@@ -309,16 +303,12 @@ def _raise_or_load(
 
 
 def load_with_lease(
-    region: Region,
-    runtime: Runtime,
-    request: LoadRequest,
-    granted: Granted,
-    ticket: Ticket,
+    region: Region, runtime: Runtime, request: LoadRequest, granted: Granted
 ) -> Steps[CachedValue]:
     """Run the loader, and pass its outcome to the store and the waiters."""
     op = request.op
     pending = PendingLoad(
-        region, runtime, request.near_key, request.policy, granted, ticket, op
+        region, runtime, request.near_key, request.policy, granted, op
     )
     pending.strict, pending.copy_result = request.strict, request.copy_result
     scope, started = _create_scope(region, op), monotonic()

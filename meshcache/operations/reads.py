@@ -23,7 +23,8 @@ from meshcache.model import MISSING
 from meshcache.operations.freshness import EARLIEST, Age
 from meshcache.operations.lookups import Stamped, find, find_one, take
 from meshcache.operations.region import Region
-from meshcache.operations.remote import Came, read_one, read_remote
+from meshcache.operations.remote import read_one, read_remote
+from meshcache.operations.retry import IndexedItem
 from meshcache.operations.steps import Steps
 from meshcache.redaction import redact_key
 from meshcache.runtime.chain import inherit_tags
@@ -413,7 +414,7 @@ def _take_plain(  # noqa: PLR0917 - bound once for many
     at: list[int],
     before: Sequence[int],
     items: Sequence[Item],
-) -> list[Came]:
+) -> list[IndexedItem]:
     """Take the values that need no more than decoding; return what else there is."""
     heard, decode = runtime.upstreams.heard, region.codec.decode
     rest = take(values, names, located, at, items, heard, decode)

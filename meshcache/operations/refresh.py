@@ -44,11 +44,9 @@ def refresh(
         yield from delete_many(region, None, [op.key])  # Raises if the node stopped.
         return (yield from load_alone(region, request)).value
     previous = yield from _override_earlier_loads(region, runtime, op)
-    answer = yield from acquire(region, runtime, op._replace(newer_than=U64_MAX))
-    granted = answer.outcome if isinstance(answer.outcome, Granted) else ALONE
-    loaded = yield from load_with_lease(
-        region, runtime, request, granted, answer.ticket
-    )
+    found = yield from acquire(region, runtime, op._replace(newer_than=U64_MAX))
+    granted = found if isinstance(found, Granted) else ALONE
+    loaded = yield from load_with_lease(region, runtime, request, granted)
     outdated = None if previous == loaded.got.value else previous
     if not (yield from _await_replacement(region, runtime, op, outdated)):
         yield from delete_many(region, runtime, [op.key])
@@ -83,10 +81,9 @@ def _await_replacement(
 ) -> Steps[bool]:
     """Return whether a new value is stored, by this refresh or one that overrode it."""
     for _ in range(MAX_ATTEMPTS):
-        answer = yield from acquire(region, runtime, op)
-        found = answer.outcome
+        found = yield from acquire(region, runtime, op)
         if isinstance(found, Granted) and found.lease is not None:
-            unused = EndLoad(answer.ticket, found.store, found.lease, op.key, op.hashed)
+            unused = EndLoad(found.store, found.lease, op.key, op.hashed)
             runtime.finish(unused, None)
         if not isinstance(found, Got) or not found.version:
             break

@@ -20,13 +20,12 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 from meshcache.clock import monotonic
 from meshcache.codec.messages import Lease
 from meshcache.codec.requests import Item
-from meshcache.engine.ops import Asked, Outcome
+from meshcache.engine.ops import Asked
 from meshcache.errors import LoadTimeout
 from meshcache.redaction import describe_callable
 from meshcache.runtime.chain import loading
 from meshcache.runtime.overruns import Overruns
 from meshcache.runtime.runtime import Runtime
-from meshcache.runtime.tickets import Ticket
 from meshcache.transport.streams import Part
 
 if TYPE_CHECKING:
@@ -34,7 +33,6 @@ if TYPE_CHECKING:
 
 __all__ = [
     "PENDING",
-    "Answer",
     "AskHosts",
     "Await",
     "Found",
@@ -47,14 +45,6 @@ __all__ = [
 ]
 
 Result = TypeVar("Result")
-
-
-@dataclass(slots=True)
-class Answer:
-    """What came of an operation, and the ticket it was asked with."""
-
-    ticket: Ticket
-    outcome: Outcome
 
 
 @dataclass(slots=True)
@@ -153,7 +143,7 @@ def run(runtime: Runtime | None, steps: Steps[Result]) -> Result:
 def _do(runtime: Runtime | None, step: Step) -> Any:
     if isinstance(step, AskHosts):
         assert runtime is not None
-        return runtime.connections.ask(step.parts, step.until)
+        return runtime.connections.exchange(step.parts, step.until)
     if isinstance(step, RunHere):
         return _load_here(step)
     if isinstance(step, float):
@@ -165,7 +155,7 @@ def _do(runtime: Runtime | None, step: Step) -> Any:
     if isinstance(step, Await):
         runtime.place.sleep(step.lease, step.hashed, step.seconds)
         return 0
-    return Answer(*runtime.ask(step))
+    return runtime.ask(step)
 
 
 def _load_here(step: RunHere) -> Any:
@@ -216,7 +206,7 @@ async def arun(
 def _ado(runtime: Runtime | None, step: Step) -> Awaitable[Any]:
     if isinstance(step, AskHosts):
         assert runtime is not None
-        return runtime.connections.aask(step.parts, step.until)
+        return runtime.connections.aexchange(step.parts, step.until)
     if isinstance(step, RunHere):
         return _load_within(runtime, step)
     if isinstance(step, float):
@@ -228,11 +218,7 @@ def _ado(runtime: Runtime | None, step: Step) -> Awaitable[Any]:
         return _arefresh(runtime, step)
     if isinstance(step, Await):
         return runtime.waiters.wait(runtime.store, *step)
-    return _ask(runtime, step)
-
-
-async def _ask(runtime: Runtime, operation: Asked) -> Answer:
-    return Answer(*await runtime.aask(operation))
+    return runtime.aask(step)
 
 
 async def _arefresh(runtime: Runtime, step: Refresh) -> Any:

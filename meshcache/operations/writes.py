@@ -8,7 +8,7 @@ outbox and delivered later.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Final, TypeAlias, cast
+from typing import Final, TypeAlias
 
 from meshcache.clock import monotonic, time_ns
 from meshcache.codec.counters import add
@@ -21,7 +21,6 @@ from meshcache.engine.ops import (
     Closed,
     DeliverOutbox,
     Unreached,
-    WriteKeys,
     WriteResults,
 )
 from meshcache.errors import (
@@ -40,10 +39,9 @@ from meshcache.operations.invalidations import (
     has_backups,
     record_writes,
 )
-from meshcache.operations.lookups import Keys
 from meshcache.operations.region import Region
-from meshcache.operations.remote import write_remote
-from meshcache.operations.steps import Answer, Steps
+from meshcache.operations.remote_writes import BLOCKED, write_remote
+from meshcache.operations.steps import Steps
 from meshcache.redaction import redact_key
 from meshcache.runtime.lifecycle import NodeState
 from meshcache.runtime.runtime import Runtime
@@ -77,8 +75,6 @@ PAUSE: Final = 0.01
 Told: TypeAlias = tuple[int, Item, WriteResult | Unreached]
 """The index of one of many writes, what it was, and how it went."""
 
-STOPPED: Final = Unreached("a process of this host, which stands still,", unknown=False)
-
 
 def write(
     region: Region, runtime: Runtime | None, verb: Verb, items: Sequence[Item]
@@ -103,14 +99,16 @@ def write(
                     runtime.store, verb, items[index], hashed, clock
                 )
             except Stuck:
-                done = STOPPED
+                done = BLOCKED
         results.append(done)
     elsewhere = [index for index, done in enumerate(results) if done is NOT_OURS]
     if elsewhere:
         theirs = [items[index] for index in elsewhere]
         located = [keys[index] for index in elsewhere]
         try:
-            told = yield from _write_there(region, runtime, verb, theirs, located)
+            told = yield from write_remote(
+                runtime, verb, theirs, located, patient=not region.lenient
+            )
         except BaseException:
             abandon_writes(runtime, verb, theirs)
             raise
@@ -121,47 +119,6 @@ def write(
     if elsewhere or runtime.config.replicas:
         yield from record_writes(runtime, verb, items, results)
     return tuple(results)
-
-
-def _write_there(
-    region: Region, runtime: Runtime, verb: Verb, items: Sequence[Item], keys: Keys
-) -> Steps[Sequence[WriteResult | Unreached]]:
-    """Do one write of each item at another host, given their keys with the hashes.
-
-    What was not done there is the engine's. So is what may have been done by a node
-    that is gone, if twice is the same as once.
-    """
-    until = monotonic() + runtime.config.request_timeout
-    results = yield from write_remote(runtime, verb, items, keys, until)
-    doubts = verb is not Verb.INCR and all(i.when == When.ANYTHING for i in items)
-    doubts = doubts and monotonic() < until
-    left = [
-        index
-        for index, result in enumerate(results)
-        if result is None or (doubts and isinstance(result, Unreached))
-    ]
-    if left:
-        theirs = tuple((items[index], keys[index][1]) for index in left)
-        answer = yield from _ask(runtime, WriteKeys(verb, theirs, not region.lenient))
-        for index, told in zip(left, _results(answer, len(left)), strict=True):
-            if results[index] is None or not isinstance(told, Unreached):
-                results[index] = told
-    return cast("list[WriteResult | Unreached]", results)
-
-
-def _ask(runtime: Runtime, operation: WriteKeys | Broadcast) -> Steps[Answer]:
-    """Have the engine do *operation*; offer it again while too many others wait."""
-    end = monotonic() + runtime.config.request_timeout
-    while True:
-        answer: Answer = yield operation
-        if _was_taken(answer) or runtime.closed or monotonic() > end:
-            return answer
-        yield PAUSE
-
-
-def _was_taken(answer: Answer) -> bool:
-    """Whether the engine may have begun with what it was asked."""
-    return not isinstance(answer.outcome, Closed) or answer.outcome.taken
 
 
 def write_one(
@@ -262,13 +219,24 @@ def _broadcast(
     if only_host and _is_only_host(runtime):
         return []  # Hosts that appear later are sent the log.
     operation = Broadcast(logged[0][0] if logged else record, not region.lenient)
-    results = _results((yield from _ask(runtime, operation)), 1)
-    missed = [result for result in results if isinstance(result, Unreached)]
+    missed = yield from _submit_broadcast(runtime, operation)
     for _, position in logged:
         yield from outbox.finish_broadcast(position, confirmed=not missed)
     if missed:
         runtime.tell(DeliverOutbox())
     return missed
+
+
+def _submit_broadcast(runtime: Runtime, operation: Broadcast) -> Steps[list[Unreached]]:
+    """Have the engine broadcast, retrying while its mailbox is full."""
+    deadline = monotonic() + runtime.config.request_timeout
+    while True:
+        result: WriteResults | Closed = yield operation
+        if isinstance(result, WriteResults):
+            return [each for each in result.results if isinstance(each, Unreached)]
+        if result.taken or runtime.closed or monotonic() > deadline:
+            return [Unreached("", unknown=result.taken)]
+        yield PAUSE
 
 
 def _is_only_host(runtime: Runtime) -> bool:
@@ -340,13 +308,6 @@ def _not_kept(verb: Verb, item: Item) -> WriteResult:
 def _ignored(verb: Verb, item: Item) -> WriteResult:
     """Return how a write goes that was not done, in a cache that ignores it."""
     return NOTHING if verb is Verb.SET else _not_kept(verb, item)
-
-
-def _results(answer: Answer, length: int) -> tuple[WriteResult | Unreached, ...]:
-    """Return how each of *length* writes went."""
-    if isinstance(answer.outcome, WriteResults):
-        return answer.outcome.results
-    return (Unreached("", unknown=_was_taken(answer)),) * length
 
 
 def _unreached(item: Item, result: Unreached) -> PeerUnavailable:

@@ -24,7 +24,9 @@ from typing import Final, TypeAlias, final
 
 from meshcache.clock import NEVER, monotonic
 from meshcache.codec.frames import REFUSAL, FrameCodec
+from meshcache.codec.mail import Route
 from meshcache.codec.messages import CONTROL, Message, Publish, WrongCluster
+from meshcache.codec.requests import WAITING_KINDS, request_of
 from meshcache.config import Config
 from meshcache.engine.effects import (
     Changed,
@@ -33,6 +35,7 @@ from meshcache.engine.effects import (
     MakeReport,
     Outbid,
     Reply,
+    Respond,
     Retabled,
     RunLoader,
     Send,
@@ -242,8 +245,12 @@ class Driver:
             self._do(self._engine.tick(now))
 
     def _take(self, arrival: Arrival) -> None:
+        frame = arrival.frame
+        if frame and frame[0] in WAITING_KINDS and (request := request_of(frame)):
+            self._do(self._engine.serve(request, arrival.route, monotonic()))
+            return
         try:
-            message = self._frames.decode(arrival.frame)
+            message = self._frames.decode(frame)
         except RemoteProtocolError as error:
             self._drop(arrival, error)
             return
@@ -272,9 +279,9 @@ class Driver:
                 case Send(address, message):
                     self._send(address, message)
                 case Reply(route, message):
-                    frame = self._encode(message)
-                    if frame is not None:
-                        self._transport.reply(route, frame)
+                    self._reply(route, message)
+                case Respond():
+                    self._transport.respond(*effect)
                 case Complete(ticket, outcome):
                     if type(ticket) is SyncTicket:
                         ticket.resolve(outcome)
@@ -291,6 +298,11 @@ class Driver:
             control = type(message) in _CONTROL
             plane = self._transport.control if control else self._transport.data
             self._transport.send(address, frame, plane)
+
+    def _reply(self, route: Route, message: Message) -> None:
+        frame = self._encode(message)
+        if frame is not None:
+            self._transport.reply(route, frame)
 
     def _encode(self, message: Message) -> bytes | None:
         try:

@@ -30,7 +30,7 @@ from meshcache.engine.ops import (
     Closed,
     EndLoad,
     HandOverOutbox,
-    LoadKey,
+    LegacyRequest,
     Operation,
     Outcome,
 )
@@ -118,6 +118,7 @@ class Runtime:
         self.waiters = Waiters()
         self.news = News()
         self.max_key_bytes = config.max_key_bytes
+        self.on_housekeeping: Callable[[], None] = lambda: None
         self._told = told
         self._greenlets = is_patched("threading")
         self._startup: BaseException | None = None
@@ -261,7 +262,8 @@ class Runtime:
         place.beat(self.config.linger)
         fit(place)
         self.store.follow()
-        self.connections.sweep(self._upstream_addresses())
+        self.on_housekeeping()
+        self.connections.sweep(self.upstreams.list_addresses())
         self._transport.check_port_holder(has_siblings=bool(self.siblings))
         if self.store.shared.host != self.me.store:
             return
@@ -334,6 +336,11 @@ class Runtime:
     def silent(self, upstream: Upstream) -> None:
         """Say that a node did not answer a read in time."""
         self._driver.post(lambda engine, now: engine.silent(upstream, now))
+
+    @property
+    def searching(self) -> bool:
+        """Whether the seeds have been silent for longer than a request may take."""
+        return self._engine.searching
 
     @property
     def settled(self) -> bool:
@@ -414,15 +421,14 @@ class Runtime:
     # --- asking ------------------------------------------------------------------
 
     def _patience(self, operation: Asked) -> float:
-        if isinstance(operation, LoadKey):
-            return operation.timeout + GRACE
-        return self.config.request_timeout + GRACE
+        extra = operation.timeout if isinstance(operation, LegacyRequest) else 0.0
+        return self.config.request_timeout + extra + GRACE
 
-    def ask(self, operation: Asked) -> tuple[SyncTicket, Outcome]:
+    def ask(self, operation: Asked) -> Outcome:
         """Put *operation* to the engine and wait for its outcome."""
         ticket = SyncTicket(green=self._greenlets)
         if not self._driver.submit(ticket, operation):
-            return ticket, Closed(taken=False)
+            return Closed(taken=False)
         outcome: Outcome = Closed()
         try:
             outcome = ticket.wait(self._patience(operation))
@@ -430,21 +436,21 @@ class Runtime:
             # Ctrl-C while waiting, say: nobody is here to take a lease any more.
             if isinstance(outcome, Closed):
                 self.tell(CancelRequest(ticket))
-        return ticket, outcome
+        return outcome
 
-    async def aask(self, operation: Asked) -> tuple[AsyncTicket, Outcome]:
+    async def aask(self, operation: Asked) -> Outcome:
         """Put *operation* to the engine and await its outcome."""
         import asyncio  # noqa: PLC0415 - only tasks need it
 
         ticket = AsyncTicket(asyncio.get_running_loop())
         if not self._driver.submit(ticket, operation):
-            return ticket, Closed(taken=False)
+            return Closed(taken=False)
         try:
             async with asyncio.timeout(self._patience(operation)):
-                return ticket, await ticket.future
+                return await ticket.future
         except TimeoutError:
             self.tell(CancelRequest(ticket))
-            return ticket, Closed()
+            return Closed()
         except BaseException:
             self.tell(CancelRequest(ticket))
             raise
@@ -553,9 +559,6 @@ class Runtime:
                 "Old values may be served until they expire; invalidate them again."
             )
 
-    def _upstream_addresses(self) -> set[str]:
-        return {each.address for each in self.upstreams.by_host.copy().values()}
-
     def abandon_after_fork(self) -> None:
         """In a forked child: close what was inherited, and touch nothing else.
 
@@ -563,7 +566,7 @@ class Runtime:
         """
         drop_inherited()
         self._discovery.abandon_after_fork()
-        addresses = self._transport.addresses() | self._upstream_addresses()
+        addresses = self._transport.addresses() | self.upstreams.list_addresses()
         close_inherited(self._transport.ports, addresses)
 
 

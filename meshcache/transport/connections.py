@@ -1,15 +1,14 @@
-"""The connections by which threads and event loops ask the stores of other hosts.
+"""The client connections of the request path, for threads and event loops.
 
-A thread takes one that is idle, sends its request and waits there for the answer: no
-other thread of this process has to wake. An event loop has one for each node, and sends
-what its tasks read in one turn as one request (`streams`). All nodes are asked before
-any is waited for.
+A thread borrows an idle connection, sends its request and blocks for the reply, so no
+other thread has to wake. An event loop shares one connection per node (`streams`).
 
-Nobody waits beyond its time, nor for a node that is known to be gone (`Upstream.gone`).
-Until that is known, one that refuses connections is tried again: it may be on its way
-out, and another node of its host answers as well.
-Who stops waiting for leases says so on the same connection, so that it is heard after
-the request: they are for the next.
+A caller waits until its deadline, or until the node is known to be gone. A refused
+connection is retried until then. A caller that stops waiting for a lease cancels the
+request on the same connection, so that the cancellation cannot overtake it.
+
+A reply is a list of items. It is empty if nothing was executed, and None if the request
+may have been executed.
 """
 
 from __future__ import annotations
@@ -24,17 +23,26 @@ from weakref import WeakKeyDictionary, finalize
 
 from meshcache.clock import monotonic
 from meshcache.codec.requests import (
-    FILL,
+    BUSY,
+    LEASING_KINDS,
+    LOAD,
+    PENDING,
     READ,
-    TAKE,
     U32_MAX,
-    WRITE,
+    WRITING_KINDS,
     Item,
     parse,
     request,
+    status_item,
 )
 from meshcache.engine.requests.upstreams import Upstream
-from meshcache.transport.streams import LOOK, Came, Part, Stream, Waiting, lost
+from meshcache.transport.streams import (
+    POLL_INTERVAL,
+    NumberedReply,
+    Part,
+    ReplyFuture,
+    Stream,
+)
 from meshcache.transport.tcp import CONNECT, TcpSocket, connect
 from meshcache.transport.threads import allocate_lock, is_patched, start_thread
 
@@ -43,95 +51,106 @@ if TYPE_CHECKING:
 
 __all__ = ["Connections"]
 
-SHORTEST: Final = 0.001
-"""Seconds that a connection may take in any case."""
+MIN_CONNECT_TIMEOUT: Final = 0.001
+RECONNECT_DELAY: Final = 0.005
 
-AGAIN: Final = 0.005
-"""Seconds before a connection that was refused is tried again."""
+GREENLET_POLL_INTERVAL: Final = 0.0005
+"""Seconds between a greenlet's first checks for its reply; later ones back off."""
 
-BREATH: Final = 0.0005
-"""Seconds between two looks of a greenlet for its answer."""
+MAX_NONBLOCKING_BYTES: Final = 1 << 16
+"""A larger write of a task is sent from a thread, because sending it may block."""
 
-LARGE: Final = 1 << 16
-"""Bytes that a connection takes in any case without a wait."""
+MAX_IDLE_PER_NODE: Final = 64
 
-IDLE: Final = 64
-"""Connections to one node that are kept for the next thread."""
+MAX_WAITING_THREADS: Final = 128
+"""Threads and greenlets that may each hold a connection while they wait for a load."""
 
-_BEARING: Final = frozenset({FILL, WRITE})
-"""What has values in it, which may be large."""
+LOAD_POLL_INTERVAL: Final = 0.1
+"""Seconds after which any further thread is told `BUSY`, so that it asks again."""
 
 
 @final
 class Connections:
-    """All such connections of this process. Thread-safe.
+    """The connection pool of this process. Thread-safe.
 
     Args:
-        key: the cluster's, if it has one.
-        max_frame: the largest answer that is accepted.
-        cancel: makes the frame that takes a request back.
-        short: tells whether what is idle has to make room for a new connection.
+        key: the cluster key, if any.
+        max_frame: the size of the largest reply that is accepted.
+        encode_cancel: returns the frame that cancels a request.
+        lacks_descriptors: returns whether to close idle connections before connecting.
     """
 
     def __init__(
         self,
         key: bytes | None,
         max_frame: int,
-        cancel: Callable[[int], bytes],
-        short: Callable[[], bool],
+        encode_cancel: Callable[[int], bytes],
+        lacks_descriptors: Callable[[], bool],
     ) -> None:
         self._key = key
-        self._short = short
-        self._cancel = cancel
+        self._lacks_descriptors = lacks_descriptors
+        self._encode_cancel = encode_cancel
         self._max_frame = max_frame
-        # One that waited for a socket would block its whole thread.
+        # A greenlet that blocked on a socket would block its whole thread.
         self._greenlets = is_patched("time")
         self._lock = allocate_lock()
         self._closed = False
-        self._numbers = count(1)  # Never twice: a late answer is to nobody's request.
+        self._numbers = count(1)  # Unique, so a late reply matches no other request.
         self._idle: dict[str, list[TcpSocket]] = {}
+        self._waiting_loads: set[int] = set()
         self._connecting: dict[tuple[object, str], asyncio.Future[bool]] = {}
         self._loops: WeakKeyDictionary[asyncio.AbstractEventLoop, dict[str, Stream]]
         self._loops = WeakKeyDictionary()
 
     # --- threads -----------------------------------------------------------------
 
-    def ask(
-        self, parts: Sequence[Part], until: float
+    def exchange(
+        self, parts: Sequence[Part], deadline: float
     ) -> Iterable[Sequence[Item] | None]:
-        """Return the answers to *parts*; None for each that has not come in time.
+        """Send all requests, and return their replies.
 
-        All are asked before the first is waited for. What is done with one answer is
-        done while other nodes are at theirs.
+        Several replies are read lazily, so the caller processes one while the other
+        nodes are still working.
         """
-        if len(parts) == 1:
-            part, socket, number = self._start(parts[0], until)
-            return (self._finish(part, socket, number, until),)
-        return self._ask_all(parts, until)
+        if len(parts) != 1:
+            return self._exchange_many(parts, deadline)
+        if parts[0].kind == LOAD:
+            return (self._wait_for_load(parts[0], deadline),)
+        part, socket, number = self._send(parts[0], deadline)
+        return (self._finish(part, socket, number, deadline),)
 
-    def _ask_all(
-        self, parts: Sequence[Part], until: float
+    def _exchange_many(
+        self, parts: Sequence[Part], deadline: float
     ) -> Iterator[Sequence[Item] | None]:
-        started: list[tuple[Part, TcpSocket | None, int]] = []
+        sent: list[tuple[Part, TcpSocket | None, int]] = []
         try:
-            started += (self._start(part, until) for part in parts)
-            started.reverse()
-            while started:
-                yield self._finish(*started.pop(), until)
+            sent += (self._send(part, deadline) for part in parts)
+            sent.reverse()
+            while sent:
+                yield self._finish(*sent.pop(), deadline)
         finally:
-            # None, unless the caller was interrupted.
-            for part, socket, number in started:
+            for part, socket, number in sent:  # Only if the caller was interrupted.
                 self._abandon(part, socket, number)
 
-    def _start(self, part: Part, until: float) -> tuple[Part, TcpSocket | None, int]:
+    def _wait_for_load(self, part: Part, deadline: float) -> Sequence[Item] | None:
+        if len(self._waiting_loads) >= MAX_WAITING_THREADS:
+            time.sleep(LOAD_POLL_INTERVAL)
+            return [status_item(BUSY)]
+        self._waiting_loads.add(id(part))
+        try:
+            return self._finish(*self._send(part, deadline), deadline)
+        finally:
+            self._waiting_loads.discard(id(part))
+
+    def _send(self, part: Part, deadline: float) -> tuple[Part, TcpSocket | None, int]:
         number, address = next(self._numbers) & U32_MAX, part.upstream.address
         frame = request(part.kind, number, part.upstream.epoch, part.strings)
         is_new = False
         while not is_new:
             is_new = not self._idle.get(address)
             try:
-                socket = self._take(address, until)
-            except OSError:  # Nobody is there, or descriptors have run out.
+                socket = self._acquire(address, deadline)
+            except OSError:  # The node is down, or descriptors have run out.
                 break
             try:
                 socket.channel.send(frame, self._greenlets)
@@ -142,69 +161,74 @@ class Connections:
         return part, None, number
 
     def _finish(
-        self, part: Part, socket: TcpSocket | None, number: int, until: float
+        self, part: Part, socket: TcpSocket | None, number: int, deadline: float
     ) -> Sequence[Item] | None:
         while socket is None:
-            if part.upstream.gone or self._closed or monotonic() >= until:
+            if self._closed or monotonic() >= deadline:
                 return None
-            time.sleep(AGAIN)
-            _, socket, number = self._start(part, until)
+            if part.upstream.gone:
+                return []
+            time.sleep(RECONNECT_DELAY)
+            _, socket, number = self._send(part, deadline)
         try:
-            items = self._receive(socket, number, part.upstream, until)
+            items = self._receive(socket, number, part, deadline)
         except OSError:
             socket.close()
-            return lost(part)
+            return part.reply_if_lost
         except BaseException:
             self._abandon(part, socket, number)
             raise
         if items is None:
             self._abandon(part, socket, number)
         else:
-            self._give_back(part.upstream.address, socket)
+            self._release(part.upstream.address, socket)
         return items
 
     def _receive(
-        self, socket: TcpSocket, number: int, upstream: Upstream, until: float
+        self, socket: TcpSocket, number: int, part: Part, deadline: float
     ) -> Sequence[Item] | None:
-        """Wait for the answer to request *number*, as long as there is hope."""
+        upstream, pause = part.upstream, GREENLET_POLL_INTERVAL
         while True:
             try:
-                found = parse(socket.recv(self._greenlets))
+                reply = parse(socket.recv(self._greenlets))
             except BlockingIOError:
-                if upstream.gone or monotonic() >= until:
+                is_stopping = self._closed and part.kind == LOAD
+                if upstream.gone or is_stopping or monotonic() >= deadline:
                     return None
                 if self._greenlets:
-                    time.sleep(BREATH)
+                    time.sleep(pause)
+                    pause = min(1.1 * pause, POLL_INTERVAL)
                 continue
-            if found is None or found[0] != number:
+            if reply is None:
                 continue
-            _, epoch, items = found
-            if epoch != upstream.epoch:
-                upstream.gone = True  # Another process is there now, and did nothing.
+            replied_to, epoch, items = reply
+            if part.kind == LOAD and items and items[0][0] == PENDING:
+                deadline = part.extend_deadline(items[0], monotonic())
+            elif replied_to == number:
+                if epoch == upstream.epoch:
+                    return items
+                upstream.gone = True  # Another process has this address now.
                 return []
-            return items
 
     def _abandon(self, part: Part, socket: TcpSocket | None, number: int) -> None:
-        """Close a connection on which an answer may still come."""
+        """Close a connection on which a reply may still arrive."""
         if socket is None or socket.closed:
             return
-        if part.kind == TAKE:
+        if part.kind in LEASING_KINDS:
             with suppress(OSError):
-                socket.channel.send(self._cancel(number), 1)
+                socket.channel.send(self._encode_cancel(number), 1)
         socket.close()
 
-    def _take(self, address: str, until: float) -> TcpSocket:
-        """Return an idle connection, or a new one.
+    # --- the pool ----------------------------------------------------------------
 
-        Raises:
-            OSError: there can be none.
-        """
+    def _acquire(self, address: str, deadline: float) -> TcpSocket:
+        """Return an idle connection or a new one, or raise OSError."""
         try:
             return self._idle[address].pop()
         except (KeyError, IndexError):
             if not self._greenlets:
-                return self._connect(address, until - monotonic())
-        start_thread("connect", lambda: self.prepare(address))(until - monotonic())
+                return self._connect(address, deadline - monotonic())
+        start_thread("connect", lambda: self.prepare(address))(deadline - monotonic())
         try:
             return self._idle[address].pop()
         except (KeyError, IndexError):
@@ -212,168 +236,173 @@ class Connections:
 
     def _connect(self, address: str, seconds: float = CONNECT) -> TcpSocket:
         if self._closed:
-            raise OSError(errno.ESHUTDOWN, "the node has ended")
-        if self._short():
+            raise OSError(errno.ESHUTDOWN, "the node has stopped")
+        if self._lacks_descriptors():
             self._close_idle(())
-        within = max(SHORTEST, min(seconds, CONNECT))
-        return connect(address, self._key, self._max_frame, LOOK, within)
+        timeout = max(MIN_CONNECT_TIMEOUT, min(seconds, CONNECT))
+        return connect(address, self._key, self._max_frame, POLL_INTERVAL, timeout)
 
-    def _give_back(self, address: str, socket: TcpSocket) -> None:
-        others = self._idle.setdefault(address, [])
-        others.append(socket)
-        # Looked at last: `close` has seen what was put here before.
-        if self._closed or len(others) > IDLE:
-            _close_one(others)
+    def _release(self, address: str, socket: TcpSocket) -> None:
+        idle = self._idle.setdefault(address, [])
+        idle.append(socket)
+        # Checked after appending, so that a concurrent `close` cannot miss the socket.
+        if self._closed or len(idle) > MAX_IDLE_PER_NODE:
+            _close_one(idle)
 
     def prepare(self, address: str) -> bool:
-        """Have a connection ready for who asks next; False if there can be none."""
+        """Add a connection to the pool; return whether that succeeded."""
         try:
-            self._give_back(address, self._connect(address))
+            self._release(address, self._connect(address))
         except OSError:
             return False
         return True
 
     # --- event loops -------------------------------------------------------------
 
-    async def aask(
-        self, parts: Sequence[Part], until: float
+    async def aexchange(
+        self, parts: Sequence[Part], deadline: float
     ) -> list[Sequence[Item] | None]:
-        """Return the answers to *parts*, as `ask` does."""
+        """Send all requests, and return their replies."""
         import asyncio  # noqa: PLC0415 - only tasks need it
 
         loop = asyncio.get_running_loop()
-        streams = self._loops.get(loop) or self._begin(loop)
+        streams = self._loops.get(loop) or self._register_loop(loop)
         if len(parts) == 1 and parts[0].kind == READ:
-            # As most are. There is nothing to take back if the task is cancelled.
-            known = streams.get(parts[0].upstream.address)
-            if known is not None and not known.closed:
-                came = await known.ask(loop, parts[0], until)
-                return [came and came[1]]
-        coming: list[Waiting] = []
+            # The common case. A read needs no cleanup if the task is cancelled.
+            stream = streams.get(parts[0].upstream.address)
+            if stream is not None and not stream.closed:
+                reply = await stream.submit(loop, parts[0], deadline)
+                return [reply and reply[1]]
+        # Decided before any request is sent, so that none is sent twice.
+        if any(map(_may_block, parts)):
+            return await asyncio.to_thread(lambda: [*self.exchange(parts, deadline)])
+        futures: list[ReplyFuture] = []
         try:
             for part in parts:
-                if part.kind in _BEARING and sum(map(len, part.strings)) > LARGE:
-                    return await asyncio.to_thread(lambda: [*self.ask(parts, until)])
                 stream = streams.get(part.upstream.address)
                 if stream is None or stream.closed:
-                    later = self._ask_later(loop, streams, part, until)
-                    coming.append(loop.create_task(later))
+                    later = self._connect_and_submit(loop, streams, part, deadline)
+                    futures.append(loop.create_task(later))
                 else:
-                    coming.append(stream.ask(loop, part, until))
-            answers = [await each for each in coming]
-        except NotImplementedError:  # This loop watches no descriptors.
-            return await asyncio.to_thread(lambda: [*self.ask(parts, until)])
+                    futures.append(stream.submit(loop, part, deadline))
+            replies = [await future for future in futures]
+        except NotImplementedError:  # This loop has no `add_reader`.
+            return await asyncio.to_thread(lambda: [*self.exchange(parts, deadline)])
         except BaseException:
-            for part, each in zip(parts, coming, strict=False):
-                each.cancel()
+            for part, future in zip(parts, futures, strict=False):
                 if part.upstream.address in streams:
-                    streams[part.upstream.address].forget(part, each)
+                    streams[part.upstream.address].cancel(part, future)
+                with suppress(RuntimeError):  # The loop is closed.
+                    future.cancel()
             raise
-        return [came and came[1] for came in answers]
+        return [reply and reply[1] for reply in replies]
 
-    def _begin(self, loop: asyncio.AbstractEventLoop) -> dict[str, Stream]:
-        """Return the connections of a loop that may be new."""
+    def _register_loop(self, loop: asyncio.AbstractEventLoop) -> dict[str, Stream]:
         streams = self._loops.get(loop)
         if streams is None:
             with self._lock:
                 streams = self._loops[loop] = {}
-            finalize(loop, _close, streams).atexit = False
+            finalize(loop, _close_streams, streams).atexit = False
         return streams
 
-    async def _ask_later(
+    async def _connect_and_submit(
         self,
         loop: asyncio.AbstractEventLoop,
         streams: dict[str, Stream],
         part: Part,
-        until: float,
-    ) -> Came | None:
-        """Ask by a connection that is yet to be made, while others are asked."""
-        stream = await self._stream(loop, streams, part.upstream, until)
+        deadline: float,
+    ) -> NumberedReply | None:
+        stream = await self._get_stream(loop, streams, part.upstream, deadline)
         if stream is None:
-            return None
-        future = stream.ask(loop, part, until)
+            return (0, []) if part.upstream.gone and monotonic() < deadline else None
+        future = stream.submit(loop, part, deadline)
         try:
             return await future
         except BaseException:
-            stream.forget(part, future)
+            stream.cancel(part, future)
             raise
 
-    async def _stream(
+    async def _get_stream(
         self,
         loop: asyncio.AbstractEventLoop,
         streams: dict[str, Stream],
         upstream: Upstream,
-        until: float,
+        deadline: float,
     ) -> Stream | None:
         """Return this loop's connection to a node; None if there is none in time."""
         import asyncio  # noqa: PLC0415 - only tasks need it
 
         address = upstream.address
         while True:
-            found = streams.get(address)
-            if found is not None and not found.closed:
-                return found
+            stream = streams.get(address)
+            if stream is not None and not stream.closed:
+                return stream
             try:
                 socket = self._idle[address].pop()
             except (KeyError, IndexError):
-                if await self._prepare(loop, address):
+                if await self._aprepare(loop, address):
                     continue
-                if upstream.gone or self._closed or monotonic() >= until:
+                if upstream.gone or self._closed or monotonic() >= deadline:
                     return None
-                await asyncio.sleep(AGAIN)
+                await asyncio.sleep(RECONNECT_DELAY)
             else:
-                streams[address] = self._open(loop, socket, address)
+                streams[address] = self._open_stream(loop, socket, address)
 
-    async def _prepare(self, loop: asyncio.AbstractEventLoop, address: str) -> bool:
-        """Do what `prepare` does, once for all tasks, while the loop goes on."""
+    async def _aprepare(self, loop: asyncio.AbstractEventLoop, address: str) -> bool:
+        """Run `prepare` in a thread, once for all tasks of a loop."""
         import asyncio  # noqa: PLC0415 - only tasks need it
 
-        place = loop, address
-        connecting = self._connecting.get(place)
+        key = loop, address
+        connecting = self._connecting.get(key)
         if connecting is None:
             connecting = asyncio.ensure_future(asyncio.to_thread(self.prepare, address))
-            self._connecting[place] = connecting
-            connecting.add_done_callback(lambda _: self._connecting.pop(place))
+            self._connecting[key] = connecting
+            connecting.add_done_callback(lambda _: self._connecting.pop(key))
         return await asyncio.shield(connecting)
 
-    def _open(
+    def _open_stream(
         self, loop: asyncio.AbstractEventLoop, socket: TcpSocket, address: str
     ) -> Stream:
         def release(*, idle: bool) -> None:
             if idle:
-                self._give_back(address, socket)
+                self._release(address, socket)
             else:
                 socket.close()
 
         try:
-            return Stream(loop, socket, self._numbers, self._cancel, release)
+            return Stream(loop, socket, self._numbers, self._encode_cancel, release)
         except BaseException:
             release(idle=True)
             raise
 
-    # --- ending ------------------------------------------------------------------
+    # --- closing -----------------------------------------------------------------
 
-    def _close_idle(self, wanted: Collection[str]) -> None:
-        for address in set(self._idle).difference(wanted):
+    def _close_idle(self, keep: Collection[str]) -> None:
+        for address in set(self._idle).difference(keep):
             idle = self._idle[address]
             while idle:
                 _close_one(idle)
 
-    def sweep(self, wanted: Collection[str]) -> None:
-        """Close what is idle, and all that goes to none of the *wanted* addresses."""
-        self._close_idle(wanted)
+    def sweep(self, keep: Collection[str]) -> None:
+        """Close the connections of closed loops, and to addresses not in *keep*."""
+        self._close_idle(keep)
         with self._lock:
             loops = list(self._loops.items())
         for loop, streams in loops:
-            for address in set(streams).difference(wanted):
+            for address in set(streams).difference(() if loop.is_closed() else keep):
                 stream = streams.pop(address, None)
                 if stream is not None:
-                    _close_soon(loop, stream)
+                    _close_on_loop(loop, stream)
 
     def close(self) -> None:
-        """Close all connections; those in use are closed by who uses them."""
+        """Close all connections. A borrowed one is closed when it is returned."""
         self._closed = True
         self.sweep(())
+
+
+def _may_block(part: Part) -> bool:
+    has_values = part.kind in WRITING_KINDS
+    return has_values and sum(map(len, part.strings)) > MAX_NONBLOCKING_BYTES
 
 
 def _close_one(idle: list[TcpSocket]) -> None:
@@ -381,13 +410,13 @@ def _close_one(idle: list[TcpSocket]) -> None:
         idle.pop().close()
 
 
-def _close(streams: dict[str, Stream]) -> None:
+def _close_streams(streams: dict[str, Stream]) -> None:
     for address in list(streams):
         streams.pop(address).close(None)
 
 
-def _close_soon(loop: asyncio.AbstractEventLoop, stream: Stream) -> None:
-    """Close a stream on its loop's own thread, or here if that has ended."""
+def _close_on_loop(loop: asyncio.AbstractEventLoop, stream: Stream) -> None:
+    """Close a stream on its loop's thread, or here if the loop is closed."""
     try:
         loop.call_soon_threadsafe(stream.close, loop)
     except RuntimeError:

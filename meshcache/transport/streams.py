@@ -1,8 +1,8 @@
-"""What the tasks of one event loop ask of one node, over one connection.
+"""The connection that the tasks of one event loop share to one node.
 
-What is asked while a request is under way goes out together, once the tasks that are
-ready have had their turn. So does what tasks ask that went on together. One request
-after another, with many keys each, is what makes a thousand tasks cheap.
+Reads that are issued in the same iteration of the loop are merged into one request,
+which makes a thousand concurrent tasks cheap. Replies may arrive in any order, so a
+request that waits for a load delays no other.
 """
 
 from __future__ import annotations
@@ -15,13 +15,14 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias, final
 
 from meshcache.clock import monotonic
 from meshcache.codec.requests import (
+    LEASING_KINDS,
     MAX_STRINGS,
+    PENDING,
     READ,
-    TAKE,
     U32_MAX,
-    Answer,
+    WRITING_KINDS,
     Item,
-    answer_of,
+    parse,
     request,
 )
 from meshcache.engine.requests.upstreams import Upstream
@@ -30,66 +31,72 @@ from meshcache.transport.tcp import TcpSocket
 if TYPE_CHECKING:
     import asyncio
 
-__all__ = ["LOOK", "Came", "Part", "Stream", "Waiting", "lost"]
+__all__ = ["POLL_INTERVAL", "NumberedReply", "Part", "ReplyFuture", "Stream"]
 
-Came: TypeAlias = tuple[int, Sequence[Item]]
-"""The number of a request, and what came of the part that one task has in it."""
+NumberedReply: TypeAlias = tuple[int, Sequence[Item]]
+"""The number of a request, and one task's items of its reply."""
 
-Waiting: TypeAlias = "asyncio.Future[Came | None]"
+ReplyFuture: TypeAlias = "asyncio.Future[NumberedReply | None]"
 
-LOOK: Final = 0.02
-"""Seconds between two looks whether it is worth waiting on."""
+POLL_INTERVAL: Final = 0.02
+"""Seconds between checks for expired requests and for nodes that are gone."""
 
 
 @dataclass(slots=True)
 class Part:
-    """What one node is asked: a request of `codec.requests`, yet without a number."""
+    """A request of `codec.requests` to one node, before it is numbered.
+
+    Keep-alives can extend the deadline of a `LOAD` up to `wait_until`.
+    """
 
     upstream: Upstream
     kind: int
     strings: Sequence[bytes]
+    wait_until: float = 0.0
+
+    @property
+    def reply_if_lost(self) -> Sequence[Item] | None:
+        """The reply if the connection breaks: empty to retry, None if in doubt."""
+        return None if self.kind in WRITING_KINDS else []
+
+    def extend_deadline(self, keepalive: Item, now: float) -> float:
+        """Return the deadline that follows from a keep-alive."""
+        self.upstream.used = True
+        return min(self.wait_until, now + keepalive[4])
 
 
-def lost(part: Part) -> Sequence[Item] | None:
-    """Return what comes of a request whose connection was lost.
-
-    What does no harm twice is asked again.
-    """
-    return [] if part.kind in {READ, TAKE} else None
+_Waiter: TypeAlias = tuple[Part, float, ReplyFuture]
+"""One task's request, its deadline and its future."""
 
 
-_Asked: TypeAlias = tuple[Part, float, Waiting]
-"""What one task waits for, and until when."""
-
-
-class _Sent(NamedTuple):
-    """A request under way: the keys of a read, each once; who waits."""
+class _InFlight(NamedTuple):
+    """A request that was sent. `keys` are the distinct keys of merged reads."""
 
     keys: dict[bytes, None]
-    asked: list[_Asked]
+    waiters: list[_Waiter]
 
 
 class Release(Protocol):
-    """Takes a connection back."""
+    """Takes a connection back; it is *idle* if no reply is outstanding."""
 
     def __call__(self, *, idle: bool) -> None: ...
 
 
 @final
 class Stream:
-    """One connection of one event loop. Confined to its thread.
+    """One connection of an event loop, confined to its thread.
 
-    It does not keep the loop alive.
+    It keeps no reference to the loop.
 
     Args:
-        loop: it must be able to watch descriptors.
+        loop: it must support `add_reader`.
         socket: the connection.
-        numbers: for requests, each of which is used once.
-        cancel: makes the frame that takes a request back.
-        release: takes the connection back, and whether no answer is under way on it.
+        numbers: unique request numbers.
+        encode_cancel: returns the frame that cancels a request.
+        release: called when the stream closes.
 
     Raises:
-        NotImplementedError: this loop cannot.
+        NotImplementedError: the loop does not support `add_reader`.
     """
 
     def __init__(
@@ -97,175 +104,186 @@ class Stream:
         loop: asyncio.AbstractEventLoop,
         socket: TcpSocket,
         numbers: Iterator[int],
-        cancel: Callable[[int], bytes],
+        encode_cancel: Callable[[int], bytes],
         release: Release,
     ) -> None:
         self._socket = socket
         self._numbers = numbers
-        self._cancel = cancel
+        self._encode_cancel = encode_cancel
         self._release = release
         self._descriptor = socket.fileno()
-        self._next: list[_Asked] = []
-        self._sent: dict[int, _Sent] = {}
-        self._looking = False
-        self._many = False
-        self._broken = False
+        self._queued: list[_Waiter] = []
+        self._in_flight: dict[int, _InFlight] = {}
+        self._leasing: dict[ReplyFuture, int] = {}
+        self._is_polling = False
+        self._is_batching = False
+        self._is_broken = False
         self.closed = False
         loop.add_reader(self._descriptor, self._receive)
 
-    def ask(self, loop: asyncio.AbstractEventLoop, part: Part, until: float) -> Waiting:
-        """Return what will have the answer; None if there is none in time."""
-        future: Waiting = loop.create_future()
-        asked = part, until, future
+    def submit(
+        self, loop: asyncio.AbstractEventLoop, part: Part, deadline: float
+    ) -> ReplyFuture:
+        """Send a request; return a future of its reply, or of None after a timeout."""
+        future: ReplyFuture = loop.create_future()
+        waiter = part, deadline, future
         if part.kind != READ:
-            self._send(_Sent({}, [asked]))
+            self._send(_InFlight({}, [waiter]))
         else:
-            self._next.append(asked)
-            if not self._sent and not self._many:
-                self._flush()
-            elif len(self._next) == 1:
-                loop.call_soon(self._flush)
-        if not self._looking:
-            self._looking = True
-            loop.call_later(LOOK, self._look, loop)
+            self._queued.append(waiter)
+            if len(self._in_flight) == len(self._leasing) and not self._is_batching:
+                self._flush_reads()
+            elif len(self._queued) == 1:
+                loop.call_soon(self._flush_reads)
+        if not self._is_polling:
+            self._is_polling = True
+            loop.call_later(POLL_INTERVAL, self._expire_requests, loop)
         return future
 
-    def _flush(self) -> None:
-        """Send all reads that were asked for, in requests of bounded size."""
-        while self._next and not self.closed:
+    def _flush_reads(self) -> None:
+        while self._queued and not self.closed:
             keys: dict[bytes, None] = {}
-            many = 0
-            for part, _, _ in self._next:
-                if many and len(keys) + len(part.strings) > MAX_STRINGS:
+            count = 0
+            for part, _, _ in self._queued:
+                if count and len(keys) + len(part.strings) > MAX_STRINGS:
                     break
-                many += 1
+                count += 1
                 for key in part.strings:
                     keys[key] = None
-            sent = _Sent(keys, self._next[:many])
-            del self._next[:many]
-            self._send(sent)
+            merged = _InFlight(keys, self._queued[:count])
+            del self._queued[:count]
+            self._send(merged)
 
-    def _send(self, sent: _Sent) -> None:
+    def _send(self, sent: _InFlight) -> None:
         number = next(self._numbers) & U32_MAX
-        self._sent[number] = sent
-        part = sent.asked[0][0]
+        part, _, future = sent.waiters[0]
         strings = list(sent.keys) or part.strings
         frame = request(part.kind, number, part.upstream.epoch, strings)
         try:
             self._socket.channel.send(frame, 1)
-        except OSError:  # It broke before, so nothing was done.
-            del self._sent[number]
-            for _, _, future in sent.asked:
+        except OSError:  # The connection was already broken, so nothing was executed.
+            for _, _, future in sent.waiters:
                 if not future.done():
                     future.set_result((number, []))
-            self._lose()
+            self._on_connection_lost()
+            return
+        self._in_flight[number] = sent
+        if part.kind in LEASING_KINDS:
+            self._leasing[future] = number
 
     def _receive(self) -> None:
-        """Take the answers that have come."""
         more, woken = True, 0
         while more and not self.closed:
             try:
-                frame = self._socket.recv(1)
+                reply = parse(self._socket.recv(1))
             except BlockingIOError:
                 return
             except OSError:
-                self._lose()
+                self._on_connection_lost()
                 return
-            found = answer_of(frame)
-            sent = None if found is None else self._sent.pop(found.number, None)
-            if found is not None and sent is not None:
-                self._settle(found, sent)
-                woken += len(sent.asked)
-                self._many = woken > 1
-            more = bool(self._sent)
+            if reply is None:
+                continue
+            number, epoch, items = reply
+            if items and items[0][0] == PENDING:
+                self._extend_deadlines(items)
+            elif sent := self._in_flight.pop(number, None):
+                self._deliver(sent, number, epoch, items)
+                woken += len(sent.waiters)
+                self._is_batching = woken > 1
+            more = bool(self._in_flight)
 
-    def _settle(self, found: Answer, sent: _Sent) -> None:
-        """Give everybody who waits for a request the part of the answer that is his."""
-        number, epoch, items = found
-        came = dict(zip(sent.keys, items, strict=False))
-        item_of, whole = came.__getitem__, len(came) == len(sent.keys)
-        for part, _, future in sent.asked:
+    def _extend_deadlines(self, keepalives: Sequence[Item]) -> None:
+        now = monotonic()
+        for item in keepalives:
+            if sent := self._in_flight.get(item[2]):
+                part, _, future = sent.waiters[0]
+                sent.waiters[0] = part, part.extend_deadline(item, now), future
+
+    def _deliver(
+        self, sent: _InFlight, number: int, epoch: int, items: Sequence[Item]
+    ) -> None:
+        """Give each waiting task its items of a reply."""
+        by_key = dict(zip(sent.keys, items, strict=False))
+        get_item, is_complete = by_key.__getitem__, len(by_key) == len(sent.keys)
+        for part, _, future in sent.waiters:
             if future.done():
-                self._give_up(number, part, future)
+                self._abandon(future)
             elif part.upstream.epoch != epoch:
-                # Another process is there now, and did nothing.
-                part.upstream.gone = True
+                part.upstream.gone = True  # Another process has this address now.
                 future.set_result((number, []))
             elif not sent.keys:
                 future.set_result((number, items))
             else:
                 keys = part.strings
-                his = keys if whole else takewhile(came.__contains__, keys)
-                future.set_result((number, [*map(item_of, his)]))
+                served = keys if is_complete else takewhile(by_key.__contains__, keys)
+                future.set_result((number, [*map(get_item, served)]))
+        self._leasing.pop(sent.waiters[0][2], None)
 
-    def _lose(self) -> None:
-        """Let all go on: the connection is lost."""
+    def _on_connection_lost(self) -> None:
         import asyncio  # noqa: PLC0415 - only tasks need it
 
-        sent, self._sent = self._sent, {}
-        for part, _, future in (one for each in sent.values() for one in each.asked):
-            items = lost(part)
+        for part, _, future in self._list_waiters():
+            items = part.reply_if_lost
             if not future.done():
                 future.set_result(None if items is None else (0, items))
-        self._broken = True
+        self._is_broken = True
+        self._leasing.clear()
         self.close(asyncio.get_running_loop())
 
-    def _look(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Give up what is late, or asked of a node that is gone."""
-        if self.closed:
-            return  # The connection may be another thread's by now.
-        self._receive()  # What there was no room for is sent, too.
-        now = monotonic()
-        for number, sent in list(self._sent.items()):
-            for part, until, future in sent.asked:
-                if part.upstream.gone or now >= until:
-                    self._give_up(number, part, future)
-            if all(future.done() for _, _, future in sent.asked):
-                del self._sent[number]
-        self._looking = bool(self._sent or self._next)
-        if self._looking:
-            loop.call_later(LOOK, self._look, loop)
+    def _list_waiters(self) -> list[_Waiter]:
+        sent = [waiter for each in self._in_flight.values() for waiter in each.waiters]
+        return sent + self._queued
 
-    def _give_up(self, number: int, part: Part, future: Waiting) -> None:
-        """Let a task go on without its answer, which may come yet, or has come."""
+    def _expire_requests(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Abandon the requests that are late, or whose node is gone."""
+        self._receive()  # This also flushes unsent bytes.
+        if self.closed:
+            return  # The connection may belong to another thread by now.
+        now = monotonic()
+        for number, sent in list(self._in_flight.items()):
+            is_awaited = False
+            for part, deadline, future in sent.waiters:
+                if part.upstream.gone or now >= deadline or future.done():
+                    self._abandon(future)
+                else:
+                    is_awaited = True
+            if not is_awaited:
+                del self._in_flight[number]
+        self._is_polling = bool(self._in_flight or self._queued)
+        if self._is_polling:
+            loop.call_later(POLL_INTERVAL, self._expire_requests, loop)
+
+    def _abandon(self, future: ReplyFuture) -> None:
         if not future.done():
             future.set_result(None)
-        if part.kind == TAKE:
-            self._take_back(number)
+        if future in self._leasing:
+            self._send_cancel(self._leasing.pop(future))
 
-    def _take_back(self, number: int) -> None:
+    def _send_cancel(self, number: int) -> None:
         with suppress(OSError):
-            self._socket.channel.send(self._cancel(number), 1)
+            self._socket.channel.send(self._encode_cancel(number), 1)
 
-    def forget(self, part: Part, future: Waiting) -> None:
-        """Hear that a task was cancelled, or its loop closed, before it had an answer.
-
-        Or just after: then it has a lease, and will not load.
-        """
-        if part.kind == TAKE and not self.closed:
-            for number, sent in self._sent.items():
-                if sent.asked[0][2] is future:
-                    self._take_back(number)
-            if future.done() and not future.cancelled():
-                came = future.result()
-                if came is not None:
-                    self._take_back(came[0])
-        with suppress(RuntimeError):  # A closed loop cancels nothing any more.
+    def cancel(self, part: Part, future: ReplyFuture) -> None:
+        """Withdraw a cancelled task's request, with any lease it was just granted."""
+        if part.kind in LEASING_KINDS and not self.closed:
+            if future in self._leasing:
+                self._send_cancel(self._leasing.pop(future))
+            elif (
+                future.done() and not future.cancelled() and (reply := future.result())
+            ):
+                self._send_cancel(reply[0])
+        with suppress(RuntimeError):  # The loop is closed.
             future.cancel()
 
     def close(self, loop: asyncio.AbstractEventLoop | None) -> None:
-        """Let go of the connection; who waits goes on without an answer.
-
-        Without its *loop*, that has ended.
-        """
+        """Release the connection, and abandon all requests. No *loop* if it closed."""
         if self.closed:
             return
         self.closed = True
+        while self._leasing:
+            self._send_cancel(self._leasing.popitem()[1])
         if loop is not None:
             loop.remove_reader(self._descriptor)
-            for number, sent in self._sent.items():
-                for part, _, future in sent.asked:
-                    self._give_up(number, part, future)
-            for part, _, future in self._next:
-                self._give_up(0, part, future)
-        self._release(idle=not self._sent and not self._broken)
+            for _, _, future in self._list_waiters():
+                self._abandon(future)
+        self._release(idle=not self._in_flight and not self._is_broken)

@@ -1,12 +1,12 @@
-"""Answering other hosts over plain TCP: one thread, which waits for all connections.
+"""The server of the request path: one thread that polls all TCP connections.
 
-It answers each request as it comes, from this host's store (`codec.requests`). What is
-no request is handed on. Members are answered by compiled code, where there is any and
-nothing unusual is asked: it waits for no Python, whatever this process computes.
+It replies to each request from this host's store (`codec.requests`). Requests that have
+to wait go to the engine, whose replies come back through `send_later`. Compiled code
+serves the common requests without the GIL, so a busy application does not delay them.
 
-A stranger gets as far as the handshake. Few may be at that at once, and the first of
-them has to go when there are more. Where nobody has a key all are strangers, and what
-they have begun to send is bounded, as `inflow` does it.
+A client without the cluster key gets no further than the handshake, and the oldest
+handshakes are dropped when there are too many. Without a key every client is untrusted,
+so the total size of partial frames is limited, as in `inflow`.
 """
 
 from __future__ import annotations
@@ -14,104 +14,120 @@ from __future__ import annotations
 import logging
 import os
 from _socket import socket as Socket  # noqa: N812 - gevent leaves it alone
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Hashable
 from itertools import count
 from typing import Any, Final, NamedTuple, TypeAlias, final
 
 from meshcache import native
 from meshcache.engine.requests.reads import Answers
 from meshcache.transport.arrivals import Traffic
-from meshcache.transport.channel import Channel
 from meshcache.transport.descriptors import EIGHTH, Descriptors
 from meshcache.transport.inflow import TOGETHER
 from meshcache.transport.tcp import TcpSocket, close_in_child
 from meshcache.transport.threads import new_poller, pause, start_thread
 from meshcache.transport.waker import drain, wake, waker
 
-__all__ = ["Deal", "TcpServer"]
+__all__ = ["FrameHandler", "TcpServer"]
 
-Deal: TypeAlias = Callable[[bytes, bytes], bytes | None]
-"""Answers a frame, given the connection that it came by, or hands it on."""
+FrameHandler: TypeAlias = Callable[[bytes, bytes], bytes | None]
+"""Takes a connection's name and a frame; returns the immediate reply, if any."""
 
-STRANGERS: Final = 64
-"""Connections whose handshake is under way."""
+MAX_HANDSHAKES: Final = 64
 
-SMALL: Final = 1 << 16
-"""Bytes of a frame that is not complete, with which nobody takes up much."""
+SMALL_FRAME_BYTES: Final = 1 << 16
+"""A partial frame up to this size does not trigger a check of the total."""
 
-RELIEF: Final = 0.02
-"""Seconds before the next is let in where descriptors have run out."""
+ACCEPT_RETRY_DELAY: Final = 0.02
+"""Seconds to wait when the process has run out of file descriptors."""
 
-_IN: Final = 1
-_OUT: Final = 4
+_READABLE: Final = 1
+_WRITABLE: Final = 4
 
 _log = logging.getLogger("meshcache.transport")
 
 
-class _Caller(NamedTuple):
-    """A connection, and its name."""
+class _LateReply(NamedTuple):
+    frame: bytes
+    on_lost: Callable[[], object]
+
+
+class _Client(NamedTuple):
+    """A connection. It is not read while it has a backlog, which bounds the backlog."""
 
     socket: TcpSocket
     name: bytes
+    backlog: deque[_LateReply]
 
 
 @final
 class TcpServer:
-    """A server with its own thread. Its methods are for the thread that made it.
+    """A server with its own thread. Call its methods from the thread that created it.
 
     Args:
-        key: the cluster's, if it has one.
-        most: the largest frame that is taken.
-        deal: deals with each frame, on this server's thread.
-        descriptors: of this process; where they are short, nobody is let in.
-        traffic: the transport's.
-        reads: returns what may be answered from without *deal*.
+        key: the cluster key, if any.
+        max_frame: the size of the largest frame that is accepted.
+        handle_frame: called for each frame, on the server's thread.
+        descriptors: connections are refused while these are scarce.
+        traffic: the transport's counters.
+        get_handler: returns the handler whose store compiled code may serve from.
     """
 
-    def __init__(  # noqa: PLR0917 - all of them once, in one place
+    def __init__(  # noqa: PLR0917 - called in one place
         self,
         key: bytes | None,
-        most: int,
-        deal: Deal,
+        max_frame: int,
+        handle_frame: FrameHandler,
         descriptors: Descriptors,
         traffic: Traffic,
-        reads: Callable[[], Answers | None] = lambda: None,
+        get_handler: Callable[[], Answers | None] = lambda: None,
     ) -> None:
-        self._reads = reads
+        self._get_handler = get_handler
         self._key = key
-        self._most = most
-        self._deal = deal
+        self._max_frame = max_frame
+        self._handle_frame = handle_frame
         self._descriptors = descriptors
         self._traffic = traffic
-        self._names = count(1)
-        self._callers: dict[int, _Caller] = {}
-        self._strangers: dict[int, None] = {}
+        self._numbers = count(1)
+        self._clients: dict[int, _Client] = {}
+        self._by_name: dict[Hashable, int] = {}
+        self._handshaking: dict[int, None] = {}
+        self._late_replies: deque[tuple[Hashable, _LateReply]] = deque()
         self._closing = False
         self._listeners: dict[int, Any] = {}
         self._waker, self._wake_fd = waker()
         self._poller = new_poller()
-        self._poller.register(self._waker, _IN)
-        self._desk = native.desk(self._poller)
+        self._poller.register(self._waker, _READABLE)
+        self._compiled = native.desk(self._poller)
         self._join = start_thread("tcp", self._run)
 
     def add_listener(self, listener: Socket) -> int:
         """Accept connections from *listener* as well, and return its port."""
         close_in_child(listener)
         self._listeners[listener.fileno()] = listener
-        self._poller.register(listener.fileno(), _IN)
+        self._poller.register(listener.fileno(), _READABLE)
         wake(self._wake_fd)  # poll(2), unlike epoll, has to be restarted.
         port: int = listener.getsockname()[1]
         return port
 
+    def send_later(
+        self, connection: Hashable, frame: bytes, on_lost: Callable[[], object]
+    ) -> None:
+        """Queue a reply. The server's thread calls *on_lost* if the client is gone."""
+        self._late_replies.append((connection, _LateReply(frame, on_lost)))
+        if len(self._late_replies) <= 1:  # Otherwise the thread has been woken.
+            wake(self._wake_fd)
+
     def close(self) -> None:
-        """End the thread and all connections."""
+        """Stop the thread and close all connections."""
         if self._closing:
             return
         self._closing = True
         wake(self._wake_fd)
         while not self._join(1.0):
             pass
-        for fd in list(self._callers):
+        self._send_late_replies()
+        for fd in list(self._clients):
             self._drop(fd)
         for listener in self._listeners.values():
             listener.close()
@@ -122,35 +138,36 @@ class TcpServer:
 
     def _run(self) -> None:
         while not self._closing:
-            for fd, events in self._wait():
-                # What comes must not end the thread: nobody would answer any more.
+            for fd, events in self._poll():
                 try:
-                    if fd in self._callers:
+                    if fd in self._clients:
                         self._serve(fd, events)
                     elif fd in self._listeners:
                         self._accept(self._listeners[fd])
                     elif fd == self._waker:
                         drain(fd)
-                except Exception:  # noqa: BLE001 - logged and counted; nobody else can
+                        self._send_late_replies()
+                except Exception:  # noqa: BLE001 - other clients still need the thread
                     self._traffic.errors += 1
-                    _log.exception("a request was not dealt with; going on")
+                    _log.exception("A request failed; closing its connection")
                     self._drop(fd)
 
-    def _wait(self) -> list[tuple[int, int]]:
-        """Return what is to be done, and answer requests until there is any."""
-        if self._desk is None:
+    def _poll(self) -> list[tuple[int, int]]:
+        """Return the next events that compiled code cannot handle."""
+        if self._compiled is None:
             return [*self._poller.poll()]
-        reads = self._reads()
-        found = [*self._desk.poll(*(() if reads is None else reads.shelf()))]
-        counted = self._desk.counted()
-        if counted is not None and reads is not None:
-            frames, received, sent, *keys = counted
+        handler = self._get_handler()
+        limits = () if handler is None else handler.get_context()
+        events = [*self._compiled.poll(*limits)]
+        counts = self._compiled.counted()
+        if counts is not None and handler is not None:
+            frames, received, sent, *keys = counts
             self._traffic.frames_received += frames
             self._traffic.frames_sent += frames
             self._traffic.bytes_received += received
             self._traffic.bytes_sent += sent
-            reads.count(*keys)
-        return found
+            handler.record_served(*keys)
+        return events
 
     def _accept(self, listener: Any) -> None:
         try:
@@ -158,74 +175,103 @@ class TcpServer:
         except (BlockingIOError, ConnectionError):
             return
         except OSError:
-            pause(RELIEF)
+            pause(ACCEPT_RETRY_DELAY)
             return
         accepted = Socket(fileno=fd)
         if self._descriptors.are_short(EIGHTH):
             accepted.close()
             return
         accepted.setblocking(False)
-        socket = TcpSocket(accepted, self._key, self._most, server=True)
-        self._callers[fd] = _Caller(socket, b"tcp %d" % next(self._names))
-        self._poller.register(fd, _IN)
-        self._strangers[fd] = None
-        if len(self._strangers) > STRANGERS:
-            self._drop(next(iter(self._strangers)))
+        socket = TcpSocket(accepted, self._key, self._max_frame, server=True)
+        name = b"tcp %d" % next(self._numbers)
+        self._clients[fd], self._by_name[name] = _Client(socket, name, deque()), fd
+        self._poller.register(fd, _READABLE)
+        self._handshaking[fd] = None
+        if len(self._handshaking) > MAX_HANDSHAKES:
+            self._drop(next(iter(self._handshaking)))
+
+    def _send_late_replies(self) -> None:
+        while self._late_replies:
+            name, reply = self._late_replies.popleft()
+            fd = self._by_name.get(name)
+            if fd is None:
+                reply.on_lost()
+                continue
+            client = self._clients[fd]
+            client.backlog.append(reply)
+            try:
+                self._send_backlog(client)
+                if client.socket.channel.unsent:
+                    self._poller.modify(fd, _WRITABLE)
+            except OSError:
+                self._drop(fd)
+
+    def _send_backlog(self, client: _Client) -> None:
+        while client.backlog and not client.socket.channel.unsent:
+            self._send(client, client.backlog[0].frame)
+            client.backlog.popleft()
+
+    def _send(self, client: _Client, frame: bytes) -> None:
+        self._traffic.frames_sent += 1
+        self._traffic.bytes_sent += len(frame)
+        client.socket.channel.send(frame, 1)
 
     def _serve(self, fd: int, events: int) -> None:
-        """Answer what has come, as long as the other end takes the answers."""
-        socket, name = self._callers[fd]
-        channel = socket.channel
+        """Serve a client's requests for as long as it reads the replies."""
+        client = self._clients[fd]
+        channel = client.socket.channel
         try:
-            frame = _next(channel, events)
+            frame = self._read_first_frame(client, events)
             while frame is not None:
                 self._traffic.frames_received += 1
                 self._traffic.bytes_received += len(frame)
-                answer = self._deal(name, frame)
-                if answer is not None:
-                    self._traffic.frames_sent += 1
-                    self._traffic.bytes_sent += len(answer)
-                    channel.send(answer, 1)
+                reply = self._handle_frame(client.name, frame)
+                if reply is not None:
+                    self._send(client, reply)
                 frame = None if channel.unsent else channel.next()
         except BlockingIOError:
             pass
         except OSError:
             self._drop(fd)
             return
-        if fd in self._strangers and channel.open:
-            del self._strangers[fd]
-            if self._desk is not None:
-                self._desk.trust(fd, channel, hash(name))
-        if channel.unsent or events & _OUT:
-            self._poller.modify(fd, _OUT if channel.unsent else _IN)
-        if self._key is None and channel.begun > SMALL:
-            self._relieve()
+        if fd in self._handshaking and channel.open:
+            del self._handshaking[fd]
+            if self._compiled is not None:
+                self._compiled.trust(fd, channel, hash(client.name))
+        if channel.unsent or events & _WRITABLE:
+            self._poller.modify(fd, _WRITABLE if channel.unsent else _READABLE)
+        if self._key is None and channel.begun > SMALL_FRAME_BYTES:
+            self._enforce_buffer_limit()
 
-    def _relieve(self) -> None:
-        """Drop who has sent most of a frame, while all together have sent too much."""
-        begun = {fd: each.socket.channel.begun for fd, each in self._callers.items()}
-        while sum(begun.values()) > TOGETHER * self._most:
-            greatest = max(begun, key=begun.__getitem__)
-            del begun[greatest]
+    def _read_first_frame(self, client: _Client, events: int) -> bytes | None:
+        channel = client.socket.channel
+        if events & _WRITABLE:
+            channel.flush(1)
+            self._send_backlog(client)
+        if channel.unsent:
+            return None
+        frame = channel.next() if channel.begun else None
+        return channel.take(1) if frame is None and not events & _WRITABLE else frame
+
+    def _enforce_buffer_limit(self) -> None:
+        """Close the connections with the largest partial frames until the rest fit."""
+        sizes = {fd: each.socket.channel.begun for fd, each in self._clients.items()}
+        while sum(sizes.values()) > TOGETHER * self._max_frame:
+            largest = max(sizes, key=sizes.__getitem__)
+            del sizes[largest]
             self._traffic.endless += 1
-            self._drop(greatest)
+            self._drop(largest)
 
     def _drop(self, fd: int) -> None:
-        caller = self._callers.pop(fd, None)
-        if caller is not None:
-            self._strangers.pop(fd, None)
-            self._traffic.refused_keys += not caller.socket.channel.open
-            self._poller.unregister(fd)
-            if self._desk is not None:
-                self._desk.forget(fd)
-            caller.socket.close()
-
-
-def _next(channel: Channel, events: int) -> bytes | None:
-    """Return the next frame that may be answered, after what an event tells of."""
-    if events & _OUT:
-        channel.flush(1)
-    if channel.unsent:
-        return None
-    frame = channel.next() if channel.begun else None
-    return channel.take(1) if frame is None and not events & _OUT else frame
+        client = self._clients.pop(fd, None)
+        if client is None:
+            return
+        del self._by_name[client.name]
+        self._handshaking.pop(fd, None)
+        self._traffic.refused_keys += not client.socket.channel.open
+        self._poller.unregister(fd)
+        if self._compiled is not None:
+            self._compiled.forget(fd)
+        client.socket.close()
+        for reply in client.backlog:
+            reply.on_lost()

@@ -3,7 +3,7 @@
 One ROUTER listens. Each peer that this node writes to gets one DEALER per plane (the
 harmony pattern, zguide chapter 8), so that a large value delays no probe. A request
 goes out on the DEALER and its reply comes back on it; the ROUTER only sends replies.
-Requests that a host's store can answer do not use ZeroMQ (`tcp_server`).
+Reads, writes and loads do not use ZeroMQ (`tcp_server`).
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from meshcache.codec import relay
 from meshcache.codec.frames import FrameCodec
 from meshcache.codec.mail import Route
 from meshcache.codec.messages import Cancel
+from meshcache.codec.requests import answer, head_of
 from meshcache.config import Config
 from meshcache.engine.requests.reads import Answers
 from meshcache.transport.arrivals import Arrival, Traffic
@@ -32,7 +33,7 @@ from meshcache.transport.ports import Ports
 from meshcache.transport.relay import Relay, RelayedRoute
 from meshcache.transport.security import ZapAuthenticator
 from meshcache.transport.sockets import FRAMES_PER_TURN, NOBLOCK, Plane, Socket, Sockets
-from meshcache.transport.tcp_server import Deal, TcpServer
+from meshcache.transport.tcp_server import FrameHandler, TcpServer
 from meshcache.transport.tunnels import Tunnels
 from meshcache.transport.waker import drain, wake, waker
 
@@ -68,14 +69,14 @@ class ZmqTransport:
         self._ports: Ports
         self._tunnels: Tunnels
         self._relay: Relay
-        self._answer: Deal = lambda _by, _frame: None
+        self._answer: FrameHandler = lambda _by, _frame: None
         self._reads: Answers | None = None
         self._from_tcp: deque[Arrival] = deque()
         self._authenticator: ZapAuthenticator | None = None
         self.connections = Connections(
             self.key.value,
             self.max_frame,
-            lambda number: FrameCodec(config.cluster).encode(Cancel(number)),
+            self._encode_cancel,
             sockets.descriptors.are_short,
         )
         self._waker, self._wake_fd = waker()
@@ -116,7 +117,7 @@ class ZmqTransport:
     def _can_relay(self, address: str) -> bool:
         return self.can_relay(address)
 
-    def answer(self, answer: Deal, reads: Answers | None = None) -> None:
+    def answer(self, answer: FrameHandler, reads: Answers | None = None) -> None:
         """Set the handler for requests, which runs on the TCP server's thread.
 
         Compiled code may answer from *reads* without calling it.
@@ -125,13 +126,34 @@ class ZmqTransport:
 
     def _handle_tcp_frame(self, connection: bytes, frame: bytes) -> bytes | None:
         """Return the reply to a request; queue any other frame for the I/O thread."""
-        answer = self._answer(connection, frame)
-        if answer is None and len(self._from_tcp) < self.data.hwm:
+        reply = self._answer(connection, frame)
+        if reply is not None:
+            return reply
+        head = head_of(frame)
+        if head is not None and len(self._from_tcp) >= self.data.hwm:
+            return answer(*head[1:], ())  # The caller retries after a delay.
+        self._queue_for_engine(connection, frame)
+        return None
+
+    def _queue_for_engine(self, connection: Route, frame: bytes) -> None:
+        # Every waiting request may be cancelled at once.
+        if len(self._from_tcp) < self.data.hwm + self._config.max_waiters:
             self._from_tcp.append(Arrival(frame, connection, inbound=True))
             self.wake()
-        elif answer is None:
+        else:
             self.traffic.dropped_full += 1
-        return answer
+
+    def _encode_cancel(self, number: int) -> bytes:
+        return FrameCodec(self._config.cluster).encode(Cancel(number))
+
+    def respond(self, connection: Route, number: int, frame: bytes) -> None:
+        """Reply to a waiting request, or cancel it if its connection has closed."""
+        assert self._tcp is not None
+        self._tcp.send_later(
+            connection,
+            frame,
+            lambda: self._queue_for_engine(connection, self._encode_cancel(number)),
+        )
 
     def addresses(self) -> set[str]:
         """Return the endpoints of all links. Safe in a forked child."""

@@ -6,8 +6,8 @@ import pytest
 
 from meshcache.codec.messages import Status, Verb
 from meshcache.engine.backups import copying
-from meshcache.engine.ops import FetchCopies
 from meshcache.hashing import key_hash, partition_of
+from meshcache.operations.remote import read_backups
 from meshcache.store.layout import CLOSED
 from meshcache.store.partitions import State, state_of
 
@@ -85,9 +85,10 @@ def copied(mesh, keys):
 def find(mesh, index, keys):
     """Return what a node gets of keys whose host does not answer."""
 
-    def ask(_seat):
-        answer = yield FetchCopies(tuple((key, mesh.hash(key)) for key in keys))
-        return [None if got is None else got.value for got in answer.outcome.found]
+    def ask(seat):
+        located = [(key, mesh.hash(key)) for key in keys]
+        found = yield from read_backups(mesh.runtime(seat), located)
+        return [None if got is None else got.value for got in found]
 
     return mesh.do(index, ask)
 

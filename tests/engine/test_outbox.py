@@ -165,7 +165,7 @@ def test_a_cancelled_delete_is_delivered(world):
 @every_kind
 def test_a_host_that_shuts_down_hands_over_its_outbox(world, kind):
     def hand_over(_seat):
-        return (yield HandOverOutbox()).outcome
+        return (yield HandOverOutbox())
 
     mesh = fill(world(), 3, 3)
     mesh.simulator.partition([0], [1, 2])

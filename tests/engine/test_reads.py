@@ -44,7 +44,7 @@ class Host:
         self.runtime = self.cache.region.bind()
         self.engine = self.runtime._engine
         self.number = 0
-        self.office = Office(self.engine.answers.shelf()) if compiled else None
+        self.office = Office(self.engine.answers.get_context()) if compiled else None
 
     def ask(self, kind, *strings, by=b"one", epoch=None):
         self.number += 1
@@ -150,7 +150,7 @@ def test_a_lease_that_reached_nobody_is_for_the_next(host):
 
 def test_the_leases_of_a_member_that_is_gone_are_for_others(host):
     assert LEASED == host.take()[0]
-    host.engine._server.member_gone(CALLER)
+    host.engine._loads.drop_member(CALLER)
 
     assert LEASED == host.take(OTHER)[0]
 

@@ -8,8 +8,9 @@ import pytest
 
 from meshcache.codec.fields import NO_EXPIRY
 from meshcache.codec.messages import Item, Status, Verb
-from meshcache.engine.ops import Unreached, WriteKeys
+from meshcache.engine.ops import Unreached
 from meshcache.hashing import key_hash
+from meshcache.operations.remote_writes import write_remote
 from meshcache.transport.memory import Conditions
 
 KEYS = [b"c\0%d" % number for number in range(40)]
@@ -116,19 +117,16 @@ def test_only_what_does_no_harm_twice_is_repeated_if_it_may_have_been_done(
     assert left == mesh.do(0, mesh.read, key)
 
 
-def hastily(seat, key):
-    """Write as a cache does that ignores what it cannot reach."""
-    item = Item(key, ONE, NO_EXPIRY)
-    answer = yield WriteKeys(Verb.SET, ((item, key_hash(key)),), patient=False)
-    return answer.outcome.results[0]
-
-
 def test_who_ignores_a_silent_owner_does_not_wait_for_it(world):
     mesh = world()
     mesh.start(2, hosts=2)
     key = mesh.key_on("host-1")
     mesh.stop_host("host-1")
     mesh.simulator.advance(0.1)
+
+    def hastily(seat, key):
+        batch = Verb.SET, [Item(key, ONE, NO_EXPIRY)], [(key, key_hash(key))]
+        return (yield from write_remote(mesh.runtime(seat), *batch, patient=False))[0]
 
     patient, hasty = mesh.begin(0, mesh.write, key, ONE), mesh.begin(0, hastily, key)
     mesh.simulator.advance(0.05)

@@ -24,9 +24,15 @@ from unittest.mock import patch
 from meshcache import Cache
 from meshcache.codec.fields import NO_EXPIRY
 from meshcache.codec.messages import Cancel, Item, Verb, When
-from meshcache.codec.requests import TAKE, answer_of, request
+from meshcache.codec.requests import (
+    LEASING_KINDS,
+    PENDING,
+    answer_of,
+    request,
+    request_of,
+)
 from meshcache.config import Config
-from meshcache.engine.effects import Complete, RunLoader
+from meshcache.engine.effects import Complete, Respond, RunLoader
 from meshcache.engine.engine import Engine
 from meshcache.engine.ops import LoadKey
 from meshcache.hashing import PARTITIONS, key_hash
@@ -37,7 +43,7 @@ from meshcache.model import Member, make_node_id
 from meshcache.operations import loads, steps, writes
 from meshcache.operations.freshness import StorePolicy
 from meshcache.operations.remote import read_one
-from meshcache.operations.steps import Answer, AskHosts, Await, RunHere
+from meshcache.operations.steps import AskHosts, Await, RunHere
 from meshcache.placement.placement import Placement
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.layout import Shared
@@ -46,7 +52,7 @@ from meshcache.store.partitions import State, state_of
 from meshcache.testing.simulator import Seat, Simulator
 from meshcache.testing.timetravel import _exchange
 from meshcache.transport.memory import Arrival, Conditions
-from meshcache.transport.streams import LOOK, Part, lost
+from meshcache.transport.streams import POLL_INTERVAL, Part
 
 EPOCH_NS: Final = 1_700_000_000_000_000_000
 STEADY: Final = Conditions(delay=0.001, jitter=0.004)
@@ -404,7 +410,7 @@ class World:
                 self._ask_hosts(seat, step, finish)
             case _:
                 ticket = object()
-                self._waiting[ticket] = lambda outcome: finish(Answer(ticket, outcome))
+                self._waiting[ticket] = finish
                 self.runtime(seat)._driver.submit(ticket, step)
 
     def _later(self, seat: Seat, seconds: float, action: Callable[[], None]) -> None:
@@ -448,12 +454,17 @@ class World:
     def _ask_host(
         self, seat: Seat, part: Part, until: float, done: Callable[[Any], None]
     ) -> None:
-        """Send one request and wait for its reply, as `Connections.ask` does."""
+        """Send one request and wait for its reply, as `Connections.exchange` does."""
         simulator, upstream, number = self.simulator, part.upstream, next(self._numbers)
         server = next(s for s in simulator.seats if s.data_address == upstream.address)
         network, connected = simulator.network, server.running
 
         def receive(answer: Any) -> None:
+            nonlocal until
+            if answer.items and answer.items[0][0] == PENDING:
+                until = part.extend_deadline(answer.items[0], self._now(seat))
+                return
+            del self._waiting[number]
             upstream.gone |= answer.epoch != upstream.epoch
             done(answer.items)
 
@@ -463,31 +474,43 @@ class World:
             closed = not server.running and upstream.address not in network._dark
             reset = connected and closed
             if not (reset or upstream.gone or self._now(seat) >= until):
-                self._later(seat, LOOK, check_timeout)
+                self._later(seat, POLL_INTERVAL, check_timeout)
                 return
             del self._waiting[number]
-            if part.kind == TAKE:
+            if part.kind in LEASING_KINDS:
                 network.send(seat.name, upstream.address, Cancel(number), simulator.now)
-            done(lost(part) if reset else None)
+            was_refused = closed and not connected and self._now(seat) < until
+            done([] if was_refused else part.reply_if_lost if reset else None)
 
         self.requests[part.kind] += 1
         self._waiting[number] = receive
         frame = request(part.kind, number, upstream.epoch, part.strings)
         network.send_direct(seat.name, server.name, frame, simulator.now)
-        self._later(seat, LOOK, check_timeout)
+        self._later(seat, POLL_INTERVAL, check_timeout)
 
     def _take(self, seat: Seat, effect: Any, now: float) -> None:
         assert not isinstance(effect, RunLoader)
         if isinstance(effect, Complete) and effect.ticket in self._waiting:
             self._waiting.pop(effect.ticket)(effect.outcome)
+        elif isinstance(effect, Respond):
+            network = self.simulator.network
+            network.send_direct(seat.name, effect.route.owner, effect.frame, now)
+        elif isinstance(effect, Arrival) and effect.message[0]:
+            self._serve(seat, effect.message, effect.route)
         elif isinstance(effect, Arrival):
-            _, frame, route = effect
-            answer = answer_of(frame)
-            if answer is None:
-                reply = seat.machine.answers.answer(route, frame, self._now(seat))
-                self.simulator.network.send_direct(seat.name, route.owner, reply, now)
-            elif answer.number in self._waiting:
-                self._waiting.pop(answer.number)(answer)
+            answer = answer_of(effect.message)
+            kept_alive = [item[2] for item in answer.items if item[0] == PENDING]
+            for number in kept_alive or [answer.number]:
+                if number in self._waiting:
+                    self._waiting[number](answer)
+
+    def _serve(self, seat: Seat, frame: bytes, route: Any) -> None:
+        engine, now, simulator = seat.machine, self._now(seat), self.simulator
+        reply = engine.answers.answer(route, frame, now)
+        if reply is None:
+            self._apply(seat, engine.serve(request_of(frame), route, now))
+        else:
+            simulator.network.send_direct(seat.name, route.owner, reply, simulator.now)
 
     def _apply(self, seat: Seat, effects: Any) -> None:
         Simulator._apply(self.simulator, seat, effects)

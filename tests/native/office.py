@@ -9,14 +9,14 @@ from _socket import socket as Socket  # noqa: N812 - as in tcp.py
 from contextlib import suppress
 
 from meshcache import native
-from meshcache.engine.requests.reads import Shelf
+from meshcache.engine.requests.reads import ServingContext
 from meshcache.transport.channel import channel
 
 
 class Office:
     """A desk, a caller, and something that is always to be done."""
 
-    def __init__(self, shelf: Shelf) -> None:
+    def __init__(self, shelf: ServingContext) -> None:
         self.shelf = shelf
         self.sockets = [Socket(fileno=one.detach()) for one in socket.socketpair()]
         ends = zip(self.sockets, (False, True), strict=True)

@@ -9,7 +9,7 @@ from meshcache.engine.partitions.peers import Peer
 from meshcache.engine.partitions.routes import Routes
 from meshcache.engine.requests.upstreams import Upstream
 from meshcache.hashing import PARTITIONS
-from meshcache.model import NodeId
+from meshcache.model import make_node_id
 from meshcache.operations.region import Region
 from meshcache.placement.table import Table
 from meshcache.store.layout import CLOSED
@@ -19,7 +19,7 @@ def away(region: Region) -> Any:
     """Return its runtime, in which another host holds everything."""
     runtime: Any = region.bind()
     runtime.store.shared.floors[:] = array("Q", [CLOSED]) * PARTITIONS
-    other = runtime.me._replace(node_id=NodeId(b"o" * 16), store=1)
+    other = runtime.me._replace(node_id=make_node_id(b"o" * 16), store=1)
     engine = runtime._engine
     table = Table((other,), [other.home] * PARTITIONS)
     engine._core.routes = Routes(

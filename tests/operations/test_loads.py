@@ -10,11 +10,18 @@ import meshcache
 from meshcache.clock import monotonic
 from meshcache.codec.envelope import MARK, Envelope, Kind, unwrap
 from meshcache.codec.failure import Failure, packed
-from meshcache.codec.requests import BUSY, HIT
+from meshcache.codec.requests import (
+    BUSY,
+    HIT,
+    LOAD,
+    MISS,
+    LoadSpec,
+    decode_load,
+    status_item,
+)
 from meshcache.codec.values import codec
 from meshcache.engine.ops import (
     Got,
-    Granted,
     LoadKey,
     Tier,
 )
@@ -25,9 +32,8 @@ from meshcache.operations.load_many import Batch, load_many
 from meshcache.operations.loads import ALONE_TIMEOUT, LoadRequest, load, patience
 from meshcache.operations.options import settings_of
 from meshcache.operations.reads import contains
-from meshcache.operations.steps import PENDING, Answer, AskHosts, Refresh, RunHere
+from meshcache.operations.steps import PENDING, AskHosts, Refresh, RunHere
 from meshcache.runtime.chain import MAX_DEPTH
-from meshcache.runtime.tickets import SyncTicket
 from meshcache.testing import isolated, time_travel
 from tests.operations.conftest import away
 
@@ -70,12 +76,18 @@ def counted(region, *names):
 
 
 def go_on(steps, answer=None):
-    """Send *answer*; who asks another host finds a load under way, and asks the engine.
+    """Send *answer*, and return the next step; a `LOAD` is returned decoded.
 
-    Return what is asked for then.
+    Every `TAKE` finds a load in progress.
     """
+    if isinstance(answer, Got):
+        answer = [
+            [(HIT, answer.value, answer.version, 0, answer.expires - monotonic())]
+        ]
     step = steps.send(answer)
     while isinstance(step, AskHosts):
+        if step.parts[0].kind == LOAD:
+            return decode_load(step.parts[0].strings)
         step = steps.send([[(BUSY, b"", 0, 1, 0.0)]])
     return step
 
@@ -84,7 +96,7 @@ def answered(steps, *outcomes):
     """Send *outcomes*; return the last step that was asked for."""
     step = go_on(steps)
     for outcome in outcomes:
-        step = go_on(steps, Answer(SyncTicket(), outcome))
+        step = go_on(steps, outcome)
     return step
 
 
@@ -99,10 +111,10 @@ def test_what_is_too_old_for_this_reader_is_asked_for_anew(region):
     steps = loading(region)
     again = answered(steps, found(kept("old"), late=100.0))
 
-    assert isinstance(again, LoadKey)
+    assert isinstance(again, LoadSpec)
     assert 7 == again.newer_than
     newer = found(kept("newer"), version=8)
-    assert "newer" == result(steps, Answer(SyncTicket(), newer))
+    assert "newer" == result(steps, newer)
 
 
 def test_what_is_too_old_once_more_is_loaded_here(region):
@@ -121,7 +133,7 @@ def test_an_error_that_is_over_is_never_an_old_value(window):
         steps = loading(meshcache.Cache("c", **{window: 300}).region)
         again = answered(steps, found(error(), late=100.0))
 
-        assert isinstance(again, LoadKey)
+        assert isinstance(again, LoadSpec)
         assert 7 == again.newer_than
         with pytest.raises(OSError, match="down"):
             steps.throw(OSError("down"))
@@ -135,7 +147,7 @@ def test_a_refresh_that_finds_an_error_has_failed():
         refresh = behind.steps()
         assert 7 == go_on(refresh).newer_than
         with pytest.raises(LoadError, match="nobody"):
-            refresh.send(Answer(SyncTicket(), found(error(), version=8)))
+            go_on(refresh, found(error(), version=8))
 
         assert "old" == result(steps, PENDING)
 
@@ -162,8 +174,9 @@ def test_a_load_waits_as_long_as_the_node_says_unless_it_says_itself():
     with isolated(load_timeout=7):
         region = meshcache.Cache("c").region
 
-        assert pytest.approx(TIMEOUT, abs=1) == go_on(loading(region)).timeout
-        assert pytest.approx(7, abs=1) == go_on(loading(region, timeout=0)).timeout
+        assert pytest.approx(TIMEOUT, abs=1) == go_on(loading(region)).terms.seconds
+        default = go_on(loading(region, timeout=0)).terms.seconds
+        assert pytest.approx(7, abs=1) == default
         assert ALONE_TIMEOUT == next(loading(region, timeout=0, node=False)).timeout
 
 
@@ -171,7 +184,7 @@ def test_a_load_waits_as_long_as_the_node_says_unless_it_says_itself():
 def test_loaders_within_loaders_are_bounded(region, depth):
     steps = loading(region, chain=tuple(range(depth)))
     if depth < MAX_DEPTH:
-        assert isinstance(go_on(steps), LoadKey)
+        assert isinstance(go_on(steps), LoadSpec)
     else:
         with pytest.raises(RecursiveLoad, match="within 1000 others"):
             next(steps)
@@ -191,7 +204,7 @@ def test_the_wait_for_a_lease_is_not_taken_off_its_time():
         steps = loading(meshcache.Cache("c").region)
         go_on(steps)
         time.advance(3)
-        step = steps.send(Answer(SyncTicket(), Granted(None, 0, Tier.FILL, None)))
+        step = steps.send([[status_item(MISS)]])
 
         assert TIMEOUT == step.timeout
         steps.close()
@@ -235,10 +248,10 @@ def test_a_key_of_a_batch_that_is_too_old_is_asked_for_by_itself(region):
     alone = go_on(steps, [[item]])
 
     assert isinstance(asked, AskHosts)
-    assert isinstance(alone, LoadKey)
+    assert isinstance(alone, LoadSpec)
     assert asked.parts[0].strings[1].endswith(alone.key)
     anew = found(kept("anew"))
-    assert {"k": "anew"} == result(steps, Answer(SyncTicket(), anew))
+    assert {"k": "anew"} == result(steps, anew)
 
 
 @pytest.mark.parametrize(

@@ -2,32 +2,26 @@
 
 from __future__ import annotations
 
-from unittest.mock import ANY
-
 import pytest
 
 import meshcache
-from meshcache.codec.requests import AWAY, HIT, MISS, READ
+from meshcache.clock import NEVER
+from meshcache.codec.requests import AWAY, HIT, MISS, READ, READ_WAIT
 from meshcache.engine.ops import (
-    Busy,
-    Done,
-    FetchedKeys,
-    FetchKeys,
+    ALONE,
     FollowHosts,
-    Got,
-    Tier,
+    Granted,
+    Here,
+    LoadKey,
+    Unresponsive,
 )
 from meshcache.hashing import PARTITION_SHIFT
 from meshcache.operations.remote import (
-    ALONE,
-    is_soon_here,
     read_one,
     read_remote,
-    take_one,
 )
-from meshcache.operations.steps import Answer, AskHosts
-from meshcache.store.layout import CLOSED
-from meshcache.store.partitions import Event, moved
+from meshcache.operations.remote_leases import acquire_remote
+from meshcache.operations.steps import AskHosts
 from meshcache.testing import isolated, time_travel
 from meshcache.transport.streams import Part
 from tests.operations.conftest import away
@@ -95,14 +89,32 @@ def test_more_keys_than_one_request_may_have_are_several():
         assert [b"1", b"2", b"3", b"4", b"5"] == end(steps, answers)
 
 
-def test_a_key_that_its_host_does_not_hold_yet_is_found_by_the_engine(runtime):
+def test_a_key_that_its_host_does_not_hold_yet_is_requested_with_a_wait(runtime):
     steps, _ = reading(runtime, *KEYS[:2])
     gone = AWAY, b"", 0, 0, 0.0
 
     asked = steps.send([[gone, hit(b"2")]])
-    assert FetchKeys(((KEYS[0], hashed(KEYS[0])),)) == asked
-    got = Got(b"1", 60.0, 7, Tier.PEER, None)
-    assert [b"1", b"2"] == end(steps, Answer(None, FetchedKeys((got,))))
+    assert [Part(upstream(runtime), READ_WAIT, KEYS[:1])] == asked.parts
+    assert [b"1", b"2"] == end(steps, [[hit(b"1")]])
+
+
+def test_redirects_are_retried_with_a_growing_delay_for_one_timeout(runtime):
+    delays, not_yet = [], [[(AWAY, b"", 1, 0, 0.0)]]
+    with time_travel() as time:
+        steps, _ = reading(runtime, KEYS[0])
+        while len(delays) < 8:
+            delays.append(steps.send(not_yet))
+            next(steps)
+        time.advance(runtime.config.request_timeout)
+
+        assert [None] == end(steps, not_yet)
+    assert [0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.02, 0.02] == delays
+    assert not upstream(runtime).gone
+
+
+def acquire(runtime, key, hashed):
+    op = LoadKey(key, hashed, "", 0, b"", (), 60.0)
+    return acquire_remote(runtime, op, NEVER)
 
 
 def test_a_host_that_is_silent_is_no_more_asked(runtime):
@@ -118,7 +130,7 @@ def test_a_host_that_is_silent_is_no_more_asked(runtime):
     ("ask", "lost"),
     [
         (read_one, None),
-        (lambda *at: take_one(*at, 60.0, (), 0), ALONE),
+        (acquire, ALONE),
     ],
 )
 def test_a_silent_host_costs_who_wants_one_key_one_time_out(runtime, ask, lost):
@@ -141,30 +153,20 @@ def test_when_the_node_that_answers_is_gone_another_is_looked_for(runtime):
     assert isinstance(steps.send([None]), FollowHosts)
 
 
-def test_where_nobody_is_to_be_asked_for_a_lease_the_engine_waits_for_who_takes_over(
-    runtime,
-):
-    """One caller of 24 loaded for itself when the owner of their load was killed."""
+@pytest.mark.parametrize("is_silent", [False, True])
+def test_a_load_waits_for_a_new_owner_but_not_for_a_silent_one(runtime, is_silent):
     runtime.upstreams.by_host.clear()
-    steps = take_one(runtime, KEYS[0], hashed(KEYS[0]), 60.0, (), 0)
-    assert isinstance(next(steps), FollowHosts)
-    assert AskHosts([], ANY) == steps.send(Answer(None, Done()))
+    steps = acquire(runtime, KEYS[0], hashed(KEYS[0]))
+    (host,) = next(steps).hosts
+    answer = Unresponsive({host: "owner:2"})
+    if not is_silent:
+        assert isinstance(steps.send(Unresponsive({})), float)
+        runtime.store.shared.floors[hashed(KEYS[0]) >> PARTITION_SHIFT] = 0
+        answer = None
     with pytest.raises(StopIteration) as done:
-        steps.send([])
+        steps.send(answer)
 
-    assert Busy() == done.value.value
-
-
-def test_who_wants_what_this_host_takes_over_waits_a_moment_for_it(runtime):
-    floors, place = runtime.store.shared.floors, hashed(KEYS[0]) >> PARTITION_SHIFT
-    floors[place] = moved(CLOSED, Event.PRECOPY, 0)
-    steps = is_soon_here(runtime, hashed(KEYS[0]))
-    assert isinstance(next(steps), float)
-    floors[place] = 0
-    with pytest.raises(StopIteration) as done:
-        next(steps)
-
-    assert done.value.value is True
+    assert type(done.value.value) is (Granted if is_silent else Here)
 
 
 # --- answers that come before their invalidation ------------------------------------

@@ -6,15 +6,20 @@ import pytest
 
 import meshcache
 from meshcache.codec.messages import Item, Status, Verb, When
-from meshcache.codec.requests import AWAY, BUSY, HIT, WRITE, change
-from meshcache.engine.ops import Closed, Unreached, WriteKeys, WriteResults
+from meshcache.codec.requests import AWAY, BUSY, HIT, WRITE, WRITE_WAIT, change
+from meshcache.engine.ops import (
+    Closed,
+    FollowHosts,
+    Unreached,
+    Unresponsive,
+    WriteResults,
+)
 from meshcache.errors import PeerTimeout, PeerUnavailable
 from meshcache.hashing import PARTITION_SHIFT, key_hash
 from meshcache.operations import writes as changes
-from meshcache.operations.steps import Answer
-from meshcache.runtime.tickets import SyncTicket
 from meshcache.store.changes import NOTHING, WriteResult
-from meshcache.testing import isolated
+from meshcache.store.history import digest_of, pack_digests
+from meshcache.testing import isolated, time_travel
 from meshcache.testing.alone import Alone
 from tests.operations.conftest import away
 
@@ -39,7 +44,7 @@ def told(monkeypatch):
             steps = forget(region, region.bind())
             next(steps)
             with pytest.raises(StopIteration):
-                steps.send(Answer(SyncTicket(), outcome))
+                steps.send(outcome)
 
         yield one
 
@@ -75,10 +80,10 @@ def test_what_the_node_had_no_room_for_is_offered_again(monkeypatch):
         steps = changes.clear(region, region.bind())
 
         asked = next(steps)
-        assert changes.PAUSE == steps.send(Answer(SyncTicket(), Closed(taken=False)))
+        assert changes.PAUSE == steps.send(Closed(taken=False))
         assert asked == next(steps)
         with pytest.raises(StopIteration):
-            steps.send(Answer(SyncTicket(), WriteResults((DONE,))))
+            steps.send(WriteResults((DONE,)))
 
 
 def test_what_a_stopped_node_has_not_taken_was_not_done(monkeypatch):
@@ -91,7 +96,7 @@ def test_what_a_stopped_node_has_not_taken_was_not_done(monkeypatch):
         runtime.stop(0)
 
         with pytest.raises(PeerUnavailable) as raised:
-            steps.send(Answer(SyncTicket(), Closed(taken=False)))
+            steps.send(Closed(taken=False))
 
         assert not isinstance(raised.value, PeerTimeout)
 
@@ -153,14 +158,12 @@ def test_a_write_at_another_host_is_one_exchange(writing):
     assert [DONE] * 3 == end(steps, [[went(HIT)] * 3])
 
 
-def test_what_another_host_has_not_done_is_the_engine_s(writing):
+def test_only_the_writes_that_were_not_executed_are_sent_again(writing):
     steps, _ = writing(Verb.INCR, *ITEMS)
-    asked = steps.send([[went(AWAY), went(HIT), went(BUSY)]])
+    (part,) = steps.send([[went(AWAY), went(HIT), went(BUSY)]]).parts
 
-    left = tuple((item, key_hash(item.key)) for item in ITEMS[::2])
-    assert WriteKeys(Verb.INCR, left) == asked
-    answer = Answer(SyncTicket(), WriteResults((NOTHING, DONE)))
-    assert [NOTHING, DONE, DONE] == end(steps, answer)
+    assert (WRITE_WAIT, [*map(change, ITEMS[::2])]) == (part.kind, part.strings[1:])
+    assert [NOTHING, DONE, DONE] == end(steps, [[went(Status.MISS), went(HIT)]])
 
 
 def test_after_a_write_nothing_older_is_near(writing):
@@ -179,7 +182,8 @@ def test_what_is_read_after_a_write_stays_near_until_somebody_else_writes(writin
     after = runtime.store.stamp(hashed)
 
     def hear(generation):
-        runtime.upstreams.written((hashed >> PARTITION_SHIFT,), (generation,))
+        words = generation, pack_digests(bytes([digest_of(hashed)]))
+        runtime.upstreams.written((hashed >> PARTITION_SHIFT,), words)
 
     hear(9)
     assert after.stands
@@ -200,7 +204,10 @@ def test_a_write_that_may_have_been_done_is_not_repeated(writing, verb, when):
 def test_one_that_does_no_harm_twice_is_and_the_doubt_remains(writing):
     steps, upstream = writing(Verb.SET, ITEMS[0])
     upstream.gone = True
-    assert isinstance(steps.send([None]), WriteKeys)
+    with time_travel() as time:
+        step = steps.send([None])
+        assert isinstance(step, FollowHosts)
+        time.advance(5)
+        results = end(steps, Unresponsive(dict.fromkeys(step.hosts, "sibling:2")))
 
-    answer = Answer(SyncTicket(), WriteResults((ANN,)))
-    assert [Unreached(upstream.address, unknown=True, store=1)] == end(steps, answer)
+    assert [Unreached(upstream.address, unknown=True, store=1)] == results

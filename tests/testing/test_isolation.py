@@ -298,6 +298,6 @@ def test_once_it_has_ended_it_answers_nothing():
     with isolated():
         users.set("k", 1)
         runtime = users.region.bind()
-        assert isinstance(runtime.ask(GetTables())[1], Tables)
+        assert isinstance(runtime.ask(GetTables()), Tables)
 
-    assert isinstance(runtime.ask(GetTables())[1], Closed)
+    assert isinstance(runtime.ask(GetTables()), Closed)

@@ -21,7 +21,7 @@ from meshcache.engine.partitions.peers import Peer
 from meshcache.engine.requests.upstreams import Upstream
 from meshcache.model import Member, NodeId, State
 from meshcache.transport.connections import Connections
-from meshcache.transport.streams import LOOK, Part
+from meshcache.transport.streams import POLL_INTERVAL, Part
 from meshcache.transport.zeromq import ZmqTransport
 
 EPOCH = 7
@@ -72,7 +72,7 @@ class Node:
     @property
     def callers(self) -> int:
         """How many connections have been made to it and not closed."""
-        return len(self.transport._tcp._callers)
+        return len(self.transport._tcp._clients)
 
     def part(self, *keys: bytes) -> Part:
         return Part(self.upstream, READ, keys)
@@ -96,10 +96,10 @@ def read(request) -> Callable[..., Any]:
     """Read as a thread does, or as a task."""
 
     def by_thread(connections: Connections, *parts: Part, seconds: float = PATIENCE):
-        return [*connections.ask(parts, monotonic() + seconds)]
+        return [*connections.exchange(parts, monotonic() + seconds)]
 
     def by_task(connections: Connections, *parts: Part, seconds: float = PATIENCE):
-        return asyncio.run(connections.aask(parts, monotonic() + seconds))
+        return asyncio.run(connections.aexchange(parts, monotonic() + seconds))
 
     return by_thread if request.param == "thread" else by_task
 
@@ -205,11 +205,11 @@ def test_a_task_that_was_cancelled_gives_its_lease_back(node, until):
 
     async def main() -> None:
         mine = connections_of(caller)
-        await mine.aask([owner.part(b"first")], monotonic() + PATIENCE)
+        await mine.aexchange([owner.part(b"first")], monotonic() + PATIENCE)
         owner.asked.clear()
         sent = threading.Event()
         owner.before = sent.wait
-        reading = asyncio.create_task(mine.aask([part], monotonic() + PATIENCE))
+        reading = asyncio.create_task(mine.aexchange([part], monotonic() + PATIENCE))
         await asyncio.sleep(0)
         sent.set()
         until(lambda: owner.asked)  # The loop stands still, and takes no answer.
@@ -256,7 +256,7 @@ def test_a_node_that_is_gone_is_tried_no_longer(node, read):
     owner.upstream.address = "127.0.0.1:1"
     threading.Timer(0.1, setattr, (owner.upstream, "gone", True)).start()
 
-    assert [None] == read(connections_of(caller), owner.part(b"k"), seconds=60.0)
+    assert [[]] == read(connections_of(caller), owner.part(b"k"), seconds=60.0)
 
 
 # --- connections that break ----------------------------------------------------------
@@ -269,7 +269,7 @@ def test_when_a_connection_breaks_only_what_does_no_harm_twice_is_asked_again(
     caller, owner = node(), node()
     owner.silent = True
     server = owner.transport._tcp
-    owner.before = lambda: [server._drop(fd) for fd in list(server._callers)]
+    owner.before = lambda: [server._drop(fd) for fd in list(server._clients)]
 
     part = Part(owner.upstream, kind, (b"a",))
     assert [came] == read(connections_of(caller), part)
@@ -280,7 +280,7 @@ def test_of_a_connection_that_broke_while_idle_it_is_known_that_nothing_was_done
 ):
     caller, owner = node(), node()
     mine = connections_of(caller)
-    assert [[b"k"]] == values(mine.ask([owner.part(b"k")], monotonic() + PATIENCE))
+    assert [[b"k"]] == values(mine.exchange([owner.part(b"k")], monotonic() + PATIENCE))
     (idle,) = mine._idle[owner.upstream.address]
     idle._socket.shutdown(socket.SHUT_WR)
 
@@ -299,7 +299,7 @@ def test_threads_use_the_connections_of_others_and_wait_for_nobody(node):
     def several(number: int) -> bool:
         keys = [b"%d %d" % (number, n) for n in range(50)]
         return all(
-            [[key]] == values(mine.ask([owner.part(key)], monotonic() + PATIENCE))
+            [[key]] == values(mine.exchange([owner.part(key)], monotonic() + PATIENCE))
             for key in keys
         )
 
@@ -311,13 +311,13 @@ def test_threads_use_the_connections_of_others_and_wait_for_nobody(node):
 def test_what_goes_nowhere_any_more_is_closed(node, until):
     caller, owner = node(), node()
     mine = connections_of(caller)
-    assert [*mine.ask([owner.part(b"k")], monotonic() + PATIENCE)]
+    assert [*mine.exchange([owner.part(b"k")], monotonic() + PATIENCE)]
     mine.sweep([owner.upstream.address])
     assert 1 == owner.callers
     mine.sweep([])
     until(lambda: not owner.callers)
 
-    assert [[b"k"]] == values(mine.ask([owner.part(b"k")], monotonic() + PATIENCE))
+    assert [[b"k"]] == values(mine.exchange([owner.part(b"k")], monotonic() + PATIENCE))
 
 
 # --- event loops ------------------------------------------------------------------
@@ -331,8 +331,8 @@ def test_a_connection_that_is_closed_is_not_looked_at_any_more(node):
     async def main() -> None:
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(lambda _loop, context: failed.append(context))
-        await mine.aask([owner.part(b"k")], monotonic() + PATIENCE)
-        await asyncio.sleep(2 * LOOK)
+        await mine.aexchange([owner.part(b"k")], monotonic() + PATIENCE)
+        await asyncio.sleep(2 * POLL_INTERVAL)
 
     asyncio.run(main())
     assert [] == failed
@@ -344,11 +344,11 @@ def test_what_tasks_ask_in_one_turn_is_one_request(node):
 
     async def main() -> list[Any]:
         until = monotonic() + PATIENCE
-        await mine.aask([owner.part(b"first")], until)
+        await mine.aexchange([owner.part(b"first")], until)
         owner.asked.clear()
         all_asked = threading.Event()
         owner.before = all_asked.wait
-        reads = [mine.aask([owner.part(key)], until) for key in (*keys, *keys)]
+        reads = [mine.aexchange([owner.part(key)], until) for key in (*keys, *keys)]
         answers = asyncio.gather(*reads)
         asyncio.get_running_loop().call_soon(all_asked.set)
         return await answers
@@ -366,7 +366,7 @@ def test_tasks_that_went_on_together_ask_together(node):
 
     async def several(key: bytes, times: int) -> None:
         for _ in range(times):
-            await mine.aask([owner.part(key)], monotonic() + PATIENCE)
+            await mine.aexchange([owner.part(key)], monotonic() + PATIENCE)
 
     async def main() -> None:
         await several(b"first", 1)
@@ -385,7 +385,7 @@ def test_a_task_that_is_cancelled_costs_the_others_nothing(node):
     async def main() -> Any:
         until = monotonic() + PATIENCE
         first, second = (
-            asyncio.create_task(mine.aask([owner.part(key)], until))
+            asyncio.create_task(mine.aexchange([owner.part(key)], until))
             for key in (b"a", b"b")
         )
         await asyncio.sleep(0)
@@ -399,7 +399,7 @@ def test_a_loop_for_each_call_takes_over_the_connection_of_the_one_before(node):
     caller, owner = node(), node()
     mine = connections_of(caller)
     for _ in range(5):
-        asyncio.run(mine.aask([owner.part(b"k")], monotonic() + PATIENCE))
+        asyncio.run(mine.aexchange([owner.part(b"k")], monotonic() + PATIENCE))
         gc.collect()
 
     assert 1 == owner.callers
@@ -411,7 +411,9 @@ def test_tasks_that_wait_when_it_closes_go_on(node, until):
     owner.silent = True
 
     async def main() -> Any:
-        reading = asyncio.create_task(mine.aask([owner.part(b"k")], monotonic() + 60))
+        reading = asyncio.create_task(
+            mine.aexchange([owner.part(b"k")], monotonic() + 60)
+        )
         await asyncio.to_thread(until, lambda: owner.asked)
         await asyncio.to_thread(mine.close)
         return await reading
@@ -431,6 +433,6 @@ def test_a_loop_that_watches_no_descriptors_reads_all_the_same(node, monkeypatch
 
         monkeypatch.setattr(loop, "add_reader", refuse)
         until = monotonic() + PATIENCE
-        return await connections_of(caller).aask([owner.part(b"k")], until)
+        return await connections_of(caller).aexchange([owner.part(b"k")], until)
 
     assert [[b"k"]] == values(asyncio.run(main()))

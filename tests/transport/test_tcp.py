@@ -160,7 +160,7 @@ def test_a_server_without_the_key_is_asked_nothing():
 
 
 def test_strangers_leave_room_for_members(guarded, monkeypatch):
-    monkeypatch.setattr(tcp_server, "STRANGERS", 3)
+    monkeypatch.setattr(tcp_server, "MAX_HANDSHAKES", 3)
     address = "127.0.0.1", guarded.port
     strangers = [socket.create_connection(address) for _ in range(9)]
 

@@ -16,20 +16,9 @@ from typing import Final, final
 from meshcache.clock import NEVER
 from meshcache.engine.core import FOUNDER_FIRST, Core
 from meshcache.engine.effects import Retabled
-from meshcache.engine.ops import (
-    ALONE,
-    FetchedKeys,
-    FetchKeys,
-    LoadKey,
-    Operation,
-    Outcome,
-    Unreached,
-    WriteKeys,
-    WriteResults,
-)
 from meshcache.membership.machine import Swim
 
-__all__ = ["FOUNDING_TIMEOUT", "Joining", "answer_without_cluster"]
+__all__ = ["FOUNDING_TIMEOUT", "Joining"]
 
 FOUNDING_TIMEOUT: Final = 15.0
 """Seconds of silence before starting a cluster. A resolver gives up after 10."""
@@ -97,16 +86,3 @@ class Joining:
         if not core.config.seeds or (self._resolved and silent <= self._refused):
             return age >= timeout
         return core.now >= self._met_at + timeout or age >= FOUNDING_TIMEOUT
-
-
-def answer_without_cluster(op: Operation) -> Outcome | None:
-    """Return the outcome of an operation that should not wait for discovery."""
-    match op:
-        case LoadKey():
-            return ALONE
-        case FetchKeys():
-            return FetchedKeys((None,) * len(op.keys))
-        case WriteKeys(patient=False):
-            return WriteResults((Unreached("", unknown=False),) * len(op.items))
-        case _:
-            return None

@@ -1,1 +1,1 @@
-"""Loads between hosts: asking another host for a value, and serving those who ask."""
+"""Loads for callers on other hosts."""

@@ -1,334 +1,265 @@
-"""Loads for callers on other hosts, by the leases of this host's store.
+"""Serve `LOAD` requests with the leases in this host's store.
 
-    Load        the value; or this node runs the loader, if it knows it and has room;
-                or the caller gets the lease. The second caller waits for the first.
-
-Any member of the host may serve any step of it, as the leases lie in the store. A
-caller that is itself inside a loader, or finds the pool busy, is given the lease and
-never a place in a queue: loaders that wait for each other's keys cannot fill the pools
-of two nodes and lock them.
+The reply is the stored value if there is one. Otherwise the first caller gets the
+lease, and later callers wait for its result. If the request names a loader that this
+process has registered, and the pool has capacity, the loader runs here instead.
+Requests are never queued for the pool.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final, final
+from functools import partial
+from typing import Final, NamedTuple, Protocol, final
 
-from meshcache.codec.failure import Failure, packed, unpacked
-from meshcache.codec.fields import NO_EXPIRY
+from meshcache.clock import NEVER
+from meshcache.codec.failure import packed
 from meshcache.codec.mail import Route
-from meshcache.codec.messages import (
-    Cancel,
-    Failed,
-    Filled,
-    Lease,
-    Leased,
-    LeaseRelease,
-    LeaseSet,
-    Load,
-    LoaderName,
-    NotOwner,
-    Pending,
-    Reason,
-    Refused,
+from meshcache.codec.messages import Lease, LoaderName
+from meshcache.codec.requests import (
+    FAILED,
+    HIT,
+    LEASED,
+    LOADED,
+    MISS,
+    TIMED_OUT,
+    Item,
+    LoadSpec,
+    lease_bytes,
+    status_item,
 )
 from meshcache.engine.core import Core
 from meshcache.engine.effects import RunLoader
+from meshcache.engine.loads.leases import Leases
 from meshcache.engine.ops import EndLoad, Register, RunEnded
+from meshcache.engine.requests.reads import redirect
+from meshcache.engine.requests.waiting import Fetch
 from meshcache.hashing import key_hash
 from meshcache.model import NodeId
-from meshcache.store.layout import ROWS
+from meshcache.store import waits
 from meshcache.store.lending import lend, lent_for, lent_to
 from meshcache.store.record import Entry
-from meshcache.store.segment import UNSHARED
-from meshcache.store.waits import FAILED, VALUE, look, pack
 
-__all__ = ["LoadServer"]
+__all__ = ["LoadServer", "Responder"]
 
-BEATS_PER_TIMEOUT: Final = 3
-REST: Final = 0.25
-"""Seconds before a load is ended that could not be: a stopped process had the lock."""
+KEEPALIVES_PER_TIMEOUT: Final = 3
 
-LOOK: Final = 0.02
-"""Seconds between two looks whether a load that is waited for has ended. Mostly the
-node is told, and looks at once."""
+POLL_INTERVAL: Final = 0.02
+"""Seconds between checks for finished loads, in case a wake-up was missed."""
+
+
+class Responder(Protocol):
+    """Sends replies in the format that their caller understands."""
+
+    def reply(self, route: Route, number: int, items: Sequence[Item]) -> None:
+        """Send the reply to request *number*."""
+
+    def keep_alive(self, route: Route, numbers: Sequence[int]) -> None:
+        """Extend the deadlines of requests that wait for a load."""
 
 
 @final
 @dataclass(slots=True, eq=False)
 class _Request:
-    """A `Load` that has no answer yet."""
-
+    responder: Responder
     route: Route
-    message: Load
+    number: int
+    spec: LoadSpec
     hashed: int
     deadline: float
-    lease: Lease | None = None
-    """Somebody's, which it waits for."""
+    has_waited: bool = False
+
+
+class _Run(NamedTuple):
+    request: _Request
+    lease: Lease
+    is_async: bool
 
 
 @final
 class LoadServer:
-    """The loading part of the engine, for other hosts. Confined to the driver thread.
+    """The unanswered `LOAD` requests of other hosts. Confined to the I/O thread.
 
     Attributes:
-        port: where this node is told that a load has ended; 0 for nowhere.
+        port: where this node is woken when a load ends; 0 for nowhere.
+        leases: ends the leases.
     """
 
-    __slots__ = (
-        "_core",
-        "_loaders",
-        "_looking",
-        "_runs",
-        "_tasks",
-        "_waiting",
-        "port",
-    )
-
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: Core, fetch: Fetch) -> None:
         self._core = core
+        self._fetch = fetch
         self._loaders: frozenset[LoaderName] = frozenset()
-        self._tasks: frozenset[LoaderName] = frozenset()
-        self._runs: dict[int, tuple[_Request, Lease, bool]] = {}
-        self._waiting: list[_Request] = []
-        self._looking = False
+        self._async_loaders: frozenset[LoaderName] = frozenset()
+        self._open: dict[tuple[Route, int], _Request] = {}
+        self._waiting: dict[_Request, Lease] = {}
+        self._runs: dict[int, _Run] = {}
+        self._is_polling = False
+        self._keepalive_at = 0.0
         self.port = 0
-        core.timers.at(core.now + self._beat, self._tell_pending)
-
-    @property
-    def _beat(self) -> float:
-        return self._core.config.request_timeout / BEATS_PER_TIMEOUT
+        self.leases: Final = Leases(core, self.check_waiters)
 
     @property
     def running(self) -> int:
-        """How many loads this node's pool is at."""
+        """The number of loaders that this node is running for other hosts."""
         return len(self._runs)
 
     @property
     def waiting(self) -> int:
-        """How many requests wait for somebody's load."""
+        """The number of requests that wait for another caller's load."""
         return len(self._waiting)
 
     def register(self, op: Register) -> None:
-        """Take note of what this process can load for others."""
-        self._loaders, self._tasks = frozenset(op.loaders), op.tasks
+        """Record which loaders this process can run."""
+        self._loaders, self._async_loaders = frozenset(op.loaders), op.tasks
 
-    # --- one key -----------------------------------------------------------------
-
-    def serve(self, route: Route, message: Load) -> None:
-        """Answer the load of one key, begin it, or wait for it."""
+    def serve(
+        self, responder: Responder, route: Route, number: int, spec: LoadSpec
+    ) -> None:
+        """Reply with the value or the lease, now or when the current load ends."""
         core = self._core
-        core.readers.add(route, core.now)
-        if len(self._waiting) >= core.config.max_waiters:
-            core.counters.overloaded += 1
-            core.reply(route, Refused(message.rid, Reason.OVERLOADED))
+        if (route, number) in self._open:
             return
-        deadline = core.now + message.budget_ms / 1000
-        self._take(_Request(route, message, key_hash(message.key), deadline))
+        if len(self._open) - len(self._runs) >= core.config.max_waiters:
+            core.counters.overloaded += 1
+            responder.reply(route, number, [status_item(MISS)])
+            return
+        deadline = core.now + spec.terms.seconds
+        request = _Request(responder, route, number, spec, key_hash(spec.key), deadline)
+        self._open[route, number] = request
+        self._fetch([spec.key], partial(self._acquire, request))
+        self._schedule_poll()
 
-    def _take(self, request: _Request) -> None:
-        core, message, hashed = self._core, request.message, request.hashed
-
-        def refuse() -> None:
-            core.reply(request.route, Refused(message.rid, Reason.OVERLOADED))
-
-        until = core.now + message.budget_ms / 1000
-        terms = until, core.store.me, message.newer_than, message.tags
-        steps = core.store.take(message.key, hashed, *core.clock, *terms, self.port)
-        core.run(steps, lambda found: self._taken(request, found), refuse)
-
-    def _taken(self, request: _Request, found: Entry | Lease | int) -> None:
-        core, message = self._core, request.message
-        if isinstance(found, Entry):
-            core.counters.served_hits += request.lease is None
-            self._fill(request, found.value, core.ttl_ms(found.expires), found.version)
-        elif not isinstance(found, Lease):
-            core.counters.not_owner_sent += 1
-            core.reply(request.route, NotOwner(message.rid))
-        elif not found.born:
-            request.lease = found
-            self._waiting.append(request)
-            self._look_later()
-        elif self._can_run(message):
-            self._run(request, found)
+    def cancel(self, route: Route, number: int) -> None:
+        """Drop a request whose caller has stopped waiting, and release its leases."""
+        request = self._open.pop((route, number), None)
+        if request is None:
+            self.leases.release(lent_for(self._core.store, route, number))
         else:
-            self._lend(request, found)
+            self._waiting.pop(request, None)
 
-    def _fill(self, request: _Request, value: bytes, ttl_ms: int, version: int) -> None:
-        loaded = request.lease is not None
-        rid = request.message.rid
-        if not ttl_ms:
-            # It is for those who waited, and kept by nobody: version 0 says so.
-            ttl_ms, version = NO_EXPIRY, 0
-        self._core.reply(request.route, Filled(rid, value, ttl_ms, version, loaded))
+    def drop_member(self, node_id: NodeId) -> None:
+        """Release the leases of a member that is gone."""
+        self.leases.release(lent_to(self._core.store, node_id))
 
-    def _lend(self, request: _Request, lease: Lease) -> None:
-        core, message = self._core, request.message
+    def _reply(self, request: _Request, item: Item) -> None:
+        if self._open.pop((request.route, request.number), None):
+            request.responder.reply(request.route, request.number, [item])
+
+    # --- leases ------------------------------------------------------------------
+
+    def _acquire(self, request: _Request) -> None:
+        core, spec = self._core, request.spec
+        holder = core.now + spec.terms.seconds, core.store.me
+        wanted = spec.newer_than, spec.terms.tags, self.port
+        core.run(
+            core.store.take(spec.key, request.hashed, *core.clock, *holder, *wanted),
+            partial(self._on_acquired, request),
+            partial(self._reply, request, status_item(MISS)),
+        )
+
+    def _on_acquired(self, request: _Request, found: Entry | Lease | int) -> None:
+        core = self._core
+        if isinstance(found, Entry):
+            core.counters.served_hits += not request.has_waited
+            status, seconds = LOADED if request.has_waited else HIT, found[2] - core.now
+            self._reply(request, (status, found.value, found.version, 0, seconds))
+        elif not isinstance(found, Lease):
+            self._reply(request, redirect(core, request.hashed))
+        elif found.born and self._can_run(request.spec.loader):
+            self._run_loader(request, found)
+        elif found.born:
+            self._grant(request, found)
+        elif (request.route, request.number) in self._open:
+            request.has_waited = True
+            self._waiting[request] = found
+
+    def _grant(self, request: _Request, lease: Lease) -> None:
+        core, source = self._core, (request.route, request.number)
+        if source not in self._open:  # It was cancelled in the meantime.
+            self.leases.release([(lease, request.hashed)])
+            return
         core.counters.served_misses += 1
         core.counters.leases += 1
-        to = message.caller, request.route, message.rid
-        lend(core.store, request.hashed, lease, *to)
-        core.reply(request.route, Leased(message.rid, core.store.shared.host, lease))
+        lend(core.store, request.hashed, lease, request.spec.terms.caller, *source)
+        self._reply(request, (LEASED, lease_bytes(lease), core.me.store, 0, 0.0))
 
     # --- waiting -----------------------------------------------------------------
 
-    def _look_later(self) -> None:
-        if not self._looking:
-            self._looking = True
-            self._core.timers.at(self._core.now + LOOK, self._look_again)
-
-    def _look_again(self, _now: float) -> None:
-        self._looking = False
-        self.look()
-        if self._waiting:
-            self._look_later()
-
-    def look(self) -> None:
-        """Serve those whose load has ended."""
-        core = self._core
-        waiting, self._waiting = self._waiting, []
+    def check_waiters(self) -> None:
+        """Serve the requests whose load has ended, or whose time is up."""
+        core, waiting, self._waiting = self._core, self._waiting, {}
         # An abandoned lease goes to the caller that has the most time left.
         for request in sorted(waiting, key=lambda request: -request.deadline):
-            assert request.lease is not None
             if core.now >= request.deadline:
-                refused = Refused(request.message.rid, Reason.TIMED_OUT)
-                core.reply(request.route, refused)
+                self._reply(request, status_item(TIMED_OUT))
                 continue
-            key, hashed = request.message.key, request.hashed
-            found = look(core.store, request.lease, key, hashed, core.now)
-            if found is None:
-                self._waiting.append(request)
-            elif found.kind == VALUE:
-                self._fill(request, found.content, 0, 0)
-            elif found.kind == FAILED:
-                failed = Failed(request.message.rid, *unpacked(found.content))
-                core.reply(request.route, failed)
+            lease, key = waiting[request], request.spec.key
+            parcel = waits.look(core.store, lease, key, request.hashed, core.now)
+            if parcel is None:
+                self._waiting[request] = lease
+            elif parcel.kind == waits.VALUE:
+                self._reply(request, (LOADED, parcel.content, 0, 0, NEVER))
+            elif parcel.kind == waits.FAILED:
+                self._reply(request, status_item(FAILED, parcel.content))
             else:
-                self._take(request)
+                self._acquire(request)
 
-    # --- loading for a caller ----------------------------------------------------
+    def _schedule_poll(self) -> None:
+        if self._open and not self._is_polling:
+            self._is_polling = True
+            self._core.timers.at(self._core.now + POLL_INTERVAL, self._poll)
 
-    def _can_run(self, message: Load) -> bool:
-        name = LoaderName(message.loader, message.loader_version)
-        if name not in self._loaders or message.chain:
+    def _poll(self, now: float) -> None:
+        self._is_polling = False
+        self._schedule_poll()
+        self.check_waiters()
+        if now >= self._keepalive_at:
+            timeout = self._core.config.request_timeout
+            self._keepalive_at = now + timeout / KEEPALIVES_PER_TIMEOUT
+            self._send_keepalives()
+
+    def _send_keepalives(self) -> None:
+        by_caller: dict[tuple[Responder, Route], list[int]] = {}
+        for (route, number), request in self._open.items():
+            by_caller.setdefault((request.responder, route), []).append(number)
+        for (responder, route), numbers in by_caller.items():
+            responder.keep_alive(route, numbers)
+
+    # --- loaders that run here ---------------------------------------------------
+
+    def _can_run(self, loader: LoaderName) -> bool:
+        if loader not in self._loaders:
             return False
-        config, task = self._core.config, name in self._tasks
-        busy = sum(is_task is task for _, _, is_task in self._runs.values())
-        return busy < (config.loader_tasks if task else config.loader_threads)
+        config, is_async = self._core.config, loader in self._async_loaders
+        running = sum(run.is_async is is_async for run in self._runs.values())
+        return running < (config.loader_tasks if is_async else config.loader_threads)
 
-    def _run(self, request: _Request, lease: Lease) -> None:
-        core, message = self._core, request.message
+    def _run_loader(self, request: _Request, lease: Lease) -> None:
+        core, spec = self._core, request.spec
         core.counters.served_misses += 1
         core.counters.runs += 1
-        number = core.rng.getrandbits(62)
-        name = LoaderName(message.loader, message.loader_version)
-        self._runs[number] = request, lease, name in self._tasks
-        chain = (*message.chain, request.hashed)
-        core.out.append(RunLoader(number, *name, message.key, message.args, chain))
+        run, chain = core.rng.getrandbits(62), (request.hashed,)
+        self._runs[run] = _Run(request, lease, spec.loader in self._async_loaders)
+        core.out.append(RunLoader(run, *spec.loader, spec.key, spec.args, chain))
 
-    def run_ended(self, op: RunEnded) -> None:
-        """Take what the pool brought, for its caller and for the store."""
-        found = self._runs.pop(op.run, None)
-        if found is None:
+    def on_run_ended(self, op: RunEnded) -> None:
+        """Pass a loader's result to the store and to its caller."""
+        run = self._runs.pop(op.run, None)
+        if run is None:
             return
-        request, lease, _ = found
-        core, rid = self._core, request.message.rid
-        if op.value is not None:
-            request.lease = lease
-            self._finish(lease, request.message.key, op.value, op.ttl_ms)
-            self._fill(request, op.value, op.ttl_ms, lease.born)
+        core, (request, lease, _) = self._core, run
+        if op.value is not None and op.ttl_ms:
+            item = LOADED, op.value, lease.born, 0, core.expires(op.ttl_ms) - core.now
+        elif op.value is not None:
+            item = LOADED, op.value, 0, 0, NEVER
         elif op.failure is not None:
-            self._fail(lease, request.message.key, op.failure)
-            core.reply(request.route, Failed(rid, *op.failure))
-        else:
-            self._lend(request, lease)
-
-    # --- handing in --------------------------------------------------------------
-
-    def lease_set(self, message: LeaseSet) -> None:
-        """Take the value of a load that a caller on another host was leased."""
-        if message.store == self._core.store.shared.host:
-            self._finish(message.lease, message.key, message.value, message.ttl_ms)
-
-    def lease_release(self, message: LeaseRelease) -> None:
-        """Hear that such a load failed, or was given up."""
-        if message.store != self._core.store.shared.host:
+            item = status_item(FAILED, packed(op.failure))
+        else:  # The loader could not run here, so the caller runs it.
+            self._grant(request, lease)
             return
-        failure = Failure(*message[3:])
-        self._fail(message.lease, message.key, failure if failure.type_name else None)
-
-    def end_here(self, op: EndLoad) -> None:
-        """End a load of this very process, which found the store's lock taken."""
-        if op.value is None:
-            self._fail(op.lease, op.key, op.failure)
-        else:
-            self._finish(op.lease, op.key, op.value, op.ttl_ms)
-
-    def _finish(self, lease: Lease, key: bytes, value: bytes, ttl_ms: int) -> None:
-        core = self._core
-        if len(value) > core.config.max_value_bytes:
-            self._end(lease, key, key_hash(key), None, 0.0, UNSHARED)
-            return
-        expires = core.expires(ttl_ms) if ttl_ms else 0.0
-        parcel = pack(VALUE, key, value)
-        self._end(lease, key, key_hash(key), value, expires, parcel)
-
-    def _fail(self, lease: Lease, key: bytes, failure: Failure | None) -> None:
-        parcel = None if failure is None else pack(FAILED, key, packed(failure))
-        self._end(lease, key, key_hash(key), None, 0.0, parcel)
-
-    def _end(  # noqa: PLR0917
-        self,
-        lease: Lease,
-        key: bytes,
-        hashed: int,
-        value: bytes | None,
-        expires: float,
-        parcel: bytes | None,
-    ) -> None:
-        core = self._core
-        if not -1 <= lease.row < ROWS:
-            return  # A peer's garbage.
-        until = core.now + core.config.load_timeout
-
-        def end(_now: float) -> None:
-            clock, load = core.clock, (lease, key, hashed, value, expires)
-            steps = core.store.finish(*load, *clock, parcel)
-            core.run(steps, lambda _code: self.look(), rest)
-
-        def rest() -> None:
-            # Until the lease is over, others wait for it.
-            if core.now < until:
-                core.timers.at(core.now + REST, end)
-
-        end(core.now)
-
-    # --- callers that are gone ---------------------------------------------------
-
-    def cancel(self, route: Route, message: Cancel) -> None:
-        """Hear that a caller does not wait for its request any more."""
-        self._waiting = [
-            request
-            for request in self._waiting
-            if (request.route, request.message.rid) != (route, message.rid)
-        ]
-        self._release(lent_for(self._core.store, route, message.rid))
-
-    def member_gone(self, node_id: NodeId) -> None:
-        """Free the leases of a member that is gone."""
-        self._release(lent_to(self._core.store, node_id))
-
-    def _release(self, leases: Iterable[tuple[Lease, int]]) -> None:
-        for lease, hashed in leases:
-            self._end(lease, b"", hashed, None, 0.0, None)
-
-    def _tell_pending(self, now: float) -> None:
-        """Tell the callers that wait for a load that it goes on."""
-        rids: dict[Route, list[int]] = {}
-        running = [request for request, _, _ in self._runs.values()]
-        for request in (*self._waiting, *running):
-            rids.setdefault(request.route, []).append(request.message.rid)
-        for route, waiting in rids.items():
-            self._core.reply(route, Pending(tuple(waiting)))
-        self._core.timers.at(now + self._beat, self._tell_pending)
+        key = request.spec.key, request.hashed
+        self.leases.end(
+            EndLoad(core.me.store, lease, *key, op.value, op.ttl_ms, op.failure)
+        )
+        self._reply(request, item)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import final
+from typing import Final, final
 
 from meshcache.codec.messages import Clear, Data, InvalidateTags, Written
 from meshcache.codec.recovery import (
@@ -27,11 +27,12 @@ from meshcache.engine.outbox.receiver import apply_record
 from meshcache.engine.partitions.peers import Peer
 from meshcache.engine.requests.calls import Answer, Calls, Loss
 from meshcache.engine.requests.gather import Gather
-from meshcache.engine.requests.scatter import RETRY
 from meshcache.model import home_of
 from meshcache.store.changes import DONE
 
 __all__ = ["Broadcasting", "make_legacy_message"]
+
+RETRY_DELAY: Final = 0.02
 
 
 def make_legacy_message(record: Invalidation, rid: int, epoch: int) -> Data:
@@ -115,9 +116,13 @@ class Broadcasting:
         def lost(why: Loss) -> None:
             unknown, peers = unsure or why is not Loss.AVOIDED, core.peers.of(home)
             waits = self._patient or not peers or not all(p.avoided for p in peers)
-            if waits and core.now + RETRY < self._deadline and self._is_owner(home):
+            if (
+                waits
+                and core.now + RETRY_DELAY < self._deadline
+                and self._is_owner(home)
+            ):
                 retry = partial(self._send, home, done, unsure=unknown)
-                core.timers.at(core.now + RETRY, lambda _now: retry())
+                core.timers.at(core.now + RETRY_DELAY, lambda _now: retry())
                 return
             address = "" if peer is None else peer.member.data_address
             self._missed[home] = Unreached(address, unknown)

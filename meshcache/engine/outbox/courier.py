@@ -13,15 +13,13 @@ from typing import Final, final
 
 from meshcache.clock import NEVER
 from meshcache.codec.envelope import tags_of
-from meshcache.codec.messages import Item, Verb
 from meshcache.codec.recovery import Delivery
 from meshcache.engine.core import Core
-from meshcache.engine.ops import Closed, Done, Ticket, Unreached, WriteKeys
+from meshcache.engine.ops import Closed, Done, Ticket
 from meshcache.engine.outbox.backlog import Backlogs, take_batch
+from meshcache.engine.outbox.deletes import Deletes
 from meshcache.engine.requests.calls import Calls
-from meshcache.engine.requests.writes import Writes
-from meshcache.hashing import PARTITIONS, key_hash
-from meshcache.store.changes import WriteResult
+from meshcache.hashing import PARTITIONS
 from meshcache.store.partitions import State
 from meshcache.store.record import Carried
 from meshcache.store.recovery.cursors import Cursor
@@ -46,9 +44,9 @@ ABANDONED_TIMEOUTS: Final = 2.5
 class Courier:
     """One node's part in delivering the outbox. Confined to the driver thread."""
 
-    def __init__(self, core: Core, calls: Calls, writes: Writes) -> None:
+    def __init__(self, core: Core, calls: Calls, deletes: Deletes) -> None:
         self._core = core
-        self._writes = writes
+        self._deletes = deletes
         self._backlogs = Backlogs(core, calls, self.wake)
         self._due = NEVER
         self._next_key = 0
@@ -161,13 +159,9 @@ class Courier:
         batch = take_batch(log.read(self._next_key)) or take_batch(log.read())
         self._next_key = batch[-1].end if batch else 0
         due = [e for e in batch if e.progress is Progress.PENDING]
-        items = [(Item(e.record.name, b"", 0), key_hash(e.record.name)) for e in due]
 
-        def confirm(results: tuple[WriteResult | Unreached, ...]) -> None:
-            pairs = zip(due, results, strict=True)
-            done = [
-                e.position for e, result in pairs if isinstance(result, WriteResult)
-            ]
+        def confirm(deleted: set[bytes]) -> None:
+            done = [e.position for e in due if e.record.name in deleted]
             core.counters.outbox_sent += len(done)
             core.run(core.outbox.confirm_keys(done), lambda _: finish(len(done)))
 
@@ -176,7 +170,7 @@ class Courier:
             self.wake(BATCH_INTERVAL if deleted else RETRY_INTERVAL)
 
         self._deleting = True
-        self._writes.start(WriteKeys(Verb.DELETE, tuple(items), patient=False), confirm)
+        self._deletes.send([e.record.name for e in due], confirm)
 
     # --- shutdown ----------------------------------------------------------------
 

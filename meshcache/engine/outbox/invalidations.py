@@ -17,10 +17,10 @@ from meshcache.engine.ops import (
 )
 from meshcache.engine.outbox.broadcast import Broadcasting
 from meshcache.engine.outbox.courier import Courier
+from meshcache.engine.outbox.deletes import Deletes
 from meshcache.engine.outbox.receiver import serve_invalidations, serve_legacy
 from meshcache.engine.outbox.replicas import delete_replicas, serve_delete
 from meshcache.engine.requests.calls import Calls
-from meshcache.engine.requests.writes import Writes
 from meshcache.store.recovery.outbox import Word
 
 __all__ = ["InvalidationRequest", "Invalidations"]
@@ -34,10 +34,10 @@ InvalidationRequest: TypeAlias = (
 class Invalidations:
     """Dispatches operations and requests. Confined to the driver thread."""
 
-    def __init__(self, core: Core, calls: Calls, writes: Writes) -> None:
+    def __init__(self, core: Core, calls: Calls, deletes: Deletes) -> None:
         self._core = core
         self._calls = calls
-        self.courier: Final = Courier(core, calls, writes)
+        self.courier: Final = Courier(core, calls, deletes)
 
     def ask(self, ticket: Ticket, op: OutboxOperation) -> None:
         """Start an operation of this process."""

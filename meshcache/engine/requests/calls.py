@@ -190,11 +190,9 @@ class Calls:
                 patience = self._core.config.request_timeout
                 call.deadline = min(self._core.now + patience, call.until)
 
-    def cancel(self, rid: int) -> None:
-        """Forget a call whose answer nobody waits for, and tell the peer."""
-        call = self._by_rid.pop(rid, None)
-        if call is not None:
-            self._core.send(call.peer, Cancel(rid))
+    def forget(self, rid: int) -> None:
+        """Drop a call without running its callbacks."""
+        self._by_rid.pop(rid, None)
 
     def lose(self, peer: Peer, *, left: bool = False) -> None:
         """End every call to a peer that is gone, or has *left* in good order."""

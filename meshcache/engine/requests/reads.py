@@ -1,15 +1,14 @@
-"""Answering other hosts from this host's store, and from nothing else.
+"""Serve the requests that this host's store can answer immediately.
 
-Whatever thread receives such a request (`codec.requests`) answers it: all processes of
-the host have the store, so any of them will do, and none has to wake its engine. Where
-that would take a wait, for a lock or for somebody's load, the caller is told so, and
-asks the engine.
+The thread that receives a request (`codec.requests`) replies without waking the engine.
+If a key needs a wait, for a lock, a load or a handover, the reply says so, and the
+caller sends the waiting form of the request.
 """
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import repeat
 from typing import Final, TypeAlias, TypeVar, final
 
@@ -21,10 +20,11 @@ from meshcache.codec.messages import Lease, Verb
 from meshcache.codec.requests import (
     AWAY,
     BUSY,
+    FILL,
     HIT,
     LEASED,
     MISS,
-    READ,
+    READ_BACKUP,
     TAKE,
     WANT_BYTES,
     WRITE,
@@ -32,11 +32,13 @@ from meshcache.codec.requests import (
     Request,
     answer,
     answer_of,
-    change_of,
+    check_key,
+    decode_write,
     fill_of,
     head_of,
     lease_bytes,
     request_of,
+    status_item,
     terms_of,
     want_of,
 )
@@ -56,21 +58,29 @@ from meshcache.store.partitions import State, state_of
 from meshcache.store.record import MAX_KEY_BYTES, Entry
 from meshcache.store.segment import Segment
 from meshcache.store.shared import Shared
-from meshcache.store.store import Pauses, Stuck
+from meshcache.store.store import Pauses, Store, Stuck
 from meshcache.store.waits import VALUE, pack
 
-__all__ = ["Answers", "Shelf", "read"]
+__all__ = [
+    "Answers",
+    "ServingContext",
+    "encode_entry",
+    "limit_reply",
+    "read",
+    "read_backup",
+    "redirect",
+]
 
-TRIES: Final = 200
-"""How often a lock is tried. It is held for microseconds, or by a stopped process."""
+MAX_LOCK_ATTEMPTS: Final = 200
+"""A lock is held for microseconds, unless its holder is paused."""
 
 Result = TypeVar("Result")
-Answered: TypeAlias = tuple[bytes, int, int, int]
-"""An answer, and how many of its keys were stored, missing, and held elsewhere."""
 
-Shelf: TypeAlias = tuple[tuple[Segment, ...], int, int, int]
-"""A store's segments, the epoch that may be asked, and the most bytes of an answer and
-of a value."""
+CountedReply: TypeAlias = tuple[bytes, int, int, int]
+"""A reply, and its numbers of hits, misses and redirects."""
+
+ServingContext: TypeAlias = tuple[tuple[Segment, ...], int, int, int]
+"""The store's segments, this node's epoch, `max_batch_bytes` and `max_value_bytes`."""
 
 
 @native.answer
@@ -80,215 +90,228 @@ def read(  # noqa: PLR0917 - as the compiled one
     frame: bytes,
     epoch: int,
     now: float,
-    most: int,
-) -> Answered | None:
-    """Return the answer to a `READ` of this *epoch* in *frame*; None if it is none.
+    max_bytes: int,
+) -> CountedReply | None:
+    """Serve a `READ` for this *epoch*, or a `TAKE` that needs no lease; else None.
 
-    So is a `TAKE` answered of which all is stored, and nobody needs a lease. The answer
-    ends with the value by which it has grown beyond *most* bytes.
+    The reply ends with the value that takes it past *max_bytes*.
     """
-    asked = request_of(frame)
-    if asked is None:
+    request = request_of(frame)
+    if request is None or request.kind > TAKE or request.epoch != epoch:
         return None
-    kind, number, meant, strings = asked
-    if kind > TAKE or meant != epoch:
+    is_take, strings = request.kind == TAKE, request.strings
+    key_offset = WANT_BYTES if is_take else 0
+    if not all(0 <= len(string) - key_offset <= MAX_KEY_BYTES for string in strings):
         return None
-    takes = kind == TAKE
-    least = WANT_BYTES if takes else 0
-    for string in strings:
-        if not least <= len(string) <= MAX_KEY_BYTES + least:
-            return None
     items: list[Item] = []
     misses = away = 0
-    for string in strings[1:] if takes else strings:
-        if most < 0:
+    for string in strings[1:] if is_take else strings:
+        if max_bytes < 0:
             break
-        key = string[least:]
+        key = string[key_offset:]
         hashed = key_hash(key)
         partition = hashed >> PARTITION_SHIFT
-        # Before the value: a write in between shows by another generation.
+        # Read before the value, so that a write in between changes the generation.
         generation = shared.generations[partition]
-        found = segments[hashed * len(segments) >> 64].get(key, hashed, now)
-        if takes and (found is None or found.version <= want_of(string)[0]):
+        entry = segments[hashed * len(segments) >> 64].get(key, hashed, now)
+        if is_take and (entry is None or entry.version <= want_of(string)[0]):
             return None
-        if found is not None:
-            value, version, expires = found
-            items.append((HIT, value, version, generation, expires - now))
-            most -= len(value)
-        elif shared.floors[partition] & INCOMPLETE:
-            items.append((AWAY, b"", 0, 0, 0.0))
+        if entry is None and shared.floors[partition] & INCOMPLETE:
+            items.append(status_item(AWAY))
             away += 1
         else:
-            items.append((MISS, b"", 0, generation, 0.0))
-            misses += 1
-    return answer(number, epoch, items), len(items) - misses - away, misses, away
+            items.append(encode_entry(entry, now, generation))
+            max_bytes -= len(items[-1][1])
+            misses += entry is None
+    hits = len(items) - misses - away
+    return answer(request.number, epoch, items), hits, misses, away
+
+
+def read_backup(store: Store, key: bytes, now: float) -> Entry | None:
+    """Return a key's entry if this host owns it or keeps its backup."""
+    state = state_of(store.shared.floors[key_hash(key) >> PARTITION_SHIFT])
+    return store.get_left(key, now) if state in {State.HELD, State.BACKUP} else None
+
+
+def encode_entry(entry: Entry | None, now: float, generation: int = 0) -> Item:
+    """Return the item for a hit or a miss."""
+    if entry is None:
+        return MISS, b"", 0, generation, 0.0
+    return HIT, entry.value, entry.version, generation, entry.expires - now
+
+
+def limit_reply(core: Core, items: Iterable[Item]) -> Iterator[Item]:
+    """Yield items up to the one that takes the reply past `max_batch_bytes`."""
+    remaining = core.config.max_batch_bytes
+    for item in items:
+        yield item
+        remaining -= len(item[1])
+        if remaining < 0:
+            return
+
+
+def redirect(core: Core, hashed: int) -> Item:
+    """Return the item for a key that this host cannot serve now. Thread-safe."""
+    core.counters.not_owner_sent += 1
+    if core.store.takes(hashed):
+        return status_item(AWAY)  # Its entry is arriving; the waiting form fetches it.
+    partition = hashed >> PARTITION_SHIFT
+    home = core.routes.homes[partition]
+    if home == core.me.home:  # No longer, or not yet.
+        home = core.holding.known_homes[partition]
+    return AWAY, b"", int.from_bytes(home), 0, 0.0
 
 
 @final
 class Answers:
-    """What one node answers for its host. Thread-safe, but that a count may be lost."""
+    """Serves immediate requests. Thread-safe, though a race may lose a count."""
 
-    __slots__ = ("_core",)
+    __slots__ = ("_core", "_handlers")
 
     def __init__(self, core: Core) -> None:
         self._core = core
+        self._handlers = {
+            TAKE: self._take,
+            FILL: self._fill,
+            WRITE: self._write,
+            READ_BACKUP: self._read_backups,
+        }
 
     def answer(self, route: Route, frame: bytes, now: float) -> bytes | None:
-        """Return the answer to the request in *frame*; None if there is none in it."""
+        """Return the reply to a request; None if the frame is for the engine."""
         core = self._core
-        store, mine, most = core.store, core.me.epoch, core.config.max_batch_bytes
-        found = read(store.segments, store.shared, frame, mine, now, most)
-        if found is not None:
-            answered, hits, misses, away = found
-            self.count(hits, misses, away, 0, 0)
-            return self._located(frame, answered) if away else answered
+        store, epoch, max_bytes = core.store, core.me.epoch, core.config.max_batch_bytes
+        served = read(store.segments, store.shared, frame, epoch, now, max_bytes)
+        if served is not None:
+            reply, hits, misses, away = served
+            self.record_served(hits, misses, 0, 0, 0)
+            return self._add_redirects(frame, reply) if away else reply
         head = head_of(frame)
         if head is None:
             return None
-        kind, number, epoch = head
-        if epoch != mine:
-            return answer(number, mine, ())
-        asked = request_of(frame)
-        if asked is None or kind == READ:
+        kind, number, requested_epoch = head
+        if requested_epoch != epoch:
+            return answer(number, epoch, ())
+        if kind not in self._handlers or (request := request_of(frame)) is None:
             return None
-        do = (
-            self._write if kind == WRITE else self._take if kind == TAKE else self._fill
-        )
         try:
-            return answer(number, mine, do(route, asked, now))
+            return answer(number, epoch, self._handlers[kind](route, request, now))
         except (struct.error, ValueError):
             return None
 
-    def _located(self, frame: bytes, came: bytes) -> bytes:
-        """Return an answer with who holds what this host does not."""
-        asked, known = request_of(frame), answer_of(came)
-        assert asked is not None
-        assert known is not None
-        wants = asked.strings if asked.kind == READ else asked.strings[1:]
-        items = [
-            self._away(key_hash(key)) if item[0] == AWAY else item
-            for key, item in zip(wants, known.items, strict=False)
-        ]
-        return answer(*known[:2], items)
-
-    def _away(self, hashed: int) -> Item:
-        """Return what comes of a key that this host does not hold: who does."""
-        core, partition = self._core, hashed >> PARTITION_SHIFT
-        home = core.routes.homes[partition]
-        if home == core.me.home:  # Not any more, or not yet.
-            home = core.holding.known_homes[partition]
-        state = state_of(core.store.shared.floors[partition])
-        known = home != core.me.home or state is State.PRECOPY
-        return AWAY, b"", int.from_bytes(home) if known else 0, 0, 0.0
-
-    def shelf(self) -> Shelf:
-        """Return what others are answered from at the moment."""
+    def get_context(self) -> ServingContext:
+        """Return the arguments with which compiled code serves requests."""
         config = self._core.config
-        most = config.max_batch_bytes, config.max_value_bytes
-        return self._core.store.segments, self._core.me.epoch, *most
+        limits = config.max_batch_bytes, config.max_value_bytes
+        return self._core.store.segments, self._core.me.epoch, *limits
 
-    def count(self, hits: int, misses: int, away: int, leases: int, tells: int) -> None:
-        """Count keys that were read, and those of them that were leased.
-
-        If something was written of which readers are to be told, see to that.
-        """
+    def record_served(
+        self, hits: int, misses: int, away: int, leases: int, watched_writes: int
+    ) -> None:
+        """Count served keys, and wake the engines that watch for writes."""
         counters = self._core.counters
         counters.served_hits += hits
         counters.served_misses += misses
         counters.not_owner_sent += away
         counters.leases += leases
-        if tells:
+        if watched_writes:
             self._core.store.tell_watchers()
 
-    def _take(self, route: Route, asked: Request, now: float) -> Iterator[Item]:
-        core, wants = self._core, asked.strings[1:]
-        caller, seconds, tags = terms_of(asked.strings[0] if asked.strings else b"")
-        store, left = core.store, core.config.max_batch_bytes
+    def _add_redirects(self, frame: bytes, encoded: bytes) -> bytes:
+        """Add the owners to the `AWAY` items of the reply to a `READ`."""
+        request, reply = request_of(frame), answer_of(encoded)
+        assert request is not None
+        assert reply is not None
+        items = [
+            redirect(self._core, key_hash(key)) if item[0] == AWAY else item
+            for key, item in zip(request.strings, reply.items, strict=False)
+        ]
+        return answer(reply.number, reply.epoch, items)
+
+    def _read_backups(self, _: Route, request: Request, now: float) -> Iterator[Item]:
+        store, keys = self._core.store, map(check_key, request.strings)
+        items = (encode_entry(read_backup(store, key, now), now) for key in keys)
+        return limit_reply(self._core, items)
+
+    def _take(self, route: Route, request: Request, now: float) -> Iterator[Item]:
+        return limit_reply(self._core, self._take_each(route, request, now))
+
+    def _take_each(self, route: Route, request: Request, now: float) -> Iterator[Item]:
+        core, store, (header, *wants) = self._core, self._core.store, request.strings
+        caller, seconds, tags = terms_of(header)
         for newer_than, key in map(want_of, wants):
-            hashed = key_hash(key)
+            hashed = key_hash(check_key(key))
             generation = store.shared.generations[hashed >> PARTITION_SHIFT]
-            times = now, self._wall_ns(now), now + seconds
-            who = store.me, newer_than, tags
             if store.holds(hashed):
-                found = _at_once(store.take(key, hashed, *times, *who))
+                terms = now + seconds, store.me, newer_than, tags
+                found = _try_now(store.take(key, hashed, *self._clock(now), *terms))
             else:
-                # What has come already will do. The engine knows where the rest is.
-                found = store.get(key, hashed, now)
+                found = store.get(key, hashed, now)  # It may have arrived already.
                 if found is None or found.version <= newer_than:
-                    core.counters.not_owner_sent += 1
-                    yield self._away(hashed)
+                    yield redirect(core, hashed)
                     continue
             if isinstance(found, Entry):
                 core.counters.served_hits += 1
-                value, version, expires = found
-                yield HIT, value, version, generation, expires - now
-                left -= len(value)
-                if left < 0:
-                    return
+                yield encode_entry(found, now, generation)
             elif isinstance(found, Lease) and found.born:
                 core.counters.served_misses += 1
                 core.counters.leases += 1
-                lend(store, hashed, found, caller, route, asked.number)
+                lend(store, hashed, found, caller, route, request.number)
                 yield LEASED, lease_bytes(found), store.shared.host, generation, 0.0
             else:
                 yield BUSY, b"", 0, generation, 0.0
 
-    def _fill(self, _route: Route, asked: Request, now: float) -> Iterator[Item]:
-        strings = asked.strings
-        terms, key, value = strings if len(strings) == 3 else (b"", b"", b"")  # noqa: PLR2004
-        lease, seconds = fill_of(terms)
-        core, hashed = self._core, key_hash(key)
+    def _fill(self, _: Route, request: Request, now: float) -> Iterator[Item]:
+        header, key, value = request.strings
+        lease, seconds = fill_of(header)
+        core, hashed = self._core, key_hash(check_key(key))
         if not -1 <= lease.row < ROWS or len(value) > core.config.max_value_bytes:
             return
-        times = now + seconds if seconds else 0.0, now, self._wall_ns(now)
+        times = now + seconds if seconds else 0.0, *self._clock(now)
         parcel = pack(VALUE, key, value)
         steps = core.store.finish(lease, key, hashed, value, *times, parcel)
-        if _at_once(steps) is not None:
+        if _try_now(steps) is not None:
             yield HIT, b"", 0, 0, NEVER
 
-    def _write(self, _route: Route, asked: Request, now: float) -> Iterator[Item]:
-        (number,) = asked.strings[0] if asked.strings else b""
-        store, verb, clock = (
-            self._core.store,
-            Verb(number),
-            Clock(now, self._wall_ns(now)),
-        )
-        items = [*map(change_of, asked.strings[1:])]
-        most = self._core.config.max_value_bytes
+    def _write(self, _: Route, request: Request, now: float) -> Iterator[Item]:
+        core, clock = self._core, self._clock(now)
+        verb, items = decode_write(request.strings)
+        max_bytes = core.config.max_value_bytes
         done: list[WriteResult | None] | None = None
-        if len(items) > 1 and all(len(item.value) <= most for item in items):
-            done = _at_once(change_many(store, verb, items, clock), partly=True)
+        if len(items) > 1 and all(len(item.value) <= max_bytes for item in items):
+            done = _try_now(change_many(core.store, verb, items, clock), partial=True)
         for item, result in zip(items, done or repeat(None), strict=False):
             hashed = key_hash(item.key)
-            status, counted = result or self._write_alone(verb, item, hashed, clock)
-            generation = store.shared.generations[hashed >> PARTITION_SHIFT]
-            yield int(status), counted, 0, generation, 0.0
+            status, number = result or self._write_one(verb, item, hashed, clock)
+            if status == AWAY:
+                yield redirect(core, hashed)
+            else:
+                generation = core.store.shared.generations[hashed >> PARTITION_SHIFT]
+                yield status, number, 0, generation, 0.0
 
-    def _write_alone(
+    def _write_one(
         self, verb: Verb, item: Change, hashed: int, clock: Clock
     ) -> tuple[int, bytes]:
         core = self._core
         if not core.store.holds(hashed):
-            core.counters.not_owner_sent += 1
             return NOT_OURS
         if len(item.value) > core.config.max_value_bytes:
             return TOO_LARGE
-        result = _at_once(change(core.store, verb, item, hashed, clock))
-        return result or (BUSY, b"")
+        return _try_now(change(core.store, verb, item, hashed, clock)) or (BUSY, b"")
 
-    def _wall_ns(self, now: float) -> int:
-        return int(now * 1e9) + self._core.wall_offset_ns
+    def _clock(self, now: float) -> Clock:
+        return Clock(now, int(now * 1e9) + self._core.wall_offset_ns)
 
 
-def _at_once(steps: Pauses[Result], *, partly: bool = False) -> Result | None:
-    """Do something in the store without a pause; None if it cannot be done so.
+def _try_now(steps: Pauses[Result], *, partial: bool = False) -> Result | None:
+    """Run a store operation without sleeping; None if its lock stays taken.
 
-    What may be done *partly* returns what was.
+    An operation that can be *partial* returns the results it has by then.
     """
     try:
-        for _ in range(TRIES):
+        for _ in range(MAX_LOCK_ATTEMPTS):
             next(steps)
-        if partly:
+        if partial:
             steps.throw(Stuck())
     except StopIteration as end:
         result: Result = end.value

@@ -80,14 +80,6 @@ class Subscriptions:
         else:
             self._subscribe(peer, done)
 
-    def require(self, peer: Peer) -> None:
-        """Make sure that a value requested from *peer* now can be invalidated."""
-        host = peer.member.home
-        if self._is_covered(host):
-            self._last_needed[host] = self._core.now
-        elif not peer.followed:
-            self._subscribe(peer, lambda _answer: None)
-
     def is_active(self, host: bytes) -> bool:
         """Return whether this node relies on a subscription to *host*."""
         return host in self._last_needed

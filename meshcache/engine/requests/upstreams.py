@@ -18,19 +18,30 @@ from meshcache.codec.mail import Reply, Route
 from meshcache.codec.messages import (
     Follow,
     Followed,
+    GetTableEpoch,
     Gossip,
     Invalidate,
     Reason,
     Refused,
+    TableEpoch,
 )
 from meshcache.codec.subscriptions import Subscribing, Unfollow
 from meshcache.engine.core import Core
-from meshcache.engine.ops import Done, FollowHosts, Ticket
+from meshcache.engine.ops import (
+    Backups,
+    FindBackups,
+    FollowHosts,
+    Selected,
+    SelectLoader,
+    Ticket,
+    Unresponsive,
+)
 from meshcache.engine.partitions.peers import Peer
 from meshcache.engine.requests.calls import Answer, Calls
 from meshcache.engine.requests.gather import Gather
 from meshcache.engine.requests.subscriptions import Subscriptions
 from meshcache.hashing import partition_of
+from meshcache.model import NodeId
 from meshcache.store.history import digest_of, pack_digests, unpack_hashes
 from meshcache.store.layout import LEAVING_BIT
 
@@ -77,6 +88,7 @@ class Upstreams:
 
     Attributes:
         by_host: the upstreams, by `Member.home`.
+        by_node: further ones, to the processes that run loaders for `fill="owner"`.
         prepare: called to connect to an upstream before a caller needs it.
         find_port_holder: see `ZmqTransport.find_port_holder`.
         subscriptions: keeps the invalidations of those hosts coming.
@@ -86,21 +98,69 @@ class Upstreams:
 
     def __init__(self, core: Core, calls: Calls) -> None:
         self._core = core
+        self._calls = calls
         self._waiters: dict[bytes, list[Callable[[], None]]] = {}
         self._wrote: dict[int, tuple[int, int]] = {}
         self.by_host: Final[dict[bytes, Upstream]] = {}
+        self.by_node: Final[dict[NodeId, Upstream]] = {}
         self.prepare: Callable[[Upstream], None] = lambda _upstream: None
         self.find_port_holder: Callable[[str], tuple[str, str] | None] = lambda _: None
         self.subscriptions: Final = Subscriptions(core, calls, self._verify)
         self.heard: Final = self.subscriptions.heard
         core.timers.at(core.now + RENEW, self._renew)
 
-    def ask(self, ticket: Ticket, op: FollowHosts) -> None:
+    def start(
+        self, ticket: Ticket, op: FollowHosts | SelectLoader | FindBackups
+    ) -> None:
+        """Start an operation of this process."""
+        if isinstance(op, FollowHosts):
+            self._select_all(ticket, op)
+        elif isinstance(op, SelectLoader):
+            self._select_loader(ticket, op)
+        else:
+            self._find_backups(ticket, op)
+
+    def list_addresses(self) -> set[str]:
+        """Return the addresses of all upstreams. Thread-safe."""
+        upstreams = *self.by_host.copy().values(), *self.by_node.copy().values()
+        return {upstream.address for upstream in upstreams}
+
+    def _select_loader(self, ticket: Ticket, op: SelectLoader) -> None:
+        """Select a key's owner in the table, unless a firewall hides its port."""
+        core, peer = self._core, self._core.peer_of(op.hashed)
+        if peer is None:
+            core.complete(ticket, Selected(None))
+            return
+        node, address = peer.member.node_id, peer.member.data_address
+
+        def on_answer(answer: Answer | None) -> None:
+            if isinstance(answer, TableEpoch) and not self.find_port_holder(address):
+                self.by_node.setdefault(
+                    node, Upstream(peer, address, peer.member.epoch)
+                )
+            core.complete(ticket, Selected(node if node in self.by_node else None))
+
+        if node in self.by_node or self.find_port_holder(address):
+            on_answer(None)
+        else:
+            self._calls.ask(peer, GetTableEpoch, on_answer)
+
+    def _drop_loader(self, peer: Peer) -> None:
+        if upstream := self.by_node.pop(peer.member.node_id, None):
+            upstream.gone = True
+
+    def _select_all(self, ticket: Ticket, op: FollowHosts) -> None:
         """Find an upstream on each of these hosts that has a responsive node."""
         core = self._core
-        gather = Gather[None](
-            len(op.hosts), None, lambda _: core.complete(ticket, Done())
-        )
+
+        def finish(_: object) -> None:
+            peers = (peer for host in op.hosts for peer in core.peers.of(host))
+            silent = (peer.member for peer in peers if not peer.usable)
+            core.complete(
+                ticket, Unresponsive({m.home: m.data_address for m in silent})
+            )
+
+        gather = Gather[None](len(op.hosts), None, finish)
         for index, host in enumerate(op.hosts):
             done = partial(gather.put, index, None)
             known = self.by_host.get(host)
@@ -111,6 +171,25 @@ class Upstreams:
             else:
                 self._waiters[host] = [done]
                 self._select(host)
+
+    def _find_backups(self, ticket: Ticket, op: FindBackups) -> None:
+        """Name each key's owner in the table, and that owner's successor.
+
+        The owner may have succeeded a dead host without knowing it yet.
+        """
+        core, partitions = self._core, [*map(partition_of, op.hashes)]
+        owners = [core.table.homes[partition] for partition in partitions]
+        heirs = {owner: core.holding.heirs(owner) for owner in dict.fromkeys(owners)}
+        successors = [heirs[core.table.homes[p]][p] for p in partitions]
+        core.complete(ticket, Backups((owners, successors)))
+
+    def is_orphaned(self, hashed: int) -> bool:
+        """Return whether a key's previous owner died. Thread-safe."""
+        return partition_of(hashed) in self._core.routes.lost
+
+    def count_unserved(self, keys: int) -> None:
+        """Count keys that no owner or backup could serve. Thread-safe."""
+        self._core.counters.local += keys
 
     def expect(self, hosts: AbstractSet[bytes]) -> None:
         """Connect to new hosts ahead of time, so that the first read does not wait."""
@@ -129,6 +208,7 @@ class Upstreams:
         """Stop using *peer*. One that has *left* still answers until it is replaced."""
         host = peer.member.home
         self.subscriptions.lose_peer(peer)
+        self._drop_loader(peer)
         upstream = self.by_host.get(host)
         if not left:
             self.give_up(peer)
@@ -259,12 +339,19 @@ class Upstreams:
 
     def give_up(self, peer: Peer) -> None:
         """Stop sending requests to *peer*."""
+        self._drop_loader(peer)
         for host, upstream in list(self.by_host.items()):
             if upstream.peer is peer:
                 upstream.gone = True
                 del self.by_host[host]
 
     def _renew(self, now: float) -> None:
+        for upstream in list(self.by_node.values()):
+            if upstream.used and not upstream.gone:
+                upstream.used = False
+                self._calls.ask(upstream.peer, GetTableEpoch, lambda _answer: None)
+            else:
+                self._drop_loader(upstream.peer)
         for host, upstream in list(self.by_host.items()):
             if upstream.used:
                 upstream.used = False

@@ -16,7 +16,7 @@ from meshcache.engine.ops import GetTables, Tables
 from meshcache.errors import ValueTooLarge
 from meshcache.gateways.keyspace import Keyspace
 from meshcache.model import NodeId, State
-from meshcache.operations.steps import Answer, Steps, arun
+from meshcache.operations.steps import Steps, arun
 from meshcache.runtime.gateways import ClientCounters
 
 __all__ = ["Publisher"]
@@ -106,10 +106,10 @@ class Publisher:
 
     def _request_acks(self, nodes: tuple[NodeId, ...]) -> Steps[set[NodeId]]:
         """Return those of *nodes* that have received everything sent so far."""
-        answer: Answer = yield GetTables(nodes)
-        if not isinstance(answer.outcome, Tables):
+        outcome = yield GetTables(nodes)
+        if not isinstance(outcome, Tables):
             return set()
-        pairs = zip(nodes, answer.outcome.epochs[1:], strict=True)
+        pairs = zip(nodes, outcome.epochs[1:], strict=True)
         acknowledged = {node_id for node_id, epoch in pairs if epoch is not None}
         self._silent -= acknowledged
         return acknowledged

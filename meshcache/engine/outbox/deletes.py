@@ -1,0 +1,75 @@
+"""Replay queued deletes at their owners.
+
+The engine sends these itself, as `Write` messages, because no caller is waiting. Each
+batch is attempted once; the outbox keeps the keys that are not confirmed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import final
+
+from meshcache.codec import requests
+from meshcache.codec.mail import Route
+from meshcache.codec.messages import Found, Item, Status, Verb, Write, Written
+from meshcache.engine.core import Core
+from meshcache.engine.partitions.peers import Peer
+from meshcache.engine.requests.calls import Answer, Calls
+from meshcache.engine.requests.gather import Gather
+from meshcache.engine.requests.waiting import WaitingRequests
+from meshcache.hashing import key_hash
+
+__all__ = ["Deletes"]
+
+
+@final
+class Deletes:
+    """Sends and serves `Write` messages. Confined to the I/O thread."""
+
+    def __init__(self, core: Core, calls: Calls, waiting: WaitingRequests) -> None:
+        self._core = core
+        self._calls = calls
+        self._waiting = waiting
+
+    def send(self, keys: Sequence[bytes], done: Callable[[set[bytes]], None]) -> None:
+        """Delete keys at their owners, and call *done* with those confirmed."""
+        core, deleted = self._core, set[bytes]()
+        by_owner: dict[Peer | None, list[Item]] = {None: []}  # None is this host.
+        for key in keys:
+            hashed = key_hash(key)
+            peer = None if core.store.takes(hashed) else core.peer_of(hashed)
+            if peer is not None or core.store.takes(hashed):
+                by_owner.setdefault(peer, []).append(Item(key, b"", 0))
+        gather = Gather[None](len(by_owner), None, lambda _: done(deleted))
+
+        def record(index: int, peer: Peer | None, answer: Answer | None) -> None:
+            results = answer.results if isinstance(answer, Written) else ()
+            for item, result in zip(by_owner[peer], results, strict=False):
+                if result.status in {Status.HIT, Status.MISS}:
+                    deleted.add(item.key)
+                    core.store.renew_keys([key_hash(item.key)])
+                elif result.status is Status.NOT_OWNER and peer is not None:
+                    core.moved(key_hash(item.key), peer.member.home)
+            gather.put(index, None)
+
+        budget_ms = int(core.config.request_timeout * 1000)
+        for index, (peer, items) in enumerate(by_owner.items()):
+            write = partial(
+                Write, budget_ms=budget_ms, verb=Verb.DELETE, items=(*items,)
+            )
+            if peer is None:
+                self._execute(write(0, 0), partial(record, index, None))
+            else:
+                self._calls.ask(peer, write, partial(record, index, peer))
+
+    def serve(self, route: Route, message: Write) -> None:
+        """Execute another host's deletes, or any write of a peer of revision 0."""
+        self._execute(message, partial(self._core.reply, route))
+
+    def _execute(self, message: Write, done: Callable[[Written], None]) -> None:
+        def encode(items: list[requests.Item]) -> None:
+            results = tuple(Found(Status(item[0]), item[1], 0, 0) for item in items)
+            done(Written(message.rid, results))
+
+        self._waiting.write(message.verb, message.items, encode)

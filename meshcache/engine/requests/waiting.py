@@ -1,0 +1,81 @@
+"""Serve reads and writes that have to wait: for a lock, or for an arriving entry."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import TypeAlias, final
+
+from meshcache.codec.messages import Item as Change
+from meshcache.codec.messages import Verb, When
+from meshcache.codec.requests import AWAY, BUSY, Item, status_item
+from meshcache.engine.core import Core
+from meshcache.engine.requests.gather import Gather
+from meshcache.engine.requests.reads import encode_entry, limit_reply, redirect
+from meshcache.hashing import key_hash
+from meshcache.store.changes import TOO_LARGE, change
+from meshcache.store.store import Pauses, Stuck
+
+__all__ = ["Fetch", "WaitingRequests", "needs_stored_value"]
+
+Fetch: TypeAlias = Callable[[Iterable[bytes], Callable[[], None]], None]
+"""Fetches keys ahead of the handover of their partitions, and then calls back."""
+
+Done: TypeAlias = Callable[[list[Item]], None]
+
+
+def needs_stored_value(verb: Verb, item: Change) -> bool:
+    """Return whether the result of a write depends on the key's current value."""
+    return verb is not Verb.SET or item.when != When.ANYTHING
+
+
+@final
+class WaitingRequests:
+    """Executes requests on the I/O thread, and passes their replies to a callback."""
+
+    def __init__(self, core: Core, fetch: Fetch) -> None:
+        self._core = core
+        self._fetch = fetch
+
+    def read(self, keys: Sequence[bytes], done: Done) -> None:
+        """Read keys. The reply ends early when it exceeds `max_batch_bytes`."""
+        items = limit_reply(self._core, map(self._read_key, keys))
+        self._fetch(keys, lambda: done([*items]))
+
+    def _read_key(self, key: bytes) -> Item:
+        core, hashed = self._core, key_hash(key)
+        entry = core.store.get(key, hashed, core.now)
+        if entry is None and not core.store.takes(hashed):
+            return redirect(core, hashed)
+        return encode_entry(entry, core.now)
+
+    def write(self, verb: Verb, items: Sequence[Change], done: Done) -> None:
+        """Execute writes. One that waits for a lock does not delay the others."""
+        core = self._core
+
+        def finish(replies: tuple[Item, ...]) -> None:
+            # Invalidate before replying, so the writer's next read can stay cached.
+            core.tell_readers()
+            done([*replies])
+
+        def start() -> None:
+            gather = Gather(len(items), status_item(BUSY), finish)
+            for index, item in enumerate(items):
+                core.run(self._write_key(verb, item), partial(gather.put, index))
+
+        if items:
+            self._fetch([i.key for i in items if needs_stored_value(verb, i)], start)
+        else:
+            done([])
+
+    def _write_key(self, verb: Verb, item: Change) -> Pauses[Item]:
+        core, hashed = self._core, key_hash(item.key)
+        if not core.store.takes(hashed):
+            return redirect(core, hashed)
+        if len(item.value) > core.config.max_value_bytes:
+            return status_item(*TOO_LARGE)
+        try:
+            result = yield from change(core.store, verb, item, hashed, core.clock)
+        except Stuck:
+            return status_item(BUSY)
+        return redirect(core, hashed) if result.status == AWAY else status_item(*result)

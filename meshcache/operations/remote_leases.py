@@ -1,0 +1,284 @@
+"""Acquire and complete the leases of keys that other hosts own.
+
+If no owner replies, the caller gets `ALONE` and loads the value for itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from typing import Final, TypeAlias, TypeVar, final
+
+from meshcache.clock import monotonic
+from meshcache.codec.failure import unpacked
+from meshcache.codec.requests import (
+    AWAY,
+    BUSY,
+    FAILED,
+    FILL,
+    HIT,
+    LEASED,
+    LOAD,
+    LOADED,
+    MISS,
+    READ,
+    TAKE,
+    TIMED_OUT,
+    Item,
+    encode_loader,
+    fill,
+    lease_of,
+    terms,
+    want,
+)
+from meshcache.engine.ops import (
+    ALONE,
+    Busy,
+    EndLoad,
+    Got,
+    Granted,
+    Here,
+    LoadKey,
+    Raised,
+    Selected,
+    SelectLoader,
+    Tier,
+    TimedOut,
+)
+from meshcache.engine.requests.upstreams import Upstream
+from meshcache.errors import SerializationError
+from meshcache.model import home_of
+from meshcache.operations.lookups import Keys
+from meshcache.operations.remote import (
+    Lookup,
+    check_generation,
+    read_replica,
+    take_stamp,
+)
+from meshcache.operations.retry import Attempt, IndexedItem, find_upstream
+from meshcache.operations.steps import AskHosts, Steps
+from meshcache.runtime.runtime import Runtime
+from meshcache.store.generations import Stamp
+from meshcache.transport.streams import Part
+
+__all__ = ["acquire_remote", "fill_remote", "release_leases", "take_remote"]
+
+Other = TypeVar("Other")
+Acquired: TypeAlias = Got | Granted | Raised | TimedOut | Here
+
+_GRANTS: Final = frozenset({HIT, LEASED})
+
+
+def acquire_remote(runtime: Runtime, op: LoadKey, until: float) -> Steps[Acquired]:
+    """Return a key's value or its lease, waiting for a load in progress *until* then.
+
+    `Here` means that the key has moved to this host.
+    """
+    if runtime.config.replicas:
+        replica = read_replica(runtime, op.key, op.hashed)
+        if replica is not None and replica.version > op.newer_than:
+            return replica
+    upstream, first = find_upstream(runtime, op.hashed), None
+    if upstream is not None and not op.loader and not runtime.recovery.pending:
+        # The first attempt nearly always succeeds, and needs none of a batch's lists.
+        header = terms(runtime.me.node_id, op.timeout, op.tags)
+        part = Part(upstream, TAKE, (header, want(op.key, op.newer_than)))
+        stamp = take_stamp(runtime, op.hashed)
+        deadline = monotonic() + runtime.config.request_timeout
+        (items,) = yield AskHosts([part], deadline)
+        if items and items[0][0] in _GRANTS:
+            return _decode_grant(runtime, stamp, items[0])
+        first = Attempt(part, deadline, items)
+    (found,) = yield from _Load(runtime, op, until).look_up([0], first)
+    return found
+
+
+def take_remote(
+    runtime: Runtime,
+    keys: Keys,
+    seconds: float,
+    tags: tuple[int, ...],
+    newer_than: Sequence[int],
+) -> Steps[list[Got | Granted | Busy]]:
+    """Return each key's value, a lease for *seconds*, or `Busy` instead of waiting."""
+    call = _Take(runtime, keys, terms(runtime.me.node_id, seconds, tags), newer_than)
+    try:
+        return (yield from call.look_up(call.read_replicas()))
+    except BaseException:
+        release_leases(runtime, keys, call.results)
+        raise
+
+
+def release_leases(runtime: Runtime, keys: Keys, results: Sequence[object]) -> None:
+    """Release the leases among *results*, because this caller will not load."""
+    for key, result in zip(keys, results, strict=False):
+        if isinstance(result, Granted) and result.lease is not None:
+            runtime.finish(EndLoad(result.store, result.lease, *key), None)
+
+
+def fill_remote(
+    runtime: Runtime, granted: Granted, key: bytes, value: bytes, seconds: float
+) -> Steps[bool]:
+    """Store a loaded value at the host that granted the lease; return whether done.
+
+    A lease is valid on that host only, so there is no redirect to follow.
+    """
+    upstream = runtime.upstreams.by_host.get(home_of(granted.store))
+    if upstream is None or granted.lease is None:
+        return False
+    part = Part(upstream, FILL, (fill(granted.lease, seconds), key, value))
+    (items,) = yield AskHosts([part], monotonic() + runtime.config.request_timeout)
+    return bool(items)
+
+
+def _decode_grant(runtime: Runtime, stamp: Stamp, item: Item) -> Got | Granted:
+    """Decode a `HIT` or `LEASED` item of an immediate reply."""
+    status, value, version, generation, seconds = item
+    checked = check_generation(runtime, stamp, generation)
+    if status == HIT:
+        return Got(value, monotonic() + seconds, version, Tier.PEER, checked)
+    return _decode_lease(stamp, item)
+
+
+def _decode_lease(stamp: Stamp, item: Item) -> Granted:
+    lease = lease_of(item[1])
+    return ALONE if lease is None else Granted(lease, item[2], Tier.FILL, stamp)
+
+
+def _decode_load(stamp: Stamp, item: Item) -> Acquired:
+    """Decode the final reply to a `LOAD`."""
+    status, value, version, _, seconds = item
+    if status in {HIT, LOADED}:
+        tier = Tier.PEER if status == HIT else Tier.FILL
+        expires = monotonic() + seconds
+        return Got(value, expires, version, tier, stamp if version else None)
+    if status == LEASED:
+        return _decode_lease(stamp, item)
+    if status == FAILED:
+        with suppress(SerializationError):
+            return Raised(unpacked(value))
+    return TimedOut() if status == TIMED_OUT else ALONE
+
+
+class _LeaseCall(Lookup[Granted | Other]):
+    def encode(self, indexes: list[int], keys: list[bytes]) -> list[bytes]:
+        return [*map(want, keys, map(self.newer_than.__getitem__, indexes))]
+
+    def can_wait_for_owner(self, index: int) -> bool:
+        # Loading is quicker than waiting for the successor of a dead owner.
+        is_orphaned = self.runtime.upstreams.is_orphaned(self.keys[index][1])
+        return not is_orphaned and not self.runtime.searching
+
+    def on_unreachable(self, indexes: list[int], address: str | None) -> None:
+        if address is None and (self.kind == LOAD or not self.runtime.config.replicas):
+            self.wait_for_owner(indexes)
+        else:
+            self.abandoned += indexes
+
+
+@final
+class _Take(_LeaseCall[Busy]):
+    """Many keys. It waits for no load, as two batches could wait for each other."""
+
+    def __init__(
+        self, runtime: Runtime, keys: Keys, header: bytes, newer_than: Sequence[int]
+    ) -> None:
+        super().__init__(runtime, TAKE, keys, ALONE)
+        self.newer_than = newer_than
+        self._header = header
+
+    def build_request(self, upstream: Upstream, strings: list[bytes]) -> Part:
+        return Part(upstream, TAKE, [self._header, *strings])
+
+    def accept(
+        self, part: Part, indexes: list[int], items: Sequence[Item]
+    ) -> Iterable[IndexedItem]:
+        for index, item in zip(indexes, items, strict=False):
+            if item[0] in _GRANTS:
+                stamp = self.get_stamp(index)
+                self.results[index] = _decode_grant(self.runtime, stamp, item)
+            else:
+                yield index, item
+
+    def on_must_wait(self, index: int) -> None:
+        self.results[index] = Busy()
+
+    def serve_locally(self, index: int) -> Steps[None]:
+        self.results[index] = Busy()
+        yield from ()
+
+
+@final
+class _Load(_LeaseCall[Raised | TimedOut | Here]):
+    """One key, which waits at its owner while another caller loads it."""
+
+    MIN_TIMEOUT_SHARE = 1.0
+
+    def __init__(self, runtime: Runtime, op: LoadKey, until: float) -> None:
+        # A nested load runs in its caller. Otherwise loaders that wait for each other's
+        # keys could fill the pools of two nodes, and deadlock them.
+        self._op = op = op._replace(loader="", args=b"") if op.chain else op
+        kind = TAKE if not op.loader else LOAD if op.newer_than else READ
+        super().__init__(runtime, kind, ((op.key, op.hashed),), ALONE)
+        self.newer_than = (op.newer_than,)
+        self._until = until
+        self._sent_at = 0.0
+        self._runner: Upstream | None = None
+
+    def send(self, indexes: list[int]) -> Steps[None]:
+        if self.kind == LOAD and self._op.loader:
+            # Loaders are spread over a host's processes by key.
+            selected = yield SelectLoader(self._op.hashed)
+            node = selected.node if isinstance(selected, Selected) else None
+            self._runner = self.runtime.upstreams.by_node.get(node) if node else None
+        yield from super().send(indexes)
+
+    def build_request(self, upstream: Upstream, strings: list[bytes]) -> Part:
+        op, caller, self._sent_at = self._op, self.runtime.me.node_id, monotonic()
+        if self.kind == READ:
+            return Part(upstream, READ, [op.key])
+        if self.kind == TAKE:
+            return Part(upstream, TAKE, [terms(caller, op.timeout, op.tags), *strings])
+        runner, home = self._runner, upstream.peer.member.home
+        if runner is not None and not runner.gone and runner.peer.member.home == home:
+            upstream, runner.used = runner, True
+        header = terms(caller, max(0.001, self._until - self._sent_at), op.tags)
+        loader = encode_loader(op.loader, op.loader_version)
+        return Part(upstream, LOAD, [header, *strings, loader, op.args], self._until)
+
+    def handle_reply(self, attempt: Attempt, indexes: list[int]) -> None:
+        part, _, items = attempt
+        if part.kind == LOAD:
+            # Waiting for a load does not use up the time for retries. If it did, every
+            # waiter of a slow load would run the loader when the upstream exits.
+            now = monotonic()
+            self.deadline += now - self._sent_at
+            attempt = attempt._replace(deadline=self._until)
+            if now >= self._until and (not items or items[0][0] == BUSY):
+                self.results[0] = TimedOut()
+                return
+        super().handle_reply(attempt, indexes)
+
+    def accept(
+        self, part: Part, indexes: list[int], items: Sequence[Item]
+    ) -> Iterable[IndexedItem]:
+        item, status = items[0], items[0][0]
+        if part.kind == LOAD and status not in {AWAY, BUSY}:
+            self.results[0] = _decode_load(self.get_stamp(0), item)
+            self.runtime.upstreams.count_unserved(status == MISS)
+        elif status in _GRANTS:
+            self.results[0] = _decode_grant(self.runtime, self.get_stamp(0), item)
+        else:
+            yield 0, item
+
+    def on_must_wait(self, index: int) -> None:
+        if self.kind == LOAD:  # Too many threads wait already, so this one polls.
+            self.kind = TAKE
+            self.deadline = monotonic() + self.runtime.config.request_timeout
+        else:
+            self.kind = LOAD
+        self.retry([index])
+
+    def serve_locally(self, index: int) -> Steps[None]:
+        self.results[index] = Here()
+        yield from ()

@@ -1,0 +1,160 @@
+"""Write keys that other hosts own.
+
+A write that was not executed is retried. One that may have been executed is sent again
+only if it is idempotent, and stays in doubt until a retry succeeds. Every reply or
+timeout invalidates the key in this host's near caches, so that all its processes read
+what one of them has written.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Final, final
+
+from meshcache.clock import monotonic, time_ns
+from meshcache.codec import requests
+from meshcache.codec.messages import Item, Status, Verb, When
+from meshcache.codec.requests import WRITE
+from meshcache.engine.ops import Unreached
+from meshcache.engine.requests.upstreams import Upstream
+from meshcache.engine.requests.waiting import needs_stored_value
+from meshcache.operations.lookups import Keys
+from meshcache.operations.retry import Attempt, IndexedItem, RemoteCall, find_upstream
+from meshcache.operations.steps import AskHosts, Steps
+from meshcache.runtime.runtime import Runtime
+from meshcache.store.changes import (
+    DONE,
+    NOT_A_NUMBER,
+    NOTHING,
+    TOO_LARGE,
+    Clock,
+    WriteResult,
+    change,
+)
+from meshcache.store.store import Stuck
+from meshcache.transport.streams import Part
+
+__all__ = ["BLOCKED", "write_remote"]
+
+BLOCKED: Final = Unreached("a paused process of this host", unknown=False)
+_NO_OWNER: Final = Unreached("", unknown=False)
+
+_RESULTS: Final = {int(r.status): r for r in (NOTHING, DONE, TOO_LARGE, NOT_A_NUMBER)}
+"""The final statuses. Any other means that the write was not executed."""
+
+_VERBS: Final = {verb: bytes((verb,)) for verb in Verb}
+
+
+def write_remote(
+    runtime: Runtime, verb: Verb, items: Sequence[Item], keys: Keys, *, patient: bool
+) -> Steps[list[WriteResult | Unreached]]:
+    """Execute each item at its owner, and return the results in order.
+
+    Unless *patient*, do not wait for an owner that is known to be unresponsive.
+    """
+    first, hashed = None, keys[0][1]
+    if len(items) == 1 and (upstream := find_upstream(runtime, hashed)):
+        # The first attempt nearly always succeeds, and needs none of a batch's lists.
+        part = Part(upstream, WRITE, [_VERBS[verb], requests.change(items[0])])
+        deadline = monotonic() + runtime.config.request_timeout
+        (reply,) = yield AskHosts([part], deadline)
+        if reply and (result := _RESULTS.get(reply[0][0])):
+            _, number, _, generation, _ = reply[0]
+            runtime.store.renew_keys([hashed])
+            runtime.upstreams.wrote(hashed, generation)
+            return [WriteResult(result.status, number) if number else result]
+        first = Attempt(part, deadline, reply)
+    call = _Write(runtime, verb, items, keys, patient=patient)
+    yield from call.run(list(range(len(items))), first)
+    runtime.store.renew_keys([keys[index][1] for index in call.abandoned])
+    return call.results
+
+
+@final
+class _Write(RemoteCall[WriteResult | Unreached]):
+    MIN_TIMEOUT_SHARE = 1.0  # A shorter wait would leave more writes in doubt.
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        verb: Verb,
+        items: Sequence[Item],
+        keys: Keys,
+        *,
+        patient: bool,
+    ) -> None:
+        super().__init__(runtime, WRITE, keys, _NO_OWNER)
+        self._verb = verb
+        self._items = items
+        self._patient = patient
+
+    def encode(self, indexes: list[int], keys: list[bytes]) -> list[bytes]:
+        return [*map(requests.change, map(self._items.__getitem__, indexes))]
+
+    def build_request(self, upstream: Upstream, strings: list[bytes]) -> Part:
+        return Part(upstream, self.kind, [_VERBS[self._verb], *strings])
+
+    def accept(
+        self, part: Part, indexes: list[int], items: Sequence[requests.Item]
+    ) -> Iterable[IndexedItem]:
+        keys, results, wrote = self.keys, self.results, self.runtime.upstreams.wrote
+        self.runtime.store.renew_keys([keys[index][1] for index in indexes])
+        for index, item in zip(indexes, items, strict=False):
+            status, number, _, generation, _ = item
+            if result := _RESULTS.get(status):
+                results[index] = WriteResult(result[0], number) if number else result
+                wrote(keys[index][1], generation)
+            else:
+                self._fail([index], Unreached(part.upstream.address, unknown=False))
+                yield index, item
+
+    def serve_locally(self, index: int) -> Steps[None]:
+        store, item, hashed = (
+            self.runtime.store,
+            self._items[index],
+            self.keys[index][1],
+        )
+        try:
+            clock = Clock(monotonic(), time_ns())
+            result = yield from change(store, self._verb, item, hashed, clock)
+        except Stuck:
+            self._fail([index], BLOCKED)
+        else:
+            if result.status is not Status.NOT_OWNER:
+                self.results[index] = result
+                return
+        self.retry([index])
+
+    def needs_stored_value(self, index: int) -> bool:
+        return needs_stored_value(self._verb, self._items[index])
+
+    def can_wait_for_owner(self, index: int) -> bool:
+        return self._patient or not self.runtime.searching
+
+    def on_unreachable(self, indexes: list[int], address: str | None) -> None:
+        self._fail(indexes, Unreached(address or "", unknown=False))
+        if self._patient or address is None:
+            self.wait_for_owner(indexes)
+        else:
+            self.abandoned += indexes
+
+    def on_no_reply(self, attempt: Attempt, indexes: list[int]) -> None:
+        upstream = attempt.part.upstream
+        store = upstream.peer.member.store
+        self._fail(indexes, Unreached(upstream.address, unknown=True, store=store))
+        self.runtime.silent(upstream)
+        is_idempotent = self._verb is not Verb.INCR and all(
+            item.when == When.ANYTHING for item in self._items
+        )
+        if is_idempotent and monotonic() < attempt.deadline:
+            self.retry(indexes)
+        else:
+            self.abandoned += indexes
+
+    def _fail(self, indexes: list[int], failure: Unreached) -> None:
+        """Record why an attempt failed. A write that is in doubt remains so."""
+        for index in indexes:
+            previous = self.results[index]
+            in_doubt = isinstance(previous, Unreached) and previous.unknown
+            if failure.unknown or not in_doubt:
+                self.results[index] = failure

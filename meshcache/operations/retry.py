@@ -1,0 +1,328 @@
+"""The retry-and-redirect loop of every read, write and load of a remote key.
+
+An attempt groups the keys by owner, and sends all requests before it waits for any.
+Each key then has a result, or is in one of these cases:
+
+    left out of a full reply     sent again at once
+    redirected                   sent to the new owner at once
+    not served yet               sent again after a growing delay
+    connection lost              sent again, unless that could apply a write twice
+    no reply in time             abandoned; the node is avoided and probed
+
+Retries end after one `request_timeout`. The first attempts use a request that the owner
+answers immediately. If the owner has to wait, for a lock, a load or an entry that is
+still being handed over, the call switches to the waiting form of the same request.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Mapping, Sequence
+from typing import ClassVar, Final, Generic, NamedTuple, TypeAlias, TypeVar
+
+from meshcache.clock import monotonic
+from meshcache.codec.requests import AWAY, MAX_STRINGS, WAITING_FORM, WRITE, Item
+from meshcache.engine.ops import (
+    Closed,
+    FetchArriving,
+    FollowHosts,
+    LegacyReply,
+    LegacyRequest,
+    Unresponsive,
+)
+from meshcache.engine.requests.upstreams import Upstream
+from meshcache.hashing import PARTITION_SHIFT
+from meshcache.operations.lookups import Keys, Shares, share
+from meshcache.operations.steps import AskHosts, Found, Steps
+from meshcache.runtime.runtime import Runtime
+from meshcache.transport.streams import Part
+
+__all__ = ["Attempt", "IndexedItem", "RemoteCall", "find_upstream"]
+
+Result = TypeVar("Result")
+
+IndexedItem: TypeAlias = tuple[int, Item]
+"""A key's position in the batch, and the reply for it."""
+
+Share: TypeAlias = tuple[list[int], list[bytes]]
+"""The positions of the keys that go to one host, and those keys."""
+
+MIN_RETRY_DELAY: Final = 0.0005
+MAX_RETRY_DELAY: Final = 0.02
+
+OWNER_SWITCH_TIME: Final = 0.02
+"""Seconds that a partition normally needs to change owner. A call that is still being
+redirected after that uses the waiting form."""
+
+
+class Attempt(NamedTuple):
+    """A request that was sent, its deadline, and its reply if there was one."""
+
+    part: Part
+    deadline: float
+    items: Sequence[Item] | None
+
+
+def find_upstream(runtime: Runtime, hashed: int) -> Upstream | None:
+    """Return the node that serves a remote key, if one is already selected."""
+    upstream = runtime.upstreams.by_host.get(runtime.routes[hashed >> PARTITION_SHIFT])
+    if upstream is None or upstream.gone:
+        return None
+    upstream.used = True
+    return upstream
+
+
+class RemoteCall(ABC, Generic[Result]):
+    """One operation on a batch of keys. Subclasses encode requests and use replies.
+
+    Attributes:
+        kind: the kind of request that the next attempt sends.
+        results: one for each key; *default* until it is served.
+        abandoned: the positions of the keys that no host has served.
+    """
+
+    MIN_TIMEOUT_SHARE: ClassVar[float] = 0.25
+    """The part of `request_timeout` that an attempt gets however late it starts."""
+
+    def __init__(
+        self, runtime: Runtime, kind: int, keys: Keys, default: Result
+    ) -> None:
+        self.runtime = runtime
+        self.kind = kind
+        self.keys = keys
+        self.results = [default] * len(keys)
+        self.abandoned: list[int] = []
+        self.deadline = monotonic() + runtime.config.request_timeout
+        self._pending: list[int] = []
+        self._must_pause = False
+        self._is_retrying = False
+
+    # --- for subclasses ----------------------------------------------------------
+
+    @abstractmethod
+    def accept(
+        self, part: Part, indexes: list[int], items: Sequence[Item]
+    ) -> Iterable[IndexedItem]:
+        """Record the results in a reply; return the items that are not results."""
+
+    @abstractmethod
+    def serve_locally(self, index: int) -> Steps[None]:
+        """Serve a key whose partition has moved to this host."""
+
+    def encode(self, indexes: list[int], keys: list[bytes]) -> list[bytes]:
+        """Return one string of the request for each key."""
+        return keys
+
+    def build_request(self, upstream: Upstream, strings: list[bytes]) -> Part:
+        """Return the request for the encoded keys."""
+        return Part(upstream, self.kind, strings)
+
+    def group_by_host(self, indexes: list[int]) -> Shares:
+        """Group keys by the host to send them to. Called just before sending."""
+        runtime = self.runtime
+        words = runtime.generations, runtime.upstreams.heard
+        return share(self.keys, indexes, runtime.routes, *words)[0]
+
+    def needs_stored_value(self, index: int) -> bool:
+        """Return whether the result for a key depends on its current value."""
+        return True
+
+    def can_wait_for_owner(self, index: int) -> bool:
+        """Return whether to retry a key that no host serves at the moment."""
+        return not self.runtime.searching
+
+    def on_unreachable(self, indexes: list[int], address: str | None) -> None:
+        """Handle keys of a host without an upstream.
+
+        *address* is an unresponsive node of that host, or None if the host has left.
+        """
+        self.abandoned += indexes
+
+    def on_no_reply(self, attempt: Attempt, indexes: list[int]) -> None:
+        """Handle a request that may or may not have been executed."""
+        upstream = attempt.part.upstream
+        can_retry = upstream.gone and monotonic() < attempt.deadline
+        self.runtime.silent(upstream)
+        if can_retry:
+            self.retry(indexes)
+        else:
+            self.abandoned += indexes
+
+    def on_must_wait(self, index: int) -> None:
+        """Handle a key that its owner cannot serve immediately."""
+        self.kind = WAITING_FORM.get(self.kind, self.kind)
+        self.retry([index])
+
+    def retry(self, indexes: Iterable[int]) -> None:
+        """Send these keys again. Only the first retry is immediate."""
+        self._pending += indexes
+        self._must_pause |= self._is_retrying
+
+    def wait_for_owner(self, indexes: Iterable[int]) -> None:
+        """Send these keys again after a delay, if they can wait."""
+        for index in indexes:
+            if self.can_wait_for_owner(index):
+                self._pending.append(index)
+                self._must_pause = True
+            else:
+                self.abandoned.append(index)
+
+    # --- the loop ----------------------------------------------------------------
+
+    def run(self, indexes: list[int], first: Attempt | None = None) -> Steps[None]:
+        """Serve or abandon each key. The caller may have made the *first* attempt."""
+        if first is None:
+            yield from self.send(indexes)
+        else:
+            self.handle_reply(first, indexes)
+        runtime, delay = self.runtime, MIN_RETRY_DELAY
+        self._is_retrying = True
+        self.deadline = monotonic() + runtime.config.request_timeout
+        while self._pending:
+            indexes, self._pending = sorted(self._pending), []
+            if runtime.closed or monotonic() >= self.deadline:
+                self.abandoned += indexes
+                return
+            if self._must_pause:
+                yield delay
+                delay, self._must_pause = min(2 * delay, MAX_RETRY_DELAY), False
+            if indexes := (yield from self._serve_local_keys(indexes)):
+                yield from self.send(indexes)
+
+    def send(self, indexes: list[int]) -> Steps[None]:
+        """Make one attempt."""
+        by_host = yield from self._route(indexes)
+        requests = self._build_requests(by_host)
+        if self.kind > WRITE:
+            legacy = [r for r in requests if not r[0].upstream.peer.member.revision]
+            requests = [r for r in requests if r[0].upstream.peer.member.revision]
+            for part, positions in legacy:
+                yield from self._send_legacy(part, positions)
+        if requests:
+            deadline = self._compute_reply_deadline()
+            replies: Found = yield AskHosts([part for part, _ in requests], deadline)
+            for (part, positions), items in zip(requests, replies, strict=True):
+                self.handle_reply(Attempt(part, deadline, items), positions)
+
+    def _compute_reply_deadline(self) -> float:
+        least = self.MIN_TIMEOUT_SHARE * self.runtime.config.request_timeout
+        return max(self.deadline, monotonic() + least)
+
+    def _send_legacy(self, part: Part, indexes: list[int]) -> Steps[None]:
+        """Have the engine translate a request that a peer is too old to know."""
+        deadline, peer = self._compute_reply_deadline(), part.upstream.peer.member
+        seconds = max(0.0, part.wait_until - monotonic())
+        outcome = yield LegacyRequest(peer.node_id, part.kind, part.strings, seconds)
+        if not isinstance(outcome, LegacyReply):
+            outcome = LegacyReply(None if outcome.taken else [])
+        self.handle_reply(Attempt(part, deadline, outcome.items), indexes)
+
+    def handle_reply(self, attempt: Attempt, indexes: list[int]) -> None:
+        """Record the results of an attempt, and decide which keys to retry."""
+        part, _, items = attempt
+        if items is None:
+            self.on_no_reply(attempt, indexes)
+            return
+        if not items:  # Nothing was executed.
+            self.retry(indexes)
+            return
+        self._pending += indexes[len(items) :]
+        for index, (status, _, owner, _, _) in self.accept(part, indexes, items):
+            if status == AWAY:
+                self._follow_redirect(part, index, owner)
+            else:
+                self.on_must_wait(index)
+
+    def _follow_redirect(self, part: Part, index: int, owner: int) -> None:
+        runtime, home = self.runtime, part.upstream.peer.member.home
+        has_moved = runtime.moved(self.keys[index][1], home, owner)
+        elapsed = monotonic() + runtime.config.request_timeout - self.deadline
+        is_overdue = self._is_retrying and elapsed > OWNER_SWITCH_TIME
+        if part.kind in WAITING_FORM and (is_overdue or not (owner or has_moved)):
+            self.on_must_wait(index)
+        elif has_moved:
+            self.retry([index])
+        else:
+            self.wait_for_owner([index])
+
+    # --- routing -----------------------------------------------------------------
+
+    def _route(self, indexes: list[int]) -> Steps[list[tuple[Upstream, Share]]]:
+        """Find an upstream for each key, and set aside the keys that have none."""
+        runtime, by_host = self.runtime, self.group_by_host(indexes)
+        local, upstreams = runtime.me.home, runtime.upstreams.by_host
+        missing = tuple(
+            host
+            for host in by_host
+            if host != local and ((known := upstreams.get(host)) is None or known.gone)
+        )
+        unresponsive: Mapping[bytes, str] = {}
+        if missing:
+            outcome = yield FollowHosts(missing)
+            if not isinstance(outcome, Unresponsive):  # This node is stopping or busy.
+                outcome = Unresponsive(dict.fromkeys(missing, ""))
+            unresponsive, by_host = outcome.addresses, self.group_by_host(indexes)
+        routed = []
+        for host, keys in by_host.items():
+            upstream = upstreams.get(host)
+            if upstream is not None and not upstream.gone:
+                upstream.used = True
+                routed.append((upstream, keys))
+            elif host == local:
+                self._route_locally(keys[0])
+            elif host in missing:
+                self.on_unreachable(keys[0], unresponsive.get(host))
+            else:  # The route or the upstream has only just changed.
+                self.retry(keys[0])
+        return routed
+
+    def _route_locally(self, indexes: list[int]) -> None:
+        for index in indexes:
+            if self.runtime.store.takes(self.keys[index][1]):
+                self.retry([index])
+            else:
+                self.wait_for_owner([index])
+
+    def _serve_local_keys(self, indexes: list[int]) -> Steps[list[int]]:
+        """Serve the keys that this host owns by now, and return the others."""
+        store, keys, now = self.runtime.store, self.keys, monotonic()
+        local, remote = list[int](), list[int]()
+        for index in indexes:
+            (local if store.takes(keys[index][1]) else remote).append(index)
+        arriving = tuple(
+            keys[index][0]
+            for index in local
+            if not store.holds(keys[index][1]) and self.needs_stored_value(index)
+            if store.get(*keys[index], now) is None
+        )
+        if arriving and isinstance((yield FetchArriving(arriving)), Closed):
+            self.retry(local)
+        else:
+            for index in local:
+                yield from self.serve_locally(index)
+        return remote
+
+    def _build_requests(
+        self, routed: list[tuple[Upstream, Share]]
+    ) -> list[tuple[Part, list[int]]]:
+        config, requests = self.runtime.config, []
+        max_keys = min(config.max_batch_keys, MAX_STRINGS - 1)
+        for upstream, (indexes, keys) in routed:
+            strings = self.encode(indexes, keys)
+            for batch in _split(strings, max_keys, config.max_batch_bytes):
+                part = self.build_request(upstream, strings[batch])
+                requests.append((part, indexes[batch]))
+        return requests
+
+
+def _split(strings: list[bytes], max_count: int, max_bytes: int) -> list[slice]:
+    """Divide strings into batches within both limits, of at least one string each."""
+    if len(strings) <= max_count and sum(map(len, strings)) <= max_bytes:
+        return [slice(None)]
+    batches, first, remaining = [], 0, max_bytes
+    for index, string in enumerate(strings):
+        remaining -= len(string)
+        if index > first and (remaining < 0 or index - first == max_count):
+            batches.append(slice(first, index))
+            first, remaining = index, max_bytes - len(string)
+    return [*batches, slice(first, None)]
