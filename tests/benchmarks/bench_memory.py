@@ -30,10 +30,10 @@ from rivals import Absent, memcached_process, redis_process, shared_memory
 HOLDER = Path(__file__).with_name("holder.py")
 ENTRIES = 1_000_000
 QUICK_ENTRIES = 20_000
-# 152 bytes of log, where key and value have 28 beside them and are padded, and 17 of
-# index: just so much that all entries find room.
-ROOM_PER_ENTRY = 169
-FIXED_ROOM = 1 << 20
+# 152 bytes of log, where key and value have 28 beside them and are padded, and 16 of
+# index, tables and slack: just enough for all entries.
+ROOM_PER_ENTRY = 168
+FIXED_ROOM = 2 << 20
 
 
 def memory_of(pid: int, apart: str | None = None) -> int:
