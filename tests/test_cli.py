@@ -19,7 +19,17 @@ from click.testing import CliRunner
 from meshcache import cli
 
 ROOT = Path(__file__).parents[1]
-JOINING = ("status", "caches", "dashboard", "get", "set", "delete", "explain")
+JOINING = (
+    "status",
+    "caches",
+    "dashboard",
+    "get",
+    "set",
+    "delete",
+    "explain",
+    "keys",
+    "clear",
+)
 
 
 @pytest.fixture
@@ -37,7 +47,7 @@ def elsewhere(tmp_path, monkeypatch):
     """An install: the package is not in a checkout."""
     package = tmp_path / "site-packages" / "meshcache"
     package.mkdir(parents=True)
-    monkeypatch.setattr(cli, "_HERE", package)
+    monkeypatch.setattr(cli.development, "_PACKAGE", package)
     return package
 
 
@@ -68,6 +78,10 @@ def test_help_of_what_joins_names_the_options_to_find_a_cluster(meshcache, comma
     [
         ("no-such-command",),
         ("get", "users"),
+        ("clear",),
+        ("clear", "--tag", "t"),
+        ("clear", "users", "--all"),
+        ("clear", "users", "--function", ""),
         ("set", "users", "7"),
         ("get", "users", "--literal", "seven"),
         ("set", "users", "7", "x", "--ttl", "soon"),
@@ -159,7 +173,7 @@ def test_demo_passes_its_arguments_and_its_exit_code_through(
 def test_bench_runs_what_it_finds_and_passes_its_flags_on(
     meshcache, tmp_path, monkeypatch, capfd
 ):
-    monkeypatch.setattr(cli, "_HERE", tmp_path / "meshcache")
+    monkeypatch.setattr(cli.development, "_PACKAGE", tmp_path / "meshcache")
     folder = tmp_path / "tests" / "benchmarks"
     folder.mkdir(parents=True)
     source = "import json, sys\nprint(json.dumps(sys.argv[1:]))\n"

@@ -9,11 +9,14 @@ from __future__ import annotations
 from mmap import mmap
 from typing import Final
 
-from meshcache.hashing import key_hash
+from meshcache.hashing import bare, key_hash
 from meshcache.store.entries import Entries
 from meshcache.store.store import Pauses, Store
 
-__all__ = ["list_keys"]
+__all__ = ["ALL_KEYS", "list_keys"]
+
+ALL_KEYS: Final = b"\0\0"
+"""The prefix that selects every cache. An empty one is not valid on the wire."""
 
 ENTRIES_PER_STEP: Final = 1024
 """Entries to check under one acquisition of a segment's lock."""
@@ -25,6 +28,12 @@ _CURSOR_BITS: Final = 34
 """A cursor has the segment in its highest bits, and the slot in the rest."""
 
 
+def _matches(key: bytes, prefix: bytes) -> bool:
+    if prefix == ALL_KEYS:
+        return key[:1] > b"\0"  # Not the store's internal records.
+    return bare(key).startswith(prefix)
+
+
 def list_keys(
     store: Store, prefix: bytes, cursor: int, now: float
 ) -> Pauses[tuple[int, list[bytes]]]:
@@ -32,7 +41,7 @@ def list_keys(
 
     Args:
         store: in which to look.
-        prefix: of full keys.
+        prefix: of full keys without their variant, or `ALL_KEYS`.
         cursor: 0, or what the last call returned.
         now: monotonic seconds.
 
@@ -58,7 +67,7 @@ def list_keys(
         end = taken[ENTRIES_PER_STEP] if len(taken) > ENTRIES_PER_STEP else len(offsets)
         for at in taken[:ENTRIES_PER_STEP]:
             key = entries.key_at(offsets[at])
-            if key.startswith(prefix) and entries.present(key, key_hash(key), now):
+            if _matches(key, prefix) and entries.present(key, key_hash(key), now):
                 found.append(key)
         slot = slot + end if slot + end < entries.layout.slots else 0
 

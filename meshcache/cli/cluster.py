@@ -1,0 +1,133 @@
+"""Commands that describe the cluster: status and caches."""
+
+from __future__ import annotations
+
+import json
+from datetime import UTC, datetime
+from typing import Any, Final
+
+import click
+from rich.table import Table
+
+from meshcache.cli.options import (
+    join_options,
+    json_option,
+)
+from meshcache.cli.output import escape, print_table
+from meshcache.cli.session import open_observer
+from meshcache.hashing import PARTITIONS
+from meshcache.model import Member
+from meshcache.runtime.figures import (
+    CacheFigures,
+    collect_host_counts,
+    compute_figures,
+    merge_counts,
+)
+
+__all__ = ["COMMANDS"]
+
+
+@click.command()
+@join_options
+@json_option
+def status(*, as_json: bool, **options: Any) -> None:
+    """Show the members of the cluster and their shares of the keys."""
+    with open_observer(**options) as observer:
+        name, table = observer.config.cluster, observer.table()
+        others = [m for m in observer.members() if m.node_id != observer.me.node_id]
+        reports = observer.reports()
+    others.sort(key=lambda m: (m.state, -m.weight, m.host, m.address))
+    rows = [_build_row(member, table.count(member.node_id)) for member in others]
+    for member, row in zip(others, rows, strict=True):
+        row["native"] = reports.get(member.node_id, {}).get("stats", {}).get("native")
+    if as_json:
+        epoch = f"{table.epoch:016x}"
+        click.echo(json.dumps({"cluster": name, "table": epoch, "members": rows}))
+        return
+    headings = [*_build_row(others[0], 0)][1:]
+    shown = Table(
+        *headings, title=f"cluster {escape(name)}, nodes: {len(table.members)}"
+    )
+    for row in rows:
+        row["share"] = f"{row['share']:.1%}"
+    print_table(shown, ([row[heading] for heading in headings] for row in rows))
+    if slow := ", ".join(row["name"] for row in rows if row["native"] is False):
+        click.echo(f"Running in pure Python, without the compiled extension: {slow}")
+
+
+def _build_row(member: Member, partitions: int) -> dict[str, Any]:
+    started = datetime.fromtimestamp(member.epoch / 1e9, UTC)
+    return {
+        "node_id": member.node_id.hex(),
+        "name": member.name,
+        "address": member.address,
+        "host": member.host,
+        "state": member.state.name.lower(),
+        "role": "node" if member.weight else "observer",
+        "started": started.strftime("%Y-%m-%d %H:%M:%SZ"),
+        "incarnation": member.incarnation,
+        "partitions": partitions,
+        "share": partitions / PARTITIONS,
+    }
+
+
+_CACHE_COLUMNS: Final = {
+    "near_hits": "near",
+    "host_hits": "host",
+    "peer_hits": "peer",
+    "misses": "misses",
+    "loads": "loads",
+    "load_seconds": "load s",
+    "saved_seconds": "saved s",
+    "errors": "errors",
+    "entries": "entries",
+    "bytes": "bytes",
+    "evictions": "evicted",
+    "audit_mismatches": "outdated",
+}
+
+
+@click.command()
+@join_options
+@json_option
+@click.option(
+    "--sort",
+    type=click.Choice([metric.name for metric in CacheFigures.metrics()]),
+    default="load_seconds",
+    show_default=True,
+    help="The figure to sort by, greatest first.",
+)
+def caches(*, as_json: bool, sort: str, **options: Any) -> None:
+    """Show the hits, loads and memory of each cache and memoized function."""
+    with open_observer(**options) as observer:
+        reports, members = observer.reports(), observer.members()
+    hosts = collect_host_counts(members, reports)
+    if silent := {m.home for m in members if m.routable and m.weight} - hosts.keys():
+        click.echo(
+            f"The totals omit {len(silent)} host(s) that did not answer or that run an "
+            "older release.",
+            err=True,
+        )
+    figures = compute_figures(merge_counts(hosts.values()))
+    rows = dict(sorted(figures.items(), key=lambda item: -item[1][sort]))
+    if as_json:
+        click.echo(json.dumps(rows, indent=2))
+        return
+    table = Table("name", box=None, pad_edge=False)
+    for heading in ("hit %", *_CACHE_COLUMNS.values()):
+        table.add_column(heading, justify="right")
+    lines = []
+    for name, row in rows.items():
+        hits = row["near_hits"] + row["host_hits"] + row["peer_hits"]
+        reads = hits + row["misses"]
+        lines.append(
+            (
+                name,
+                f"{100 * hits / reads:.1f}" if reads else "-",
+                *(f"{round(row[key], 2):,}" for key in _CACHE_COLUMNS),
+            )
+        )
+    print_table(table, lines)
+
+
+COMMANDS: Final = status, caches

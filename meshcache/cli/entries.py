@@ -1,0 +1,340 @@
+"""Commands that inspect and repair entries.
+
+A CACHE argument is a cache's name, or `cache|function|version` for a memoized function.
+"""
+
+from __future__ import annotations
+
+import ast
+import json
+import os
+from collections.abc import Iterator
+from fnmatch import fnmatchcase
+from itertools import islice
+from typing import Any, Final
+
+import click
+from rich.table import Table
+
+from meshcache.cache import Cache
+from meshcache.cli.options import (
+    combine_options,
+    join_options,
+    json_option,
+)
+from meshcache.cli.output import describe_member, escape, print_table
+from meshcache.cli.session import open_data
+from meshcache.clock import monotonic
+from meshcache.codec.envelope import Kind, unwrap
+from meshcache.codec.keys import decode_key
+from meshcache.config import Config
+from meshcache.config.units import seconds
+from meshcache.errors import KeyRefused, SerializationError
+from meshcache.hashing import VARIANT, VARIANT_BYTES, bare
+from meshcache.host.lingering import find_lingering
+from meshcache.host.stores import clean
+from meshcache.model import UNSET
+from meshcache.nodes import Node
+from meshcache.operations import writes
+from meshcache.operations.inspection import find_stored
+from meshcache.operations.listing import scan_keys
+from meshcache.operations.region import Region
+from meshcache.operations.steps import run
+from meshcache.operations.ttl import Ttl
+from meshcache.runtime.runtime import Runtime
+from meshcache.runtime.stores import store_path
+from meshcache.store.listing import ALL_KEYS
+
+__all__ = ["COMMANDS"]
+
+_literal_option = click.option(
+    "--literal",
+    is_flag=True,
+    help="Read KEY and VALUE as Python literals, such as 7 or (1, 'x'), and print "
+    "values that way. By default they are text.",
+)
+_codec_option = click.option(
+    "--codec",
+    type=click.Choice(["msgpack", "json", "bytes"]),
+    default="msgpack",
+    show_default=True,
+    help="The codec that the application uses for this cache.",
+)
+_key_arguments = combine_options(
+    click.argument("cache"), click.argument("key"), _literal_option, join_options
+)
+
+
+def _parse_argument(text: str, *, literal: bool) -> Any:
+    try:
+        return ast.literal_eval(text) if literal else text
+    except (ValueError, TypeError, SyntaxError, MemoryError, RecursionError) as error:
+        raise click.UsageError(
+            f"--literal: {text!r} is not a Python literal"
+        ) from error
+
+
+def _parse_ttl(_context: click.Context, _option: object, text: str | None) -> Ttl:
+    if text is None or text == "none":
+        return UNSET if text is None else None
+    try:
+        return seconds(text)
+    except ValueError as error:
+        raise click.BadParameter(f"{text!r} is {error}; or write none") from error
+
+
+def _open_region(
+    node: Node, name: str, codec: str = "msgpack"
+) -> tuple[Region, Runtime]:
+    cache, _, function = name.partition("|")
+    region = Cache(cache, node=node, codec=codec).region
+    if function:
+        region = region.part(function)
+    runtime = region.attached()
+    assert runtime is not None
+    return region, runtime
+
+
+def _scan(node: Node, cache: str | None) -> Iterator[tuple[str, bytes]]:
+    """Yield (name, encoded key) for a cache and its functions, or for all caches."""
+    _, runtime = _open_region(node, cache or "default")
+    for prefix in (f"{cache}\0", f"{cache}|") if cache else (ALL_KEYS.decode(),):
+        cursor = None
+        while cursor != 0:
+            cursor, page = run(
+                runtime, scan_keys(runtime, prefix.encode(), cursor or 0)
+            )
+            for stored in page:
+                name, _, key = bare(stored).partition(b"\0")
+                yield name.decode(errors="replace"), key
+
+
+def _require_full_scan(node: Node) -> None:
+    if any(member.routable and not member.revision for member in node.members()):
+        raise click.ClickException(
+            "the result may be incomplete: nodes of meshcache 0.1 cannot list memoized "
+            "calls or cache names. Finish the upgrade, or use `meshcache clear CACHE`"
+        )
+
+
+def _format_key(encoded: bytes) -> str:
+    try:
+        return repr(decode_key(encoded))
+    except KeyRefused:  # It contains one of the application's classes.
+        return f"<encoded {encoded!r}>"
+
+
+@click.command()
+@click.argument("cache", required=False)
+@click.option("--match", default="*", metavar="GLOB", help="Filter by the printed key.")
+@click.option("--limit", type=click.IntRange(1), help="Stop after this many keys.")
+@join_options
+@json_option
+def keys(
+    *, cache: str | None, match: str, limit: int | None, as_json: bool, **options: Any
+) -> None:
+    """List the keys of CACHE and its memoized functions, or of all caches.
+
+    Each line has a cache name and a key, as get, delete and explain take them with
+    --literal.
+    """
+    with open_data(**options) as node:
+        found = ((name, _format_key(key)) for name, key in _scan(node, cache))
+        rows = islice((row for row in found if fnmatchcase(row[1], match)), limit)
+        if as_json:
+            click.echo(json.dumps([{"cache": name, "key": key} for name, key in rows]))
+        else:
+            for row in rows:
+                click.echo("\t".join(map(escape, row)))
+        _require_full_scan(node)
+
+
+@click.command()
+@click.argument("cache", required=False)
+@click.option("--tag", "tags", multiple=True, help="Only this tag; can be repeated.")
+@click.option(
+    "--function", metavar="[MODULE:]NAME", help="Only this memoized function."
+)
+@click.option("--all", "everything", is_flag=True, help="Clear every cache.")
+@join_options
+def clear(
+    *,
+    cache: str | None,
+    tags: tuple[str, ...],
+    function: str | None,
+    everything: bool,
+    **options: Any,
+) -> None:
+    """Invalidate a cache, a tag, a memoized function or everything, on all hosts."""
+    modes = bool(tags) + (function is not None) + everything
+    if (
+        modes > 1
+        or "" in {cache, function}
+        or (not function and everything == bool(cache))
+    ):
+        raise click.UsageError(
+            "give one of: CACHE, CACHE --tag TAG, [CACHE] --function NAME, or --all"
+        )
+    with open_data(**options) as node:
+        if cache and tags:
+            Cache(cache, node=node).invalidate_tags(*tags)
+            click.echo(f"invalidated {', '.join(map(repr, tags))} in {cache!r}")
+            return
+        # `cache|function` without a version stands for all stored versions.
+        exact = cache if cache and not function and cache.count("|") != 1 else None
+        names = {exact} if exact else _find_names(node, cache, function)
+        for name in sorted(names):
+            region, runtime = _open_region(node, name)
+            run(runtime, writes.clear(region, runtime))
+            click.echo(f"cleared {name!r}")
+        if not exact:
+            _require_full_scan(node)
+    if not names and not everything:
+        raise click.ClickException(
+            f"no call of {function or cache!r} is stored; see `meshcache keys`"
+        )
+
+
+def _find_names(node: Node, cache: str | None, function: str | None) -> set[str]:
+    names = {name for name, _ in _scan(node, cache)}
+    if function:
+        return {
+            n
+            for n in names
+            if f"|{function}|" in n or f":{function}|" in n.partition("|")[2]
+        }
+    return names if cache else {name.partition("|")[0] for name in names}
+
+
+@click.command()
+@_key_arguments
+@json_option
+def explain(
+    *, cache: str, key: str, literal: bool, as_json: bool, **options: Any
+) -> None:
+    """Show the owner, tier, age and TTL of KEY in CACHE.
+
+    A key that is not stored has the tier "fill": a read would have to load it.
+    """
+    parsed = _parse_argument(key, literal=literal)
+    with open_data(**options) as node:
+        found = node.explain(cache, parsed)
+        if not found.bytes:
+            _confirm_miss(node, cache)
+    fields = found._asdict() | {
+        "key": repr(parsed),
+        "owner": describe_member(found.owner),
+    }
+    fields["replicas"] = [describe_member(replica) for replica in found.replicas]
+    if as_json:
+        click.echo(json.dumps(fields))
+    else:
+        print_table(Table(show_header=False), fields.items())
+
+
+def _confirm_miss(node: Node, cache: str) -> None:
+    """Fail unless a miss really means that nothing is stored: reads fail open."""
+    if node.stats()["engine"]["timeouts"]:
+        raise click.ClickException("a host did not respond; run `meshcache doctor`")
+    if "|" in cache:
+        _require_full_scan(node)
+
+
+@click.command()
+@_key_arguments
+@_codec_option
+def get(*, cache: str, key: str, literal: bool, codec: str, **options: Any) -> None:
+    """Print the value of KEY in CACHE; exit with 1 if there is none.
+
+    A value that cannot be decoded, such as a pickle, is printed as its stored bytes.
+    """
+    parsed = _parse_argument(key, literal=literal)
+    where = f"under {parsed!r} of {cache!r}"
+    with open_data(**options) as node:
+        region, runtime = _open_region(node, cache, codec)
+        got = run(runtime, find_stored(runtime, cache, parsed))
+        if got is None:
+            _confirm_miss(node, cache)
+            raise click.ClickException(f"nothing is stored {where}")
+    envelope = unwrap(got.value).opened()
+    if envelope.kind is Kind.ERROR:
+        raise click.ClickException(f"an exception is cached {where}")
+    if envelope.fresh_until(got.expires) <= monotonic():
+        raise click.ClickException(f"the value {where} is past its TTL")
+    try:
+        value = region.codec.decode(envelope.body)
+    except SerializationError:
+        click.echo(f"The {codec} codec cannot decode this value. Its bytes:", err=True)
+        value = envelope.body
+    text = value if isinstance(value, str) and not literal else repr(value)
+    click.echo(escape(text, keep="\n\t"))
+
+
+@click.command("set")
+@_key_arguments
+@click.argument("value")
+@click.option(
+    "--ttl",
+    callback=_parse_ttl,
+    metavar="DURATION",
+    help="Such as 30s or 5m, or none for no expiry.  [default: 5m]",
+)
+@_codec_option
+def set_(
+    *,
+    cache: str,
+    key: str,
+    value: str,
+    ttl: Ttl,
+    literal: bool,
+    codec: str,
+    **options: Any,
+) -> None:
+    """Store VALUE under KEY in CACHE."""
+    pair = (
+        _parse_argument(key, literal=literal),
+        _parse_argument(value, literal=literal),
+    )
+    with open_data(**options) as node:
+        Cache(cache, node=node, codec=codec).set(*pair, ttl)
+
+
+@click.command()
+@_key_arguments
+def delete(*, cache: str, key: str, literal: bool, **options: Any) -> None:
+    """Delete KEY from CACHE; exit with 1 if it was not stored."""
+    parsed = _parse_argument(key, literal=literal)
+    with open_data(**options) as node:
+        region, runtime = _open_region(node, cache)
+        stored = run(runtime, find_stored(runtime, cache, parsed))
+        full_keys = [region.full(runtime, parsed)[0]]
+        if "|" in cache:  # Deleting any variant of a call deletes all of them.
+            full_keys.append(VARIANT.ljust(VARIANT_BYTES, b"\0") + full_keys[0])
+        deleted = run(runtime, writes.delete_many(region, runtime, full_keys))
+        if not deleted and stored is None:
+            _confirm_miss(node, cache)
+            raise click.ClickException(
+                f"nothing was stored under {parsed!r} of {cache!r}"
+            )
+
+
+@click.command("clean")
+def clean_stores() -> None:
+    """Remove this user's abandoned stores from shared memory.
+
+    Stores that are in use or lingering are kept. To empty one, use `clear --all`.
+    """
+    path = store_path(Config.load(os.environ))
+    removed = clean(path.parent)
+    for each in removed:
+        click.echo(escape(f"removed {each}"))
+    if store := find_lingering(path):
+        click.echo(
+            f"kept this cluster's store, which lingers for {store.seconds_left} "
+            "s; `meshcache clear --all` empties it"
+        )
+    elif not removed:
+        click.echo("nothing was left behind")
+
+
+COMMANDS: Final = keys, clear, explain, get, set_, delete, clean_stores

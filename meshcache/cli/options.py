@@ -1,0 +1,91 @@
+"""The root command, and the options that subcommands share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from importlib.metadata import version
+from typing import Any, TypeAlias, final
+
+import click
+
+from meshcache.cli.output import escape
+from meshcache.errors import ConfigError, MeshCacheError
+from meshcache.runtime.platforms import describe_extension
+
+__all__ = ["cluster_options", "combine_options", "join_options", "json_option", "main"]
+
+Command: TypeAlias = Callable[..., None]
+
+
+@final
+class _Group(click.Group):
+    """A command group that reports errors in one line, without a traceback."""
+
+    def invoke(self, ctx: click.Context) -> Any:
+        try:
+            return super().invoke(ctx)
+        except ConfigError as error:
+            raise click.UsageError(escape(str(error))) from error
+        except MeshCacheError as error:
+            raise click.ClickException(escape(str(error))) from error
+
+
+def _print_version(context: click.Context, _option: object, wanted: object) -> None:
+    if wanted and not context.resilient_parsing:
+        click.echo(f"{context.info_name}, version {version('meshcache')}")
+        if note := describe_extension():
+            click.echo(note)
+        context.exit()
+
+
+@click.group(cls=_Group, context_settings={"help_option_names": ["-h", "--help"]})
+@click.option(
+    "--version",
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    callback=_print_version,
+    help="Show the version and exit.",
+)
+def main() -> None:
+    """Inspect, check and repair a meshcache cluster.
+
+    The secret, and any setting without an option, is read from MESHCACHE_* environment
+    variables. Run this command with the same variables as your application.
+    """
+
+
+def combine_options(
+    *options: Callable[[Command], Command],
+) -> Callable[[Command], Command]:
+    """Return one decorator that applies all *options*."""
+
+    def add(command: Command) -> Command:
+        for option in reversed(options):
+            command = option(command)
+        return command
+
+    return add
+
+
+cluster_options = combine_options(
+    click.option("--cluster", help="Name of the cluster.  [env: MESHCACHE_CLUSTER]"),
+    click.option(
+        "--seed",
+        "seeds",
+        multiple=True,
+        metavar="HOST:PORT",
+        help="A node to contact; can be repeated. Not needed on a single host.",
+    ),
+)
+join_options = combine_options(
+    cluster_options,
+    click.option(
+        "--timeout",
+        default=5.0,
+        show_default=True,
+        type=click.FloatRange(0.1, 3600),
+        help="Seconds to wait for the cluster.",
+    ),
+)
+json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON.")

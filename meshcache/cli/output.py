@@ -1,0 +1,33 @@
+"""Terminal output in which keys, values and names have no effect but to be shown."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from rich.console import Console
+from rich.table import Table
+
+from meshcache.model import Member
+
+__all__ = ["describe_member", "escape", "print_table"]
+
+_MAX_TABLE_WIDTH: Final = 10_000
+"""A line that wraps is better than a truncated name or number."""
+
+
+def escape(text: str, keep: str = "") -> str:
+    """Replace unprintable characters, except those in *keep*, by backslash escapes."""
+    return "".join(c if c.isprintable() or c in keep else ascii(c)[1:-1] for c in text)
+
+
+def print_table(table: Table, rows: Iterable[Iterable[object]]) -> None:
+    """Print *table* with *rows*, without interpreting markup or emoji codes."""
+    for row in rows:
+        table.add_row(*("-" if cell is None else escape(str(cell)) for cell in row))
+    Console(width=_MAX_TABLE_WIDTH, markup=False, emoji=False).print(table)
+
+
+def describe_member(member: Member | None) -> str | None:
+    """Return a member's name, address and host name."""
+    return member and escape(f"{member.name} at {member.address} on {member.host}")

@@ -1,0 +1,108 @@
+"""The temporary node through which a command reaches the cluster."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from time import sleep
+from typing import Any, Final
+
+import click
+
+from meshcache.clock import monotonic
+from meshcache.config import Config
+from meshcache.host.lingering import find_lingering
+from meshcache.nodes import Node, NodeState
+from meshcache.runtime.stores import store_path
+from meshcache.store.layout import count_segments
+
+__all__ = [
+    "create_node",
+    "drop_unset",
+    "open_data",
+    "open_observer",
+    "wait_for_cluster",
+]
+
+_POLL_INTERVAL: Final = 0.02
+
+_STABLE_SECONDS: Final = 0.25
+"""How long the partition table must be unchanged: members are learned one by one."""
+
+_LOCAL_TIMEOUT: Final = 1.0
+"""Seconds to look for a node on this host before opening its lingering store."""
+
+
+def drop_unset(**settings: Any) -> Any:
+    """Return the options that were given, so that the environment supplies the rest."""
+    return {name: value for name, value in settings.items() if value}
+
+
+def create_node(settings: dict[str, Any], **overrides: Any) -> Node:
+    """Return a node that uses none of the application's ports."""
+    bind = Config.load(os.environ, **settings).bind_address._replace(port=0)
+    ports = {"bind": str(bind), "data_port": 0, "redis": None, "memcached": None}
+    merged: Any = settings | ports | overrides
+    node = Node(**merged, near_entries=0)
+    if node.state is NodeState.DISABLED:
+        raise click.ClickException("MESHCACHE_DISABLE is set: there is no cluster")
+    return node
+
+
+def wait_for_cluster(node: Node, timeout: float) -> bool:
+    """Wait until the members are known; return False if no owner was found."""
+    table, since = node.table(), monotonic()
+    deadline = since + timeout
+    while monotonic() < deadline:
+        if node.ready and table.members and monotonic() - since >= _STABLE_SECONDS:
+            break
+        sleep(_POLL_INTERVAL)
+        if node.table() is not table:
+            table, since = node.table(), monotonic()
+    return bool(table.members)
+
+
+@contextmanager
+def open_observer(
+    cluster: str | None, seeds: tuple[str, ...], timeout: float
+) -> Iterator[Node]:
+    """Join the cluster as a member that owns no partitions."""
+    with create_node(drop_unset(cluster=cluster, seeds=seeds), observer=True) as node:
+        if not wait_for_cluster(node, timeout):
+            raise click.ClickException(
+                f"no node of cluster {node.config.cluster!r} was found in {timeout:g} "
+                "s; use the application's MESHCACHE_* variables, pass --seed for "
+                "another host, or run `meshcache doctor`"
+            )
+        yield node
+
+
+@contextmanager
+def open_data(
+    cluster: str | None, seeds: tuple[str, ...], timeout: float
+) -> Iterator[Node]:
+    """Join the cluster or, if no node is running, open this host's lingering store."""
+    settings = drop_unset(cluster=cluster, seeds=seeds)
+    config = Config.load(os.environ, **settings)
+    # --seed asks for a particular running cluster.
+    store = None if seeds else find_lingering(store_path(config))
+    if store is None:
+        with open_observer(cluster, seeds, timeout) as node:
+            yield node
+        return
+    with create_node(settings, observer=True) as node:
+        if wait_for_cluster(node, timeout if config.seeds else _LOCAL_TIMEOUT):
+            yield node
+            return
+    click.echo(
+        "No running node was found; using this host's lingering store.", err=True
+    )
+    # A node with other sizes than the application's would replace the store.
+    limit = min(config.max_value_bytes, store.max_bytes)
+    while limit > 1 and count_segments(store.max_bytes, limit) < store.segments:
+        limit //= 2
+    sizes = {"max_bytes": store.max_bytes, "max_value_bytes": limit}
+    alone = {"seeds": (), "directory": True, "host_lane": True, "observer": False}
+    with create_node(settings | sizes | alone, linger=store.seconds_left) as node:
+        yield node.wait_ready()

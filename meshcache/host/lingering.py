@@ -1,0 +1,42 @@
+"""Finds a store that has outlived its processes, without opening or locking it."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from meshcache.config.place import is_secure
+from meshcache.host.memory import boot
+from meshcache.store.layout import LAYOUT, PAGE, Shared
+
+__all__ = ["LingeringStore", "find_lingering"]
+
+
+class LingeringStore(NamedTuple):
+    """The size of a store, and how much longer it is kept."""
+
+    max_bytes: int
+    segments: int
+    seconds_left: int
+
+
+def find_lingering(path: Path) -> LingeringStore | None:
+    """Describe the store at *path* if a restarted application would reuse it.
+
+    The store may still be in use. One of the previous layout counts, as it is migrated.
+    """
+    for layout in (LAYOUT, LAYOUT - 1):
+        folder = path.with_name(f"{path.name}.{layout}")
+        with suppress(OSError, TypeError, IndexError):
+            if not is_secure(folder):
+                continue
+            with (folder / "shared").open("rb") as file:
+                words = memoryview(file.read(PAGE)).cast("Q")
+            left = words[Shared.LIVED] + words[Shared.LINGER] - int(time.time())
+            was_alone = words[Shared.OPENED] and words[Shared.HOSTS] <= 1
+            if left > 0 and was_alone and words[Shared.BOOT] == boot():
+                segments = words[Shared.SEGMENTS] if layout == LAYOUT else 0
+                return LingeringStore(words[Shared.BYTES], segments, left)
+    return None

@@ -1,0 +1,39 @@
+"""Finds an entry by name and key, without the cache's codec or the function's code."""
+
+from __future__ import annotations
+
+from meshcache.clock import monotonic
+from meshcache.codec.keys import full_key
+from meshcache.engine.ops import Got, Tier
+from meshcache.hashing import bare
+from meshcache.operations.listing import scan_keys
+from meshcache.operations.remote import read_one
+from meshcache.operations.steps import Steps
+from meshcache.runtime.runtime import Runtime
+
+__all__ = ["find_stored"]
+
+
+def find_stored(
+    runtime: Runtime, name: str, key: object, *, ask_owner: bool = True
+) -> Steps[Got | None]:
+    """Return the undecoded entry of *key* in the cache or memoized function *name*.
+
+    A memoized call is stored under a variant that depends on the function's code, so
+    this scans the cluster's keys for it, and returns the newest variant.
+    """
+    wanted, hashed = full_key(name.encode() + b"\0", key)
+    candidates, cursor = {wanted}, None
+    while "|" in name and cursor != 0:
+        cursor, page = yield from scan_keys(runtime, wanted, cursor or 0)
+        candidates.update(each for each in page if bare(each) == wanted)
+    found = []
+    for each in candidates:
+        if (entry := runtime.store.get(each, hashed, monotonic())) is not None:
+            found.append(
+                Got(entry.value, entry.expires, entry.version, Tier.HOST, None)
+            )
+        elif not runtime.store.holds(hashed):
+            got = yield from read_one(runtime, each, hashed, ask_owner=ask_owner)
+            found += [] if got is None else [got]
+    return max(found, key=lambda got: got.version, default=None)
