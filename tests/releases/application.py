@@ -3,9 +3,11 @@
 import json
 import logging
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
+from threading import Event
 from uuid import UUID
 
 import meshcache
@@ -23,6 +25,7 @@ SAMPLES = [
     *(Decimal("1.10"), UUID(int=7), datetime(2020, 1, 2, tzinfo=UTC), Point(1, 2)),
 ]
 database = {}
+pool, may_finish, loading, loads = ThreadPoolExecutor(10), Event(), [], []
 
 
 def cache(name, **options):
@@ -65,6 +68,32 @@ def count_wrong_samples():
         for each in sample_caches()
         for key, value in enumerate(SAMPLES)
     )
+
+
+def start_loads(name, value):
+    """Load ten keys in threads. Loaders block until `finish_loads`; odd ones fail."""
+
+    def load(key):
+        loading.append(key)
+        may_finish.wait(60)
+        if key % 2:
+            raise KeyError(value)
+        return value
+
+    def call(key):
+        try:
+            return cache(name).get_or_load(key, lambda: load(key))
+        except Exception as error:  # noqa: BLE001 - the releases raise different types
+            return "failed" if "first" in str(error) else repr(error)
+
+    may_finish.clear()
+    loading.clear()
+    loads[:] = [pool.submit(call, key) for key in range(10)]
+
+
+def finish_loads():
+    may_finish.set()
+    return [load.result() for load in loads]
 
 
 def is_settled(members):

@@ -244,3 +244,21 @@ def test_a_peer_that_is_too_old_is_named_in_the_log(
     new = start(CHECKOUT, **options)
 
     until(lambda: reason in new.log.read_text(), 30)
+
+
+def test_callers_wait_for_the_loads_of_the_other_release(start, previous):
+    both = start(previous, own_host=True), start(CHECKOUT, own_host=True)
+    settle(*both)
+
+    for name, (leader, waiter) in (("a", both), ("b", both[::-1])):
+        leader(f"start_loads({name!r}, 'first')")
+        leader.expect("len(loading)", 10)
+        waiter(f"start_loads({name!r}, 'second')")
+        owned = leader(f"sum(node.owner({name!r}, k) == node.me for k in range(10))")
+        leader.expect("node.stats()['engine']['waiting']", owned)
+
+        assert leader("finish_loads()") == ["first", "failed"] * 5
+        results = waiter("finish_loads()")
+        assert results[::2] == ["first"] * 5
+        # A release that cannot copy the other's exception runs the loader itself.
+        assert set(results[1::2]) <= {"failed", "KeyError('second')"}
