@@ -18,8 +18,16 @@ from weakref import WeakSet
 from meshcache.config.address import parse
 from meshcache.transport.binding import look_up
 from meshcache.transport.channel import channel
+from meshcache.transport.keyring import Keyring
 
-__all__ = ["CONNECT", "TcpSocket", "close_in_child", "connect", "drop_inherited"]
+__all__ = [
+    "CONNECT",
+    "TcpSocket",
+    "close_in_child",
+    "connect",
+    "connect_with_keyring",
+    "drop_inherited",
+]
 
 CONNECT: Final = 0.5
 """Seconds for each step of a connection to be made: a busy node takes its time."""
@@ -104,9 +112,11 @@ def connect(
         within: seconds for each step.
 
     Raises:
-        OSError: nobody answers there, or no member.
+        PermissionError: the handshake failed, as it does with another key.
+        OSError: nothing answered in time.
     """
     socket: Socket | None = None
+    made = None
     try:
         host, port = parse(address)
         found = look_up(host, port)
@@ -121,8 +131,27 @@ def connect(
     except (OSError, ValueError) as error:
         if socket is not None:
             socket.close()
-        raise OSError(errno.EHOSTUNREACH, f"{address}: {error}") from None
+        refused = made is not None and not isinstance(error, BlockingIOError)
+        code = errno.EACCES if refused else errno.EHOSTUNREACH
+        raise OSError(code, f"{address}: {error}") from None
     return made
+
+
+def connect_with_keyring(
+    address: str, keyring: Keyring, most: int, patience: float, within: float
+) -> TcpSocket:
+    """Call `connect` with each key until a handshake succeeds."""
+    keys = keyring.list_keys(address)
+    while True:
+        key = keys.pop(0)
+        try:
+            socket = connect(address, key, most, patience, within)
+        except PermissionError:
+            if not keys:
+                raise
+        else:
+            keyring.remember(address, key)
+            return socket
 
 
 def _wait_for(socket: Socket, seconds: float, *options: int) -> None:
