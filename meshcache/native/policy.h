@@ -36,7 +36,7 @@ policy_adapt(entries *self)
     uint64_t *returned = self->words + WORD_RETURNED;
     uint64_t bonus = smaller(self->words[WORD_BONUS], BONUS_MAX);
     uint64_t step = (BONUS_UNIT + bonus) / 8;
-    if (2 * returned[1] < evicted[0] + evicted[1] &&
+    if (returned[1] < evicted[0] + evicted[1] &&
         returned[1] * (evicted[0] + EVENT_WEIGHT) > returned[0] * (evicted[1] + EVENT_WEIGHT))
         bonus += step;
     else

@@ -5,7 +5,7 @@
 #include "accounts.h"
 #include "policy.h"
 
-enum { SURVEY_ENTRIES = 64, SURVEY_SETS = 2048, EVICTABLE_PART = 8 };
+enum { SURVEY_ENTRIES = 64, SURVEY_SETS = 2048, EVICTABLE_PART = 12 };
 enum { SCAN_ENTRIES = 256, SCAN_SLOTS = 65536 };
 #define SURVEY_STRIDE 2654435761ULL
 

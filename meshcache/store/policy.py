@@ -138,7 +138,7 @@ class Policy:
         gain = returned[1] * (evicted[0] + _EVENT_WEIGHT)
         loss = returned[0] * (evicted[1] + _EVENT_WEIGHT)
         # After a clear, keys return although nothing is being evicted. Ignore that.
-        grows = gain > loss and 2 * returned[1] < evicted[0] + evicted[1]
+        grows = gain > loss and returned[1] < evicted[0] + evicted[1]
         words[Words.BONUS] = bonus + step if grows else max(bonus - step, 0)
         for group in (0, 1):
             evicted[group] = evicted[group] * 3 // 4

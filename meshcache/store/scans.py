@@ -25,8 +25,8 @@ _SURVEY_SETS: Final = 2048
 """A survey stops after this many entries or sets."""
 _SURVEY_STRIDE: Final = 2_654_435_761
 """A prime above any number of sets, so successive surveys visit every set."""
-_EVICTABLE_PART: Final = 8
-"""The threshold lets the worst eighth of the main ring's live bytes be evicted. A
+_EVICTABLE_PART: Final = 12
+"""The threshold lets the worst twelfth of the main ring's live bytes be evicted. A
 smaller part would choose better, and relocate more entries for each eviction."""
 
 SCAN_ENTRIES: Final = 256
