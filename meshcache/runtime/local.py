@@ -32,6 +32,7 @@ from meshcache.runtime.runtime import Runtime, member_of
 from meshcache.runtime.tickets import AsyncTicket, SyncTicket, Ticket
 from meshcache.transport.arrivals import Garbage, Traffic
 from meshcache.transport.connections import Connections
+from meshcache.transport.keyring import Keyring
 from meshcache.transport.threads import start_thread
 
 __all__ = ["LocalRuntime"]
@@ -63,7 +64,7 @@ class LocalRuntime(Runtime):
         self.upstreams = engine.upstreams
         self._driver: Any = _InlineDriver(engine, self._loaders.run, self._tell)
         self._transport: Any = _NoNetwork()
-        self.connections = Connections(None, 0, lambda _: b"", lambda: False)
+        self.connections = Connections(Keyring(None), 0, lambda _: b"", lambda: False)
         self._discovery: Any = _NoNetwork()
         self._members = engine.members()
         self._driver.post(lambda engine, at: engine.join((), at))

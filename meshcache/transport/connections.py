@@ -36,6 +36,7 @@ from meshcache.codec.requests import (
     status_item,
 )
 from meshcache.engine.requests.upstreams import Upstream
+from meshcache.transport.keyring import Keyring
 from meshcache.transport.streams import (
     POLL_INTERVAL,
     NumberedReply,
@@ -43,7 +44,7 @@ from meshcache.transport.streams import (
     ReplyFuture,
     Stream,
 )
-from meshcache.transport.tcp import CONNECT, TcpSocket, connect
+from meshcache.transport.tcp import CONNECT, TcpSocket, connect_with_keyring
 from meshcache.transport.threads import allocate_lock, is_patched, start_thread
 
 if TYPE_CHECKING:
@@ -74,7 +75,7 @@ class Connections:
     """The connection pool of this process. Thread-safe.
 
     Args:
-        key: the cluster key, if any.
+        keyring: the keys that peers may use.
         max_frame: the size of the largest reply that is accepted.
         encode_cancel: returns the frame that cancels a request.
         lacks_descriptors: returns whether to close idle connections before connecting.
@@ -82,12 +83,12 @@ class Connections:
 
     def __init__(
         self,
-        key: bytes | None,
+        keyring: Keyring,
         max_frame: int,
         encode_cancel: Callable[[int], bytes],
         lacks_descriptors: Callable[[], bool],
     ) -> None:
-        self._key = key
+        self._keyring = keyring
         self._lacks_descriptors = lacks_descriptors
         self._encode_cancel = encode_cancel
         self._max_frame = max_frame
@@ -240,7 +241,9 @@ class Connections:
         if self._lacks_descriptors():
             self._close_idle(())
         timeout = max(MIN_CONNECT_TIMEOUT, min(seconds, CONNECT))
-        return connect(address, self._key, self._max_frame, POLL_INTERVAL, timeout)
+        return connect_with_keyring(
+            address, self._keyring, self._max_frame, POLL_INTERVAL, timeout
+        )
 
     def _release(self, address: str, socket: TcpSocket) -> None:
         idle = self._idle.setdefault(address, [])

@@ -53,6 +53,8 @@ class Link:
     monitor: Socket
     plane: Plane
     used: float
+    keys: deque[bytes | None]  # The first is in use.
+    keys_refused: int = 0
     lost: bool = False  # The loss has been reported.
     failed: bool = False  # At least one attempt to connect has failed.
     established: bool = False  # At least one handshake has succeeded.
@@ -79,19 +81,38 @@ class Links:
         sockets = self._sockets
         if sockets.descriptors.are_short() and self.by_address:
             self.close(min(self.by_address.values(), key=lambda x: x.used).address)
+        keys = deque(sockets.keyring.list_keys(address))
         try:
-            dealer, monitor = sockets.dial(endpoint, plane)
+            dealer, monitor = sockets.dial(endpoint, plane, keys[0])
         except (zmq.ZMQError, ValueError) as error:
             _log.debug("cannot connect to %r: %s", address, error)
             self._lost.append(address)
             return None
         sockets.traffic.links_opened += 1
-        link = Link(address, endpoint, dealer, monitor, plane, monotonic())
+        link = Link(address, endpoint, dealer, monitor, plane, monotonic(), keys)
         self.by_address[address] = link
-        for socket in (dealer, monitor):
-            self._by_socket[socket] = link
-            sockets.poller.register(socket, _IN)
+        self._register(link)
         return link
+
+    def _register(self, link: Link) -> None:
+        self._by_socket[link.socket] = self._by_socket[link.monitor] = link
+        self._sockets.poller.register(link.monitor, _IN)
+        self._sockets.poller.register(link.socket, _IN | _OUT if link.queue else _IN)
+
+    def _try_next_key(self, link: Link) -> bool:
+        """Redial after a refused handshake; return False once all keys have failed."""
+        link.keys_refused = (link.keys_refused + 1) % len(link.keys)
+        if not link.keys_refused:
+            return False  # ZeroMQ's next attempt starts another round.
+        try:
+            redialled = self._sockets.dial(link.endpoint, link.plane, link.keys[1])
+        except (zmq.ZMQError, ValueError):
+            return False
+        self._close_sockets(link)
+        link.keys.rotate(-1)
+        link.socket, link.monitor = redialled
+        self._register(link)
+        return True
 
     def send(self, link: Link, frame: bytes) -> None:
         """Send *frame*, or queue it until the link can take it."""
@@ -155,9 +176,10 @@ class Links:
                 port = int(link.endpoint.rpartition(":")[2])
                 self._sockets.inflow.connected(descriptor, port)
             elif event is monitors.Event.MADE:
-                link.established = True
+                link.established, link.keys_refused = True, 0
+                self._sockets.keyring.remember(link.address, link.keys[0])
                 self.report_made(link)
-            else:
+            elif event is not monitors.Event.REFUSED or not self._try_next_key(link):
                 link.failed = True
                 if event is monitors.Event.REFUSED:
                     _count_refusal(link)
@@ -195,8 +217,10 @@ class Links:
     def close(self, address: str) -> None:
         """Close the link to *address*, if there is one."""
         link = self.by_address.pop(address, None)
-        if link is None:
-            return
+        if link is not None:
+            self._close_sockets(link)
+
+    def _close_sockets(self, link: Link) -> None:
         link.socket.disable_monitor()
         for socket in (link.monitor, link.socket):
             del self._by_socket[socket]

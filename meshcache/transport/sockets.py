@@ -24,6 +24,7 @@ from meshcache.transport.arrivals import Traffic
 from meshcache.transport.descriptors import EIGHTH, Descriptors
 from meshcache.transport.inflow import Inflow
 from meshcache.transport.keepalive import keep_alive
+from meshcache.transport.keyring import Keyring
 from meshcache.transport.security import Curve
 
 __all__ = [
@@ -74,8 +75,11 @@ class Plane(NamedTuple):
 class Sockets:
     """Creates a node's sockets, and counts their frames. Confined to the I/O thread."""
 
-    def __init__(self, config: Config, key: bytes | None) -> None:
+    def __init__(self, config: Config, keyring: Keyring) -> None:
         self._config = config
+        self.keyring: Final = keyring
+        self._curves = {key: Curve(key) for key in keyring.keys if key is not None}
+        key = keyring.keys[0]
         self.control: Final = Plane("control", config.control_hwm)
         self.data: Final = Plane("data", config.data_hwm)
         largest = max(config.max_value_bytes, config.max_batch_bytes)
@@ -84,7 +88,7 @@ class Sockets:
         self.context: Final[zmq.Context[Socket]] = zmq.Context()
         self.context.set(zmq.MAX_SOCKETS, MAX_SOCKETS)
         self.poller: Final = zmq.Poller()
-        self.curve: Final = None if key is None else Curve(key)
+        self.curve: Final = None if key is None else self._curves[key]
         self.descriptors: Final = Descriptors()
         self.inflow: Final = Inflow(
             self.descriptors, self.max_frame, self.traffic, guarded=key is not None
@@ -104,8 +108,10 @@ class Sockets:
         self.poller.register(listener, zmq.POLLIN)
         return listener
 
-    def dial(self, endpoint: str, plane: Plane) -> tuple[Socket, Socket]:
-        """Return a DEALER that connects to *endpoint*, and its monitor.
+    def dial(
+        self, endpoint: str, plane: Plane, key: bytes | None
+    ) -> tuple[Socket, Socket]:
+        """Return a DEALER that connects to *endpoint* with *key*, and its monitor.
 
         Raises:
             ZMQError, ValueError: the address is invalid, or sockets or descriptors
@@ -117,6 +123,8 @@ class Sockets:
         monitor: Socket | None = None
         try:
             self._configure_dealer(dealer, plane)
+            if key is not None:
+                self._curves[key].unlock(dealer)
             monitor = dealer.get_monitor_socket(monitors.ALL)
             dealer.connect(f"tcp://{endpoint}")
         except (zmq.ZMQError, ValueError):
@@ -140,8 +148,6 @@ class Sockets:
             (zmq.RECONNECT_IVL_MAX, config.reconnect_max),
         ):
             dealer.setsockopt(option, int(seconds * 1000))
-        if self.curve is not None:
-            self.curve.unlock(dealer)
 
     def _set_limits(self, socket: Socket, plane: Plane) -> None:
         for option, value in (

@@ -54,7 +54,7 @@ class ZmqTransport:
     def __init__(self, config: Config) -> None:
         self._config = config
         self.key: Final = ClusterKey(config)
-        self._sockets = sockets = Sockets(config, self.key.value)
+        self._sockets = sockets = Sockets(config, self.key.keyring)
         self.control: Final = sockets.control
         self.data: Final = sockets.data
         self.max_frame: Final = sockets.max_frame
@@ -74,7 +74,7 @@ class ZmqTransport:
         self._from_tcp: deque[Arrival] = deque()
         self._authenticator: ZapAuthenticator | None = None
         self.connections = Connections(
-            self.key.value,
+            self.key.keyring,
             self.max_frame,
             self._encode_cancel,
             sockets.descriptors.are_short,
