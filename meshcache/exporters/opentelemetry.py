@@ -45,15 +45,15 @@ def observe(
     provider: MeterProvider | None = None,
     of: Callable[[], Node] = node,
     *,
-    per_process: bool = False,
+    per_process: bool = True,
 ) -> None:
     """Register every metric as `meshcache.<section>.<name>`.
 
     Args:
         provider: the meter provider; by default the global one.
         of: returns the node; by default this process's node.
-        per_process: export this process's counters instead of the host's. Use it if
-            every process pushes its own series and you sum them.
+        per_process: export this process's counters, for a backend that sums what each
+            process pushes. Pass False for the host's totals if one worker is scraped.
     """
     meter = (provider or get_meter_provider()).get_meter("meshcache")
     snapshot = _Snapshot(lambda: of().stats() if per_process else of().host_stats())
