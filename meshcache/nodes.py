@@ -27,7 +27,8 @@ from meshcache.engine.ops import GetReports, GetTables, Got, Reports, Tables, Ti
 from meshcache.errors import NodeClosed, NotReady, SerializationError
 from meshcache.hashing import partition_of
 from meshcache.model import Member, NodeId, State
-from meshcache.operations.remote import read_remote
+from meshcache.operations.inspection import find_stored
+from meshcache.operations.region import Region
 from meshcache.operations.steps import run
 from meshcache.placement.table import Table
 from meshcache.runtime import default
@@ -68,7 +69,7 @@ AGREE_PAUSE: Final = 1.0
 class Explanation(NamedTuple):
     """Where a key lives and what would happen to a read of it now.
 
-    `tier` is "host" or "peer" when the key is stored, and "fill" when it would have
+    `tier` is "near", "host" or "peer" for a stored key, and "fill" if it would have
     to be loaded. `age` and `ttl` are seconds; `ttl` None means that it never expires,
     and a negative one that it is stale. Age goes by the owner's wall clock.
     """
@@ -213,11 +214,15 @@ class Node(Lifecycle):
     def explain(self, cache: str, key: object) -> Explanation:
         """Return where a key lives, and where a read of it would be answered now."""
         runtime = self._need()
-        full, hashed = _located(cache, key)
-        got = _on_host(runtime, full, hashed)
-        if got is None and not runtime.store.holds(hashed):
-            (got,) = run(runtime, read_remote(runtime, ((full, hashed),)))
-        return _explain(cache, key, self.table().owner_of(hashed), hashed, got)
+        _, hashed = _located(cache, key)
+        attached = (r for r in list(self._attached) if isinstance(r, Region))
+        regions = [region for region in attached if region.name == cache]
+        ask_owner = all(region.near_ttl == 0 for region in regions)
+        got = run(runtime, find_stored(runtime, cache, key, ask_owner=ask_owner))
+        near = (region.entries.get(region.near_key(key)) for region in regions)
+        is_near = any(entry is not None and entry.lives(monotonic()) for entry in near)
+        found = _explain(cache, key, self.table().owner_of(hashed), hashed, got)
+        return found._replace(tier="near") if is_near and found.bytes else found
 
     def reports(self) -> dict[NodeId, dict[str, Any]]:
         """Return what every living member tells of itself, this one too, by node id.
@@ -246,14 +251,6 @@ def _located(cache: str, key: object) -> tuple[bytes, int]:
 def _agreed(runtime: Runtime) -> bool:
     outcome = runtime.ask(GetTables())
     return isinstance(outcome, Tables) and len(set(outcome.epochs)) == 1
-
-
-def _on_host(runtime: Runtime, full: bytes, hashed: int) -> Got | None:
-    """Return what this host's store has of a key."""
-    entry = runtime.store.get(full, hashed, monotonic())
-    if entry is None:
-        return None
-    return Got(entry.value, entry.expires, entry.version, Tier.HOST, None)
 
 
 def _fresh_until(got: Got) -> float:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 
 try:
-    from meshcache.cli import cluster, development, entries, servers
+    from meshcache.cli import cluster, development, doctor, entries, servers
     from meshcache.cli.options import main
 except ModuleNotFoundError as missing:
     if (missing.name or "").partition(".")[0] not in {"click", "rich"}:
@@ -22,6 +22,6 @@ except ModuleNotFoundError as missing:
 
 __all__ = ["main"]
 
-for _module in (cluster, development, entries, servers):
+for _module in (cluster, development, doctor, entries, servers):
     for _command in _module.COMMANDS:
         main.add_command(_command)

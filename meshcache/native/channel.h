@@ -31,6 +31,7 @@ typedef struct {
     int fd;
     int busy; /* Whether a thread is in here. */
     int broken; /* Why nothing can be received any more; 0 if it can. */
+    const char *reason; /* OpenSSL's static text for the last TLS failure, or NULL. */
     char open;
     SSL *tls;
     BIO *in, *out;
@@ -95,8 +96,9 @@ channel_push(channel *self, int flags, const char *frame, size_t size)
 }
 
 static int
-channel_broken(void)
+channel_broken(channel *self)
 {
+    self->reason = openssl.ERR_reason_error_string(openssl.ERR_peek_last_error());
     openssl.ERR_clear_error();
     errno = EPROTO;
     return -1;
@@ -123,8 +125,9 @@ channel_encrypt(channel *self, const char *from, size_t size)
 {
     while (size) {
         int part = size > KEPT ? KEPT : (int)size;
+        openssl.ERR_clear_error();
         if (openssl.SSL_write(self->tls, from, part) != part)
-            return channel_broken();
+            return channel_broken(self);
         if (channel_drain(self) < 0)
             return -1;
         from += part;
@@ -172,11 +175,19 @@ channel_tell(channel *self, int flags, const char *frame, size_t size)
 static int
 channel_shake(channel *self)
 {
+    /* SSL_get_error would report an error that other code left in this thread. */
+    openssl.ERR_clear_error();
     int code = openssl.SSL_do_handshake(self->tls);
     if (code == 1)
         self->open = 1;
-    else if (openssl.SSL_get_error(self->tls, code) != SSL_WANT_READ)
-        return channel_broken();
+    else if (openssl.SSL_get_error(self->tls, code) != SSL_WANT_READ) {
+        channel_broken(self);
+        /* Send the alert, so that the peer can log the reason too. */
+        if (!channel_drain(self))
+            channel_push(self, MSG_DONTWAIT, NULL, 0);
+        errno = EPROTO;
+        return -1;
+    }
     if (channel_drain(self) < 0)
         return -1;
     return channel_push(self, MSG_DONTWAIT, NULL, 0) < 0 && errno != EAGAIN ? -1 : 0;
@@ -189,11 +200,12 @@ channel_decrypt(channel *self)
         char *to = queue_room(&self->came, RECORD);
         if (!to)
             return -1;
+        openssl.ERR_clear_error();
         int size = openssl.SSL_read(self->tls, to, RECORD);
         if (size <= 0)
             return openssl.SSL_get_error(self->tls, size) == SSL_WANT_READ
                        ? 0
-                       : channel_broken();
+                       : channel_broken(self);
         self->came.end += (size_t)size;
     }
     return 0;
@@ -219,7 +231,7 @@ channel_pull(channel *self, int flags, const char *frame, size_t length)
         return 0;
     }
     if (openssl.BIO_write(self->in, raw, (int)size) != size)
-        return channel_broken();
+        return channel_broken(self);
     if (!self->open && channel_shake(self) < 0)
         return -1;
     return self->open ? channel_decrypt(self) : 0;
@@ -282,6 +294,12 @@ channel_do(channel *self, channel_step step, int at_once, const char *frame, siz
     } while (code < 0 && why == EINTR && !PyErr_CheckSignals());
     if (code >= 0 || (sends && at_once && why == EAGAIN))
         return 0;
+    if (why == EPROTO && self->reason && !PyErr_Occurred()) {
+        PyObject *arguments = Py_BuildValue("is", why, self->reason);
+        if (arguments)
+            PyErr_SetObject(PyExc_OSError, arguments);
+        Py_XDECREF(arguments);
+    }
     errno = why;
     if (!PyErr_Occurred())
         PyErr_SetFromErrno(PyExc_OSError);

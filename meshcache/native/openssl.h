@@ -41,6 +41,8 @@ typedef struct bio_st BIO;
     X(int, BIO_read, (BIO *, void *, int))                                             \
     X(int, BIO_write, (BIO *, const void *, int))                                      \
     X(size_t, BIO_ctrl_pending, (BIO *))                                               \
+    X(unsigned long, ERR_peek_last_error, (void))                                      \
+    X(const char *, ERR_reason_error_string, (unsigned long))                          \
     X(void, ERR_clear_error, (void))
 
 #define OPENSSL_FIELD(type, name, arguments) type(*name) arguments;

@@ -31,6 +31,7 @@ from meshcache.runtime.events import Events
 from meshcache.runtime.figures import compute_figures
 from meshcache.runtime.fork import watch
 from meshcache.runtime.gateways import Gateways
+from meshcache.runtime.incidents import IncidentLog
 from meshcache.runtime.ledger import Ledger
 from meshcache.runtime.loaders import Loader
 from meshcache.runtime.local import LocalRuntime
@@ -92,6 +93,7 @@ class Lifecycle:
         self._publisher: Publisher | None = None
         self._events = Events()
         self._gateways = Gateways()
+        self._incidents = IncidentLog()
         self._readiness = Readiness()
         watch(self)
 
@@ -140,6 +142,7 @@ class Lifecycle:
             self._forked = False
             _log.info("started again in process %d, after a fork", os.getpid())
         config = replace(self.config, host_lane=False) if self._alone else self.config
+        self._incidents = IncidentLog()
         runtime = self.make_runtime(config, self._handle_event, lazy=lazy)
         for loader in self._loaders.values():
             runtime.register(loader)
@@ -159,6 +162,8 @@ class Lifecycle:
     def _handle_event(self, news: Told | Moving) -> None:
         if isinstance(news, Changed):
             self._events.publish(news)
+            own_home = None if (runtime := self._runtime) is None else runtime.me.home
+            self._incidents.check_member(news.member, own_home)
         elif isinstance(news, Publish):
             self._gateways.hear(*news)
         elif isinstance(news, MakeReport):
@@ -221,6 +226,8 @@ class Lifecycle:
     def _take_sample(self) -> Sample:
         runtime, counts = self._runtime, self._ledger.read()
         parts: dict[str, Any] = {} if runtime is None else runtime.stats()
+        if parts:
+            self._incidents.check_counters(parts, monotonic())
         rows = counts.values()
         stats = {
             "state": self.state.value,
@@ -235,6 +242,7 @@ class Lifecycle:
 
     def _report(self) -> None:
         """Build the report that a peer has requested, and pass it to the engine."""
+        from meshcache.runtime.environment import describe_environment  # noqa: PLC0415
         from meshcache.runtime.report import hottest, report  # noqa: PLC0415 - seldom
 
         runtime, publisher = self._runtime, self._publisher
@@ -243,7 +251,8 @@ class Lifecycle:
             keys = hottest(list(self._attached))
             caches = add_usage(read_counts(publisher.file), runtime.store)
             stats = self._take_sample().stats
-            body = report(stats, keys, runtime.store.shared.floors, caches)
+            facts = describe_environment(self.config, runtime.place.path)
+            body = report(stats, keys, runtime.store.shared.floors, caches, facts)
             runtime.tell(ReportMade(body))
 
     def drain(self, timeout: float = STOP_TIMEOUT) -> int:

@@ -5,6 +5,7 @@
       "at": seconds of this process's clock,
       "stats": `Node.stats`, without its "caches",
       "caches": the host's raw counts by cache; see `figures`,
+      "environment": what `meshcache doctor` checks; see `environment`,
       "hottest": [{"cache", "hash", "key", "partition", "reads"}, ...],
       "arriving": "", "leaving": ""
     }
@@ -107,6 +108,7 @@ def report(
     keys: list[dict[str, Any]],
     floors: Sequence[int],
     caches: Counts,
+    environment: Mapping[str, Any] | None = None,
 ) -> bytes:
     """Return the report as JSON."""
     told = {
@@ -114,6 +116,7 @@ def report(
         "at": monotonic(),
         "stats": stats,
         "caches": caches,
+        "environment": environment or {},
         "hottest": keys,
         **moving(floors),
     }

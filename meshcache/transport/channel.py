@@ -7,9 +7,11 @@ done by compiled code, which has OpenSSL from where Python's `ssl` has it.
 from __future__ import annotations
 
 import errno
+import logging
 import socket as network
 from _socket import socket as Socket  # noqa: N812 - gevent leaves it alone
 from contextlib import suppress
+from functools import lru_cache
 from struct import Struct
 from typing import TYPE_CHECKING, Final, final
 
@@ -19,7 +21,7 @@ from meshcache.transport.identity import compiled, contexts
 if TYPE_CHECKING:
     import ssl
 
-__all__ = ["Channel", "channel"]
+__all__ = ["Channel", "channel", "is_key_mismatch", "report_handshake_failure"]
 
 ROOM: Final = 1 << 16
 """Bytes that are taken from the kernel at once. More would cost a mapping each time."""
@@ -154,11 +156,13 @@ class Channel:
 
     def _shake(self, tls: ssl.SSLObject) -> None:
         """Go on with the handshake as far as it goes."""
-        with suppress(self._wants):
-            tls.do_handshake()
-            self.open = True
-        self._left = b"".join((self._left, self._out.read()))
-        self.flush(1)
+        try:
+            with suppress(self._wants):
+                tls.do_handshake()
+                self.open = True
+        finally:  # After a failure this is the alert, which tells the peer the reason.
+            self._left = b"".join((self._left, self._out.read()))
+            self.flush(1)
 
     def shake(self) -> None:
         """Shake hands, as the end that has connected."""
@@ -188,3 +192,29 @@ def channel(socket: Socket, key: bytes | None, most: int, *, server: bool) -> Ch
         return made
     context = None if key is None else contexts(key)[not server]
     return Channel(socket, context, most, server=server)
+
+
+def is_key_mismatch(error: Exception) -> bool:
+    """Whether a handshake failed because the peer has another cluster key."""
+    return "certificate verify failed" in str(error)
+
+
+def report_handshake_failure(address: str, error: Exception) -> None:
+    """Log an error from connecting, if it is OpenSSL's, once per host and reason.
+
+    A key mismatch is normal while a secret is rotated, and the control link reports it.
+    """
+    from_ssl = type(error).__module__ == "ssl"
+    is_tls = isinstance(error, OSError) and (from_ssl or error.errno == errno.EPROTO)
+    if is_tls and not is_key_mismatch(error):
+        _warn_once(address.rpartition(":")[0], str(error.args[-1]))
+
+
+@lru_cache(maxsize=1024)
+def _warn_once(host: str, reason: str) -> None:
+    logging.getLogger("meshcache.transport").warning(
+        "the TLS handshake with %s failed: %s. Its keys cannot be read or written; "
+        "allow TLS 1.3 with Ed25519 in the OpenSSL policy of both hosts",
+        host,
+        reason,
+    )

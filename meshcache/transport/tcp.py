@@ -17,7 +17,7 @@ from weakref import WeakSet
 
 from meshcache.config.address import parse
 from meshcache.transport.binding import look_up
-from meshcache.transport.channel import channel
+from meshcache.transport.channel import channel, report_handshake_failure
 from meshcache.transport.keyring import Keyring
 
 __all__ = [
@@ -131,6 +131,7 @@ def connect(
     except (OSError, ValueError) as error:
         if socket is not None:
             socket.close()
+        report_handshake_failure(address, error)
         refused = made is not None and not isinstance(error, BlockingIOError)
         code = errno.EACCES if refused else errno.EHOSTUNREACH
         raise OSError(code, f"{address}: {error}") from None

@@ -133,3 +133,23 @@ def test_a_member_that_ends_tls_and_talks_on_loses_its_connection(make, sockets)
 
     with pytest.raises(OSError):  # noqa: PT011 - each kind has its own words
         end.take(0)
+
+
+def test_an_error_left_in_openssls_queue_does_not_break_a_connection(sockets):
+    import ctypes
+
+    end = channel(sockets[0], KEY, 9, server=True)
+    if isinstance(end, Channel):
+        pytest.skip("needs compiled TLS")
+    other = Channel(sockets[1], contexts(KEY)[1], 9, server=False)
+    handshake = threading.Thread(target=other.shake)
+    handshake.start()
+    while not end.open:
+        end.take(0)
+    handshake.join()
+    openssl = ctypes.CDLL(ssl._ssl.__file__)
+    openssl.BIO_new_file(b"", b"r")  # Fails, and queues an error.
+    assert openssl.ERR_peek_error()
+    sockets[1].send(b"\x17")  # The first byte of a record.
+
+    assert end.take(0) is None

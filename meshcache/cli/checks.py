@@ -1,0 +1,142 @@
+"""The checks of `meshcache doctor`. Each yields the problems that it finds."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, suppress
+from typing import Any, Final, NamedTuple
+
+from meshcache.config.address import Address, parse
+from meshcache.model import Member
+from meshcache.transport.channel import is_key_mismatch
+from meshcache.transport.tcp import connect
+
+__all__ = ["REMEDIES", "Problem", "check_host", "check_reports", "check_seed"]
+
+REMEDIES: Final = {
+    "dns": "Correct MESHCACHE_SEEDS. In Kubernetes, use a headless Service with "
+    "publishNotReadyAddresses.",
+    "cluster": "Start the application, and run this command with its MESHCACHE_* "
+    "variables. Check nodes that do not respond for a pause or CPU throttling.",
+    "control port": "Start the node, or open this TCP port in the firewall or "
+    "NetworkPolicy. Check MESHCACHE_BIND and MESHCACHE_ADVERTISE.",
+    "data port": "Set MESHCACHE_DATA_PORT, and open that TCP port in the firewall or "
+    "NetworkPolicy.",
+    "tls": "Allow TLS 1.3 with Ed25519 in the OpenSSL policy of both hosts, and "
+    "exempt the data port from any proxy.",
+    "secret": "Use the same MESHCACHE_SECRET and MESHCACHE_CLUSTER on all hosts.",
+    "release": "Finish the upgrade, so that all nodes run the same release.",
+    "replicas": "Use the same MESHCACHE_REPLICAS on all hosts.",
+    "clock": "Synchronize the clocks with NTP: they order writes made during a split.",
+    "shared memory": "Enlarge /dev/shm (docker run --shm-size, or an emptyDir with "
+    "medium: Memory), set MESHCACHE_ARENA_DIR, or lower MESHCACHE_MAX_BYTES.",
+    "container": "Raise the container's memory limit, or lower MESHCACHE_MAX_BYTES.",
+    "extension": "Unset MESHCACHE_NATIVE, or reinstall meshcache from a wheel or with "
+    "a C compiler.",
+}
+"""The name of each check, and what to do if it fails."""
+
+_CONNECT_TIMEOUT: Final = 2.0
+_ALERT_TIMEOUT: Final = 0.2
+_MAX_SKEW_SECONDS: Final = 1.0
+
+
+class Problem(NamedTuple):
+    """A failed check, and what was observed."""
+
+    check: str
+    message: str
+
+
+def _probe_port(addresses: Iterable[str], check: str) -> str | Problem:
+    """Return the first address that accepts a connection."""
+    errors = []
+    for address in dict.fromkeys(addresses):
+        try:
+            socket.create_connection(parse(address), _CONNECT_TIMEOUT).close()
+        except OSError as error:
+            errors.append(f"{address} ({error.strerror or error})")
+        else:
+            return address
+    return Problem(check, f"cannot connect to {', '.join(errors)}")
+
+
+def _probe_tls(address: str, keys: Sequence[bytes | None]) -> Problem | None:
+    for key in keys:
+        try:
+            connection = connect(address, key, 0, _ALERT_TIMEOUT, _CONNECT_TIMEOUT)
+            # In TLS 1.3 a server rejects a client only after the client has finished.
+            with closing(connection), suppress(BlockingIOError):
+                connection.recv()
+        except OSError as error:
+            if not is_key_mismatch(error):
+                reason = str(error.strerror).removeprefix(f"{address}: ")
+                return Problem("tls", f"the handshake with {address} failed: {reason}")
+        else:
+            return None
+    return Problem("secret", f"{address} has another secret or cluster name")
+
+
+def check_host(
+    members: Sequence[Member], keys: Sequence[bytes | None]
+) -> Iterator[Problem]:
+    """Check both ports of a host, and TLS. One reachable worker is enough."""
+    members = sorted(members, key=lambda member: parse(member.address).port)
+    control = _probe_port((member.address for member in members), "control port")
+    if isinstance(control, Problem):
+        yield control
+    data = _probe_port((member.data_address for member in members), "data port")
+    if problem := data if isinstance(data, Problem) else _probe_tls(data, keys):
+        yield problem
+
+
+def check_seed(
+    address: str, data_port: int, keys: Sequence[bytes | None]
+) -> Iterator[Problem]:
+    """Find out why a seed is not a member."""
+    if isinstance(control := _probe_port([address], "control port"), Problem):
+        yield control
+        return
+    # A seed with our key is a load balancer, or another address of a member.
+    data_address = str(Address(parse(address).host, data_port))
+    if not data_port or _probe_tls(data_address, keys):
+        yield Problem(
+            "secret",
+            f"the seed {address} accepts connections but is not a member; it probably "
+            "has another secret or cluster name",
+        )
+
+
+def check_reports(
+    reports: Mapping[str, Mapping[str, Any]], started: float, ended: float
+) -> Iterator[Problem]:
+    """Check the nodes' reports, by address, which were made between two Unix times."""
+    settings: dict[str, dict[object, list[str]]] = {"release": {}, "replicas": {}}
+    for address, report in reports.items():
+        facts = report.get("environment", {"release": "0.1"})
+        for name in settings.keys() & facts.keys():
+            settings[name].setdefault(facts[name], []).append(address)
+        clock = facts.get("time", started)
+        skew = clock - min(max(clock, started), ended)
+        if abs(skew) > _MAX_SKEW_SECONDS:
+            yield Problem("clock", f"{address} is {skew:+.1f} s from this machine")
+        if report["stats"].get("native") is False:
+            yield Problem("extension", f"{address} runs in pure Python, which is slow")
+        yield from _check_memory(address, facts, report["stats"]["store"]["max_bytes"])
+    for name, groups in settings.items():
+        if len(groups) > 1:
+            parts = (f"{value} on {', '.join(at)}" for value, at in groups.items())
+            yield Problem(name, f"nodes differ: {'; '.join(parts)}")
+
+
+def _check_memory(
+    address: str, facts: Mapping[str, Any], max_bytes: int
+) -> Iterator[Problem]:
+    if facts.get("private_fallback"):
+        message = f"{address} cannot use shared memory; its log gives the reason"
+        yield Problem("shared memory", message)
+    for check, capacity in (facts.get("capacity") or {}).items():
+        if capacity < max_bytes:
+            sizes = f"{capacity / 1e6:.0f} of its {max_bytes / 1e6:.0f} MB"
+            yield Problem(check, f"the store of {address} can only grow to {sizes}")

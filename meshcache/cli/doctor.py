@@ -1,0 +1,113 @@
+"""The doctor command, which checks a running deployment."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, Final
+
+import click
+
+from meshcache.cli.checks import (
+    REMEDIES,
+    Problem,
+    check_host,
+    check_reports,
+    check_seed,
+)
+from meshcache.cli.options import join_options, json_option
+from meshcache.cli.output import escape
+from meshcache.cli.session import create_node, drop_unset, wait_for_cluster
+from meshcache.config import Config
+from meshcache.discovery.seeds import addresses_of
+from meshcache.model import Member, State
+from meshcache.nodes import Node
+from meshcache.transport.keys import ClusterKey
+
+__all__ = ["COMMANDS"]
+
+_PARALLEL_PROBES: Final = 32
+
+
+@click.command()
+@join_options
+@json_option
+def doctor(*, as_json: bool, timeout: float, **settings: Any) -> None:
+    """Check a running cluster for common faults; exit with 1 if any is found.
+
+    It checks seeds, ports, TLS, secrets, releases, replicas, clocks, memory limits and
+    the compiled extension. Connections are tested from this machine, so run it where
+    the application runs.
+    """
+    settings = drop_unset(**settings)
+    data_port = Config.load(os.environ, **settings).data_port
+    with create_node(settings, observer=True) as node:
+        wait_for_cluster(node, timeout)
+        hosts: dict[bytes, list[Member]] = {}
+        for member in node.members():
+            if member.routable:
+                hosts.setdefault(member.home, []).append(member)
+        groups = list(hosts.values())
+        problems = [
+            *_check_nodes(node, groups),
+            *_check_network(node, groups, data_port),
+        ]
+    if as_json:
+        rows = [each._asdict() | {"remedy": REMEDIES[each.check]} for each in problems]
+        click.echo(json.dumps({"ok": not rows, "hosts": len(hosts), "problems": rows}))
+    else:
+        for check, remedy in REMEDIES.items():
+            if messages := [escape(p.message) for p in problems if p.check == check]:
+                click.echo(
+                    "\n  ".join([f"FAILED {check}", *messages, f"Fix: {remedy}"])
+                )
+        click.echo(f"Checked {len(hosts)} host(s): {len(problems)} problem(s).")
+    sys.exit(1 if problems else 0)
+
+
+def _check_nodes(node: Node, hosts: list[list[Member]]) -> Iterator[Problem]:
+    if not hosts:
+        yield Problem("cluster", f"no node of {node.config.cluster!r} was found")
+        return
+    # The first round opens connections, so the second bounds the clocks more tightly.
+    node.reports()
+    started, reports, ended = time.time(), node.reports(), time.time()
+    by_address = {}
+    for members in hosts:
+        received = {
+            m.address: reports[m.node_id] for m in members if m.node_id in reports
+        }
+        by_address.update(received)
+        if not received:
+            yield Problem("cluster", f"{members[0].address} did not send its report")
+    yield from check_reports(by_address, started, ended)
+
+
+def _check_network(
+    node: Node, hosts: list[list[Member]], data_port: int
+) -> Iterator[Problem]:
+    keys = ClusterKey(node.config).keyring.keys
+    live = {m.address for m in node.members() if m.state <= State.SUSPECT}
+    seeds: set[str] = set()
+    for seed in node.config.seeds:
+        try:
+            addresses = addresses_of(seed)
+        except OSError as error:
+            yield Problem("dns", f"cannot resolve the seed {seed}: {error}")
+            continue
+        # A name may have both IPv4 and IPv6 addresses, of which nodes use one kind.
+        kinds = {address.startswith("[") for address in live.intersection(addresses)}
+        seeds.update(a for a in addresses if not kinds or a.startswith("[") in kinds)
+    strangers = sorted(seeds - live)
+    checks = [check_host(members, keys) for members in hosts]
+    checks += [check_seed(address, data_port, keys) for address in strangers]
+    with ThreadPoolExecutor(_PARALLEL_PROBES) as pool:
+        for problems in pool.map(lambda check: [*check], checks):
+            yield from problems
+
+
+COMMANDS: Final = (doctor,)

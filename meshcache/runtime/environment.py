@@ -1,0 +1,37 @@
+"""The facts about a node and its machine that `meshcache doctor` checks."""
+
+from __future__ import annotations
+
+import shutil
+from contextlib import suppress
+from importlib.metadata import PackageNotFoundError, version
+from pathlib import Path
+from typing import Any
+
+from meshcache.clock import time_ns
+from meshcache.config import Config
+from meshcache.host.memory import room
+
+__all__ = ["describe_environment"]
+
+
+def describe_environment(config: Config, store: Path | None) -> dict[str, Any]:
+    """Return the facts for a node's report. *store* is None for a private store."""
+    release, capacity = "unknown", None
+    with suppress(PackageNotFoundError):
+        release = version("meshcache")
+    if store is not None:
+        with suppress(OSError):
+            allocated = sum(512 * file.stat().st_blocks for file in store.iterdir())
+            capacity = {
+                "shared memory": allocated + shutil.disk_usage(store).free,
+                "container": allocated + room(),
+            }
+    wants_shared = config.host_lane and bool(config.directory or config.seeds)
+    return {
+        "release": release,
+        "replicas": config.replicas,
+        "private_fallback": wants_shared and store is None,
+        "capacity": capacity,
+        "time": time_ns() / 1e9,
+    }

@@ -1,0 +1,72 @@
+"""Logs one warning when a host dies, and when this host discards data."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from typing import Any, Final, final
+
+from meshcache.model import Member, NodeId, State
+
+__all__ = ["IncidentLog"]
+
+_QUIET_SECONDS: Final = 60.0
+"""Discards of one kind that are closer together than this are one incident."""
+
+_DISCARDS: Final = {
+    ("engine", "outbox_overruns"): (
+        "it missed more invalidations than another host could queue; check the "
+        "network with `meshcache doctor`"
+    ),
+    ("engine", "outbox_overflows"): (
+        "too many invalidations are queued for an unreachable host; find it with "
+        "`meshcache doctor`"
+    ),
+    ("store", "resets"): (
+        "a segment of its store was corrupt; check that no other program writes to "
+        "the store's files"
+    ),
+}
+
+_log = logging.getLogger("meshcache.cluster")
+
+
+@final
+class IncidentLog:
+    """Watches the membership changes and counters of one node."""
+
+    def __init__(self) -> None:
+        self._owners: dict[NodeId, bytes] = {}
+        self._counts: dict[str, int] = {}
+        self._quiet_until: dict[str, float] = {}
+
+    def check_member(self, member: Member, own_home: bytes | None) -> None:
+        """Warn if *member* was the last process of another host, and did not leave."""
+        if member.routable:
+            self._owners[member.node_id] = member.home
+            return
+        home = self._owners.pop(member.node_id, None)
+        if member.state is State.DEAD and home not in {
+            None,
+            own_home,
+            *self._owners.values(),
+        }:
+            _log.warning(
+                "host %r at %s is dead or unreachable; its keys move to other hosts, "
+                "and those without a replica will be loaded again. If it should be "
+                "running, run `meshcache doctor`",
+                member.host,
+                member.address,
+            )
+
+    def check_counters(self, stats: Mapping[str, Any], now: float) -> None:
+        """Warn if a counter of discarded data has grown."""
+        for (section, name), reason in _DISCARDS.items():
+            count = stats.get(section, {}).get(name, 0)
+            # The store's counters include what happened before this node started.
+            previous = self._counts.get(name, count if section == "store" else 0)
+            self._counts[name] = count
+            if count > previous:
+                if now >= self._quiet_until.get(name, now):
+                    _log.warning("this host discarded cached entries: %s", reason)
+                self._quiet_until[name] = now + _QUIET_SECONDS

@@ -1,0 +1,38 @@
+"""Each incident logs one warning, and normal operation logs none."""
+
+from __future__ import annotations
+
+from meshcache.model import Member, State
+from meshcache.runtime.incidents import IncidentLog
+from meshcache.store.counters import Counted
+from meshcache.store.layout import Words
+
+
+def test_only_the_death_of_a_hosts_last_process_is_logged(caplog):
+    log = IncidentLog()
+    workers = [
+        Member(bytes([n]) * 16, 1, 0, State.ALIVE, "a:1", "a:2", f"h{store}", 1, store)
+        for n, store in enumerate([1, 2, 3, 3])
+    ]
+    own_home = workers[0].home
+    for worker in workers:
+        log.check_member(worker, own_home)
+    for worker, state in zip(
+        workers, [State.DEAD, State.LEFT, State.DEAD], strict=False
+    ):
+        log.check_member(worker._replace(state=state), own_home)
+    assert not caplog.records
+
+    for _ in range(2):
+        log.check_member(workers[3]._replace(state=State.DEAD), own_home)
+    assert 1 == len(caplog.records) == caplog.text.count("'h3'")
+
+
+def test_repeated_discards_are_one_incident(make_node, caplog):
+    node = make_node()
+    assert {"outbox_overruns", "outbox_overflows"} <= node.stats()["engine"].keys()
+    for _ in range(3):
+        node._runtime.store.headers[0][Words.COUNTERS + Counted.RESETS] += 1
+        node.stats()
+
+    assert 1 == caplog.text.count("discarded cached entries")
