@@ -61,7 +61,9 @@ class Pod:
         command.append(application if demo else "tests.hosts.shop.wsgi")
         container = deployment.describe_container(deployment.web, number, command)
         with (deployment.folder / f"pod-{number}.log").open("a") as log:
-            self.process = subprocess.Popen(**container, stderr=log, process_group=0)
+            self.process = subprocess.Popen(
+                **container, stderr=log, start_new_session=True
+            )
 
     def probe_readiness(self) -> bool:
         """Return True, or raise if the pod fails its readiness probe."""

@@ -211,11 +211,12 @@ def test_no_fault_leaves_a_stale_value_or_empties_the_cache(deployment):
         on_failure.callback(run.print_state)
         run.start()
         end = time.monotonic() + DURATION
-        while True:
-            for fault in faults:
-                run.inject(fault, rng.choice(run.deployment.pods), rng.choice(OUTAGES))
-            if time.monotonic() >= end:
+        pending = list(faults)
+        while pending:
+            run.inject(pending.pop(0), rng.choice(deployment.pods), rng.choice(OUTAGES))
+            if LONG and time.monotonic() >= end:
                 break
-            rng.shuffle(faults)
+            if LONG and not pending:
+                pending = rng.sample(faults, len(faults))
         on_failure.pop_all()
         print(dict(run.clients.counts))

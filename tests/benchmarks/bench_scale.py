@@ -1,0 +1,126 @@
+"""Traffic, connections and failure detection per host in a large simulated cluster.
+
+The production engines run on a simulated network with default settings. Every worker
+reads from every other host, and every host takes ten writes a second. Per host:
+
+- the messages and bytes that it sends, without requests for values and their replies,
+  and without the overhead of TCP and encryption;
+- the connections that it has opened to other hosts, with one thread per worker;
+- the time until every worker has declared all workers of a vanished host dead.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+from collections import Counter
+from typing import Any
+
+from meshcache.codec.messages import CONTROL
+from meshcache.engine.ops import FollowHosts
+from meshcache.model import State
+from meshcache.transport.memory import LINK_IDLE, Conditions
+from tests.engine.world import World, simulated_runtime
+
+WRITES_PER_SECOND = 10
+MEASURED_SECONDS = 10
+MEMBERSHIP = {message.__name__ for message in CONTROL.values()}
+
+
+def use_every_host(world: World) -> None:
+    """Do what a read from each other host does to every worker's engine."""
+
+    def connect(seat):
+        others = {m.home for m in seat.machine.table.members} - {seat.machine.me.home}
+        yield FollowHosts(tuple(sorted(others)))
+        for upstream in seat.machine.upstreams.by_host.values():
+            upstream.used = True
+
+    for seat in world.simulator.running():
+        world.begin(seat.index, connect)
+
+
+def count_sent(world: World) -> Counter[str]:
+    sent: Counter[str] = Counter()
+    for traffic in world.simulator.network.traffic.values():
+        for name, messages in traffic.messages.items():
+            group = "membership" if name in MEMBERSHIP else "invalidation"
+            sent[f"{group}_messages_per_second"] += messages
+            sent[f"{group}_bytes_per_second"] += traffic.octets[name]
+    return sent
+
+
+def count_connections(world: World) -> int:
+    simulator = world.simulator
+    seats = simulator.running()
+    host_of = {
+        key: s.host for s in seats for key in (s.name, s.address, s.data_address)
+    }
+    links = {
+        (owner, address)
+        for (owner, address), used in simulator.network._used.items()
+        if simulator.now - used < LINK_IDLE and host_of[owner] != host_of[address]
+    }
+    return len(links) + sum(len(seat.machine.upstreams.by_host) for seat in seats)
+
+
+def time_detection(world: World, host: str) -> float:
+    simulator = world.simulator
+    victims = [seat.index for seat in simulator.running() if seat.host == host]
+    world.stop_host(host, silent=True)
+    return simulator.advance_until(
+        lambda: all(
+            simulator.believed(seat.index, victim) is State.DEAD
+            for seat in simulator.running()
+            for victim in victims
+        ),
+        within=120,
+    )
+
+
+def measure(hosts: int, workers: int) -> dict[str, Any]:
+    world = World(conditions=Conditions())
+    simulator = world.simulator
+    simulator.start(hosts * workers, hosts=hosts)
+    simulator.advance_until(simulator.agreed, within=120, every=1)
+    world.find_each_other()
+    simulator.advance_until(world.settled, within=120, every=1)
+    for _ in range(4):  # Until the links that only the start needed have gone idle.
+        use_every_host(world)
+        simulator.advance(LINK_IDLE / 3)
+    writers = [(world.node_on(host), world.key_on(host)) for host in world.places]
+    before = count_sent(world)
+    for _ in range(MEASURED_SECONDS * WRITES_PER_SECOND):
+        for node, key in writers:
+            world.begin(node, world.write, key, b"value")
+        simulator.advance(1 / WRITES_PER_SECOND)
+    sent = count_sent(world) - before
+    readers = sum(s.machine.stats()["engine"]["readers"] for s in simulator.running())
+    return {
+        "hosts": hosts,
+        "workers": workers,
+        **{name: sent[name] / hosts / MEASURED_SECONDS for name in sorted(sent)},
+        "subscribers": readers / hosts,
+        "connections": count_connections(world) / hosts,
+        "detection_seconds": time_detection(world, "host-1"),
+    }
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description="Simulate large clusters.")
+    parser.add_argument("--hosts", type=int, nargs="+", default=[10, 50])
+    parser.add_argument("--quick", action="store_true", help="3 hosts of 2 workers")
+    parser.add_argument("--json", action="store_true")
+    options = parser.parse_args()
+    sizes = [(3, 2)] if options.quick else [(hosts, 8) for hosts in options.hosts]
+    with simulated_runtime():
+        results = [measure(*size) for size in sizes]
+    if options.json:
+        print(json.dumps(results, indent=2))
+        return
+    for name in results[0]:
+        print(f"{name:34}", *(f"{result[name]:10.1f}" for result in results))
+
+
+if __name__ == "__main__":
+    main()
