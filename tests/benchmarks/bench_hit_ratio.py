@@ -294,6 +294,7 @@ def main() -> None:
     parser.add_argument("--trace", type=Path, nargs="*", default=[])
     parser.add_argument("--traces", type=Path, help="a directory of .txt.gz traces")
     parser.add_argument("--share", type=float, nargs="*", default=[0.1, 0.4])
+    parser.add_argument("--trace-mib", type=int, default=16, help="memory for traces")
     parser.add_argument("--only", nargs="+", default=[""], metavar="WORKLOAD")
     parser.add_argument("--seconds", type=float, default=600.0, help="of each replay")
     parser.add_argument("--baseline", type=Path, help="a file for the servers' results")
@@ -315,7 +316,7 @@ def main() -> None:
     ]
     for path in paths:
         if path.name.startswith(prefixes):
-            workloads += load_workloads(path, options.share)
+            workloads += load_workloads(path, options.share, options.trace_mib * MIB)
     if not workloads:
         parser.error("--only matches no cluster and no trace file")
     rows = run(workloads, options)

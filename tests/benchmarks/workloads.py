@@ -18,8 +18,8 @@ from typing import NamedTuple
 MIB = 2**20
 HOUR, DAY = 3600, 86_400
 BATCHES = 5000
-TRACE_MEMORY = 16 * MIB
-MAX_TRACE_VALUE = 32_000
+MAX_VALUE_PER_MIB = 2000
+"""Limits the value size for a short trace, so that about 500 entries fit."""
 SIZE_SIGMA = 0.5
 """Only mean value sizes are published. Sizes here are log-normal with this spread."""
 
@@ -135,14 +135,17 @@ def read_trace(path: Path) -> list[str]:
         return [line.rstrip("\n") for line in lines]
 
 
-def load_workloads(path: Path, shares: Sequence[float]) -> Iterator[Workload]:
+def load_workloads(
+    path: Path, shares: Sequence[float], memory: int
+) -> Iterator[Workload]:
     """Yield a trace with values sized so that each share of its keys fills memory."""
     trace = read_trace(path)
     keys, step = dict.fromkeys(trace), max(10, len(trace) // BATCHES)
-    sizes = (int(TRACE_MEMORY / share / len(keys)) for share in shares)
-    for size in dict.fromkeys(min(size, MAX_TRACE_VALUE) for size in sizes):
+    limit = MAX_VALUE_PER_MIB * memory // MIB
+    sizes = (int(memory / share / len(keys)) for share in shares)
+    for size in dict.fromkeys(min(size, limit) for size in sizes):
         items = {key: Item(f"key:{index}", size, 0) for index, key in enumerate(keys)}
         reads = [items[key] for key in trace]
         batches = [Batch(reads[at : at + step]) for at in range(0, len(reads), step)]
-        name = f"{path.name.split('.')[0]} {TRACE_MEMORY / size / len(keys):.0%}"
-        yield Workload(name, TRACE_MEMORY, batches)
+        name = f"{path.name.split('.')[0]} {memory / size / len(keys):.0%}"
+        yield Workload(name, memory, batches)
