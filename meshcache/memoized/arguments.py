@@ -60,8 +60,9 @@ class Binder:
         self._ignored = ignored = frozenset(ignore)
         if unknown := ignored - set(parameters):
             raise ConfigError(
-                f"ignore={sorted(unknown)} names no argument of {_name(function)}; "
-                f"it has {', '.join(parameters) or 'none'}"
+                f"ignore={sorted(unknown)} names no argument of "
+                f"{_name(function)}; its arguments are: "
+                f"{', '.join(parameters) or 'none'}"
             )
         self._kept = [p for name, p in parameters.items() if name not in ignored]
         self.whole: Final = not ignored
@@ -132,7 +133,7 @@ class Binder:
         return self.spread(bound)
 
     def spread(self, values: Bound) -> tuple[Bound, dict[str, Any]]:
-        """Return how to pass the values of all arguments, the ignored included."""
+        """Split the values of all parameters into positional and keyword arguments."""
         args: list[Any] = []
         kwargs: dict[str, Any] = {}
         for parameter, value in zip(self._parameters, values, strict=True):
@@ -158,8 +159,8 @@ class Binder:
         """
         keyword = "async def" if is_async else "def"
         source = f"{keyword} {_DEFINED}({self._parameter_source}):\n{body}"
-        # Names of parameters are identifiers and defaults are passed by name, so
-        # nothing of the application's gets into the source.
+        # The source contains only identifiers, since defaults are passed by name. No
+        # application data is executed.
         names = {**self._defaults, _PAIRS: _sorted_pairs, **scope}
         exec(source, names)  # noqa: S102
         defined: Callable[..., Any] = names[_DEFINED]
@@ -186,7 +187,7 @@ def _parameters(function: Callable[..., Any]) -> Mapping[str, Parameter]:
 
 
 class _Name(str):
-    """A default that is written as the name under which it is found."""
+    """A placeholder whose repr is the name of the variable holding a default."""
 
     __slots__ = ()
     __repr__ = str.__str__
@@ -199,7 +200,7 @@ def _signature(parameters: list[Parameter]) -> tuple[str, dict[str, Any]]:
     for parameter in parameters:
         bare = parameter.replace(annotation=Parameter.empty)
         if parameter.default is not Parameter.empty:
-            # An exact str: one other key among its globals slows all look-ups there.
+            # Use an exact str: any other key type slows down all global lookups.
             name = f"{RESERVED}default_of_{parameter.name}"
             defaults[name] = parameter.default
             bare = bare.replace(default=_Name(name))
@@ -230,11 +231,11 @@ def _explain_missing_key(name: str, where: str, value: object) -> str:
     """Return the error message for such a method, with the remedies."""
     kind = value.__qualname__ if isinstance(value, type) else type(value).__qualname__
     return (
-        f"{where}: nothing says which {kind} this is in a way that other processes "
-        f"understand. Define __cache_key__ on the class, a method or an attribute "
-        f"that tells its objects apart (an id, a name, a tuple of such); or leave it "
-        f'out by ignore=("{name}",) if the result does not depend on it; or make the '
-        "key by key=."
+        f"{where}: this {kind} has no identity that other processes can "
+        "compare. Define __cache_key__ on the class, a method or an "
+        "attribute that identifies the instance (an id, a name or a tuple); "
+        f'or pass ignore=("{name}",) if the result does not depend on it; or '
+        "compute the key with key=."
     )
 
 

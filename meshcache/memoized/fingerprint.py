@@ -178,7 +178,7 @@ class _Walk:
             *(function.__defaults__ or ()),
             *(function.__kwdefaults__ or {}).values(),
         )
-        values = [("default", value) for value in defaults]
+        values: list[tuple[str, Any]] = [("default", value) for value in defaults]
         for name, cell in zip(
             code.co_freevars, function.__closure__ or (), strict=True
         ):

@@ -35,7 +35,7 @@ Operation: TypeAlias = Callable[[Runtime | None, Call], Steps[Any]]
 
 
 class RegionHandles:
-    """The handles that concern all values of a memoized function. Thread-safe."""
+    """The helper methods that apply to all results of a function. Thread-safe."""
 
     def __init__(self, region: Region) -> None:
         self._region = region

@@ -1,7 +1,7 @@
-"""What a memoized function is to those who call it: its type and its handles.
+"""The static types of memoized functions and their helper methods.
 
-The types keep the parameters of the function that was memoized, so that a checker
-checks `load_user.invalidate(7)` as it checks `load_user(7)`.
+They keep the function's parameters, so a type checker validates
+`load_user.invalidate(7)` like `load_user(7)`.
 """
 
 from __future__ import annotations
@@ -40,11 +40,11 @@ C_co = TypeVar("C_co", covariant=True)
 
 
 class CacheInfo(NamedTuple):
-    """What `functools.lru_cache` reports, for this process.
+    """This process's statistics for a function, as in `functools.lru_cache`.
 
-    A hit was answered from any memory, here or at the owner; a miss took a load,
-    wherever that ran and however it ended. `maxsize` bounds what all functions of the
-    node keep near; `currsize` is how much of that is this function's.
+    A hit was served from any cache tier. A miss needed a load, wherever it ran and
+    whether or not it succeeded. `maxsize` is the limit of the near cache, which all
+    functions share, and `currsize` is this function's number of entries in it.
     """
 
     hits: int
@@ -54,10 +54,10 @@ class CacheInfo(NamedTuple):
 
 
 class CacheParameters(TypedDict):
-    """What `functools.lru_cache` says of how it was made.
+    """The result of `cache_parameters()`, as in `functools.lru_cache`.
 
-    `maxsize` is as in `CacheInfo`; `typed` is True, because `f(1)` and `f(1.0)` never
-    share.
+    `maxsize` is as in `CacheInfo`. `typed` is always True, because `f(1)` and `f(1.0)`
+    are cached separately.
     """
 
     maxsize: int | None
@@ -65,20 +65,20 @@ class CacheParameters(TypedDict):
 
 
 class _Handles(Protocol[P, R_co, C_co]):
-    """What all memoized functions have; a call returns a C, which comes to an R."""
+    """The helper methods. R is the result type; C is R or a coroutine of R."""
 
     __name__: str
     __qualname__: str
 
     @property
     def __wrapped__(self) -> Callable[..., Any]:
-        """The function itself; of a method, that of the class."""
+        """The undecorated function, which is unbound for a method."""
 
     def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> bool:
-        """Forget the value for these arguments; return whether there was one."""
+        """Invalidate the result for these arguments; return whether it was cached."""
 
     async def ainvalidate(self, *args: P.args, **kwargs: P.kwargs) -> bool:
-        """Forget the value for these arguments; see `invalidate`."""
+        """Invalidate the result for these arguments; see `invalidate`."""
 
     def peek(self, *args: P.args, **kwargs: P.kwargs) -> R_co | Missing:
         """Return the value if it is stored, else MISSING; never load."""
@@ -93,55 +93,55 @@ class _Handles(Protocol[P, R_co, C_co]):
         """Store *value* for these arguments; see `set`."""
 
     def key_for(self, *args: P.args, **kwargs: P.kwargs) -> bytes:
-        """Return the key that the cluster knows this call by."""
+        """Return the encoded cache key for these arguments."""
 
     def invalidate_all(self) -> None:
-        """Forget the values for all arguments, on all members."""
+        """Invalidate all results of this function, on all hosts."""
 
     async def ainvalidate_all(self) -> None:
-        """Forget the values for all arguments; see `invalidate_all`."""
+        """Invalidate all results of this function; see `invalidate_all`."""
 
     def cache_info(self) -> CacheInfo:
         """Return hits, misses and sizes, as `functools.lru_cache` does."""
 
     def cache_clear(self) -> None:
-        """Forget everything and count from nothing, as `functools.lru_cache` does."""
+        """Invalidate all results and reset the statistics."""
 
     def cache_parameters(self) -> CacheParameters:
-        """Return how it was made, as `functools.lru_cache` does."""
+        """Return `maxsize` and `typed`, as `functools.lru_cache` does."""
 
     def refresh(self, *args: P.args, **kwargs: P.kwargs) -> C_co:
-        """Run the function now, store what it returns, and return it."""
+        """Run the function now, then cache and return its result."""
 
     def uncached(self, *args: P.args, **kwargs: P.kwargs) -> C_co:
-        """Call the function itself."""
+        """Call the function without using the cache."""
 
 
 class OnClass(_Handles[P, R_co, C_co], Protocol[P, R_co, C_co]):
-    """What `Shop.price` is: its handles take a shop first.
+    """A memoized method accessed on its class. Helpers take the instance first.
 
-    So does a call, unless it is a class method; a checker cannot tell which.
+    Calls are untyped, because a type checker cannot tell whether it is a class method.
     """
 
     def __call__(self, *args: Any, **kwargs: Any) -> C_co: ...
 
 
 class BoundFunction(_Handles[P, R_co, C_co], Protocol[P, R_co, C_co]):
-    """A memoized function with its first argument, `shop.price`. Thread-safe."""
+    """A memoized method bound to an instance, such as `shop.price`. Thread-safe."""
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> C_co:
-        """Return the function's value for these arguments, from memory if it can."""
+        """Return the cached result, running the function on a miss."""
 
 
 class MemoizedFunction(_Handles[P, R_co, C_co], Protocol[P, R_co, C_co]):
-    """A memoized function. Thread-safe, and on any event loop.
+    """A memoized function. It is thread-safe and works on any event loop.
 
-    As a method it knows whose it is, and so do its handles: `shop.price("tea")` and
-    `shop.price.invalidate("tea")`, or `Shop.price.invalidate(shop, "tea")`.
+    On a method, the helpers are bound too: `shop.price.invalidate("tea")` equals
+    `Shop.price.invalidate(shop, "tea")`.
     """
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> C_co:
-        """Return the function's value for these arguments, from memory if it can."""
+        """Return the cached result, running the function on a miss."""
 
     @overload
     def __get__(self, instance: None, owner: type, /) -> OnClass[P, R_co, C_co]: ...
@@ -159,7 +159,7 @@ class MemoizedFunction(_Handles[P, R_co, C_co], Protocol[P, R_co, C_co]):
 
 
 Memoized: TypeAlias = MemoizedFunction[P, R, R]
-"""One that is not `async def`."""
+"""A memoized synchronous function."""
 AsyncMemoized: TypeAlias = MemoizedFunction[P, R, Coroutine[Any, Any, R]]
 BoundMemoized: TypeAlias = BoundFunction[P, R, R]
 AsyncBoundMemoized: TypeAlias = BoundFunction[P, R, Coroutine[Any, Any, R]]

@@ -1,13 +1,12 @@
-"""Memoized functions of many keys: only the missing ones reach the loader.
+"""Memoized batch functions, which are called with only the missing keys.
 
     @users.memoize_many(ttl=60)
     def load_users(ids: list[int]) -> dict[int, User]: ...
 
-    load_users([1, 2, 3])    # {1: ..., 2: ..., 3: ...}, one load for what is missing
+    load_users([1, 2, 3])    # {1: ..., 2: ..., 3: ...}
 
-Each key has an entry and a load of its own, which all callers of any of them share.
-What the loader leaves out of its dict does not exist: it is left out of the answer,
-and nothing is stored.
+Each key has its own entry and lease, so overlapping batches share loads. A key that the
+function omits is also omitted from the result, and is not cached.
 """
 
 from __future__ import annotations
@@ -33,8 +32,8 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 
-class _Many(RegionHandles, Generic[K]):
-    """What both kinds have: the region, and how to forget."""
+class _BatchFunction(RegionHandles, Generic[K]):
+    """The base of synchronous and asynchronous batch functions."""
 
     def __init__(
         self, function: Callable[..., Any], region: Region, settings: Settings
@@ -42,51 +41,53 @@ class _Many(RegionHandles, Generic[K]):
         update_wrapper(cast("Callable[..., Any]", self), function)
         super().__init__(region)
         self._function = function
-        policy = settings.policy._replace(tags=region.tag_hashes(_fixed(settings)))
+        policy = settings.policy._replace(
+            tags=region.tag_hashes(_require_static_tags(settings))
+        )
         self._batch = Batch((), function, policy, settings.load_timeout)
 
     def _load(self, runtime: Runtime | None, keys: Iterable[K]) -> Steps[dict[K, Any]]:
         return load_many(self._region, runtime, self._batch._replace(keys=list(keys)))
 
     def invalidate(self, *keys: K) -> int:
-        """Forget the values of *keys*; return how many were stored."""
+        """Invalidate the results for *keys*; return how many were cached."""
         runtime = self._region.attached()
         names = self._region.names(runtime, keys)
         return run(runtime, delete_many(self._region, runtime, names))
 
     async def ainvalidate(self, *keys: K) -> int:
-        """Forget the values of *keys*; see `invalidate`."""
+        """Invalidate the results for *keys*; see `invalidate`."""
         runtime = self._region.attached()
         names = self._region.names(runtime, keys)
         return await arun(runtime, delete_many(self._region, runtime, names))
 
 
 @final
-class ManyMemoized(_Many[K], Generic[K, V]):
-    """A memoized function of many keys. Thread-safe."""
+class ManyMemoized(_BatchFunction[K], Generic[K, V]):
+    """A memoized batch function. Thread-safe."""
 
     @property
     def uncached(self) -> Callable[[list[K]], Mapping[K, V]]:
-        """The function itself."""
+        """The undecorated function."""
         return self._function
 
     def __call__(self, keys: Iterable[K], /) -> dict[K, V]:
-        """Return the values of *keys*, in order; those that do not exist left out."""
+        """Return the values of *keys* in order, omitting keys that do not exist."""
         runtime = self._region.runtime or self._region.bind()
         return run(runtime, self._load(runtime, keys))
 
 
 @final
-class AsyncManyMemoized(_Many[K], Generic[K, V]):
-    """A memoized `async def` function of many keys. Thread-safe, on any loop."""
+class AsyncManyMemoized(_BatchFunction[K], Generic[K, V]):
+    """A memoized async batch function. It is thread-safe and works on any loop."""
 
     @property
     def uncached(self) -> Callable[[list[K]], Coroutine[Any, Any, Mapping[K, V]]]:
-        """The function itself."""
+        """The undecorated function."""
         return self._function
 
     async def __call__(self, keys: Iterable[K], /) -> dict[K, V]:
-        """Return the values of *keys*, in order; those that do not exist left out."""
+        """Return the values of *keys* in order, omitting keys that do not exist."""
         runtime = self._region.runtime or self._region.bind()
         return await arun(runtime, self._load(runtime, keys))
 
@@ -94,10 +95,10 @@ class AsyncManyMemoized(_Many[K], Generic[K, V]):
 def memoized_many(
     function: Callable[..., Any], cache: Region, settings: Settings
 ) -> Any:
-    """Return *function* memoized key by key in a region of its own, within *cache*.
+    """Memoize a batch function in its own region of *cache*.
 
     Raises:
-        ConfigError: it cannot be memoized so, or not by that name.
+        ConfigError: the function's signature or name is not supported.
     """
     _check_one_list(function)
     region = region_of(function, cache, settings)
@@ -108,22 +109,23 @@ def memoized_many(
 def _check_one_list(function: Callable[..., Any]) -> None:
     if not callable(function):
         raise ConfigError(
-            f"{function!r} is no function to memoize; options go by name, as in "
-            "@cache.memoize_many(ttl=60)"
+            f"{function!r} is not a function; pass options as keywords, as "
+            "in @cache.memoize_many(ttl=60)"
         )
     known = list(signature_of(function).parameters.values())
     needed = [p for p in known if p.default is Parameter.empty]
     if len(needed) != 1 or needed[0] is not known[0] or known[0].kind not in POSITIONAL:
         raise ConfigError(
-            f"{function!r} does not take one list of keys and nothing else; "
-            "memoize_many gives it those that are missing, and wants a dict back"
+            f"{function!r} must take one list of keys as its only required "
+            "argument; memoize_many passes the missing keys and expects a "
+            "dict"
         )
 
 
-def _fixed(settings: Settings) -> Any:
+def _require_static_tags(settings: Settings) -> Any:
     if callable(settings.tags):
         raise ConfigError(
-            "tags of a function of many keys are the same for all of its keys: words, "
-            "not a function"
+            "memoize_many applies the same tags to all keys; pass strings "
+            "as tags=, not a function"
         )
     return settings.tags

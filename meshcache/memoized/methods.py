@@ -1,10 +1,9 @@
-"""Memoized functions as methods: `Shop.price`, and `shop.price` with its handles.
+"""Descriptors that bind a memoized method and its helpers to an instance.
 
-A plain function makes a method of itself, and faster than anything else, but the
-method of a memoized one would have handles that know nothing of the shop:
-`shop.price.invalidate("tea")` would forget what is known of the shop "tea". So what
-is made for a class binds its handles too. Both kinds are `functools.partial`, whose
-calls cost little and which `inspect` looks through, to see that it is `async def`.
+Python's own method binding is faster, but does not bind a function's attributes:
+`shop.price.invalidate("tea")` would treat "tea" as the instance. Both classes here
+extend `functools.partial`, which is cheap to call and lets `inspect` detect an `async
+def` inside.
 """
 
 from __future__ import annotations
@@ -17,30 +16,30 @@ from typing import Any, Final, TypeAlias, final
 
 from meshcache.memoized.arguments import OBJECTS, POSITIONAL, signature_of
 
-__all__ = ["OF_A_CALL", "OF_A_VALUE", "Wrapped", "method", "rewrap"]
+__all__ = ["OF_A_CALL", "OF_A_VALUE", "Method", "Wrapped", "method", "rewrap"]
 
 OF_A_CALL: Final = frozenset(
     {"ainvalidate", "apeek", "invalidate", "key_for", "peek", "refresh", "uncached"}
 )
-"""The handles that take the arguments of a call."""
+"""The helper methods that take the arguments of a call."""
 
 OF_A_VALUE: Final = frozenset({"aset", "set"})
-"""The handles that take a value first, and then the arguments of a call."""
+"""The helper methods that take a value followed by the arguments of a call."""
 
-_OF_THE_FUNCTION: Final = frozenset({"__doc__", "__module__"})
+_FORWARDED_ATTRIBUTES: Final = frozenset({"__doc__", "__module__"})
 
 Function: TypeAlias = Callable[..., Any]
 Wrapped: TypeAlias = "classmethod[Any, Any, Any] | staticmethod[Any, Any] | MethodType"
-"""What holds a function, which is what can be memoized of it."""
+"""A wrapper whose inner function is memoized."""
 
 
 @final
 class Bound(partial[Any]):
-    """A memoized function with its first argument: `shop.price`. Thread-safe."""
+    """A memoized method bound to an instance, such as `shop.price`. Thread-safe."""
 
     def __getattribute__(self, name: str) -> Any:
         # Every class has these two, so `__getattr__` would never be asked for them.
-        if name in _OF_THE_FUNCTION:
+        if name in _FORWARDED_ATTRIBUTES:
             return getattr(self.func, name)
         return super().__getattribute__(name)
 
@@ -49,7 +48,7 @@ class Bound(partial[Any]):
         if name in OF_A_CALL:
             return partial(found, *self.args)
         if name in OF_A_VALUE:
-            return _setter(found, self.args[0])
+            return _bind_setter(found, self.args[0])
         return found
 
     def __get__(self, instance: object, owner: type | None = None) -> Bound:
@@ -94,8 +93,8 @@ class Method(partial[Any]):
         if instance is None:
             return self
         if instance is owner:
-            # A class method asks until Python 3.12; later it makes this without asking,
-            # and knows nothing of handles. It shall not depend on that.
+            # `classmethod` calls this only up to Python 3.12. Return the plain method
+            # that later versions create, so that all behave alike.
             return MethodType(self, instance)
         return Bound(self.func, instance)
 
@@ -108,35 +107,35 @@ class Method(partial[Any]):
 
 
 def method(function: Function, first: str | None) -> Function:
-    """Return a memoized function such that its methods have handles.
+    """Wrap a memoized function in `Method` if it may be used as a method.
 
     Args:
-        function: what is called in place of the memoized function; it has its name.
-        first: the name of its first parameter. One outside of every class is taken
-            for a method if that says so: it may be made an attribute later.
+        function: the memoizing wrapper, which has the original function's name.
+        first: the name of its first parameter. With `self` or `cls`, a function outside
+            a class also counts, since it may be assigned to one later.
     """
     around = function.__qualname__.rpartition(".")[0]
     if first not in OBJECTS and (not around or around.endswith("<locals>")):
         return function
     made = Method(function)
     update_wrapper(made, function)
-    # `update_wrapper` says that it wraps *function*, where that says what it wraps.
+    # Make `__wrapped__` point to the original function, not to the wrapper.
     vars(made).update(vars(function))
     return made
 
 
 def rewrap(wrapped: Wrapped, memoized: Function) -> Any:
-    """Return what *wrapped* is, around the memoized form of its function."""
+    """Wrap *memoized* in the same kind of descriptor as *wrapped*."""
     if isinstance(wrapped, classmethod):
         return type(wrapped)(memoized)
-    # It is called as it is, and spared the way around.
+    # These need no further binding, so skip the `Method` layer.
     plain = memoized.func if isinstance(memoized, Method) else memoized
     if isinstance(wrapped, MethodType):
         return Bound(plain, wrapped.__self__)
     return staticmethod(plain)
 
 
-def _setter(found: Function, first: object) -> Function:
+def _bind_setter(found: Function, first: object) -> Function:
     def setter(value: Any, /, *args: Any, **kwargs: Any) -> Any:
         return found(value, first, *args, **kwargs)
 

@@ -44,10 +44,9 @@ def code_of(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def wraps(function: object, settings: Settings) -> TypeGuard[Wrapped]:
-    """Whether to memoize the function inside of *function*.
+    """Return whether to memoize the function inside a method or descriptor.
 
-    So the object of a bound method is an argument, where that can be; else it is
-    something that the function holds.
+    A bound method is unwrapped only if its instance can be a key argument.
     """
     if not isinstance(function, MethodType):
         return isinstance(function, classmethod | staticmethod)
@@ -66,17 +65,17 @@ def check_kind(function: object) -> None:
     """Raise ConfigError if *function* cannot be memoized."""
     if isinstance(function, property | cached_property):
         kind = type(function).__name__
-        raise ConfigError(f"put @{kind} above @memoize, so that it wraps the memoized")
+        raise ConfigError(f"put @{kind} above @memoize, not below it")
     if not callable(function):
         raise ConfigError(
-            f"{function!r} is no function to memoize; options go by name, as in "
-            "@cache.memoize(ttl=60)"
+            f"{function!r} is not a function; pass options as keywords, as "
+            "in @cache.memoize(ttl=60)"
         )
     code = code_of(function)
     if isgeneratorfunction(code) or isasyncgenfunction(code):
         raise ConfigError(
-            f"{code.__qualname__} is a generator: what it yields can be read once, "
-            "and a cached value many times; memoize a function that returns a list"
+            f"{code.__qualname__} is a generator, which can be consumed only "
+            "once; memoize a function that returns a list"
         )
 
 
@@ -84,24 +83,24 @@ def loader_name(function: Callable[..., Any], name: object) -> str:
     """Return the name of *function*, which is the same in every process."""
     if name is not None:
         if not isinstance(name, str) or not name.isprintable() or "|" in name:
-            raise ConfigError(f"name={name!r:.80} is not printable text without |")
+            raise ConfigError(f"name={name!r:.80} must be printable text without |")
         if not 1 <= len(name) <= MAX_NAME:
-            raise ConfigError(f"name={name!r:.80} is not of 1 to {MAX_NAME} letters")
+            raise ConfigError(f"name={name!r:.80} must have 1 to {MAX_NAME} characters")
         return name
     qualified = getattr(function, "__qualname__", "<unnamed>")
     if "<lambda>" in qualified or "<unnamed>" in qualified:
         raise ConfigError(f"{function!r} has no name of its own; pass name=")
     if _has_bound_state(function):
         raise ConfigError(
-            f"{function!r} holds an object or arguments, in which another of that "
-            "name may differ and must not share; pass name= to say that they may, or "
-            "define __cache_key__ on the object's class"
+            f"{function!r} is bound to an object or arguments that are not "
+            "part of the key; pass name= if all functions of that name may "
+            "share results, or define __cache_key__ on the object's class"
         )
     if getattr(function, "__closure__", None) and "<locals>" in qualified:
         raise ConfigError(
-            f"{qualified} takes values from the function around it, so two of that "
-            "name may differ and must not share; pass name= to say that they may, or "
-            "define it at the top of a module"
+            f"{qualified} is a closure, and its captured variables are not "
+            "part of the key; pass name= if all functions of that name may "
+            "share results, or define it at the top of a module"
         )
     file = _file_of(function)
     module = function.__module__ if file is None else home_of(file).module
@@ -116,7 +115,7 @@ def variant_of(function: Callable[..., Any], settings: Settings) -> bytes:
     folder counts too, unless `name=` declares which functions share.
     """
     callables: list[object] = [function, settings.key, settings.tags]
-    while (inner := _inside(function)) is not None:
+    while (inner := _unwrap_once(function)) is not None:
         function = inner
     kind = function if hasattr(function, "__qualname__") else type(function)
     file = _file_of(kind)
@@ -127,7 +126,7 @@ def variant_of(function: Callable[..., Any], settings: Settings) -> bytes:
     return VARIANT + fingerprint
 
 
-def _inside(function: Any) -> Any:
+def _unwrap_once(function: Any) -> Any:
     """Return the callable inside a method, a partial or a decorated function."""
     for name in ("__func__", "func", "__wrapped__"):
         if (inner := getattr(function, name, None)) is not None:
@@ -147,7 +146,7 @@ def _file_of(function: object) -> Path | None:
 
 def _has_bound_state(function: Callable[..., Any]) -> bool:
     """Return whether *function* is bound to state that is not part of the key."""
-    # A builtin function has its module there.
+    # The `__self__` of a builtin function is its module.
     holder = getattr(function, "__self__", None)
     held = holder is not None and not isinstance(holder, ModuleType)
     return held or isinstance(function, partial)

@@ -1,14 +1,14 @@
-"""The classes that a memoized function says it returns, and those that they hold.
+"""The classes that a memoized function's return annotation allows in its results.
 
     @users.memoize
     def load_user(user_id: int) -> User | None: ...
 
-A `User` may travel in the values of this function, and so may what the annotations of
-its fields name, and subclasses. In every process the same function says the same, so a
-name that arrives is looked up among these classes, and nowhere else.
+This function may return a `User`, its subclasses, and the classes in its field
+annotations, without registering them. A stored class name is looked up only among those
+classes.
 
-Annotations are read when the first value holds a class that nothing else knows: until
-then they may name what is not defined yet, and reading them takes long.
+Annotations are resolved when a value first contains an unknown class, because that is
+slow and forward references may be undefined earlier.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ _WORD: Final = re.compile(r"[^\W\d]\w*")
 
 
 def codec_for(function: Callable[..., Any], codec: Codec) -> Codec:
-    """Return *codec* with the classes beside that *function* says it returns."""
+    """Return *codec*, extended by the classes in the function's return annotation."""
     if type(codec) is not MsgpackCodec:
         return codec
     return MsgpackCodec(Returned(function))
@@ -53,7 +53,7 @@ def codec_for(function: Callable[..., Any], codec: Codec) -> Codec:
 
 @final
 class Returned:
-    """The classes that a function's return annotation comes to. Thread-safe."""
+    """The classes reachable from a function's return annotation. Thread-safe."""
 
     def __init__(self, function: Callable[..., Any]) -> None:
         self._function: Final = function
@@ -62,62 +62,65 @@ class Returned:
         self._known: dict[type[Any], Known | None] = {}
 
     def known(self, cls: type[Any]) -> Known | None:
-        """Return how instances of *cls* travel, if the function may return them."""
+        """Return the encoding of *cls*, if the function may return it."""
         name = name_of(cls)
-        if self._named(name) is not cls:
+        if self._find_class(name) is not cls:
             return None
         if cls not in self._known:
-            self._known[cls] = _form(cls, name)
+            self._known[cls] = _make_form(cls, name)
         return self._known[cls]
 
     def named(self, name: object) -> Known | None:
-        """Return the same for the class of that name."""
-        cls = self._named(name) if isinstance(name, str) else None
+        """Return the encoding of the class with this name; see `known`."""
+        cls = self._find_class(name) if isinstance(name, str) else None
         return None if cls is None else self.known(cls)
 
-    def _named(self, name: str) -> type[Any] | None:
-        # What is not there yet can only have come with a module.
+    def _find_class(self, name: str) -> type[Any] | None:
+        # Search again only if a module was imported since the last search.
         if name not in self._classes and self._modules != len(sys.modules):
             modules = len(sys.modules)
-            self._classes = _reached(_returned_by(self._function))
+            self._classes = _collect_classes(_read_return_hint(self._function))
             self._modules = modules
         return self._classes.get(name)
 
 
-def _form(cls: type[Any], name: str) -> Known | None:
-    with suppress(TypeError):  # A dataclass upon a built-in class has more than fields.
+def _make_form(cls: type[Any], name: str) -> Known | None:
+    with suppress(TypeError):  # A dataclass with a built-in base has more state.
         return structure(cls, name) or no_more_than_content(cls)
     return None
 
 
-def _returned_by(function: Any) -> list[object]:
-    """Return what a function says it returns, or nothing."""
+def _read_return_hint(function: Any) -> list[object]:
+    """Return a function's return annotation, in a list."""
     while isinstance(function, partial):
         function = function.func
     if isinstance(function, type):
         return [function]
     if not hasattr(function, "__qualname__"):
         function = type(function).__call__
-    hint = _hints(function).get("return")
+    hint = _resolve_hints(function).get("return")
     if hint is Self:
         around = function.__qualname__.rpartition(".")[0]
         return [find(f"{function.__module__}:{around}")]
     return [hint]
 
 
-def _hints(thing: Any) -> dict[str, Any]:
-    """Return the annotations of *thing*; those without a meaning here as text."""
+def _resolve_hints(thing: Any) -> dict[str, Any]:
+    """Return resolved annotations, leaving those that do not resolve as text."""
     try:
         return get_type_hints(thing)
-    except Exception as error:  # annotations are any code
+    except Exception as error:  # Annotations can run any code.
         if not comes_again(error, get_type_hints, thing):
             raise
         module = sys.modules.get(thing.__module__)
         scope = getattr(thing, "__globals__", None) or vars(module)
-    return {name: _hint(hint, scope) for name, hint in read_annotations(thing).items()}
+    return {
+        name: _resolve_hint(hint, scope)
+        for name, hint in read_annotations(thing).items()
+    }
 
 
-def _hint(written: object, scope: dict[str, Any]) -> object:
+def _resolve_hint(written: object, scope: dict[str, Any]) -> object:
     alone = SimpleNamespace(__annotations__={"it": written})
     try:
         return get_type_hints(alone, scope)["it"]
@@ -127,8 +130,8 @@ def _hint(written: object, scope: dict[str, Any]) -> object:
         return written
 
 
-def _reached(hints: Iterable[object]) -> dict[str, type[Any]]:
-    """Return the classes in *hints*, their subclasses, and what their fields hold."""
+def _collect_classes(hints: Iterable[object]) -> dict[str, type[Any]]:
+    """Return the classes in *hints*, with their subclasses and field types."""
     found: dict[str, type[Any]] = {}
     seen: dict[int, object] = {}
     todo = list(hints)
@@ -136,35 +139,35 @@ def _reached(hints: Iterable[object]) -> dict[str, type[Any]]:
         hint = todo.pop()
         if id(hint) in seen:
             continue
-        seen[id(hint)] = hint  # Kept, so that no other has its id.
+        seen[id(hint)] = hint  # The reference prevents reuse of the id.
         if not isinstance(hint, type):
-            todo += _inside(hint)
+            todo += _split_hint(hint)
         elif hint.__module__.partition(".")[0] not in sys.stdlib_module_names:
             name = name_of(hint)
             if name not in found or is_found(hint):
                 found[name] = hint
             todo += type.__subclasses__(hint)
-            todo += _held(hint)
+            todo += _read_field_hints(hint)
         else:
             todo += get_args(hint)  # list[User] is a class as well
     return found
 
 
-def _inside(hint: Any) -> Iterable[object]:
-    """Return what a hint that is no class is made of."""
+def _split_hint(hint: Any) -> Iterable[object]:
+    """Return the components of a type hint that is not a class."""
     if isinstance(hint, str):
-        return _called(hint)
+        return _search_modules(hint)
     if get_origin(hint) is Literal:
         return ()
-    # Of a TypeVar, a NewType, a `type` statement and a text that has no meaning here.
+    # These cover TypeVar, NewType, the `type` statement and ForwardRef.
     names = "__bound__", "__supertype__", "__value__", "__forward_arg__"
     return get_origin(hint), *get_args(hint), *(getattr(hint, n, None) for n in names)
 
 
-def _called(text: str) -> Iterable[object]:
-    """Return the classes that *text* may mean, which has a name that is not known here.
+def _search_modules(text: str) -> Iterable[object]:
+    """Search all loaded modules for the classes in an unresolved annotation.
 
-    It is imported for type checkers only; the process that made the value has it.
+    Such a class is usually imported under TYPE_CHECKING, and loaded elsewhere.
     """
     words = set(_WORD.findall(text)) - vars(builtins).keys()
     modules = [getattr(module, "__dict__", {}) for module in [*sys.modules.values()]]
@@ -172,8 +175,8 @@ def _called(text: str) -> Iterable[object]:
     return [one for one in found if isinstance(one, type)]
 
 
-def _held(cls: type[Any]) -> Iterable[object]:
-    """Return what the fields of *cls* may hold, if it says that."""
+def _read_field_hints(cls: type[Any]) -> Iterable[object]:
+    """Return the field annotations of *cls*."""
     models = getattr(cls, "__pydantic_fields__", None)
     if models is not None:
         return [field.annotation for field in models.values()]
@@ -183,4 +186,4 @@ def _held(cls: type[Any]) -> Iterable[object]:
         and not hasattr(cls, "_fields")
     ):
         return ()
-    return _hints(cls).values()
+    return _resolve_hints(cls).values()

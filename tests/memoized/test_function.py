@@ -508,7 +508,7 @@ def test_an_object_that_is_called_is_of_the_kind_of_its_call(cache, runner):
 
 
 def test_an_option_passed_as_the_function_says_so(cache):
-    with pytest.raises(ConfigError, match="is no function"):
+    with pytest.raises(ConfigError, match="is not a function"):
         cache.memoize(60.0)
 
 

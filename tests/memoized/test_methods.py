@@ -110,7 +110,7 @@ def test_an_object_that_says_nothing_of_itself_is_refused_with_the_remedies(cach
         for remedy in ("__cache_key__", 'ignore=("self",)', "key="):
             assert remedy in text
         assert "argument 'self' of " in text
-        assert "nothing says which " in text
+        assert "has no identity " in text
 
 
 def test_what_a_cache_key_says_must_have_an_encoding_itself(cache):

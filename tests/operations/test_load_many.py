@@ -568,7 +568,7 @@ def test_values_of_many_bear_tags_that_are_words(users, table):
     load_rows([2])
 
     assert [[2], [2]] == table.asked
-    with pytest.raises(ConfigError, match="the same for all"):
+    with pytest.raises(ConfigError, match="the same tags"):
         users.memoize_many(name="rows", tags=lambda key: "red")(table.load)
 
 
@@ -616,7 +616,7 @@ def test_further_parameters_of_a_function_of_many_have_defaults(users, table):
     assert {2: "row 2"} == load_rows([2])
     with pytest.raises(ConfigError, match="one list of keys"):
         users.memoize_many(name="f")(lambda source="main", *, keys: {})
-    with pytest.raises(ConfigError, match="options go by name"):
+    with pytest.raises(ConfigError, match="options as keywords"):
         users.memoize_many(60)
 
 
