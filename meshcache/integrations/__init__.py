@@ -1,1 +1,1 @@
-"""Frameworks' own interfaces to a cache; each module needs the extra of its name."""
+"""Cache backends for frameworks. Each module needs the extra of the same name."""

@@ -1,4 +1,4 @@
-"""A cache for Flask-Caching, Flask-Session and whatever else takes one of cachelib's.
+"""A cachelib backend, for Flask-Caching, Flask-Session and similar libraries.
 
 In Flask-Caching: `CACHE_TYPE = "meshcache.integrations.cachelib.MeshCache"`.
 """
@@ -18,17 +18,16 @@ __all__ = ["MeshCache"]
 
 @final
 class MeshCache(BaseCache):
-    """cachelib's cache, on the default node of this process. Thread-safe.
+    """A cachelib backend on this process's default node. Thread-safe.
 
-    What cannot be written is reported as cachelib has it, by what a method returns,
-    and logged.
+    As in cachelib, a failed write is reported by the return value. It is also logged.
 
     Args:
-        name: that of the cache; those of one name are the same data.
-        default_timeout: seconds to live unless said otherwise; 0 never expires.
-        ignore_delete_many_errors: if False, `delete_many` raises RuntimeError where
-            some key cannot be deleted.
-        **options: those of `meshcache.Cache`.
+        name: the cache name. Backends with the same name share their data.
+        default_timeout: the default TTL in seconds; 0 never expires.
+        ignore_delete_many_errors: if False, `delete_many` raises RuntimeError when a
+            key cannot be deleted.
+        **options: options of `meshcache.Cache`.
     """
 
     def __init__(
@@ -43,7 +42,7 @@ class MeshCache(BaseCache):
         self._cache = accustomed(name, options)
 
     def _ttl(self, timeout: int | timedelta | None) -> int | None:
-        """Return seconds to live, None for ever."""
+        """Return the TTL in seconds, or None for no expiry."""
         return self._normalize_timeout(timeout) or None
 
     def get(self, key: str) -> Any:
@@ -51,7 +50,7 @@ class MeshCache(BaseCache):
         return self._cache.get(key)
 
     def get_many(self, *keys: str) -> list[Any]:
-        """Return the values under *keys*, in order, None for what is missing."""
+        """Return the values of *keys* in order, with None for each miss."""
         found = self._cache.get_many(keys)
         return [found.get(key) for key in keys]
 
@@ -66,27 +65,27 @@ class MeshCache(BaseCache):
     def set_many(
         self, mapping: dict[str, Any], timeout: int | timedelta | None = None
     ) -> list[Any]:
-        """Store every value of *mapping*; return the keys of those that were."""
+        """Store all items of *mapping*; return the keys that were stored."""
         failed = set(store_many(self._cache, mapping, self._ttl(timeout)))
         return [key for key in mapping if key not in failed]
 
     def add(self, key: str, value: Any, timeout: int | timedelta | None = None) -> bool:
-        """Store *value* if nothing is stored under *key*; return whether it was."""
+        """Store *value* unless *key* exists; return whether it was stored."""
         with lossy:
             return self._cache.add(key, value, self._ttl(timeout))
         return False
 
     def delete(self, key: str) -> bool:
-        """Forget *key*; return whether anything was stored under it."""
+        """Delete *key*; return whether it existed."""
         with lossy:
             return self._cache.delete(key)
         return False
 
     def delete_many(self, *keys: str) -> list[Any]:
-        """Forget all of *keys*; return those that are not stored any more.
+        """Delete *keys*; return those that no longer exist.
 
         Raises:
-            RuntimeError: some are, and `ignore_delete_many_errors` is False.
+            RuntimeError: a delete failed and `ignore_delete_many_errors` is False.
         """
         with lossy:
             self._cache.delete_many(keys)
@@ -94,16 +93,16 @@ class MeshCache(BaseCache):
         return super().delete_many(*keys)
 
     def clear(self) -> bool:
-        """Forget everything under this cache's name; return whether that was done."""
+        """Delete all entries of this cache; return whether that succeeded."""
         with lossy:
             self._cache.clear()
             return True
         return False
 
     def inc(self, key: str, delta: int = 1) -> int | None:
-        """Add *delta* to the integer under *key*, atomically; return the sum.
+        """Atomically add *delta* to a counter that starts at 0.
 
-        A counter begins at 0. None is for one that could not be reached.
+        Returns the new value, or None if the key's owner is unreachable.
         """
         with lossy:
             return self._cache.incr(key, delta, initial=0, ttl=self._ttl(None))

@@ -38,7 +38,7 @@ __all__ = ["MeshCache", "depends_on"]
 
 
 Timeout: TypeAlias = Any
-"""Seconds, None for ever, or Django's mark for the cache's default."""
+"""A TTL in seconds, None for no expiry, or Django's `DEFAULT_TIMEOUT`."""
 
 _SESSION_PREFIX: Final = "django.contrib.sessions.cache"
 """The start of the keys of both the `cache` and the `cached_db` session engines."""
@@ -94,7 +94,7 @@ class MeshCache(BaseCache):
     def get_many(
         self, keys: Iterable[Any], version: int | None = None
     ) -> dict[Any, Any]:
-        """Return the values of those of *keys* that are stored."""
+        """Return a dict with the values of the keys that exist."""
         names = self._names(keys, version)
         found = self._cache.get_many(names)
         return {names[full]: value for full, value in found.items()}
@@ -102,13 +102,13 @@ class MeshCache(BaseCache):
     async def aget_many(
         self, keys: Iterable[Any], version: int | None = None
     ) -> dict[Any, Any]:
-        """Return the values of those of *keys* that are stored."""
+        """Return a dict with the values of the keys that exist."""
         names = self._names(keys, version)
         found = await self._cache.aget_many(names)
         return {names[full]: value for full, value in found.items()}
 
     def _names(self, keys: Iterable[Any], version: int | None) -> dict[str, Any]:
-        """Return the application's keys by those in the cluster."""
+        """Map each prefixed and versioned key to the application's key."""
         return {self.make_and_validate_key(key, version): key for key in keys}
 
     def has_key(self, key: Any, version: int | None = None) -> bool:
@@ -143,8 +143,8 @@ class MeshCache(BaseCache):
             with lossy:
                 return self._cache.get_or_load(full, load, ttl=ttl)
         except LoadError:
-            # Somebody else's call has failed, or takes too long. Django's users expect
-            # the errors of their own.
+            # Another caller's load failed or timed out. Run the loader here, so that
+            # this caller gets its own result or exception.
             return load()
 
     async def aget_or_set(
@@ -161,7 +161,7 @@ class MeshCache(BaseCache):
         full, ttl = self.make_and_validate_key(key, version), self._ttl(timeout)
 
         async def load() -> Any:
-            # On the loop, as Django does it: a database would refuse another thread.
+            # Run on the loop, as Django does: connections belong to one thread.
             value = default() if callable(default) else default
             return await value if inspect.isawaitable(value) else value
 
@@ -174,7 +174,7 @@ class MeshCache(BaseCache):
     # --- writing -----------------------------------------------------------------
 
     def _ttl(self, timeout: Timeout) -> Any:
-        """Return seconds to live, None for ever."""
+        """Return the TTL in seconds, or None for no expiry."""
         if timeout is DEFAULT_TIMEOUT:
             timeout = self.default_timeout
         return None if timeout is None else min(timeout, MAX_TTL)
@@ -222,7 +222,7 @@ class MeshCache(BaseCache):
         timeout: Timeout = DEFAULT_TIMEOUT,
         version: int | None = None,
     ) -> bool:
-        """Store *value* if nothing is stored under *key*; return whether it was."""
+        """Store *value* unless *key* exists; return whether it was stored."""
         full = self.make_and_validate_key(key, version)
         with lossy:
             added = self._cache.add(full, value, self._ttl(timeout))
@@ -237,7 +237,7 @@ class MeshCache(BaseCache):
         timeout: Timeout = DEFAULT_TIMEOUT,
         version: int | None = None,
     ) -> bool:
-        """Store *value* if nothing is stored under *key*; return whether it was."""
+        """Store *value* unless *key* exists; return whether it was stored."""
         full = self.make_and_validate_key(key, version)
         with lossy:
             added = await self._cache.aadd(full, value, self._ttl(timeout))
@@ -312,7 +312,7 @@ class MeshCache(BaseCache):
         timeout: Timeout = DEFAULT_TIMEOUT,
         version: int | None = None,
     ) -> list[Any]:
-        """Store every value of *data*; return the keys of those that were not."""
+        """Store all items of *data*; return the keys that failed."""
         names = self._names(data, version)
         values = {full: data[key] for full, key in names.items()}
         failed = store_many(self._cache, values, self._ttl(timeout))
@@ -324,7 +324,7 @@ class MeshCache(BaseCache):
         timeout: Timeout = DEFAULT_TIMEOUT,
         version: int | None = None,
     ) -> list[Any]:
-        """Store every value of *data*; return the keys of those that were not."""
+        """Store all items of *data*; return the keys that failed."""
         names = self._names(data, version)
         values = {full: data[key] for full, key in names.items()}
         failed = await astore_many(self._cache, values, self._ttl(timeout))

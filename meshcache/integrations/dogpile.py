@@ -1,7 +1,7 @@
 """A backend for dogpile.cache: `make_region().configure("meshcache")`.
 
-dogpile keeps its own times in what it stores, and gives an old value while one caller
-makes the next. Its mutex is a lease here, so that this is one in the whole cluster.
+dogpile stores its own timestamps and serves a stale value while one caller regenerates
+it. This backend's mutex is cluster-wide, so only one caller in the cluster does that.
 """
 
 from __future__ import annotations
@@ -30,14 +30,13 @@ LOCK_TIMEOUT: Final = 60.0
 
 @final
 class MeshCache(BytesBackend):
-    """dogpile's backend, on the default node of this process. Thread-safe.
+    """A dogpile.cache backend on this process's default node. Thread-safe.
 
     Args:
-        arguments: `name` of the cache, by default "dogpile": regions of one name share
-            their data. `ttl`, seconds for which a value is kept at all; let it be
-            longer than a region's `expiration_time`, by default it is for ever.
-            `lock_timeout`, seconds after which a caller that creates a value is taken
-            for dead, by default 60.
+        arguments: `name` is the cache name (default "dogpile"); regions with the same
+            name share their data. `ttl` is the seconds until a value is removed
+            (default never), and should exceed the region's `expiration_time`.
+            `lock_timeout` is the seconds until the mutex expires (default 60).
     """
 
     def __init__(self, arguments: Mapping[str, Any]) -> None:
@@ -46,11 +45,11 @@ class MeshCache(BytesBackend):
         self._lock_timeout = arguments.get("lock_timeout", LOCK_TIMEOUT)
 
     def has_lock_timeout(self) -> bool:
-        """Return True: a lease ends, so that two may create a value that takes long."""
+        """Return True: the mutex expires, so a slow value may be created twice."""
         return True
 
     def get_mutex(self, key: str) -> Lease:
-        """Return the right to create the value of *key*, not acquired yet."""
+        """Return an unlocked, cluster-wide mutex for *key*."""
         return Lease(self._cache, key, self._lock_timeout)
 
     def get_serialized(self, key: str) -> SerializedReturnType:
@@ -75,12 +74,12 @@ class MeshCache(BytesBackend):
         store_many(self._cache, mapping, UNSET)
 
     def delete(self, key: str) -> None:
-        """Forget *key*."""
+        """Delete *key*."""
         with lossy:
             self._cache.delete(key)
 
     def delete_multi(self, keys: Iterable[str]) -> None:
-        """Forget all of *keys*."""
+        """Delete all *keys*."""
         with lossy:
             self._cache.delete_many(keys)
 

@@ -1,7 +1,7 @@
-"""What frameworks expect of a cache where meshcache has other defaults.
+"""Defaults and error handling shared by the framework backends.
 
-Any object is a value, each reader may change what it gets, a time to live is exact, and
-a write that cannot be done is no error: it is logged, and the page is served.
+Frameworks expect that any picklable object can be stored, that each reader gets a copy,
+and that TTLs are exact. A failed write is logged and does not fail the request.
 """
 
 from __future__ import annotations
@@ -32,20 +32,21 @@ __all__ = [
 
 _log = logging.getLogger("meshcache.integrations")
 
-_HABITS: Final[Mapping[str, Any]] = {"codec": "pickle", "copy": True, "jitter": 0.0}
+_FRAMEWORK_DEFAULTS: Final[Mapping[str, Any]] = {
+    "codec": "pickle",
+    "copy": True,
+    "jitter": 0.0,
+}
 
 
 def accustomed(name: str, options: Mapping[str, Any]) -> Cache:
-    """Return a cache that does as frameworks expect, but for what *options* say."""
-    return Cache(name, **{**_HABITS, **options})
+    """Return a cache with the frameworks' defaults, overridden by *options*."""
+    return Cache(name, **{**_FRAMEWORK_DEFAULTS, **options})
 
 
 @final
 class Lossy:
-    """A context whose body ends early, without an error, if its write cannot be done.
-
-    Thread-safe.
-    """
+    """A context manager that logs and suppresses a failed write. Thread-safe."""
 
     def __enter__(self) -> None: ...
 
@@ -56,10 +57,10 @@ class Lossy:
         traceback: TracebackType | None,
     ) -> bool:
         if isinstance(error, SerializationError):
-            # Applications know it by this name, from their other caches.
+            # Other backends raise PicklingError, so applications catch that.
             raise PicklingError(str(error)) from error
         if isinstance(error, PeerUnavailable | NodeClosed | ValueTooLarge):
-            _log.warning("a write was lost, and the application goes on: %s", error)
+            _log.warning("a cache write failed and was ignored: %s", error)
             return True
         return False
 
@@ -68,7 +69,7 @@ lossy: Final = Lossy()
 
 
 def store(cache: Cache, key: str, value: object, ttl: Any) -> bool:
-    """Store *value*; return whether that was done. No older value stays in its place.
+    """Store *value* and return whether it worked. An oversized one deletes the key.
 
     Raises:
         PicklingError: it cannot be pickled.
@@ -96,18 +97,18 @@ async def astore(cache: Cache, key: str, value: object, ttl: Any) -> bool:
 
 
 def store_many(cache: Cache, values: Mapping[str, Any], ttl: Any) -> list[str]:
-    """Store all of *values*; return the keys of those that were not. See `store`."""
+    """Store all *values*; return the keys that failed. See `store`."""
     with lossy:
         try:
             return cache.set_many(values, ttl)
         except ValueTooLarge:
-            # None was stored, and most can be.
+            # The whole batch was rejected, so store the values one by one.
             return [k for k, value in values.items() if not store(cache, k, value, ttl)]
     return list(values)
 
 
 async def astore_many(cache: Cache, values: Mapping[str, Any], ttl: Any) -> list[str]:
-    """Store all of *values*; return the keys of those that were not. See `store`."""
+    """Store all *values*; return the keys that failed. See `store`."""
     with lossy:
         try:
             return await cache.aset_many(values, ttl)

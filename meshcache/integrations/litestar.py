@@ -1,7 +1,7 @@
-"""A store for Litestar: its response cache, sessions and rate limits on all workers.
+"""A Litestar store that shares responses, sessions and rate limits among workers.
 
-`Litestar(stores={"response_cache": MeshCache()})`, or `StoreRegistry(default_factory=
-MeshCache().with_namespace)` for all that asks for one.
+Use `Litestar(stores={"response_cache": MeshCache()})` for one store, or
+`StoreRegistry(default_factory=MeshCache().with_namespace)` for all of them.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ __all__ = ["MeshCache"]
 
 @final
 class MeshCache(NamespacedStore):
-    """Litestar's store, on the default node of this process. Safe on every loop.
+    """A Litestar store on this process's default node. It works on any event loop.
 
     Args:
-        name: that of the cache; stores of one name share their data.
-        namespace: within the cache, from the outermost on.
+        name: the cache name. Stores with the same name share their data.
+        namespace: the nested namespaces within the cache, outermost first.
     """
 
     __slots__ = ("_cache", "_path", "_tags")
@@ -31,11 +31,11 @@ class MeshCache(NamespacedStore):
     def __init__(self, name: str = "litestar", namespace: tuple[str, ...] = ()) -> None:
         self._cache = Cache(name, codec="bytes", jitter=0.0, ttl=None)
         self._path = namespace
-        # Each value bears the tags of all that it is in.
+        # Each value is tagged with every enclosing namespace.
         self._tags = [repr(namespace[:depth]) for depth in range(len(namespace) + 1)]
 
     def with_namespace(self, namespace: str) -> MeshCache:
-        """Return a store within this one, whose `delete_all` empties both."""
+        """Return a nested store. This store's `delete_all` also empties it."""
         return MeshCache(self._cache.name, (*self._path, namespace))
 
     def _key(self, key: str) -> tuple[str, ...]:
@@ -44,7 +44,7 @@ class MeshCache(NamespacedStore):
     async def set(
         self, key: str, value: str | bytes, expires_in: int | timedelta | None = None
     ) -> None:
-        """Store *value* under *key*, for ever unless *expires_in* says otherwise."""
+        """Store *value* under *key*. Without *expires_in*, it never expires."""
         data = value.encode() if isinstance(value, str) else value
         with lossy:
             await self._cache.aset(
@@ -54,9 +54,9 @@ class MeshCache(NamespacedStore):
     async def get(
         self, key: str, renew_for: int | timedelta | None = None
     ) -> bytes | None:
-        """Return the value under *key*, else None.
+        """Return the value of *key*, or None.
 
-        One that expires lives for *renew_for* from now on, if that is given.
+        If *renew_for* is given and the entry has a TTL, the TTL is reset to it.
         """
         full = self._key(key)
         if not renew_for:
@@ -75,12 +75,12 @@ class MeshCache(NamespacedStore):
         return value
 
     async def delete(self, key: str) -> None:
-        """Forget *key*."""
+        """Delete *key*."""
         with lossy:
             await self._cache.adelete(self._key(key))
 
     async def delete_all(self) -> None:
-        """Forget everything in this namespace, and in those within it."""
+        """Delete all entries of this namespace and of nested namespaces."""
         with lossy:
             await self._cache.ainvalidate_tags(self._tags[-1])
 
@@ -89,7 +89,7 @@ class MeshCache(NamespacedStore):
         return await self._cache.acontains(self._key(key))
 
     async def expires_in(self, key: str) -> int | None:
-        """Return the seconds that *key* has left: -1 for ever, None if missing."""
+        """Return the TTL of *key* in seconds: -1 for no expiry, None if missing."""
         entry = await self._cache.aget_entry(self._key(key))
         if entry is None:
             return None

@@ -158,7 +158,7 @@ def test_a_cache_that_cannot_be_written_looks_empty(node, cache, caplog):
     assert MISSING is cache.get("a", MISSING)
     with pytest.raises(ValueError, match="not found"):
         cache.incr("a")
-    assert 7 == caplog.text.count("a write was lost")
+    assert 7 == caplog.text.count("a cache write failed")
 
 
 def test_a_cache_that_cannot_be_written_looks_empty_to_tasks(node, cache):
