@@ -1,10 +1,10 @@
-"""A cache: what the application holds, a named region with its own keys and defaults.
+"""`Cache`: a named key space with its own defaults.
 
-Every operation has an a-prefixed async twin. Both drive the same generator of
-`Region`, by waiting or by awaiting.
+Each operation has an async version with the prefix `a`. Both run the same generator
+from `operations`.
 
-Reads fail open: what the mesh cannot answer is a miss or a local load. Writes fail
-loud: one that was not done, or may not have been, raises.
+Reads fail open: if the cluster cannot answer, the result is a miss or a local load. A
+write that failed, or may have failed, raises an error.
 """
 
 from __future__ import annotations
@@ -69,9 +69,9 @@ R = TypeVar("R")
 
 
 class Memoizer(Protocol):
-    """What `memoize(...)` returns: the decorator itself."""
+    """The decorator that `memoize(...)` returns."""
 
-    # A coroutine function fits both, and the first that fits is meant.
+    # A coroutine function matches both overloads, and the first one wins.
     @overload
     def __call__(
         self, function: Callable[P, Coroutine[Any, Any, R]], /
@@ -81,7 +81,7 @@ class Memoizer(Protocol):
 
 
 class ManyMemoizer(Protocol):
-    """What `memoize_many(...)` returns: the decorator itself."""
+    """The decorator that `memoize_many(...)` returns."""
 
     @overload
     def __call__(
@@ -165,22 +165,24 @@ class Cache(Writing):
         self._made_by: Final = partial(Cache, name, node=node, **options)
         if region.freshness.audit:  # Wrapped here, so that other caches pay nothing.
             for call in (self.get_or_load, self.aget_or_load):
-                setattr(self, call.__name__, add_audit(call, region, self._request))
+                setattr(
+                    self, call.__name__, add_audit(call, region, self._make_request)
+                )
 
     def __copy__(self) -> Cache:
-        """Return this cache: it has nothing that a copy could change."""
+        """Return this cache, which is an immutable handle."""
         return self
 
     def __deepcopy__(self, _memo: object) -> Cache:
-        """Return this cache: it has nothing that a copy could change."""
+        """Return this cache, which is an immutable handle."""
         return self
 
     def __reduce__(self) -> tuple[Callable[[], Cache], tuple[()]]:
-        """Pickle the name and the options; the data is the cluster's."""
+        """Pickle the name and the options. The entries stay in the cluster."""
         if isinstance(self._made_by.keywords["node"], Node):
             raise TypeError(
-                f"{self!r} has a node of this process, which another one cannot use; "
-                "to pickle it, give it as node= a function that returns the node"
+                f"{self!r} is bound to a node of this process and cannot be "
+                "pickled; pass as node= a function that returns the node"
             )
         return self._made_by, ()
 
@@ -189,7 +191,7 @@ class Cache(Writing):
 
     @property
     def name(self) -> str:
-        """The name that makes it one with all caches of that name."""
+        """The cache's name. Caches with the same name share their entries."""
         return self.region.name
 
     @property
@@ -231,15 +233,15 @@ class Cache(Writing):
         return held.value if held is not None and held.fresh else default
 
     def get_many(self, keys: Iterable[object]) -> dict[Any, Any]:
-        """Return the values of those of *keys* that are stored, by key.
+        """Return a dict with the values of the keys that exist.
 
-        Keys that are not near go as one request to each owner.
+        Keys on other hosts are fetched with one request per host.
         """
         runtime = self.region.bind()
         return run(runtime, read_many(self.region, runtime, list(keys)))
 
     async def aget_many(self, keys: Iterable[object]) -> dict[Any, Any]:
-        """Return the values of those of *keys* that are stored; see `get_many`."""
+        """Return a dict with the values of the keys that exist; see `get_many`."""
         runtime = self.region.bind()
         return await arun(runtime, read_many(self.region, runtime, list(keys)))
 
@@ -248,20 +250,20 @@ class Cache(Writing):
         return run(runtime, contains(self.region, runtime, key))
 
     async def acontains(self, key: object) -> bool:
-        """Return whether something is stored under *key*: the twin of `in`."""
+        """Return whether *key* exists. This is the async form of `key in cache`."""
         runtime = self.region.bind()
         return await arun(runtime, contains(self.region, runtime, key))
 
     def get_entry(self, key: object) -> CacheEntry | None:
-        """Return what is stored under *key* and what is known of it, else None.
+        """Return the value of *key* with its metadata, or None.
 
-        Unlike `get` it returns what is stale too, and says so.
+        Unlike `get`, this also returns a stale entry, marked as stale.
         """
         runtime = self.region.bind()
         return run(runtime, entry(self.region, runtime, key))
 
     async def aget_entry(self, key: object) -> CacheEntry | None:
-        """Return what is stored under *key* and what is known; see `get_entry`."""
+        """Return the value of *key* with its metadata; see `get_entry`."""
         runtime = self.region.bind()
         return await arun(runtime, entry(self.region, runtime, key))
 
@@ -300,7 +302,7 @@ class Cache(Writing):
         value: Value = read_local(self.region, runtime, key)
         if value is not MISSING and value is not ABSENT:
             return value
-        request = self._request(runtime, key, loader, ttl, tags, load_timeout)
+        request = self._make_request(runtime, key, loader, ttl, tags, load_timeout)
         loaded: Value = run(runtime, load(self.region, runtime, request))
         return loaded
 
@@ -333,7 +335,7 @@ class Cache(Writing):
         tags: Tags = (),
         load_timeout: Seconds | None = None,
     ) -> Any:
-        """Return the value of *key*, loaded if nobody has it; see `get_or_load`.
+        """Return the value of *key*, loading it on a miss; see `get_or_load`.
 
         *loader* is a coroutine function, or a plain one, which runs in a thread. A
         coroutine that takes longer than *load_timeout* is cancelled.
@@ -342,17 +344,17 @@ class Cache(Writing):
         value = read_local(self.region, runtime, key)
         if value is not MISSING and value is not ABSENT:
             return value
-        request = self._request(runtime, key, loader, ttl, tags, load_timeout)
+        request = self._make_request(runtime, key, loader, ttl, tags, load_timeout)
         return await arun(runtime, load(self.region, runtime, request))
 
-    def _recipe(self, ttl: TtlOf, tags: Tags) -> StorePolicy:
+    def _make_policy(self, ttl: TtlOf, tags: Tags) -> StorePolicy:
         if ttl is UNSET and not tags:
             return self._plain
         if not callable(ttl):
             self.region.ttl_ms(ttl)
         return StorePolicy(ttl, self._none_ttl, tags=self.region.tag_hashes(tags))
 
-    def _request(  # noqa: PLR0917
+    def _make_request(  # noqa: PLR0917
         self,
         runtime: Runtime | None,
         key: object,
@@ -362,7 +364,7 @@ class Cache(Writing):
         load_timeout: Seconds | None = None,
     ) -> LoadRequest:
         region, timeout = self.region, patience(runtime, checked_timeout(load_timeout))
-        policy = self._recipe(ttl, tags)
+        policy = self._make_policy(ttl, tags)
         full, hashed = region.full(runtime, key)
         op = LoadKey(full, hashed, "", 0, b"", current(), timeout, 0, policy.tags)
         return LoadRequest(region.near_key(key), op, loader, policy, BUILTIN)
@@ -376,28 +378,29 @@ class Cache(Writing):
         tags: Tags = (),
         load_timeout: Seconds | None = None,
     ) -> dict[Key, Value]:
-        """Return the values of *keys*, what is missing loaded by one call of *loader*.
+        """Return the values of *keys*, loading the missing ones in one call.
 
-        One request goes to each owner. Each key is loaded once in the cluster at a
-        time, and shares that load with single reads. What the cache's options say of
-        old values holds for each key; with a `soft_timeout` those that are to stand in
-        for a load are loaded by a call of their own.
+        One request goes to each owner. Each key's load is shared with concurrent
+        callers in the cluster, including single reads. The cache's stale options apply
+        per key. With `soft_timeout`, keys that have a stale value are loaded in a
+        separate call. Errors are raised as in `get_or_load`.
 
         Args:
-            keys: the keys, each with a stable encoding.
-            loader: takes a list of those that nobody has and nobody loads, and returns
-                their values by key. What it leaves out does not exist: it is left out
-                of the answer, and nothing is stored.
-            ttl: as in `get_or_load`; also the others.
-            tags: those of each value.
-            load_timeout: seconds to wait for somebody else's load.
+            keys: the keys to read.
+            loader: takes a list of the missing keys that no other caller is loading,
+                and returns a dict. Keys that it omits are neither returned nor cached.
+            ttl: the TTL of each loaded value, as in `get_or_load`.
+            tags: the tags of each loaded value.
+            load_timeout: seconds to wait for another caller's load.
 
         Raises:
-            KeyRefused: two of the keys are two keys here and one in a dict.
-            as `get_or_load` does.
+            KeyRefused: two different cache keys are equal as dict keys, like 1 and
+                True.
         """
         runtime = self.region.runtime or self.region.bind()
-        batch = self._batch(keys, loader, self._recipe(ttl, tags), load_timeout)
+        batch = self._make_batch(
+            keys, loader, self._make_policy(ttl, tags), load_timeout
+        )
         return run(runtime, load_many(self.region, runtime, batch))
 
     async def aget_or_load_many(
@@ -409,12 +412,14 @@ class Cache(Writing):
         tags: Tags = (),
         load_timeout: Seconds | None = None,
     ) -> dict[Key, Value]:
-        """Return the values of *keys*, loaded if need be; see `get_or_load_many`."""
+        """Return the values of *keys*, loading misses; see `get_or_load_many`."""
         runtime = self.region.runtime or self.region.bind()
-        batch = self._batch(keys, loader, self._recipe(ttl, tags), load_timeout)
+        batch = self._make_batch(
+            keys, loader, self._make_policy(ttl, tags), load_timeout
+        )
         return await arun(runtime, load_many(self.region, runtime, batch))
 
-    def _batch(
+    def _make_batch(
         self,
         keys: Iterable[Any],
         loader: Callable[..., Any],
@@ -543,32 +548,39 @@ def _is_lenient(on_unreachable: object) -> bool:
 
 
 def _checked_codec(name: str, chosen: Codec) -> Codec:
-    """Refuse to unpickle what clients of a gateway may have written."""
+    """Return the codec, rejecting pickle for a cache that gateway clients can write."""
     if chosen.name == "pickle" and is_for_clients(name):
         raise ConfigError(
-            f'cache {name!r}, codec="pickle": clients of Redis and Memcached write '
-            "there, and a pickle runs code; give the cache another name"
+            f'cache {name!r}, codec="pickle": clients of Redis and Memcached '
+            "can write to this cache, and unpickling runs code; give the "
+            "cache another name"
         )
     return chosen
 
 
 def _checked_copy(copy: object) -> bool:
     if not isinstance(copy, bool):
-        raise ConfigError(f"copy={copy!r} is neither True nor False")
+        raise ConfigError(f"copy={copy!r} must be True or False")
     return copy
 
 
 def _checked_jitter(jitter: object) -> float:
     if isinstance(jitter, bool) or not isinstance(jitter, int | float):
-        raise ConfigError(f"jitter={jitter!r} is no number")
+        raise ConfigError(f"jitter={jitter!r} must be a number")
     if not 0 <= jitter <= 1:
-        raise ConfigError(f"jitter={jitter!r} is not in 0 to 1; it is a share of ttl")
+        raise ConfigError(
+            f"jitter={jitter!r} must be a fraction of the TTL, from 0 to 1"
+        )
     return float(jitter)
 
 
 def _checked_name(name: object) -> str:
     if not isinstance(name, str) or not name.isprintable() or "|" in name:
-        raise ConfigError(f"a cache's name is printable text without '|', not {name!r}")
+        raise ConfigError(
+            f"a cache's name must be printable text without '|', not {name!r}"
+        )
     if not 1 <= len(name.encode()) <= MAX_NAME:
-        raise ConfigError(f"a cache's name has 1 to {MAX_NAME} bytes, not {name!r:.60}")
+        raise ConfigError(
+            f"a cache's name must have 1 to {MAX_NAME} bytes, not {name!r:.60}"
+        )
     return name

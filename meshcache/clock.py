@@ -1,9 +1,10 @@
-"""Time, in the two kinds a cache needs.
+"""Clocks for expiry and for ordering writes.
 
-Deadlines and expiries are monotonic seconds that never leave a host; on the wire goes
-the time that remains. The order of writes is a hybrid logical clock (Kulkarni et al.,
-"Logical Physical Clocks", OPODIS'14, section 3): near wall time, yet never behind
-anything it has seen. The store keeps it, so that all processes of a host have one.
+Deadlines and expiry times are monotonic seconds, valid on one host only; messages carry
+the remaining time. Writes are ordered by a hybrid logical clock (Kulkarni et al.,
+"Logical Physical Clocks", OPODIS'14, section 3), which follows wall time but is never
+behind a version that it has seen. It is kept in the store, so the processes of a host
+share it.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ __all__ = [
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 NEVER: Final = float("inf")
-"""The expiry of what does not expire."""
+"""The expiry time of an entry without a TTL."""
 
 _PACKAGE: Final = __name__.partition(".")[0]
 _compiled: Final[WeakSet[Callable[..., Any]]] = WeakSet()
@@ -36,10 +37,10 @@ _FRACTION_BITS: Final = 16
 
 
 def version_at(wall_ns: int) -> int:
-    """Return the least version of that time: milliseconds, and 16 bits of fraction.
+    """Return the lowest version for a wall time: milliseconds with a 16-bit fraction.
 
-    Hosts that cannot hear each other stamp what they write by their clocks alone. The
-    fraction keeps those versions in order that belong to one millisecond.
+    During a network partition, hosts assign versions from their own clocks. The
+    fraction orders their writes within one millisecond.
     """
     return (wall_ns << _FRACTION_BITS) // 1_000_000
 
@@ -50,16 +51,16 @@ def time_of(version: int) -> int:
 
 
 def compiled(function: Function) -> Function:
-    """Take note of a function made from source, which may hold a clock by name."""
+    """Register a generated function, so that tests can replace its clock."""
     _compiled.add(function)
     return function
 
 
 def places() -> Iterator[dict[str, Any]]:
-    """Yield every namespace of this package in which there may be a clock.
+    """Yield every namespace of this package that may refer to a clock.
 
-    The clocks are builtins that each module has by name, as nothing is faster. A test
-    that wants to move time (`meshcache.testing`) has to change them everywhere.
+    Modules import the clock functions by name for speed, so `meshcache.testing` has to
+    replace them in each namespace.
     """
     for name, module in list(sys.modules.items()):
         if name.partition(".")[0] == _PACKAGE:

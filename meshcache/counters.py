@@ -19,13 +19,13 @@ __all__ = ["Counters", "Metric", "counter", "gauge"]
 
 
 class Metric(NamedTuple):
-    """What a number means.
+    """The description of a metric.
 
     Attributes:
-        name: its key in `node.stats()`, within its section.
-        kind: a "counter" only grows while the node runs; a "gauge" is as it is now.
-        unit: what is counted: "bytes", "seconds", or "" for things.
-        meaning: one phrase for people.
+        name: its key within its section of `node.stats()`.
+        kind: "counter" for a running total, or "gauge" for a current value.
+        unit: "bytes", "seconds", or "" for a count.
+        meaning: the help text.
     """
 
     name: str
@@ -35,29 +35,29 @@ class Metric(NamedTuple):
 
 
 def counter(meaning: str, unit: str = "") -> Any:
-    """Declare a number that grows from the node's start."""
+    """Declare a metric that only increases while the node runs."""
     return field(default=0, metadata={"kind": "counter", "of": (unit, meaning)})
 
 
 def gauge(meaning: str, unit: str = "") -> Any:
-    """Declare a number that says how things are now."""
+    """Declare a metric that reports a current value."""
     return field(default=0, metadata={"kind": "gauge", "of": (unit, meaning)})
 
 
 class Counters:
-    """What one part of the node counts: the base of dataclasses of `counter` fields."""
+    """The base class of dataclasses whose fields are one component's metrics."""
 
     __slots__ = ()
 
     @classmethod
     @cache
     def metrics(cls) -> tuple[Metric, ...]:
-        """Return what each number means, in the order of their declaration."""
+        """Return the descriptions of the metrics, in declaration order."""
         found = fields(cls)  # type: ignore[arg-type] # each subclass is a dataclass
         return tuple(
             Metric(f.name, f.metadata["kind"], *f.metadata["of"]) for f in found
         )
 
     def as_dict(self) -> dict[str, int]:
-        """Return all numbers by name."""
+        """Return the current values by metric name."""
         return {metric.name: getattr(self, metric.name) for metric in self.metrics()}

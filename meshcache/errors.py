@@ -51,11 +51,11 @@ __all__ = [
 
 
 class MeshCacheError(Exception):
-    """The root of every error that meshcache raises."""
+    """The base class of all meshcache errors."""
 
 
 class ConfigError(MeshCacheError, ValueError):
-    """A setting is out of its bounds. Nothing was started or changed."""
+    """A setting or option is invalid. Nothing was started or changed."""
 
 
 class KeyRefused(MeshCacheError, TypeError):
@@ -63,21 +63,21 @@ class KeyRefused(MeshCacheError, TypeError):
 
 
 class SerializationError(MeshCacheError, TypeError):
-    """A value would not come back the same. Nothing was stored."""
+    """A value cannot be serialized without loss. Nothing was stored."""
 
 
 class ValueTooLarge(MeshCacheError, ValueError):
-    """A key or value is over its limit. Nothing was stored."""
+    """A key or value exceeds its size limit. Nothing was stored."""
 
 
 class NotANumber(MeshCacheError, TypeError):
-    """The entry under incr or decr is not an integer. It was left as it was."""
+    """`incr` or `decr` found a value that is not an integer, and left it unchanged."""
 
 
 class KeyMissing(MeshCacheError, KeyError):
-    """Nothing is stored to count from, and `initial` is None. Nothing was stored."""
+    """`incr` or `decr` with `initial=None` found no key. Nothing was stored."""
 
-    # That of KeyError is made for a bare key: it puts quotes around the message.
+    # KeyError's own `__str__` would put quotes around the message.
     __str__ = Exception.__str__
 
 
@@ -94,11 +94,11 @@ class LockNotHeld(LockError):
 
 
 class NodeClosed(MeshCacheError):
-    """The node was stopped while, or before, it was asked. Nothing was stored."""
+    """The node was stopped before or during the operation. Nothing was stored."""
 
 
 class NotReady(MeshCacheError, TimeoutError):
-    """The peers asked for were not there in time. The node keeps trying."""
+    """`wait_ready` timed out. The node keeps looking for peers."""
 
 
 class PeerUnavailable(MeshCacheError):
@@ -143,22 +143,22 @@ class LoadTimeout(LoadError, TimeoutError):
 
 
 class RecursiveLoad(LoadError):
-    """A loader asked, directly or through others, for the key it is loading.
+    """A loader requested, directly or indirectly, the key that it is loading.
 
-    Waiting would never end, so the inner call is refused. Nothing was stored.
+    The inner call fails instead of deadlocking. Nothing was stored.
     """
 
 
 class ProtocolError(MeshCacheError):
-    """Something that the wire protocol does not allow; see the two subclasses."""
+    """The base class for violations of the wire protocol."""
 
 
 class LocalProtocolError(ProtocolError):
-    """We were about to send what the protocol does not allow. Nothing was sent."""
+    """An outgoing message violates the wire protocol. It was not sent."""
 
 
 class RemoteProtocolError(ProtocolError):
-    """A peer sent what the protocol does not allow. The frame was dropped.
+    """A peer's message violates the wire protocol. The frame was dropped.
 
     The driver counts and logs it; it is never raised into the application.
 

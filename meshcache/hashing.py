@@ -1,13 +1,13 @@
-"""Where a key lives: one 64-bit hash, and the partition cut from it.
+"""Key hashes and partitions.
 
-The hash is xxh3-64 over the cache's name, a NUL byte and the encoded key. A memoized
-function's key begins with its *variant*, a mark and 8 bytes that say which code the
-value is of. The hash leaves that out: all variants of a key lie in one place, where a
-write of one of them, or its removal, ends the others too.
+The hash is xxh3-64 of the cache name, a NUL byte and the encoded key. A memoized
+function's key starts with its *variant*: a marker and an 8-byte fingerprint. The hash
+excludes the variant, so all variants of a key are stored together, and writing or
+deleting one invalidates the others.
 
-It is the same in every process, on every machine and in every version of meshcache;
-changing it would orphan every entry of a running cluster (tests/test_hashing.py holds
-the golden vectors). Python's own `hash` is different in each process and never used.
+The hash must be the same in every process and release; changing it would make a running
+cluster's entries unreachable (tests/test_hashing.py has the test vectors). Python's own
+`hash` differs between processes and is never used.
 """
 
 from __future__ import annotations
@@ -30,18 +30,18 @@ __all__ = [
 
 PARTITION_BITS: Final = 14
 PARTITIONS: Final = 1 << PARTITION_BITS
-"""Equal slices of the hash space. 16,384 keeps the fullest of 64 nodes within 10 % of
-the mean with hardly any partition away from its first choice
-(docs/decisions/0002-placement.md)."""
+"""The number of equal slices of the hash space. With 16,384, the fullest of 64 hosts is
+within 10 % of the mean, and nearly every partition is on its preferred host.
+"""
 
 PARTITION_SHIFT: Final = 64 - PARTITION_BITS
-"""For the few places that cannot afford to call `partition_of`."""
+"""For hot paths that inline `partition_of`."""
 
 VARIANT: Final = b"\x01"
-"""What a key begins with that has a variant. No cache's name does."""
+"""The first byte of a key with a variant. No cache name starts with it."""
 
 VARIANT_BYTES: Final = 9
-"""Bytes of a variant, its mark among them."""
+"""The length of a variant, including its marker."""
 
 
 def bare(key: bytes) -> bytes:
@@ -60,6 +60,6 @@ def partition_of(hashed: int) -> int:
 
 
 def set_hash(items: list[bytes]) -> int:
-    """Return one 64-bit number for a set of byte strings, whatever their order."""
+    """Return a 64-bit hash of byte strings that does not depend on their order."""
     joined = b"".join(len(item).to_bytes(4, "big") + item for item in sorted(items))
     return xxh3_64_intdigest(joined)

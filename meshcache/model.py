@@ -1,4 +1,4 @@
-"""The nouns that every floor shares: members, and the two sentinels."""
+"""Types that all layers share: members, and the `MISSING` and `UNSET` sentinels."""
 
 from __future__ import annotations
 
@@ -41,11 +41,11 @@ def make_node_id(entropy: bytes, revision: int = REVISION) -> NodeId:
 
 
 class State(IntEnum):
-    """What membership believes of a member, from good news to bad.
+    """A member's state, as this node sees it.
 
-    ALIVE -> SUSPECT -> DEAD by silence; SUSPECT -> ALIVE by the member's own word;
-    ALIVE or SUSPECT -> LEFT by the member's own farewell. DEAD and LEFT come back to
-    ALIVE only with a higher incarnation or epoch, which only the member can issue.
+    An unresponsive member goes from ALIVE to SUSPECT to DEAD, unless it refutes the
+    suspicion. A graceful shutdown leads to LEFT. DEAD and LEFT members return to ALIVE
+    only with a higher incarnation or epoch, which only the member itself can issue.
     """
 
     ALIVE = 0
@@ -55,12 +55,12 @@ class State(IntEnum):
 
 
 class Member(NamedTuple):
-    """A node as membership records it; also how it travels in messages.
+    """A node's record in the member list and in messages.
 
-    Identity is `(node_id, epoch)`. `host` is the machine's name, for people. Members
-    with the same `store` share one memory: to all others they are one host, whose share
-    of the partitions goes by the greatest `weight` among them. `weight` 0 marks an
-    observer, such as a command line client: it may ask, but it owns no partition.
+    A member is identified by `(node_id, epoch)`. `host` is the machine's display name.
+    Members with the same `store` share memory and count as one host, whose share of the
+    partitions follows their highest `weight`. A `weight` of 0 marks an observer, such
+    as a command-line client, which owns no partitions.
     """
 
     node_id: NodeId
@@ -75,7 +75,7 @@ class Member(NamedTuple):
 
     @property
     def name(self) -> str:
-        """The first eight hex digits of the node id, for people."""
+        """The display name: the first eight hex digits of the node id."""
         return self.node_id[:4].hex()
 
     @property
@@ -86,22 +86,22 @@ class Member(NamedTuple):
 
     @property
     def home(self) -> bytes:
-        """What names its host: the store's id, or its own if it shares with nobody."""
+        """The host's id: the store id, or the node id if there is no shared store."""
         return home_of(self.store) if self.store else self.node_id
 
     @property
     def routable(self) -> bool:
-        """Whether this member holds partitions. Suspects do, until the verdict."""
+        """Whether this member can own partitions. Suspected members still can."""
         return self.state <= State.SUSPECT and self.weight > 0
 
 
 def home_of(store: int) -> bytes:
-    """Return what names the host whose store has this id."""
+    """Return the host id for a store id."""
     return store.to_bytes(8, "big")
 
 
 class Missing(Enum):
-    """The type of `MISSING`: not in the cache. Falsy, and unlike any cached value."""
+    """The type of `MISSING`, a falsy marker for a cache miss."""
 
     MISSING = "MISSING"
 
@@ -115,7 +115,7 @@ class Missing(Enum):
 
 
 class Unset(Enum):
-    """The type of `UNSET`: the caller did not say, so the cache's default holds."""
+    """The type of `UNSET`, which selects the cache's default for an argument."""
 
     UNSET = "UNSET"
 

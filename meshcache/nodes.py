@@ -1,12 +1,11 @@
-"""A node: this process's participant in a cluster.
+"""`Node`: this process's participant in a cluster.
 
-Most programs need only the default node: `meshcache.start(...)` or nothing at all, as
-the first use of a cache starts it from the `MESHCACHE_*` settings. `Node` is for those
-that say where it begins and ends, or want several in one process.
+Most programs need only the default node. The first use of a cache starts it from the
+`MESHCACHE_*` variables, or `meshcache.start(...)` does so explicitly. Create a `Node`
+to control its lifetime, or to run several in one process.
 
-Constructing a node opens nothing. It runs from `start()`, or from its first use, until
-`stop()` or the end of the process. A forked child has no running node; the first use
-there starts one of its own.
+Constructing a node opens nothing. It runs from `start()` or its first use until
+`stop()` or process exit. A forked child starts its own node at first use.
 """
 
 from __future__ import annotations
@@ -57,13 +56,13 @@ __all__ = [
 
 MAX_NAME: Final = 512
 AGREE_INTERVAL: Final = 0.05
-"""Seconds between the first two questions to all peers while their tables differ.
+"""The initial delay, in seconds, between checks that peers agree on the table.
 
-Each pause is twice as long as the last, so that many who start do not keep all busy.
+It doubles each time, so that a mass start does not overload the cluster.
 """
 
 AGREE_PAUSE: Final = 1.0
-"""Seconds between two such questions at most."""
+"""The maximum delay between those checks, in seconds."""
 
 
 class Explanation(NamedTuple):
@@ -111,15 +110,15 @@ class Node(Lifecycle):
 
     @property
     def me(self) -> Member:
-        """This node as its peers know it."""
+        """This node's own member record."""
         return self._need().me
 
     def members(self) -> list[Member]:
-        """Return everyone this node knows of, itself included, in whatever state."""
+        """Return all known members in any state, including this node."""
         return [] if self._disabled else list(self._need().members())
 
     def table(self) -> Table:
-        """Return the partition table that this node goes by."""
+        """Return the partition table that this node uses."""
         return self._need().table
 
     @property
@@ -143,22 +142,21 @@ class Node(Lifecycle):
         return self._disabled if runtime is None else is_settled(runtime)
 
     def wait_ready(self, peers: int = 0, timeout: float = 10.0) -> Self:
-        """Wait until at least *peers* others are alive and all agree on one table.
+        """Wait until at least *peers* other nodes are alive and agree on the table.
 
-        The other nodes of this host are waited for in any case. Every member is asked
-        which table it goes by, so that from then on, as long as nobody comes or goes,
-        each key has the same owner for everybody. A disabled node does not wait.
+        The other nodes of this host are always awaited. Afterwards, all members agree
+        on each key's owner until the membership changes. A disabled node returns
+        immediately.
 
         Raises:
-            NotReady: it did not come to that within *timeout* seconds. The node goes
-                on looking for peers.
+            NotReady: *timeout* seconds have passed. The node keeps looking for peers.
         """
         if self._disabled:
             return self
         end, pause = monotonic() + timeout, AGREE_INTERVAL
         while (left := end - monotonic()) > 0:
             runtime = self._need()  # It may have moved to another store.
-            # Not all that is waited for is told: entries arrive without news.
+            # Poll as well, because arriving entries trigger no event.
             patience = min(left, AGREE_INTERVAL)
             if runtime.news.wait_for(partial(has_joined, runtime, peers), patience):
                 if _agreed(runtime):
@@ -167,26 +165,26 @@ class Node(Lifecycle):
                 pause = min(2 * pause, AGREE_PAUSE)
         alive = sum(m.state is State.ALIVE for m in self.members()) - 1
         raise NotReady(
-            f"{alive} of {peers} peers, or no agreement, after {timeout} s in cluster "
-            f"{self.config.cluster!r}: check that they share its name, "
-            f"and seeds={self.config.seeds!r}"
+            f"not ready after {timeout} s: found {alive} of {peers} peers in "
+            f"cluster {self.config.cluster!r}, or their partition tables "
+            f"differ; check the cluster name and seeds={self.config.seeds!r}"
         )
 
     def subscribe(self, callback: Callback) -> Callable[[], None]:
-        """Have *callback* called when a member comes, goes or changes.
+        """Call *callback* whenever a member joins, leaves or changes.
 
-        It gets one `Changed`, with the `member` as it is now and its `previous` state,
-        on a thread that is its own: it may take its time, and what it raises is logged.
-        When too many changes wait for it the oldest are dropped and counted, in
-        `stats()["events"]`. What is so already is not told: ask `members` afterwards.
+        The callback gets a `Changed` with the current `member` and its `previous`
+        state. It runs on its own thread, so it may block; exceptions are logged. If too
+        many events queue up, the oldest are dropped and counted in `stats()["events"]`.
+        Existing members are not reported: call `members` after subscribing.
 
         Returns:
-            A function that ends the subscription. A call under way goes on.
+            A function that unsubscribes. A running callback is not interrupted.
         """
         return self._events.subscribe(callback)
 
     async def changes(self) -> AsyncIterator[Changed]:
-        """Yield what `subscribe` tells, on the running loop, from the first step on."""
+        """Yield membership changes on the running loop, from the first iteration on."""
         import asyncio  # noqa: PLC0415 - only tasks need it
 
         loop = asyncio.get_running_loop()
@@ -212,7 +210,7 @@ class Node(Lifecycle):
         return self.table().owner_of(_located(cache, key)[1])
 
     def explain(self, cache: str, key: object) -> Explanation:
-        """Return where a key lives, and where a read of it would be answered now."""
+        """Return a key's owner, and the tier that would serve a read of it."""
         runtime = self._need()
         _, hashed = _located(cache, key)
         attached = (r for r in list(self._attached) if isinstance(r, Region))
@@ -225,10 +223,10 @@ class Node(Lifecycle):
         return found._replace(tier="near") if is_near and found.bytes else found
 
     def reports(self) -> dict[NodeId, dict[str, Any]]:
-        """Return what every living member tells of itself, this one too, by node id.
+        """Return the report of every live member, including this one, by node id.
 
-        Each has its `stats` and the keys that it reads most: see `runtime.report`.
-        That takes a tenth of a second. Who does not answer in time is left out.
+        A report has the member's `stats` and its hottest keys. Collecting them takes
+        about 0.1 s. Members that time out are omitted.
         """
         runtime = self._running()
         if runtime is None:
@@ -244,7 +242,7 @@ class Node(Lifecycle):
 
 
 def _located(cache: str, key: object) -> tuple[bytes, int]:
-    """Return the key as the cluster knows it, and its hash."""
+    """Return the encoded key, including the cache name, and its hash."""
     return full_key(cache.encode() + b"\0", key)
 
 
@@ -287,17 +285,15 @@ def _explain(
 
 
 def start(**settings: Unpack[Keywords]) -> Node:
-    """Start the process's default node, if it does not run, and return it.
+    """Start this process's default node, unless it is running, and return it.
 
-    Called again it returns the same node. After a fork the child's first use, or its
-    own call, starts a node of the child's.
+    A forked child starts its own node at first use, or by calling this function.
 
     Args:
-        **settings: see docs/reference/configuration.md.
+        **settings: see the configuration reference.
 
     Raises:
-        ConfigError: a setting is out of its bounds, or the default node runs already
-            with another value of one of *settings*.
+        ConfigError: a setting is invalid, or differs from that of the running node.
     """
     return _whole(default.start(**settings))
 

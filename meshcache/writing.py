@@ -1,7 +1,7 @@
-"""The writing half of a cache: set, add, touch, delete, count, clear.
+"""The write methods of `Cache`: set, add, touch, delete, increment and clear.
 
-Writes fail loud: one that was not done, or may not have been, raises. Every operation
-has an a-prefixed async twin.
+A write that failed, or may have failed, raises an error. Each method has an async
+version with the prefix `a`.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ __all__ = ["Writing"]
 
 
 class Writing:
-    """What changes the keys of a region. Thread-safe."""
+    """The base class with the write methods of `Cache`. Thread-safe."""
 
     def __init__(self, region: Region) -> None:
         self.region: Final = region
@@ -51,25 +51,26 @@ class Writing:
         tags: Tags = (),
         if_version: int | None = None,
     ) -> bool:
-        """Store *value* under *key*; with `ttl=0`, forget what is there.
+        """Store *value* under *key*.
 
         Args:
-            key: anything with a stable encoding.
-            value: what to store.
-            ttl: seconds to live, or a `timedelta`; None for ever, 0 or less not at all;
-                unset, the cache's own.
-            tags: words by which `invalidate_tags` forgets it, up to 16.
-            if_version: store it only in place of that version, as `get_entry` tells it;
-                0 is only where nothing is stored.
+            key: any value with a stable encoding.
+            value: the value to store.
+            ttl: seconds or a `timedelta`; by default the cache's TTL. None never
+                expires, and 0 or less deletes the key.
+            tags: up to 16 labels for `invalidate_tags`.
+            if_version: store only if the entry has this version, as returned by
+                `get_entry`. 0 requires that the key does not exist.
 
         Returns:
-            whether it was done: False only if another version is there.
+            Whether the value was stored; False if *if_version* did not match.
 
         Raises:
-            SerializationError: the value would not come back the same.
-            ValueTooLarge: the value is over `max_value_bytes`.
-            ConfigError: *if_version* is no version.
-            PeerUnavailable, PeerTimeout: it was not stored, or may not have been.
+            SerializationError: the value cannot be serialized without loss.
+            ValueTooLarge: the value exceeds `max_value_bytes`.
+            ConfigError: *if_version* is not a valid version.
+            PeerUnavailable: the owner was unreachable, and the value was not stored.
+            PeerTimeout: the owner timed out, and the value may have been stored.
             NodeClosed: the node was stopped.
         """
         region = self.region
@@ -77,7 +78,7 @@ class Writing:
         full, hashed = full_key(region.prefix, key)
         hashes = region.tag_hashes(tags) if tags else ()
         stored, ttl_ms = region.encode_value(region.codec.encode(value), ttl, hashes)
-        # Mostly it is done at once, without a generator's detour.
+        # Fast path: most writes complete at once and need no generator.
         if (
             if_version is None
             and runtime is not None
@@ -108,10 +109,9 @@ class Writing:
     def add(
         self, key: object, value: Any, ttl: Ttl = UNSET, *, tags: Tags = ()
     ) -> bool:
-        """Store *value* if nothing is stored under *key*; return whether it was.
+        """Store *value* unless *key* exists; return whether it was stored.
 
-        Raises:
-            as `set` does.
+        It raises the same errors as `set`.
         """
         runtime = self.region.attached()
         item = self._item(runtime, key, value, ttl, tags, When.NOTHING)
@@ -120,7 +120,7 @@ class Writing:
     async def aadd(
         self, key: object, value: Any, ttl: Ttl = UNSET, *, tags: Tags = ()
     ) -> bool:
-        """Store *value* if nothing is stored under *key*; see `add`."""
+        """Store *value* unless *key* exists; see `add`."""
         runtime = self.region.attached()
         item = self._item(runtime, key, value, ttl, tags, When.NOTHING)
         return await arun(runtime, self._write(runtime, Verb.SET, item))
@@ -144,12 +144,12 @@ class Writing:
         return result.status is Status.HIT
 
     def touch(self, key: object, ttl: Ttl = UNSET, *, if_value: Any = UNSET) -> bool:
-        """Give what is stored under *key* a new ttl; return whether there was any.
+        """Set a new TTL for *key*; return whether the entry was updated.
 
         Args:
-            key: where.
-            ttl: as in `set`.
-            if_value: do so only if that is stored there, as `delete` does.
+            key: the key to update.
+            ttl: the new TTL, as in `set`.
+            if_value: update only if the entry has this value, as in `delete`.
         """
         runtime = self.region.attached()
         return run(runtime, self._bare(runtime, Verb.TOUCH, key, ttl, if_value))
@@ -157,27 +157,27 @@ class Writing:
     async def atouch(
         self, key: object, ttl: Ttl = UNSET, *, if_value: Any = UNSET
     ) -> bool:
-        """Give what is stored under *key* a new ttl; see `touch`."""
+        """Set a new TTL for *key*; see `touch`."""
         runtime = self.region.attached()
         return await arun(runtime, self._bare(runtime, Verb.TOUCH, key, ttl, if_value))
 
     def delete(self, key: object, *, if_value: Any = UNSET) -> bool:
-        """Forget *key*; return whether anything was stored under it.
+        """Delete *key*; return whether an entry was deleted.
 
-        A load of this key that is under way serves those who asked before, and what
-        it brings is not stored.
+        A load of this key that is in progress still serves its waiters, but its result
+        is not stored.
 
         Args:
-            key: where.
-            if_value: do so only if that is stored there, and return whether it was: so
-                a lock is freed by nobody but its owner. Encoded values are compared,
-                which suits text, bytes and numbers; of sets and dicts the order counts.
+            key: the key to delete.
+            if_value: delete only if the entry has this value. The encodings are
+                compared, which suits text, bytes and numbers; for sets and dicts, order
+                matters.
         """
         runtime = self.region.attached()
         return run(runtime, self._bare(runtime, Verb.DELETE, key, 0, if_value))
 
     async def adelete(self, key: object, *, if_value: Any = UNSET) -> bool:
-        """Forget *key*; see `delete`."""
+        """Delete *key*; see `delete`."""
         runtime = self.region.attached()
         return await arun(runtime, self._bare(runtime, Verb.DELETE, key, 0, if_value))
 
@@ -198,22 +198,22 @@ class Writing:
         initial: int | None = 0,
         ttl: Ttl = UNSET,
     ) -> int:
-        """Add *delta* to the integer under *key*, atomically; return the sum.
+        """Atomically add *delta* to the integer under *key*; return the new value.
 
-        It counts what `set` has stored too. With a codec of your own, which alone knows
-        what it makes of integers, it counts only what it began.
+        It also works on integers stored by `set`, except with a custom codec.
 
         Args:
-            key: where.
-            delta: what to add, of either sign, within 64 bits.
-            initial: what to count from where nothing is stored; None raises there.
-            ttl: for a counter that starts now. One that exists keeps its own.
+            key: the counter's key.
+            delta: the amount to add, a signed 64-bit integer.
+            initial: the starting value if the key does not exist; None raises instead.
+            ttl: the TTL of a new counter. An existing counter keeps its TTL.
 
         Raises:
-            KeyMissing: nothing is stored there, and *initial* is None.
-            NotANumber: something else than an integer is stored there, or given here.
-            ValueTooLarge: *delta* is not within 64 bits.
-            PeerUnavailable, PeerTimeout: it was not done, or may not have been.
+            KeyMissing: the key does not exist and *initial* is None.
+            NotANumber: the stored value or an argument is not an integer.
+            ValueTooLarge: *delta* does not fit in 64 bits.
+            PeerUnavailable: the owner was unreachable, and nothing was added.
+            PeerTimeout: the owner timed out, and *delta* may have been added.
         """
         runtime = self.region.attached()
         return run(runtime, self._incr(runtime, key, delta, initial, ttl))
@@ -307,9 +307,9 @@ class Writing:
     def set_many(
         self, mapping: Mapping[Any, Any], ttl: Ttl = UNSET, *, tags: Tags = ()
     ) -> list[Any]:
-        """Store every value of *mapping*; return the keys of those that were not.
+        """Store all items of *mapping*; return the keys that failed.
 
-        One request goes to each owner. The tags are those of each value.
+        One request goes to each owner. The tags apply to every value.
         """
         runtime = self.region.attached()
         return run(runtime, self._set_many(runtime, mapping, ttl, tags))
@@ -325,7 +325,7 @@ class Writing:
         self, runtime: Runtime | None, mapping: Mapping[Any, Any], ttl: Ttl, tags: Tags
     ) -> Steps[list[Any]]:
         region = self.region
-        # All is checked before anything is stored.
+        # Validate all items before storing any.
         columns = region.encode_many(runtime, mapping, ttl, region.tag_hashes(tags))
         _, told = yield from write_many(region, runtime, Verb.SET, *columns)
         keys = list(mapping) if told else []
@@ -336,62 +336,59 @@ class Writing:
         ]
 
     def delete_many(self, keys: Iterable[object]) -> int:
-        """Forget all of *keys*; return how many were stored.
+        """Delete *keys*; return how many existed.
 
         Raises:
-            PeerUnavailable, PeerTimeout: some were not reached. All others are done.
+            PeerUnavailable: an owner was unreachable. The other keys were deleted.
+            PeerTimeout: an owner timed out. The other keys were deleted.
         """
         runtime = self.region.attached()
         names = self.region.names(runtime, keys)
         return run(runtime, delete_many(self.region, runtime, names))
 
     async def adelete_many(self, keys: Iterable[object]) -> int:
-        """Forget all of *keys*; see `delete_many`."""
+        """Delete *keys*; see `delete_many`."""
         runtime = self.region.attached()
         names = self.region.names(runtime, keys)
         return await arun(runtime, delete_many(self.region, runtime, names))
 
     def clear(self) -> None:
-        """Forget everything in this cache, its memoized functions' values included.
+        """Delete all entries of this cache, including its memoized results.
 
         Raises:
-            PeerUnavailable, PeerTimeout: some member was not reached. All others have
-                forgotten.
+            PeerUnavailable: a host was unreachable. The other hosts were cleared.
+            PeerTimeout: a host timed out. The other hosts were cleared.
         """
         runtime = self.region.attached()
         run(runtime, clear(self.region, runtime))
 
     async def aclear(self) -> None:
-        """Forget everything in this cache; see `clear`."""
+        """Delete all entries of this cache; see `clear`."""
         runtime = self.region.attached()
         await arun(runtime, clear(self.region, runtime))
 
     def invalidate_tags(self, *tags: str) -> None:
-        """Forget all values of this cache that bear one of *tags*.
+        """Invalidate all entries of this cache that have any of *tags*.
 
-        Those of its memoized functions too. It costs the same however many there are.
-        A load under way of a value that will bear one serves those who asked before,
-        and what it brings is not stored.
+        That includes memoized results. A load in progress with such a tag still serves
+        its waiters, but its result is not stored.
 
         Raises:
-            PeerUnavailable, PeerTimeout: some member was not reached. All others have
-                forgotten.
+            PeerUnavailable: a host was unreachable. The other hosts applied it.
+            PeerTimeout: a host timed out. The other hosts applied it.
         """
         runtime = self.region.attached()
         run(runtime, untag(self.region, runtime, tags))
 
     async def ainvalidate_tags(self, *tags: str) -> None:
-        """Forget all values of this cache that bear one of *tags*.
-
-        See `invalidate_tags`.
-        """
+        """Invalidate the entries that have any of *tags*; see `invalidate_tags`."""
         runtime = self.region.attached()
         await arun(runtime, untag(self.region, runtime, tags))
 
 
 def _checked_number(number: object, what: str) -> int:
     if isinstance(number, bool) or not isinstance(number, int):
-        raise NotANumber(f"{what}={number!r} is no integer")
+        raise NotANumber(f"{what}={number!r} is not an integer")
     return int(number)
 
 
@@ -399,6 +396,6 @@ def _checked_version(version: object) -> int:
     if type(version) is int and 0 <= version < When.SAME:
         return version
     raise ConfigError(
-        f"if_version={version!r} is no version; take `get_entry(key).version`, or 0 "
-        "for a key that is not stored"
+        f"if_version={version!r} is not a valid version; pass "
+        "`get_entry(key).version`, or 0 for a key that must not exist"
     )
