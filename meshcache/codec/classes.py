@@ -1,8 +1,8 @@
-"""What all processes call a class, and which class of this process is called so.
+"""Process-independent class names, and the lookup of a class by its name.
 
-The name is `module:qualname`. A script's own module has the name by which others would
-import it. The way back looks at modules that are imported, and runs nothing: a name may
-come from anywhere.
+The name is `module:qualname`. A script's module gets the name under which other
+processes would import it. Names are untrusted input, so the lookup searches only
+modules that are already imported and runs no code.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ __all__ = ["find", "is_found", "is_known_by_name", "main_name", "name_of"]
 
 _MAIN: Final = "__main__"
 _MAINS: Final = frozenset({_MAIN, "__mp_main__"})
-"""The module that was run, and what a child of `multiprocessing` calls it."""
+"""The names of the main module in a script and in a `multiprocessing` child."""
 
 
 def name_of(cls: type[Any]) -> str:
-    """Return the name that *cls* has in all processes, if it has one at all."""
+    """Return the `module:qualname` of *cls*."""
     module = cls.__module__
     return f"{main_name() if module in _MAINS else module}:{cls.__qualname__}"
 
 
 def is_known_by_name(cls: type[Any]) -> bool:
-    """Whether the name means this class, and no other, in every process."""
+    """Return whether the name of *cls* identifies it uniquely in every process."""
     at_a_prompt = name_of(cls).startswith(f"{_MAIN}:")
     return not at_a_prompt and "<locals>" not in cls.__qualname__
 
@@ -35,19 +35,22 @@ def is_known_by_name(cls: type[Any]) -> bool:
 def find(name: str) -> type[Any] | None:
     """Return the class of that name, if its module is imported here."""
     module, _, qualified = name.partition(":")
-    if module == main_name() and (found := _inside(_MAIN, qualified)) is not None:
+    if (
+        module == main_name()
+        and (found := _find_in_module(_MAIN, qualified)) is not None
+    ):
         return found
-    return _inside(module, qualified)
+    return _find_in_module(module, qualified)
 
 
 def is_found(cls: type[Any]) -> bool:
-    """Whether *cls* is where its name says, so that `find` returns it."""
-    return _inside(cls.__module__, cls.__qualname__) is cls
+    """Return whether `find` resolves the name of *cls* to *cls*."""
+    return _find_in_module(cls.__module__, cls.__qualname__) is cls
 
 
-def _inside(module: str, qualified: str) -> type[Any] | None:
+def _find_in_module(module: str, qualified: str) -> type[Any] | None:
     found: Any = sys.modules.get(module)
-    # No `getattr`: a module may load another at that.
+    # Avoid `getattr`, which can trigger a lazy import.
     for part in qualified.split("."):
         if not isinstance(found, ModuleType | type):
             return None
@@ -56,16 +59,16 @@ def _inside(module: str, qualified: str) -> type[Any] | None:
 
 
 def main_name() -> str:
-    """Return the name that the module that was run has where it is imported."""
+    """Return the importable name of the main module."""
     main = sys.modules.get(_MAIN)
     spec, file = getattr(main, "__spec__", None), getattr(main, "__file__", None)
     if spec is not None:
         return str(spec.name)
-    return _MAIN if file is None else _imported_as(file)
+    return _MAIN if file is None else _derive_module_name(file)
 
 
 @lru_cache(maxsize=8)
-def _imported_as(file: str) -> str:
+def _derive_module_name(file: str) -> str:
     path = Path(file).absolute()
     parts = [path.stem]
     for folder in path.parents:

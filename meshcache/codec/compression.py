@@ -1,7 +1,7 @@
-"""Smaller bytes for large values: how a cache's `compress=` has them.
+"""Compression of large values, for a cache's `compress=` option.
 
-What is compressed says so in its envelope, so every process reads it, whatever its own
-caches do. The store and the wire carry the smaller bytes.
+The envelope records the algorithm, so any process can read the value regardless of its
+own options. Values stay compressed in the store and on the network.
 """
 
 from __future__ import annotations
@@ -25,36 +25,36 @@ __all__ = [
 ]
 
 COMPRESS_ABOVE: Final = 1024
-"""Bytes up to which a value is left as it is: it would gain less than it costs."""
+"""Values up to this many bytes are not worth compressing."""
 
 MAX_EXPANDED: Final = 2**30
-"""The greatest size of a value before that: the greatest `max_value_bytes`."""
+"""The maximum decompressed size, which is the upper limit of `max_value_bytes`."""
 
 
 class Compression(IntEnum):
-    """How a body is compressed. The numbers are stored."""
+    """A compression algorithm. The numbers are part of the stored format."""
 
     NONE = 0
     ZLIB = 1
     ZSTD = 2
 
 
-class _Way(NamedTuple):
+class _Algorithm(NamedTuple):
     pack: Callable[[bytes], bytes]
     opener: Callable[[], Any]
-    """Makes a decompressor: `decompress(data, most)` and `eof`."""
+    """Creates a decompressor with `decompress(data, max_length)` and `eof`."""
 
 
-def _zstd() -> _Way:
+def _zstd() -> _Algorithm:
     try:
         module = import_module("compression.zstd")  # Since Python 3.14
     except ImportError:
         module = import_module("backports.zstd")
-    return _Way(module.compress, module.ZstdDecompressor)
+    return _Algorithm(module.compress, module.ZstdDecompressor)
 
 
-_WAYS: Final[dict[Compression, Callable[[], _Way]]] = {
-    Compression.ZLIB: lambda: _Way(
+_ALGORITHMS: Final[dict[Compression, Callable[[], _Algorithm]]] = {
+    Compression.ZLIB: lambda: _Algorithm(
         lambda data: zlib.compress(data, 1), zlib.decompressobj
     ),
     Compression.ZSTD: _zstd,
@@ -62,55 +62,57 @@ _WAYS: Final[dict[Compression, Callable[[], _Way]]] = {
 
 
 def compression(name: object) -> Compression:
-    """Return what `compress=` means.
+    """Return the algorithm that a `compress=` option names.
 
     Raises:
-        ConfigError: it is not known, or not installed.
+        ConfigError: the algorithm is unknown or not installed.
     """
     if name is None:
         return Compression.NONE
     if name not in {"zlib", "zstd"}:
-        raise ConfigError(f'compress={name!r} is none of "zlib", "zstd" and None')
+        raise ConfigError(
+            f'compress={name!r} is not supported; use "zlib", "zstd" or None'
+        )
     found = Compression[str(name).upper()]
     try:
-        _WAYS[found]()
+        _ALGORITHMS[found]()
     except ImportError:
         raise ConfigError(
-            'compress="zstd" needs Python 3.14 or `pip install meshcache[zstd]`, on '
-            'every host; "zlib" is always there'
+            'compress="zstd" needs Python 3.14 or `pip install '
+            'meshcache[zstd]`, on every host; "zlib" is always available'
         ) from None
     return found
 
 
 def compress(body: bytes, how: Compression) -> tuple[bytes, Compression]:
-    """Return *body* compressed, and how; as it is where that would gain nothing."""
+    """Return the compressed body and its algorithm, or *body* if that is no larger."""
     if how is Compression.NONE or not COMPRESS_ABOVE < len(body) <= MAX_EXPANDED:
         return body, Compression.NONE
-    smaller = _WAYS[how]().pack(body)
+    smaller = _ALGORITHMS[how]().pack(body)
     return (smaller, how) if len(smaller) < len(body) else (body, Compression.NONE)
 
 
 def expand(body: bytes, how: Compression) -> bytes:
-    """Return what was compressed.
+    """Decompress a body.
 
     Raises:
-        SerializationError: it is damaged, or longer than any value.
+        SerializationError: the body is corrupt or exceeds `MAX_EXPANDED`.
     """
     if how is Compression.NONE:
         return body
     try:
-        return _expanded(body, how)
-    except Exception as error:  # each library has its own
-        if not comes_again(error, _expanded, body, how):
+        return _decompress_bounded(body, how)
+    except Exception as error:  # Each library has its own exception class.
+        if not comes_again(error, _decompress_bounded, body, how):
             raise
         raise SerializationError(
-            f"{body[:40]!r} cannot be expanded by {how.name.lower()}: {error}"
+            f"{body[:40]!r} cannot be decompressed with {how.name.lower()}: {error}"
         ) from error
 
 
-def _expanded(body: bytes, how: Compression) -> bytes:
-    opener = _WAYS[how]().opener()
+def _decompress_bounded(body: bytes, how: Compression) -> bytes:
+    opener = _ALGORITHMS[how]().opener()
     data: bytes = opener.decompress(body, MAX_EXPANDED)
     if not opener.eof:
-        raise ValueError("it does not end, or is too long")
+        raise ValueError("the data is truncated or too long")
     return data

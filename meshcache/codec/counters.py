@@ -1,9 +1,8 @@
-"""Counters: integers that a store can add to, though it knows no codec.
+"""Counters: integers that the store can increment without knowing the codec.
 
-To a store a value is bytes, and one and the same bytes are an integer to one codec and
-text to another. So an integer that can be counted is always stored as msgpack has it.
-The codecs "msgpack" and "pickle" have it so themselves. Any other is wrapped in
-`Counting`, which marks integers by a byte in front, and reads them back.
+The same bytes can be an integer in one codec and text in another, so counters are
+always stored in msgpack's format. The "msgpack" and "pickle" codecs do that already.
+Any other codec is wrapped in `Counting`, which marks integers with a prefix byte.
 """
 
 from __future__ import annotations
@@ -21,14 +20,14 @@ NUMBERS: Final = MsgpackCodec()
 """The codec of every counter."""
 
 MAX_COUNTER: Final = 1024
-"""Bytes of a counter. Anything longer is not decoded."""
+"""The maximum size of a counter in bytes. Longer values are not decoded."""
 
 _MARK: Final = b"\xc0"
-"""No integer, text of JSON or pickle begins so."""
+"""A byte that starts no msgpack integer, JSON text or pickle."""
 
 
 def countable(codec: Codec) -> Codec:
-    """Return a codec that reads counters, and else is *codec*."""
+    """Return *codec*, wrapped if necessary so that it can read counters."""
     if isinstance(codec, MsgpackCodec | PickleCodec | Counting):
         return codec
     return Counting(codec)
@@ -36,11 +35,10 @@ def countable(codec: Codec) -> Codec:
 
 @final
 class Counting:
-    """Another codec, with integers that can be counted. Thread-safe.
+    """A wrapper that adds counter support to a codec. Thread-safe.
 
-    A codec of the application's own still encodes the integers that it is given, since
-    it may be there to encrypt them. So in its caches only what `incr` began can be
-    counted.
+    A custom codec still encodes the integers passed to `set`, since it may encrypt
+    them. With such a codec, `incr` works only on counters that `incr` created.
     """
 
     __slots__ = ("_ours", "_raw", "inner", "name")
@@ -62,31 +60,31 @@ class Counting:
         """Return the value whose bytes are *data*; see `Codec`."""
         if data[:1] != _MARK:
             return data if self._raw else self.inner.decode(data)
-        # Behind the mark is a counter, or what another codec happens to begin so.
+        # The marker precedes either a counter or a value that starts with that byte.
         rest = data[1:]
         return (self.inner if rest.startswith(_MARK) else NUMBERS).decode(rest)
 
 
 def start(codec: Codec, number: int) -> bytes:
-    """Return a counter at *number*, for caches with that codec."""
+    """Encode a new counter with the value *number*, for a cache with this codec."""
     plain = NUMBERS.encode(number)
     return _MARK + plain if isinstance(codec, Counting) else plain
 
 
 class Counted(NamedTuple):
-    """A counter after an addition, and its number, as `NUMBERS` encodes it."""
+    """An incremented counter: its stored bytes, and its value encoded by `NUMBERS`."""
 
     stored: bytes
     number: bytes
 
 
 def add(stored: bytes, delta: int, like: bytes) -> Counted | None:
-    """Return what is stored with *delta* added; None if it is no counter.
+    """Add *delta* to a stored counter; return None if the value is not a counter.
 
     Args:
-        stored: the bytes of a value.
-        delta: what to add.
-        like: any counter of the same cache, which tells what its counters look like.
+        stored: the encoded value.
+        delta: the amount to add.
+        like: any counter of the same cache, which shows the cache's counter format.
     """
     mark = _MARK if like.startswith(_MARK) else b""
     if not stored.startswith(mark) or len(stored) > MAX_COUNTER:

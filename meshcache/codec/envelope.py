@@ -1,17 +1,16 @@
-"""What a stored value says about itself, before the value: an envelope around it.
+"""The envelope: metadata stored in front of an encoded value.
 
-Only what stays true wherever the bytes go is written there, and no time of day: how
-long before its expiry it is old, what its load took, its tags. So the owner, the store
-and the wire carry bytes and need not know, and a value without anything to say is
-stored as its codec made it.
+It has the stale window, the load duration and the tags. It contains no timestamps, so
+it stays valid on any host, and the store and the network treat it as opaque bytes. A
+value without metadata is stored without an envelope.
 
     0xC1 | kind | keep_ms | cost_ms | tags | 8 bytes for each tag | the codec's bytes
 
-A value with flags has a kind of its own there, and 4 bytes for them after the tags.
-The upper half of the kind says how the body is compressed.
+A value with Memcached flags has its own kind, and 4 bytes of flags after the tags. The
+upper four bits of the kind name the compression.
 
-msgpack never begins with 0xC1 and JSON cannot; what does all the same, out of another
-codec, is put into an envelope that says nothing.
+Neither msgpack nor JSON starts with 0xC1. If another codec's output does, it gets an
+empty envelope.
 """
 
 from __future__ import annotations
@@ -43,13 +42,13 @@ MARK: Final = b"\xc1"
 MAX_COST_MS: Final = 2**32 - 1
 _HEAD: Final = Struct("<BBQIB")
 MAX_HEAD: Final = _HEAD.size + 8 * MAX_TAGS
-"""Bytes in which the tags are found, whatever comes after them."""
+"""The number of leading bytes that always include all tags."""
 _FLAGS: Final = Struct("<I")
 _TAGS: Final = tuple(Struct(f"<{count}Q") for count in range(MAX_TAGS + 1))
 
 
 class Kind(IntEnum):
-    """What the body is."""
+    """Whether the body is a value or a cached error."""
 
     VALUE = 0
     ERROR = 1
@@ -58,22 +57,22 @@ class Kind(IntEnum):
 _COMPRESSION_SHIFT: Final = 4
 _KIND: Final = 0x0F
 _FLAGGED: Final = 2
-"""What is written for the kind of a value that has flags."""
+"""The stored kind of a value that has Memcached flags."""
 
 _ERROR: Final = MARK + bytes((Kind.ERROR,))
 
 
 class Envelope(NamedTuple):
-    """A value's bytes and what is said of them.
+    """An encoded value with its metadata.
 
     Attributes:
-        body: the codec's bytes.
-        keep_ms: for how long before its expiry the value is old, and usable still.
-        cost_ms: what its load took.
-        tags: the hashes of its tags, at most `MAX_TAGS`.
-        kind: whether the body is a value or a remembered error.
-        flags: 32 bits that a client of Memcached has given the value.
-        compression: how the body is compressed; `opened` has it as the codec made it.
+        body: the codec's output.
+        keep_ms: the stale window, which ends when the entry expires.
+        cost_ms: the duration of the load.
+        tags: the hashes of the value's tags, at most `MAX_TAGS`.
+        kind: whether the body is a value or a cached error.
+        flags: 32 bits set by a Memcached client.
+        compression: the body's compression; `opened` removes it.
     """
 
     body: bytes
@@ -85,7 +84,7 @@ class Envelope(NamedTuple):
     compression: Compression = Compression.NONE
 
     def wrap(self) -> bytes:
-        """Return the bytes to store: just the body, if there is nothing to say."""
+        """Return the bytes to store: only the body if there is no metadata."""
         body, keep_ms, cost_ms, tags, kind, flags, compression = self
         said = keep_ms or cost_ms or tags or kind or flags or compression
         if not said and not body.startswith(MARK):
@@ -99,7 +98,7 @@ class Envelope(NamedTuple):
         return head + _TAGS[count].pack(*tags) + body
 
     def opened(self) -> Envelope:
-        """Return the envelope with the body as the codec made it.
+        """Return this envelope with its body decompressed.
 
         Raises:
             SerializationError: the body is damaged.
@@ -110,15 +109,15 @@ class Envelope(NamedTuple):
         return self._replace(body=body, compression=Compression.NONE)
 
     def fresh_until(self, expires: float) -> float:
-        """Return when the value is old, given when it will be dead."""
+        """Return the time at which the value turns stale, given its expiry time."""
         return expires - self.keep_ms / 1000
 
 
 def unwrap(stored: bytes) -> Envelope:
-    """Return what *stored* holds, in an envelope or bare.
+    """Parse stored bytes, with or without an envelope.
 
     Raises:
-        SerializationError: it is no envelope of this layout.
+        SerializationError: the envelope is malformed.
     """
     if not stored.startswith(MARK):
         return Envelope(stored)
@@ -134,12 +133,12 @@ def unwrap(stored: bytes) -> Envelope:
         return Envelope(body, keep_ms, cost_ms, tags, kind, flags, compression)
     except (StructError, ValueError, IndexError) as error:
         raise SerializationError(
-            f"{stored[:40]!r} is not the envelope of a value: {error}"
+            f"{stored[:40]!r} has a malformed envelope: {error}"
         ) from error
 
 
 def tags_of(stored: bytes) -> tuple[int, ...]:
-    """Return the tags of what is stored, and none of what makes no sense."""
+    """Return the tag hashes of a stored value; none if its envelope is malformed."""
     if not stored.startswith(MARK):
         return ()
     at = _HEAD.size
@@ -150,11 +149,11 @@ def tags_of(stored: bytes) -> tuple[int, ...]:
 
 
 def is_error(stored: bytes) -> bool:
-    """Whether *stored* is a remembered error."""
+    """Return whether *stored* is a cached error."""
     return stored.startswith(_ERROR)
 
 
 def tag_hash(cache: str, tag: str) -> int:
-    """Return what stands for *tag* in the cache *cache* and in all its parts."""
+    """Return the hash of *tag* for a cache and all of its memoized functions."""
     whole = cache.partition("|")[0]
     return xxh3_64_intdigest(f"{whole}\0{tag}".encode(errors="surrogatepass"))

@@ -1,15 +1,14 @@
-"""What msgpack does not have: tuples, sets, big ints, dates, the application's types.
+"""msgpack extensions for tuples, sets, big integers, dates and registered types.
 
-Scalars are extensions whose codes are the letters of `scalars`, and `I` for an int
-beyond 64 bits. What holds other values is a list that begins with a mark, which is an
-extension without content:
+Scalars use the letters of `scalars` as extension codes, and `I` for an integer beyond
+64 bits. A container is a list that starts with a mark, which is an empty extension:
 
     [mark ( , items...]         a tuple            [mark < , items...]   a set
     [mark @ , name, payload]    a registered type  [mark | , items...]   a frozenset
 
-No list of the application's begins so, because `ExtType` itself is refused. And since
-there is no encoding within an encoding, msgpack's own limit on nesting holds for all
-of it, and hostile bytes cannot make the decoder call itself.
+An application's list cannot start with a mark, because its `ExtType` objects are never
+written directly. Encodings are not nested in each other, so msgpack's depth limit
+covers the whole value and malicious input cannot make the decoder recurse.
 """
 
 from __future__ import annotations
@@ -42,30 +41,30 @@ _SET: Final = ExtType(ord("<"), b"")
 _FROZENSET: Final = ExtType(ord("|"), b"")
 _OBJECT: Final = ExtType(ord("@"), b"")
 MARK_HEADER: Final = b"\xc7\x00"
-"""How every mark begins; bytes without it need no `Marks` to decode."""
+"""The first bytes of every mark. Data without them decodes without `Marks`."""
 
 
 _LOOKALIKES: Final = frozenset({bytearray, memoryview, ExtType, Timestamp})
-"""What msgpack writes without asking, although it comes back as something else."""
+"""Types that msgpack encodes by itself but decodes as a different type."""
 
 _LOOKALIKE_BYTES: Final = bytes([*range(0xC4, 0xCA), *range(0xD4, 0xD9)])
 """The first bytes of msgpack's bin and ext families."""
 
-_WATCHED: Final = _LOOKALIKES | NESTING
+_SEARCHED_TYPES: Final = _LOOKALIKES | NESTING
 
 
 # --- encoding --------------------------------------------------------------------
 
 
 def extended(value: Any, returned: Returned | None = None) -> object:
-    """Return what msgpack shall write for *value*, of which it knows nothing.
+    """Return the msgpack representation of a type that msgpack does not support.
 
     Args:
-        value: an instance of a class that msgpack does not have.
-        returned: classes that may travel beside those of the register.
+        value: the object to encode.
+        returned: classes that are allowed in addition to the registered ones.
 
     Raises:
-        Refusal: it would not come back the same.
+        Refusal: decoding would not give an equal value.
     """
     cls = type(value)
     form = _FORMS.get(cls)
@@ -73,11 +72,13 @@ def extended(value: Any, returned: Returned | None = None) -> object:
         try:
             return form(value)
         except ValueError as error:
-            raise Refusal(value, f"does not come back the same: {error}") from error
-    return _registered(value.value if cls is _Boxed else value, returned)
+            raise Refusal(
+                value, f"cannot be serialized without loss: {error}"
+            ) from error
+    return _encode_registered(value.value if cls is _Boxed else value, returned)
 
 
-def _registered(value: Any, returned: Returned | None) -> object:
+def _encode_registered(value: Any, returned: Returned | None) -> object:
     known = registered(type(value))
     if known is None and returned is not None:
         known = returned.known(type(value))
@@ -85,14 +86,14 @@ def _registered(value: Any, returned: Returned | None) -> object:
         raise Refusal(value, *why_not(type(value)))
     try:
         payload = known.take(value)
-    except Exception as error:  # encode= is the application's
+    except Exception as error:  # A custom encode= may raise anything.
         if not comes_again(error, known.take, value):
             raise
-        raise Refusal(value, f"does not come back the same: {error}") from error
+        raise Refusal(value, f"cannot be serialized without loss: {error}") from error
     return [_OBJECT, known.name, boxed(payload)]
 
 
-def _big_int(value: int) -> ExtType:
+def _encode_big_int(value: int) -> ExtType:
     return ExtType(_BIG_INT, value.to_bytes(value.bit_length() // 8 + 1, signed=True))
 
 
@@ -101,7 +102,7 @@ def _scalar_form(code: int, pack: Callable[[Any], bytes]) -> Callable[[Any], obj
 
 
 _FORMS: Final[dict[type[Any], Callable[[Any], object]]] = {
-    int: _big_int,
+    int: _encode_big_int,
     tuple: lambda value: [_TUPLE, *value],
     set: lambda value: [_SET, *value],
     frozenset: lambda value: [_FROZENSET, *value],
@@ -113,16 +114,15 @@ _FORMS: Final[dict[type[Any], Callable[[Any], object]]] = {
 
 
 class _Boxed(NamedTuple):
-    """A registered look-alike, hidden from msgpack until `extended` is asked."""
+    """Hides a look-alike from msgpack, so that msgpack calls the extension hook."""
 
     value: Any
 
 
 def may_hold_lookalikes(data: bytes) -> bool:
-    """Whether *data*, just encoded, might have been made of a look-alike.
+    """Return whether the encoded *data* could contain a look-alike.
 
-    Where no byte can begin a bin or an ext, none was written, and the value need not
-    be searched.
+    If no byte can start a bin or an ext, the value does not need to be searched.
     """
     return len(data.translate(None, _LOOKALIKE_BYTES)) != len(data)
 
@@ -141,11 +141,11 @@ def boxed(value: Any) -> Any:
         kinds = set(map(type, nest))
         if type(nest) is dict:
             kinds.update(map(type, nest.values()))
-        if kinds.isdisjoint(_WATCHED):
+        if kinds.isdisjoint(_SEARCHED_TYPES):
             continue
         if not kinds.isdisjoint(_LOOKALIKES):
             return _box(value)
-        # A registered type's payload may contain itself; msgpack has yet to see it.
+        # A registered type's payload may be cyclic; msgpack has not checked it yet.
         if id(nest) not in seen:
             seen.add(id(nest))
             items = [*nest, *nest.values()] if type(nest) is dict else nest
@@ -170,16 +170,16 @@ def _box(value: Any) -> Any:
 
 
 def scalar(code: int, data: bytes) -> object:
-    """Return the value of an extension with content; raises what `SCALARS` may."""
+    """Decode a scalar extension. Malformed data raises the scalar's own error."""
     return _SCALARS[code](data)
 
 
 @final
 class Marks:
-    """Makes tuples, sets and registered types of the lists that begin with a mark.
+    """Turns lists that start with a mark into tuples, sets and registered types.
 
-    For one decoding, innermost lists first. It counts: a mark that begins no list is
-    not of our making, and must not slip out as a value.
+    An instance serves one decode, innermost lists first. It counts marks, because a
+    mark that does not start a list is malformed and must not be returned as a value.
     """
 
     __slots__ = ("_makers", "_open", "_returned")
@@ -190,28 +190,28 @@ class Marks:
         self._open = 0
 
     def extension(self, code: int, data: bytes) -> object:
-        """Return the value of an extension, or the mark that it is."""
+        """Decode an extension into a scalar or a mark."""
         if data or code not in _MARKS:
             return scalar(code, data)
         self._open += 1
         return _MARKS[code]
 
     def items(self, items: list[Any]) -> object:
-        """Return what the list *items* stands for; itself, without a mark."""
+        """Decode a marked list; return any other list unchanged."""
         if not items or type(items[0]) is not _Mark:
             return items
         self._open -= 1
         rebuild = items[0].rebuild
-        return self._object(items) if rebuild is None else rebuild(items[1:])
+        return self._decode_object(items) if rebuild is None else rebuild(items[1:])
 
-    def _object(self, items: list[Any]) -> object:
+    def _decode_object(self, items: list[Any]) -> object:
         _, name, payload = items
         make = self._makers.get(name)
         if make is None:
-            make = self._makers[name] = self._maker(name)
+            make = self._makers[name] = self._find_decoder(name)
         return make(payload)
 
-    def _maker(self, name: object) -> Callable[[Any], object]:
+    def _find_decoder(self, name: object) -> Callable[[Any], object]:
         known = class_named(name) if type(name) is str else None
         if known is None and self._returned is not None:
             known = self._returned.named(name)
@@ -226,11 +226,11 @@ class Marks:
     def check(self) -> None:
         """Raise ValueError if a mark began no list."""
         if self._open:
-            raise ValueError("a mark that begins no list")
+            raise ValueError("a container mark outside a list")
 
 
 class _Mark(NamedTuple):
-    """How a list that it begins is made anything else; None is by name."""
+    """The function that rebuilds a marked list; None for a registered type."""
 
     rebuild: Callable[[list[Any]], object] | None
 
@@ -238,7 +238,7 @@ class _Mark(NamedTuple):
 def _rebuild_set(items: list[Any]) -> set[object]:
     value = set(items)
     if len(value) != len(items):
-        raise ValueError("a set that holds something twice")
+        raise ValueError("a set with a duplicate element")
     return value
 
 

@@ -1,4 +1,4 @@
-"""A loader's exception as bytes: how it is stored, and left for those who wait."""
+"""Serialization of a loader's exception, for the store and for waiters."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _codec: Final = MsgpackCodec()
 
 
 class Failure(NamedTuple):
-    """A loader's exception as it travels: names and texts, and its encoded `args`."""
+    """A loader's exception in portable form: names, texts and encoded `args`."""
 
     type_name: str
     message: str
@@ -27,12 +27,12 @@ def packed(failure: Failure) -> bytes:
 
 
 def unpacked(data: bytes) -> Failure:
-    """Return the failure whose bytes are *data*.
+    """Decode a stored failure.
 
     Raises:
-        SerializationError: they are not one's.
+        SerializationError: *data* is malformed.
     """
     found = _codec.decode(data)
     if isinstance(found, tuple) and [*map(type, found)] == [str, str, str, bytes]:
         return Failure(*found)
-    raise SerializationError(f"{data[:40]!r} is no remembered error")
+    raise SerializationError(f"{data[:40]!r} is not a valid cached error")

@@ -1,4 +1,4 @@
-"""The fields of messages: what they are made of, and the bounds that they are held to.
+"""The field types of messages, and their limits.
 
 A field's `Annotated` bounds are enforced on arrival (see `frames`).
 """
@@ -36,18 +36,18 @@ __all__ = [
 
 U64_MAX: Final = 2**64 - 1
 NO_EXPIRY: Final = -1
-"""The remaining time of what never expires, and of "keep the expiry it has"."""
+"""The TTL that means "never expires" or "keep the current expiry"."""
 
 MAX_UPDATES: Final = 1024
 MAX_ITEMS: Final = 100_000
 MAX_TAGS: Final = 16
-"""Tags of one value."""
+"""The maximum number of tags on one value."""
 MAX_UNTAGGED: Final = 4096
-"""Tags that one message invalidates."""
+"""The maximum number of tags that one message invalidates."""
 
 
 class Bound(NamedTuple):
-    """The least and greatest value of an integer, or length of anything else."""
+    """The allowed range of an integer, or of the length of any other field."""
 
     low: int
     high: int
@@ -59,7 +59,7 @@ U64: TypeAlias = Annotated[int, Bound(0, U64_MAX)]
 I64: TypeAlias = Annotated[int, Bound(-(2**63), 2**63 - 1)]
 Millis: TypeAlias = Annotated[int, Bound(NO_EXPIRY, 2**53)]
 Id: TypeAlias = Annotated[bytes, Bound(0, 16)]
-"""A node id; empty where the sender knows an address and nothing more."""
+"""A node id; empty if the sender knows only the address."""
 Key: TypeAlias = Annotated[bytes, Bound(2, 65_536)]
 Blob: TypeAlias = Annotated[bytes, Bound(0, 2**31)]
 Name: TypeAlias = Annotated[str, Bound(0, 1024)]
@@ -70,10 +70,10 @@ Updates: TypeAlias = Annotated[tuple[Member, ...], Bound(0, MAX_UPDATES)]
 
 
 def expiry_of(ttl_ms: int, now: float) -> float:
-    """Return when something is dead that has *ttl_ms* to live."""
+    """Convert a TTL in milliseconds to an expiry time."""
     return NEVER if ttl_ms < 0 else now + ttl_ms / 1000
 
 
 def ttl_of(expires: float, now: float) -> int:
-    """Return how long something has to live that is dead at *expires*."""
+    """Convert an expiry time to a TTL in milliseconds."""
     return NO_EXPIRY if expires == NEVER else max(0, int((expires - now) * 1000))

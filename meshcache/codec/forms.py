@@ -68,7 +68,7 @@ def enum_token(member: Enum) -> str | int:
     cls = type(member)
     token = member._value_ if isinstance(member, Flag) else member._name_
     if enum_member(cls, token) is not member:
-        raise ValueError(f"{member!r} is not a member that its class would give back")
+        raise ValueError(f"{member!r} cannot be looked up in its enum")
     return token
 
 
@@ -124,12 +124,12 @@ def structure(cls: type[Any], name: str) -> Known | None:
     if fields is None:
         return None
     if _is_model(cls):
-        return _model(cls, name, frozenset(fields))
+        return _make_model_form(cls, name, frozenset(fields))
     object.__new__(cls)
-    return Known(cls, name, Kind.DATACLASS, *_by_fields(cls, fields))
+    return Known(cls, name, Kind.DATACLASS, *_make_field_codec(cls, fields))
 
 
-def _by_fields(
+def _make_field_codec(
     cls: type[Any], fields: tuple[str, ...]
 ) -> tuple[Callable[[Any], object], Callable[[Any], object]]:
     names, check = frozenset(fields), _make_state_check(cls, fields)
@@ -145,7 +145,7 @@ def _by_fields(
 
     def make(payload: Any) -> object:
         if type(payload) is not dict or payload.keys() != names:
-            raise ValueError(f"not the fields of {name_of(cls)}")
+            raise ValueError(f"the stored fields do not match {name_of(cls)}")
         instance = object.__new__(cls)
         for field in fields:
             object.__setattr__(instance, field, payload[field])
@@ -162,7 +162,7 @@ def _make_state_check(cls: type[Any], names: Iterable[str]) -> Callable[[Any], N
     A `cached_property` is allowed, since it can be computed again.
     """
     kept = _IGNORED_ATTRIBUTES.union(names, _cached_properties(cls))
-    slots = _slots(cls) - kept
+    slots = _list_slots(cls) - kept
     if not slots and not cls.__dictoffset__:
         return lambda _instance: None
 
@@ -172,8 +172,9 @@ def _make_state_check(cls: type[Any], names: Iterable[str]) -> Callable[[Any], N
         extra |= {slot for slot in slots if hasattr(instance, slot)}
         if extra:
             raise ValueError(
-                f"the attribute {min(extra)!r} is no field and would be lost; make it "
-                "one, or register the class with encode= and decode="
+                f"the attribute {min(extra)!r} is not a field and would be "
+                "lost; declare it as a field, or register the class with "
+                "encode= and decode="
             )
 
     return check
@@ -188,7 +189,7 @@ def _cached_properties(cls: type[Any]) -> frozenset[str]:
     )
 
 
-def _slots(cls: type[Any]) -> frozenset[str]:
+def _list_slots(cls: type[Any]) -> frozenset[str]:
     names: set[str] = set()
     for base in cls.__mro__:
         slots = vars(base).get("__slots__", ())
@@ -213,7 +214,7 @@ def is_frozen_model(cls: type[Any]) -> bool:
     return _is_model(cls) and bool(cls.model_config.get("frozen"))
 
 
-def _model(cls: type[Any], name: str, fields: frozenset[str]) -> Known:
+def _make_model_form(cls: type[Any], name: str, fields: frozenset[str]) -> Known:
     """Return the encoding of a model: the state that pydantic pickles."""
     cached, order = _cached_properties(cls), tuple(cls.__pydantic_fields__)
     base = sys.modules["pydantic"].BaseModel
@@ -223,7 +224,7 @@ def _model(cls: type[Any], name: str, fields: frozenset[str]) -> Known:
         state = base.__getstate__(instance)
         values = state["__dict__"]
         if extra := values.keys() - fields - cached:
-            raise ValueError(f"the attribute {min(extra)!r} is no field")
+            raise ValueError(f"the attribute {min(extra)!r} is not a field")
         given = state["__pydantic_fields_set__"]
         return [
             {name: values[name] for name in values if name in fields},
@@ -235,7 +236,7 @@ def _model(cls: type[Any], name: str, fields: frozenset[str]) -> Known:
     def make(payload: Any) -> object:
         values, given, extra, private = payload
         if values.keys() != fields:
-            raise ValueError(f"not the fields of {name_of(cls)}")
+            raise ValueError(f"the stored fields do not match {name_of(cls)}")
         if tuple(values) != order:  # Another release declares them in another order.
             values = {field: values[field] for field in order}
         instance = new(cls)
@@ -284,12 +285,12 @@ def _make_filler(
     return make
 
 
-def _date(value: date) -> date:
+def _to_plain_date(value: date) -> date:
     return date.fromordinal(date.toordinal(value))
 
 
-def _datetime(value: datetime) -> datetime:
-    return datetime.combine(_date(value), datetime.timetz(value))
+def _to_plain_datetime(value: datetime) -> datetime:
+    return datetime.combine(_to_plain_date(value), datetime.timetz(value))
 
 
 def _rebuild_date(cls: type[date], plain: date) -> object:
@@ -314,8 +315,8 @@ _BASES: Final[dict[type[Any], _Base]] = {
     set: _Base(
         list, lambda value: [*set.__iter__(value)], _make_filler(set, set.update)
     ),
-    datetime: _Base(datetime, _datetime, _rebuild_date),
-    date: _Base(date, _date, _rebuild_date),
+    datetime: _Base(datetime, _to_plain_datetime, _rebuild_date),
+    date: _Base(date, _to_plain_date, _rebuild_date),
 }
 
 
@@ -333,7 +334,7 @@ def like_built_in(cls: type[Any], name: str) -> Known | None:
     expected, plain, again = _BASES[built_in]
     check = _make_state_check(cls, ())
     if is_named_tuple(cls):
-        return _named_tuple(cls, name, check)
+        return _make_named_tuple_form(cls, name, check)
 
     def take(instance: Any) -> object:
         check(instance)
@@ -341,7 +342,7 @@ def like_built_in(cls: type[Any], name: str) -> Known | None:
 
     def make(content: Any) -> object:
         if type(content) is not expected:
-            raise ValueError(f"not the content of a {name_of(cls)}")
+            raise ValueError(f"the stored content does not match {name_of(cls)}")
         return again(cls, content)
 
     return Known(cls, name, Kind.CUSTOM, take, make)
@@ -352,7 +353,9 @@ def is_named_tuple(cls: type[Any]) -> bool:
     return issubclass(cls, tuple) and type(getattr(cls, "_fields", None)) is tuple
 
 
-def _named_tuple(cls: type[Any], name: str, check: Callable[[Any], None]) -> Known:
+def _make_named_tuple_form(
+    cls: type[Any], name: str, check: Callable[[Any], None]
+) -> Known:
     """Encode a named tuple by field name, so that a release may reorder the fields."""
     fields, names = cls._fields, frozenset(cls._fields)
 
@@ -366,6 +369,6 @@ def _named_tuple(cls: type[Any], name: str, check: Callable[[Any], None]) -> Kno
         # Earlier releases stored the fields by position.
         if type(payload) is list and len(payload) == len(fields):
             return tuple.__new__(cls, payload)
-        raise ValueError(f"not the fields of {name_of(cls)}")
+        raise ValueError(f"the stored fields do not match {name_of(cls)}")
 
     return Known(cls, name, Kind.CUSTOM, take, make)

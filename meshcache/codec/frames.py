@@ -1,15 +1,15 @@
-"""Frames: a message as bytes, and any bytes as a message or a counted error.
+"""Encoding and validation of frames, each of which carries one message.
 
     "MC" | newest protocol | oldest protocol | label length | label | kind | msgpack
 
-The two protocol bytes are the range the sender understands; two nodes talk when their
-ranges meet. The label is the cluster's name, so that two clusters which meet on a
-reused address refuse each other with both names in the error instead of merging.
+The protocol bytes give the range of versions that the sender supports. Two nodes
+communicate if their ranges overlap. The label is the cluster name, so clusters that
+meet at a reused address reject each other instead of merging.
 
-Nothing in a frame is trusted: msgpack cannot declare more than the frame holds, every
-field is checked against its `Annotated` type and `Bound`, and what does not fit is a
-`RemoteProtocolError`. One message is one frame; parts are not used, because ZeroMQ
-limits the size of a part but not their number.
+Frames are untrusted. Declared lengths cannot exceed the frame, and each field is
+checked against its `Annotated` type and `Bound`; a violation raises
+`RemoteProtocolError`. Multipart messages are not used, because ZeroMQ limits the size
+of a part but not their number.
 """
 
 from __future__ import annotations
@@ -56,11 +56,11 @@ PROTOCOL: Final = 2
 PROTOCOL_OLDEST: Final = 2
 MAX_LABEL: Final = 64
 _LABEL_AT: Final = len(MAGIC) + 2
-_MOST_FIELDS: Final = 16
-"""Up to so many fields a message of the wrong number is told of by name."""
+_MAX_FIELDS: Final = 16
+"""A wrong field count up to this number is reported with the message's name."""
 
 Check: TypeAlias = Callable[[Any], Any]
-"""Takes what msgpack decoded, returns the field's value or raises ValueError."""
+"""Validates a decoded field: returns its value or raises ValueError."""
 
 
 def _integer(bound: Bound) -> Check:
@@ -68,10 +68,10 @@ def _integer(bound: Bound) -> Check:
 
     def check(value: Any) -> int:
         if type(value) is not int or not low <= value <= high:
-            # Never a peer's value as it is: its repr may be larger than the frame, or
-            # nest too deeply to be made at all.
+            # Do not quote a peer's value: its repr may be larger than the frame, or too
+            # deeply nested to compute.
             got = value if type(value) is int else type(value).__name__
-            raise ValueError(f"want an integer of {low} to {high}, got {got}")
+            raise ValueError(f"expected an integer of {low} to {high}, got {got}")
         return value
 
     return check
@@ -93,7 +93,7 @@ def _sequence(item: Check, bound: Bound) -> Check:
 
     def check(value: Any) -> tuple[Any, ...]:
         if type(value) is not tuple or not low <= len(value) <= high:
-            raise ValueError(f"want a list of {low} to {high}")
+            raise ValueError(f"expected a list of {low} to {high}")
         return tuple(map(item, value))
 
     return check
@@ -120,7 +120,7 @@ def _enum(kind: type[IntEnum]) -> Check:
 
     def check(value: Any) -> Any:
         if type(value) is not int or value not in members:
-            raise ValueError(f"want one of {kind.__name__}")
+            raise ValueError(f"expected one of {kind.__name__}")
         return members[value]
 
     return check
@@ -128,24 +128,23 @@ def _enum(kind: type[IntEnum]) -> Check:
 
 def _boolean(value: Any) -> bool:
     if type(value) is not bool:
-        raise ValueError("want true or false")
+        raise ValueError("expected true or false")
     return value
 
 
 def _record(kind: type[Any]) -> Check:
-    checks = [_check_for(hint) for hint in hints(kind).values()]
+    checks = [_make_check(hint) for hint in hints(kind).values()]
     make: Callable[[list[Any]], Any] = kind._make
 
     def check(value: Any) -> Any:
         if type(value) is not tuple or len(value) != len(checks):
-            raise ValueError(f"want the {len(checks)} fields of {kind.__name__}")
+            raise ValueError(f"expected the {len(checks)} fields of {kind.__name__}")
         return make([check(field) for check, field in zip(checks, value, strict=True)])
 
     return check
 
 
-# `Member` is a noun of the ground floor and knows nothing of wires, so its bounds
-# are written here.
+# `Member` belongs to a lower layer than the wire protocol, so its limits are here.
 _MEMBER_BOUNDS: Final[dict[str, Any]] = {
     "node_id": Annotated[bytes, Bound(16, 16)],
     "epoch": Annotated[int, Bound(0, 2**64 - 1)],
@@ -166,14 +165,14 @@ def hints(kind: type[Any]) -> dict[str, Any]:
     return get_type_hints(kind, include_extras=True)
 
 
-def _check_for(hint: Any) -> Check:
+def _make_check(hint: Any) -> Check:
     if get_origin(hint) is Annotated:
         inner, bound = get_args(hint)[:2]
         if get_origin(inner) is tuple:
             item = get_args(inner)[0]
             if get_args(item)[:1] == (int,):
                 return _integers(get_args(item)[1], bound)
-            return _sequence(_check_for(item), bound)
+            return _sequence(_make_check(item), bound)
         return _integer(bound) if inner is int else _sized(inner, bound)
     if hint is bool:
         return _boolean
@@ -182,22 +181,22 @@ def _check_for(hint: Any) -> Check:
     return _record(hint)
 
 
-def _widest(hint: Any) -> int:
-    """Return how long a list, or record, in a value of this type can be."""
+def _max_list_length(hint: Any) -> int:
+    """Return the maximum length of any list or record within this type."""
     if get_origin(hint) is Annotated:
         inner, bound = get_args(hint)[:2]
         if get_origin(inner) is not tuple:
             return 0
         longest: int = bound.high
-        return max(longest, _widest(get_args(inner)[0]))
+        return max(longest, _max_list_length(get_args(inner)[0]))
     if issubclass(hint, int):
         return 0
     fields = hints(hint)
-    return max([len(fields), *map(_widest, fields.values())])
+    return max([len(fields), *map(_max_list_length, fields.values())])
 
 
 REFUSAL: Final = MAGIC + bytes((PROTOCOL, PROTOCOL_OLDEST, 0, WRONG_CLUSTER, 0x90))
-"""What another cluster's node is told: a `WrongCluster` that does not say whose."""
+"""The reply to a node of another cluster. It does not reveal this cluster's name."""
 
 _KIND_OF: Final[dict[type[Any], int]] = {
     cls: kind
@@ -206,8 +205,8 @@ _KIND_OF: Final[dict[type[Any], int]] = {
 _CHECK_OF: Final[dict[int, Check]] = {
     kind: _record(cls) for cls, kind in _KIND_OF.items()
 }
-_WIDEST_OF: Final = {
-    kind: max(_MOST_FIELDS, _widest(cls)) for cls, kind in _KIND_OF.items()
+_MAX_LENGTH_OF: Final = {
+    kind: max(_MAX_FIELDS, _max_list_length(cls)) for cls, kind in _KIND_OF.items()
 }
 
 
@@ -250,7 +249,7 @@ class FrameCodec:
         """
         at = len(self._prefix)
         if not frame.startswith(self._prefix):
-            at = self._wrong_or_newer(frame)
+            at = self._parse_foreign_header(frame)
         if len(frame) <= at:
             raise RemoteProtocolError("kind", "the frame ends before its kind")
         check = _CHECK_OF.get(frame[at])
@@ -264,7 +263,7 @@ class FrameCodec:
                 packed,
                 use_list=False,
                 unicode_errors="surrogatepass",
-                max_array_len=min(_WIDEST_OF[frame[at]], len(packed)),
+                max_array_len=min(_MAX_LENGTH_OF[frame[at]], len(packed)),
                 max_map_len=0,
                 max_ext_len=0,
             )
@@ -280,11 +279,12 @@ class FrameCodec:
         except ValueError as error:
             raise RemoteProtocolError("field", str(error)) from error
 
-    def _wrong_or_newer(self, frame: bytes) -> int:
-        """Return where the kind is, if another protocol's frame is still ours to read.
+    def _parse_foreign_header(self, frame: bytes) -> int:
+        """Return the offset of the kind in a frame of a compatible protocol version.
 
         Raises:
-            RemoteProtocolError: it is not, and why.
+            RemoteProtocolError: the frame is malformed, or of another cluster or
+                protocol.
         """
         if frame[: len(MAGIC)] != MAGIC:
             raise RemoteProtocolError("magic", f"not a meshcache frame: {frame[:8]!r}")
@@ -295,8 +295,8 @@ class FrameCodec:
         if not label:
             raise RemoteProtocolError(
                 "cluster",
-                f"an address that cluster {self.label!r} was given, or knew, belongs "
-                "to another cluster",
+                f"a seed or former peer address of cluster {self.label!r} "
+                "belongs to another cluster",
             )
         if label != self.label.encode():
             theirs = label.decode(errors="replace")

@@ -65,7 +65,7 @@ MAX_KEY_DEPTH: Final = 32
 """How deep containers may nest in a key. Deeper ones are refused, as are cycles."""
 
 MAX_KEY_BYTES: Final = 65_536
-"""The greatest length of an encoded key: what a message can carry (messages.Key)."""
+"""The maximum size of an encoded key, which is the limit of a message field."""
 
 _FLOAT: Final = Struct(">d")
 _LONG: Final = 0xFF
@@ -75,14 +75,14 @@ _SHORT: Final = [bytes([size]) for size in range(_LONG)]
 
 @native.encoder
 def encode_key(value: Any, *, name: str = "key") -> bytes:
-    """Return the one encoding of *value*. Thread-safe.
+    """Return the canonical encoding of *value*. Thread-safe.
 
     Args:
         value: the key, or a tuple of arguments.
-        name: what an error calls it.
+        name: the value's name in error messages.
 
     Raises:
-        KeyRefused: it, or something inside it, has no stable encoding.
+        KeyRefused: the value, or an object inside it, has no stable encoding.
         ValueTooLarge: the encoding is longer than `MAX_KEY_BYTES`.
     """
     cls = type(value)
@@ -97,7 +97,7 @@ def encode_key(value: Any, *, name: str = "key") -> bytes:
         except _Refusal as refusal:
             raise KeyRefused(refusal.explain(name)) from None
     if len(data) > MAX_KEY_BYTES:
-        raise ValueTooLarge(_too_large(len(data)))
+        raise ValueTooLarge(_explain_size(len(data)))
     return data
 
 
@@ -107,19 +107,18 @@ def _full_key(prefix: bytes, key: object) -> tuple[bytes, int]:
 
 
 full_key: Final = native.keys(_full_key)
-"""Returns *prefix* and the encoding of *key* in one, and its hash. Thread-safe; raises
-what `encode_key` does."""
+"""Returns *prefix* plus the encoded *key*, and their hash; see `encode_key`."""
 
 
 def decode_key(data: bytes) -> object:
-    """Return the value whose encoding is *data*. Thread-safe.
+    """Decode a key. Thread-safe.
 
     Raises:
-        KeyRefused: *data* is no encoding, not the one that `encode_key` makes, of a
-            class that is not registered here, or made by a `__cache_key__`.
+        KeyRefused: *data* is malformed or not canonical, contains a class that is not
+            registered here, or was made by a `__cache_key__`.
     """
     if len(data) > MAX_KEY_BYTES:
-        raise KeyRefused(_too_large(len(data)))
+        raise KeyRefused(_explain_size(len(data)))
     try:
         value = _decode(data, 0)
         canonical = encode_key(value) == data
@@ -134,11 +133,11 @@ def decode_key(data: bytes) -> object:
     return value
 
 
-def _too_large(size: int) -> str:
+def _explain_size(size: int) -> str:
     return (
-        f"A key of {size:,} bytes is over the limit of {MAX_KEY_BYTES:,}. Pass less, "
-        "or a digest of it; with memoize, leave it out by ignore= or make a shorter "
-        "key by key=."
+        f"A key of {size:,} bytes is over the limit of {MAX_KEY_BYTES:,}. "
+        "Use a shorter key or a digest; with memoize, exclude the argument "
+        "with ignore= or compute the key with key=."
     )
 
 
@@ -151,10 +150,10 @@ def _encode(value: object, depth: int) -> bytes:
     return encoder(value, depth) if encoder else _encode_object(cls, value, depth)
 
 
-def _elements(
+def _encode_elements(
     tag: bytes, values: Iterable[Any], depth: int, step: Callable[[int], str]
 ) -> bytes:
-    """Return *tag* and the elements; *step* names the way to one that is refused."""
+    """Encode *tag* and the elements; *step* gives an element's path for errors."""
     if depth >= MAX_KEY_DEPTH:
         raise _Refusal(f"nests over {MAX_KEY_DEPTH} levels, or contains itself", "")
     parts = [tag]
@@ -162,7 +161,7 @@ def _elements(
     try:
         for value in values:
             cls = type(value)
-            # The two most frequent kinds of argument are spared a call.
+            # The two most common argument types are encoded inline.
             if cls is str:
                 data = b"s" + value.encode("utf-8", "surrogatepass")
             elif cls is int:
@@ -170,18 +169,18 @@ def _elements(
             else:
                 data = _encode(value, depth + 1)
             size = len(data)
-            parts.append(_SHORT[size] + data if size < _LONG else _long(data))
+            parts.append(_SHORT[size] + data if size < _LONG else _prefix_long(data))
             total += size
             if total > MAX_KEY_BYTES:
-                # A few shared lists can spell out to more than memory holds.
-                raise ValueTooLarge(_too_large(total))
+                # Lists that share their items can expand beyond available memory.
+                raise ValueTooLarge(_explain_size(total))
     except _Refusal as refusal:
         refusal.path.append(step(len(parts) - 1))
         raise
     return b"".join(parts)
 
 
-def _long(data: bytes) -> bytes:
+def _prefix_long(data: bytes) -> bytes:
     return b"\xff" + len(data).to_bytes(_LONG_SIZE, "big") + data
 
 
@@ -191,19 +190,21 @@ _index: Final = "[{}]".format
 def _encode_set(
     tag: bytes, values: set[object] | frozenset[object], depth: int
 ) -> bytes:
-    elements = [_elements(b"", (value,), depth, lambda _: "[...]") for value in values]
+    elements = [
+        _encode_elements(b"", (value,), depth, lambda _: "[...]") for value in values
+    ]
     return tag + b"".join(sorted(elements))
 
 
 def _encode_dict(value: dict[object, object], depth: int) -> bytes:
-    return b"{" + b"".join(sorted(_pair(pair, depth) for pair in value.items()))
+    return b"{" + b"".join(sorted(_encode_pair(pair, depth) for pair in value.items()))
 
 
-def _pair(pair: tuple[object, object], depth: int) -> bytes:
+def _encode_pair(pair: tuple[object, object], depth: int) -> bytes:
     def step(index: int) -> str:
         return f"[{brief(pair[0])}]" if index else ".keys()"
 
-    return _elements(b"", pair, depth, step)
+    return _encode_elements(b"", pair, depth, step)
 
 
 def _scalar(code: int, pack: Callable[[Any], bytes]) -> Callable[[Any, int], bytes]:
@@ -225,8 +226,8 @@ _ENCODERS: Final[dict[type[Any], Callable[[Any, int], bytes]]] = {
     float: lambda value, _depth: b"f" + _FLOAT.pack(value),
     str: lambda value, _depth: b"s" + value.encode("utf-8", "surrogatepass"),
     bytes: lambda value, _depth: b"b" + value,
-    tuple: lambda value, depth: _elements(b"(", value, depth, _index),
-    list: lambda value, depth: _elements(b"[", value, depth, _index),
+    tuple: lambda value, depth: _encode_elements(b"(", value, depth, _index),
+    list: lambda value, depth: _encode_elements(b"[", value, depth, _index),
     dict: _encode_dict,
     set: lambda value, depth: _encode_set(b"<", value, depth),
     frozenset: lambda value, depth: _encode_set(b"|", value, depth),
@@ -235,13 +236,13 @@ _ENCODERS: Final[dict[type[Any], Callable[[Any, int], bytes]]] = {
 
 
 def _encode_object(cls: type[Any], value: Any, depth: int) -> bytes:
-    """Return the encoding of an instance of no built-in class."""
+    """Encode an instance of a class that is not built in."""
     if hasattr(cls, "__cache_key__"):
         return _encode_opaque(cls, value.__cache_key__, depth)
     if issubclass(cls, type):
         return b"Y" + _name(value).encode("utf-8", "surrogatepass")
     if issubclass(cls, Enum):
-        return _elements(b"E", (_name(cls), _token(value)), depth, _index)
+        return _encode_elements(b"E", (_name(cls), _token(value)), depth, _index)
     names = field_names(cls)
     if names is None or not cls.__dataclass_params__.frozen:
         return _encode_payload(cls, value, depth)
@@ -262,31 +263,31 @@ def _find_form(cls: type[Any]) -> Known | None:
 def _encode_payload(cls: Any, value: Any, depth: int) -> bytes:
     form = _find_form(cls)
     if form is None:
-        raise _Refusal(*_why_not(cls))
+        raise _Refusal(*_explain_type(cls))
     try:
         payload = form.take(value)
     except ValueError as error:
         raise _Refusal(f"has no stable encoding: {error}", "") from None
-    return _elements(b"V", (form.name, payload), depth, lambda _: "")
+    return _encode_elements(b"V", (form.name, payload), depth, lambda _: "")
 
 
 def _encode_opaque(cls: type[Any], token: object, depth: int) -> bytes:
     way = ".__cache_key__"
     if callable(token) and not isinstance(token, type):
         way, token = way + "()", token()
-    return _elements(b"K", (_name(cls), token), depth, lambda _: way)
+    return _encode_elements(b"K", (_name(cls), token), depth, lambda _: way)
 
 
 def _encode_dataclass(
     cls: type[Any], value: Any, names: list[str], depth: int
 ) -> bytes:
-    """Return class, names and values, by name: a field that moves, moves no key."""
+    """Encode the fields sorted by name, so that reordering them keeps the key."""
     parts: list[object] = [_name(cls)]
     for name in names:
         if not hasattr(value, name):
             raise _Refusal(f"has no value in its field {name!r}", "")
         parts += (name, getattr(value, name))
-    return _elements(b"@", parts, depth, lambda index: f".{parts[index - 1]}")
+    return _encode_elements(b"@", parts, depth, lambda index: f".{parts[index - 1]}")
 
 
 def _token(member: Enum) -> str | int:
@@ -310,7 +311,7 @@ def _name(cls: type[Any]) -> str:
 
 
 class _Refusal(Exception):
-    """On its way out of the containers, gathers the path to what was refused."""
+    """Collects the path to an unsupported object while the stack unwinds."""
 
     def __init__(self, why: str, remedy: str) -> None:
         super().__init__(why)
@@ -322,12 +323,12 @@ class _Refusal(Exception):
         where = name + "".join(reversed(self.path))
         remedy = f" {self.remedy}" if self.remedy else ""
         return (
-            f"{where} {self.why}.{remedy} With memoize, an argument can also be left "
-            "out by ignore= or turned into a key of your own by key=."
+            f"{where} {self.why}.{remedy} With memoize, you can also exclude "
+            "the argument with ignore= or compute the key with key=."
         )
 
 
-def _why_not(cls: type[Any]) -> tuple[str, str]:
+def _explain_type(cls: type[Any]) -> tuple[str, str]:
     """Return why instances of *cls* have no stable encoding, and the remedy."""
     why = f"is of type {called(cls)}, "
     if cls in {bytearray, memoryview}:
@@ -363,11 +364,11 @@ def _decode(data: bytes, depth: int) -> object:
     return _DECODERS[data[:1]](data[1:], depth)
 
 
-def _parts(data: bytes, depth: int) -> list[object]:
-    """Return the values of the elements in *data*.
+def _decode_elements(data: bytes, depth: int) -> list[object]:
+    """Decode the elements in *data*.
 
-    An element that says it is longer than the rest is cut, and that it is not how the
-    key is written comes out at the end, in `decode_key`.
+    An element whose length exceeds the data is truncated here. `decode_key` then
+    rejects the key as not canonical.
     """
     values = []
     start, end = 0, len(data)
@@ -382,7 +383,7 @@ def _parts(data: bytes, depth: int) -> list[object]:
     return values
 
 
-def _decode_nothing(value: object) -> Callable[[bytes, int], object]:
+def _make_constant_decoder(value: object) -> Callable[[bytes, int], object]:
     def decode(data: bytes, _depth: int) -> object:
         if data:
             raise ValueError("something follows")
@@ -397,28 +398,28 @@ def _decode_float(data: bytes, _depth: int) -> float:
 
 
 def _decode_dict(data: bytes, depth: int) -> dict[object, object]:
-    parts = _parts(data, depth)
+    parts = _decode_elements(data, depth)
     return dict(zip(parts[::2], parts[1::2], strict=True))
 
 
 def _decode_enum(data: bytes, depth: int) -> object:
-    name, token = _parts(data, depth)
-    return _make(Kind.ENUM, name, token)
+    name, token = _decode_elements(data, depth)
+    return _build_instance(Kind.ENUM, name, token)
 
 
 def _decode_dataclass(data: bytes, depth: int) -> object:
-    name, *parts = _parts(data, depth)
+    name, *parts = _decode_elements(data, depth)
     fields = dict(zip(parts[::2], parts[1::2], strict=True))
-    return _make(Kind.DATACLASS, name, fields)
+    return _build_instance(Kind.DATACLASS, name, fields)
 
 
 def _decode_payload(data: bytes, depth: int) -> object:
-    name, payload = _parts(data, depth)
+    name, payload = _decode_elements(data, depth)
     known = class_named(name) if isinstance(name, str) else None
     cls: Any = known and known.cls
     form = cls and _find_form(cls)
     if form is None:
-        raise KeyRefused(_unknown(name, "class"))
+        raise KeyRefused(_explain_unknown(name, "class"))
     return form.make(payload)
 
 
@@ -426,26 +427,26 @@ def _decode_class(data: bytes, _depth: int) -> object:
     name = data.decode("utf-8", "surrogatepass")
     known = class_named(name)
     if known is None:
-        raise KeyRefused(_unknown(name, "class"))
+        raise KeyRefused(_explain_unknown(name, "class"))
     return known.cls
 
 
 def _decode_opaque(_data: bytes, _depth: int) -> object:
     raise KeyRefused(
-        "A key made by a __cache_key__ says what identifies an object, not the object; "
-        "it cannot be decoded."
+        "A key made by a __cache_key__ contains only the object's "
+        "identifier, so it cannot be decoded."
     )
 
 
-def _make(kind: Kind, name: object, payload: object) -> object:
+def _build_instance(kind: Kind, name: object, payload: object) -> object:
     """Return the instance, if its class is registered here. Imports nothing."""
     known = class_named(name) if isinstance(name, str) else None
     if known is None or known.kind is not kind:
-        raise KeyRefused(_unknown(name, kind.value))
+        raise KeyRefused(_explain_unknown(name, kind.value))
     return known.make(payload)
 
 
-def _unknown(name: object, what: str) -> str:
+def _explain_unknown(name: object, what: str) -> str:
     return (
         f"The key holds {name}, and no {what} of that name is registered in this "
         "process; register it with meshcache.register."
@@ -457,18 +458,18 @@ def _decode_scalar(scalar: Scalar) -> Callable[[bytes, int], object]:
 
 
 _DECODERS: Final[dict[bytes, Callable[[bytes, int], object]]] = {
-    b"n": _decode_nothing(None),
-    b"T": _decode_nothing(True),
-    b"F": _decode_nothing(False),
+    b"n": _make_constant_decoder(None),
+    b"T": _make_constant_decoder(True),
+    b"F": _make_constant_decoder(False),
     b"i": lambda data, _depth: int(data, 16),
     b"f": _decode_float,
     b"s": lambda data, _depth: data.decode("utf-8", "surrogatepass"),
     b"b": lambda data, _depth: data,
-    b"(": lambda data, depth: tuple(_parts(data, depth)),
-    b"[": _parts,
+    b"(": lambda data, depth: tuple(_decode_elements(data, depth)),
+    b"[": _decode_elements,
     b"{": _decode_dict,
-    b"<": lambda data, depth: set(_parts(data, depth)),
-    b"|": lambda data, depth: frozenset(_parts(data, depth)),
+    b"<": lambda data, depth: set(_decode_elements(data, depth)),
+    b"|": lambda data, depth: frozenset(_decode_elements(data, depth)),
     b"E": _decode_enum,
     b"@": _decode_dataclass,
     b"V": _decode_payload,

@@ -23,8 +23,7 @@ if TYPE_CHECKING:
 __all__ = ["bring_in", "in_library", "is_immutable", "named_in_library"]
 
 _IMPORTABLE_MODULES: Final = frozenset({"http", "markupsafe"})
-"""Modules whose classes are like built-in ones, and may be needed before anything in
-this process has imported them."""
+"""Modules that decoding may import for their subclasses of built-in types."""
 
 
 class _Form(NamedTuple):
@@ -34,7 +33,7 @@ class _Form(NamedTuple):
     make: Callable[[type[Any], Any], object]
 
 
-def _spread(take: Callable[[Any], list[object]]) -> _Form:
+def _make_constructor_form(take: Callable[[Any], list[object]]) -> _Form:
     return _Form(take, lambda cls, parts: cls(*parts))
 
 
@@ -108,7 +107,7 @@ def _make_array(cls: type[Any], parts: Any) -> object:
     described, shape, order, data = parts
     value = cls(shape, _dtype(described), data, order=order)
     if value.nbytes != len(data):
-        raise ValueError("an array of another size")
+        raise ValueError("the data does not match the array's shape")
     return value.copy(order)  # An array backed by bytes is read-only.
 
 
@@ -125,12 +124,20 @@ def _make_number(_cls: type[Any], parts: Any) -> object:
 
 _FORMS: Final[dict[str, _Form]] = {
     "builtins:bytearray": _Form(bytes, lambda cls, data: cls(data)),
-    "builtins:range": _spread(lambda value: [value.start, value.stop, value.step]),
+    "builtins:range": _make_constructor_form(
+        lambda value: [value.start, value.stop, value.step]
+    ),
     "collections:OrderedDict": _Form(_take_ordered, lambda cls, items: cls(items)),
     "collections:defaultdict": _Form(_take_defaults, _make_defaults),
-    "collections:deque": _spread(lambda value: [list(value), value.maxlen]),
-    "fractions:Fraction": _spread(lambda value: [value.numerator, value.denominator]),
-    "time:struct_time": _spread(lambda value: list(value.__reduce__()[1])),
+    "collections:deque": _make_constructor_form(
+        lambda value: [list(value), value.maxlen]
+    ),
+    "fractions:Fraction": _make_constructor_form(
+        lambda value: [value.numerator, value.denominator]
+    ),
+    "time:struct_time": _make_constructor_form(
+        lambda value: list(value.__reduce__()[1])
+    ),
     **dict.fromkeys(
         [
             f"pathlib:{pure}{system}Path"
@@ -157,13 +164,13 @@ def in_library(cls: type[Any]) -> Known | None:
     """Return the encoding of *cls*, if the table has it."""
     module = cls.__module__
     if module == "numpy" and sys.modules[module].generic in cls.__mro__:
-        return _known(cls, _NUMBER)
+        return _bind_form(cls, _NUMBER)
     if is_library_zone(cls):
-        return _known(cls, _ZONE)
+        return _bind_form(cls, _ZONE)
     # Since 3.13 the classes of pathlib have another module, and they may move again.
     name = f"{module.partition('.')[0]}:{cls.__qualname__}"
-    known = _known(cls, name) if name in _FORMS else None
-    return known if known is None or _class(name) is cls else None
+    known = _bind_form(cls, name) if name in _FORMS else None
+    return known if known is None or _import_class(name) is cls else None
 
 
 def is_immutable(name: str) -> bool:
@@ -174,7 +181,7 @@ def is_immutable(name: str) -> bool:
 
 def named_in_library(name: str) -> Known | None:
     """Return the encoding of a class by its name, importing its module if needed."""
-    return _known(_class(name), name) if name in _FORMS else None
+    return _bind_form(_import_class(name), name) if name in _FORMS else None
 
 
 def bring_in(name: str) -> None:
@@ -184,12 +191,12 @@ def bring_in(name: str) -> None:
         import_module(module)
 
 
-def _class(name: str) -> type[Any]:
+def _import_class(name: str) -> type[Any]:
     module, _, qualified = name.partition(":")
     cls: type[Any] = getattr(import_module(module), qualified)
     return cls
 
 
-def _known(cls: type[Any], name: str) -> Known:
+def _bind_form(cls: type[Any], name: str) -> Known:
     take, make = _FORMS[name]
     return Known(cls, name, Kind.CUSTOM, take, lambda payload: make(cls, payload))

@@ -1,9 +1,9 @@
-"""What a machine wants sent. The driver does it; the machine never waits for it.
+"""Outgoing messages. A state machine returns them, and the driver sends them.
 
-`Send` goes to an address over this node's own connection to it. `Reply` goes back the
-way a message came, so an answer needs no second connection and no address at all.
-Delivery is never promised: a full queue, a missing peer or a closed route drops the
-message, and every machine has a deadline that notices.
+`Send` uses this node's connection to an address. `Reply` uses the connection on which a
+message arrived, so it needs no address. Delivery is not guaranteed: a full queue, a
+missing peer or a closed route drops the message, and the state machine's timeout
+detects that.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from meshcache.codec.messages import Control, Data, Message
 __all__ = ["Mail", "Reply", "Route", "Send"]
 
 Route: TypeAlias = Hashable
-"""Where a message came from: the transport's own token, compared and handed back."""
+"""The transport's opaque token for the connection on which a message arrived."""
 
 
 class Send(NamedTuple):
@@ -27,7 +27,7 @@ class Send(NamedTuple):
 
 
 class Reply(NamedTuple):
-    """Answer along *route*."""
+    """Send *message* back over *route*."""
 
     route: Route
     message: Message

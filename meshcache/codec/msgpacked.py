@@ -1,4 +1,4 @@
-"""The default codec: msgpack for what msgpack has, extensions for the rest."""
+"""The default codec: msgpack, with extensions for other types."""
 
 from __future__ import annotations
 
@@ -28,21 +28,17 @@ __all__ = ["MsgpackCodec"]
 
 _MAX_IDLE_PACKERS: Final = 16
 _MAX_IDLE_BYTES: Final = 65_536
-"""A packer keeps its buffer; one that has written more than this is let go."""
+"""A packer keeps its buffer, so it is discarded after a value larger than this."""
 
 _AS_FLOAT: Final = 1
-"""What to make of msgpack's timestamps. We write none; a float is at least a value,
-which msgpack's own class would not be."""
+"""Decode msgpack timestamps, which this codec never writes, as plain floats."""
 
 
 @final
 class MsgpackCodec:
-    """The default codec: every type of `codec.types.NATIVE` and what is registered.
+    """The default codec, for the types in `NATIVE` and registered classes.
 
-    Plain msgpack for what msgpack has, `extensions` for the rest. What it nests, it
-    may nest as deeply as msgpack allows: 1,024 levels, 511 before its version 1.2.
-
-    Thread-safe.
+    Values may nest as deeply as msgpack allows: 1,024 levels. Thread-safe.
     """
 
     __slots__ = ("_idle", "_packer", "_returned", "decode")
@@ -50,8 +46,7 @@ class MsgpackCodec:
     name: Final = "msgpack"
 
     decode: Final[Callable[[bytes], object]]
-    """Returns the value whose bytes are given. Raises SerializationError if they are
-    no encoding, or hold a type that is not known in this process."""
+    """Decodes a value. Raises SerializationError for bad data or an unknown class."""
 
     def __init__(self, returned: Returned | None = None) -> None:
         self._returned: Final = returned
@@ -72,10 +67,10 @@ class MsgpackCodec:
         return MsgpackCodec, (self._returned,)
 
     def encode(self, value: object) -> bytes:
-        """Return the bytes of *value*.
+        """Encode *value*.
 
         Raises:
-            SerializationError: it would not come back the same.
+            SerializationError: decoding would not give an equal value.
         """
         try:
             data = self._pack(value)
@@ -106,10 +101,10 @@ class MsgpackCodec:
         try:
             data = packer.pack(value)
         except UnicodeEncodeError:
-            # Lone surrogates are rare, and to let them pass makes every str dearer.
+            # Lone surrogates are rare, and allowing them slows down every string.
             data = self._packer(unicode_errors="surrogatepass").pack(value)
             return data
-        # One that raised is not used again: it may hold half a value.
+        # A packer that raised is not reused: it may hold a partial value.
         if len(data) <= _MAX_IDLE_BYTES and len(self._idle) < _MAX_IDLE_PACKERS:
             self._idle.append(packer)
         return data

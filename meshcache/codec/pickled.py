@@ -1,8 +1,7 @@
-"""Pickles: for what no other codec takes, among processes that trust each other.
+"""The pickle codec, for arbitrary objects among processes that trust each other.
 
-Unpickling runs what the bytes say. All who can write to a cache with this codec can run
-code in every process that reads it, so `Region` refuses it unless the cluster keeps
-strangers out.
+Unpickling can run code, so any writer to such a cache can run code in every reader.
+`Region` therefore rejects this codec unless the cluster authenticates its members.
 """
 
 from __future__ import annotations
@@ -19,18 +18,18 @@ from meshcache.errors import SerializationError
 __all__ = ["PickleCodec"]
 
 _PROTOCOL: Final = 5
-"""The newest that every supported Python reads, whichever it takes by default."""
+"""The newest pickle protocol that every supported Python can read."""
 _HEADER: Final = b"\x80"
-"""How a pickle begins, and no integer of msgpack."""
+"""The start of every pickle. No msgpack integer starts this way."""
 
 _numbers: Final = MsgpackCodec()
 
 
 @final
 class PickleCodec:
-    """Whatever pickle takes; integers as "msgpack" has them, so that `incr` counts.
+    """Pickles values, except that integers use msgpack so that `incr` works.
 
-    What comes back is what the classes make of their own pickles. Thread-safe.
+    Each class's pickle support decides how exact the round trip is. Thread-safe.
     """
 
     __slots__ = ()
@@ -46,20 +45,23 @@ class PickleCodec:
         if type(value) is int:
             return _numbers.encode(value)
         if type(value) in SIGNS:
-            raise SerializationError(f"{value!r} says that there is no value.")
+            raise SerializationError(
+                f"{value!r} is a marker for no value; store None instead."
+            )
         try:
             return pickle.dumps(value, _PROTOCOL)
         except Exception as error:  # a class may raise anything
             if not comes_again(error, pickle.dumps, value, _PROTOCOL):
                 raise
             raise SerializationError(
-                f"The {called(type(value))} cannot be pickled ({in_short(error)}). "
-                "Store what it was made of: a list in place of a generator, a name or "
-                "an id in place of a connection, a lock or a function."
+                f"The {called(type(value))} cannot be pickled "
+                f"({in_short(error)}). Store plain data instead: a list in "
+                "place of a generator, a name or an id in place of a "
+                "connection, a lock or a function."
             ) from error
 
     def decode(self, data: bytes) -> object:
-        """Return the value whose bytes are *data*; SerializationError if none is."""
+        """Decode *data*; raise SerializationError if it is malformed."""
         if not data.startswith(_HEADER):
             return _numbers.decode(data)
         try:

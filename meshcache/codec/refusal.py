@@ -1,7 +1,7 @@
-"""Why a value is refused, where it sits, and what to do: the text of the error.
+"""Error messages for unsupported values: the reason, the path and the remedy.
 
-Encoding runs at msgpack's speed and knows no path. It only remembers the culprit;
-the way to it is searched for once there is an error to explain.
+For speed, encoding records only the offending object. Its path within the value is
+searched for when the message is built.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ if TYPE_CHECKING:
 
 __all__ = ["Refusal", "brief", "called", "in_short", "not_an_encoding", "why_not"]
 
-_MAX_ERROR: Final = 200
-"""How much of an error's text another error quotes; it may hold all the bytes."""
+_MAX_ERROR_LENGTH: Final = 200
+"""Characters to quote from another error, whose text may contain the whole value."""
 
 
 @final
 class Refusal(Exception):
-    """*culprit* cannot be encoded. Never leaves the codec."""
+    """Signals, within the codec only, that *culprit* cannot be encoded."""
 
     def __init__(self, culprit: object, why: str, remedy: str = "") -> None:
         super().__init__(why)
@@ -36,22 +36,22 @@ class Refusal(Exception):
 
     def explain(self, root: object) -> str:
         """Return the error's text, given the value that was to be encoded."""
-        return f"{_path(root, self.culprit)} {self.why}. {self.remedy}".rstrip()
+        return f"{_find_path(root, self.culprit)} {self.why}. {self.remedy}".rstrip()
 
 
 def called(cls: type[Any]) -> str:
-    """Return the name of *cls* as a person would write it."""
+    """Return the dotted name of *cls*, for messages."""
     module = "" if cls.__module__ == "builtins" else f"{cls.__module__}."
     return module + cls.__qualname__
 
 
 def in_short(error: Exception) -> str:
     """Return the type and the beginning of the text of *error*, which may be long."""
-    return f"{type(error).__name__}: {str(error)[:_MAX_ERROR]}"
+    return f"{type(error).__name__}: {str(error)[:_MAX_ERROR_LENGTH]}"
 
 
 def brief(value: object) -> str:
-    """Return a short text for *value*, whatever its own repr may do."""
+    """Return a short repr of *value*, even if its own repr fails."""
     try:
         return repr_of(value)
     except Exception as error:  # an int of many digits has no repr
@@ -66,42 +66,42 @@ def not_an_encoding(data: bytes, name: str, error: Exception) -> SerializationEr
 
 
 def why_not(cls: type[Any]) -> tuple[str, str]:
-    """Return why instances of *cls* are refused as values, and the way out."""
-    why, remedy = "of which the codec knows nothing", _NEITHER
+    """Return why instances of *cls* are not supported as values, and the remedy."""
+    why, remedy = "which the codec does not support", _CONVERT_ADVICE
     base = next((base for base in cls.__mro__ if base in NATIVE), None)
     if cls in SIGNS:
-        why, remedy = "which says that there is no value", "Return None."
+        why, remedy = "which is a marker for no value", "Return None."
     elif hasattr(cls, "__next__"):
         why, remedy = "which can be read only once", "Return a list of it."
     elif hasattr(cls, "__await__"):
-        why, remedy = "which is no result yet", "Await it."
+        why, remedy = "which has not been awaited", "Await it."
     elif cls is memoryview:
         why, remedy = "which would come back as bytes", "Convert it to bytes."
     elif structured(cls) is not None:
-        why, remedy = "which nobody has named here", _NAMED.format(cls.__name__)
+        why, remedy = "which is not registered", _ANNOTATE_ADVICE.format(cls.__name__)
     elif base is not None:
         why = f"which would come back as a plain {base.__name__}"
-        remedy = f"Convert it to {base.__name__}, or {_REGISTER}"
+        remedy = f"Convert it to {base.__name__}, or {_REGISTER_ADVICE}"
     elif hasattr(cls, "__iter__"):
-        remedy = f"Return a list of it, or {_REGISTER}"
+        remedy = f"Return a list of it, or {_REGISTER_ADVICE}"
     return f"is of type {called(cls)}, {why}", remedy
 
 
-_REGISTER: Final = (
+_REGISTER_ADVICE: Final = (
     "register the class: meshcache.register(cls, encode=..., decode=...). "
     'Or give the cache codec="pickle".'
 )
-_NEITHER: Final = (
-    f"Return what is needed of it, as a dict or a dataclass, or {_REGISTER}"
+_CONVERT_ADVICE: Final = (
+    f"Return the data as a dict or a dataclass, or {_REGISTER_ADVICE}"
 )
-_NAMED: Final = (
-    "Put @meshcache.register above the class, or have the memoized function say that "
-    "it returns it: `-> {}`."
+_ANNOTATE_ADVICE: Final = (
+    "Put @meshcache.register above the class, or annotate the memoized "
+    "function's return type: `-> {}`."
 )
 
 
-def _path(root: object, culprit: object) -> str:
-    """Return the way from *root* to *culprit*, as Python would write it."""
+def _find_path(root: object, culprit: object) -> str:
+    """Return the path from *root* to *culprit* as a Python expression."""
     seen: set[int] = set()
     todo: deque[tuple[str, object]] = deque([("value", root)])
     while todo:
@@ -110,12 +110,12 @@ def _path(root: object, culprit: object) -> str:
             return path
         if id(value) not in seen:
             seen.add(id(value))
-            todo.extend((path + step, item) for step, item in _steps(value))
+            todo.extend((path + step, item) for step, item in _iter_children(value))
     return "Something inside the value"
 
 
-def _steps(value: Any) -> Iterator[tuple[str, object]]:
-    """Yield what is directly inside *value*, and how to get there."""
+def _iter_children(value: Any) -> Iterator[tuple[str, object]]:
+    """Yield the direct children of *value*, each with its path step."""
     names = structured(type(value)) or ()
     yield from ((f".{name}", getattr(value, name, None)) for name in names)
     if isinstance(value, dict):

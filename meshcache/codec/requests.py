@@ -113,7 +113,7 @@ WRITING_KINDS: Final = frozenset({FILL, WRITE, WRITE_WAIT})
 
 MAX_STRINGS: Final = 0xFFFF
 U32_MAX: Final = 0xFFFF_FFFF
-"""The greatest number of a request."""
+"""The highest request number."""
 
 # Plain integers, because comparing enum members takes ten times as long.
 MISS: Final = int(Status.MISS)
@@ -138,10 +138,10 @@ PENDING: Final = 11
 MAX_KEY_BYTES: Final = 0xFFFF
 
 MAX_SECONDS: Final = 86_400.0
-"""The longest lease."""
+"""The maximum duration of a lease."""
 
 WANT_BYTES: Final = 8
-"""The least that a `want` takes, without its key."""
+"""The size of a `want` without its key."""
 
 _HEAD: Final = Struct("<BxHIQ")
 _LENGTH: Final = Struct("<I")
@@ -153,11 +153,11 @@ _FILL: Final = Struct("<qQQd")
 _CHANGE: Final = Struct("<qqQH")
 
 Item: TypeAlias = tuple[int, bytes, int, int, float]
-"""What came of one key: status, bytes, version, generation, seconds left."""
+"""One key's result: status, bytes, version, generation and remaining seconds."""
 
 
 class Request(NamedTuple):
-    """A request, as it arrives."""
+    """A decoded request."""
 
     kind: int
     number: int
@@ -166,7 +166,7 @@ class Request(NamedTuple):
 
 
 class Answer(NamedTuple):
-    """What came back."""
+    """A decoded reply."""
 
     number: int
     epoch: int
@@ -174,7 +174,7 @@ class Answer(NamedTuple):
 
 
 class Terms(NamedTuple):
-    """How leases are taken."""
+    """The parameters of the leases that a `TAKE` requests."""
 
     caller: bytes
     seconds: float
@@ -201,7 +201,7 @@ def request(kind: int, number: int, epoch: int, strings: Sequence[bytes]) -> byt
 
 
 def head_of(frame: bytes) -> tuple[int, int, int] | None:
-    """Return kind, number and epoch of the request in *frame*; None if it is none."""
+    """Return a request's kind, number and epoch; None if *frame* is malformed."""
     if len(frame) < _HEAD.size or not READ <= frame[0] <= READ_BACKUP:
         return None
     kind, _, number, epoch = _HEAD.unpack_from(frame)
@@ -209,7 +209,7 @@ def head_of(frame: bytes) -> tuple[int, int, int] | None:
 
 
 def request_of(frame: bytes) -> Request | None:
-    """Return the request in *frame*; None if it is none."""
+    """Decode a request; return None if *frame* is malformed."""
     try:
         kind, count, number, epoch = _HEAD.unpack_from(frame)
         at, strings = _HEAD.size, []
@@ -234,14 +234,14 @@ def answer(number: int, epoch: int, items: Iterable[Item]) -> bytes:
 
 
 def answer_of(frame: bytes) -> Answer | None:
-    """Return the answer in *frame*; None if it is none."""
+    """Decode a reply; return None if *frame* is malformed."""
     found = parse(frame)
     return None if found is None else Answer(*found)
 
 
 @native.parse
 def parse(frame: bytes) -> tuple[int, int, Sequence[Item]] | None:
-    """Return what makes an `Answer`."""
+    """Return the fields of an `Answer`."""
     try:
         _, count, number, epoch = _HEAD.unpack_from(frame)
         at, items = _HEAD.size, []
@@ -262,35 +262,31 @@ def terms(caller: bytes, seconds: float, tags: Sequence[int]) -> bytes:
 
 
 def terms_of(string: bytes) -> Terms:
-    """Return what `terms` has packed.
-
-    Raises:
-        struct.error, ValueError: it has not.
-    """
+    """Decode the output of `terms`; raise struct.error or ValueError if malformed."""
     caller, seconds = _TERMS.unpack_from(string)
     if not 0 <= seconds <= MAX_SECONDS:
-        raise ValueError("a lease is for a day at most")
+        raise ValueError("a lease lasts at most a day")
     tags = tuple(tag for (tag,) in _WORD.iter_unpack(string[_TERMS.size :]))
     return Terms(caller, seconds, tags)
 
 
 def want(key: bytes, newer_than: int) -> bytes:
-    """Return a further string of a `TAKE`."""
+    """Encode one key of a `TAKE`."""
     return _WORD.pack(newer_than) + key
 
 
 def want_of(string: bytes) -> tuple[int, bytes]:
-    """Return the version that will not do, and the key; see `terms_of`."""
+    """Decode a `want` into the rejected version and the key; raises as `terms_of`."""
     return _WORD.unpack_from(string)[0], string[_WORD.size :]
 
 
 def lease_bytes(lease: Lease) -> bytes:
-    """Return a lease as a `LEASED` item has it."""
+    """Encode a lease for a `LEASED` item."""
     return _LEASE.pack(*lease)
 
 
 def lease_of(string: bytes) -> Lease | None:
-    """Return what `lease_bytes` has packed, else None."""
+    """Decode a lease; return None if it is malformed."""
     return Lease(*_LEASE.unpack(string)) if len(string) == _LEASE.size else None
 
 
@@ -300,25 +296,25 @@ def fill(lease: Lease, seconds: float) -> bytes:
 
 
 def fill_of(string: bytes) -> tuple[Lease, float]:
-    """Return what `fill` has packed; see `terms_of`."""
+    """Decode the output of `fill`; raises as `terms_of`."""
     *lease, seconds = _FILL.unpack(string)
     if not seconds >= 0:
-        raise ValueError("a value is good for a time, or not at all")
+        raise ValueError("invalid TTL")
     return Lease(*lease), seconds
 
 
 def change(item: Change) -> bytes:
-    """Return a further string of a `WRITE`."""
+    """Encode one item of a `WRITE`."""
     key, value, ttl_ms, delta, when = item
     return _CHANGE.pack(ttl_ms, delta, when, len(key)) + key + value
 
 
 def change_of(string: bytes) -> Change:
-    """Return what `change` has packed; see `terms_of`."""
+    """Decode the output of `change`; raises as `terms_of`."""
     ttl_ms, delta, when, length = _CHANGE.unpack_from(string)
     end = _CHANGE.size + length
     if not length or end > len(string):
-        raise ValueError("a change has a key")
+        raise ValueError("the write has no valid key")
     return Change(string[_CHANGE.size : end], string[end:], ttl_ms, delta, when)
 
 

@@ -1,9 +1,9 @@
-"""Whose error is it? One that the value has caused comes again, any other does not.
+"""Distinguishing serialization errors from asynchronous exceptions.
 
-In the middle of encoding and decoding a signal handler may raise (Celery's soft time
-limit does), or another thread may have an exception raised here. That one belongs to
-the application and arrives as itself. It cannot be told by its class, since the
-application's own classes, which take part in encoding, may raise anything too.
+A signal handler, such as Celery's soft time limit, or another thread may raise an
+exception during encoding or decoding. It must reach the application unchanged. Its
+class does not identify it, since custom encoders can raise anything. An error caused by
+the value is reproducible, however, so the operation is tried again.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ __all__ = ["comes_again"]
 
 
 def comes_again(error: Exception, do: Callable[..., object], *args: Any) -> bool:
-    """Whether `do(*args)`, which has raised *error*, raises one of its kind again."""
+    """Return whether calling `do(*args)` again raises the same type as *error*."""
     try:
         do(*args)
     except Exception as second:  # noqa: BLE001 - it is what we want to know

@@ -1,12 +1,11 @@
-"""The exact bytes of single values: dates, zones, decimals, UUIDs, complex numbers.
+"""Binary encodings of dates, time zones, decimals, UUIDs and complex numbers.
 
-One table serves keys and values alike: each class has a code (an ASCII letter), a
-function to bytes and one back. The first raises ValueError for an instance that would
-not come back the same. The second takes bytes from anywhere: it returns an instance or
-raises, and costs no more than its input is long.
+Keys and values share this table. Each class has a code letter and two functions. `pack`
+raises ValueError if the round trip would change the value. `unpack` accepts untrusted
+bytes, and returns an instance or raises in time linear in the input.
 
-The bytes are part of every key, so a change here orphans what a running cluster holds
-(tests/codec/vectors/keys.txt).
+These bytes are part of keys, so changing them makes a running cluster's entries
+unreachable (tests/codec/vectors/keys.txt).
 """
 
 from __future__ import annotations
@@ -54,7 +53,7 @@ _MICROSECOND: Final = timedelta(microseconds=1)
 
 
 def _pack_offset(zone: timezone) -> bytes:
-    # The only way to tell a name that was given from one made up from the offset.
+    # This is the only way to distinguish an explicit name from a generated one.
     offset, *name = zone.__getinitargs__()  # type: ignore[attr-defined]
     data = _OFFSET.pack(offset // _MICROSECOND)
     return data + b"=" + name[0].encode("utf-8", "surrogatepass") if name else data
@@ -176,8 +175,8 @@ def _pack_decimal(value: Decimal) -> bytes:
 def _unpack_decimal(data: bytes) -> Decimal:
     value = Decimal(data.decode("ascii"))
     if _pack_decimal(value) != data:
-        # Where the context traps nothing, nonsense is a NaN.
-        raise ValueError("not a decimal as it is written")
+        # Without traps in the decimal context, invalid text parses as NaN.
+        raise ValueError("not a canonical decimal")
     return value
 
 

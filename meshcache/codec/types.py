@@ -1,16 +1,14 @@
-"""Which classes may travel as values, and their names.
+"""The registry of classes that can be cached.
 
-A value of a class that is not built in is stored as a name and a payload. A class whose
-instances are no more than their content (an Enum, a named tuple, a subclass of str) is
-known by where it is defined, as are some of the standard library. All others are known
-by the register here, or because a function says that it returns them
-(`memoized/returned.py`). So nothing that arrives from a peer or from shared memory
-makes an object of a class that nobody has named, or runs its code.
+An instance of a class that is not built in is stored as a name and a payload. Enums,
+named tuples, plain subclasses of built-in types and some standard library classes are
+found by their name. Any other class must be registered, or appear in a memoized
+function's return annotation (`memoized/returned.py`). Data from a peer or from shared
+memory therefore cannot instantiate arbitrary classes.
 
-The register is process-wide, as classes are. A class registers under `module:qualname`,
-or under a name of the application's own, which has no colon, so that the two kinds
-never meet. Every process that shares a cache registers the same classes, best where
-they are defined.
+The registry is process-wide. A class is registered under `module:qualname`, or under a
+custom name, which has no colon so that the two cannot collide. All processes that share
+a cache must register the same classes.
 """
 
 from __future__ import annotations
@@ -57,18 +55,18 @@ NATIVE: Final = frozenset(
         *(Decimal, UUID),
     }
 )
-"""What travels without registration: these classes exactly, not their subclasses."""
+"""The exact classes that are supported without registration."""
 
 NESTING: Final = frozenset({list, tuple, dict, set, frozenset})
-"""Those of the native classes that hold other values."""
+"""The containers among `NATIVE`."""
 
 SIGNS: Final = frozenset({Missing, Unset})
-"""Enums whose members say that there is no value, so none can be stored."""
+"""The types of `MISSING` and `UNSET`, which cannot be stored."""
 
 _by_class: dict[type[Any], Known] = {}
 _by_name: dict[str, Known] = {}
-_by_nature: dict[type[Any], Known] = {}
-"""Classes that were met and need no registration."""
+_implicit: dict[type[Any], Known] = {}
+"""Encodings of the classes seen so far that need no registration."""
 
 
 @overload
@@ -100,27 +98,26 @@ def register(
     encode: Callable[[T], object] | None = None,
     decode: Callable[[Any], T] | None = None,
 ) -> type[T] | Callable[[type[T]], type[T]]:
-    """Let instances of *cls* travel as values. Also a decorator, bare or called.
+    """Allow instances of *cls* as cached values. Also works as a decorator.
 
-    An Enum travels by its members' names (a Flag by its number), a dataclass by its
-    fields; neither `__init__` nor `__post_init__` runs when it comes back. Any other
-    class needs both functions.
+    An Enum is stored by member name and a Flag by number. A dataclass, attrs class or
+    pydantic model is stored by its fields, and decoding runs neither `__init__` nor
+    `__post_init__`. Any other class needs *encode* and *decode*.
 
-    Thread-safe in the way that importing is: register where the class is defined.
-    The same class may be registered again, and so may its successor of the same
-    module and qualified name, as after a reload; instances of the class it replaces
-    are refused from then on.
+    Register a class at import time, where it is defined. Registering it again is
+    allowed. After a module reload, the new class replaces the old one, whose instances
+    are then rejected.
 
     Args:
         cls: the class.
-        name: what to call it, at most 255 characters without a colon; by default its
-            `module:qualname`. A class of `__main__` or of a function body needs one,
-            because its own name differs between processes or is not unique.
-        encode: returns a value of supported types that says all about an instance.
-        decode: makes an equal instance of exactly *cls* from what `encode` returned.
+        name: the stored name, at most 255 characters without a colon; by default
+            `module:qualname`. Required for a class defined at a prompt or inside a
+            function.
+        encode: converts an instance to a value of supported types.
+        decode: builds an equal instance of exactly *cls* from the result of *encode*.
 
     Raises:
-        ConfigError: the class cannot travel, or another has its name. Nothing was
+        ConfigError: the class is not supported, or the name is taken. Nothing was
             registered.
     """
     if cls is None:
@@ -129,22 +126,22 @@ def register(
 
 
 class Returned(Protocol):
-    """Classes that may travel in the values of one function, beside the registered."""
+    """The classes that one function may return, besides the registered ones."""
 
     def known(self, cls: type[Any]) -> Known | None:
-        """Return how instances of this very class travel, or None."""
+        """Return the encoding of exactly this class, or None."""
 
     def named(self, name: object) -> Known | None:
-        """Return how instances of the class of that name travel, or None."""
+        """Return the encoding of the class with this name, or None."""
 
 
 def registered(cls: type[Any]) -> Known | None:
-    """Return how instances of this very class travel; None if they may not."""
-    return _by_class.get(cls) or _by_nature.get(cls) or _recognized(cls)
+    """Return the encoding of exactly this class; None if it is not supported."""
+    return _by_class.get(cls) or _implicit.get(cls) or _find_implicit(cls)
 
 
 def class_named(name: str) -> Known | None:
-    """Return how instances of the class of that name travel, or None.
+    """Return the encoding of the class with this name, or None.
 
     Imports nothing but a few modules that are named in `library`.
     """
@@ -156,18 +153,18 @@ def class_named(name: str) -> Known | None:
     return None if cls is None else registered(cls)
 
 
-def _recognized(cls: type[Any]) -> Known | None:
-    """Return how *cls* travels without being registered, and remember it."""
+def _find_implicit(cls: type[Any]) -> Known | None:
+    """Find and cache the encoding of a class that needs no registration."""
     known = in_library(cls)
     if known is None and is_found(cls):
         known = no_more_than_content(cls)
     if known is not None:
-        _by_nature[cls] = known
+        _implicit[cls] = known
     return known
 
 
 def no_more_than_content(cls: type[Any]) -> Known | None:
-    """Return how an Enum, or a subclass of a built-in class, travels."""
+    """Return the encoding of an Enum or of a subclass of a built-in class."""
     if cls in SIGNS:
         return None
     if issubclass(cls, Enum):
@@ -176,18 +173,17 @@ def no_more_than_content(cls: type[Any]) -> Known | None:
 
 
 def key_name(cls: type[Any]) -> str | None:
-    """Return what a key calls *cls*, the same in every process; None if nothing is.
+    """Return the name of *cls* in keys; None if it has no unique name.
 
-    It is `module:qualname` whether the class is registered or not, so that a late
-    registration moves no key. Only a class without such a name goes by the one that
-    it was given.
+    An importable class always uses `module:qualname`, so registering it later does not
+    change any key. Other classes use their registered name.
     """
     if is_known_by_name(cls):
         return name_of(cls)
     known = _by_class.get(cls)
     if known is not None:
         return known.name
-    # Two classes of one function body have one qualified name: keys would collide.
+    # Classes defined in a function share a qualified name, so keys would collide.
     return None if "<locals>" in cls.__qualname__ else f"__main__:{cls.__qualname__}"
 
 
@@ -203,19 +199,21 @@ def _register(
     if not isinstance(cls, type):
         raise ConfigError(f"register() takes a class, not {cls!r}.")
     if cls in NATIVE:
-        raise ConfigError(f"{cls.__qualname__} travels as it is; do not register it.")
+        raise ConfigError(
+            f"{cls.__qualname__} is already supported; do not register it."
+        )
     if (encode is None) != (decode is None):
         raise ConfigError(
             f"Registering {cls.__qualname__} takes both encode= and decode=, or neither"
         )
     name = _checked_name(cls, name)
     if encode is not None and decode is not None:
-        known = _custom(cls, name, encode, decode)
+        known = _make_custom_form(cls, name, encode, decode)
     elif issubclass(cls, Enum):
         known = enumeration(cls, name)
     else:
-        known = _structure(cls, name)
-    _enter(known)
+        known = _make_field_form(cls, name)
+    _add_to_registry(known)
     return cls
 
 
@@ -223,8 +221,9 @@ def _checked_name(cls: type[Any], name: str | None) -> str:
     if name is None:
         if not is_known_by_name(cls):
             raise ConfigError(
-                f"{name_of(cls)} is no name that other processes know or that is "
-                f'unique. Give it one: register(name="{cls.__name__.lower()}").'
+                f"{name_of(cls)} has no unique name that other processes can "
+                "import. Give it one: "
+                f'register(name="{cls.__name__.lower()}").'
             )
         return name_of(cls)
     if not name or len(name) > MAX_NAME or ":" in name:
@@ -235,15 +234,15 @@ def _checked_name(cls: type[Any], name: str | None) -> str:
     return name
 
 
-def _enter(known: Known) -> None:
-    """Put *known* into both tables, in the place of itself or its predecessor."""
+def _add_to_registry(known: Known) -> None:
+    """Add *known* to both tables, replacing an earlier registration of the class."""
     mine = _by_class.get(known.cls)
     if mine is not None and mine.name != known.name:
         raise ConfigError(
             f"{name_of(known.cls)} is registered as {mine.name!r} already; "
             f"it cannot be {known.name!r} as well."
         )
-    # A key calls an importable class by its qualified name, whatever its own.
+    # Keys use the qualified name of an importable class, not its custom name.
     names = {known.name}
     if is_known_by_name(known.cls):
         names.add(name_of(known.cls))
@@ -260,7 +259,7 @@ def _enter(known: Known) -> None:
     _by_name.update(dict.fromkeys(names, known))
 
 
-def _structure(cls: type[Any], name: str) -> Known:
+def _make_field_form(cls: type[Any], name: str) -> Known:
     try:
         known = structure(cls, name)
     except TypeError as error:
@@ -270,14 +269,14 @@ def _structure(cls: type[Any], name: str) -> Known:
         ) from error
     if known is None:
         raise ConfigError(
-            f"{name_of(cls)} is no Enum, dataclass, class of attrs or model of "
-            "pydantic (@register goes above @dataclass). Give the functions that take "
-            "it apart and make it again: register(cls, encode=..., decode=...)."
+            f"{name_of(cls)} is not an Enum, dataclass, attrs class or "
+            "pydantic model (@register goes above @dataclass). Provide "
+            "conversion functions: register(cls, encode=..., decode=...)."
         )
     return known
 
 
-def _custom(
+def _make_custom_form(
     cls: type[T],
     name: str,
     encode: Callable[[T], object],

@@ -1,8 +1,8 @@
-"""Values: back as they were, or refused.
+"""The codec interface, and the bytes and JSON codecs.
 
-The first caller of a memoized function gets what the loader returned; the hundredth
-gets what a codec made of bytes. They must not be able to tell. So a codec returns an
-equal value of the same type at every depth, or it refuses to encode.
+The first caller of a memoized function gets the loader's result, and later callers get
+a decoded copy. The two must be indistinguishable. A codec therefore returns an equal
+value with the same types at every depth, or refuses to encode it.
 """
 
 from __future__ import annotations
@@ -24,17 +24,17 @@ __all__ = ["BytesCodec", "Codec", "JsonCodec", "MsgpackCodec", "PickleCodec", "c
 
 @runtime_checkable
 class Codec(Protocol):
-    """From values to bytes and back, exactly. Implementations are thread-safe.
+    """Converts values to bytes and back. Implementations must be thread-safe.
 
-    `decode(encode(v))` equals `v` and has its type, at every depth; where that cannot
-    be had, `encode` raises SerializationError. `decode` raises SerializationError on
-    bytes that are not an encoding, which the cache counts and treats as a miss. What
-    `decode` returns shares nothing that can change with the value that was encoded.
+    `decode(encode(v))` must equal `v`, have the same types at every depth, and share no
+    mutable state with it. If that is impossible, `encode` raises SerializationError.
+    `decode` raises SerializationError for malformed bytes, which the cache counts and
+    treats as a miss.
     """
 
     @property
     def name(self) -> str:
-        """What settings and errors call it."""
+        """The codec's name in options and error messages."""
 
     def encode(self, value: object) -> bytes:
         """Return the bytes of *value*."""
@@ -52,22 +52,21 @@ def codec(spec: str | Codec) -> Codec:
     if not isinstance(spec, str):
         if isinstance(spec, type) or not isinstance(spec, Codec):
             raise ConfigError(
-                f"codec={spec!r} is no codec: it needs a name, encode(value) and "
-                "decode(data), as meshcache.codec.values.Codec describes."
+                f"codec={spec!r} is not a codec: it needs a name, "
+                "encode(value) and decode(data); see meshcache.Codec."
             )
         return spec
     if spec not in _CODECS:
         known = ", ".join(map(repr, _CODECS))
-        raise ConfigError(f"codec={spec!r} is none of {known}, nor a Codec object.")
+        raise ConfigError(
+            f"codec={spec!r} is unknown; use one of {known}, or a Codec object."
+        )
     return _CODECS[spec]
 
 
 @final
 class BytesCodec:
-    """For an application that has bytes already: they are stored as they are.
-
-    Thread-safe.
-    """
+    """Stores bytes unchanged. Thread-safe."""
 
     __slots__ = ()
 
@@ -89,10 +88,10 @@ class BytesCodec:
 
 @final
 class JsonCodec:
-    """For values that other languages read too: what JSON has, and nothing it changes.
+    """Stores values as JSON, for readers in other languages. Thread-safe.
 
-    That is None, bool, int, finite float, str without lone surrogates, list, and dict
-    with str keys. Thread-safe.
+    It accepts only types that JSON preserves: None, bool, int, finite float, str
+    without lone surrogates, list, and dict with str keys.
     """
 
     __slots__ = ()
@@ -119,7 +118,7 @@ class JsonCodec:
             ) from error
 
     def decode(self, data: bytes) -> object:
-        """Return the value whose bytes are *data*; SerializationError if none is."""
+        """Decode *data*; raise SerializationError if it is malformed."""
         try:
             value: object = json.loads(
                 data.decode(), parse_float=_finite, parse_constant=_finite
@@ -165,7 +164,7 @@ _USE_MSGPACK: Final = 'Convert it, or give the cache codec="msgpack".'
 def _finite(text: str) -> float:
     number = float(text)
     if not isfinite(number):
-        raise ValueError(f"{text} is no number in JSON")
+        raise ValueError(f"{text} is not a valid JSON number")
     return number
 
 

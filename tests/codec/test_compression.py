@@ -54,7 +54,7 @@ def test_what_is_damaged_or_endless_is_refused(how, monkeypatch):
     body, done = compress(PAGE, how)
 
     for wrong in (b"", b"nonsense", body[:-1], body[:9]):
-        with pytest.raises(SerializationError, match="cannot be expanded"):
+        with pytest.raises(SerializationError, match="cannot be decompressed"):
             expand(wrong, done)
 
     monkeypatch.setattr("meshcache.codec.compression.MAX_EXPANDED", 1000)

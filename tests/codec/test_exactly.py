@@ -171,7 +171,7 @@ def test_a_row_of_another_shape_is_no_value():
     longer = MSGPACK.encode(Plain(1, 2)).replace(b"\x82\xa1a", b"\x83\xa1c\x03\xa1a")
 
     assert data != longer
-    with pytest.raises(SerializationError, match="not the fields"):
+    with pytest.raises(SerializationError, match="fields do not match"):
         MSGPACK.decode(longer)
 
 
@@ -264,7 +264,7 @@ def test_an_array_of_objects_is_refused_with_a_way_out():
 
     with pytest.raises(SerializationError, match=r"holds Python objects.*tolist"):
         MSGPACK.encode(np.array([{}, None]))
-    with pytest.raises(SerializationError, match=r"plain|knows nothing"):
+    with pytest.raises(SerializationError, match=r"plain|does not support"):
         MSGPACK.encode(np.ma.array([1, 2], mask=[0, 1]))
 
 

@@ -102,7 +102,7 @@ def test_a_subclass_is_not_registered_with_its_base():
 
 @pytest.mark.parametrize("cls", [int, str, dict, tuple, type(None)])
 def test_what_travels_anyway_is_not_registered(cls):
-    with pytest.raises(ConfigError, match="travels as it is"):
+    with pytest.raises(ConfigError, match="already supported"):
         register(cls, encode=repr, decode=eval)
 
 
@@ -120,7 +120,7 @@ def test_a_subclass_that_is_not_decorated_is_no_dataclass():
     class Deeper(Point):
         pass
 
-    with pytest.raises(ConfigError, match="is no Enum, dataclass"):
+    with pytest.raises(ConfigError, match="is not an Enum, dataclass"):
         register(Deeper, name="deeper")
 
 
@@ -346,7 +346,7 @@ def test_an_attribute_that_is_no_field_is_refused():
     point = Point(1)
     point.z = 3
 
-    with pytest.raises(ValueError, match="'z' is no field"):
+    with pytest.raises(ValueError, match="'z' is not a field"):
         known.take(point)
 
 
@@ -365,7 +365,7 @@ def test_a_slot_that_is_no_field_is_refused():
 
     instance.memo = 1
 
-    with pytest.raises(ValueError, match="'memo' is no field"):
+    with pytest.raises(ValueError, match="'memo' is not a field"):
         known.take(instance)
 
 
@@ -383,7 +383,7 @@ def test_a_field_without_a_value_is_refused():
 def test_what_are_not_its_fields_is_refused(payload):
     known = registered(register(Point))
 
-    with pytest.raises(ValueError, match="not the fields"):
+    with pytest.raises(ValueError, match="fields do not match"):
         known.make(payload)
 
 

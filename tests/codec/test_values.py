@@ -271,7 +271,7 @@ def local_class():
 @pytest.mark.parametrize(
     ("value", "message"),
     [
-        (object(), r"value is of type object, of which the codec knows nothing\. Ret"),
+        (object(), r"value is of type object, which the codec does not support\. Ret"),
         ((n for n in "ab"), r"type generator, which can be read only once.* a list"),
         (map(str, "ab"), r"type map, .*Return a list"),
         ({}.keys(), r"type dict_keys, .*Return a list of it, or register"),
@@ -279,10 +279,10 @@ def local_class():
             memoryview(b"a"),
             r"value is of type memoryview, .*as bytes\. Convert it to b",
         ),
-        (msgpack.Timestamp(1, 2), r"Timestamp, of which the codec knows nothing"),
+        (msgpack.Timestamp(1, 2), r"Timestamp, which the codec does not support"),
         (json.JSONDecodeError, r"value is of type type, "),
         (Unnamed(1), r"Unnamed, .*Put @meshcache\.register above .*`-> Unnamed`"),
-        (Tag("a", 7), r"value does not come back the same: the attribute 'line' is no"),
+        (Tag("a", 7), r"value cannot be serialized .*: the attribute 'line' is not"),
         (defaultdict(lambda: 1), r"factory '<lambda>' is a function.*dict\("),
         (local_class()("a"), r"Local, .*plain str\. Convert it to str, or register"),
         ([1, (2, {"a": memoryview(b"")})], r"value\[1\]\[1\]\['a'\] is of type memory"),
@@ -292,7 +292,7 @@ def local_class():
         (Point(1, {"z": object()}), r"value\.y\['z'\] is of type object"),
         (Point(1, [memoryview(b"")]), r"value\.y\[0\] is of type memoryview"),
         (Session([memoryview(b"")]), r"inside the value is of type memoryview"),
-        ([time(0, tzinfo=Pytz())], r"value\[0\] does not come back.*Pytz.*ZoneInfo"),
+        ([time(0, tzinfo=Pytz())], r"value\[0\] cannot be serial.*Pytz.*ZoneInfo"),
         ({2**20_000: object()}, r"value\[<int.*>\] is of type object"),
     ],
 )
@@ -317,7 +317,7 @@ def test_an_attribute_that_would_be_lost_is_refused():
     tree = Tree("a")
     tree.parent = None
 
-    with pytest.raises(SerializationError, match=r"value\[0\] does.*'parent' is no fi"):
+    with pytest.raises(SerializationError, match=r"value\[0\] can.*'parent' is not a"):
         MSGPACK.encode([tree])
 
 
@@ -639,7 +639,7 @@ def test_a_codec_of_the_applications_own_is_taken_as_it_is():
 
     assert mine is codec(mine)
 
-    with pytest.raises(ConfigError, match="is no codec"):
+    with pytest.raises(ConfigError, match="is not a codec"):
         codec(Upper)
 
 
