@@ -97,47 +97,44 @@ class ManyMemoizer(Protocol):
 
 @final
 class Cache(Writing):
-    """A named region with its own keys and defaults. Thread-safe.
+    """A named key space with its own defaults. Thread-safe.
 
-    Two caches of the same name, in this process or another, are one and the same
-    data. Constructing one starts nothing; the first use starts its node.
+    Caches with the same name share their entries, in any process of the cluster.
+    Constructing a cache starts nothing; its first use starts the node.
 
     Args:
         name: 1 to 512 bytes of printable text without `|`.
-        ttl: seconds to live for what is stored without saying otherwise. None never
-            expires (what is not used may still be evicted).
-        near_ttl: seconds for which this process may answer from its own memory. Writes
-            are noticed at once in the usual case; this bounds what a lost message can
-            cost. None is the node's setting, which also is the most; 0 turns it off.
-        jitter: up to this share is taken off each ttl, at random, so that what was
-            stored together does not expire together. 0 to 1.
-        codec: how values become bytes: "msgpack" (exact for many types), "json",
-            "bytes", "pickle" (all who can write to the cluster can then run code in
-            this process), or your own `Codec`.
-        copy: give each caller a decoded object of its own, which it may change.
-            By default those of one process share what is near, and must not change it.
-        compress: "zlib", or "zstd" (before Python 3.14 an extra), packs values of over
-            1,024 bytes where that makes them smaller. Every process reads them.
-        stale: seconds beyond its ttl for which a loaded value is given all the same,
-            while one caller in the cluster refreshes it behind its readers.
-        stale_if_error: seconds beyond its ttl for which it is given if the load fails.
-        early: how eagerly a fresh value is loaded again before its ttl is over, by
-            chance and by what its load took, so that a popular one is never missing.
-            0 is not at all, 1 as its authors have it (XFetch: Vattani, Chierichetti
-            and Lowenstein, VLDB 8(8), 2015).
-        soft_timeout: seconds to wait for a load where `stale_if_error` has an old
-            value to give in its place; the load goes on. None is to its end.
-        none_ttl: seconds to live for a loaded `None`. Unset, as for any other value.
-        on_unreachable: "raise", or "ignore" for pages that must not fail: a write that
-            does not reach its owner is counted and logged, and returns as if nothing
-            had been stored: `incr` counts from its `initial`, all else is False. It
-            does not wait for an owner that is known to be silent either.
+        ttl: the default TTL in seconds. With None, entries never expire but can still
+            be evicted.
+        near_ttl: seconds for which this process may reuse a decoded value. Writes
+            normally invalidate it at once; this limits staleness if a message is lost.
+            None uses the node's setting, which is also the maximum; 0 turns it off.
+        jitter: each TTL is shortened at random by up to this fraction (0 to 1), so that
+            entries stored together do not expire together.
+        codec: the serializer: "msgpack", "json", "bytes", "pickle" or a `Codec`. With
+            "pickle", any writer in the cluster can run code in this process.
+        copy: give each caller its own copy of a value. By default, callers in one
+            process share the object and must not modify it.
+        compress: "zlib" or "zstd" (an extra before Python 3.14) compresses values over
+            1,024 bytes. Readers do not need the option.
+        stale: seconds after the TTL during which a loaded value is still served, while
+            one background refresh runs.
+        stale_if_error: seconds after the TTL during which it is served if a load fails.
+        early: how eagerly a popular value is refreshed before it expires, at random and
+            according to its load time. 0 is off, and 1 is the default of XFetch
+            (Vattani, Chierichetti and Lowenstein, VLDB 8(8), 2015).
+        soft_timeout: seconds to wait for a load before serving a `stale_if_error`
+            value. The load continues. None waits until it finishes.
+        none_ttl: the TTL of a loaded `None`; by default the usual TTL.
+        on_unreachable: "raise" or "ignore". With "ignore", a write that cannot reach
+            its owner is counted and logged, and returns False; `incr` counts from
+            `initial`. It also does not wait for an owner known to be unresponsive.
         audit: the share of hits, such as 0.001, that also run their loader in the
             background. An outdated entry is counted, logged and invalidated.
-        node: the node to use. None is the default node; a callable returns one.
+        node: a node, or a callable that returns one. None uses the default node.
 
     Raises:
-        ConfigError: an option is unknown or out of its bounds.
+        ConfigError: an option is unknown or invalid.
     """
 
     def __init__(
@@ -278,25 +275,25 @@ class Cache(Writing):
         tags: Tags = (),
         load_timeout: Seconds | None = None,
     ) -> Value:
-        """Return the value of *key*, loaded by *loader* if nobody has it.
+        """Return the value of *key*, calling *loader* on a miss.
 
-        One loader runs in the whole cluster, in the context of one of those who ask;
-        the others wait for what it brings.
+        One caller in the cluster runs its loader, in its own context. Concurrent
+        callers wait for that result.
 
         Args:
-            key: anything with a stable encoding.
-            loader: takes nothing and returns the value.
-            ttl: seconds to live, None for ever, 0 not stored; unset, the cache's own.
-                Or what returns them for the value.
-            tags: words by which `invalidate_tags` forgets it, up to 16.
-            load_timeout: seconds to wait for somebody else's load; None is the node's
-                setting.
+            key: any value with a stable encoding.
+            loader: a function without arguments that returns the value.
+            ttl: seconds, or a function of the value that returns them; by default the
+                cache's TTL. None never expires, and 0 does not store.
+            tags: up to 16 labels for `invalidate_tags`.
+            load_timeout: seconds to wait for another caller's load; None uses the
+                node's setting.
 
         Raises:
-            Exception: the loader's own, also in a caller that waited for it.
-            LoadTimeout: a load took too long.
-            RecursiveLoad: called by the loader of the same key.
-            SerializationError: the value would not come back the same.
+            Exception: the loader's exception, also in callers that waited for it.
+            LoadTimeout: the load took longer than *load_timeout*.
+            RecursiveLoad: the loader of this key requested it again.
+            SerializationError: the value cannot be stored, and `strict` is set.
         """
         runtime = self.region.runtime or self.region.bind()
         value: Value = read_local(self.region, runtime, key)
@@ -451,44 +448,39 @@ class Cache(Writing):
         /,
         **options: Unpack[MemoizeOptions],
     ) -> Any:
-        """Keep a function's results in this cache, by its arguments.
+        """Cache a function's results by its arguments.
 
-        Use it bare, `@users.memoize`, or with options. The function may be `async
-        def`. What the decorated function has beside itself, `invalidate`, `refresh`,
-        `peek` and so on, is described by `Memoized`.
+        Use it as `@users.memoize` or with options, on a plain or async function.
+        `Memoized` describes the helper methods, such as `invalidate` and `refresh`. The
+        options are:
+
+        - `ttl`: seconds, or a function of the result that returns them; by default the
+          cache's TTL. None never expires, and 0 does not store.
+        - `key`: a function that computes the key from the arguments.
+        - `ignore`: names of arguments to leave out of the key, such as a connection.
+        - `name`: the function's name in the cluster; by default its project folder,
+          module and qualified name. Lambdas and closures need one.
+        - `version`: raise it when the results change although the code does not.
+        - `tags`: up to 16 labels for `invalidate_tags`, or a function of the arguments
+          that returns them.
+        - `fill`: "caller" runs the function in the caller's context. "owner" runs it on
+          the key's host if a process there has it, which suits expensive functions that
+          need only their arguments.
+        - `stale`, `stale_if_error`, `early`, `soft_timeout`, `audit`, `none_ttl`:
+          override the options of `Cache`.
+        - `errors`, `error_ttl`: cache exceptions of these classes for this many
+          seconds. A cached error never replaces a value.
+        - `maxsize`, `typed`: accepted as by `lru_cache`, also by position. A maxsize of
+          0 stores nothing; other values have no effect.
+        - `cache_if`: a function of the result that returns whether to store it.
+        - `load_timeout`: seconds to wait for another caller's load.
 
         Args:
-            function: the loader; its arguments need a stable encoding.
-            **options:
-                ttl: seconds to live, None for ever, 0 not stored; unset, the cache's
-                    own. Or what returns them for a value: `lambda token: token.life`.
-                key: makes the key from the arguments, in place of all of them.
-                ignore: names of arguments that do not tell calls apart, such as a
-                    connection.
-                name: what all processes call this function. By default its module and
-                    qualified name, within the folder of its project; needed for lambdas
-                    and for functions that take values from a function around them.
-                version: raise it when the function's results change and its source
-                    does not. An edited function has values of its own anyway.
-                tags: words by which `invalidate_tags` forgets values, up to 16; or
-                    what returns them for the arguments of a call.
-                fill: "caller" runs the function where it was called, in the caller's
-                    context. "owner" has a process of the host that holds the key run
-                    it, if that has it too: for loads that take much and need nothing
-                    but their arguments.
-                stale, stale_if_error, early, soft_timeout, audit: as for `Cache`;
-                    unset, the cache's own.
-                none_ttl: seconds to live for `None`; unset, the cache's own, else as
-                    for any other value.
-                errors, error_ttl: exceptions of these classes are cached for so many
-                    seconds. A cached error never replaces a value.
-                maxsize, typed: accepted as by `lru_cache`, also by position. A maxsize
-                    of 0 stores nothing; other values have no effect.
-                cache_if: takes a value and returns whether to store it.
-                load_timeout: seconds to wait for a load elsewhere; None is the node's.
+            function: the function. Its arguments need a stable encoding.
+            **options: see above.
 
         Raises:
-            ConfigError: the function cannot be memoized, or an option is wrong.
+            ConfigError: the function cannot be memoized, or an option is invalid.
         """
         region = self.region
         if isinstance(function, int):
@@ -516,19 +508,19 @@ class Cache(Writing):
         /,
         **options: Unpack[ManyOptions],
     ) -> Any:
-        """Keep the results of a function of many keys in this cache, key by key.
+        """Cache the results of a batch function, one entry per key.
 
-        The function takes a list of keys and returns a dict of their values; called
-        through the cache it gets those that are missing. See `get_or_load_many`.
+        The function takes a list of keys and returns a dict. It is called with only the
+        missing keys; see `get_or_load_many`.
 
         Args:
-            function: the loader.
-            **options: those of `memoize` that make sense here: ttl, name, version,
-                tags (words alone), stale, stale_if_error, early, soft_timeout,
-                audit, none_ttl, cache_if and load_timeout.
+            function: the batch function.
+            **options: these options of `memoize`: ttl, name, version, tags (strings
+                only), stale, stale_if_error, early, soft_timeout, audit, none_ttl,
+                cache_if and load_timeout.
 
         Raises:
-            ConfigError: the function cannot be memoized so, or an option is wrong.
+            ConfigError: the function's signature or an option is invalid.
         """
         checked_known(dict(options), ManyOptions, "a memoized function of many keys")
         region = self.region

@@ -1,12 +1,12 @@
-"""Everything meshcache raises, as one tree.
+"""The exception hierarchy.
 
     MeshCacheError
-    ├── ConfigError (ValueError)        a setting out of its bounds
+    ├── ConfigError (ValueError)        an invalid setting or option
     ├── KeyRefused (TypeError)          an argument without a stable encoding
-    ├── SerializationError (TypeError)  a value that would not come back the same
+    ├── SerializationError (TypeError)  a value that cannot be serialized
     ├── ValueTooLarge (ValueError)      a value or key over its limit
-    ├── NotANumber (TypeError)          incr or decr on something else
-    ├── KeyMissing (KeyError)           incr or decr on nothing, with initial=None
+    ├── NotANumber (TypeError)          incr or decr on a non-integer
+    ├── KeyMissing (KeyError)           incr or decr on a missing key, with initial=None
     ├── LockError
     │   ├── LockTimeout (TimeoutError)  `with lock:` waited longer than its timeout
     │   └── LockNotHeld                 the lock expired, or was never acquired
@@ -18,10 +18,10 @@
     │   ├── LoadTimeout (TimeoutError)  a load took longer than load_timeout
     │   └── RecursiveLoad               a loader asked for its own key
     └── ProtocolError                   never raised into the application
-        ├── LocalProtocolError          we tried to send what is not allowed
-        └── RemoteProtocolError         a peer sent what is not allowed
+        ├── LocalProtocolError          an invalid outgoing message
+        └── RemoteProtocolError         an invalid message from a peer
 
-A failing mesh does not raise on reads: it degrades to a miss or a local load.
+Reads do not raise when the cluster fails: they become a miss or a local load.
 """
 
 from __future__ import annotations

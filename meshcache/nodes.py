@@ -66,11 +66,11 @@ AGREE_PAUSE: Final = 1.0
 
 
 class Explanation(NamedTuple):
-    """Where a key lives and what would happen to a read of it now.
+    """A key's location and state.
 
-    `tier` is "near", "host" or "peer" for a stored key, and "fill" if it would have
-    to be loaded. `age` and `ttl` are seconds; `ttl` None means that it never expires,
-    and a negative one that it is stale. Age goes by the owner's wall clock.
+    `tier` is "near", "host" or "peer" for a stored key, and "fill" if a read would have
+    to load it. `age` and `ttl` are in seconds, and the age is based on the owner's wall
+    clock. `ttl` is None for no expiry, and negative for a stale entry.
     """
 
     cache: str

@@ -20,13 +20,12 @@ it can be decoded, so that an owner can run a loader from the key alone.
 
 `n`, `F` and `T` are None, False and True; the other letters are those of `scalars`.
 
-Content is what is written, not what is equal: 0.0 and -0.0 are two keys, and so are
-`Decimal("1.0")` and `Decimal("1.00")`. Two entries for equal arguments cost a load;
-one entry for unequal ones would be a wrong answer. Dicts and sets have no order.
+Keys compare by representation, not by `==`: 0.0 and -0.0 differ, and so do
+`Decimal("1.0")` and `Decimal("1.00")`. Separating equal arguments costs a load, while
+merging different ones would give a wrong answer. Dicts and sets ignore order.
 
-What has no stable encoding is refused by name. The shapes and letters above are
-golden (tests/codec/vectors/keys.txt): changing one orphans every entry of a running
-cluster.
+Other types raise `KeyRefused`. The format is fixed by tests/codec/vectors/keys.txt:
+changing it would make a running cluster's entries unreachable.
 """
 
 from __future__ import annotations

@@ -128,13 +128,13 @@ class MeshCache(BaseCache):
         timeout: Timeout = DEFAULT_TIMEOUT,
         version: int | None = None,
     ) -> Any:
-        """Return the value under *key*, stored from *default* if there is none.
+        """Return the value of *key*, storing *default* on a miss.
 
         Args:
             key: the cache key.
-            default: the value, or what returns it, which is called once in the whole
-                cluster while others wait for what it returns.
-            timeout: seconds to live.
+            default: a value or a callable. One caller in the cluster runs the callable,
+                and concurrent callers wait for its result.
+            timeout: the TTL in seconds.
             version: the key's version.
         """
         full, ttl = self.make_and_validate_key(key, version), self._ttl(timeout)
