@@ -105,6 +105,7 @@ class FaultRun:
 
     def __init__(self, deployment: Deployment, clients: Clients, pods: int) -> None:
         self.pod_count = pods
+        self.failed_faults: list[str] = []
         self.deployment = deployment
         self.clients = clients
 
@@ -197,7 +198,15 @@ class FaultRun:
         print(time.strftime("%X"), f"{fault}: pod {pod.number}, {outage} s", flush=True)
         getattr(self, fault)(pod, outage)
         wait_until(self.has_recovered, f"recovery from {fault}")
-        print(f"  {self.pause_and_audit()} of {UNTOUCHED_KEYS} untouched keys remain")
+        try:
+            print(
+                f"  {self.pause_and_audit()} of {UNTOUCHED_KEYS} untouched keys remain"
+            )
+        except AssertionError as error:  # A long run should show every failure.
+            print(f"  FAILED: {error}")
+            self.failed_faults.append(fault)
+            self.clients.failures.clear()
+            self.deployment.pods[0].request("fill")
         self.clients.counts[fault] += 1
         time.sleep(0.5)  # The next fault should hit writes that were just confirmed.
 
@@ -220,3 +229,4 @@ def test_no_fault_leaves_a_stale_value_or_empties_the_cache(deployment):
                 pending = rng.sample(faults, len(faults))
         on_failure.pop_all()
         print(dict(run.clients.counts))
+    assert [] == run.failed_faults
