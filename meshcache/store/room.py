@@ -22,6 +22,9 @@ STEP_MIN: Final = 65_536
 """A ring is reserved in `STEPS` steps of at least this size. The first step is minimal,
 so that every ring gets some memory even on a nearly full file system."""
 
+STEP_MAX: Final = 2 << 20
+"""The largest step. Writers wait while the kernel allocates it."""
+
 _GAP_MAX: Final = 1 << 31
 """Bytes that one padding record can span."""
 
@@ -35,7 +38,7 @@ def _locate(words: memoryview[int], ring: int) -> tuple[int, int]:
 
 
 def _next_reservation(size: int, reserved: int) -> int:
-    step = max(size // STEPS, STEP_MIN) if reserved else STEP_MIN
+    step = min(max(size // STEPS, STEP_MIN), STEP_MAX) if reserved else STEP_MIN
     return min(size, reserved + step // UNIT * UNIT)
 
 

@@ -74,6 +74,16 @@ def test_accounts_follow_a_clear_without_further_writes(path):
     place.leave()
 
 
+def test_a_large_store_reserves_memory_in_small_steps(path):
+    place = opened(enter(path, 512 * MB))
+
+    write(place, b"c\0large", bytes(3 * MB))
+
+    assert bytes(3 * MB) == read(place, b"c\0large")
+    assert place.store.stats(1)["reserved"] < 5 * MB
+    place.leave()
+
+
 CHURN = """
 import threading
 def churn():
