@@ -1,21 +1,14 @@
-"""The messages by which partitions move between hosts, and by which copies are kept.
+"""The control messages of handovers and backups; `replication` carries the entries.
 
-See `engine/handover` and `engine/backups`.
+    new owner -- ClaimPartitions --> host ---- PartitionsReleased -> new owner
+    new owner -- FetchLeft --------> host ---- Carried ------------> new owner
+    new owner -- PartitionsTaken --> host      all has arrived, so drop them
+    host ------- PartitionsOffered > owner     I have entries of your partitions
+    owner ------ KeepCopies -------> backup -- CopiesKept ---------> owner
 
-    new holder -- FindPartitions --> host -- PartitionsFound -> new holder
-    new holder -- TakePartitions --> host -- PartitionsGiven -> new holder
-    new holder -- ClaimPartitions -> host -- PartitionsGiven -> new holder
-    new holder -- WalkPartitions --> host -- Carried --------> new holder
-    new holder -- FetchLeft -------> host -- Carried --------> new holder
-    reader ------ FetchKeys --------> host -- KeysFetched ------> reader
-    new holder -- PartitionsTaken -> host      forget them: all has arrived
-    host ---- PartitionsOffered ---> holder    I have something of what is yours
-
-    holder -- KeepCopies --------> host -- CopiesKept ------> holder
-    holder -- CopyEntries -------> host -- EntriesCopied ---> holder
-    reader -- FetchCopies -------> host -- Carried ---------> reader
-
-`messages` has them among all others.
+`FindPartitions`, `WalkPartitions`, `CopyEntries` and `PartitionsGiven` are exchanged
+only with revision 0; see `engine.legacy`. Kind 58 is retired: such a peer sends it only
+for partitions that a `PartitionsFound` has listed, and this release lists none.
 """
 
 from __future__ import annotations
@@ -45,7 +38,6 @@ __all__ = [
     "PartitionsGiven",
     "PartitionsOffered",
     "PartitionsTaken",
-    "TakePartitions",
     "WalkPartitions",
 ]
 
@@ -69,20 +61,6 @@ class PartitionsFound(NamedTuple):
     """
 
     rid: U64
-    partitions: PartitionSet
-    generations: Blob
-
-
-class TakePartitions(NamedTuple):
-    """I have copied all of these partitions: give me those that have not changed since.
-
-    `generations` has 8 bytes for each, as they were in a `PartitionsFound` before the
-    first entry was copied. `store` is the id of the sender's host.
-    """
-
-    rid: U64
-    epoch: U64
-    store: U64
     partitions: PartitionSet
     generations: Blob
 
@@ -133,7 +111,7 @@ class FetchKeys(NamedTuple):
 
 
 class PartitionsGiven(NamedTuple):
-    """The answer to a `ClaimPartitions` or a `TakePartitions`.
+    """The answer to a `ClaimPartitions`.
 
     From now on the sender's host answers for none of the partitions in `given`.
     `removed` has 8 bytes for each of them, in order: the greatest version that was
@@ -252,7 +230,6 @@ class FetchCopies(NamedTuple):
 Handover: TypeAlias = (
     FindPartitions
     | PartitionsFound
-    | TakePartitions
     | ClaimPartitions
     | WalkPartitions
     | FetchLeft
@@ -284,6 +261,5 @@ HANDOVER: Final[dict[int, type[Any]]] = {
     55: CopiesKept,
     56: EntriesCopied,
     57: FindPartitions,
-    58: TakePartitions,
     59: PartitionsFound,
 }

@@ -77,10 +77,19 @@ from meshcache.codec.handover import (
     PartitionsGiven,
     PartitionsOffered,
     PartitionsTaken,
-    TakePartitions,
     WalkPartitions,
 )
 from meshcache.codec.recovery import RECOVERY, Recovery
+from meshcache.codec.replication import (
+    REPLICATION,
+    BackupApplied,
+    OpenStream,
+    PushBackup,
+    ReadStream,
+    Replication,
+    StreamData,
+    StreamOpened,
+)
 from meshcache.codec.reports import REPORTS, GetReport, Report, Reporting
 from meshcache.codec.subscriptions import (
     SUBSCRIPTIONS,
@@ -97,6 +106,7 @@ __all__ = [
     "WRONG_CLUSTER",
     "Accusation",
     "Ack",
+    "BackupApplied",
     "Cancel",
     "Carried",
     "ClaimPartitions",
@@ -134,6 +144,7 @@ __all__ = [
     "Message",
     "Nack",
     "NotOwner",
+    "OpenStream",
     "PartitionsFound",
     "PartitionsGiven",
     "PartitionsOffered",
@@ -142,14 +153,17 @@ __all__ = [
     "Ping",
     "PingReq",
     "Publish",
+    "PushBackup",
     "PushPull",
+    "ReadStream",
     "Reason",
     "Refused",
     "Report",
     "Status",
+    "StreamData",
+    "StreamOpened",
     "SubscriptionNews",
     "TableEpoch",
-    "TakePartitions",
     "Unfollow",
     "Verb",
     "WalkPartitions",
@@ -560,6 +574,7 @@ Data: TypeAlias = (
     | Handover
     | Reporting
     | Recovery
+    | Replication
     | Subscribing
 )
 Message: TypeAlias = Control | Data | WrongCluster
@@ -597,5 +612,6 @@ DATA: Final[dict[int, type[Data]]] = {
     **REPORTS,
     **RECOVERY,
     **SUBSCRIPTIONS,
+    **REPLICATION,
 }
 WRONG_CLUSTER: Final = 255

@@ -34,6 +34,7 @@ from meshcache.config.setting import (
     flag,
     refuse,
     setting,
+    size,
 )
 from meshcache.errors import ConfigError
 
@@ -244,6 +245,15 @@ class Config(Deprecated):
         meaning="The directory under which the processes of one host share their "
         "store; those with another one are another host.",
         choose="Set it where /dev/shm is smaller than max_bytes; a tmpfs is best.",
+    )
+    replication_bandwidth: int | None = size(
+        None,
+        "1KB",
+        "1000GB",
+        "Bytes per second that a node copies for handovers and new backups.",
+        "Set it if copying saturates the network. It does not slow down a host that "
+        "is shutting down, or the replication of new writes.",
+        none="no limit",
     )
     replicas: int = count(
         0,

@@ -28,6 +28,7 @@ from meshcache.store.partitions import State, state_of
 from meshcache.store.recovery.outbox import Outbox
 from meshcache.store.recovery.state import RecoveryState
 from meshcache.store.store import Pauses, Store, Stuck
+from meshcache.store.stream import StreamReader
 
 __all__ = ["FOUNDER_FIRST", "Core", "EngineCounters"]
 
@@ -68,6 +69,21 @@ class EngineCounters(Counters):
     copies_behind: int = counter(
         "times that a backup fell too far behind and restarted"
     )
+    entries_skipped: int = counter(
+        "entries of handovers and backups that were too large for this host's memory"
+    )
+    backups_promoted: int = counter("partitions handed over without copying them again")
+    replication_bytes_sent: int = counter("bytes sent for handovers and backups")
+    replication_bytes_received: int = counter(
+        "bytes received for handovers and backups"
+    )
+    handover_bytes_remaining: int = gauge(
+        "estimated bytes that this host has yet to receive"
+    )
+    backup_lag_bytes: int = gauge("estimated bytes that this host's backups lack")
+    backup_lag_ms: int = gauge(
+        "milliseconds for which this host's backups have been behind"
+    )
     outbox_sent: int = counter("invalidations that this node sent from the outbox")
     outbox_overflows: int = counter(
         "keys that did not fit in the host's outbox; their partitions were invalidated"
@@ -93,7 +109,8 @@ class Core:
     effects. `founder` tells whether this process has found the store empty. `table`
     says who is to hold what, `routes` who is asked for it. `retabling` tells that
     members have changed and `table` is about to. `contacts` has the time of the last
-    message from each host, by store id.
+    message from each host, by store id. `snapshots_resume_at` and `incoming_bytes` are
+    the bandwidth limit and the backlog that all replication streams share.
     """
 
     me: Member
@@ -117,6 +134,13 @@ class Core:
     telling: bool = False
     out: list[Effect] = field(default_factory=list)
     contacts: dict[int, float] = field(default_factory=dict)
+    snapshots_resume_at: float = -NEVER
+    incoming_bytes: int = 0
+
+    @property
+    def stream(self) -> StreamReader:
+        """A reader of this host's replication stream."""
+        return StreamReader(self.store, always_logged=bool(self.config.replicas))
 
     @property
     def outbox(self) -> Outbox:
@@ -192,6 +216,10 @@ class Core:
         named = self.store.shared.words[duty].to_bytes(8, "big")
         mates = self.peers.of(self.me.home)
         return next((p for p in mates if p.member.node_id.startswith(named)), None)
+
+    def has_role(self, role: int) -> bool:
+        """Return whether the store's word *role* names this node."""
+        return self.store.shared.words[role] == int.from_bytes(self.me.node_id[:8])
 
     def is_charged(self, duty: int) -> bool:
         """Whether this node has a duty; it takes it if nobody lives who has it."""

@@ -32,13 +32,11 @@ from meshcache.codec.messages import (
     Ack,
     Cancel,
     Control,
-    CopyEntries,
     Data,
     Follow,
     GetReport,
     GetTableEpoch,
     Invalidate,
-    KeepCopies,
     LeaseRelease,
     LeaseSet,
     Load,
@@ -56,8 +54,8 @@ from meshcache.codec.requests import Request
 from meshcache.codec.subscriptions import SubscriptionNews, Unfollow
 from meshcache.config import Config
 from meshcache.engine import ops
-from meshcache.engine.backups.copying import Copying
-from meshcache.engine.backups.keeping import Keeping
+from meshcache.engine.backups.receiver import BackupReceiver, BackupRequest
+from meshcache.engine.backups.sender import BackupSender
 from meshcache.engine.core import Core
 from meshcache.engine.effects import Changed, Effect
 from meshcache.engine.handover.arrivals import Arrivals
@@ -73,6 +71,7 @@ from meshcache.engine.partitions.holding import Holding
 from meshcache.engine.partitions.peers import Peer, Peers
 from meshcache.engine.partitions.readers import BEAT, LOOK, Readers
 from meshcache.engine.partitions.routes import Routes
+from meshcache.engine.replication.progress import update_progress
 from meshcache.engine.requests.calls import Answer, Calls
 from meshcache.engine.requests.listings import list_for, list_keys_of
 from meshcache.engine.requests.reads import Answers
@@ -143,7 +142,7 @@ class Engine:
             rng=rng,
             store=store,
             recovery=self.recovery,
-            holding=Holding(store, placement, self.recovery.lineage, lingered),
+            holding=Holding(store, placement, self.recovery, lingered),
             peers=Peers(),
             readers=Readers(me, store.shared),
             wall_offset_ns=wall_offset_ns,
@@ -168,8 +167,8 @@ class Engine:
         self._reports = Reports(core, self._calls)
         self._arrivals = Arrivals(core, self._calls)
         self._departures = Departures(core)
-        self._copying = Copying(core, self._calls)
-        self._keeping = Keeping(core)
+        self._backup_sender = BackupSender(core, self._calls)
+        self._backup_receiver = BackupReceiver(core)
         self.swim = Swim(me, Settings.of(config), rng)
         self.probation: Final = Probation(core, withheld, self._announce)
         wake = self._invalidations.courier.wake
@@ -280,7 +279,7 @@ class Engine:
         self._loads.check_waiters()
         if not self._core.telling:
             self._core.follow_writes(now)
-        self._copying.woken()
+        self._backup_sender.on_write()
         return self._out()
 
     def tick(self, now: float) -> list[Effect]:
@@ -416,9 +415,9 @@ class Engine:
             case Invalidate() | Unfollow() | SubscriptionNews():
                 self.upstreams.receive(message, route)
             case PartitionsOffered():
-                self._arrivals.offered(message)
+                self._arrivals.on_offered(message)
             case PartitionsTaken():
-                self._departures.taken(message)
+                self._departures.on_taken(message)
             case LeaseSet() | LeaseRelease():
                 self._loads.leases.receive(message)
             case _:
@@ -450,8 +449,8 @@ class Engine:
                 self._deletes.serve(route, message)
             case _ if isinstance(message, DepartureRequest):
                 self._departures.serve(route, message)
-            case KeepCopies() | CopyEntries() | messages.FetchCopies():
-                self._keeping.serve(route, message)
+            case _ if isinstance(message, BackupRequest):
+                self._backup_receiver.serve(route, message)
             case _ if isinstance(message, InvalidationRequest):
                 self._invalidations.serve(route, message)
             case GetTableEpoch():
@@ -558,8 +557,8 @@ class Engine:
     def _look(self, now: float) -> None:
         core = self._core
         core.tell_readers()
-        self._copying.look()
-        often = len(core.readers) or self._copying.behind
+        self._backup_sender.poll()
+        often = len(core.readers) or self._backup_sender.is_incomplete
         core.timers.at(now + (LOOK if often else BEAT), self._look)
 
     # --- outputs -----------------------------------------------------------------
@@ -577,12 +576,13 @@ class Engine:
     def watching(self) -> bool:
         """Whether to be woken at the next write: other hosts are to hear of it."""
         told = bool(len(self._core.readers)) and not self._core.telling
-        return told or self._copying.waits
+        return told or self._backup_sender.awaits_writes
 
     def stats(self) -> dict[str, Any]:
         """Return what the engine and its parts have counted."""
         core, counters = self._core, self._core.counters
         self._invalidations.update_gauges()
+        update_progress(core)
         counters.calls_open = len(self._calls)
         counters.waiting = self._loads.waiting
         counters.readers = len(core.readers)

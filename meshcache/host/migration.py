@@ -117,7 +117,6 @@ def _convert_shared(before: bytes, path: Path) -> Shared:
     written[:] = b"\xff" * len(written)
     shared.words[Part.SEGMENTS] = _OLD_SEGMENTS
     shared.words[Part.TAG_ROWS] = (size - at.RECENT_TAGS_AT) // 32
-    shared.words[Part.COPIED_OF] = 0
     # Layout 7 has only the sketch of its tag invalidations. The scrub applies it.
     for word in (State.FORGOTTEN, State.UNSCRUBBED):
         shared.tags.state[word] = shared.words[Part.TAGGED]

@@ -32,10 +32,10 @@ from meshcache.store.layout import (
     Words,
 )
 from meshcache.store.layout import Shared as Part
+from meshcache.store.ranking import keys
 from meshcache.store.record import hash_of
 from meshcache.store.segment import Code, format_segment
 from meshcache.store.store import Stuck
-from meshcache.store.walks import keys
 
 __all__ = ["fit"]
 

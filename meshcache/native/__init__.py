@@ -50,7 +50,7 @@ __all__ = [
 REFUSALS: Final = frozenset({"0", "no", "false", "off"})
 """What `MESHCACHE_NATIVE` is to be for no."""
 
-_INTERFACE: Final = 14
+_INTERFACE: Final = 15
 
 _compiled: Any = None
 if os.environ.get("MESHCACHE_NATIVE", "").strip().lower() not in REFUSALS:

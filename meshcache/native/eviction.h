@@ -312,9 +312,23 @@ append_record(entries *self, int ring, const request *of, uint64_t version, uint
     return ring_close(self, ring, extent(meta), head, at);
 }
 
+enum { FROM_WRITER, FROM_PEER, FROM_SNAPSHOT };
+
+static int
+choose_ring(const entries *self, uint64_t size, int origin)
+{
+    if (size * LARGE_PART > self->words[SMALL + SIZE])
+        return MAIN;
+    if (origin != FROM_SNAPSHOT)
+        return SMALL;
+    int only_small_fits = ring_room(self, MAIN, size, ring_slack(self, MAIN)) == FULL &&
+                          ring_room(self, SMALL, size, ring_slack(self, SMALL)) != FULL;
+    return only_small_fits ? SMALL : MAIN;
+}
+
 /* Store an entry in place of the key's old one; return 0, TOO_LARGE or RESERVE + ring. */
 static int
-entries_put(entries *self, const request *of, uint64_t version, int merged)
+entries_put(entries *self, const request *of, uint64_t version, int origin)
 {
     if (!ring_is_sane(self, SMALL) || !ring_is_sane(self, MAIN))
         entries_restart(self);
@@ -323,9 +337,9 @@ entries_put(entries *self, const request *of, uint64_t version, int merged)
                                          : ACCOUNT_INTERNAL;
     uint32_t offset = 0;
     int64_t slot = entries_find(self, of->key, of->length, of->hashed, &offset);
-    if (row == ACCOUNT_PINNED && !fits_pinned(self, offset, size, merged, of->now))
+    if (row == ACCOUNT_PINNED && !fits_pinned(self, offset, size, origin != FROM_WRITER, of->now))
         return TOO_LARGE;
-    int ring = size * LARGE_PART > self->words[SMALL + SIZE] ? MAIN : SMALL;
+    int ring = choose_ring(self, size, origin);
     int code = make_room(self, ring, size, of->now);
     if (code)
         return code;
@@ -351,14 +365,13 @@ entries_put(entries *self, const request *of, uint64_t version, int merged)
     return 0;
 }
 
-/* Give a key the highest rank. */
 static void
-entries_protect(entries *self, const request *of)
+entries_set_rank(entries *self, const request *of, unsigned rank)
 {
     uint32_t offset = 0;
     int64_t slot = entries_find(self, of->key, of->length, of->hashed, &offset);
     if (offset)
-        self->uses[slot] = (RANKS - 1) << RANK_SHIFT | 1;
+        self->uses[slot] = (uint8_t)(rank << RANK_SHIFT | 1);
 }
 
 #endif

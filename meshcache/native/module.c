@@ -8,6 +8,7 @@
 #include <Python.h>
 
 #include "asking.h"
+#include "blocks.h"
 #include "channel.h"
 #include "desk.h"
 #include "fast.h"
@@ -17,7 +18,7 @@
 #include "xxh3.h"
 
 /* What native/__init__.py knows how to use: raise both when functions change. */
-#define MESHCACHE_INTERFACE 14
+#define MESHCACHE_INTERFACE 15
 
 /* Of what the compiled file was made; the build gives it. */
 #ifndef MESHCACHE_SOURCE

@@ -333,6 +333,7 @@ segment_remove(segment *self, const request *of, uint64_t version)
         int code = entries_put(in, &tombstone, version, 0);
         if (code != TOO_LARGE)
             return code;
+        store(in->words + WORD_UNLOGGED, in->words[WORD_UNLOGGED] + 1);
     }
     entries_remove(in, of->key, of->length, of->hashed);
     return 0;
@@ -391,7 +392,7 @@ segment_write(PyObject *object, PyObject *const *given, Py_ssize_t count)
     else
         code = segment_change(self, &of);
     if (code >= VERSION && expected != ANY && of.value)
-        entries_protect(&self->entries, &of);
+        entries_set_rank(&self->entries, &of, RANKS - 1);
     return segment_left(self, code);
 }
 
@@ -595,7 +596,7 @@ segment_fill(segment *self, const request *of, uint64_t born)
     int code = entries_put(in, of, born, 0);
     if (code)
         return (uint64_t)code;
-    if (before || load(in->shared + SHARED_ASKED) > (uint64_t)(of->now * 1e9))
+    if (before)
         segment_publish(self, of->hashed, segment_stamp(self, partition, of->wall));
     return born;
 }
@@ -681,15 +682,17 @@ segment_finish(PyObject *object, PyObject *const *given, Py_ssize_t count)
 /* --- between hosts -------------------------------------------------------------- */
 
 static uint64_t
-segment_merged(segment *self, const request *of, uint64_t version)
+segment_merged(segment *self, const request *of, uint64_t version, int origin)
 {
     entries *in = &self->entries;
     uint64_t partition = of->hashed >> PARTITION_SHIFT, there = 0;
     uint64_t floor = load(in->floors + partition);
     uint32_t offset;
-    int copied = (floor & FLAGS) == (LEAVING | BACKUP);
+    int copied = floor >= LEAVING;
     if ((floor >= LEAVING && floor < (LEAVING | BACKUP)) || floor == UINT64_MAX)
         return AWAY;
+    if (copied && origin != FROM_SNAPSHOT)
+        entries_remove_variants(in, of->key, of->length, of->hashed);
     entries_find(in, of->key, of->length, of->hashed, &offset);
     if (offset)
         memcpy(&there, in->units + UNIT * (size_t)offset + STAMP_AT, 8);
@@ -709,14 +712,12 @@ segment_merged(segment *self, const request *of, uint64_t version)
     if (!live && !copied)
         return NOTHING;
     request tombstone = tombstone_of(of);
-    int code = entries_put(in, live ? of : &tombstone, version, 1);
+    int code = entries_put(in, live ? of : &tombstone, version, origin);
     if (code)
         return (uint64_t)code;
     if (self->entries.words[WORD_STAMPED] < version)
         store(self->entries.words + WORD_STAMPED, version);
-    if (copied)
-        entries_remove_variants(in, of->key, of->length, of->hashed);
-    else if (offset)
+    if (!copied && offset)
         segment_publish(self, of->hashed, segment_stamp(self, partition, of->wall));
     return version;
 }
@@ -739,140 +740,13 @@ segment_merge(PyObject *object, PyObject *const *given, Py_ssize_t count)
     }
     if (!segment_enter(self))
         return PyLong_FromLong(BUSY);
-    return segment_left(self, segment_merged(self, &of, version));
+    return segment_left(self, segment_merged(self, &of, version, FROM_PEER));
 }
 
-/* Append (key, value, version, expires) of an entry if it is to go; its size, or -1. What
- * comes from the LOG goes dead or alive, unless the key is stored elsewhere by now. */
-static Py_ssize_t
-segment_carry(segment *self, uint64_t offset, int log, const uint8_t *wanted, double now,
-              PyObject *found_all)
-{
-    const entries *in = &self->entries;
-    const uint8_t *at;
-    size_t length = entries_key_at(in, offset, &at);
-    if (!length || !at[0] || (log && meta_at(in, offset) & (RELOCATED | PAD)))
-        return 0;
-    uint64_t hashed = hash_of(at, length), partition = hashed >> PARTITION_SHIFT;
-    if (!(wanted[partition >> 3] >> (partition & 7) & 1))
-        return 0;
-    uint32_t there = 0;
-    uint64_t forgotten = load(in->shared + SHARED_FORGOTTEN);
-    int gone = entries_pointing(in, hashed, offset) < 0;
-    if (gone)
-        entries_find(in, at, length, hashed, &there);
-    if (there && memcmp(at - FIXED + STAMP_AT, in->units + UNIT * (size_t)there + STAMP_AT, 8))
-        return 0;
-    PyObject *key = PyBytes_FromStringAndSize((const char *)at, (Py_ssize_t)length);
-    if (!key)
-        return -1;
-    PyObject *value = NULL;
-    found to = {.place = place_bytes, .into = &value};
-    const uint8_t *named = (const uint8_t *)PyBytes_AS_STRING(key);
-    enum look look = entries_copy(in, offset, named, length, &to);
-    uint64_t floor = floor_of(in, hashed, 1);
-    int live = look == LOOK_FOUND && to.expires > now &&
-               entries_counts(in, to.version, named, length, floor, to.value, to.size) &&
-               !(gone && named[0] == VARIANT) &&
-               !(count_tags(to.value, to.size) &&
-                 (gone || forgotten != load(in->shared + SHARED_FORGOTTEN)));
-    if (look != LOOK_FOUND || (log ? to.version < floor : !live)) {
-        Py_DECREF(key);
-        Py_XDECREF(value);
-        return look == LOOK_ERROR ? -1 : 0;
-    }
-    if (!live) {
-        to.size = 0;
-        Py_SETREF(value, PyBytes_FromStringAndSize("", 0));
-        to.expires = 0.0;
-    }
-    PyObject *one = Py_BuildValue("(NNKd)", key, value, (unsigned long long)to.version,
-                                  to.expires);
-    int failed = !one || PyList_Append(found_all, one) < 0;
-    Py_XDECREF(one);
-    return failed ? -1 : FIXED + (Py_ssize_t)(length + to.size);
-}
-
-/* (use or 0, slot, partitions, now, most) -> (slot, [(key, value, version, expires), ...]) */
-static PyObject *
-segment_walk(PyObject *object, PyObject *const *given, Py_ssize_t count)
-{
-    segment *self = (segment *)object;
-    uint64_t use, slot, most;
-    double now;
-    if (!has_count(count, 5, 5) || !as_word(given[0], &use) || !as_word(given[1], &slot) ||
-        !as_time(given[3], &now) || !as_word(given[4], &most))
-        return NULL;
-    if (!PyBytes_CheckExact(given[2]) || PyBytes_GET_SIZE(given[2]) != PARTITIONS / 8) {
-        PyErr_SetString(PyExc_TypeError, "partitions are a bit each");
-        return NULL;
-    }
-    const uint8_t *wanted = (const uint8_t *)PyBytes_AS_STRING(given[2]);
-    const entries *in = &self->entries;
-    PyObject *all = PyList_New(0);
-    if (!all)
-        return NULL;
-    uint64_t size = 0;
-    for (; slot < in->slots && size < most; slot++) {
-        if (use && (in->uses[slot] >> RANK_SHIFT) + 1U != use)
-            continue;
-        uint32_t offset = __atomic_load_n(in->offsets + slot, __ATOMIC_ACQUIRE);
-        Py_ssize_t one = segment_carry(self, offset, 0, wanted, now, all);
-        uint32_t moved = __atomic_load_n(in->offsets + slot, __ATOMIC_ACQUIRE);
-        if (!one && moved != offset)
-            one = segment_carry(self, moved, 0, wanted, now, all);
-        if (one < 0) {
-            Py_DECREF(all);
-            return NULL;
-        }
-        size += (uint64_t)one;
-    }
-    return Py_BuildValue("(KN)", (unsigned long long)slot, all);
-}
-
-/* (ring, start, end, partitions, most) -> (position, [(key, value, version, expires), ...])
- */
-static PyObject *
-segment_news(PyObject *object, PyObject *const *given, Py_ssize_t count)
-{
-    segment *self = (segment *)object;
-    uint64_t number, start, end, most, size = 0;
-    if (!has_count(count, 5, 5) || !as_word(given[0], &number) ||
-        !as_word(given[1], &start) || !as_word(given[2], &end) || !as_word(given[4], &most))
-        return NULL;
-    if (!PyBytes_CheckExact(given[3]) || PyBytes_GET_SIZE(given[3]) != PARTITIONS / 8 ||
-        (number != SMALL && number != MAIN)) {
-        PyErr_SetString(PyExc_TypeError, "a ring, and partitions as a bit each");
-        return NULL;
-    }
-    const uint8_t *wanted = (const uint8_t *)PyBytes_AS_STRING(given[3]);
-    const entries *in = &self->entries;
-    const uint64_t *ring = in->words + number;
-    uint64_t whole = load(ring + SIZE), at = start;
-    int lost = !whole || whole > ring_most(in, (int)number);
-    PyObject *all = PyList_New(0);
-    while (all && !lost && at < end && size < most) {
-        uint64_t place = at % whole;
-        uint64_t offset = ring_first(in, (int)number) + place / UNIT;
-        uint64_t taken = extent(meta_at(in, offset));
-        if (taken < UNIT || taken > whole - place || taken % UNIT) {
-            lost = 1;
-            break;
-        }
-        at += taken;
-        Py_ssize_t one = segment_carry(self, offset, 1, wanted, 0.0, all);
-        if (one < 0)
-            Py_CLEAR(all);
-        size += (uint64_t)one;
-    }
-    if (!all)
-        return NULL;
-    if (lost || load(ring + TAIL) > start || load(ring + HEAD) < at) {
-        Py_DECREF(all);
-        return Py_BuildValue("(i[])", 0);
-    }
-    return Py_BuildValue("(KN)", (unsigned long long)at, all);
-}
+/* Defined in blocks.h. */
+static PyObject *segment_read_snapshot(PyObject *object, PyObject *arguments);
+static PyObject *segment_read_log(PyObject *object, PyObject *arguments);
+static PyObject *segment_apply_block(PyObject *object, PyObject *arguments);
 
 /* (slot) -> the slot to continue at */
 static PyObject *
@@ -1071,8 +945,9 @@ static PyMethodDef segment_methods[] = {
     {"get", FAST(segment_get), METH_FASTCALL, "Return the living entry of a key."},
     {"get_left", FAST(segment_get_left), METH_FASTCALL, "Return what is leaving, too."},
     {"merge", FAST(segment_merge), METH_FASTCALL, "Store what another host had."},
-    {"walk", FAST(segment_walk), METH_FASTCALL, "Return entries of some partitions."},
-    {"news", FAST(segment_news), METH_FASTCALL, "Return what was written lately."},
+    {"read_snapshot", segment_read_snapshot, METH_VARARGS, "Return a block of entries."},
+    {"read_log", segment_read_log, METH_VARARGS, "Return a block of recent writes."},
+    {"apply_block", segment_apply_block, METH_VARARGS, "Merge the records of a block."},
     {"sweep", segment_sweep, METH_O, "Remove some entries of closed partitions."},
     {"survey", segment_survey, METH_O, "Sample the index for dead entries."},
     {"publish", segment_publish_all, METH_O, "Invalidate keys in near caches."},

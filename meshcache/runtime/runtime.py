@@ -43,6 +43,7 @@ from meshcache.model import Member, State, make_node_id
 from meshcache.placement.table import Table
 from meshcache.runtime.background import Background
 from meshcache.runtime.discovery import DiscoveryThread
+from meshcache.runtime.draining import Drain
 from meshcache.runtime.driver import Driver, Told
 from meshcache.runtime.fork import close_inherited
 from meshcache.runtime.loaders import Loader, Loaders
@@ -70,9 +71,6 @@ CLOSING: Final = 1.0
 GRACE: Final = 5.0
 """Seconds that a caller waits beyond what the engine promised, before it concludes
 that the I/O thread is gone."""
-
-UNMOVED: Final = 2.0
-"""Seconds without progress after which a host that leaves hands over no more."""
 
 LOOK_AGAIN: Final = 0.02
 """Seconds between two looks how much is left to hand over."""
@@ -509,7 +507,7 @@ class Runtime:
                 return
             self.news.wait(LOOK_AGAIN)
 
-    def drain(self, timeout: float) -> int:
+    def drain(self, timeout: float, *, stopping: bool = False) -> int:
         """Hand over what this host holds, if this is its last process.
 
         Returns:
@@ -522,18 +520,14 @@ class Runtime:
         self._driver.post(Engine.retire)
         if not last:
             return 0
-        end = monotonic() + timeout
-        before, moved = -1, monotonic()
+        drain = Drain(self.store, self.recovery.ledger, timeout, stopping=stopping)
         while left := self._find_out(lambda engine: engine.remaining):
             if not self.place.retire():
-                return 0  # A new process has come: the host stays.
-            now = monotonic()
-            if left != before:
-                before, moved = left, now
-            if now > end or now > moved + UNMOVED:
+                return drain.finish(0)  # A new process has come: the host stays.
+            if not drain.should_wait(left):
                 break
             self.news.wait(LOOK_AGAIN)
-        return left
+        return drain.finish(left)
 
     def stop(self, timeout: float) -> bool:
         """Say farewell and end the threads; False if one would not end in time."""

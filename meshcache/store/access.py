@@ -132,13 +132,13 @@ class SegmentAccess:
             if type(code) is not int or code >= Code.VERSION or code in _DONE:
                 return code
             if code >= Code.RESERVE:
-                if not self._grow(number, code - Code.RESERVE):
+                if not self.grow_ring(number, code - Code.RESERVE):
                     return Code.TOO_LARGE
             else:
                 pauses = pauses or self.backoff(number)
                 yield from self.wait(number, pauses)
 
-    def _grow(self, number: int, ring: int) -> bool:
+    def grow_ring(self, number: int, ring: int) -> bool:
         """Reserve more of a ring, if its lock is free; False if there is no memory."""
         header, reserve = self.headers[number], self._reserver(number)
         code = self._enter(number, lambda: grow(header, ring, reserve))

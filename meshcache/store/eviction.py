@@ -23,7 +23,7 @@ from meshcache.store.accounts import INTERNAL, PINNED
 from meshcache.store.counters import Counted
 from meshcache.store.entries import Entries
 from meshcache.store.layout import MAIN, UNIT, WAYS, Ring, Words
-from meshcache.store.policy import AGE_MAX, GHOST_AGE, PROTECTED, RANK_SHIFT
+from meshcache.store.policy import AGE_MAX, GHOST_AGE, RANK_SHIFT
 from meshcache.store.record import (
     PAD,
     RELOCATED,
@@ -76,7 +76,14 @@ class Allocator:
         self._budget = self.worked = 0
 
     def put(
-        self, key: bytes, hashed: int, entry: Entry, now: float, *, merged: bool = False
+        self,
+        key: bytes,
+        hashed: int,
+        entry: Entry,
+        now: float,
+        *,
+        merged: bool = False,
+        bulk: bool = False,
     ) -> int:
         """Store *entry* in place of the key's old one; *merged* if a peer sent it.
 
@@ -92,7 +99,7 @@ class Allocator:
         slot, offset = entries.find(key, hashed)
         if row == PINNED and not self._fits_pinned(offset, size, now, merged=merged):
             return TOO_LARGE
-        ring = self._main if size * _LARGE_PART > small.words[Ring.SIZE] else small
+        ring = self._choose_ring(size, bulk=bulk)
         if code := self._make_room(ring, size, now):
             return code
         if not offset:
@@ -114,11 +121,24 @@ class Allocator:
         entries.accounts.count_entry(entries.metas[placed], 1)
         return 0
 
-    def protect(self, key: bytes, hashed: int) -> None:
-        """Give *key* the highest rank, so that it outlasts every older entry."""
+    def _choose_ring(self, size: int, *, bulk: bool) -> RingLog:
+        """Return the ring for a new record.
+
+        A snapshot (*bulk*) bypasses the small ring. That saves a copy, and keeps it
+        from overwriting the log that this host's own backups follow.
+        """
+        small, main = self._small, self._main
+        if size * _LARGE_PART > small.words[Ring.SIZE]:
+            return main
+        if not bulk or (main.is_full(size) and not small.is_full(size)):
+            return small
+        return main
+
+    def set_rank(self, key: bytes, hashed: int, rank: int) -> None:
+        """Set the rank of *key*. With the highest it outlasts every older entry."""
         slot, offset = self._entries.find(key, hashed)
         if offset:
-            self._entries.uses[slot] = PROTECTED
+            self._entries.uses[slot] = rank << RANK_SHIFT | 1
 
     def _fits_pinned(self, offset: int, size: int, now: float, *, merged: bool) -> bool:
         """Return whether a pinned entry may replace the one at *offset* (0 for none).

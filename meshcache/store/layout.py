@@ -168,15 +168,13 @@ class Shared:
     WATCHED: Final = 13  # Whether a node wants to be notified of the next write.
     HOSTS: Final = 14  # Rows in use in the table of hosts.
     MOVER: Final = 15  # The node that fetches partitions; see engine/handover.
-    COPIER: Final = 16  # The node that sends backups; see engine/backups.
+    COPIER: Final = 16  # The node that sends backups. Deletes are logged unless 0.
     COPIED: Final = 17  # Partitions with a complete backup.
-    COPIED_OF: Final = 18  # A digest of the backed-up state; 0 while incomplete.
-    ASKED: Final = 27  # Until when other hosts may copy from here; monotonic ns.
+    FOLLOWED_AT: Final = 28  # The monotonic second when a handover last read the log.
     SEGMENTS: Final = 112
     TAG_ROWS: Final = 113  # Rows in each half of the table of recent tags.
     SURVEYED: Final = 114  # The monotonic second of the last background survey.
     TAG_STATE: Final = 120  # Eight words; see `tags.State`.
-    COPIED_TO: Final = 128  # The backed-up position of each ring: two words a segment.
 
 
 PROCESSES_AT: Final = PAGE
@@ -222,6 +220,7 @@ class Words:
     TURNS: Final = 4  # Incremented whenever the lock is acquired.
     STAMPED: Final = 5  # The greatest version assigned or stored here.
     TOKENS: Final = 6  # The last lease's token.
+    UNLOGGED: Final = 7  # Deletes that the log lacks, for want of memory.
     SMALL: Final = 10  # Four words for each ring; see `Ring`.
     MAIN: Final = 14
     LOCK: Final = 18  # The byte of the lock file that guards this segment.

@@ -5,7 +5,7 @@
     HELD       it is ours, and what is missing is a miss
     LEAVING    it is another host's, which takes over what is still here
     BACKUP     another host answers for it; here is a copy
-    PRECOPY    another host answers for it, until all of it has been copied here
+    PRECOPY    like BACKUP, but made for a handover, and dropped if its owner dies
 
 The word is the partition's *floor*, below which nothing of it counts, with the state in
 bits that a version never has. One for which another host answers has the highest bit
@@ -27,6 +27,7 @@ from meshcache.hashing import PARTITIONS
 from meshcache.store.layout import ARRIVING_BIT, BACKUP_BIT, CLOSED, LEAVING_BIT
 
 __all__ = [
+    "STATE_BITS",
     "TRANSITIONS",
     "Event",
     "State",
@@ -92,19 +93,19 @@ TRANSITIONS: Final[dict[tuple[State, Event], State]] = {
     (State.ARRIVING, Event.GIVE): State.LEAVING,
     (State.LEAVING, Event.FORGET): State.AWAY,
     (State.BACKUP, Event.OPEN): State.HELD,
-    (State.BACKUP, Event.RECEIVE): State.ARRIVING,
+    (State.BACKUP, Event.ARRIVED): State.HELD,
     (State.BACKUP, Event.FORGET): State.AWAY,
 }
 """All there are. What is not here does not happen."""
 
-_BITS: Final = {
+STATE_BITS: Final = {
     State.ARRIVING: ARRIVING_BIT,
     State.HELD: 0,
     State.LEAVING: LEAVING_BIT,
     State.BACKUP: LEAVING_BIT | BACKUP_BIT,
     State.PRECOPY: LEAVING_BIT | BACKUP_BIT | ARRIVING_BIT,
 }
-_STATES: Final = {bits: state for state, bits in _BITS.items()}
+_STATES: Final = {bits: state for state, bits in STATE_BITS.items()}
 
 
 @lru_cache(KNOWN)
@@ -130,7 +131,7 @@ def moved(word: int, event: Event, floor: int | None = None) -> int:
     state = TRANSITIONS[state_of(word), event]
     if state is State.AWAY:
         return CLOSED
-    return _rounded(floor_of(word) if floor is None else floor) | _BITS[state]
+    return _rounded(floor_of(word) if floor is None else floor) | STATE_BITS[state]
 
 
 def raised(word: int, floor: int) -> int:

@@ -56,6 +56,10 @@ class RingLog:
         touched = max(at + UNIT, size) if gap else at + size
         return 0 if touched <= room else self._reserve
 
+    def is_full(self, size: int) -> bool:
+        """Return whether the tail must advance before a new record fits."""
+        return self.test_fit(size, self.words[Ring.SIZE] // _SLACK_PART) == FULL
+
     def check_room(self, size: int) -> int:
         """Return 0 if a new record fits, else `FULL`, `TOO_LARGE` or `RESERVE`."""
         head, tail, whole, room = self.words.tolist()

@@ -17,9 +17,10 @@ from struct import iter_unpack
 from typing import Any, Final, TypeVar, cast, final
 
 from meshcache.clock import version_at
-from meshcache.codec.envelope import MARK, is_error, tags_of
+from meshcache.codec.envelope import MARK, is_error
 from meshcache.codec.messages import Lease
 from meshcache.hashing import PARTITION_SHIFT, key_hash
+from meshcache.store.blocks import BlockRead, read_log, read_snapshot
 from meshcache.store.entries import Entries
 from meshcache.store.eviction import BUDGET_MIN, Allocator
 from meshcache.store.history import digest_of, written_bits
@@ -36,19 +37,17 @@ from meshcache.store.interface import (
 )
 from meshcache.store.layout import (
     ARRIVING_BIT,
-    CLOSED,
-    COPY,
     LEAVING_BIT,
     Words,
 )
 from meshcache.store.layout import Shared as Part
 from meshcache.store.leases import Leases, Wake
-from meshcache.store.partitions import State, floor_of, state_of
-from meshcache.store.record import Carried, Entry, hash_of, parcel_key
+from meshcache.store.merging import BlockResult, Merger
+from meshcache.store.policy import RANKS
+from meshcache.store.record import Entry, hash_of, parcel_key
 from meshcache.store.rings import RESERVE, TOO_LARGE
 from meshcache.store.scans import scrub, survey, sweep
 from meshcache.store.shared import MAX_AHEAD, Shared
-from meshcache.store.walks import news, walk
 
 __all__ = [
     "ANY",
@@ -66,8 +65,6 @@ __all__ = [
 Change = TypeVar("Change", bound=Callable[..., Any])
 
 _PARCEL_SECONDS: Final = 1.0
-_TRANSIT_NS: Final = 3_000_000_000
-"""The sender of an entry may not know of the tag invalidations of this last period."""
 _U64: Final = 2**64 - 1
 
 
@@ -214,7 +211,7 @@ class Segment:
             return Code.CHANGED
         code = self._write(key, hashed, value, expires, now, wall_ns)
         if code >= Code.VERSION and expected != ANY and value is not None:
-            self._allocator.protect(key, hashed)
+            self._allocator.set_rank(key, hashed, RANKS - 1)
         return code
 
     def write_many(  # noqa: PLR0917 - as the compiled one
@@ -321,6 +318,7 @@ class Segment:
             code = self._allocator.put(key, hashed, Entry(b"", version, 0.0), now)
             if code != TOO_LARGE:
                 return code
+            self.words[Words.UNLOGGED] = self.words[Words.UNLOGGED] + 1 & _U64
         self._entries.remove(key, hashed)
         return 0
 
@@ -366,56 +364,32 @@ class Segment:
         now: float,
         wall_ns: int,
     ) -> int:
-        """Store an entry from another host, unless it is outdated.
+        """Store an entry from another host; see `Merger.merge`."""
+        entry = Entry(value, version, expires)
+        return self._make_merger().merge(key, hashed, entry, now, wall_ns)
 
-        The greater version wins; in an owned partition an equal one does too. If the
-        key is absent but may have been written, the entry must be newer than the
-        partition's last write.
+    def apply_block(self, block: bytes, position: int, *arguments: Any) -> BlockResult:
+        """Store records from another host; see `Merger.apply_block`."""
+        if not self.enter():
+            return Code.BUSY, position, 0, 0, 0
+        try:
+            return self._make_merger().apply_block(block, position, *arguments)
+        finally:
+            self.leave()
 
-        A backup stores a dead entry as a tombstone, to replace the older value.
+    def _make_merger(self) -> Merger:
+        def invalidate(hashed: int, wall_ns: int) -> None:
+            self._publish(hashed, self._stamp(hashed >> PARTITION_SHIFT, wall_ns))
 
-        Returns:
-            the version if it was stored, else a `Code`.
-        """
-        shared, entries = self._shared, self._entries
-        partition = hashed >> PARTITION_SHIFT
-        floor = shared.floors[partition]
-        if LEAVING_BIT <= floor < COPY or floor == CLOSED:
-            return Code.AWAY
-        copied = state_of(floor) is State.BACKUP
-        there = entries.version_of(key, hashed)
-        least = there
-        if floor < LEAVING_BIT:
-            written = not written_bits(hashed) & ~shared.written[partition]
-            least = there - 1 if there else shared.removed[partition] * written
-        if version <= least or version >= version_at(wall_ns) + MAX_AHEAD:
-            return Code.NOTHING
-        sent = max(version, version_at(wall_ns - _TRANSIT_NS))
-        live = (
-            expires > now
-            and entries.is_valid(version, key, floor_of(floor), value)
-            and not shared.tags.covers(sent, tags_of(value))
-        )
-        if not live and not copied:
-            return Code.NOTHING
-        entry = Entry(value, version, expires) if live else Entry(b"", version, 0.0)
-        code = self._allocator.put(key, hashed, entry, now, merged=True)
-        if code:
-            return code
-        self.words[Words.STAMPED] = max(self.words[Words.STAMPED], version)
-        if copied:
-            entries.remove_variants(key, hashed)
-        elif there:
-            self._publish(hashed, self._stamp(partition, wall_ns))
-        return version
+        return Merger(self._entries, self._allocator, invalidate)
 
-    def walk(self, *arguments: Any) -> tuple[int, list[Carried]]:
-        """Return entries of some partitions; see `walks.walk`."""
-        return walk(self._entries, *arguments)
+    def read_snapshot(self, *arguments: Any) -> BlockRead:
+        """Return a block of live entries; see `blocks.read_snapshot`."""
+        return read_snapshot(self._entries, *arguments)
 
-    def news(self, *arguments: Any) -> tuple[int, list[Carried]]:
-        """Return recent writes and deletes; see `walks.news`."""
-        return news(self._entries, *arguments)
+    def read_log(self, *arguments: Any) -> BlockRead:
+        """Return a block of recent writes and deletes; see `blocks.read_log`."""
+        return read_log(self._entries, *arguments)
 
     def sweep(self, slot: int) -> int:
         """Run a step of `scans.sweep`; return *slot* if the lock is taken."""
@@ -557,8 +531,8 @@ class Segment:
         code = self._allocator.put(key, hashed, Entry(value, born, expires), now)
         if code:
             return code
-        if before or self._shared.words[Part.ASKED] > int(now * 1e9):
-            # Others may have the old value near, or have copied all but this one.
+        if before:
+            # Others may have the old value in their near caches.
             self._publish(hashed, self._stamp(partition, wall_ns))
         return born
 

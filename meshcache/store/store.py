@@ -14,10 +14,12 @@ from itertools import count
 from typing import Any, Final, final
 
 from meshcache.clock import time_ns
+from meshcache.codec.blocks import decode_block
 from meshcache.codec.messages import Lease
 from meshcache.hashing import PARTITION_SHIFT, key_hash
 from meshcache.store.access import SPINS, Parts, Pauses, Reserve, SegmentAccess, Stuck
 from meshcache.store.accounts import Usage, sum_usage
+from meshcache.store.blocks import Selection
 from meshcache.store.counters import SegmentCounters, StoreCounters
 from meshcache.store.generations import Stamp
 from meshcache.store.layout import (
@@ -36,24 +38,17 @@ from meshcache.store.layout import (
 from meshcache.store.layout import Shared as Part
 from meshcache.store.maintenance import TAG_BATCH, scrub_tags, sweep_closed
 from meshcache.store.partitions import raised
-from meshcache.store.policy import RANKS
 from meshcache.store.record import Carried, Entry
 from meshcache.store.segment import ANY, Code, Lock
 from meshcache.store.shared import Shared
 
 __all__ = [
-    "ANY_USE",
-    "MOST_READ_FIRST",
     "Parts",
     "Pauses",
     "Reserve",
     "Store",
     "Stuck",
 ]
-
-MOST_READ_FIRST: Final = range(RANKS, 0, -1)
-ANY_USE: Final = (0,)
-"""Orders in which to walk through the entries, by how often they were read."""
 
 _U31: Final = 0x7FFF_FFFF
 
@@ -259,7 +254,6 @@ class Store(SegmentAccess):
         partitions: bytes,
         now: float,
         most: int,
-        uses: Sequence[int] = MOST_READ_FIRST,
     ) -> tuple[int, list[Carried]]:
         """Return some of the live entries of *partitions*.
 
@@ -268,28 +262,21 @@ class Store(SegmentAccess):
             partitions: a bit for each.
             now: monotonic seconds.
             most: bytes, after which it ends.
-            uses: in which order; `ANY_USE` misses none that is read meanwhile.
 
         Returns:
             the cursor for the next call, 0 after the last entry; and the entries.
         """
-        found: list[Carried] = []
-        step, slot = divmod(cursor, 1 << 40)
-        segments = len(self.segments)
-        share = len(partitions) // segments
-        while step < len(uses) * segments:
-            use, number = uses[step // segments], step % segments
-            if not any(partitions[number * share : (number + 1) * share]):
-                step, slot = step + 1, 0
-                continue
-            segment = self.segments[number]
-            slot, some = segment.walk(use, slot, partitions, now, most)
-            found += some
-            most -= sum(len(key) + len(value) for key, value, _, _ in some)
-            if slot < Layout.of(self.headers[number]).slots or most <= 0:
-                return step << 40 | slot, found
-            step, slot = step + 1, 0
-        return 0, found
+        first, slot = divmod(cursor, 1 << 40)
+        share = len(partitions) // len(self.segments)
+        selection = Selection(partitions, now, most)
+        for number, segment in enumerate(self.segments[first:], first):
+            if any(partitions[number * share : (number + 1) * share]):
+                slot, block, _, _ = segment.read_snapshot(selection, slot, b"", 0)
+                if block or slot < Layout.of(self.headers[number]).slots:
+                    found = [(*r[:3], now + r.ttl) for r in decode_block(block)]
+                    return number << 40 | slot, found
+            slot = 0
+        return 0, []
 
     def sweep(self) -> Pauses[None]:
         """Remove the entries of closed partitions, in short steps.

@@ -32,6 +32,7 @@ from meshcache.codec.messages import (
     WrongCluster,
 )
 from meshcache.codec.recovery import Delivery, HistoryGap, Invalidation, Scope
+from meshcache.codec.replication import StreamCursor
 from meshcache.model import Member, State
 
 __all__ = ["page"]
@@ -96,6 +97,7 @@ _RECORDS: Final = (
     LoaderName,
     Invalidation,
     HistoryGap,
+    StreamCursor,
 )
 _ENUMS: Final[tuple[type[IntEnum], ...]] = (
     State,

@@ -119,7 +119,7 @@ def fixed(hint, number: int):
         return fixed_whole(hint, number)
     inner, bound = get_args(hint)[:2]
     if get_origin(inner) is tuple:
-        return (fixed(get_args(inner)[0], number),) * 2
+        return (fixed(get_args(inner)[0], number),) * min(2, bound.high)
     return {
         int: min(bound.high, max(bound.low, 7**number)),
         bytes: bytes(range(number, number + min(bound.high, 16))),

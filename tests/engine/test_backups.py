@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from meshcache.codec.messages import Status, Verb
-from meshcache.engine.backups import copying
 from meshcache.hashing import key_hash, partition_of
 from meshcache.operations.remote import read_backups
 from meshcache.store.layout import CLOSED
@@ -185,8 +184,7 @@ def test_hosts_are_replaced_in_order_where_there_are_copies(world):
     assert 16_384 == sum(copies(mesh, seat.host) for seat in mesh.simulator.running())
 
 
-def test_a_copy_that_falls_behind_begins_again(world, monkeypatch):
-    monkeypatch.setattr(copying, "BYTES_PER_SECOND", 100_000)
+def test_a_copy_that_falls_behind_begins_again(world):
     mesh = world(replicas=1)
     filled(mesh, 2, hosts=2)
     engine = mesh.simulator.seats[0].machine
@@ -196,7 +194,7 @@ def test_a_copy_that_falls_behind_begins_again(world, monkeypatch):
     more = [b"c\0more %d" % number for number in range(400)]
     for key in more:
         if mesh.host_of(key) == "host-0":
-            mesh.do(0, mesh.write, key, bytes(1000))
+            mesh.begin(0, mesh.write, key, bytes(1000))
     mesh.simulator.advance(20.0)
 
     assert engine.stats()["engine"]["copies_behind"]
@@ -228,7 +226,7 @@ def test_another_node_goes_on_when_the_one_that_copies_dies(world):
     copier = next(
         seat.index
         for seat in mesh.simulator.running()
-        if seat.host == "host-0" and seat.machine._copying.waits
+        if seat.host == "host-0" and seat.machine._backup_sender.awaits_writes
     )
     mesh.simulator.crash(copier)
     mesh.do(2 - copier, mesh.write, theirs[0], b"", Verb.DELETE)

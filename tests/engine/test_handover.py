@@ -4,21 +4,21 @@ from __future__ import annotations
 
 import pytest
 
-from meshcache.codec.messages import FindPartitions, Status, Verb, When
+from meshcache.codec.messages import OpenStream, Status, Verb, When
 from meshcache.codec.requests import AWAY, READ, answer_of, request
-from meshcache.engine.handover import walks
 from meshcache.engine.handover.departures import Departures
 from meshcache.engine.handover.finding import Finding
-from meshcache.engine.handover.precopy import Precopy
+from meshcache.engine.handover.promotion import Promotions
 from meshcache.engine.partitions.holding import Holding
-from meshcache.engine.partitions.routes import TOGETHER
+from meshcache.engine.replication.flow import FlowControl
+from meshcache.engine.replication.source import StreamSource
 from meshcache.hashing import PARTITIONS
 from meshcache.host.recovery import map_recovery
 from meshcache.host.stores import enter_private
 from meshcache.placement.placement import Placement
 from meshcache.store.layout import LEAVING_BIT
 from meshcache.store.layout import Shared as Part
-from meshcache.store.partitions import State, state_of
+from meshcache.store.partitions import State, state_of, unpack
 from meshcache.store.recovery.state import RecoveryState
 
 KEYS = [b"c\0%d" % number for number in range(300)]
@@ -51,16 +51,22 @@ def values(mesh, index):
 @pytest.fixture
 def slow_handover(monkeypatch):
     """Let a part have few entries, and the next one take its time."""
-    monkeypatch.setattr(walks, "PART_BYTES", 200)
-    monkeypatch.setattr(walks, "BYTES_PER_SECOND", 1000)
-    monkeypatch.setattr(walks, "GENTLE_PART_BYTES", 200)
-    monkeypatch.setattr(walks, "GENTLE_BYTES_PER_SECOND", 1000)
+
+    def allowed(flow):
+        return 100 * (flow._core.now >= flow._core.snapshots_resume_at)
+
+    def charge(flow, size):
+        if size:
+            flow._core.snapshots_resume_at = flow._core.now + 0.05
+
+    monkeypatch.setattr(FlowControl, "snapshot_bytes", property(allowed))
+    monkeypatch.setattr(FlowControl, "charge", charge)
 
 
 @pytest.fixture
 def taken_first(monkeypatch, slow_handover):
     """Let partitions be taken over before they are copied, as those that change are."""
-    monkeypatch.setattr(Precopy, "begin", lambda _self, _all, _peers, then: then())
+    monkeypatch.setattr(Promotions, "start", lambda _self, _all, _peers, then: then())
 
 
 def test_a_host_that_comes_is_handed_its_share(world):
@@ -98,7 +104,6 @@ def test_a_partition_is_copied_before_it_is_taken_over(world, slow_handover):
     while not mesh.settled():
         states = mesh.states("host-1")
         assert not states[State.ARRIVING]
-        assert states[State.PRECOPY] <= TOGETHER
         found = {mesh.do(n, mesh.read, key) for n in (0, 1) for key in KEYS[::50]}
         assert {b"value"} == found
 
@@ -182,15 +187,16 @@ def test_what_was_given_without_a_word_is_asked_for_at_once(
     world, slow_handover, monkeypatch
 ):
     """Nobody answered for it until all else had been copied."""
-    given, unheard = Departures._given, []
+    read, unheard = StreamSource.read, []
 
-    def lose_the_first(self, route, rid, refused, parts):
-        if parts and not unheard:
-            unheard.extend(parts)
+    def lose_the_first(self, route, request):
+        if request.release and not unheard:
+            unheard.extend(unpack(request.release))
+            list(self._read(request))
         else:
-            given(self, route, rid, refused, parts)
+            read(self, route, request)
 
-    monkeypatch.setattr(Departures, "_given", lose_the_first)
+    monkeypatch.setattr(StreamSource, "read", lose_the_first)
     mesh = world()
     filled(mesh, 1, hosts=1)
     join(mesh, hosts=2)
@@ -201,7 +207,7 @@ def test_what_was_given_without_a_word_is_asked_for_at_once(
         within=mesh.config.request_timeout + 0.5,
     )
 
-    assert mesh.states("host-0")[State.HELD] > PARTITIONS / 2  # The rest is to come.
+    assert [b"value"] * len(KEYS) == values(mesh, 1)
 
 
 def some_copied(mesh, host="host-1"):
@@ -280,7 +286,7 @@ def test_another_node_goes_on_when_the_one_that_moves_dies(world, taken_first):
     seats = [join(mesh, hosts=2) for _ in range(3)]
     here = [seat.index for seat in seats if seat.host == "host-1"]
     mesh.simulator.advance_until(lambda: arriving(mesh, "host-1") > 0, within=5.0)
-    movers = [i for i in here if mesh.simulator.seats[i].machine._arrivals._sources]
+    movers = [i for i in here if mesh.simulator.seats[i].machine._arrivals._backfills]
     assert 1 == len(movers)
     mesh.simulator.crash(movers[0])
     mesh.simulator.advance_until(mesh.settled, within=60.0)
@@ -293,12 +299,12 @@ def test_what_is_given_while_a_part_is_on_its_way_comes_too(
     world, taken_first, monkeypatch
 ):
     """The answer to the part knew nothing of it, and was taken for the end of all."""
-    give, walk, owners = Departures._give, Departures._walk, Holding.homes
+    give, walk, owners = Departures._release, StreamSource.read, Holding.homes
     half, asked = PARTITIONS // 2, []
 
-    def give_half(self, route, message):
+    def give_half(self, message):
         asked.append(message)
-        give(self, route, message)
+        return give(self, message)
 
     def half_known(self):
         known = owners(self)
@@ -308,9 +314,9 @@ def test_what_is_given_while_a_part_is_on_its_way_comes_too(
         when = self._core.now + (0.5 if len(asked) == 1 else 0.0)
         self._core.timers.at(when, lambda _now: walk(self, route, message))
 
-    monkeypatch.setattr(Departures, "_give", give_half)
+    monkeypatch.setattr(Departures, "_release", give_half)
     monkeypatch.setattr(Holding, "homes", half_known)
-    monkeypatch.setattr(Departures, "_walk", walk_late)
+    monkeypatch.setattr(StreamSource, "read", walk_late)
     mesh = world()
     filled(mesh, 1, hosts=1)
     join(mesh, hosts=2)
@@ -338,8 +344,8 @@ def test_what_one_process_copies_another_one_of_its_host_leaves_alone():
     """Both hear that a host has gone, and one of them has to wait for a lock."""
     store, gone = enter_private(2_000_000).store, 7
     me = store.shared.host
-    lineage = RecoveryState(store, map_recovery(store, None), 0.0).lineage
-    first, second = (Holding(store, Placement(), lineage) for _ in range(2))
+    recovery = RecoveryState(store, map_recovery(store, None), 0.0)
+    first, second = (Holding(store, Placement(), recovery) for _ in range(2))
     for one in (first, second):
         list(one.change({me: 1, gone: 1}, ()))
         one.homes()
@@ -380,7 +386,7 @@ def test_where_one_process_of_a_host_is_silent_the_other_is_asked(
 
     def serve_but_one(self, route, message):
         here = self._core is mesh.simulator.seats[dumb].machine._core
-        if not (here and isinstance(message, FindPartitions)):
+        if not (here and isinstance(message, OpenStream)):
             serve(self, route, message)
 
     monkeypatch.setattr(Departures, "serve", serve_but_one)

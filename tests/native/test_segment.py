@@ -12,6 +12,7 @@ from meshcache.clock import NEVER
 from meshcache.codec.envelope import Envelope, Kind
 from meshcache.codec.messages import Lease
 from meshcache.hashing import PARTITIONS, key_hash
+from meshcache.store.blocks import LOG_LOST, Selection
 from meshcache.store.layout import (
     ARRIVING_BIT,
     BACKUP_BIT,
@@ -127,9 +128,10 @@ class Twins:
         for ring, start in self.read.items():
             head = self.both[0].segment.words[ring + Ring.HEAD]
             most = self.rng.choice([9, 10**6])
-            reached, found = self.do("news", ring, start, head, some, most)
-            self.read[ring] = reached or head
-            self.heard += len(found)
+            selection = Selection(some, self.now, most, 300)
+            reached, _, records, _ = self.do("read_log", selection, ring, start, head)
+            self.read[ring] = head if reached == LOG_LOST else reached
+            self.heard += records
 
     def rare(self):
         """Clear a cache or a tag, or do many writes at once."""
@@ -163,7 +165,9 @@ class Twins:
             self.do("sweep", rng.choice([0, 100]))
         if what == 4:
             some = rng.randbytes(PARTITIONS // 8)
-            self.do("walk", rng.randint(0, 4), 0, some, self.now, 10**6)
+            uses = rng.randbytes(rng.choice([0, self.both[0].layout.slots]))
+            selection = Selection(some, self.now, 10**6, 300)
+            self.do("read_snapshot", selection, 0, uses, rng.randrange(4))
         if what == 2:
             keys = self.keys[:9]
             values = [rng.choice([self.value(), None]) for _ in keys]

@@ -11,6 +11,7 @@ from meshcache.clock import NEVER, version_at
 from meshcache.codec.envelope import Envelope
 from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.store.accounts import OTHER_NAME, sum_usage
+from meshcache.store.blocks import Selection
 from meshcache.store.counters import Counted
 from meshcache.store.layout import CLOSED, MAIN, PAGE, Ring, Words
 from meshcache.store.partitions import pack
@@ -141,7 +142,8 @@ def test_relocated_entries_are_not_sent_to_backups_again(bench):
     head = header(bench)[MAIN + Ring.HEAD]
 
     assert head
-    assert (head, []) == bench.segment.news(MAIN, 0, head, pack(range(PARTITIONS)), 999)
+    selection = Selection(pack(range(PARTITIONS)), bench.now, 999)
+    assert (head, b"", 0, 0) == bench.segment.read_log(selection, MAIN, 0, head)
 
 
 @pytest.mark.parametrize(("size", "count"), [(0, 2500), (400, 900), (60_000, 10)])

@@ -15,16 +15,16 @@ from typing import Any
 import pytest
 
 from meshcache.clock import NEVER, version_at
+from meshcache.codec.blocks import decode_block
 from meshcache.codec.envelope import MARK, Envelope, Kind
 from meshcache.codec.messages import Lease
 from meshcache.hashing import (
     PARTITION_SHIFT,
     PARTITIONS,
-    VARIANT,
-    VARIANT_BYTES,
     key_hash,
 )
 from meshcache.store import segment
+from meshcache.store.blocks import LOG_LOST, Selection
 from meshcache.store.counters import SegmentCounters
 from meshcache.store.layout import (
     CLOSED,
@@ -418,9 +418,9 @@ class Follower:
     def news(self, most: int = 10**9) -> list[Any]:
         found = []
         for ring, start in self.read.items():
-            asked = start, self.words[ring + Ring.HEAD], ALL, most
-            self.read[ring], some = self.bench.segment.news(ring, *asked)
-            found += some
+            asked = Selection(ALL, 0.0, most), ring, start, self.words[ring + Ring.HEAD]
+            self.read[ring], block, _, _ = self.bench.segment.read_log(*asked)
+            found += [record[:4] for record in decode_block(block)]
         return found
 
 
@@ -445,7 +445,7 @@ def test_who_was_too_slow_to_read_a_ring_is_told_so(bench):
         bench.put(b"c\0%d" % number, bytes(100))
 
     assert [] == follower.news()
-    assert 0 == follower.read[SMALL]
+    assert LOG_LOST == follower.read[SMALL]
 
 
 def test_a_copy_follows_what_it_is_a_copy_of(make):
@@ -506,20 +506,6 @@ def test_a_copy_forgets_what_was_replaced_by_something_invalidated(make):
     follow()
 
     assert None is copy.segment.get_left(b"c\0k", key_hash(b"c\0k"), copy.now)
-
-
-@pytest.mark.parametrize(("event", "left"), [(Event.PRECOPY, 2), (Event.COPY, 1)])
-def test_what_is_taken_over_has_the_values_of_old_and_new_code(bench, event, left):
-    """A backup has the last, as it hears of writes, which end the others."""
-    bench.shared.floors[:] = array("Q", [moved(CLOSED, event, 0)]) * PARTITIONS
-    keys = [VARIANT + bytes([code]) * (VARIANT_BYTES - 1) + b"c\0k" for code in (1, 2)]
-    version = bench.wall // 10**6 << 16
-    for key in keys:
-        at = key, key_hash(key), b"value", version, NEVER
-        bench.segment.merge(*at, bench.now, bench.wall)
-
-    found = [bench.segment.get_left(key, key_hash(key), bench.now) for key in keys]
-    assert left == len([entry for entry in found if entry])
 
 
 def test_what_had_no_room_here_keeps_nothing_older_from_being_copied(bench):
@@ -747,13 +733,14 @@ def test_a_walk_has_each_living_entry_of_its_partitions_once(bench):
     bench.put(keys[0], None)
     wanted = {partition(key) for key in keys[:150]}
     found = []
-    for use in (4, 3, 2, 1):
+    uses = bench.memory[bench.layout.uses_at : bench.layout.tagged_at]
+    for rank in (3, 2, 1, 0):
         slot = 0
         while slot < bench.layout.slots:
-            bits = pack(wanted)
-            slot, some = bench.segment.walk(use, slot, bits, bench.now, 500)
-            assert len(some) < 50
-            found += some
+            selection = Selection(pack(wanted), bench.now, 500)
+            slot, block, _, _ = bench.segment.read_snapshot(selection, slot, uses, rank)
+            assert len(block) <= 500
+            found += [record[:4] for record in decode_block(block)]
 
     assert sorted(keys[1:150]) == sorted(key for key, *_ in found)
     assert set(keys[1:50]) == {key for key, *_ in found[:49]}

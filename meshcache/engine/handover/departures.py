@@ -1,154 +1,111 @@
-"""The old holder's side: it gives partitions up, and what it has of them.
+"""The old owner's side of a handover.
 
-Nothing is remembered between two messages but the state of the partitions, and that
-lies in the store. So any node of this host can serve any step.
+All state is in the store, so any node of this host can serve any step.
 """
 
 from __future__ import annotations
 
 from functools import partial
-from typing import Final, TypeAlias, final
+from typing import TypeAlias, final
 
 from meshcache.codec.handover import CarriedEntry
 from meshcache.codec.mail import Route
 from meshcache.codec.messages import (
     Carried,
     ClaimPartitions,
+    Data,
+    FetchCopies,
     FetchLeft,
     FindPartitions,
-    PartitionsFound,
+    OpenStream,
     PartitionsTaken,
-    TakePartitions,
+    ReadStream,
     WalkPartitions,
 )
 from meshcache.engine.core import Core
 from meshcache.engine.handover.merging import encode_release
-from meshcache.hashing import PARTITIONS
+from meshcache.engine.legacy.handover import answer_handover
+from meshcache.engine.replication.source import StreamSource
+from meshcache.hashing import key_hash, partition_of
 from meshcache.model import home_of
-from meshcache.store.counters import Counted
-from meshcache.store.layout import Shared as Part
-from meshcache.store.layout import Words
-from meshcache.store.partitions import (
-    State,
-    pack,
-    packed,
-    paired,
-    state_of,
-    unpack,
-)
-from meshcache.store.store import ANY_USE, MOST_READ_FIRST
+from meshcache.store.partitions import State, pack, state_of, unpack
+from meshcache.store.record import Entry
+from meshcache.store.store import Pauses
 
-__all__ = ["DepartureRequest", "Departures"]
+__all__ = ["DepartureRequest", "Departures", "find_replica"]
 
 DepartureRequest: TypeAlias = (
-    FindPartitions | TakePartitions | ClaimPartitions | WalkPartitions | FetchLeft
+    OpenStream
+    | ReadStream
+    | ClaimPartitions
+    | FetchLeft
+    | FetchCopies
+    | FindPartitions
+    | WalkPartitions
 )
 
-COPYING: Final = 10.0
-"""Seconds for which loads, too, change the generations of what may be copied."""
+
+def find_replica(core: Core, key: bytes) -> Entry | None:
+    """Return the entry of a key that this host owns, or keeps a backup of."""
+    state = state_of(core.store.shared.floors[partition_of(key_hash(key))])
+    is_usable = state in {State.HELD, State.BACKUP}
+    return core.store.get_left(key, core.now) if is_usable else None
 
 
 @final
 class Departures:
-    """What other hosts take over from this one. Confined to the driver thread."""
+    """The partitions that other hosts take over. Confined to the I/O thread."""
 
-    __slots__ = ("_core",)
+    __slots__ = ("_core", "_source")
 
     def __init__(self, core: Core) -> None:
         self._core = core
+        self._source = StreamSource(core)
 
-    def serve(self, route: Route, message: DepartureRequest) -> None:
-        """Answer a new holder."""
-        match message:
-            case FindPartitions():
-                held = {}
-                if self._has_entries():  # Else there is nothing to copy first.
-                    until = int((self._core.now + COPYING) * 1e9)
-                    self._core.store.shared.words[Part.ASKED] = until
-                    held = self._core.holding.whole(unpack(message.partitions))
-                answer = pack(held), packed(held.values())
-                self._core.reply(route, PartitionsFound(message.rid, *answer))
-            case TakePartitions():
-                self._give_copied(route, message)
+    def serve(self, route: Route, request: DepartureRequest) -> None:
+        """Handle a request of a new owner."""
+        core = self._core
+        match request:
+            case OpenStream():
+                self._source.open(route, request)
+            case ReadStream():
+                self._source.read(route, request)
             case ClaimPartitions():
-                self._give(route, message)
-            case WalkPartitions():
-                self._walk(route, message)
-            case FetchLeft():
-                self._fetch(route, message)
+                core.run(self._release(request), partial(core.reply, route))
+            case FetchLeft() | FetchCopies():
+                core.reply(route, self._read_keys(request))
+            case _:
+                core.reply(route, answer_handover(core, request))
 
-    def _has_entries(self) -> bool:
-        at = Words.COUNTERS + Counted.ENTRIES
-        return any(words[at] for words in self._core.store.headers)
-
-    def _give(self, route: Route, message: ClaimPartitions) -> None:
-        """Give a host what is its by our table too."""
-        core, asked = self._core, unpack(message.partitions)
-        homes, home = core.holding.homes(), home_of(message.store)
+    def _release(self, request: ClaimPartitions) -> Pauses[Data]:
+        """Release the partitions that this host, too, assigns to the caller."""
+        core, asked = self._core, unpack(request.partitions)
+        owners, home = core.holding.homes(), home_of(request.store)
         if not core.peers.of(home):
             home = b"unknown"  # The reply depends on its revision. It will ask again.
-        theirs = [p for p in asked if homes[p] == home]
-        refused = pack(p for p in asked if homes[p] != home)
-        steps = core.holding.give(theirs, core.wall_ns)
-        core.run(steps, partial(self._given, route, message, refused))
-
-    def _give_copied(self, route: Route, message: TakePartitions) -> None:
-        """Give a host what is its by our table too, and what it has all of."""
-        core, homes = self._core, self._core.holding.homes()
-        home = home_of(message.store)
-        asked = paired(message.partitions, message.generations)
-        theirs = {p: number for p, number in asked.items() if homes[p] == home}
-        steps = core.holding.give_copied(theirs)
-        core.run(steps, partial(self._given, route, message, b""))
-
-    def _given(
-        self,
-        route: Route,
-        request: ClaimPartitions | TakePartitions,
-        refused: bytes,
-        given: list[int],
-    ) -> None:
-        core = self._core
-        # The new holder does not know who has read here.
-        core.tell_readers()
+        refused = pack(p for p in asked if owners[p] != home)
+        theirs = [p for p in asked if owners[p] == home]
+        given = yield from core.holding.give(theirs, core.wall_ns)
+        core.tell_readers()  # The new owner does not know this host's subscribers.
         core.counters.partitions_moved += len(given)
         core.record_contact(request.store)
-        core.reply(
-            route, encode_release(core, request.rid, request.store, given, refused)
-        )
+        return encode_release(core, request.rid, request.store, given, refused)
 
-    def _walk(self, route: Route, message: WalkPartitions) -> None:
-        """Send a part of what is leaving, the most read first.
-
-        What is held yet goes as it lies: it is read meanwhile, and one that went from
-        one class to another would be missed.
-        """
-        core, store = self._core, self._core.store
-        most = min(message.most, core.config.max_batch_bytes)
-        wanted = message.partitions.ljust(PARTITIONS // 8, b"\0")
-        some = int.from_bytes(wanted, "little").bit_length() - 1
-        leaves = some >= 0 and state_of(store.shared.floors[some]) is State.LEAVING
-        uses = MOST_READ_FIRST if leaves else ANY_USE
-        cursor, found = store.walk(message.cursor, wanted, core.now, most, uses)
-        entries = tuple(
-            CarriedEntry(key, value, core.ttl_ms(expires), version)
-            for key, value, version, expires in found
-        )
-        core.reply(route, Carried(message.rid, cursor, entries))
-
-    def _fetch(self, route: Route, message: FetchLeft) -> None:
-        """Send the entries of some keys that are leaving."""
+    def _read_keys(self, request: FetchLeft | FetchCopies) -> Carried:
         core, entries = self._core, []
-        for key in message.keys:
-            entry = core.store.get_left(key, core.now)
+        for key in request.keys:
+            if isinstance(request, FetchLeft):
+                entry = core.store.get_left(key, core.now)
+            else:
+                entry = find_replica(core, key)
             if entry is not None:
                 value, version, expires = entry
                 entries.append(CarriedEntry(key, value, core.ttl_ms(expires), version))
-        core.reply(route, Carried(message.rid, 0, tuple(entries)))
+        return Carried(request.rid, 0, tuple(entries))
 
-    def taken(self, message: PartitionsTaken) -> None:
-        """Forget what its new holder has."""
-        core, homes = self._core, self._core.holding.homes()
+    def on_taken(self, message: PartitionsTaken) -> None:
+        """Drop the partitions that have arrived at their new owner."""
+        core, owners = self._core, self._core.holding.homes()
         home = home_of(message.store)
-        theirs = [p for p in unpack(message.partitions) if homes[p] == home]
+        theirs = [p for p in unpack(message.partitions) if owners[p] == home]
         core.run(core.holding.forget(theirs), lambda _done: None)

@@ -91,7 +91,9 @@ class Hosts:
         hosts, known = self.weights(), core.holding.hosts()
         gone = {store for store in self._heard if store not in hosts}
         if core.now - core.born > UNHEARD_TIMEOUT:
-            gone |= set(known) - set(hosts)
+            # A sibling may have listed a host that this node is about to meet.
+            cursors = core.outbox.cursors.read()
+            gone |= {s for s in known.keys() - hosts.keys() if s not in cursors or core.now > cursors[s].met_at + UNHEARD_TIMEOUT}
         # Listing a host again that a sibling has dropped would abort its handover.
         dropped = (self._heard & hosts.keys()) - known.keys()
         self._dropped = {store: self._dropped.get(store, core.now) for store in dropped}
@@ -103,14 +105,14 @@ class Hosts:
             del core.contacts[store]
         come = {store: w for store, w in hosts.items() if known.get(store, 0) < w}
         if core.holding.opened and not come and not gone & set(known):
-            self._arrivals.look()
+            self._arrivals.reconcile()
             return
         self._changing = True
 
         def done(_none: None) -> None:
             self._changing = False
             self._wake_courier()
-            self._arrivals.look()
+            self._arrivals.reconcile()
             core.out.append(Retabled(core.table))
 
         def stuck() -> None:

@@ -28,6 +28,7 @@ from meshcache.store.counters import Counted
 from meshcache.store.layout import (
     ARRIVING_BIT,
     CLOSED,
+    COPY,
     HOSTS,
     INCOMPLETE,
     LEAVING_BIT,
@@ -46,8 +47,9 @@ from meshcache.store.partitions import (
     unpack,
 )
 from meshcache.store.record import Carried
-from meshcache.store.recovery.lineage import Lineage, WriteHistory
+from meshcache.store.recovery.lineage import WriteHistory
 from meshcache.store.recovery.purge import purge
+from meshcache.store.recovery.state import RecoveryState
 from meshcache.store.store import Pauses, Store
 
 __all__ = ["Holding", "Review"]
@@ -103,13 +105,14 @@ class Holding:
     Args:
         store: this host's.
         placement: assigns partitions to hosts.
-        lineage: the write history of each partition.
+        recovery: the write histories and the replication ledger.
         lingered: the floors of a store in which nobody lived, if it was not too old.
     """
 
     __slots__ = (
         "_backups",
         "_heirs",
+        "_ledger",
         "_lineage",
         "_lingered",
         "_me",
@@ -124,13 +127,14 @@ class Holding:
         self,
         store: Store,
         placement: Placement,
-        lineage: Lineage,
+        recovery: RecoveryState,
         lingered: array[int] | None = None,
     ) -> None:
         self._store = store
         self._me = home_of(store.shared.host)
         self._lingered = lingered
-        self._lineage = lineage
+        self._lineage = recovery.lineage
+        self._ledger = recovery.ledger
         self._backups: list[bytes | None] = []
         self._placement = placement
         self._heirs: dict[bytes, tuple[dict[int, int], list[bytes]]] = {}
@@ -303,6 +307,8 @@ class Holding:
             for partition in share:
                 word = floors[partition]
                 new = change(partition, word)
+                if new < LEAVING_BIT <= word:
+                    self._ledger.begin_tenure(partition)
                 if new != word:
                     floors[partition] = new
                     done.append(partition)
@@ -423,7 +429,7 @@ class Holding:
 
     def _prepare_arrival(self, partitions: Iterable[int]) -> Pauses[None]:
         floors = self._store.shared.floors
-        absent = [partition for partition in partitions if floors[partition] == CLOSED]
+        absent = [partition for partition in partitions if floors[partition] >= COPY]
         self._lineage.clear_gaps(absent)
         return self._detach_loads(absent)
 
@@ -443,9 +449,8 @@ class Holding:
         gaps: Iterable[HistoryGap] = (),
         *,
         unfinished: Collection[int] = (),
-        state: State = State.ARRIVING,
     ) -> Pauses[list[int]]:
-        """Complete the handover of partitions in *state*, and adopt their histories.
+        """Complete the handover of arriving partitions, and adopt their histories.
 
         Those in *unfinished* still expect entries from another host.
         """
@@ -453,7 +458,7 @@ class Holding:
             self._lineage.add_gap(unpack(gap.partitions), gap.version, gap.store)
 
         def change(partition: int, word: int) -> int:
-            if state_of(word) is not state:
+            if state_of(word) is not State.ARRIVING:
                 return word
             self._lineage.add(partition, histories[partition])
             return word if partition in unfinished else moved(word, Event.ARRIVED)
@@ -477,47 +482,61 @@ class Holding:
         yield from self._each(here, change)
         return [p for p in here if state_of(floors[p]) is State.LEAVING]
 
-    def whole(self, partitions: Iterable[int]) -> dict[int, int]:
-        """Return the generations of those of *partitions* that are whole here."""
-        shared = self._store.shared
-        return {
-            partition: shared.generations[partition]
-            for partition in partitions
-            if not shared.floors[partition] & INCOMPLETE
-        }
-
-    def give_copied(self, copied: Mapping[int, int]) -> Pauses[list[int]]:
-        """Release the partitions that still have the generation in *copied*."""
-        shared = self._store.shared
+    def release_replicated(self, stamps: Mapping[int, int]) -> Pauses[list[int]]:
+        """Release the partitions that still have these stamps. This can be repeated."""
+        read_stamp, released = self._ledger.read_stamp, []
 
         def change(partition: int, word: int) -> int:
-            same = shared.generations[partition] == copied[partition]
-            return moved(word, Event.GIVE) if same and not word & INCOMPLETE else word
+            if read_stamp(partition) == stamps[partition]:
+                word = word if word & INCOMPLETE else moved(word, Event.GIVE)
+                if state_of(word) is State.LEAVING:
+                    released.append(partition)
+            return word
 
-        return self._each(copied, change)
+        yield from self._each(stamps, change)
+        return released
 
     def prepare(self, partitions: Collection[int]) -> Pauses[list[int]]:
-        """Start copying partitions that this host will take over."""
-        yield from self._prepare_arrival(partitions)
-        begun = moved(CLOSED, Event.PRECOPY, 0)
+        """Start empty replicas of partitions that this host will take over."""
+        if (yield from self.forget(partitions, State.BACKUP)):
+            yield from self._store.sweep()
+        return (yield from self._start_replicas(partitions, self._me, Event.PRECOPY))
 
-        def change(partition: int, word: int) -> int:
-            if word != CLOSED:
-                return word
-            self._lineage.reset(partition)
-            return begun
+    def start_backups(self, partitions: Collection[int], owner: bytes) -> Pauses[None]:
+        """Start empty backups, except of partitions that this host serves or hands over."""
+        yield from self.forget(partitions, State.BACKUP)
+        yield from self._store.sweep()
+        yield from self._start_replicas(partitions, owner, Event.COPY)
 
-        return (yield from self._each(partitions, change))
+    def _start_replicas(
+        self, partitions: Iterable[int], owner: bytes, event: Event
+    ) -> Pauses[list[int]]:
+        owners, empty = self.homes(), moved(CLOSED, event, 0)
+        wanted = (partition for partition in partitions if owners[partition] == owner)
+        return self._each(wanted, lambda _, word: empty if word == CLOSED else word)
 
-    def take(
+    def promote(
         self,
         histories: Mapping[int, WriteHistory],
         gaps: Iterable[HistoryGap],
         version: int,
+        state: State,
     ) -> Pauses[list[int]]:
-        """Own partitions that have been copied completely."""
+        """Own the replicas in *state*, which have every write of their old owner."""
+        lineage = self._lineage
         yield from self._rise(histories, version)
-        return (yield from self.arrived(histories, gaps, state=State.PRECOPY))
+        yield from self._prepare_arrival(histories)
+        for gap in gaps:
+            lineage.add_gap(unpack(gap.partitions), gap.version, gap.store)
+
+        def change(partition: int, word: int) -> int:
+            if state_of(word) is not state:
+                return word
+            lineage.reset(partition)
+            lineage.add(partition, histories[partition])
+            return moved(word, Event.ARRIVED)
+
+        return (yield from self._each(histories, change))
 
     def forget(self, partitions: Iterable[int], *states: State) -> Pauses[list[int]]:
         """Have nothing any more of what has left, or of what is in *states*."""
@@ -529,21 +548,7 @@ class Holding:
 
         return (yield from self._each(known, change))
 
-    def keep(self, partitions: Collection[int]) -> Pauses[None]:
-        """Keep copies of what another host holds, and begin with nothing.
-
-        Not of what this host answers for itself.
-        """
-        yield from self.forget(partitions)
-        yield from self.forget(partitions, State.BACKUP)
-        yield from self._store.sweep()
-
-        def change(_partition: int, word: int) -> int:
-            return moved(word, Event.COPY, 0) if word == CLOSED else word
-
-        yield from self._each(partitions, change)
-
-    def refresh(
+    def mark_current(
         self, copies: Collection[int], generations: Sequence[int]
     ) -> Pauses[bool]:
         """Note that *copies* had all of their holder when *generations* stood here.

@@ -37,6 +37,7 @@ from meshcache.codec.messages import (
     Written,
 )
 from meshcache.codec.recovery import InvalidationsApplied, PartitionsReleased
+from meshcache.codec.replication import BackupApplied, StreamData, StreamOpened
 from meshcache.engine.core import Core
 from meshcache.engine.partitions.peers import Peer
 
@@ -57,6 +58,9 @@ Answer: TypeAlias = (
     | KeysFetched
     | CopiesKept
     | EntriesCopied
+    | StreamOpened
+    | StreamData
+    | BackupApplied
     | InvalidationsApplied
     | PartitionsReleased
     | NotOwner
@@ -151,6 +155,7 @@ class Calls:
         done: Callable[[Answer | None], None],
         *,
         until: float = NEVER,
+        avoided_too: bool = False,
     ) -> None:
         """Ask what takes one time-out at most; *done* takes the answer, if any.
 
@@ -164,6 +169,7 @@ class Calls:
             done,
             lambda _why: done(None),
             until=until,
+            avoided_too=avoided_too,
         )
         if started is None:
             done(None)

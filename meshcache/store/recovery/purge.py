@@ -10,7 +10,7 @@ from meshcache.store.changes import Clock
 from meshcache.store.partitions import pack
 from meshcache.store.record import Carried
 from meshcache.store.segment import Code
-from meshcache.store.store import ANY_USE, Pauses, Store
+from meshcache.store.store import Pauses, Store
 
 __all__ = ["purge"]
 
@@ -34,7 +34,7 @@ def purge(
     bits, cursor, changed = pack(partitions), 0, set[int]()
     while partitions:
         now, wall_ns = read_clock()
-        cursor, entries = store.walk(cursor, bits, now, STEP_BYTES, ANY_USE)
+        cursor, entries = store.walk(cursor, bits, now, STEP_BYTES)
         for key, _, version, _ in filter(is_suspect, entries):
             # The store only merges entries that are alive at the time that it is given.
             code = yield from store.merge((key, b"", version, now), now - 1, wall_ns)

@@ -1,0 +1,68 @@
+"""Blocks: the form in which entries travel on the replication stream.
+
+A block is a sequence of records, little-endian and without padding:
+
+    flags (1 byte), rank (1), key length (2), value length (4), version (8),
+    seconds to live (8, a double), key, value
+
+A record without time to live is a tombstone. `native/blocks.h` reads and writes blocks
+directly from and to the store.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from struct import Struct
+from typing import Final, NamedTuple
+
+__all__ = ["HEADER_BYTES", "LOGGED", "OVERSIZED", "BlockRecord", "decode_block"]
+
+LOGGED: Final = 1
+"""Flags a record from the change log, as opposed to the snapshot."""
+
+OVERSIZED: Final = 2
+"""Flags a tombstone that stands in for a value above the receiver's limit."""
+
+_HEADER: Final = Struct("<BBHIQd")
+HEADER_BYTES: Final = _HEADER.size
+
+
+class BlockRecord(NamedTuple):
+    """One entry or tombstone. `rank` tells how often it was read."""
+
+    key: bytes
+    value: bytes
+    version: int
+    ttl: float
+    flags: int = 0
+    rank: int = 0
+
+    @property
+    def size(self) -> int:
+        """The number of bytes that the record takes in a block."""
+        return HEADER_BYTES + len(self.key) + len(self.value)
+
+    def encode(self) -> bytes:
+        """Return the record as it appears in a block."""
+        key, value, version, ttl, flags, rank = self
+        header = _HEADER.pack(flags, rank, len(key), len(value), version, ttl)
+        return header + key + value
+
+
+def decode_block(block: bytes, position: int = 0) -> Iterator[BlockRecord]:
+    """Yield the records of a block, from *position* on.
+
+    Raises:
+        ValueError: the next record is truncated, or has no valid key.
+    """
+    while position < len(block):
+        key_at = position + HEADER_BYTES
+        if key_at > len(block):
+            raise ValueError("malformed replication block")
+        flags, rank, key_size, size, version, ttl = _HEADER.unpack_from(block, position)
+        value_at = key_at + key_size
+        position = value_at + size
+        if position > len(block) or not key_size or not block[key_at]:
+            raise ValueError("malformed replication block")
+        key, value = block[key_at:value_at], block[value_at:position]
+        yield BlockRecord(key, value, version, ttl, flags, rank)

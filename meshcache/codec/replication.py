@@ -1,0 +1,154 @@
+"""The messages of the replication stream. All need revision 1.
+
+    new owner -- OpenStream ---> host ---- StreamOpened --> new owner
+    new owner -- ReadStream ---> host ---- StreamData ----> new owner
+    owner ------ PushBackup ---> backup -- BackupApplied -> owner
+
+`store` is always the id of the sender's host. `codec.blocks` describes the blocks.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Final, NamedTuple, TypeAlias
+
+from meshcache.codec.fields import U32, U64, U64_MAX, Blob, Bound
+from meshcache.codec.handover import PartitionSet
+from meshcache.codec.recovery import PartitionsReleased
+
+__all__ = [
+    "REPLICATION",
+    "SNAPSHOT_DONE",
+    "BackupApplied",
+    "OpenStream",
+    "PushBackup",
+    "ReadStream",
+    "Replication",
+    "StreamCursor",
+    "StreamData",
+    "StreamOpened",
+]
+
+SNAPSHOT_DONE: Final = U64_MAX
+
+Blocks: TypeAlias = Annotated[tuple[Blob, ...], Bound(0, 512)]
+
+
+class StreamCursor(NamedTuple):
+    """A position in the stream of one segment. All zeros is the start.
+
+    `small` and `main` are positions in the change log that `log_id` identifies. `scan`
+    is the snapshot's position (2^64 - 1 at its end) in the order that `order`
+    identifies, and `copied` counts the snapshot's entries so far.
+    """
+
+    log_id: U32 = 0
+    small: U64 = 0
+    main: U64 = 0
+    scan: U64 = 0
+    order: U64 = 0
+    copied: U64 = 0
+
+
+class OpenStream(NamedTuple):
+    """Which of these partitions does your host hold completely?"""
+
+    rid: U64
+    epoch: U64
+    store: U64
+    partitions: PartitionSet
+
+
+class StreamOpened(NamedTuple):
+    """The reply to an `OpenStream`.
+
+    `stamps` has 8 bytes for each of `partitions`; they change when a partition changes
+    in a way that the log does not show. The caller has a complete backup of
+    `backed_up`, and can resume at `cursors`, one for each segment.
+    """
+
+    rid: U64
+    partitions: PartitionSet
+    stamps: Blob
+    backed_up: PartitionSet
+    cursors: Annotated[tuple[StreamCursor, ...], Bound(1, 32)]
+
+
+class ReadStream(NamedTuple):
+    """Send what follows `cursor`, in the segment of the first of `partitions`.
+
+    The reply has about `max_bytes` at most: the change log if `follow` is set, then up
+    to `snapshot_bytes` of the snapshot. Values above `max_value` become tombstones.
+    Before reading, give up the partitions in `release` that still have these `stamps`.
+    The request can be repeated, with any node of the host.
+    """
+
+    rid: U64
+    epoch: U64
+    store: U64
+    partitions: PartitionSet
+    cursor: StreamCursor
+    follow: bool
+    max_bytes: U32
+    snapshot_bytes: U32
+    max_value: U32
+    release: PartitionSet
+    stamps: Blob
+
+
+class StreamData(NamedTuple):
+    """The reply to a `ReadStream`.
+
+    A cursor with `log_id` 0 means that changes were lost. `caught_up` tells that the
+    log was read to its end. `remaining` estimates the bytes still to come. The sender's
+    store has `segments` segments.
+    """
+
+    rid: U64
+    segments: Annotated[int, Bound(1, 32)]
+    cursor: StreamCursor
+    blocks: Blocks
+    caught_up: bool
+    remaining: U64
+    released: Annotated[tuple[PartitionsReleased, ...], Bound(0, 1)] = ()
+
+
+class PushBackup(NamedTuple):
+    """The next blocks for the backups that you keep.
+
+    With these you have every write from before I received your reply to the request
+    `after`; 0 if that is not so.
+    """
+
+    rid: U64
+    epoch: U64
+    store: U64
+    after: U64
+    blocks: Blocks
+
+
+class BackupApplied(NamedTuple):
+    """The reply to a `PushBackup`.
+
+    `digest` is the CRC-32 of the set of backups kept for the caller, which reveals lost
+    ones. `current` tells that they lack no write known here, and so serve reads.
+    `max_bytes` and `max_value` are the limits for the next request.
+    """
+
+    rid: U64
+    digest: U32
+    current: bool
+    max_bytes: U32
+    max_value: U32
+
+
+Replication: TypeAlias = (
+    OpenStream | StreamOpened | ReadStream | StreamData | PushBackup | BackupApplied
+)
+REPLICATION: Final[dict[int, type[Any]]] = {
+    90: OpenStream,
+    91: StreamOpened,
+    92: ReadStream,
+    93: StreamData,
+    94: PushBackup,
+    95: BackupApplied,
+}

@@ -1,0 +1,122 @@
+"""Keep backups of other hosts' partitions. Any node of the host can serve any step.
+
+A backup serves this host's reads like a near cache, and the same invalidations disable
+it (`Store.get_copy`). An invalidation may arrive before or after its write. So each
+reply records the generations. Once the owner confirms that it has sent everything from
+before that reply (`PushBackup.after`), the backup is current for those generations.
+"""
+
+from __future__ import annotations
+
+from array import array
+from functools import partial
+from typing import Final, NamedTuple, TypeAlias, final
+from zlib import crc32
+
+from meshcache.codec.mail import Route
+from meshcache.codec.messages import (
+    CopiesKept,
+    CopyEntries,
+    Data,
+    KeepCopies,
+    Reason,
+    Refused,
+)
+from meshcache.codec.replication import BackupApplied, PushBackup
+from meshcache.engine.core import Core
+from meshcache.engine.legacy.handover import downgrade_applied, upgrade_push
+from meshcache.engine.partitions.sets import States
+from meshcache.engine.replication.sink import store_blocks
+from meshcache.model import home_of
+from meshcache.placement.sets import held_by, members
+from meshcache.store.partitions import State, pack, unpack
+from meshcache.store.store import Pauses
+
+__all__ = ["BackupReceiver", "BackupRequest"]
+
+BackupRequest: TypeAlias = KeepCopies | PushBackup | CopyEntries
+
+
+class _Kept(NamedTuple):
+    """The partitions of one owner that have a backup here."""
+
+    partitions: list[int]
+    bits: bytes
+
+
+class _Checkpoint(NamedTuple):
+    """The generations of all partitions when a request was answered."""
+
+    rid: int
+    generations: array[int]
+
+
+_NOTHING_KEPT: Final = _Kept([], pack(()))
+
+
+@final
+class BackupReceiver:
+    """The backups on this host. Confined to the I/O thread."""
+
+    __slots__ = ("_checkpoints", "_core", "_kept", "_seen")
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        self._kept: dict[bytes, _Kept] = {}
+        self._checkpoints: dict[bytes, _Checkpoint] = {}
+        self._seen: tuple[object, ...] = ()
+
+    def serve(self, route: Route, request: BackupRequest) -> None:
+        """Handle a request of an owner."""
+        self._core.run(self._handle(request), partial(self._core.reply, route))
+
+    def _handle(self, request: BackupRequest) -> Pauses[Data]:
+        reply: Data
+        if isinstance(request, KeepCopies):
+            reply = yield from self._assign(request)
+        elif isinstance(request, PushBackup):
+            reply = yield from self._apply(request)
+        else:
+            reply = downgrade_applied((yield from self._apply(upgrade_push(request))))
+        if request.store not in self._core.holding.hosts():
+            # A draining owner must not conclude that its backups are lost: they are
+            # about to be promoted.
+            return Refused(request.rid, Reason.LEAVING)
+        return reply
+
+    def _assign(self, request: KeepCopies) -> Pauses[CopiesKept]:
+        holding, home = self._core.holding, home_of(request.store)
+        wanted, fresh = {*unpack(request.partitions)}, {*unpack(request.fresh)}
+        owned = {*members(held_by(holding.homes(), {home}))}
+        yield from holding.forget(owned - wanted, State.BACKUP)
+        if empty := owned & wanted & fresh:
+            yield from holding.start_backups(empty, home)
+        return CopiesKept(request.rid, self._find_kept(home).bits)
+
+    def _apply(self, request: PushBackup) -> Pauses[BackupApplied]:
+        core, home = self._core, home_of(request.store)
+        checkpoint, is_current = self._checkpoints.get(home), False
+        yield from store_blocks(core, request.blocks, State.BACKUP)
+        if checkpoint is not None and checkpoint.rid == request.after:
+            is_current = yield from core.holding.mark_current(
+                self._find_kept(home).partitions, checkpoint.generations
+            )
+        kept = self._find_kept(home)
+        if kept.partitions:
+            generations = array("Q", core.store.shared.generations.tobytes())
+            self._checkpoints[home] = _Checkpoint(request.rid, generations)
+        limits = core.config.max_batch_bytes, core.config.max_value_bytes
+        return BackupApplied(request.rid, crc32(kept.bits), is_current, *limits)
+
+    def _find_kept(self, home: bytes) -> _Kept:
+        core, floors = self._core, self._core.store.shared.floors
+        state = floors.tobytes(), core.holding.hosts()
+        if state != self._seen:
+            owners, by_owner = core.holding.homes(), dict[bytes, list[int]]()
+            for partition in members(States(floors).backups):
+                by_owner.setdefault(owners[partition], []).append(partition)
+            self._kept = {owner: _Kept(ps, pack(ps)) for owner, ps in by_owner.items()}
+            for owner in self._checkpoints.keys() - by_owner.keys():
+                del self._checkpoints[owner]
+            self._seen = state
+        return self._kept.get(home, _NOTHING_KEPT)

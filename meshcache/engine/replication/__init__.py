@@ -1,0 +1,1 @@
+"""The two ends of the replication stream, which handovers and backups share."""

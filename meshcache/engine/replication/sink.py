@@ -1,0 +1,38 @@
+"""Apply received blocks to this host's store."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from meshcache.engine.core import Core
+from meshcache.store.partitions import State
+from meshcache.store.store import Pauses, Stuck
+from meshcache.store.stream import apply_blocks
+
+__all__ = ["store_blocks"]
+
+
+def store_blocks(
+    core: Core,
+    blocks: Sequence[bytes],
+    state: State,
+    may_continue: Callable[[], bool] = lambda: True,
+) -> Pauses[int]:
+    """Store the records of partitions in *state*, and return how many were stored.
+
+    Raises:
+        Stuck: a lock is stuck, a block is malformed, or *may_continue* returned False
+            after a pause. The batch must not be acknowledged.
+    """
+    steps = apply_blocks(core.store, blocks, state, core.clock)
+    try:
+        while may_continue():
+            yield next(steps)
+    except StopIteration as end:
+        stored: int = end.value[0]
+        core.counters.entries_skipped += end.value[1]
+        core.counters.replication_bytes_received += sum(map(len, blocks))
+        return stored
+    except ValueError as error:
+        raise Stuck from error
+    raise Stuck

@@ -1,0 +1,153 @@
+"""Serve the replication stream to hosts that take partitions over.
+
+Any node of the host can serve any request, so workers may exit during a handover.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final, final
+
+from meshcache.codec.mail import Route
+from meshcache.codec.recovery import PartitionsReleased
+from meshcache.codec.replication import (
+    SNAPSHOT_DONE,
+    OpenStream,
+    ReadStream,
+    StreamCursor,
+    StreamData,
+    StreamOpened,
+)
+from meshcache.engine.core import Core
+from meshcache.engine.handover.merging import encode_release
+from meshcache.engine.replication.progress import estimate_snapshot
+from meshcache.hashing import PARTITIONS
+from meshcache.model import home_of
+from meshcache.store.counters import Counted
+from meshcache.store.layout import INCOMPLETE, Words
+from meshcache.store.layout import Shared as Part
+from meshcache.store.partitions import pack, packed, paired, unpack
+from meshcache.store.recovery.ledger import LedgerWord
+from meshcache.store.store import Pauses, Stuck
+from meshcache.store.stream import Batch, Ranking
+
+__all__ = ["StreamSource", "record_sent", "stop_idle_log"]
+
+LOG_IDLE_TIMEOUT: Final = 15
+"""Seconds without a follower after which a host without backups stops logging."""
+
+
+def stop_idle_log(core: Core) -> None:
+    """Stop logging deletes if no handover follows the log any more."""
+    words = core.store.shared.words
+    if words[Part.COPIER] and core.now > words[Part.FOLLOWED_AT] + LOG_IDLE_TIMEOUT:
+        words[Part.COPIER] = 0
+
+
+def record_sent(core: Core, size: int) -> None:
+    """Count bytes of a handover, and let a shutdown see that it makes progress."""
+    core.counters.replication_bytes_sent += size
+    core.recovery.ledger.words[LedgerWord.SENT_AT] = max(int(core.now * 1000), 0)
+
+
+@final
+class StreamSource:
+    """The sending end of handovers. Confined to the I/O thread."""
+
+    __slots__ = ("_core", "_rankings")
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        self._rankings: dict[int, Ranking] = {}
+
+    def open(self, route: Route, request: OpenStream) -> None:
+        """Reply with the partitions that can be streamed. An empty store has none."""
+        core, ledger = self._core, self._core.recovery.ledger
+        floors, entries = core.store.shared.floors, Words.COUNTERS + Counted.ENTRIES
+        has_entries = any(words[entries] for words in core.store.headers)
+        asked = unpack(request.partitions) if has_entries else []
+        stamps = {p: ledger.read_stamp(p) for p in asked if not floors[p] & INCOMPLETE}
+        backed_up, cursors = ledger.find_backups(request.store, stamps)
+        held = pack(stamps), packed(stamps.values())
+        if stamps:
+            record_sent(core, 0)
+        core.reply(
+            route, StreamOpened(request.rid, *held, pack(backed_up), (*cursors,))
+        )
+
+    def read(self, route: Route, request: ReadStream) -> None:
+        """Reply with the next batch."""
+        self._core.record_contact(request.store)
+        self._core.run(self._read(request), partial(self._core.reply, route))
+
+    def _read(self, request: ReadStream) -> Pauses[StreamData]:
+        core, segments = self._core, len(self._core.store.segments)
+        bits, width = request.partitions.ljust(PARTITIONS // 8, b"\0"), PARTITIONS // 8
+        segment = (width - len(bits.lstrip(b"\0"))) * segments // width % segments
+        released = ((yield from self._release(request)),) if request.release else ()
+        budget = min(request.max_bytes, core.config.max_batch_bytes)
+        batch = Batch(budget, request.max_value, core.now)
+        cursor = yield from self._read_log(request, batch, segment, bits)
+        if cursor is None:
+            lost = request.rid, segments, StreamCursor(), ()
+            return StreamData(*lost, caught_up=False, remaining=0)
+        batch.budget = min(batch.budget, request.snapshot_bytes) * batch.caught_up
+        remaining, words = 0, core.recovery.ledger.words
+        if cursor.scan != SNAPSHOT_DONE:
+            ranking = self._rank(segment)
+            cursor = core.stream.read_snapshot(batch, segment, cursor, bits, ranking)
+        if cursor.scan != SNAPSHOT_DONE:
+            count = int.from_bytes(
+                bits[: (segment + 1) * width // segments]
+            ).bit_count()
+            left, remaining = estimate_snapshot(
+                core.store, segment, count, cursor.copied
+            )
+            if 0 < words[LedgerWord.CUTOFF] <= core.now * 1000:
+                # The follower can keep what it has only if it gets the log's tail.
+                cursor, remaining = cursor._replace(scan=SNAPSHOT_DONE), 0
+                words[LedgerWord.CUT_PARTITIONS] += count
+                words[LedgerWord.UNSENT_ENTRIES] += left
+        words[LedgerWord.UNSENT_ENTRIES] += batch.oversized
+        record_sent(core, batch.size)
+        data = cursor, tuple(batch.blocks), batch.caught_up
+        return StreamData(request.rid, segments, *data, remaining, released)
+
+    def _read_log(
+        self, request: ReadStream, batch: Batch, segment: int, bits: bytes
+    ) -> Pauses[StreamCursor | None]:
+        core, words, cursor = self._core, self._core.store.shared.words, request.cursor
+        words[Part.FOLLOWED_AT] = max(int(core.now), 0)
+        if not request.follow:
+            core.store.follow()
+            log_id = core.stream.identify_log(segment)
+            return cursor if cursor.log_id == log_id else StreamCursor(log_id)
+        if not words[Part.COPIER]:
+            words[Part.COPIER] = core.rng.getrandbits(63) + 1
+        return (yield from core.stream.read_log(batch, segment, cursor, bits))
+
+    def _rank(self, segment: int) -> Ranking:
+        """Return the snapshot's order: hottest first if this host is shutting down."""
+        core = self._core
+        if core.me.weight:
+            return Ranking()
+        if segment not in self._rankings:
+            uses = core.stream.copy_uses(segment)
+            self._rankings[segment] = Ranking(core.rng.getrandbits(63) + 1, uses)
+        return self._rankings[segment]
+
+    def _release(self, request: ReadStream) -> Pauses[PartitionsReleased]:
+        """Stop serving partitions, so that the rest of the log is their final state."""
+        core, owners = self._core, self._core.holding.homes()
+        asked, home = paired(request.release, request.stamps), home_of(request.store)
+        if not core.peers.of(home):
+            raise Stuck  # A sibling has met the follower. It will ask again.
+        stamps = {p: stamp for p, stamp in asked.items() if owners[p] == home}
+        given = yield from core.holding.release_replicated(stamps)
+        core.tell_readers()  # The new owner does not know this host's subscribers.
+        core.counters.partitions_moved += len(given)
+        refused = pack(asked.keys() - stamps.keys())
+        reply = encode_release(core, request.rid, request.store, given, refused)
+        if isinstance(reply, PartitionsReleased):
+            return reply
+        raise Stuck  # The follower has just left, and its successor will claim them.

@@ -1,0 +1,85 @@
+"""Watch a host's handover from the thread that waits for it."""
+
+from __future__ import annotations
+
+import logging
+from typing import Final, final
+
+from meshcache.clock import monotonic
+from meshcache.engine.replication.progress import count_owned_entries
+from meshcache.store.layout import Shared as Part
+from meshcache.store.recovery.ledger import Ledger, LedgerWord
+from meshcache.store.store import Store
+
+__all__ = ["Drain"]
+
+START_TIMEOUT: Final = 2.0
+STALL_TIMEOUT: Final = 5.0
+"""Seconds to wait for the first request of another host, and for each further one."""
+
+SWEEP_BYTES_PER_SECOND: Final = 100e6
+"""The other hosts clear their stores first, so a large store waits longer."""
+
+SWITCH_SECONDS: Final = 3.0
+"""The time kept for switching owners, or half of the timeout if that is less."""
+
+_log = logging.getLogger("meshcache.node")
+
+
+@final
+class Drain:
+    """One wait for a handover.
+
+    If the host is *stopping*, the snapshots end shortly before the timeout, so that the
+    new owners can keep what has arrived.
+    """
+
+    def __init__(
+        self, store: Store, ledger: Ledger, timeout: float, *, stopping: bool
+    ) -> None:
+        self._store, self._words = store, ledger.words
+        self._stopping = stopping
+        self._started_at = self._moved_at = monotonic()
+        self._deadline = self._started_at + timeout
+        self._patience = START_TIMEOUT
+        self._progress: tuple[int, int] | None = None
+        self._words[LedgerWord.CUT_PARTITIONS] = 0
+        self._words[LedgerWord.UNSENT_ENTRIES] = 0
+        if stopping:
+            cutoff = self._deadline - min(SWITCH_SECONDS, timeout / 2)
+            self._words[LedgerWord.CUTOFF] = int(min(max(cutoff * 1000, 1), 2**63))
+
+    def should_wait(self, partitions_left: int) -> bool:
+        """Return whether time remains, and bytes or partitions have moved lately."""
+        now, progress = monotonic(), (partitions_left, self._words[LedgerWord.SENT_AT])
+        if self._progress not in {None, progress}:
+            self._moved_at, self._patience = now, STALL_TIMEOUT
+        self._progress = progress
+        sweep_time = self._store.shared.words[Part.BYTES] / SWEEP_BYTES_PER_SECOND
+        return now < min(self._deadline, self._moved_at + self._patience + sweep_time)
+
+    def finish(self, partitions_left: int) -> int:
+        """Warn of lost entries; return how many partitions did not move completely."""
+        self._words[LedgerWord.CUTOFF] = 0
+        cut = self._words[LedgerWord.CUT_PARTITIONS]
+        entries = self._words[LedgerWord.UNSENT_ENTRIES]
+        if partitions_left:
+            entries += count_owned_entries(self._store)
+        if not self._stopping:
+            advice = ""
+        elif cut or (partitions_left and monotonic() >= self._deadline):
+            advice = "Give stop() more time."
+        elif partitions_left:
+            advice = "The other hosts stopped fetching; check that they are reachable."
+        else:
+            advice = (
+                "They exceed max_value_bytes on the other hosts." if entries else ""
+            )
+        if advice:
+            _log.warning(
+                "Shutdown left about %d entries behind after %.1f s. %s",
+                entries,
+                monotonic() - self._started_at,
+                advice,
+            )
+        return max(partitions_left, cut)

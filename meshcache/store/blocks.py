@@ -1,0 +1,154 @@
+"""Read a segment's snapshot and change log as blocks, without its lock.
+
+`native/blocks.h` has the compiled twins.
+"""
+
+from __future__ import annotations
+
+from itertools import compress, count
+from typing import Final, NamedTuple, TypeAlias, final
+
+from meshcache.codec.blocks import HEADER_BYTES, LOGGED, OVERSIZED, BlockRecord
+from meshcache.codec.envelope import tags_of
+from meshcache.hashing import PARTITION_SHIFT, VARIANT, key_hash
+from meshcache.store.entries import Entries
+from meshcache.store.layout import SMALL, UNIT, Ring
+from meshcache.store.policy import RANK_SHIFT
+from meshcache.store.record import PAD, RELOCATED, extent
+
+__all__ = ["LOG_LOST", "BlockRead", "Selection", "read_log", "read_snapshot"]
+
+LOG_LOST: Final = -1
+
+SLOTS_PER_READ: Final = 1 << 18
+
+BlockRead: TypeAlias = tuple[int, bytes, int, int]
+"""The position reached, the block, and how many records and oversized ones it has."""
+
+
+class Selection(NamedTuple):
+    """What goes into a block.
+
+    Attributes:
+        partitions: a bit for each.
+        now: monotonic seconds.
+        max_bytes: of the block, unless it has only one record.
+        max_value: larger values are replaced by tombstones.
+    """
+
+    partitions: bytes
+    now: float
+    max_bytes: int
+    max_value: int = 2**32 - 1
+
+
+def read_snapshot(
+    entries: Entries, selection: Selection, first: int, uses: bytes, rank: int
+) -> BlockRead:
+    """Return live entries from slot *first* on, in partitions of any state.
+
+    If *uses* is a copy of the index's use bytes, only slots of that *rank* are read.
+    """
+    block = _BlockWriter(entries, selection, 0)
+    end = min(first + SLOTS_PER_READ, entries.layout.slots)
+    is_ranked = len(uses) == entries.layout.slots
+    for slot in compress(count(first), entries.offsets[first:end]):
+        if is_ranked and uses[slot] >> RANK_SHIFT != rank:
+            continue
+        offset = entries.offsets[slot]
+        if not block.add(offset) and entries.offsets[slot] != offset:
+            block.add(entries.offsets[slot])  # It was just relocated.
+        if block.is_full:
+            return block.finish(slot)
+    return block.finish(end)
+
+
+def read_log(
+    entries: Entries, selection: Selection, ring: int, start: int, end: int
+) -> BlockRead:
+    """Return the writes between two positions of a ring, except superseded ones.
+
+    Entries that were evicted or invalidated since are included, the latter as
+    tombstones, because the replica may hold an older value. *end* must have been read
+    under the lock. The position reached is `LOG_LOST` if the ring was overwritten.
+    """
+    log = entries.small if ring == SMALL else entries.main
+    block, lost = _BlockWriter(entries, selection, LOGGED), (LOG_LOST, b"", 0, 0)
+    position, size = start, log.words[Ring.SIZE]
+    limit = entries.layout.small_bytes if ring == SMALL else entries.layout.main_bytes
+    if not 0 < size <= limit or start % UNIT or end > log.words[Ring.HEAD]:
+        return lost
+    while position < end and log.words[Ring.TAIL] <= start:
+        offset = log.first + position % size // UNIT
+        meta = entries.metas[offset]
+        length = extent(meta)
+        if not UNIT <= length <= size - position % size or length % UNIT:
+            return lost
+        if not meta & (RELOCATED | PAD):
+            block.add(offset)
+        if block.is_full:
+            break
+        position += length
+    if log.words[Ring.TAIL] > start or log.words[Ring.HEAD] < position:
+        return lost
+    return block.finish(position)
+
+
+@final
+class _BlockWriter:
+    def __init__(self, entries: Entries, selection: Selection, flags: int) -> None:
+        self._entries = entries
+        self._selection = selection
+        self._flags = flags
+        self._records: list[bytes] = []
+        self._size = self._oversized = 0
+        self.is_full = False
+
+    def finish(self, position: int) -> BlockRead:
+        return position, b"".join(self._records), len(self._records), self._oversized
+
+    def add(self, offset: int) -> bool:
+        """Append the record at *offset* if it is selected and fits; return whether."""
+        entries, (partitions, now, max_bytes, max_value) = (
+            self._entries,
+            self._selection,
+        )
+        key = entries.key_at(offset)
+        hashed = key_hash(key)
+        partition = hashed >> PARTITION_SHIFT
+        if not (key and key[0] and partitions[partition >> 3] >> (partition & 7) & 1):
+            return False
+        forgotten = entries.shared.tags.forgotten
+        slot = entries.slot_of(hashed, offset)
+        entry, floor = entries.copy(offset, key), entries.floor(hashed)
+        if entry is None:
+            return False
+        value, version, expires = entry
+        if slot < 0 and entries.version_of(key, hashed) not in {0, version}:
+            return False
+        if self._size and self._size + HEADER_BYTES + len(key) + len(value) > max_bytes:
+            self.is_full = True
+            return False
+        # A record outside the index is not scrubbed, and a write to another variant may
+        # be what removed it.
+        is_live = (
+            expires > now
+            and entries.is_valid(version, key, floor, value)
+            and not (slot < 0 and key[:1] == VARIANT)
+            and not (
+                tags_of(value)
+                and (slot < 0 or forgotten != entries.shared.tags.forgotten)
+            )
+        )
+        if version < floor or not (is_live or self._flags):
+            return False
+        if is_live and len(value) <= max_value:
+            rank = 0 if slot < 0 else entries.uses[slot] >> RANK_SHIFT
+            record = BlockRecord(key, value, version, expires - now, self._flags, rank)
+        else:
+            flags = self._flags | OVERSIZED * is_live
+            record = BlockRecord(key, b"", version, 0.0, flags)
+            self._oversized += is_live
+        self._records.append(record.encode())
+        self._size += record.size
+        return True

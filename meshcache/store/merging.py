@@ -1,0 +1,149 @@
+"""Merge entries from other hosts into a segment. Callers hold the segment's lock."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import islice
+from typing import Final, TypeAlias, final
+
+from meshcache.clock import version_at
+from meshcache.codec.blocks import LOGGED, OVERSIZED, decode_block
+from meshcache.codec.envelope import tags_of
+from meshcache.hashing import PARTITION_SHIFT, key_hash
+from meshcache.store.entries import Entries
+from meshcache.store.eviction import Allocator
+from meshcache.store.history import written_bits
+from meshcache.store.interface import Code
+from meshcache.store.layout import CLOSED, COPY, LEAVING_BIT, Words
+from meshcache.store.layout import Shared as Part
+from meshcache.store.partitions import floor_of
+from meshcache.store.policy import RANKS
+from meshcache.store.record import Entry
+from meshcache.store.shared import MAX_AHEAD
+
+__all__ = ["BlockResult", "Merger"]
+
+_TRANSIT_NS: Final = 3_000_000_000
+"""The sender of an entry may not know of the tag invalidations of this last period."""
+
+_RECORDS_PER_LOCK: Final = 64
+
+BlockResult: TypeAlias = tuple[int, int, int, int, int]
+"""A `Code`, the position reached, the records stored and skipped, and a bit for each
+other segment that the block has records for."""
+
+
+@final
+class Merger:
+    """Merges into one segment; *invalidate* takes a key's hash and the wall time."""
+
+    def __init__(
+        self,
+        entries: Entries,
+        allocator: Allocator,
+        invalidate: Callable[[int, int], None],
+    ) -> None:
+        self._entries = entries
+        self._allocator = allocator
+        self._invalidate = invalidate
+
+    def merge(
+        self,
+        key: bytes,
+        hashed: int,
+        entry: Entry,
+        now: float,
+        wall_ns: int,
+        *,
+        bulk: bool = False,
+    ) -> int:
+        """Store an entry unless it is outdated; *bulk* if it is part of a snapshot.
+
+        The greater version wins; in an owned partition an equal one does too. If the
+        key is absent but may have been written, the entry must be newer than the
+        partition's last write.
+
+        A replica stores a dead entry as a tombstone, to replace the older value. A
+        change also removes the key's other variants there, as the write may have done.
+
+        Returns:
+            the version if it was stored, else a `Code`.
+        """
+        entries, shared = self._entries, self._entries.shared
+        partition, (value, version, expires) = hashed >> PARTITION_SHIFT, entry
+        floor = shared.floors[partition]
+        if LEAVING_BIT <= floor < COPY or floor == CLOSED:
+            return Code.AWAY
+        is_replica = floor >= LEAVING_BIT
+        if is_replica and not bulk:
+            entries.remove_variants(key, hashed)
+        least = stored = entries.version_of(key, hashed)
+        if not is_replica:
+            written = not written_bits(hashed) & ~shared.written[partition]
+            least = stored - 1 if stored else shared.removed[partition] * written
+        if version <= least or version >= version_at(wall_ns) + MAX_AHEAD:
+            return Code.NOTHING
+        sent = max(version, version_at(wall_ns - _TRANSIT_NS))
+        is_live = (
+            expires > now
+            and entries.is_valid(version, key, floor_of(floor), value)
+            and not shared.tags.covers(sent, tags_of(value))
+        )
+        if not is_live and not is_replica:
+            return Code.NOTHING
+        entry = entry if is_live else Entry(b"", version, 0.0)
+        if code := self._allocator.put(key, hashed, entry, now, merged=True, bulk=bulk):
+            return code
+        entries.words[Words.STAMPED] = max(entries.words[Words.STAMPED], version)
+        if stored and not is_replica:
+            self._invalidate(hashed, wall_ns)
+        return version
+
+    def apply_block(  # noqa: PLR0917 - as the compiled one
+        self,
+        block: bytes,
+        position: int,
+        number: int,
+        state: int,
+        refused: int,
+        now: float,
+        wall_ns: int,
+    ) -> BlockResult:
+        """Merge some records of a block. Those that do not fit are skipped.
+
+        Args:
+            block: see `codec.blocks`.
+            position: where to start in it.
+            number: this segment's among those of the store.
+            state: the state bits that a record's partition must have.
+            refused: a bit for each `RESERVE` code that the system had no memory for.
+            now: monotonic seconds.
+            wall_ns: wall time.
+
+        Raises:
+            ValueError: the block is malformed.
+        """
+        shared, stored, skipped, others = self._entries.shared, 0, 0, 0
+        for record in islice(decode_block(block, position), _RECORDS_PER_LOCK):
+            key, value, version, ttl, flags, rank = record
+            hashed = key_hash(key)
+            segment = hashed * shared.words[Part.SEGMENTS] >> 64
+            word = shared.floors[hashed >> PARTITION_SHIFT]
+            if segment != number:
+                others |= 1 << segment
+            elif word ^ floor_of(word) == state and version >= Code.VERSION:
+                entry, bulk = Entry(value, version, now + ttl), not flags & LOGGED
+                code = self.merge(key, hashed, entry, now, wall_ns, bulk=bulk)
+                if Code.RESERVE <= code < Code.VERSION and not refused >> code & 1:
+                    return code, position, stored, skipped, others
+                failed = Code.TOO_LARGE <= code < Code.VERSION
+                if failed and state & LEAVING_BIT:
+                    self._entries.remove(key, hashed)
+                if failed or flags & OVERSIZED:
+                    skipped += 1
+                elif code >= Code.VERSION:
+                    stored += 1
+                    if rank % RANKS:
+                        self._allocator.set_rank(key, hashed, rank % RANKS)
+            position += record.size
+        return Code.NOTHING, position, stored, skipped, others

@@ -1,0 +1,26 @@
+"""List the keys of a segment by their value to the eviction policy."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import compress, count
+
+from meshcache.store.accounts import PINNED
+from meshcache.store.entries import Entries
+from meshcache.store.record import (
+    account_of,
+)
+
+__all__ = ["keys"]
+
+
+def keys(entries: Entries) -> Iterator[bytes]:
+    """Yield the keys of all entries, dead or live, the most valuable first."""
+    offsets, uses = entries.offsets.tolist(), entries.uses.tolist()
+    scores = [(entries.policy.score(use), -use) for use in range(256)]
+    slots = [slot for slot in compress(count(), offsets) if offsets[slot] < entries.end]
+    slots.sort(key=lambda slot: scores[uses[slot]])
+    if entries.accounts.pinned_bytes:
+        slots.sort(key=lambda slot: account_of(entries.metas[offsets[slot]]) != PINNED)
+    for slot in slots:
+        yield entries.key_at(offsets[slot])

@@ -1,0 +1,112 @@
+"""The state of replication that all processes of a host share.
+
+It lets any process resume the backups of one that has exited, tell a new owner where to
+resume its backup, and report the host's progress.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final, final
+
+from meshcache.codec.replication import SNAPSHOT_DONE, StreamCursor
+from meshcache.hashing import PARTITIONS
+from meshcache.store.layout import PAGE
+from meshcache.store.layout import Shared as Part
+from meshcache.store.partitions import floor_of
+from meshcache.store.shared import Shared
+
+__all__ = ["LEDGER_BYTES", "Ledger", "LedgerWord"]
+
+_TENURES_AT: Final = PAGE + 4 * PARTITIONS
+LEDGER_BYTES: Final = _TENURES_AT + PARTITIONS
+
+_CURSOR_WORDS: Final = 3
+_DIGEST_PRIME: Final = 2**32 - 5
+
+
+class LedgerWord:
+    """Word numbers in the ledger's header. Times are monotonic milliseconds."""
+
+    SEQUENCE: Final = 0  # Odd while the list of backups is being rewritten.
+    BEHIND_SINCE: Final = 1  # Since when some backup is behind; 0 if none is.
+    INCOMING_BYTES: Final = 2  # What handovers have yet to bring.
+    SENT_AT: Final = 3  # When a handover last made progress at this host.
+    CUTOFF: Final = 4  # When a shutdown has to end its snapshots; 0 for never.
+    CUT_PARTITIONS: Final = 5  # Partitions whose snapshots were ended so.
+    UNSENT_ENTRIES: Final = 6  # Entries that a shutdown has left behind.
+    CURSORS: Final = 16  # For each segment, the position of the slowest backup.
+
+
+@final
+class Ledger:
+    """One node's view of the ledger. Only the backup sender records backups."""
+
+    __slots__ = ("_backups", "_shared", "_tenures", "words")
+
+    def __init__(self, shared: Shared, memory: memoryview) -> None:
+        self._shared = shared
+        self.words: Final = memory[:PAGE].cast("Q")
+        self._backups = memory[PAGE:_TENURES_AT].cast("I")
+        self._tenures = memory[_TENURES_AT:]
+
+    def begin_tenure(self, partition: int) -> None:
+        """Record that this host becomes a partition's owner."""
+        self._tenures[partition] = self._tenures[partition] + 1 & 0xFF
+
+    def read_stamp(self, partition: int) -> int:
+        """Return a number that changes when the partition's replicas become invalid.
+
+        The log shows neither a raised floor nor the writes of another owner.
+        """
+        floor = floor_of(self._shared.floors[partition])
+        return floor ^ self._tenures[partition] << 56
+
+    def record_backups(
+        self, backups: Iterable[tuple[int, int, int]], cursors: Sequence[StreamCursor]
+    ) -> None:
+        """Replace the complete backups: each a partition, its stamp and a store id."""
+        digests = array("I", bytes(4 * PARTITIONS))
+        for partition, stamp, store in backups:
+            digests[partition] = _digest(stamp, store)
+        sequence = self.words[LedgerWord.SEQUENCE] & 0xFFFF_FFFF | 1
+        self.words[LedgerWord.SEQUENCE] = sequence
+        self._backups[:] = digests
+        self.record_cursors(cursors)
+        self.words[LedgerWord.SEQUENCE] = sequence + 1
+
+    def record_cursors(self, cursors: Sequence[StreamCursor]) -> None:
+        """Record the position in each segment that all backups have reached."""
+        words = (word for cursor in cursors for word in cursor[:_CURSOR_WORDS])
+        for number, word in enumerate(words, LedgerWord.CURSORS):
+            self.words[number] = word
+
+    def read_cursors(self) -> list[StreamCursor]:
+        """Return the positions from which a complete backup can resume."""
+        size = _CURSOR_WORDS * self._shared.words[Part.SEGMENTS]
+        words = iter(self.words[LedgerWord.CURSORS :][:size].tolist())
+        return [
+            StreamCursor(log_id & 0xFFFF_FFFF, small, main, SNAPSHOT_DONE)
+            for log_id, small, main in zip(words, words, words, strict=False)
+        ]
+
+    def find_backups(
+        self, store: int, stamps: Mapping[int, int]
+    ) -> tuple[set[int], list[StreamCursor]]:
+        """Return the partitions with a complete backup at *store*, and the cursors."""
+        sequence = self.words[LedgerWord.SEQUENCE]
+        cursors = self.read_cursors()
+        digests = memoryview(self._backups.tobytes()).cast("I")
+        if sequence & 1 or sequence != self.words[LedgerWord.SEQUENCE]:
+            return set(), cursors
+        return {
+            partition
+            for partition, stamp in stamps.items()
+            if digests[partition] == _digest(stamp, store)
+            and cursors[partition * len(cursors) // PARTITIONS].log_id
+        }, cursors
+
+
+def _digest(stamp: int, store: int) -> int:
+    return (stamp ^ store) % _DIGEST_PRIME + 1

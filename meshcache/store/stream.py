@@ -1,0 +1,215 @@
+"""The replication stream of a store: for each segment, a snapshot and the change log.
+
+The rings are the change log, so the source queues nothing and keeps no state: a
+`StreamCursor` describes a follower's position completely. The log is followed from the
+moment the snapshot starts, and always comes first. A follower that has caught up with
+the log therefore has no stale entry, even if its snapshot is incomplete.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple, final
+from zlib import crc32
+
+from meshcache.codec.blocks import decode_block
+from meshcache.codec.replication import SNAPSHOT_DONE, StreamCursor
+from meshcache.hashing import key_hash
+from meshcache.store.blocks import LOG_LOST, BlockRead, Selection
+from meshcache.store.changes import Clock
+from meshcache.store.counters import Counted
+from meshcache.store.layout import MAIN, SMALL, Layout, Ring, Words
+from meshcache.store.layout import Shared as Part
+from meshcache.store.partitions import STATE_BITS, State
+from meshcache.store.policy import RANKS
+from meshcache.store.segment import Code
+from meshcache.store.store import Pauses, Store
+
+__all__ = ["PASS_SHIFT", "Batch", "Ranking", "StreamReader", "apply_blocks"]
+
+PASS_SHIFT: Final = 40
+"""A snapshot's position is its pass over the index, shifted by this, plus a slot."""
+
+READS_PER_BATCH: Final = 8
+
+
+class Ranking(NamedTuple):
+    """A frozen copy of a segment's use bytes, to read the hottest entries first.
+
+    By the live bytes, an entry whose rank changed between two passes would be missed.
+    """
+
+    id: int = 0
+    uses: bytes = b""
+
+
+UNRANKED: Final = Ranking()
+
+
+@final
+@dataclass(slots=True)
+class Batch:
+    """The blocks for one message, and how many more bytes it may take."""
+
+    budget: int
+    max_value: int
+    now: float
+    blocks: list[bytes] = field(default_factory=list)
+    size: int = 0
+    records: int = 0
+    oversized: int = 0
+    caught_up: bool = True
+
+    def select(self, partitions: bytes) -> Selection:
+        """Return the selection for the next block."""
+        return Selection(partitions, self.now, self.budget, self.max_value)
+
+    def add(self, read: BlockRead) -> int:
+        """Add a block, and return the position after it."""
+        position, block, records, oversized = read
+        if block:
+            self.blocks.append(block)
+            self.budget -= len(block)
+            self.size += len(block)
+            self.records += records
+            self.oversized += oversized
+        return position
+
+
+@final
+class StreamReader:
+    """Reads the stream of a store.
+
+    Args:
+        store: this host's.
+        always_logged: whether deletes are always logged. Otherwise each value of the
+            store's `COPIER` word stands for a new log.
+    """
+
+    def __init__(self, store: Store, *, always_logged: bool) -> None:
+        self._store = store
+        self._always_logged = always_logged
+
+    def identify_log(self, segment: int) -> int:
+        """Return a number that changes when a segment's log loses its continuity."""
+        words = self._store.headers[segment]
+        session = 0 if self._always_logged else self._store.shared.words[Part.COPIER]
+        resets = words[Words.COUNTERS + Counted.RESETS]
+        identity = words[Words.LOCK], resets, words[Words.UNLOGGED], session
+        return crc32(repr(identity).encode()) or 1
+
+    def has_changes(self, segment: int, cursor: StreamCursor) -> bool:
+        """Return whether a segment has changed since *cursor*."""
+        is_resized = bool(self._store.headers[segment][Words.MOVED])
+        return is_resized or cursor[:3] != self._read_head(segment)[:3]
+
+    def measure_lag(self, segment: int, cursor: StreamCursor) -> int:
+        """Return the bytes of log after *cursor*."""
+        head = self._read_head(segment)
+        lag = head.small + head.main - cursor.small - cursor.main
+        return max(lag, 0) if head.log_id == cursor.log_id else 0
+
+    def _read_head(self, segment: int) -> StreamCursor:
+        words, log_id = self._store.headers[segment], self.identify_log(segment)
+        return StreamCursor(log_id, words[SMALL + Ring.HEAD], words[MAIN + Ring.HEAD])
+
+    def read_log(
+        self, batch: Batch, segment: int, cursor: StreamCursor, partitions: bytes
+    ) -> Pauses[StreamCursor | None]:
+        """Add changes to *batch*; return the next cursor, or None if some were lost."""
+        store, heads = self._store, list[StreamCursor]()
+        # Under the lock, every record below the head is in the index.
+        yield from store.locked(segment, lambda: heads.append(self._read_head(segment)))
+        (head,) = heads
+        if not cursor.log_id:
+            return head
+        if cursor.log_id != head.log_id:
+            return None
+        read, reached = store.segments[segment].read_log, []
+        for ring, start, end in zip((SMALL, MAIN), cursor[1:3], head[1:3], strict=True):
+            position = start
+            if start != end and batch.budget > 0:
+                position = batch.add(read(batch.select(partitions), ring, start, end))
+            batch.caught_up &= position == end
+            reached.append(position)
+        if LOG_LOST in reached or self.identify_log(segment) != head.log_id:
+            return None
+        return cursor._replace(small=reached[0], main=reached[1])
+
+    def read_snapshot(
+        self,
+        batch: Batch,
+        segment: int,
+        cursor: StreamCursor,
+        partitions: bytes,
+        ranking: Ranking = UNRANKED,
+    ) -> StreamCursor:
+        """Add live entries to *batch*, and return the next cursor."""
+        if cursor.scan == SNAPSHOT_DONE:
+            return cursor
+        if not cursor.scan or cursor.order not in {0, ranking.id}:
+            cursor = cursor._replace(scan=0, order=ranking.id, copied=0)
+        uses, passes = (ranking.uses, RANKS) if cursor.order else (b"", 1)
+        slots = Layout.of(self._store.headers[segment]).slots
+        read = self._store.segments[segment].read_snapshot
+        done, slot = divmod(cursor.scan, 1 << PASS_SHIFT)
+        before, nearly_full = batch.records, max(batch.budget, 0) // 4
+        for _ in range(READS_PER_BATCH):
+            if done >= passes or batch.budget <= nearly_full:
+                break
+            rank = RANKS - 1 - done
+            slot = batch.add(read(batch.select(partitions), slot, uses, rank))
+            if slot >= slots:
+                done, slot = done + 1, 0
+                if batch.records > before:
+                    break  # Other segments may still have hotter entries.
+        scan = SNAPSHOT_DONE if done >= passes else done << PASS_SHIFT | slot
+        copied = min(cursor.copied + batch.records - before, slots)
+        return cursor._replace(scan=scan, copied=copied)
+
+    def copy_uses(self, segment: int) -> bytes:
+        """Return the use bytes of a segment's index, for a `Ranking`."""
+        header = self._store.headers[segment]
+        layout = Layout.of(header)
+        return bytes(memoryview(header.obj)[layout.uses_at : layout.tagged_at])
+
+
+def apply_blocks(
+    store: Store, blocks: Iterable[bytes], state: State, clock: Clock
+) -> Pauses[tuple[int, int]]:
+    """Merge the records whose partitions are in *state*. This can be repeated.
+
+    Returns:
+        the number of records stored, and the number skipped for lack of memory.
+
+    Raises:
+        ValueError: a block is malformed. The records before the fault may be stored.
+        Stuck: some records were not applied.
+    """
+    stored = skipped = 0
+    for block in filter(None, blocks):
+        # If this store has more segments than the sender's, a block spans several.
+        found, finished = (
+            1 << (key_hash(next(decode_block(block)).key) >> store.shift),
+            0,
+        )
+        while pending := found & ~finished:
+            number = pending.bit_length() - 1
+            position, refused, pauses = 0, 0, store.backoff(number)
+            while position < len(block):
+                start, apply = position, store.segments[number].apply_block
+                code, position, added, dropped, others = apply(
+                    block, start, number, STATE_BITS[state], refused, *clock
+                )
+                stored, skipped = stored + added, skipped + dropped
+                found |= others & (1 << len(store.segments)) - 1
+                if code == Code.BUSY:
+                    pauses = store.backoff(number) if position > start else pauses
+                    yield from store.wait(number, pauses)
+                elif code and not store.grow_ring(number, code - Code.RESERVE):
+                    refused |= 1 << code
+            finished |= 1 << number
+    if stored:
+        store.tell_watchers()  # This host's own backups must keep up with its rings.
+    return stored, skipped

@@ -1,0 +1,144 @@
+"""The replication stream between two stores."""
+
+from __future__ import annotations
+
+import random
+from array import array
+
+import pytest
+
+from meshcache.clock import NEVER
+from meshcache.codec.blocks import LOGGED, BlockRecord, decode_block
+from meshcache.codec.replication import SNAPSHOT_DONE, StreamCursor
+from meshcache.hashing import PARTITIONS, VARIANT, VARIANT_BYTES, key_hash
+from meshcache.host.stores import enter_private
+from meshcache.store.changes import Clock
+from meshcache.store.layout import Shared
+from meshcache.store.partitions import STATE_BITS, State, pack
+from meshcache.store.stream import Batch, Ranking, StreamReader, apply_blocks
+from tests.fuzz import stream_target
+
+ALL = pack(range(PARTITIONS))
+CLOCK = Clock(100.0, 1_800_000_000 * 10**9)
+VERSION = CLOCK.wall_ns // 10**6 << 16
+EVERY_KEY = [b"c\0%d" % number for number in range(400)]
+KEYS = [key for key in EVERY_KEY if not key_hash(key) >> 62]  # Those of segment 0.
+
+
+def finish(steps):
+    with pytest.raises(StopIteration) as end:
+        next(steps)
+    return end.value.value
+
+
+def make_store(state):
+    store = enter_private(2_000_000).store
+    store.shared.floors[:] = array("Q", [STATE_BITS[state]]) * PARTITIONS
+    store.shared.words[Shared.COPIER] = 1
+    return store
+
+
+def write(store, key, value, expires=NEVER):
+    finish(store.write(key, key_hash(key), value, expires, *CLOCK))
+
+
+def apply(store, *records):
+    block = b"".join(record.encode() for record in records)
+    return finish(apply_blocks(store, [block], State.PRECOPY, CLOCK))
+
+
+@pytest.fixture
+def source():
+    store = make_store(State.HELD)
+    for key in KEYS:
+        write(store, key, b"old")
+    return store
+
+
+@pytest.fixture
+def replica():
+    return make_store(State.PRECOPY)
+
+
+@pytest.fixture
+def reader(source):
+    return StreamReader(source, always_logged=False)
+
+
+def test_a_replica_is_never_stale_and_ends_equal(source, replica, reader):
+    rng, cursor = random.Random(1), StreamCursor()
+    while cursor.scan != SNAPSHOT_DONE:
+        for key in rng.sample(KEYS, 4):
+            value = rng.choice([None, rng.randbytes(9)])
+            write(source, key, value, rng.choice([NEVER, 200.0, 50.0]))
+        batch = Batch(400, 1000, CLOCK.now)
+        cursor = finish(reader.read_log(batch, 0, cursor, ALL))
+        cursor = reader.read_snapshot(batch, 0, cursor, ALL)
+        finish(apply_blocks(replica, batch.blocks, State.PRECOPY, CLOCK))
+        pairs = [(source.get_left(k, 100), replica.get_left(k, 100)) for k in KEYS]
+        assert all(copy in {None, entry} for entry, copy in pairs)
+
+    assert all(copy == entry for entry, copy in pairs)
+
+
+def test_hot_entries_come_first_and_reads_meanwhile_lose_none(source, reader):
+    for key in KEYS[:10]:
+        source.get_left(key, 100)
+    ranking, cursor, sent = Ranking(7, reader.copy_uses(0)), StreamCursor(), []
+    while cursor.scan != SNAPSHOT_DONE:
+        batch = Batch(200, 1000, CLOCK.now)
+        cursor = reader.read_snapshot(batch, 0, cursor, ALL, ranking)
+        sent += [record.key for record in decode_block(b"".join(batch.blocks))]
+        for key in KEYS:
+            source.get_left(key, 100)
+
+    assert set(KEYS[:10]) == set(sent[:10])
+    assert sorted(KEYS) == sorted(sent)
+
+
+@pytest.mark.parametrize("loss", ["overwritten", "not logged"])
+def test_a_gap_in_the_log_is_reported(source, reader, loss):
+    batch = Batch(10**6, 10**6, CLOCK.now)
+    cursor = finish(reader.read_log(batch, 0, StreamCursor(), ALL))
+    if loss == "overwritten":
+        for key in KEYS:
+            write(source, key, bytes(1000))
+    else:
+        source.shared.words[Shared.COPIER] = 2
+
+    assert finish(reader.read_log(batch, 0, cursor, ALL)) is None
+
+
+def test_a_block_may_span_segments(replica):
+    records = [BlockRecord(key, b"v", VERSION, 5.0) for key in EVERY_KEY]
+
+    assert (len(EVERY_KEY), 0) == apply(replica, *records)
+    assert {(b"v", VERSION, 105.0)} == {replica.get_left(k, 100) for k in EVERY_KEY}
+
+
+def test_a_value_that_does_not_fit_is_skipped_and_removes_the_old_one(replica):
+    apply(replica, BlockRecord(KEYS[0], b"old", VERSION, NEVER))
+    huge = BlockRecord(KEYS[0], bytes(10**6), VERSION + 1, NEVER, LOGGED)
+
+    assert (1, 1) == apply(replica, huge, BlockRecord(KEYS[1], b"v", VERSION, NEVER))
+    assert replica.get_left(KEYS[0], 100) is None
+
+
+def test_a_logged_write_removes_other_variants_even_after_the_snapshot_had_it(replica):
+    keys = [VARIANT + bytes([code]) * (VARIANT_BYTES - 1) + b"c\0k" for code in (1, 2)]
+    old, new = (BlockRecord(key, b"value", VERSION, NEVER) for key in keys)
+    apply(replica, old, new)
+    assert all(replica.get_left(key, 100) for key in keys)
+    apply(replica, new._replace(flags=LOGGED))
+
+    assert [False, True] == [bool(replica.get_left(key, 100)) for key in keys]
+
+
+def test_mutated_blocks_and_cursors_are_handled_alike_in_c_and_python():
+    rng = random.Random(1)
+    for seed in stream_target.seeds():
+        stream_target.run(seed)
+        for _ in range(25):
+            data = bytearray(seed)
+            data[rng.randrange(len(data))] = rng.choice([0, 8, 255, rng.randrange(256)])
+            stream_target.run(bytes(data[: rng.choice([-1, len(data)])]))
