@@ -1,4 +1,4 @@
-"""An application process for `bench_replication.py`; it takes commands as JSON lines."""
+"""An application process for `bench_replication.py`; its commands are JSON lines."""
 
 from __future__ import annotations
 
@@ -75,7 +75,9 @@ class Commands:
 
     def begin_reads(self, keys: int) -> None:
         get = self.cache.get
-        self.loops["reads"] = Loop(lambda: "hit" if get(random.randrange(keys)) else "miss")
+        self.loops["reads"] = Loop(
+            lambda: "hit" if get(random.randrange(keys)) else "miss"
+        )
 
     def begin_writes(self) -> None:
         self.loops["writes"] = Loop(self._write)

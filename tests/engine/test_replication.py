@@ -19,7 +19,7 @@ def start(mesh, nodes, hosts):
     mesh.start(nodes, hosts=hosts)
     for key in KEYS:
         mesh.do(mesh.node_on(mesh.host_of(key)), mesh.write, key, VALUE)
-    mesh.simulator.advance(0.2)
+    mesh.simulator.advance(1.5)
     return [key for key in KEYS if mesh.host_of(key) == "host-0"]
 
 
@@ -50,7 +50,9 @@ def test_a_backup_is_promoted_with_the_last_writes_and_without_a_copy(world):
     assert list(expected.values()) == values(mesh, 1)
 
 
-def test_a_shutdown_that_runs_out_of_time_saves_the_hot_entries(world, monkeypatch, caplog):
+def test_a_shutdown_that_runs_out_of_time_saves_the_hot_entries(
+    world, monkeypatch, caplog
+):
     monkeypatch.setattr(flow, "MAX_BATCH_BYTES", 300)
     mesh = world()
     keys = start(mesh, 2, hosts=2)

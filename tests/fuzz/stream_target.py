@@ -100,7 +100,9 @@ def seeds() -> list[bytes]:
             BlockRecord(b"c\0new", b"value", version, float("inf"), rank=3),
             BlockRecord(b"c\x001", b"", version, 0.0, LOGGED),
             BlockRecord(b"c\x002", b"", version, 0.0, OVERSIZED),
-            BlockRecord(VARIANT_KEY, b"\xc1" + bytes(13) + b"\1" * 10, version, 9.0, LOGGED),
+            BlockRecord(
+                VARIANT_KEY, b"\xc1" + bytes(13) + b"\1" * 10, version, 9.0, LOGGED
+            ),
         )
     )
     cursor, yes = StreamCursor(1, 8, 16), True

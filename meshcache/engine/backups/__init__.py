@@ -1,1 +1,1 @@
-"""How each partition is kept on another host too, so that a host may die."""
+"""Keeping a replica of each partition on a second host."""

@@ -1,1 +1,1 @@
-"""How partitions move between hosts, with all that is stored of them."""
+"""Moving partitions and their entries between hosts."""

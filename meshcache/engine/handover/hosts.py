@@ -93,7 +93,11 @@ class Hosts:
         if core.now - core.born > UNHEARD_TIMEOUT:
             # A sibling may have listed a host that this node is about to meet.
             cursors = core.outbox.cursors.read()
-            gone |= {s for s in known.keys() - hosts.keys() if s not in cursors or core.now > cursors[s].met_at + UNHEARD_TIMEOUT}
+            gone |= {
+                s
+                for s in known.keys() - hosts.keys()
+                if s not in cursors or core.now > cursors[s].met_at + UNHEARD_TIMEOUT
+            }
         # Listing a host again that a sibling has dropped would abort its handover.
         dropped = (self._heard & hosts.keys()) - known.keys()
         self._dropped = {store: self._dropped.get(store, core.now) for store in dropped}

@@ -1,1 +1,1 @@
-"""Who owns which partition, and how it changes hands."""
+"""The owners and states of partitions, and the routes to them."""

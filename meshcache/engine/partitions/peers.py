@@ -1,8 +1,8 @@
-"""What this node knows of each other one, beyond what membership says.
+"""This node's view of each other node, beyond membership.
 
-A peer that did not answer a request in time is *avoided*: nothing new is asked of it
-until it answers one, so that its silence costs one time-out and not one per read. The
-engine tries it again whenever membership hears of it.
+A peer that misses a request's timeout is *avoided*: it gets no new requests until it
+replies to one. So its silence costs one timeout, not one for each read. The engine
+retries it whenever membership hears from it.
 """
 
 from __future__ import annotations
@@ -22,9 +22,10 @@ __all__ = ["Peer", "Peers"]
 class Peer:
     """One other node.
 
-    `number` is the last invalidation taken, `heard` when that was; `followed` tells
-    that something near relies on them. `tried` tells that an avoided peer is being
-    asked whether it answers again.
+    Attributes:
+        number, heard: the number and the time of its last invalidation.
+        followed: whether near entries depend on its invalidations.
+        tried: whether a retry of this avoided peer is in flight.
     """
 
     member: Member
@@ -36,17 +37,17 @@ class Peer:
 
     @property
     def usable(self) -> bool:
-        """Whether to ask it for something new: alive, and not lately silent."""
+        """Whether it may get new requests: it is alive, and not avoided."""
         return self.member.state is State.ALIVE and not self.avoided
 
     def follow(self, now: float) -> None:
-        """Begin, or go on, to rely on this peer's invalidations."""
+        """Record that near entries depend on this peer's invalidations."""
         if not self.followed:
             self.followed = True
             self.heard = now
 
     def has_missed(self, message: Invalidate, now: float) -> bool:
-        """Take an invalidation of the peer; return whether some before were lost."""
+        """Record an invalidation, and return whether earlier ones were lost."""
         expected = self.number + (bool(message.partitions) or message.everything)
         gap = message.number != expected
         self.number = message.number
@@ -94,7 +95,7 @@ class Peers:
         return [*self._by_home.get(home, ())]
 
     def learn(self, member: Member) -> Peer:
-        """Take membership's word on a member and return its peer."""
+        """Record a member's latest state, and return its peer."""
         peer = self._by_id.get(member.node_id)
         if peer is None or peer.member.epoch != member.epoch:
             peer = Peer(member)

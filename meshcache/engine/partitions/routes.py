@@ -1,10 +1,8 @@
-"""Which host answers for each partition now, while the table says which one is to.
+"""The host that serves each partition now, which may lag behind the table.
 
-A host that comes or goes changes the table at once, and the partitions follow later:
-their new holders ask for them, and until then the old ones answer. So a partition is
-asked for where it was, until its new holder tells of it (`told`). A read that comes
-before that hears there that it has moved (`moved`), and has this process go to the new
-holder with all that has gone with it.
+The table changes as soon as a host joins or leaves, but the old owner serves a
+partition until the handover. Requests go there until the new owner announces the
+partition, or the old one redirects them.
 """
 
 from __future__ import annotations
@@ -24,27 +22,25 @@ TOGETHER: Final = 1024
 
 
 def together(partition: int) -> int:
-    """Return which partitions move with this one: those with the same number."""
+    """Return the number of the group with which a partition changes owners."""
     return partition // TOGETHER
 
 
 @final
 class Routes:
-    """Whom to ask for each partition, under one table. Thread-safe.
+    """The routes under one table. Thread-safe.
 
     Args:
-        owners: the host that is to hold each partition, by `Member.home`.
-        before: the host that has answered for each partition until now.
-        there: the other hosts that answer.
-        mine: this one, whose store says what it still holds.
-        lost: of the routes before.
+        owners: the assigned owner of each partition, by `Member.home`.
+        before: the previous routes.
+        there: the other hosts that are reachable.
+        mine: this host.
+        lost: the attribute of the previous routes.
 
     Attributes:
-        homes: the host to ask for each partition, by `Member.home`.
-        changed: partitions whose host does not answer any more, and another one does.
-        lost: partitions whose holder is gone. Until the new one has found out that
-            nobody has them, nobody answers for them.
-        there: as above.
+        homes: the host to ask for each partition.
+        changed: partitions that were rerouted because their host is unreachable.
+        lost: partitions of a dead host, unavailable until their new owner opens them.
     """
 
     __slots__ = ("_mine", "_owners", "changed", "homes", "lost", "there")
@@ -69,42 +65,42 @@ class Routes:
         self.lost: Final = frozenset([p for p in lost if not moving[p]] + now)
 
     def moved(self, partition: int, home: bytes, holder: bytes = NOBODY) -> list[int]:
-        """Hear that a host does not hold a partition for which it was asked.
+        """Follow a redirect.
 
         Args:
-            partition: of any key.
-            home: the host.
-            holder: the one that does, as far as that host knows. It may have heard of
-                a change before this node, or know that the table is not true yet.
+            partition: the one that was requested.
+            home: the host that does not serve it.
+            holder: the host that does, according to that one.
 
         Returns:
-            the partitions that are asked for elsewhere from now on: none, if it is to
-            hold them and has not taken over yet.
+            the rerouted partitions; none if *home* is about to take over.
         """
         first, owner = together(partition) * TOGETHER, self._owners[partition]
         known = holder in self.there or holder == self._mine
         if known and holder not in {home, owner} and self.homes[partition] == home:
             self.homes[partition] = holder
             return [partition]
-        if owner == self._mine:  # All that has come is found here in any case.
-            return self._follow((partition,), home)
+        if owner == self._mine:  # Callers check the local store first anyway.
+            return self._route_to_owners((partition,), home)
         near = range(first, first + TOGETHER)
         theirs = held_by(self._owners[first : first + TOGETHER], {owner})
-        return self._follow(compress(near, theirs), home)
+        return self._route_to_owners(compress(near, theirs), home)
 
     def told(self, partitions: Iterable[int], home: bytes) -> None:
-        """Hear a host tell of *partitions*: it has those that it is to hold."""
+        """Route announced partitions to *home*, if they are assigned to it."""
         owners, homes = self._owners, self.homes
         for partition in partitions:
             if owners[partition] == home:
                 homes[partition] = home
 
     def left(self, home: bytes) -> list[int]:
-        """Hear that a host does not answer; return what is asked for elsewhere now."""
+        """Reroute the moving partitions of an unreachable host, and return them."""
         moving = differing(self.homes, self._owners)
-        return self._follow(members(both(moving, held_by(self.homes, {home}))), home)
+        return self._route_to_owners(
+            members(both(moving, held_by(self.homes, {home}))), home
+        )
 
-    def _follow(self, partitions: Iterable[int], home: bytes) -> list[int]:
+    def _route_to_owners(self, partitions: Iterable[int], home: bytes) -> list[int]:
         owners, homes = self._owners, self.homes
         gone = [p for p in partitions if homes[p] == home != owners[p]]
         for partition in gone:

@@ -1,4 +1,4 @@
-"""What the words of the store say of all partitions at once; see `placement.sets`."""
+"""Sets of partitions, computed from the store's words; see `placement.sets`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _TOP, _BOTTOM = (7, 0) if byteorder == "little" else (0, 7)
 _LEAVING, _BACKUP = LEAVING_BIT >> 56, BACKUP_BIT >> 56
 _COPY: Final = _LEAVING | _BACKUP
 _KEPT: Final = range(_LEAVING, 255)
-"""What another host answers for, while something of it is here."""
+"""The top bytes of partitions that are leaving, or are replicas."""
 _IS_KEPT: Final = bytes(top in _KEPT for top in range(256))
 _IS_CLOSED: Final = bytes(top >= _LEAVING for top in range(256))
 _IS_LEAVING: Final = bytes(top & _COPY == _LEAVING for top in range(256))
@@ -42,14 +42,14 @@ def changed(before: bytes, now: bytes) -> list[int]:
 
 @final
 class States:
-    """The partitions in each state, by their words (`store.partitions`).
+    """The partitions in each state; see `store.partitions`.
 
     Attributes:
-        closed: those that another host answers for.
-        leaving: those of them that it takes over.
-        arriving: those that this host answers for, though not all has come.
-        kept: those that another host answers for, and of which something is here.
-        here: how many this host answers for, or has answered for until now.
+        closed: served by another host.
+        leaving: released, and not yet taken over.
+        arriving: served here, but incomplete.
+        kept: served by another host, with entries here.
+        here: the number of partitions that are served here or leaving.
     """
 
     __slots__ = ("_odd", "_top", "arriving", "closed", "here", "kept", "leaving")
@@ -66,10 +66,10 @@ class States:
 
     @property
     def held(self) -> bytes:
-        """Those that this host answers for, and of which all is here."""
+        """The partitions that are served here and complete."""
         return without(without(ALL, self.closed), self._odd)
 
     @property
     def backups(self) -> bytes:
-        """Those of which it keeps a copy for another host."""
+        """The partitions that have a backup here."""
         return without(self._top.translate(_IS_COPY), self._odd)

@@ -1,0 +1,189 @@
+"""The store's list of hosts, and the assignment of partitions that follows from it.
+
+The processes of a host learn about other hosts at different times, so they all go by
+this list. `engine.handover` moves the partitions to their owners.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from typing import Final, NamedTuple
+
+from meshcache.engine.partitions.sets import States
+from meshcache.hashing import PARTITIONS
+from meshcache.model import NodeId, home_of
+from meshcache.placement.placement import Placement
+from meshcache.placement.sets import ALL, NONE, both, held_by, members, without
+from meshcache.placement.table import NOBODY
+from meshcache.store.layout import (
+    HOSTS,
+)
+from meshcache.store.layout import Shared as Part
+from meshcache.store.store import Store
+
+__all__ = ["Ownership", "Review"]
+
+MAX_CACHED_HEIRS: Final = 8
+"""The most hosts whose heirs are cached."""
+
+
+class Review(NamedTuple):
+    """The partitions whose state differs from their assignment.
+
+    Attributes:
+        missing: assigned to this host, but not served here.
+        arriving: served here, but incomplete.
+        strays: served here, but assigned to another host.
+        leaving: released, and kept until their new owner has the entries.
+    """
+
+    missing: list[int]
+    arriving: list[int]
+    strays: list[int]
+    leaving: list[int]
+
+
+class _Assignment(NamedTuple):
+    """The owners of all partitions, for one list of hosts.
+
+    Attributes:
+        hosts: their weights by store id.
+        homes: the owner of each partition, by `Member.home`.
+        ours, others: the sets of partitions of this host, and of all others.
+    """
+
+    hosts: dict[int, int]
+    homes: list[bytes]
+    ours: bytes
+    others: bytes
+
+
+class Ownership:
+    """Read-only queries about the owners and states of partitions."""
+
+    def __init__(self, store: Store, placement: Placement) -> None:
+        self._store = store
+        self._me = home_of(store.shared.host)
+        self._backups: list[bytes | None] = []
+        self._placement = placement
+        self._heirs: dict[bytes, tuple[dict[int, int], list[bytes]]] = {}
+        self._assignment: _Assignment = _Assignment(
+            {}, [NOBODY] * PARTITIONS, NONE, NONE
+        )
+        self._reviewed: tuple[object, ...] = ()
+        self._review = Review([], [], [], [])
+
+    @property
+    def opened(self) -> bool:
+        """Whether this host knows which partitions it owns."""
+        return bool(self._store.shared.words[Part.OPENED])
+
+    @property
+    def has_cluster(self) -> bool:
+        """Whether discovery has finished, and some host owns the partitions."""
+        return self.opened and self._store.shared.words[Part.HOSTS] > 0
+
+    @property
+    def remaining(self) -> int:
+        """How many partitions other hosts could take over from this one."""
+        shared = self._store.shared
+        if not self.hosts().keys() - {shared.host}:
+            return 0
+        return States(shared.floors).here
+
+    def is_complete(self, hosts: Collection[int], replicas: int) -> bool:
+        """Return whether no partition is moving, and all backups are complete.
+
+        Args:
+            hosts: the store ids of the owners that membership knows.
+            replicas: the number of backups that each partition needs.
+        """
+        shared, known = self._store.shared, self.hosts().keys()
+        if not self.opened:
+            return False
+        if shared.words[Part.MOVER] or {*hosts} - known or any(self.review()):
+            return False
+        if not replicas or len(known) <= 1:
+            return True
+        return shared.words[Part.COPIED] == States(shared.floors).held.count(1)
+
+    def hosts(self) -> dict[int, int]:
+        """Return the weights of all hosts that share the partitions, by store."""
+        shared = self._store.shared
+        count = min(shared.words[Part.HOSTS], HOSTS)
+        words = shared.hosts[: 2 * count].tolist()
+        return dict(zip(words[::2], words[1::2], strict=True))
+
+    def homes(self) -> list[bytes]:
+        """Return the owner of each partition, by `Member.home`."""
+        return self._read_assignment().homes
+
+    @property
+    def known_homes(self) -> list[bytes]:
+        """The last result of `homes`. Thread-safe."""
+        return self._assignment.homes
+
+    def ours(self) -> list[int]:
+        """Return the partitions that are assigned to this host."""
+        return members(self._read_assignment().ours)
+
+    def answering(self) -> bytes:
+        """Return the set of partitions that this host serves."""
+        return without(ALL, States(self._store.shared.floors).closed)
+
+    def _read_assignment(self) -> _Assignment:
+        hosts = self.hosts()
+        if self._assignment.hosts != hosts:
+            homes = self._place(hosts)
+            ours = held_by(homes, {self._me})
+            others = NONE if homes[0] == NOBODY else without(ALL, ours)
+            self._assignment = _Assignment(hosts, homes, ours, others)
+            self._backups = []
+        return self._assignment
+
+    def _place(self, hosts: Mapping[int, int]) -> list[bytes]:
+        names = {NodeId(home_of(store)): w for store, w in hosts.items() if w}
+        return self._placement.place(names)
+
+    def heirs(self, gone: bytes) -> list[bytes]:
+        """Return each partition's owner without the host *gone*: its backup's place."""
+        rest = {s: w for s, w in self.hosts().items() if home_of(s) != gone}
+        known = self._heirs.get(gone)
+        if known is None or known[0] != rest:
+            if len(self._heirs) >= MAX_CACHED_HEIRS:
+                self._heirs.clear()
+            self._heirs[gone] = known = rest, self._place(rest)
+        return known[1]
+
+    def list_owned(self, store: int, *, excluding: Collection[int] = ()) -> list[int]:
+        """Return the partitions that a host owns in the absence of some others."""
+        hosts = {s: weight for s, weight in self.hosts().items() if s not in excluding}
+        return members(held_by(self._place(hosts), {home_of(store)}))
+
+    def find_backups(self, partitions: Iterable[int]) -> list[bytes]:
+        """Return the host that keeps the backup of each partition, whoever owns it."""
+        homes, found = self.homes(), []
+        self._backups = backups = self._backups or [None] * PARTITIONS
+        for partition in partitions:
+            if backups[partition] is None:
+                heirs = self.heirs(homes[partition])
+                for sibling in members(held_by(homes, {homes[partition]})):
+                    backups[sibling] = heirs[sibling]
+            found.append(backups[partition] or NOBODY)
+        return found
+
+    def review(self) -> Review:
+        """Return the partitions that have to move, or are moving."""
+        shared = self._store.shared
+        seen = shared.floors.tobytes(), self.hosts()
+        if seen == self._reviewed:
+            return self._review
+        owned, states = self._read_assignment(), States(shared.floors)
+        self._review = found = Review(
+            missing=members(both(owned.ours, states.closed)),
+            arriving=members(states.arriving),
+            strays=members(without(owned.others, states.closed)),
+            leaving=members(states.leaving),
+        )
+        self._reviewed = seen
+        return found
