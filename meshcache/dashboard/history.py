@@ -21,6 +21,7 @@ from meshcache.runtime.figures import (
     compute_figures,
     merge_counts,
 )
+from meshcache.runtime.replication import read_progress
 
 __all__ = ["COUNTED", "RETENTION", "History"]
 
@@ -61,6 +62,7 @@ class _MemberHistory:
         self.count: _Count | None = None
         self.rates: tuple[float, ...] = _ZEROS
         self.store: Mapping[str, int] = {}
+        self.replication = read_progress({})
         self.moving: dict[str, str] = {}
 
     def update_state(self, member: Member, now: float) -> None:
@@ -85,6 +87,7 @@ class _MemberHistory:
             pairs = zip(numbers, before.numbers, strict=True)
             self.rates = tuple(max(0, a - b) / seconds for a, b in pairs)
         self.store = stats.get("store", {})
+        self.replication = read_progress(stats)
         self.moving = {name: report[name] for name in ("arriving", "leaving")}
 
     def mark_departed(self) -> None:
@@ -234,6 +237,7 @@ class History:
             "store": {
                 k: seen.store.get(k, 0) for k in ("entries", "bytes", "max_bytes")
             },
+            "replication": seen.replication,
             **seen.moving,
         }
 

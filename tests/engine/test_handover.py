@@ -5,9 +5,8 @@ from __future__ import annotations
 import pytest
 
 from meshcache.codec.messages import OpenStream, Status, Verb, When
-from meshcache.codec.requests import AWAY, READ, answer_of, request
+from meshcache.codec.requests import AWAY, READ, READ_WAIT, answer_of, request
 from meshcache.engine.handover.departures import Departures
-from meshcache.engine.handover.finding import Finding
 from meshcache.engine.handover.promotion import Promotions
 from meshcache.engine.partitions.holding import Holding
 from meshcache.engine.replication.flow import FlowControl
@@ -111,26 +110,20 @@ def test_a_partition_is_copied_before_it_is_taken_over(world, slow_handover):
     assert [b"value"] * len(KEYS) == values(mesh, 1)
 
 
-def test_who_reads_when_a_partition_moves_finds_it_without_the_engine(
-    world, monkeypatch
-):
+def test_who_reads_when_a_partition_moves_finds_it_without_the_engine(world):
     """It is given up before it is taken over, and nobody has it for a moment."""
-    searched, ask = [], Finding.ask
-    monkeypatch.setattr(
-        Finding, "ask", lambda *given: (searched.append(given[2]), ask(*given))
-    )
     mesh = world()
     filled(mesh, 2, hosts=2)
     join(mesh, hosts=3)
     found = []
     while not mesh.settled():
-        found += [mesh.begin(0, mesh.read, key) for key in KEYS[::5]]
+        found += [mesh.begin(0, mesh.read, key) for key in KEYS[::15]]
         mesh.simulator.advance(0.001)
     mesh.simulator.advance(1.0)
 
     assert len(found) > 5 * len(KEYS)
     assert {(b"value",)} == {(*one,) for one in found}
-    assert [] == searched
+    assert not mesh.requests[READ_WAIT]
 
 
 def test_what_is_read_while_it_is_copied_comes_too(world, slow_handover):

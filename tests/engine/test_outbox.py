@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
+from meshcache.engine.backups.copying import Copying
 
 from meshcache.codec.keys import full_key
-from meshcache.engine.backups.copying import Copying
 from meshcache.engine.handover.joining import FOUNDING_TIMEOUT
 from meshcache.engine.handover.probation import PROBATION_SECONDS
 from meshcache.engine.ops import Done, HandOverOutbox

@@ -32,7 +32,7 @@ from meshcache.store.partitions import State, pack, state_of, unpack
 from meshcache.store.record import Entry
 from meshcache.store.store import Pauses
 
-__all__ = ["DepartureRequest", "Departures", "find_replica"]
+__all__ = ["DepartureRequest", "Departures"]
 
 DepartureRequest: TypeAlias = (
     OpenStream
@@ -45,7 +45,7 @@ DepartureRequest: TypeAlias = (
 )
 
 
-def find_replica(core: Core, key: bytes) -> Entry | None:
+def _find_replica(core: Core, key: bytes) -> Entry | None:
     """Return the entry of a key that this host owns, or keeps a backup of."""
     state = state_of(core.store.shared.floors[partition_of(key_hash(key))])
     is_usable = state in {State.HELD, State.BACKUP}
@@ -97,7 +97,7 @@ class Departures:
             if isinstance(request, FetchLeft):
                 entry = core.store.get_left(key, core.now)
             else:
-                entry = find_replica(core, key)
+                entry = _find_replica(core, key)
             if entry is not None:
                 value, version, expires = entry
                 entries.append(CarriedEntry(key, value, core.ttl_ms(expires), version))
