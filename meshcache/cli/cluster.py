@@ -23,6 +23,7 @@ from meshcache.runtime.figures import (
     compute_figures,
     merge_counts,
 )
+from meshcache.runtime.replication import describe_progress, read_progress
 
 __all__ = ["COMMANDS"]
 
@@ -38,8 +39,11 @@ def status(*, as_json: bool, **options: Any) -> None:
         reports = observer.reports()
     others.sort(key=lambda m: (m.state, -m.weight, m.host, m.address))
     rows = [_build_row(member, table.count(member.node_id)) for member in others]
+    by_host: dict[bytes, list[dict[str, Any]]] = {}
     for member, row in zip(others, rows, strict=True):
-        row["native"] = reports.get(member.node_id, {}).get("stats", {}).get("native")
+        stats = reports.get(member.node_id, {}).get("stats", {})
+        row["native"], row["replication"] = stats.get("native"), read_progress(stats)
+        by_host.setdefault(member.home, []).append(row)
     if as_json:
         epoch = f"{table.epoch:016x}"
         click.echo(json.dumps({"cluster": name, "table": epoch, "members": rows}))
@@ -51,6 +55,9 @@ def status(*, as_json: bool, **options: Any) -> None:
     for row in rows:
         row["share"] = f"{row['share']:.1%}"
     print_table(shown, ([row[heading] for heading in headings] for row in rows))
+    for siblings in by_host.values():
+        if progress := describe_progress(row["replication"] for row in siblings):
+            click.echo(f"Replication at {siblings[0]['address']}: {progress}")
     if slow := ", ".join(row["name"] for row in rows if row["native"] is False):
         click.echo(f"Running in pure Python, without the compiled extension: {slow}")
 

@@ -152,9 +152,9 @@ class History:
         self._begun = self._begun or bool(reports)
         self._update_hot_keys(reports)
         # A host that is too busy to report keeps its previous counts.
-        counts = self._caches | collect_host_counts(members, reports)
+        known = self._caches | collect_host_counts(members, reports)
         homes = {member.home for member in members if member.state <= State.SUSPECT}
-        self._caches = {home: counts[home] for home in homes & counts.keys()}
+        self._caches = {home: known[home] for home in homes & known.keys()}
 
     def _drop_departed(self, now: float, known: set[tuple[NodeId, int]]) -> None:
         """Drop members that departed before the window."""

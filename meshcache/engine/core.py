@@ -25,6 +25,7 @@ from meshcache.placement.table import NOBODY, Table
 from meshcache.store.changes import Clock
 from meshcache.store.layout import HOSTS, LEAVING_BIT
 from meshcache.store.partitions import State, state_of
+from meshcache.store.recovery.ledger import LedgerWord
 from meshcache.store.recovery.outbox import Outbox
 from meshcache.store.recovery.state import RecoveryState
 from meshcache.store.store import Pauses, Store, Stuck
@@ -151,6 +152,11 @@ class Core:
         """Record that a message from another host has arrived."""
         if store in self.contacts or len(self.contacts) < HOSTS:
             self.contacts[store] = self.now
+
+    def record_handover(self, size: int) -> None:
+        """Count bytes sent to a new owner, and let a shutdown see the progress."""
+        self.counters.replication_bytes_sent += size
+        self.recovery.ledger.words[LedgerWord.SENT_AT] = max(int(self.now * 1000), 0)
 
     def send(self, peer: Peer, message: Data) -> None:
         """Have *message* sent to *peer* on the data plane."""

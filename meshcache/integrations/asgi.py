@@ -39,7 +39,6 @@ from meshcache.runtime.default import stop
 
 __all__ = ["MAX_BODY", "ResponseCache", "cached", "lifespan"]
 
-STOP_TIMEOUT: Final = 1.0
 _SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})
 
 
@@ -58,7 +57,7 @@ def lifespan(
         try:
             yield
         finally:
-            await asyncio.to_thread(stop, STOP_TIMEOUT)
+            await asyncio.to_thread(stop)
 
     return run
 

@@ -52,9 +52,12 @@ from meshcache.transport.threads import start_thread
 __all__ = ["STOP_TIMEOUT", "Lifecycle", "NodeState", "running"]
 
 _log = logging.getLogger("meshcache.node")
-STOP_TIMEOUT: Final = 5.0
-EXIT_TIMEOUT: Final = 5.0
-"""Seconds for the shutdown at process exit, mostly for the handover."""
+STOP_TIMEOUT: Final = 25.0
+"""Seconds for a shutdown; gunicorn and Kubernetes allow 30. Only a handover that makes
+progress can use that long."""
+
+CLOSE_TIMEOUT: Final = 5.0
+"""The most that a shutdown takes after the handover."""
 
 SUCCESSOR_TIMEOUT: Final = 3.0
 """Seconds that a host's last process waits at exit for a replacement worker."""
@@ -178,7 +181,7 @@ class Lifecycle:
             runtime = self._detach_runtime()
             self._rebind()
         if runtime is not None:
-            runtime.stop(STOP_TIMEOUT)
+            runtime.stop(CLOSE_TIMEOUT)
             self._running()
 
     def _detach_runtime(self) -> Runtime | None:
@@ -265,11 +268,14 @@ class Lifecycle:
             how many of the 16,384 partitions were not handed over within *timeout*
             seconds; 0 if there is no other host.
         """
+        return self._drain(timeout, stopping=False)
+
+    def _drain(self, timeout: float, *, stopping: bool) -> int:
         runtime = self._runtime
         if runtime is None:
             return 0
         self._readiness.mark_draining()
-        return runtime.drain(timeout)
+        return runtime.drain(timeout, stopping=stopping)
 
     def stop(self, timeout: float = STOP_TIMEOUT) -> int:
         """Shut down gracefully within *timeout* seconds.
@@ -279,15 +285,8 @@ class Lifecycle:
         writes raise `NodeClosed`, until `start` rejoins as a new member.
         """
         end = monotonic() + timeout
-        left = self.drain(timeout - min(LEAVE_TIMEOUT, timeout / 2))
-        if left:
-            _log.warning(
-                "%r: other hosts have not taken over %d of 16384 partitions within %s "
-                "s, and will load them again; give `stop` more time",
-                self,
-                left,
-                timeout,
-            )
+        left = self._drain(timeout - min(LEAVE_TIMEOUT, timeout / 2), stopping=True)
+        end = min(end, monotonic() + CLOSE_TIMEOUT)
         if self._publisher is not None:
             self._publisher.publish()  # The gateways' counters end with them.
         ended = self._gateways.stop(max(0.0, end - monotonic()))
@@ -307,7 +306,7 @@ class Lifecycle:
         runtime = self._runtime
         if runtime is not None:
             runtime.await_successor(SUCCESSOR_TIMEOUT)
-        self.stop(EXIT_TIMEOUT)
+        self.stop()
 
     def renew(self, timeout: float = STOP_TIMEOUT) -> None:
         """Stop this node, and let its next use start it again, as a new member."""

@@ -268,15 +268,17 @@ class Store(SegmentAccess):
         """
         first, slot = divmod(cursor, 1 << 40)
         share = len(partitions) // len(self.segments)
-        selection = Selection(partitions, now, most)
+        found: list[Carried] = []
         for number, segment in enumerate(self.segments[first:], first):
             if any(partitions[number * share : (number + 1) * share]):
+                selection = Selection(partitions, now, most)
                 slot, block, _, _ = segment.read_snapshot(selection, slot, b"", 0)
-                if block or slot < Layout.of(self.headers[number]).slots:
-                    found = [(*r[:3], now + r.ttl) for r in decode_block(block)]
+                found += [(*r[:3], now + r.ttl) for r in decode_block(block)]
+                most -= len(block)
+                if most <= 0 or slot < Layout.of(self.headers[number]).slots:
                     return number << 40 | slot, found
             slot = 0
-        return 0, []
+        return 0, found
 
     def sweep(self) -> Pauses[None]:
         """Remove the entries of closed partitions, in short steps.

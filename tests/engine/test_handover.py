@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from meshcache.codec.messages import OpenStream, Status, Verb, When
+from meshcache.codec.messages import Status, Verb, When
+from meshcache.codec.replication import OpenStream
 from meshcache.codec.requests import AWAY, READ, READ_WAIT, answer_of, request
 from meshcache.engine.handover.departures import Departures
 from meshcache.engine.handover.promotion import Promotions
+from meshcache.engine.handover.source import StreamSource
 from meshcache.engine.partitions.holding import Holding
 from meshcache.engine.replication.flow import FlowControl
-from meshcache.engine.replication.source import StreamSource
 from meshcache.hashing import PARTITIONS
 from meshcache.host.recovery import map_recovery
 from meshcache.host.stores import enter_private

@@ -10,11 +10,11 @@ import os
 import pytest
 
 from meshcache.codec.requests import FILL, READ, TAKE, WRITE
-from meshcache.engine.handover.walks import Walks
 from meshcache.engine.outbox.backlog import Backlogs
 from meshcache.store.recovery import lineage
 from meshcache.store.recovery.lineage import WriteHistory
 from meshcache.store.recovery.outbox import Outbox
+from meshcache.store.stream import Batch
 from meshcache.testing.invariants import InvariantBroken
 from tests.engine.histories import FAULTS, History
 
@@ -58,7 +58,7 @@ DEFECTS = {
         "split",
         "lost",
     ),
-    "handovers end early": (Walks, "go_on", lambda _, w: w.ended(True), "join", "lost"),
+    "blocks are dropped": (Batch, "add", lambda _, read: read[0], "join", "lost"),
 }
 
 

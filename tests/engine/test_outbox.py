@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from meshcache.engine.backups.copying import Copying
 
 from meshcache.codec.keys import full_key
+from meshcache.engine.backups.sender import BackupSender
 from meshcache.engine.handover.joining import FOUNDING_TIMEOUT
 from meshcache.engine.handover.probation import PROBATION_SECONDS
 from meshcache.engine.ops import Done, HandOverOutbox
@@ -188,7 +188,7 @@ def test_a_delete_outlives_an_owner_that_never_replicates_it(
 ):
     mesh = fill(world(replicas=1), 3, 3)
     with monkeypatch.context() as patch:
-        patch.setattr(Copying, "_go_on", lambda *_: None)
+        patch.setattr(BackupSender, "_advance", lambda *_: None)
         call(mesh, issuer, "adelete_many", KEYS, mode="raise")
         mesh.stop_host("host-1")
     recover(mesh)

@@ -27,7 +27,6 @@ from meshcache.engine.legacy.handover import downgrade_push, upgrade_reply
 from meshcache.engine.partitions.peers import Peer
 from meshcache.engine.partitions.sets import States
 from meshcache.engine.replication.flow import FlowControl
-from meshcache.engine.replication.source import stop_idle_log
 from meshcache.engine.requests.calls import Answer, Calls
 from meshcache.placement.sets import members
 from meshcache.store.layout import Shared as Part
@@ -53,6 +52,16 @@ HEARTBEAT_INTERVAL: Final = 5.0
 
 SWEEP_BYTES_PER_SECOND: Final = 100e6
 """A low estimate of how fast a host clears its store for new backups."""
+
+LOG_IDLE_TIMEOUT: Final = 15
+"""Seconds without a follower after which a host without backups stops logging."""
+
+
+def _stop_idle_log(core: Core) -> None:
+    """Stop logging deletes if no handover follows the log any more."""
+    words = core.store.shared.words
+    if words[Part.COPIER] and core.now > words[Part.FOLLOWED_AT] + LOG_IDLE_TIMEOUT:
+        words[Part.COPIER] = 0
 
 
 class _Push(NamedTuple):
@@ -95,7 +104,7 @@ class BackupSender:
         """Reassign the backups if partitions have moved, and send what is new."""
         core = self._core
         if not core.config.replicas:
-            stop_idle_log(core)
+            _stop_idle_log(core)
             return
         if core.leaving or not core.is_charged(Part.COPIER):
             self._backups.clear()

@@ -113,7 +113,7 @@ class Backfill(Follower):
     def _is_plain(self) -> bool:
         """Return whether the store's own checks are all that `Merge.accepts` does."""
         sender = self.core.outbox.cursors.read().get(int.from_bytes(self.home[:8]))
-        lacks_invalidations = sender is not None and sender.behind
+        lacks_invalidations = sender is not None and sender.behind and not sender.absent
         return self.is_mover() and not (self._is_contested or lacks_invalidations)
 
     def _store_checked(self, block: bytes) -> Pauses[None]:

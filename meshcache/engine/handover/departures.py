@@ -8,7 +8,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TypeAlias, final
 
-from meshcache.codec.handover import CarriedEntry
+from meshcache.codec.handover import CarriedEntry, FindPartitions, WalkPartitions
 from meshcache.codec.mail import Route
 from meshcache.codec.messages import (
     Carried,
@@ -16,16 +16,13 @@ from meshcache.codec.messages import (
     Data,
     FetchCopies,
     FetchLeft,
-    FindPartitions,
-    OpenStream,
     PartitionsTaken,
-    ReadStream,
-    WalkPartitions,
 )
+from meshcache.codec.replication import OpenStream, ReadStream
 from meshcache.engine.core import Core
 from meshcache.engine.handover.merging import encode_release
+from meshcache.engine.handover.source import StreamSource
 from meshcache.engine.legacy.handover import answer_handover
-from meshcache.engine.replication.source import StreamSource
 from meshcache.hashing import key_hash, partition_of
 from meshcache.model import home_of
 from meshcache.store.partitions import State, pack, state_of, unpack

@@ -31,7 +31,6 @@ from meshcache.codec.replication import (
     StreamOpened,
 )
 from meshcache.engine.core import Core
-from meshcache.engine.replication.source import record_sent
 from meshcache.engine.requests.calls import Answer
 from meshcache.hashing import PARTITIONS
 from meshcache.store.record import MAX_KEY_BYTES
@@ -126,5 +125,5 @@ def answer_handover(
         CarriedEntry(key, value, core.ttl_ms(expires), version)
         for key, value, version, expires in found
     )
-    record_sent(core, sum(len(entry.key) + len(entry.value) for entry in entries))
+    core.record_handover(sum(len(entry.key) + len(entry.value) for entry in entries))
     return Carried(request.rid, cursor, entries)

@@ -6,7 +6,7 @@ Any node of the host can serve any request, so workers may exit during a handove
 from __future__ import annotations
 
 from functools import partial
-from typing import Final, final
+from typing import final
 
 from meshcache.codec.mail import Route
 from meshcache.codec.recovery import PartitionsReleased
@@ -31,23 +31,7 @@ from meshcache.store.recovery.ledger import LedgerWord
 from meshcache.store.store import Pauses, Stuck
 from meshcache.store.stream import Batch, Ranking
 
-__all__ = ["StreamSource", "record_sent", "stop_idle_log"]
-
-LOG_IDLE_TIMEOUT: Final = 15
-"""Seconds without a follower after which a host without backups stops logging."""
-
-
-def stop_idle_log(core: Core) -> None:
-    """Stop logging deletes if no handover follows the log any more."""
-    words = core.store.shared.words
-    if words[Part.COPIER] and core.now > words[Part.FOLLOWED_AT] + LOG_IDLE_TIMEOUT:
-        words[Part.COPIER] = 0
-
-
-def record_sent(core: Core, size: int) -> None:
-    """Count bytes of a handover, and let a shutdown see that it makes progress."""
-    core.counters.replication_bytes_sent += size
-    core.recovery.ledger.words[LedgerWord.SENT_AT] = max(int(core.now * 1000), 0)
+__all__ = ["StreamSource"]
 
 
 @final
@@ -70,7 +54,7 @@ class StreamSource:
         backed_up, cursors = ledger.find_backups(request.store, stamps)
         held = pack(stamps), packed(stamps.values())
         if stamps:
-            record_sent(core, 0)
+            core.record_handover(0)
         core.reply(
             route, StreamOpened(request.rid, *held, pack(backed_up), (*cursors,))
         )
@@ -109,7 +93,7 @@ class StreamSource:
                 words[LedgerWord.CUT_PARTITIONS] += count
                 words[LedgerWord.UNSENT_ENTRIES] += left
         words[LedgerWord.UNSENT_ENTRIES] += batch.oversized
-        record_sent(core, batch.size)
+        core.record_handover(batch.size)
         data = cursor, tuple(batch.blocks), batch.caught_up
         return StreamData(request.rid, segments, *data, remaining, released)
 
