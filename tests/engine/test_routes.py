@@ -9,6 +9,7 @@ import pytest
 from meshcache.engine.partitions.routes import TOGETHER, Routes
 from meshcache.hashing import PARTITIONS, partition_of
 from meshcache.placement.table import rehomed
+from meshcache.store.partitions import STATE_BITS, State
 from tests.engine.test_handover import filled, join, values
 
 ANN, BOB, CLEO, ME = b"ann", b"bob", b"cleo", b"me"
@@ -132,7 +133,7 @@ def test_a_host_that_names_this_one_is_believed_if_the_store_says_so_too(world):
     hashed = mesh.hash(mesh.key_on("host-1"))
     assert not mine.moved(hashed, other.me.home, mine.me.store)
     # As another process of this host would, which has heard of a change first.
-    assert [] == list(mine._core.holding.prepare([partition_of(hashed)]))
+    mine._core.store.shared.floors[partition_of(hashed)] = STATE_BITS[State.PRECOPY]
 
     assert mine.moved(hashed, other.me.home, mine.me.store)
 
