@@ -1,9 +1,8 @@
-"""Giving a host's store another size while its processes use it.
+"""Resize a host's store while its processes use it.
 
-The greatest `max_bytes` of the processes that live there counts. When that changes, the
-segments are replaced one after the other: under the lock of the old one, a file of the
-new size takes what is worth keeping and then the old one's name. A process that finds
-the old one moved opens the new one (`Store.follow`).
+The largest `max_bytes` among them applies. Segments are replaced one at a time: under
+the old segment's lock, its entries are copied to a new file, which then takes its name.
+Other processes see that the old one has moved, and open the new one (`Store.follow`).
 """
 
 from __future__ import annotations
@@ -39,9 +38,8 @@ from meshcache.store.store import Stuck
 
 __all__ = ["fit"]
 
-COPYING: Final = 0.2
-"""Seconds for which the writers of one segment may wait. What was read most is copied
-first; what is left then is lost."""
+COPY_SECONDS: Final = 0.2
+"""Seconds for copying one segment. Entries that are not copied by then are lost."""
 
 _VERSIONS: Final = 1 << 24
 """More than the entries that are copied within that time."""
@@ -49,14 +47,14 @@ _VERSIONS: Final = 1 << 24
 _SEGMENT_BYTES_MIN: Final = 400_000
 """A store keeps its number of segments, so it cannot shrink below this for each."""
 
-_LOOK: Final = 256
-"""Entries between two looks at the clock."""
+_CLOCK_INTERVAL: Final = 256
+"""Entries between two checks of the clock."""
 
 _log = logging.getLogger("meshcache.store")
 
 
 def fit(place: Place) -> None:
-    """Give the store the size that its living processes want, if it has another."""
+    """Resize the store if its processes ask for another size."""
     lift_caps(place)
     shared = place.store.shared
     wanted = max(place.processes(), default=0)
@@ -72,16 +70,16 @@ def fit(place: Place) -> None:
             layout = Layout.for_bytes(max(wanted, count * _SEGMENT_BYTES_MIN), count)
             for number in range(count):
                 _replace(place, place.path, number, layout)
-            _log.info("the store has %d bytes now: %s", wanted, place.path)
+            _log.info("resized the store to %d bytes: %s", wanted, place.path)
             shared.words[Part.BYTES] = wanted
     except (OSError, Stuck) as error:
-        _log.warning("the store could not get %d bytes: %r", wanted, error)
+        _log.warning("could not resize the store to %d bytes: %r", wanted, error)
     finally:
         place.locks.free(GATE)
 
 
 def _replace(place: Place, path: Path, number: int, layout: Layout) -> None:
-    """Let a segment of that layout take the place of one."""
+    """Replace one segment with a new one of that layout."""
     store, fresh = place.store, path / f"{number}.new"
     fresh.unlink(missing_ok=True)
     old = store.headers[number]
@@ -101,8 +99,8 @@ def _replace(place: Place, path: Path, number: int, layout: Layout) -> None:
     index = slice(OFFSETS_AT, Layout.of(old).prints_at)
 
     def move() -> None:
-        # Each version is used once: what is copied gets those that are left out here.
-        # So marks that come meanwhile are above it, and later writes above them.
+        # Reserve a range of versions for the copies, so that concurrent marks and later
+        # writes are above them.
         newest = max(old[Words.STAMPED], store.shared.words[Part.VOID])
         words[Words.STAMPED] = newest
         old[Words.STAMPED] = newest + _VERSIONS
@@ -112,7 +110,7 @@ def _replace(place: Place, path: Path, number: int, layout: Layout) -> None:
         rows = store.rows[number]
         for at in range(len(rows)):
             rows[at] = 0  # Callers that wait for a load ask again.
-        # Nobody reads there what others may replace here from now on.
+        # Readers of the old file must miss, as it receives no more writes.
         before[index] = bytes(index.stop - index.start)
         fresh.replace(path / str(number))
         old[Words.MOVED] = 1
@@ -129,14 +127,14 @@ def _copy(
     write: Callable[..., int],
     words: memoryview[int],
 ) -> None:
-    """Store what a segment has once more, the most read first."""
+    """Copy a segment's live entries, the most valuable first."""
     store, turns = place.store, place.store.headers[number]
     began, wall = monotonic(), time_ns()
     for count, key in enumerate(keys(Entries(store.shared, memory))):
-        if not count % _LOOK:
-            # Nobody is to think that this process stands still.
+        if not count % _CLOCK_INTERVAL:
+            # Show waiting writers that this process is not paused.
             turns[Words.TURNS] += 1
-            if monotonic() > began + COPYING:
+            if monotonic() > began + COPY_SECONDS:
                 return
         hashed = hash_of(key)
         found = store.gets[number](key, hashed, began)
@@ -150,5 +148,5 @@ def _copy(
             if code != Code.TOO_LARGE and code < Code.VERSION:
                 return  # No more memory is reserved.
             if store.gets[number](key, hashed, began) is None:
-                # It was cleared between the look and the copy.
+                # It was cleared between the read and the copy.
                 write(key, hashed, None, 0.0, began, wall)

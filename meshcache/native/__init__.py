@@ -1,18 +1,12 @@
-"""The hot paths of reads and writes, compiled where there was a compiler.
+"""Optional C versions of the hot paths.
 
-What is compiled does what Python code does, faster, and nothing else. It reads and
-writes the segments of a host's store (`store.segment`), decodes plain msgpack
-(`codec.values`), encodes plain keys (`codec.keys`), finds many keys at once, for this
-process (`operations.lookups`) and for other hosts (`engine.requests.reads`), is the end
-of a connection between hosts (`transport.channel`), and goes through all partitions
-(`placement`, `engine.partitions.sets`). Where nothing was compiled, the
-code in Python serves, and only the time it takes is different. Both may share one store
-and one cluster: the bytes in memory and on the wire are the same.
+Each compiled function has a Python reference with the same behaviour. They cover store
+segments, key encoding, msgpack decoding, batch lookups, connections between hosts and
+operations on all partitions. Processes with and without the module can share a store
+and a cluster.
 
-`MESHCACHE_NATIVE=no` leaves what is compiled aside, to compare or to find a fault.
-
-How it is built is in `hatch_build.py`, what it brings in
-docs/decisions/0012-compiled-reads.md.
+`MESHCACHE_NATIVE=no` disables the module. `hatch_build.py` builds it, and
+docs/explanation/store.md gives the reasons.
 """
 
 from __future__ import annotations
@@ -48,7 +42,7 @@ __all__ = [
 ]
 
 REFUSALS: Final = frozenset({"0", "no", "false", "off"})
-"""What `MESHCACHE_NATIVE` is to be for no."""
+"""Values of `MESHCACHE_NATIVE` that disable the module."""
 
 _INTERFACE: Final = 15
 
@@ -60,7 +54,7 @@ if os.environ.get("MESHCACHE_NATIVE", "").strip().lower() not in REFUSALS:
         # Nothing was compiled, or for another Python.
         _compiled = None
     if getattr(_compiled, "INTERFACE", None) != _INTERFACE:
-        # Left in a checkout from before a change.
+        # An outdated build in a checkout.
         _compiled = None
 
 built: Final[bool] = _compiled is not None
@@ -68,7 +62,7 @@ built: Final[bool] = _compiled is not None
 
 
 class _Twin(Protocol):
-    """Returns a function, or what does the same and leaves only the rest to it."""
+    """Decorates a function with its compiled version, which falls back to it."""
 
     def __call__(self, otherwise: Function, /) -> Function: ...
 
@@ -89,14 +83,14 @@ encoder: Final = _twin("encoder")
 """Encodes keys of None, bool, int of 64 bits, float, str, bytes, tuple and list."""
 
 keys: Final = _twin("keys")
-"""Makes the full keys of what `encoder` encodes."""
+"""Builds full keys for the types that `encoder` supports."""
 
 find: Final = _twin("find")
 find_one: Final = _twin("find_one")
 """Look for such keys in compiled segments: those of `operations.lookups`."""
 
 answer: Final = _twin("answer")
-"""Answers one that reads, from compiled segments: `engine.requests.reads.read`."""
+"""Answers a read request from compiled segments."""
 
 request: Final = _twin("request")
 """Makes a request to another host: `codec.requests.request`."""
@@ -105,13 +99,13 @@ parse: Final = _twin("parse")
 """Parses the answer of another host: `codec.requests.parse`."""
 
 take: Final = _twin("take")
-"""Takes many values out of that: `operations.lookups.take`."""
+"""Decodes the values in such an answer: `operations.lookups.take`."""
 
 share: Final = _twin("share")
 """Sorts keys by the hosts that are asked for them: `operations.lookups.share`."""
 
 contest: Final = _twin("contest")
-"""Lets a node have what it wants most: `placement.choices.contest`."""
+"""Assigns a node the partitions that it wins: `placement.choices.contest`."""
 
 changed: Final = _twin("changed")
 """Finds words that differ: `engine.partitions.sets.changed`."""
@@ -134,9 +128,9 @@ def channel() -> Callable[..., Any] | None:
 
 
 def desk(poller: Any) -> Any:
-    """Return what waits for an epoll, and answers reads meanwhile, if there is that.
+    """Return an epoll loop that answers requests without the GIL, if it is compiled.
 
-    Else `transport.tcp_server` does it, whenever Python has time.
+    Otherwise `transport.tcp_server` answers them in Python.
     """
     made = getattr(_compiled, "Desk", None)
     return None if made is None else made(poller.fileno())

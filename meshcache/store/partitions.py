@@ -1,16 +1,15 @@
-"""What this host does with a partition: one word for each, one table of transitions.
+"""The state of each partition on this host, and the transitions between states.
 
-    AWAY       it is another host's, and nothing of it is here
-    ARRIVING   it is ours; what is missing may still be where it comes from
-    HELD       it is ours, and what is missing is a miss
-    LEAVING    it is another host's, which takes over what is still here
-    BACKUP     another host answers for it; here is a copy
-    PRECOPY    like BACKUP, but made for a handover, and dropped if its owner dies
+    AWAY       another host owns it, and nothing is stored here
+    ARRIVING   this host owns it; a missing key may still be at the previous owner
+    HELD       this host owns it; a missing key is a miss
+    LEAVING    another host owns it, and is fetching the entries that are still here
+    BACKUP     another host owns it, and this host has a replica
+    PRECOPY    another host serves it until it has been copied here
 
-The word is the partition's *floor*, below which nothing of it counts, with the state in
-bits that a version never has. One for which another host answers has the highest bit
-set, so it is above every version: readers miss, and writers find out, by the comparison
-that they make anyway.
+A partition's word is its *floor*, the lowest valid version, plus state bits. If another
+host serves the partition, the highest bit is set. The floor is then above every
+version, so readers miss without an extra check.
 """
 
 from __future__ import annotations
@@ -42,14 +41,13 @@ __all__ = [
 ]
 
 KNOWN: Final = 1024
-"""Words of which it is remembered what they tell. Thousands of partitions have the
-same: most have been opened together."""
+"""Decoded words to cache. Thousands of partitions usually share one."""
 
 _FLAGS: Final = LEAVING_BIT | BACKUP_BIT | ARRIVING_BIT
 
 
 class State(IntEnum):
-    """What this host does with a partition."""
+    """This host's role for a partition."""
 
     AWAY = 0
     ARRIVING = 1
@@ -60,22 +58,22 @@ class State(IntEnum):
 
 
 class Event(IntEnum):
-    """What happens to a partition."""
+    """A cause of a state transition."""
 
     OPEN = 0
-    """It is ours, and nobody else has anything of it."""
+    """This host becomes the owner, and no other host has its entries."""
     RECEIVE = 1
-    """It is ours, and another host gives up what it has."""
+    """This host becomes the owner, and another host hands its entries over."""
     ARRIVED = 2
-    """That has all come."""
+    """The handover is complete."""
     GIVE = 3
-    """Its new holder has asked for it."""
+    """The new owner has requested it."""
     FORGET = 4
-    """Nobody asks for what is left here any more."""
+    """The entries that are left here are no longer needed."""
     COPY = 5
-    """This host shall keep a copy."""
+    """This host starts keeping a replica."""
     PRECOPY = 6
-    """It is to be ours, and its holder goes on to answer while we copy it."""
+    """This host starts copying it, while the current owner still serves it."""
 
 
 TRANSITIONS: Final[dict[tuple[State, Event], State]] = {
@@ -96,7 +94,7 @@ TRANSITIONS: Final[dict[tuple[State, Event], State]] = {
     (State.BACKUP, Event.ARRIVED): State.HELD,
     (State.BACKUP, Event.FORGET): State.AWAY,
 }
-"""All there are. What is not here does not happen."""
+"""Every valid transition."""
 
 STATE_BITS: Final = {
     State.ARRIVING: ARRIVING_BIT,
@@ -110,14 +108,14 @@ _STATES: Final = {bits: state for state, bits in STATE_BITS.items()}
 
 @lru_cache(KNOWN)
 def state_of(word: int) -> State:
-    """Return the state that a partition's word tells."""
+    """Return the state in a partition's word."""
     if word == CLOSED:
         return State.AWAY
     return _STATES[word & _FLAGS]
 
 
 def floor_of(word: int) -> int:
-    """Return the version below which nothing of it counts: all is below `CLOSED`'s."""
+    """Return the lowest valid version; for `CLOSED`, no version reaches it."""
     return word & ~_FLAGS
 
 
@@ -163,15 +161,15 @@ def unpack(bits: bytes) -> list[int]:
 
 
 def packed(words: Collection[int]) -> bytes:
-    """Return something of each partition of a set as it goes along: 8 bytes each."""
+    """Encode one word for each partition of a set, for the wire."""
     return pack_words(f">{len(words)}Q", *words)
 
 
 def paired(bits: bytes, words: bytes) -> dict[int, int]:
-    """Return what *words* say of each partition; nothing if there are more or less."""
+    """Map each partition to its word; empty if their numbers differ."""
     partitions = unpack(bits)
     if len(words) != 8 * len(partitions):
-        return {}  # A peer's garbage.
+        return {}  # A malformed message.
     return dict(
         zip(partitions, unpack_words(f">{len(partitions)}Q", words), strict=True)
     )

@@ -28,7 +28,6 @@ __all__ = [
     "AFTER_READ",
     "AGE_MAX",
     "GHOST_AGE",
-    "PROTECTED",
     "RANKS",
     "RANK_SHIFT",
     "Policy",
@@ -39,9 +38,6 @@ RANK_SHIFT: Final = 6
 AGE_MAX: Final = 63
 GHOST_AGE: Final = 16
 """The age up to which the return of an evicted key counts as a wrong eviction."""
-
-PROTECTED: Final = RANKS - 1 << RANK_SHIFT | 1
-"""The use byte after a conditional write, such as `add` or `incr`."""
 
 _TICKS_PER_TURNOVER: Final = 32
 _AGE_LINEAR: Final = 32
