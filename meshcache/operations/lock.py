@@ -31,6 +31,7 @@ from meshcache.operations.steps import Steps, arun, run
 from meshcache.operations.ttl import Seconds, Ttl, checked_ttl
 from meshcache.operations.writes import write_one
 from meshcache.redaction import redact_key
+from meshcache.runtime.fork import watch
 from meshcache.runtime.runtime import Runtime
 
 __all__ = ["Lock", "make_lock_region"]
@@ -80,6 +81,13 @@ class Lock:
         self._timeout = checked_ttl(timeout, "timeout")
         self._in_use = threading.Lock()
         self._grant: _Grant | None = None
+        self._unreleased: _Grant | None = None
+        watch(self)
+
+    def after_fork_in_child(self) -> None:
+        """Leave the lock to the parent, so the child competes like any other caller."""
+        self._in_use = threading.Lock()
+        self._grant = self._unreleased = None
 
     def __repr__(self) -> str:
         return f"<Lock {redact_key(self._key)}>"
@@ -127,6 +135,8 @@ class Lock:
 
     def release(self, *, force: bool = False) -> None:
         """Release the lock. With *force*, release it for any holder.
+
+        After `PeerUnavailable`, the call can be repeated.
 
         Raises:
             LockNotHeld: the lock was not acquired, has expired or was lost.
@@ -245,8 +255,13 @@ class Lock:
         if force:
             # Conditional, or the outbox could deliver it late, to the next holder.
             yield from self._write(runtime, Verb.DELETE, When.SOMETHING, b"")
-        else:
+            return
+        grant, self._unreleased = grant or self._unreleased, None
+        try:
             yield from self._write_if_held(runtime, grant, Verb.DELETE, 0)
+        except PeerUnavailable:
+            self._unreleased = grant
+            raise
 
     def _write_if_held(
         self,

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import os
 
 import pytest
 
 import meshcache
 from meshcache import Cache, ConfigError, LockNotHeld, LockTimeout, NodeClosed
+from meshcache.errors import PeerUnavailable
 
 
 def test_only_the_holder_extends_and_releases(spot, do):
@@ -91,6 +93,30 @@ def test_a_cache_that_ignores_failed_writes_grants_no_lock(node):
 
     with pytest.raises(NodeClosed):
         lock.acquire()
+
+
+def test_a_failed_release_can_be_repeated(solo, name, monkeypatch):
+    def fail(*_):
+        raise PeerUnavailable("the owner cannot be reached")
+
+    lock = solo.cache(name).lock("job", None)
+    lock.acquire()
+    with monkeypatch.context() as patch:
+        patch.setattr("meshcache.operations.lock.write_one", fail)
+        with pytest.raises(PeerUnavailable):
+            lock.release()
+    lock.release()
+
+    assert not lock.locked()
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_forked_child_does_not_hold_the_lock_of_its_parent(solo, name):
+    with solo.cache(name).lock("job") as lock:
+        if not (child := os.fork()):
+            os._exit(lock.token is not None or lock._in_use.locked())
+
+        assert os.waitpid(child, 0)[1] == 0
 
 
 @pytest.mark.parametrize("options", [{"ttl": 0}, {"ttl": "5"}, {"timeout": -1}])
