@@ -31,6 +31,7 @@ def load_itself(cache):
         lambda cache: cache.incr(SECRET, initial=None),
         lambda cache: cache.set(SECRET, "text") and cache.incr(SECRET),
         lambda cache: cache.get(SECRET * 10_000),
+        lambda cache: cache.set(SECRET, bytes(cache.node.config.max_value_bytes + 1)),
         lambda cache: cache.get_many([(SECRET, 1), (SECRET, True)]),
         lambda cache: cache.get_or_load(1, partial(load_async, SECRET)),
         load_itself,

@@ -46,6 +46,7 @@ from meshcache.model import UNSET
 from meshcache.operations.bypass import bypassed, bypassing
 from meshcache.operations.freshness import PLAIN, Freshness, StorePolicy
 from meshcache.operations.ttl import Ttl, remaining
+from meshcache.redaction import redact_key
 from meshcache.runtime import default
 from meshcache.runtime.counters import ReadCounters
 from meshcache.runtime.lifecycle import Lifecycle as Node
@@ -278,7 +279,7 @@ class Region:
         """Refuse a value that is over `max_value_bytes`."""
         if runtime is not None and len(value) > runtime.config.max_value_bytes:
             raise ValueTooLarge(
-                f"the value of {full!r:.200} takes {len(value)} bytes, over "
+                f"the value of {redact_key(full)} takes {len(value)} bytes, over "
                 f"max_value_bytes={runtime.config.max_value_bytes}; raise that, or "
                 "store less under one key"
             )
@@ -402,8 +403,8 @@ class Region:
 def too_long(full: bytes, limit: int) -> ValueTooLarge:
     """Return the error of a full key that is over `max_key_bytes`."""
     return ValueTooLarge(
-        f"a key of {len(full)} bytes, {full!r:.60}..., is over max_key_bytes={limit}; "
-        "raise that, or use a digest as key"
+        f"a key of {len(full)} bytes, {redact_key(full)}, is over "
+        f"max_key_bytes={limit}; raise that, or use a digest as key"
     )
 
 
