@@ -15,7 +15,7 @@ from meshcache.codec.fields import expiry_of
 from meshcache.codec.messages import Item, Status, Verb, When
 from meshcache.errors import SerializationError
 from meshcache.hashing import partition_of
-from meshcache.store.programs import serve_program
+from meshcache.store.programs import read_for_write, serve_program
 from meshcache.store.record import Entry
 from meshcache.store.segment import ANY, LEFT, REMOVED, Code
 from meshcache.store.segment import DONE as APPLIED
@@ -70,7 +70,9 @@ def change(
         return WriteResult(*served)
     blind = verb is Verb.SET and item.when == When.ANYTHING
     while True:
-        entry = None if blind else store.get(item.key, hashed, clock.now)
+        entry = None if blind else read_for_write(store, item.key, hashed, clock.now)
+        if entry is None and not blind and not store.takes(hashed):
+            return NOT_OURS
         found = current(entry, clock.now)
         if not _meets_condition(item, entry, found):
             return NOTHING

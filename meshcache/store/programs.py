@@ -9,16 +9,30 @@ from meshcache.atomic.record import Record
 from meshcache.codec.messages import Status
 from meshcache.hashing import PARTITION_SHIFT
 from meshcache.store.history import written_bits
+from meshcache.store.layout import Words
+from meshcache.store.record import Entry
 from meshcache.store.segment import Code
 from meshcache.store.store import Pauses, Store
 
-__all__ = ["run_program", "serve_program"]
+__all__ = ["read_for_write", "run_program", "serve_program"]
 
 _REPLY_OVERHEAD_BYTES: Final = 1024
 _FAILURES: Final[dict[int, Status]] = {
     Code.AWAY: Status.NOT_OWNER,
     Code.TOO_LARGE: Status.TOO_LARGE,
 }
+
+
+def read_for_write(store: Store, key: bytes, hashed: int, now: float) -> Entry | None:
+    """Return a key's entry for a write, which must not act on a false miss.
+
+    A segment reads as empty once another process has replaced it in a resize.
+    """
+    entry = store.get(key, hashed, now)
+    if entry is None and store.headers[hashed >> store.shift][Words.MOVED]:
+        store.follow()
+        return store.get(key, hashed, now)
+    return entry
 
 
 def run_program(
@@ -40,7 +54,7 @@ def run_program(
     """
     now, wall_ns = clock
     while True:
-        entry = store.get(key, hashed, now)
+        entry = read_for_write(store, key, hashed, now)
         if not store.takes(hashed):
             return Status.NOT_OWNER
         record = Record(entry, now, program.context)

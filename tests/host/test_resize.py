@@ -5,8 +5,11 @@ from __future__ import annotations
 import pytest
 
 from meshcache.clock import time_ns
+from meshcache.codec.messages import Item, Verb, When
+from meshcache.hashing import key_hash
 from meshcache.host.resize import fit
 from meshcache.host.stores import enter
+from meshcache.store.changes import DONE, Clock, change
 from meshcache.store.layout import Shared
 from meshcache.store.segment import Code
 from tests.host.test_stores import SIZE, another, opened, read, write
@@ -69,4 +72,19 @@ def test_a_load_that_was_under_way_is_begun_again_and_its_value_not_stored(path)
     assert not segment.enter()
     late = lease, key, hashed, b"late", 9.0, 1.0, time_ns(), None
     assert Code.NOTHING == store.segments[0].finish(*late)
+    place.leave()
+
+
+def test_a_conditional_write_finds_its_entry_after_a_sibling_has_resized(path):
+    place, key = opened(enter(path, SIZE)), KEYS[0]
+    write(place, key, b"holder")
+    release = Item(key, b"holder", 0, when=When.SAME)
+
+    with another(path, "fit(place)", size=2 * SIZE):
+        clock = Clock(1.0, time_ns())
+        steps = change(place.store, Verb.DELETE, release, key_hash(key), clock)
+        with pytest.raises(StopIteration) as end:
+            [next(steps) for _ in range(1000)]
+
+    assert end.value.value == DONE
     place.leave()
