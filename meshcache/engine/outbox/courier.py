@@ -13,13 +13,14 @@ from typing import Final, final
 
 from meshcache.clock import NEVER
 from meshcache.codec.envelope import tags_of
-from meshcache.codec.recovery import Delivery
+from meshcache.codec.recovery import Delivery, Scope
 from meshcache.engine.core import Core
 from meshcache.engine.ops import Closed, Done, Ticket
 from meshcache.engine.outbox.backlog import Backlogs, take_batch
 from meshcache.engine.outbox.deletes import Deletes
 from meshcache.engine.requests.calls import Calls
 from meshcache.hashing import PARTITIONS
+from meshcache.store.accounts import PINNED_CACHE
 from meshcache.store.partitions import State
 from meshcache.store.record import Carried
 from meshcache.store.recovery.cursors import Cursor
@@ -107,9 +108,31 @@ class Courier:
         yield from outbox.flush()
         yield from self._adopt_abandoned()
         if outbox.words[Word.PENDING] and core.holding.has_cluster:
-            yield from outbox.release_broadcasts()
+            yield from self._release_broadcasts()
         if outbox.must_discard:
             yield from self._discard_entries()
+
+    def _release_broadcasts(self) -> Pauses[None]:
+        """Once pending tag invalidations are delivered, apply them here once more.
+
+        Until then, a host that had missed them could compute values from its stale
+        entries, and store those on this host.
+        """
+        core, outbox = self._core, self._core.outbox
+        start, end = outbox.words[Word.PENDING_FROM], outbox.words[Word.PENDING_TO]
+        yield from outbox.release_broadcasts()
+        if not end or outbox.words[Word.PENDING_TO]:
+            return
+        tags = {
+            tag
+            for logged in outbox.broadcasts.read(start)
+            if logged.progress is Progress.PENDING and logged.record.scope is Scope.TAGS
+            for tag in logged.record.numbers
+        }
+        if tags:
+            yield from core.store.invalidate_tags(sorted(tags), core.wall_ns)
+            core.store.renew(range(PARTITIONS))
+            core.tell_readers()
 
     def _end_maintenance(self, _none: None = None) -> None:
         self._maintaining = False
@@ -137,7 +160,9 @@ class Courier:
         tagged, any_entry = words[Word.DISCARD_TAGGED], words[Word.DISCARD_ALL]
 
         def is_suspect(entry: Carried) -> bool:
-            _, value, version, _ = entry
+            key, value, version, _ = entry
+            if key.startswith(PINNED_CACHE + b"\0"):
+                return False  # No invalidation covers a lock.
             return version <= any_entry or (version <= tagged and bool(tags_of(value)))
 
         everything = range(PARTITIONS)
