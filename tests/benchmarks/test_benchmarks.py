@@ -48,3 +48,14 @@ def test_benchmark_runs_quickly_and_prints_json(benchmark):
 
     assert 0 == ended.returncode, ended.stderr
     assert json.loads(ended.stdout)
+
+
+def test_a_month_of_traffic_costs_neither_hits_nor_memory():
+    days = json.loads(run(HERE / "bench_month.py").stdout)
+    ratios = [day["hit_ratio"] for day in days]
+
+    assert 30 == len(days)
+    # A day of the quick run varies by about a point, so compare five-day means.
+    assert 30 < sum(ratios[1:6]) / 5 < sum(ratios[-5:]) / 5 + 1
+    assert days[-1]["python_blocks"] < 1.02 * days[1]["python_blocks"]
+    assert days[-1]["private_kb"] <= 1.1 * days[1]["private_kb"]
