@@ -1,4 +1,4 @@
-"""What members tell each other for the clients that they serve."""
+"""Messages that members exchange for Redis and Memcached clients."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ __all__ = ["GATEWAYS", "Gateway", "ListKeys", "Listed", "Publish"]
 
 
 class ListKeys(NamedTuple):
-    """Which keys begin with `prefix`? Answered by `Listed`, some at a time."""
+    """Requests a page of the keys that start with `prefix`. Answered by `Listed`."""
 
     rid: U64
     epoch: U64
@@ -19,7 +19,7 @@ class ListKeys(NamedTuple):
 
 
 class Listed(NamedTuple):
-    """The answer to a `ListKeys`: some keys, and the cursor for more; 0 at the end."""
+    """The reply to `ListKeys`: keys, and the next cursor, which is 0 at the end."""
 
     rid: U64
     cursor: U64
@@ -27,7 +27,7 @@ class Listed(NamedTuple):
 
 
 class Publish(NamedTuple):
-    """Somebody has said this on a channel. Goes to every member, once."""
+    """A pub/sub message on a channel. It is sent once to every member."""
 
     channel: Blob
     message: Blob

@@ -46,7 +46,7 @@ PartitionSet: TypeAlias = Annotated[bytes, Bound(0, PARTITIONS // 8)]
 
 
 class FindPartitions(NamedTuple):
-    """Which of these partitions does your host hold, with all that belongs to them?"""
+    """Asks which of these partitions the receiver's host holds completely."""
 
     rid: U64
     epoch: U64
@@ -66,9 +66,9 @@ class PartitionsFound(NamedTuple):
 
 
 class ClaimPartitions(NamedTuple):
-    """By my table these partitions are my host's: give me what you have of them.
+    """Requests partitions that the sender's table assigns to the sender's host.
 
-    Asked again, the answer is the same. `store` is the id of the sender's host.
+    The request is idempotent. `store` is the id of the sender's host.
     """
 
     rid: U64
@@ -78,7 +78,7 @@ class ClaimPartitions(NamedTuple):
 
 
 class WalkPartitions(NamedTuple):
-    """Some of the entries of these partitions, which you hold or have given up.
+    """Requests a page of entries of partitions that the receiver holds or released.
 
     `cursor` is 0 at first, then that of the last answer. The answer may end once it has
     `most` bytes.
@@ -92,9 +92,9 @@ class WalkPartitions(NamedTuple):
 
 
 class FetchLeft(NamedTuple):
-    """The entries of these keys, of partitions that you have given up.
+    """Requests keys of partitions that the receiver has released.
 
-    Answered by `Carried`, as far as they are there.
+    Answered by `Carried`, with the entries that exist.
     """
 
     rid: U64
@@ -103,7 +103,7 @@ class FetchLeft(NamedTuple):
 
 
 class FetchKeys(NamedTuple):
-    """The values of these keys, also if they are still on their way to your host."""
+    """Requests keys, including those still being moved to the receiver's host."""
 
     rid: U64
     epoch: U64
@@ -156,22 +156,22 @@ class KeysFetched(NamedTuple):
 
 
 class PartitionsOffered(NamedTuple):
-    """The sender's host answers for partitions that are yours by its table."""
+    """Offers partitions that the sender holds but its table assigns to the receiver."""
 
     sender: Id
 
 
 class PartitionsTaken(NamedTuple):
-    """All that you had of these partitions has arrived."""
+    """Confirms that all entries of these partitions have arrived."""
 
     store: U64
     partitions: PartitionSet
 
 
 class KeepCopies(NamedTuple):
-    """Of what my host holds, keep a copy of these partitions and of no others.
+    """Asks the receiver to replicate exactly these partitions of the sender's host.
 
-    Begin with nothing for those in `fresh`. `store` is the id of the sender's host.
+    Replicas in `fresh` start empty. `store` is the id of the sender's host.
     """
 
     rid: U64
@@ -182,18 +182,18 @@ class KeepCopies(NamedTuple):
 
 
 class CopiesKept(NamedTuple):
-    """The answer to a `KeepCopies`: of which partitions a copy is kept by now."""
+    """The reply to `KeepCopies`: the partitions that are now replicated."""
 
     rid: U64
     partitions: PartitionSet
 
 
 class CopyEntries(NamedTuple):
-    """What was written of the partitions that you keep a copy of, if anything.
+    """Recent writes to replicated partitions; may be empty.
 
-    One with a `ttl_ms` of 0 was removed. `store` is the id of the sender's host. By
-    now you have all that was written before I heard the answer to `after`, the `rid` of
-    an earlier one of these; 0 if that is not so.
+    An entry with a `ttl_ms` of 0 is a delete. `store` is the id of the sender's host.
+    If `after` is not 0, it is the `rid` of an earlier message, and the receiver now has
+    every write made before the sender got the reply to it.
     """
 
     rid: U64
@@ -217,9 +217,9 @@ class EntriesCopied(NamedTuple):
 
 
 class FetchCopies(NamedTuple):
-    """The copies of these keys, as the host that holds them does not answer.
+    """Requests keys from a replica, because their owner does not respond.
 
-    Answered by `Carried`, as far as they are there.
+    Answered by `Carried`, with the entries that exist.
     """
 
     rid: U64

@@ -1,13 +1,13 @@
-"""The messages of nodes; those by which partitions move are in `handover`.
+"""The messages that nodes exchange.
 
-Two planes, two connections per peer, so that a large value never delays a probe.
+Control and data use separate connections, so a large value never delays a probe.
 
 **Control** (membership; at most 64 KiB a frame)
 
     A -- Ping ------> B        A <-- Ack ------- B         direct probe
     A -- PingReq ---> H -- Ping --> B -- Ack --> H -- Ack --> A    indirect probe
-    A <-- Nack ------ H        the helper is well, the target is silent
-    A -- Gossip ----> B        news that found no probe to ride on; a farewell
+    A <-- Nack ------ H        the helper got no reply from the target
+    A -- Gossip ----> B        updates not piggybacked on a probe; a leave notice
     A -- PushPull --> B        the whole member list; B answers with its own
 
 **Data** (requests to a host that holds the key's partition, answers, invalidations)
@@ -17,19 +17,19 @@ Two planes, two connections per peer, so that a large value never delays a probe
                                owner -- Pending -----> caller    alive, still loading
     caller -- LeaseSet ------> owner             the value of a leased load
     caller -- LeaseRelease --> owner             the leased load failed or was given up
-    caller -- Cancel --------> owner             nobody waits for this request now
+    caller -- Cancel --------> owner             the caller no longer waits
     caller -- Write ---------> owner -- Written -----> caller
     caller -- Clear ---------> host --- Written -----> caller
     caller -- InvalidateTags > host --- Written -----> caller
     caller -- GetTableEpoch -> member - TableEpoch --> caller
     watcher - GetReport ----> member -- Report ------> watcher
-    owner -- NotOwner | Refused --> caller       typed, so that nothing waits in vain
+    owner -- NotOwner | Refused --> caller       rejects at once, without a timeout
     owner -- Invalidate -> reader                these partitions were written
 
 Any member of a host can answer for it, as all of them have the same store. A request
 carries the `epoch` of the process it is meant for (ZeroMQ hands what was queued for a
-dead process to its successor at the same address). Times on the wire are what remains,
-in milliseconds; no machine reads another's clock.
+dead process to its successor at the same address). Times on the wire are remaining
+milliseconds; no host reads another's clock.
 
 Each class is a tuple, packed as one; a field's `Annotated` bounds are enforced on
 arrival (see `frames`). A change here changes `tests/codec/vectors/`.
@@ -156,7 +156,7 @@ __all__ = [
 
 
 class Verb(IntEnum):
-    """What a `Write` does to each of its items."""
+    """The operation that a `Write` applies to each item."""
 
     SET = 0
     TOUCH = 1
@@ -165,7 +165,7 @@ class Verb(IntEnum):
 
 
 class When:
-    """What must be there for an `Item` to be done; any other number is a version."""
+    """The precondition of an `Item`. Any other number is a required version."""
 
     NOTHING: Final = 0
     PROGRAM: Final = U64_MAX - 3
@@ -175,7 +175,7 @@ class When:
 
 
 class Status(IntEnum):
-    """How one item of a `Write` went, or of a request of `codec.requests`."""
+    """The outcome of one item of a `Write` or of a direct request."""
 
     MISS = 0
     HIT = 1
@@ -188,7 +188,7 @@ class Status(IntEnum):
 
 
 class Reason(IntEnum):
-    """Why a request is `Refused`. Each tells the caller to go on without the owner."""
+    """The reason for a `Refused`. The caller continues without the owner."""
 
     WRONG_EPOCH = 0
     OVERLOADED = 1
@@ -200,10 +200,10 @@ class Reason(IntEnum):
 
 
 class Ping(NamedTuple):
-    """Are you alive? Addressed to one process, not to another one at its address.
+    """A liveness probe for one process. A successor at its address ignores it.
 
-    `target` is empty when a seed is probed by address alone. `checksum` stands for
-    the sender's member list; a difference calls for a `PushPull`.
+    `target` is empty when a seed is probed by address. `checksum` summarizes the
+    sender's member list; a mismatch triggers a `PushPull`.
     """
 
     seq: U64
@@ -215,7 +215,7 @@ class Ping(NamedTuple):
 
 
 class PingReq(NamedTuple):
-    """Please ping `target` for me; I hear nothing from it (SWIM section 3.1)."""
+    """Asks the receiver to probe an unresponsive `target` (SWIM section 3.1)."""
 
     seq: U64
     sender: Member
@@ -244,10 +244,9 @@ class Nack(NamedTuple):
 
 
 class Accusation(NamedTuple):
-    """`accuser` itself had no answer from `subject`; relays keep its name.
+    """States that `subject` failed a probe by `accuser`. Relays keep the accuser.
 
-    Independent accusers shorten a suspicion (Lifeguard section IV.B), so it matters
-    who accuses and not who passes it on.
+    Only independent accusers shorten a suspicion (Lifeguard section IV.B).
     """
 
     subject: Id
@@ -257,7 +256,7 @@ class Accusation(NamedTuple):
 
 
 class Gossip(NamedTuple):
-    """News of members, unasked, and who raised the suspicions among them."""
+    """Unsolicited membership updates, with the accusers of suspected members."""
 
     sender: Member
     updates: Updates
@@ -280,13 +279,13 @@ class PushPull(NamedTuple):
 
 
 class Lease(NamedTuple):
-    """The right to load a key, or somebody else's.
+    """The right to load a key, held by this caller or by another.
 
     Attributes:
-        row: where it lies in its host's store; -1 is a load that is not shared, for
-            want of a free row.
+        row: its row in the host's store; -1 for a load that is not shared because no
+            row was free.
         token: the lease's number; without a row, the partition's generation.
-        born: the version that the value will have; 0 if the lease is somebody else's.
+        born: the version that the value will get; 0 if another caller holds the lease.
     """
 
     row: I64
@@ -295,22 +294,22 @@ class Lease(NamedTuple):
 
 
 class Follow(NamedTuple):
-    """Tell me of writes on your host, as I shall read there. Answered by `Followed`."""
+    """Subscribes to invalidations from the receiver's host. Answered by `Followed`."""
 
     rid: U64
     epoch: U64
 
 
 class Load(NamedTuple):
-    """The value of this key, loaded if need be, once in the whole cluster.
+    """Requests a key's value, loading it once in the cluster if it is missing.
 
-    With a `loader` name the owner may run it, giving it `args` (or what the key itself
-    encodes, when `args` is empty). Without one, or where the owner does not know that
-    name and version, the caller gets a lease, which ends if that member dies. `chain`
-    holds the hashes of the keys whose loaders are waiting for this one.
+    If `loader` is set, the owner may run that function with `args`, or with the
+    arguments encoded in the key. Otherwise, or if the owner lacks that function and
+    version, the caller gets a lease, which ends if the caller dies. `chain` has the
+    hashes of the keys whose loaders wait for this one.
 
-    A value that is not `newer_than` this version is no answer: a caller that refreshes
-    what it holds asks so. `tags` are those that the value will bear.
+    A refresh sets `newer_than` to reject the version that it already has. `tags` are
+    the tags that the value will get.
     """
 
     rid: U64
@@ -355,7 +354,7 @@ class Write(NamedTuple):
 
 
 class Clear(NamedTuple):
-    """Forget all that the cache `cache` holds. Goes to one member of each host."""
+    """Invalidates all entries of `cache`. It is sent to one member of each host."""
 
     rid: U64
     epoch: U64
@@ -364,7 +363,7 @@ class Clear(NamedTuple):
 
 
 class InvalidateTags(NamedTuple):
-    """Forget all that bears one of these tags. Goes to one member of each host."""
+    """Invalidates entries with any of these tags. Sent to one member of each host."""
 
     rid: U64
     epoch: U64
@@ -373,14 +372,14 @@ class InvalidateTags(NamedTuple):
 
 
 class GetTableEpoch(NamedTuple):
-    """Which table do you go by? Answered by `TableEpoch`."""
+    """Asks which partition table the receiver uses. Answered by `TableEpoch`."""
 
     rid: U64
     epoch: U64
 
 
 class LeaseSet(NamedTuple):
-    """The value of a leased load; with `ttl_ms` 0 for those who wait, not kept."""
+    """The result of a leased load. With `ttl_ms` 0, only the waiters get it."""
 
     store: U64
     lease: Lease
@@ -390,10 +389,10 @@ class LeaseSet(NamedTuple):
 
 
 class LeaseRelease(NamedTuple):
-    """A leased load did not end well.
+    """Releases a lease without a value.
 
-    With a `type_name`, the loader raised and every waiter hears it. Without, the
-    caller was cancelled or stopped, and another one loads.
+    With a `type_name`, the loader raised and the waiters get the error. Otherwise the
+    caller was cancelled or stopped, and another caller loads.
     """
 
     store: U64
@@ -406,7 +405,7 @@ class LeaseRelease(NamedTuple):
 
 
 class Cancel(NamedTuple):
-    """Nobody waits for the answer to request `rid` any more."""
+    """Cancels request `rid`, whose caller no longer waits."""
 
     rid: U64
 
@@ -415,7 +414,7 @@ class Cancel(NamedTuple):
 
 
 class Found(NamedTuple):
-    """One key of a `Written`: how it went and, for INCR, the new number."""
+    """One key's outcome in a `Written`, with the new number for INCR."""
 
     status: Status
     value: Blob
@@ -430,7 +429,7 @@ class Followed(NamedTuple):
 
 
 class Filled(NamedTuple):
-    """The answer to a `Load` that has a value. `loaded` tells a fill from a hit."""
+    """The reply to `Load` with a value. `loaded` is false for a cache hit."""
 
     rid: U64
     value: Blob
@@ -440,7 +439,7 @@ class Filled(NamedTuple):
 
 
 class Leased(NamedTuple):
-    """The answer to a `Load` whose caller shall run the loader."""
+    """The reply to `Load` that tells the caller to run the loader."""
 
     rid: U64
     store: U64
@@ -448,7 +447,7 @@ class Leased(NamedTuple):
 
 
 class Pending(NamedTuple):
-    """These requests are alive and waiting for a load. Sent while they wait."""
+    """A keep-alive for requests that are still waiting for a load."""
 
     rids: Annotated[tuple[U64, ...], Bound(1, MAX_ITEMS)]
 
@@ -487,7 +486,7 @@ class NotOwner(NamedTuple):
 
 
 class Refused(NamedTuple):
-    """The request is not served. The caller goes on without the owner."""
+    """Rejects a request. The caller continues without the owner."""
 
     rid: U64
     reason: Reason

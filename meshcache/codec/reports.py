@@ -1,4 +1,4 @@
-"""What a member is asked by who watches the cluster."""
+"""Messages with which monitoring tools query a member."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ __all__ = ["REPORTS", "GetReport", "Report", "Reporting"]
 
 
 class GetReport(NamedTuple):
-    """What do you count, and which keys are read most? Answered by `Report`."""
+    """Requests a member's statistics and hottest keys. Answered by `Report`."""
 
     rid: U64
     epoch: U64
 
 
 class Report(NamedTuple):
-    """The answer to a `GetReport`: JSON, as `runtime.report` has it."""
+    """The reply to `GetReport`: JSON in the format of `runtime.report`."""
 
     rid: U64
     body: Blob
