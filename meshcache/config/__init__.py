@@ -1,8 +1,8 @@
-"""Settings: what they are, what they may be, and what they mean.
+"""Node settings, with their defaults, limits and descriptions.
 
-`Config` has them all. A setting is declared once, in `capacity`, `protocol` or
-`config`, with its meaning and its bounds; checks, errors and the reference page
-(`python -m meshcache.config`) are made from that.
+Each setting is declared once, as a field of `Config` or of one of its base classes.
+Validation, error messages and the reference page (`python -m meshcache.config`) are
+generated from that declaration.
 """
 
 from meshcache.config.address import Address

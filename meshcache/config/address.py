@@ -22,7 +22,7 @@ _LABEL: Final = re.compile(r"[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?", re.ASCII)
 
 
 class Address(NamedTuple):
-    """A host, by number or by name, and a port; port 0 stands for any free one."""
+    """An IP address or host name, and a port. Port 0 means any free port."""
 
     host: str
     port: int
@@ -33,7 +33,7 @@ class Address(NamedTuple):
 
     @property
     def numeric(self) -> bool:
-        """Whether the host is an IP address, so that nothing has to be looked up."""
+        """Whether the host is an IP address, which needs no DNS lookup."""
         return ":" in self.host or self.host.rpartition(".")[2].isdigit()
 
     @property
@@ -45,14 +45,11 @@ class Address(NamedTuple):
 
     @property
     def wildcard(self) -> bool:
-        """Whether it stands for every interface, so that no peer can connect to it."""
+        """Whether this is an all-interfaces address, to which peers cannot connect."""
         return self.numeric and self._ip().is_unspecified
 
     def _ip(self) -> IPv4Address | IPv6Address:
-        """Return the address that is meant: of `::ffff:127.0.0.1` the IPv4 one.
-
-        Python looks through that spelling from 3.13 on only.
-        """
+        """Parse an IP address, unwrapping IPv4-mapped ones as Python 3.13 does."""
         address = ip_address(self.host)
         return getattr(address, "ipv4_mapped", None) or address
 
@@ -121,7 +118,7 @@ def host_name(host: str, *, ipv6: bool = False) -> str:
     if zone and not _LABEL.fullmatch(zone.lower()):
         raise ValueError(f"{host!r:.80} names no network interface after its %")
     if ipv6 and found.version != 6:  # noqa: PLR2004 - it is the name of the thing
-        raise ValueError("only IPv6 addresses stand in brackets")
+        raise ValueError("brackets are only for IPv6 addresses")
     return str(found)
 
 
@@ -153,4 +150,4 @@ def _port(text: str, *, any_port: bool) -> int:
         port = int(text)
         if lowest <= port <= _PORT_MAX:
             return port
-    raise ValueError(f"the port is a number from {lowest} to {_PORT_MAX}")
+    raise ValueError(f"the port must be a number from {lowest} to {_PORT_MAX}")

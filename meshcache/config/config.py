@@ -80,11 +80,20 @@ ORDERS: Final = (
     Order("max_value_bytes", "<=", "max_bytes", "a value must fit in the memory"),
     Order("request_timeout", "<=", "load_timeout", "a load waits for a request"),
     Order("probe_timeout", "<", "probe_interval", "a probe ends within its interval"),
-    Order("gossip_to_dead", "<", "forget_after", "the dead are told while remembered"),
-    Order("push_pull_interval", "<", "forget_after", "all must hear of a death first"),
-    Order("reconnect_interval", "<", "forget_after", "the dead are retried first"),
-    Order("heartbeat_interval", "<", "heartbeat_timeout", "one must fit in the other"),
-    Order("reconnect_min", "<=", "reconnect_max", "waits only grow"),
+    Order(
+        "gossip_to_dead", "<", "forget_after", "dead members get gossip until removed"
+    ),
+    Order(
+        "push_pull_interval", "<", "forget_after", "deaths must spread before removal"
+    ),
+    Order("reconnect_interval", "<", "forget_after", "reconnects must precede removal"),
+    Order(
+        "heartbeat_interval",
+        "<",
+        "heartbeat_timeout",
+        "a heartbeat must arrive in time",
+    ),
+    Order("reconnect_min", "<=", "reconnect_max", "the backoff only grows"),
 )
 _SIGNS: Final = {"<": operator.lt, "<=": operator.le}
 
@@ -92,7 +101,7 @@ _SIGNS: Final = {"<": operator.lt, "<=": operator.le}
 def _read_cluster(value: object) -> str:
     name = units.text(value).strip("\r\n")
     if "/" in name or not name.isprintable():
-        raise ValueError("a name is printable and has no slash")
+        raise ValueError("the name must be printable and have no slash")
     return name
 
 
@@ -105,7 +114,10 @@ def _read_advertise(value: object) -> str:
     text = address.normalize(units.text(value), likely_ports={address.DEFAULT_PORT})
     found = address.parse(text, default_port=0)
     if found.wildcard:
-        raise ValueError("no peer can connect to that; name this host as peers see it")
+        raise ValueError(
+            "no peer can connect to a wildcard address; use the address at "
+            "which peers reach this host"
+        )
     return str(found).removesuffix(":0")
 
 
@@ -126,7 +138,7 @@ def _utf8_length(text: str) -> int:
 @final
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Config(Deprecated):
-    """Place: who this node is, where it listens, and how it finds its peers.
+    """Identity, addresses and discovery.
 
     Thread-safe.
     """
@@ -137,12 +149,14 @@ class Config(Deprecated):
         low=1,
         high=64,
         meaning="The name that all nodes of a cluster share.",
-        choose="One per application and environment: nodes of other names are refused.",
+        choose="Use one per application and environment. Nodes with another name "
+        "are rejected.",
     )
     bind: str = setting(
         "127.0.0.1:0",
         unit=Unit("host:port", _read_bind),
-        meaning="Where members talk to this one; port 0 is any free one.",
+        meaning="The address on which this node listens for gossip; port 0 picks a "
+        "free port.",
         choose="Loopback for one host; a fixed port for several. One worker of a host "
         "holds it, and the others use the 512 ports that start 10,000 above it.",
     )
@@ -150,24 +164,24 @@ class Config(Deprecated):
         0,
         0,
         65_535,
-        "The port at which other hosts read and write; 0 is any free one.",
-        "Fix it where a firewall must let it through.",
+        "The port for reads and writes from other hosts; 0 picks a free port.",
+        "Set it if a firewall must allow the port.",
     )
     advertise: str | None = setting(
         None,
         unit=Unit("host or host:port", _read_advertise),
-        none="the address listened on, or of the default route behind 0.0.0.0",
-        meaning="What peers are told to connect to.",
+        none="the bind address, or the default route's address for 0.0.0.0",
+        meaning="The address that peers use to reach this node.",
         choose="Set it behind NAT or where a host has several networks.",
     )
     seeds: tuple[Seed, ...] = setting(
         (),
         unit=Unit("seeds", seed.read, seed.show, len),
         high=seed.SEEDS_MAX,
-        meaning="Addresses to find the first peers at: host:port, dns://name:port, or "
-        "a callable that returns them.",
-        choose="Two or three nodes that seldom move, or one DNS name; listing the node "
-        "itself does no harm. None are needed on one host.",
+        meaning="The addresses used to join the cluster: host:port, "
+        "dns://name:port, or a callable that returns them.",
+        choose="List two or three stable nodes, or one DNS name. A node may list "
+        "itself. A single host needs no seeds.",
     )
     secret: str | None = setting(
         None,
@@ -176,7 +190,8 @@ class Config(Deprecated):
         high=secrets.MAX_LENGTH,
         none="a random one for this user and host",
         hidden=True,
-        meaning="What nodes prove to each other that they know.",
+        meaning="The shared secret that authenticates nodes and encrypts their "
+        "traffic.",
         choose="Random, the same on every node, kept out of the source: "
         '`python -c "import secrets; print(secrets.token_urlsafe())"`.',
     )
@@ -200,21 +215,21 @@ class Config(Deprecated):
     )
     insecure: bool = flag(
         default=False,
-        meaning="Turns encryption and authentication off where no secret is set, on "
-        "loopback and beyond.",
-        choose="Only where everybody who can connect may read and write the cache, "
-        "and take this process's memory.",
+        meaning="Turns off encryption and authentication if no secret is set, also "
+        "on loopback.",
+        choose="Anyone who can connect can then read and write the cache, and "
+        "exhaust this process's memory.",
     )
     strict: bool = flag(
         default=False,
-        meaning="Whether a load raises if its result cannot be stored. Else the caller "
-        "gets the result, and a warning says once for each function why.",
+        meaning="Raises an error if a loader's result cannot be stored. By default "
+        "the result is returned uncached, with one warning per function.",
         choose="For tests.",
     )
     observer: bool = flag(
         default=False,
-        meaning="Makes this node a member that owns nothing.",
-        choose="For command lines and short-lived jobs.",
+        meaning="Joins the cluster without owning any partitions.",
+        choose="Use it for command-line tools and short-lived jobs.",
     )
     directory: bool = flag(
         default=True,
@@ -233,8 +248,8 @@ class Config(Deprecated):
     host_lane: bool = flag(
         default=True,
         meaning="Whether this process shares one store with the others of its host.",
-        choose="Turned off, it has max_bytes of its own and is a host of its own: it "
-        "asks the others by message.",
+        choose="If off, the process has a private store of max_bytes and acts as a "
+        "separate host.",
     )
     arena_dir: str | None = setting(
         None,
@@ -242,8 +257,8 @@ class Config(Deprecated):
         low=1,
         high=4096,
         none="runtime_dir if that is set, else /dev/shm, else as runtime_dir",
-        meaning="The directory under which the processes of one host share their "
-        "store; those with another one are another host.",
+        meaning="The directory of the host's shared store. Processes with different "
+        "directories act as different hosts.",
         choose="Set it where /dev/shm is smaller than max_bytes; a tmpfs is best.",
     )
     replication_bandwidth: int | None = size(
@@ -259,9 +274,10 @@ class Config(Deprecated):
         0,
         0,
         1,
-        "Other hosts that keep a copy of each entry, the same for all nodes.",
-        "With 1, a host that dies costs no load; each store then holds half as much, "
-        "and each write is sent to another host.",
+        "The number of other hosts that keep a replica of each entry. Use "
+        "the same value on all nodes.",
+        "With 1, entries survive the loss of a host. Capacity is halved, "
+        "and each write is also sent to another host.",
     )
 
     def __post_init__(self) -> None:
@@ -327,7 +343,7 @@ class Config(Deprecated):
         return self.secret is not None or not self.insecure
 
     def describe(self) -> str:
-        """Return a Markdown table of the values in force, the secret hidden."""
+        """Return a Markdown table of the effective settings, with secrets hidden."""
         rows = ["| setting | value | default |", "|---|---|---|"]
         for spec in fields(self):
             known = Setting.of(spec)
@@ -384,7 +400,8 @@ def _check_ports(config: Config) -> None:
         raise refuse(
             "data_port",
             port,
-            f"already taken by bind={config.bind!r}; choose another or 0, any free one",
+            f"already taken by bind={config.bind!r}; choose another port, or "
+            "0 for a free one",
         )
 
 
@@ -394,8 +411,9 @@ def _check_exposure(config: Config) -> None:
     raise refuse(
         "bind",
         config.bind,
-        "other machines can connect there, and without a secret they could read and "
-        "write this cache; set secret= (or MESHCACHE_SECRET) to 16 characters or more, "
-        "the same on every node, or bind 127.0.0.1:0, or, where everybody who can "
-        "connect may do so, say insecure=True",
+        "other machines can connect to this address, and without a secret "
+        "they could read and write this cache; set secret= (or "
+        "MESHCACHE_SECRET) to 16 characters or more, the same on every "
+        "node, or bind 127.0.0.1:0, or set insecure=True on a fully trusted "
+        "network",
     )

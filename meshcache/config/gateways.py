@@ -1,4 +1,4 @@
-"""Where clients of other protocols are served: a member as a Redis or Memcached."""
+"""Settings for serving Redis and Memcached clients."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def _read_listener(value: object) -> str:
 
 
 def read_secret(value: object) -> str:
-    """Read a secret, whose file ends in a newline more often than not."""
+    """Parse a secret, dropping the trailing newline that secret files often have."""
     return units.text(value).strip()
 
 
@@ -38,38 +38,38 @@ _LISTENER: Final = Unit("port or host:port", _read_listener)
 _FILE: Final = Unit("characters", _read_file, measure=len)
 
 
-# A section, as those of `membership`.
+# A base class of `Config`; see `membership`.
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Gateways(Transport):
-    """Gateways: where clients of Redis and Memcached are served.
+    """Redis and Memcached gateways.
 
-    Of a host's processes one has the port, and another takes it over when that one
-    ends. A port alone is one of 127.0.0.1.
+    One process of a host listens on the port, and another takes over when it exits. If
+    you give only a port, the gateway listens on 127.0.0.1.
     """
 
     redis: str | None = setting(
         None,
         unit=_LISTENER,
         none="none",
-        meaning="Where clients of Redis are served.",
-        choose="6379 for those of this host; the same port on every host for Redis "
-        "Cluster.",
+        meaning="The address on which to serve Redis clients.",
+        choose="Use 6379 for local clients. Redis Cluster needs the same port on "
+        "every host.",
     )
     memcached: str | None = setting(
         None,
         unit=_LISTENER,
         none="none",
-        meaning="Where clients of Memcached are served.",
-        choose="11211 for those of this host.",
+        meaning="The address on which to serve Memcached clients.",
+        choose="Use 11211 for local clients.",
     )
     gateway_password: str | None = setting(
         None,
         unit=Unit("characters", read_secret, measure=len),
         low=8,
         high=1024,
-        none="none is asked for",
+        none="no password",
         hidden=True,
-        meaning="What clients of Redis and Memcached have to say first.",
+        meaning="The password for Redis and Memcached clients.",
         choose="Required where other machines can connect.",
     )
     gateway_cert: str | None = setting(
@@ -78,8 +78,8 @@ class Gateways(Transport):
         low=1,
         high=4096,
         none="no TLS",
-        meaning="A PEM file with the certificate that clients are shown.",
-        choose="With it all of them must use TLS.",
+        meaning="A PEM file with the gateways' TLS certificate.",
+        choose="If set, all clients must use TLS.",
     )
     gateway_key: str | None = setting(
         None,
@@ -88,17 +88,17 @@ class Gateways(Transport):
         high=4096,
         none="in gateway_cert",
         meaning="A PEM file with the key of gateway_cert.",
-        choose="Only where it is not in the same file.",
+        choose="Needed only if the key is in a separate file.",
     )
 
 
 def is_for_clients(cache: str) -> bool:
-    """Whether clients of a gateway reach the cache of that name."""
+    """Return whether gateway clients can access the cache with this name."""
     return cache == "memcached" or cache.startswith("redis:")
 
 
 def check_gateways(config: Gateways, *, insecure: bool) -> None:
-    """Refuse a gateway that everybody who can connect may use, unless that is meant."""
+    """Reject a publicly reachable gateway without a password, unless *insecure*."""
     for name in ("redis", "memcached"):
         where: str | None = getattr(config, name)
         open_to_all = where and not address.parse(where, any_port=True).loopback

@@ -1,6 +1,6 @@
 """The settings as keyword arguments, for editors and type checkers.
 
-A test holds this to the fields of `Config`, which checks the values.
+A test keeps them in step with the fields of `Config`, which validates the values.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ __all__ = ["Keywords"]
 
 
 class Keywords(TypedDict, total=False):
-    """What `meshcache.start` and `Node` take; see `Config` for what they mean.
+    """The keyword arguments of `meshcache.start` and `Node`; see `Config`.
 
     Sizes may be written as "64MB", durations as "500ms".
     """

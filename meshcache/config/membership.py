@@ -1,4 +1,4 @@
-"""How nodes keep track of one another."""
+"""Settings for membership and failure detection."""
 
 from __future__ import annotations
 
@@ -24,13 +24,14 @@ class Membership:
         0.01,
         60,
         "Time between two probes, each of one member.",
-        "Shorter finds the dead sooner; a node sends about two messages in each.",
+        "A shorter interval detects failures sooner. Each probe costs about "
+        "two messages.",
     )
     probe_timeout: float = seconds(
         0.5,
         0.005,
         60,
-        "How long a probed member may take before others are asked to try.",
+        "How long to wait for a direct probe before probing through other members.",
         "Well above a round trip, and below probe_interval.",
     )
     indirect_probes: int = count(
@@ -44,71 +45,75 @@ class Membership:
         4,
         1,
         20,
-        "Shortest suspicion: this many intervals, times log10 of the members.",
-        "2 takes two thirds of the time of 4, and is wrong eight times as often.",
+        "The minimum suspicion time in probe intervals, multiplied by log10 "
+        "of the cluster size.",
+        "Compared with 4, a value of 2 takes two thirds of the time and "
+        "gives eight times as many false positives.",
     )
     suspicion_beta: int = count(
         6,
         1,
         20,
-        "Longest suspicion, as a multiple of the shortest.",
-        "It holds while only one member is suspicious; 1 is SWIM without Lifeguard.",
+        "The maximum suspicion time, as a multiple of the minimum.",
+        "It applies while there is only one accuser; 1 is SWIM without Lifeguard.",
     )
     suspicion_confirmations: int = count(
         3,
         0,
         10,
-        "Independent suspicions that bring the longest down to the shortest.",
+        "The number of independent confirmations that reduce a suspicion to "
+        "its minimum time.",
         "Fewer decide sooner; more are safer against one bad link.",
     )
     suspicion_unlinked: float = seconds(
         3.5,
         0.01,
         3600,
-        "Shortest suspicion where this node's own connection to the member is lost.",
-        "A member may stand still for about this long and lose nothing by it.",
+        "The minimum suspicion time after the connection to a member is lost.",
+        "A member can pause for about this long without being declared dead.",
     )
     max_health: int = count(
         8,
         0,
         32,
-        "How far a node that is slow itself stretches its own patience.",
-        "Leave it: a Python process is stuck in a long call now and then.",
+        "The limit on how far an overloaded node extends its own probe timeouts.",
+        "Keep the default, since Python processes occasionally block in long calls.",
     )
     retransmit_mult: int = count(
         4,
         1,
         20,
-        "How often news is passed on: this, times log10 of the members.",
+        "How often an update is retransmitted, multiplied by log10 of the "
+        "cluster size.",
         "Higher survives more loss and costs more bytes.",
     )
     max_updates: int = count(
         16,
         1,
         90,
-        "Pieces of news that ride on one message.",
-        "More spreads a mass start sooner; 90 of the longest fit in a control frame.",
+        "The maximum number of updates piggybacked on one message.",
+        "More updates speed up a mass start; 90 of the largest fit in a control frame.",
     )
     gossip_interval: float = seconds(
         0.2,
         0.01,
         60,
-        "Time between two rounds of news that found no probe to ride on.",
-        "Shorter spreads news sooner; nothing is sent when there is none.",
+        "The interval for gossiping updates that were not piggybacked on a probe.",
+        "A shorter interval spreads updates sooner. Without updates, nothing is sent.",
     )
     gossip_fanout: int = count(
         3,
         1,
         64,
-        "Members told in each round.",
-        "3 reaches everybody in a few rounds.",
+        "The number of members contacted in each gossip round.",
+        "With 3, an update reaches all members in a few rounds.",
     )
     gossip_to_dead: float = seconds(
         30.0,
         0,
         86_400,
-        "How long the dead still get news, so that one that is not dead can say so.",
-        "Above the longest pause that a process may come back from.",
+        "How long members declared dead still get gossip, so that they can refute it.",
+        "Set it above the longest pause from which a process may recover.",
     )
     push_pull_interval: float = seconds(
         30.0,
@@ -121,34 +126,34 @@ class Membership:
         30.0,
         0.1,
         3600,
-        "Time between two attempts to reach a member held dead.",
+        "The interval between attempts to reach a member declared dead.",
         "It bounds how long a healed network stays split.",
     )
     seed_interval: float = seconds(
         15.0,
         0.1,
         3600,
-        "Time between two contacts with the seeds, looked up again, for ever.",
-        "It bounds how long clusters that started apart stay apart.",
+        "The interval at which seeds are resolved and contacted again.",
+        "It bounds how long separately started clusters take to merge.",
     )
     directory_interval: float = seconds(
         0.5,
         0.01,
         3600,
-        "Time between two looks at the same-host directory.",
-        "It bounds how long the death of a sibling process goes unseen.",
+        "The interval between scans of the same-host discovery directory.",
+        "It bounds how long the exit of a sibling process goes unnoticed.",
     )
     forget_after: float = seconds(
         86_400.0,
         1,
         2_592_000,
-        "How long the dead and the departed are remembered.",
+        "How long dead and departed members stay in the member list.",
         "Above the longest outage after which a cluster must merge without help.",
     )
     max_members: int = count(
         8192,
         1,
         65_536,
-        "Members remembered, the dead included.",
-        "Newcomers over the limit are refused, so stay above twice the cluster.",
+        "The maximum size of the member list, including dead members.",
+        "Further members are rejected, so keep it above twice the cluster size.",
     )

@@ -1,8 +1,7 @@
-"""Where the nodes of one user on one host meet, and whether it is safe to.
+"""The per-user runtime directory, and the checks of its permissions.
 
-/tmp belongs to everybody, and so does /dev/shm: a user who made our directory before us
-could hand us peers, or values, of their choosing. So it is used only if it is ours,
-and ours alone.
+/tmp and /dev/shm are world-writable. Another user who created the directory first could
+inject peers or values, so it is used only if it is private to this user.
 """
 
 from __future__ import annotations
@@ -17,69 +16,70 @@ from meshcache.errors import ConfigError
 
 __all__ = ["directory_path", "is_secure", "secure", "secure_one"]
 
-_PLAIN: Final = frozenset(b"abcdefghijklmnopqrstuvwxyz0123456789_-")
-_OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
+_SAFE_BYTES: Final = frozenset(b"abcdefghijklmnopqrstuvwxyz0123456789_-")
+_SHARED_MODE_BITS: Final = stat.S_IRWXG | stat.S_IRWXO
 
 
 def directory_path(
     cluster: str, runtime_dir: str | None, environ: Mapping[str, str]
 ) -> Path:
-    """Return where the nodes of *cluster* meet; the same for all of this user.
+    """Return this user's runtime directory for *cluster*.
 
-    Every byte of the name but lower-case letters, digits, `_` and `-` is written as
-    `%xx`: no name leaves the directory, and none meet where case does not count.
+    Bytes other than lower-case letters, digits, `_` and `-` are escaped as `%xx`. That
+    prevents path traversal, and collisions on case-insensitive file systems.
     """
     base = runtime_dir or _runtime_dir(environ)
     uid = os.geteuid() if hasattr(os, "geteuid") else environ.get("USERNAME")
     quoted = "".join(
-        chr(byte) if byte in _PLAIN else f"%{byte:02x}" for byte in cluster.encode()
+        chr(byte) if byte in _SAFE_BYTES else f"%{byte:02x}"
+        for byte in cluster.encode()
     )
     return Path(base) / f"meshcache-{uid}" / quoted
 
 
 def _runtime_dir(environ: Mapping[str, str]) -> str:
-    for path in (environ.get("XDG_RUNTIME_DIR"), "/tmp"):  # noqa: S108 - see _check
+    for path in (environ.get("XDG_RUNTIME_DIR"), "/tmp"):  # noqa: S108 - see _check_private
         if path and os.access(path, os.W_OK | os.X_OK) and Path(path).is_dir():
             return path
-    # It brings a megabyte along, which hardly anybody needs.
+    # Importing tempfile costs a megabyte, and this fallback is rare.
     from tempfile import gettempdir  # noqa: PLC0415
 
     return gettempdir()
 
 
 def secure(path: Path, setting: str = "runtime_dir") -> None:
-    """Make the directory and its parent, or refuse what is not ours alone.
+    """Create a private directory and its parent, or verify the existing ones.
 
     Raises:
-        ConfigError: one of the two is somebody else's, open to others, or a link. It
-            names *setting*, which would put the directory elsewhere.
-        OSError: it cannot be made.
+        ConfigError: one is a link, or is owned by or accessible to another user. The
+            message suggests changing *setting*.
+        OSError: a directory cannot be created.
     """
     for each in (path.parent, path):
         secure_one(each, setting)
 
 
 def secure_one(path: Path, setting: str = "runtime_dir") -> None:
-    """Make a directory, or refuse what is not ours alone; see `secure`."""
+    """Create or verify one private directory; see `secure`."""
     try:
         found = path.lstat()
     except FileNotFoundError:
-        _make(path, setting)
+        _make_directory(path, setting)
         found = path.lstat()
-    _check(path, found, setting)
+    _check_private(path, found, setting)
 
 
 def is_secure(path: Path) -> bool:
-    """Return whether the directory is there and ours alone. Makes nothing."""
+    """Return whether the directory exists and is private to this user."""
     try:
         for each in (path.parent, path):
-            _check(each, each.lstat(), "")
+            _check_private(each, each.lstat(), "")
     except (OSError, ConfigError):
         return False
     return True
 
 
-def _make(path: Path, setting: str) -> None:
+def _make_directory(path: Path, setting: str) -> None:
     try:
         path.mkdir(mode=0o700)
     except FileExistsError:
@@ -91,15 +91,16 @@ def _make(path: Path, setting: str) -> None:
         ) from None
 
 
-def _check(path: Path, found: os.stat_result, setting: str) -> None:
-    remedy = f"remove it, or set {setting}= to a directory of this user's own"
+def _check_private(path: Path, found: os.stat_result, setting: str) -> None:
+    remedy = f"remove it, or set {setting}= to a directory that this user owns"
     if not stat.S_ISDIR(found.st_mode):
         raise ConfigError(f"{path}: not a directory, or a link to one; {remedy}")
     if found.st_uid != os.geteuid():
         raise ConfigError(f"{path}: belongs to user {found.st_uid}; {remedy}")
-    if found.st_mode & _OTHERS:
+    if found.st_mode & _SHARED_MODE_BITS:
         mode = stat.S_IMODE(found.st_mode)
         raise ConfigError(
-            f"{path}: others may enter it (mode {mode:04o}); run `chmod 700 {path}`, "
-            f"or set {setting}= to a directory of this user's own"
+            f"{path}: other users can access it (mode {mode:04o}); run "
+            f"`chmod 700 {path}`, or set {setting}= to a directory that this "
+            "user owns"
         )

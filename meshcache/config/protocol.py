@@ -1,4 +1,4 @@
-"""How the connections between nodes behave."""
+"""Settings for the connections between nodes."""
 
 from __future__ import annotations
 
@@ -10,27 +10,28 @@ from meshcache.config.setting import SECONDS, count, seconds, setting
 __all__ = ["Transport"]
 
 
-# A section, as those of `membership`.
+# A base class of `Config`; see `membership`.
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Transport(Capacity):
-    """Connections: one pair per peer, for control and for data.
+    """Connections.
 
-    Their limits are per peer, so that a slow one costs the others nothing.
+    Each peer has a control and a data connection. Limits apply per peer, so a slow peer
+    does not affect the others.
     """
 
     control_hwm: int = count(
         64,
         1,
         10_000,
-        "Control messages that wait for one peer.",
-        "Few: a probe that comes late is worth less than none.",
+        "The maximum number of control messages queued for one peer.",
+        "Keep it small, since a late probe is worse than a dropped one.",
     )
     data_hwm: int = count(
         1000,
         1,
         100_000,
-        "Data messages that wait for one peer.",
-        "Over the limit frames are dropped, and requests end by time-out.",
+        "The maximum number of data messages queued for one peer.",
+        "Over the limit, messages are dropped and their requests time out.",
     )
     heartbeat_interval: float = setting(
         None,
@@ -46,28 +47,29 @@ class Transport(Capacity):
         1.5,
         0.1,
         300,
-        "Silence after which a connection is lost; on data connections, twice that.",
-        "Above one heartbeat, and above the longest pause of a well network.",
+        "The silence after which a connection counts as lost; doubled for "
+        "data connections.",
+        "Set it above the heartbeat interval and the longest normal network pause.",
     )
     handshake_timeout: float = seconds(
         5.0,
         0.1,
         60,
-        "How long a new connection may take to introduce itself.",
+        "The timeout for a new connection's handshake.",
         "Shorter frees the sockets of port scanners sooner.",
     )
     reconnect_min: float = seconds(
         0.1,
         0.01,
         60,
-        "The first wait before a lost connection is tried again.",
-        "It doubles from here with each failure.",
+        "The initial delay before reconnecting.",
+        "The delay doubles after each failure.",
     )
     reconnect_max: float = seconds(
         2.0,
         0.01,
         300,
-        "The longest wait between two such attempts.",
+        "The maximum delay before reconnecting.",
         "It bounds how late the return of a peer is noticed.",
     )
     link_idle: float = seconds(

@@ -1,8 +1,8 @@
-"""The page of the reference that lists every setting, made from the settings."""
+"""The generator of the configuration reference page."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import fields
 from inspect import cleandoc
 from typing import Final
@@ -17,6 +17,11 @@ from meshcache.config.setting import Setting
 
 __all__ = ["reference"]
 
+_ESSENTIALS: Final = (
+    *("cluster", "max_bytes", "linger", "load_timeout"),
+    *("bind", "data_port", "advertise", "seeds", "secret", "replicas"),
+)
+
 _INTRODUCTION: Final = """\
 # Configuration
 
@@ -27,6 +32,9 @@ environment variable: `MESHCACHE_` and its name in capitals, as in
 `MESHCACHE_MAX_BYTES=256MB`. The keyword wins over the variable, the variable over the
 preset, the preset over the default. An invalid value or an unknown keyword raises
 `ConfigError`, and nothing is started.
+"""
+_SYNTAX: Final = """\
+## Writing values
 
 | kind | how to write it |
 |---|---|
@@ -59,31 +67,50 @@ bytes, slightly less than in Docker. An IPv6 address without a port needs no bra
 
 def reference() -> str:
     """Return the whole page, in Markdown."""
-    parts = [_INTRODUCTION, *_presets(), *_sections(), *_orders()]
+    parts = [
+        _INTRODUCTION,
+        *_render_essentials(),
+        _SYNTAX,
+        *_render_presets(),
+        *_render_advanced(),
+        *_render_constraints(),
+    ]
     return "\n".join(parts)
 
 
-def _sections() -> Iterator[str]:
-    listed: set[str] = set()
+def _render_table(names: Iterable[str]) -> Iterator[str]:
+    yield "| setting | default | allowed | description |"
+    yield "|---|---|---|---|"
+    for name in names:
+        setting = Setting.of(Config.__dataclass_fields__[name])
+        text = f"{setting.meaning} {setting.choose}"
+        yield f"| `{name}` | {default(name)} | {setting.bound} | {text} |"
+    yield ""
+
+
+def _render_essentials() -> Iterator[str]:
+    yield "## Essential settings\n"
+    yield "The first four apply to any deployment, and the others to several hosts.\n"
+    yield from _render_table(_ESSENTIALS)
+
+
+def _render_advanced() -> Iterator[str]:
+    yield "## Advanced settings\n"
+    yield "Most applications keep these defaults.\n"
+    listed = set(_ESSENTIALS)
     sections = {}
     for section in (Membership, Capacity, Transport, Gateways, Deprecated, Config):
         sections[section] = [f for f in fields(section) if f.name not in listed]
         listed.update(f.name for f in fields(section))
     for section in (Config, Capacity, Membership, Transport, Gateways, Deprecated):
         title, _, rest = cleandoc(section.__doc__ or "").partition(".\n\n")
-        yield f"## {title}\n"
+        yield f"### {title}\n"
         if rest and section is not Config:
             yield f"{rest}\n"
-        yield "| setting | default | allowed | what it is, and how to choose it |"
-        yield "|---|---|---|---|"
-        for spec in sections[section]:
-            about = Setting.of(spec)
-            text = f"{about.meaning} {about.choose}"
-            yield f"| `{spec.name}` | {default(spec.name)} | {about.bound} | {text} |"
-        yield ""
+        yield from _render_table(spec.name for spec in sections[section])
 
 
-def _presets() -> Iterator[str]:
+def _render_presets() -> Iterator[str]:
     yield "## Presets\n"
     yield "A preset is a named set of values. `host`, the default, is for the processes"
     yield "of one host; `lan` is for many hosts, and needs a `secret`.\n"
@@ -95,12 +122,15 @@ def _presets() -> Iterator[str]:
     yield ""
 
 
-def _orders() -> Iterator[str]:
+def _render_constraints() -> Iterator[str]:
     yield "## Settings that depend on each other\n"
     yield "| rule | because |"
     yield "|---|---|"
     for less, sign, more, why in ORDERS:
         yield f"| `{less} {sign} {more}` | {why} |"
     yield "| `data_port` differs from the port of `bind` | a port has one listener |"
-    yield "| `bind` is loopback, or there is a `secret`, or `insecure` | others could |"
+    yield (
+        "| `bind` is loopback, or `secret` or `insecure` is set | anyone who "
+        "can connect could otherwise read and write the cache |"
+    )
     yield ""

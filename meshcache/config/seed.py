@@ -57,7 +57,7 @@ def read(value: object) -> tuple[Seed, ...]:
 
 
 def show(seeds: tuple[Seed, ...]) -> str:
-    """Return seeds as they would be written; a callable by its name."""
+    """Format seeds for display; a callable is shown by its name."""
     return (
         ", ".join(
             seed if isinstance(seed, str) else getattr(seed, "__qualname__", repr(seed))
@@ -72,4 +72,6 @@ def _items(value: object) -> Iterable[object]:
         return (value,)
     if isinstance(value, Iterable):
         return value
-    raise ValueError("not seeds; write a list of host:port, dns://name:port, callables")
+    raise ValueError(
+        "not valid seeds; write a list of host:port, dns://name:port, callables"
+    )

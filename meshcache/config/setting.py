@@ -30,7 +30,7 @@ __all__ = [
 
 _KEY: Final = "setting"
 _MAX_SHOWN_LENGTH: Final = 80
-"""Characters of a refused value that its error repeats."""
+"""The number of characters of an invalid value that its error message shows."""
 
 # The syntax of shells, Compose, Kubernetes, Helm and cmd.exe. A random secret may
 # contain "$AB" or "$(a)", so only the first pattern applies to hidden settings.
@@ -66,16 +66,16 @@ FLAG: Final = Unit("yes or no", units.flag, lambda value: str(value).lower())
 @final
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Setting:
-    """Everything about a setting but its name and its default. Thread-safe.
+    """A setting's type, limits and documentation. Thread-safe.
 
     Attributes:
         unit: the kind of value.
-        meaning: what it is, in one sentence.
-        choose: how to choose it, in one sentence.
-        low: the least value, or length, allowed.
-        high: the greatest.
-        none: what None stands for; empty where None is not allowed.
-        hidden: whether its value must never be shown.
+        meaning: a one-sentence description.
+        choose: advice for choosing a value.
+        low: the minimum value or length.
+        high: the maximum value or length.
+        none: the meaning of None; empty if None is not allowed.
+        hidden: whether the value is a secret that must never be shown.
     """
 
     unit: Unit
@@ -124,7 +124,7 @@ class Setting:
         return f"{show(self.low)} to {show(self.high)}{suffix}"
 
     def show(self, value: Any) -> str:
-        """Return *value* as a person would write it; a hidden one as three dots."""
+        """Format *value* for display; a secret is shown as three dots."""
         if value is None:
             return "None"
         if self.hidden and not value:
@@ -150,12 +150,12 @@ def check_expanded(name: str, value: object, *, hidden: bool = False) -> None:
 
 
 def refuse(name: str, value: object, problem: str) -> ConfigError:
-    """Return the error for a setting: its name, its value, what to do about it."""
+    """Return the error for an invalid setting, with its name, value and remedy."""
     return ConfigError(f"{name}={value!r:.{_MAX_SHOWN_LENGTH}}: {problem}")
 
 
 def setting(default: Any, **about: Any) -> Any:
-    """Declare a field of any unit; *about* is what `Setting` takes."""
+    """Declare a setting; *about* has the arguments of `Setting`."""
     metadata = {_KEY: Setting(**about)}
     return field(default=default, metadata=metadata, repr=not about.get("hidden"))
 
@@ -196,5 +196,5 @@ def size(
 
 
 def flag(*, default: bool, meaning: str, choose: str) -> Any:
-    """Declare a field that is yes or no."""
+    """Declare a boolean setting."""
     return setting(default, unit=FLAG, meaning=meaning, choose=choose)

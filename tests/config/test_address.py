@@ -47,7 +47,7 @@ def test_an_address_has_one_spelling(text, expected):
         ("[::1]7946", "is written"),
         ("[::1", "is written"),
         ("[cache]:7946", "neither an IP address nor a host name"),
-        ("[10.0.0.7]:7946", "only IPv6"),
+        ("[10.0.0.7]:7946", "only for IPv6"),
         ("[fe80::1%a b]:7946", "network interface"),
         ("tcp://10.0.0.7:7946", "without a scheme"),
     ],

@@ -246,7 +246,7 @@ def test_seeds_are_addresses_names_and_callables(written, expected):
         ("10.0.0.7:x", "'10.0.0.7:x' is not a valid seed: the port"),
         (["a:1", "srv://b:1"], "'srv://b:1' is not a valid seed.*dns://name:port"),
         (["a:1", 7946], "7946 is not a valid seed"),
-        (7946, "not seeds"),
+        (7946, "not valid seeds"),
         ([f"h{i}:1" for i in range(1025)], "0 to 1,024 seeds"),
     ],
 )

@@ -452,9 +452,9 @@ def test_a_directory_is_checked_before_it_is_believed(make, place):
     one = make(1)
     place.chmod(0o755)
 
-    with pytest.raises(ConfigError, match="others may enter"):
+    with pytest.raises(ConfigError, match="other users can access"):
         one.scan()
-    with pytest.raises(ConfigError, match="others may enter"):
+    with pytest.raises(ConfigError, match="other users can access"):
         make().register(*record(2))
 
 
