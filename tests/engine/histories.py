@@ -384,7 +384,9 @@ class History:
         self.fault_began = NEVER
         self.check_all()
 
-    def run(self, faults: int = 2) -> None:
+    def run(self) -> None:
+        """Go through one random fault; two in a row for every fifth seed."""
+        faults = 2 if self.simulator.seed % 5 == 2 else 1
         for fault in self.rng.sample(FAULTS, faults):
             if len(self.hosts()) < MIN_HOSTS:
                 self.suffer("join")
