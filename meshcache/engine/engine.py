@@ -61,6 +61,7 @@ from meshcache.engine.effects import Changed, Effect
 from meshcache.engine.handover.arrivals import Arrivals
 from meshcache.engine.handover.departures import DepartureRequest, Departures
 from meshcache.engine.handover.hosts import Hosts
+from meshcache.engine.handover.merging import contact_after_reunion
 from meshcache.engine.handover.probation import Probation
 from meshcache.engine.legacy.requests import LegacyClient, LegacyServer
 from meshcache.engine.loads.server import LoadServer
@@ -551,6 +552,7 @@ class Engine:
                 # Few peers ping this node, so it cannot wait for a word of it.
                 self._tables.try_again(peer)
         self.upstreams.subscriptions.check(now)
+        contact_after_reunion(core, self._calls)
         self._hosts.look()
         core.timers.at(now + BEAT, self._beat)
 

@@ -10,11 +10,12 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Final, NamedTuple, final
 
-from meshcache.clock import time_of, version_at
+from meshcache.clock import NEVER, time_of, version_at
 from meshcache.codec.envelope import tags_of
-from meshcache.codec.messages import PartitionsGiven
+from meshcache.codec.messages import GetTableEpoch, PartitionsGiven
 from meshcache.codec.recovery import HistoryGap, PartitionsReleased
 from meshcache.engine.core import Core
+from meshcache.engine.requests.calls import Calls
 from meshcache.hashing import key_hash, partition_of
 from meshcache.model import home_of
 from meshcache.store.layout import LEAVING_BIT
@@ -29,6 +30,7 @@ __all__ = [
     "Merge",
     "Release",
     "can_merge",
+    "contact_after_reunion",
     "encode_release",
     "find_unmerged",
     "has_reunited",
@@ -140,6 +142,20 @@ def can_merge(core: Core) -> bool:
         and not any(abs(cursor.lost_at - at) < SAME_SPLIT for at in lost)
         for cursor in _list_newly_met(core)
     )
+
+
+def contact_after_reunion(core: Core, calls: Calls) -> None:
+    """Contact each host once it has had time to merge, for `find_unmerged`."""
+    cursors = core.outbox.cursors.read().values()
+    present = [cursor for cursor in cursors if not cursor.absent]
+    merged_at = max((c.met_at for c in present if c.lost_at), default=-NEVER)
+    merged_at += REUNION_TIMEOUT
+    for cursor in (
+        present if merged_at <= core.now < merged_at + REUNION_TIMEOUT else ()
+    ):
+        peers = [peer for peer in core.peers.of(home_of(cursor.store)) if peer.usable]
+        if peers and core.contacts.get(cursor.store, 0.0) < merged_at:
+            calls.ask(peers[0], GetTableEpoch, lambda _answer: None)
 
 
 def find_unmerged(core: Core, lost: int, last_contact: float) -> list[int]:
