@@ -1,18 +1,15 @@
-"""The I/O thread: it feeds the engine and does what the engine returns.
+"""The I/O thread, which feeds the engine and carries out its effects.
 
-One turn: wait for frames, operations or a deadline; take a bounded number of each;
-do the effects; wake the loops of tasks that were answered. It owns the engine and
-every socket, and it never runs a loader, never blocks but in its poll, and never calls
-the application's code.
+Each turn waits for frames, operations or a deadline, handles a bounded number of each,
+and wakes the event loops whose tasks have results. The thread owns the engine and its
+sockets. It blocks only in `poll`, and never runs application code.
 
-Other threads reach it by `submit`, which appends to a deque and writes to the poll's
-wake descriptor only if the thread may be asleep:
+Other threads call `submit`, which wakes the poll only if the thread may be asleep:
 
-1. the driver says that it sleeps, then looks at the deque, then polls;
-2. a caller appends to the deque, then looks whether the driver sleeps.
+1. The driver sets its sleeping flag, checks the queue, and polls.
+2. A caller appends to the queue, and checks the flag.
 
-Whatever the interleaving, either the driver sees the operation or the caller sees the
-driver asleep and wakes it.
+In any interleaving, the driver sees the operation or the caller sees the flag.
 """
 
 from __future__ import annotations
@@ -58,9 +55,9 @@ __all__ = ["Driver", "Post", "Told"]
 
 OPERATIONS_PER_TURN: Final = 256
 IDLE_POLL: Final = 1.0
-FAREWELL_POLL: Final = 0.05
+LEAVE_POLL: Final = 0.05
 LONG_TURN: Final = 0.02
-"""Seconds after which a turn of the I/O thread looks for answers before time-outs."""
+"""After a turn of this many seconds, replies are read before timeouts fire."""
 _CONTROL: Final = frozenset(CONTROL.values())
 
 Told: TypeAlias = Changed | Retabled | Publish | MakeReport | Outbid
@@ -71,18 +68,18 @@ _log = logging.getLogger("meshcache.driver")
 
 @final
 class Driver:
-    """Runs one engine over one transport. `run` is the I/O thread's body.
+    """Runs one engine over one transport. `run` is the body of the I/O thread.
 
-    `submit`, `post` and `stop` are thread-safe; all else is the thread's own.
+    Only `submit`, `post` and `stop` are thread-safe.
 
     Args:
-        engine: the machine.
-        transport: its sockets, open.
-        config: the cluster's name and the bounds.
-        run_loader: starts a loader's run elsewhere; must not block.
-        told: takes news of members and tables; must not block.
-        place: this process's place in the store of its host.
-        loops: the application's event loops that are at work for others.
+        engine: the state machine.
+        transport: the open sockets.
+        config: the cluster name and the limits.
+        run_loader: starts a loader on another thread; must not block.
+        told: receives membership and table changes; must not block.
+        place: this process's attachment to the host store.
+        loops: the event loops to monitor for stalls.
     """
 
     def __init__(
@@ -125,11 +122,11 @@ class Driver:
     # --- from any thread ---------------------------------------------------------
 
     def submit(self, ticket: Ticket | None, operation: Operation) -> bool:
-        """Put *operation* to the engine.
+        """Queue *operation* for the engine.
 
         Returns:
-            False if nobody would see to it in time: too many wait, the driver has
-            closed, or its present turn takes longer than a request may.
+            False if the queue is full, the driver has closed, or its current turn has
+            exceeded the request timeout.
         """
         late = monotonic() - self._awake_since > self._turn_max
         if self.closed or late or len(self._mailbox) >= self._mailbox_max:
@@ -139,12 +136,12 @@ class Driver:
         return True
 
     def post(self, post: Post) -> None:
-        """Have something else done to the engine on its own thread."""
+        """Call *post* with the engine on the I/O thread."""
         self._posts.append(post)
         self._wake()
 
     def stop(self, timeout: float) -> None:
-        """Say farewell for at most *timeout* seconds, then end the thread."""
+        """Announce the leave for at most *timeout* seconds, then end the thread."""
         self._stop_by = monotonic() + timeout
         self._wake()
 
@@ -155,7 +152,7 @@ class Driver:
     # --- the thread --------------------------------------------------------------
 
     def run(self) -> None:
-        """Turn until told to stop, then close everything."""
+        """Run until stopped, then close all sockets."""
         try:
             while not self._done():
                 self._turn()
@@ -165,7 +162,7 @@ class Driver:
             self.close()
 
     def close(self) -> None:
-        """Close all sockets; without a `run` they are closed so."""
+        """Close all sockets. Call it directly if `run` was never called."""
         self._transport.close()
         self._port.close()
 
@@ -179,37 +176,37 @@ class Driver:
     def _turn(self) -> None:
         self._awake_since = NEVER
         self._sleeping = True
-        self._transport.poll(self._patience())
+        self._transport.poll(self._poll_timeout())
         self._sleeping = False
         self._awake_since = monotonic()
-        # What an input does must not end the thread: the others would hang.
+        # An exception must not end the thread, or its callers would hang.
         try:
-            self._inputs()
+            self._handle_inputs()
         except Exception:  # noqa: BLE001 - logged and counted; nobody else can
             self.errors += 1
-            _log.exception("a turn of the I/O thread failed; going on with the next")
+            _log.exception("unexpected error on the I/O thread; continuing")
         self._wake_loops()
 
     def _wake_loops(self) -> None:
-        """Settle what tasks wait for; a lease that reached nobody passes on."""
+        """Deliver results to tasks, and release the leases of closed loops."""
         while gone := self._wakeups.flush():
             for ticket in gone:
                 cancelled = CancelRequest(ticket)
                 self._do(self._engine.request(None, cancelled, monotonic()))
 
-    def _patience(self) -> float:
+    def _poll_timeout(self) -> float:
         if self._mailbox or self._posts:
             return 0
-        longest = IDLE_POLL if self._stop_by is None else FAREWELL_POLL
+        longest = IDLE_POLL if self._stop_by is None else LEAVE_POLL
         if self._loops.busy:
             longest = min(longest, LOOK)
         due = self._engine.deadline()
         return longest if due is None else min(longest, due - monotonic())
 
-    def _inputs(self) -> None:
+    def _handle_inputs(self) -> None:
         engine, transport, began = self._engine, self._transport, monotonic()
         for arrival in transport.receive():
-            self._take(arrival)
+            self._handle_frame(arrival)
         if transport.woken:
             self._port.drain()
             self._do(engine.woken(monotonic()))
@@ -233,9 +230,9 @@ class Driver:
         self._loops.look()
 
     def _tick(self, began: float, now: float) -> None:
-        """Have done what is due at the end of a turn that has read all by *began*.
+        """Run the due timers at the end of a turn that started at *began*.
 
-        After a long turn there may be answers to read, and they come before time-outs.
+        After a long turn they wait for one more, so that replies precede timeouts.
         """
         due = self._engine.deadline()
         if due is None or due > now:
@@ -244,7 +241,7 @@ class Driver:
         if not self._is_behind:
             self._do(self._engine.tick(now))
 
-    def _take(self, arrival: Arrival) -> None:
+    def _handle_frame(self, arrival: Arrival) -> None:
         frame = arrival.frame
         if frame and frame[0] in WAITING_KINDS and (request := request_of(frame)):
             self._do(self._engine.serve(request, arrival.route, monotonic()))
@@ -252,20 +249,20 @@ class Driver:
         try:
             message = self._frames.decode(frame)
         except RemoteProtocolError as error:
-            self._drop(arrival, error)
+            self._reject_frame(arrival, error)
             return
         if type(message) is Publish:
             self._told(message)
             return
         self._do(self._engine.receive(message, arrival.route, monotonic()))
 
-    def _drop(self, arrival: Arrival, error: RemoteProtocolError) -> None:
-        """Count a frame that is not for us; say why, once for each kind of reason."""
+    def _reject_frame(self, arrival: Arrival, error: RemoteProtocolError) -> None:
+        """Count an invalid frame, and log each reason once."""
         setattr(self.garbage, error.reason, getattr(self.garbage, error.reason) + 1)
         if error.reason not in self._warned:
             self._warned.add(error.reason)
             _log.warning("a frame was dropped: %s", error)
-        # The other side logs the same. Only who knows this cluster's name is told more.
+        # Reply so that the sender logs it too, without revealing the cluster name.
         if arrival.inbound and error.reason == "cluster":
             self._transport.reply(arrival.route, REFUSAL)
         elif arrival.inbound and error.reason == "protocol":
@@ -290,7 +287,7 @@ class Driver:
                 case RunLoader():
                     self._run_loader(effect)
                 case Changed() | Retabled() | MakeReport() | Outbid() | Unreached():
-                    self._tell(effect)
+                    self._report_event(effect)
 
     def _send(self, address: str, message: Message) -> None:
         frame = self._encode(message)
@@ -312,37 +309,37 @@ class Driver:
             _log.exception("a message could not be encoded and was not sent")
             return None
 
-    def _tell(self, news: Told | Unreached) -> None:
+    def _report_event(self, news: Told | Unreached) -> None:
         if isinstance(news, Unreached):
-            self._warn_of(news.address)
+            self._warn_unreachable(news.address)
             return
         if isinstance(news, Changed) and news.member.state >= State.DEAD:
             member, now = news.member, monotonic()
             self._transport.forget(member.address)
-            # The last answers of one that has left may be on their way.
+            # A member that has left may still have replies in flight.
             when = now + 2 * LAST_WORDS if member.state is State.LEFT else now
             self._parted.append((when, member.data_address))
             self._close_links(now)
         self._told(news)
 
-    def _warn_of(self, address: str) -> None:
+    def _warn_unreachable(self, address: str) -> None:
         if address == self._engine.me.address:
             _log.warning(
-                "no member has connected to this node, which says that it lives at %s: "
-                "it holds no keys, and asks the others for all; set advertise= to an "
-                "address that they reach, and open its port",
+                "no member has connected to this node at its advertised address %s,"
+                " so it holds no keys; set advertise= to a reachable address, and "
+                "open its port",
                 address,
             )
         else:
             _log.warning(
-                "a node says that it lives at %s, where nobody answers: it holds no "
-                "keys; its advertise= must be an address that others reach, and its "
-                "port be open",
+                "a node does not answer at its advertised address %s, so it holds "
+                "no keys; set its advertise= to a reachable address, and open its "
+                "port",
                 address,
             )
 
     def _close_links(self, now: float) -> None:
-        """Close the data links of members that are gone, if nobody else is there."""
+        """Close the data links of departed members, unless the address is reused."""
         while self._parted and self._parted[0][0] <= now:
             _, address = self._parted.popleft()
             members = self._engine.members()

@@ -1,8 +1,7 @@
-"""One running node: its place in the host's store, the I/O thread, and the way in.
+"""One running node: its host store, its I/O thread, and the calls into the engine.
 
-A runtime is started once, stopped once and never again used. `Node` makes a new one
-after a stop or a fork. Threads and tasks read and write what this host holds in its
-store themselves; they ask the I/O thread only about other hosts.
+A runtime is started and stopped once; `Node` creates a new one after a stop or a fork.
+Callers use the host store directly, and need the I/O thread only for other hosts.
 """
 
 from __future__ import annotations
@@ -65,40 +64,39 @@ from meshcache.transport.zeromq import ZmqTransport
 __all__ = ["Moving", "Runtime", "member_of"]
 
 START_TIMEOUT: Final = 10.0
-CLOSING: Final = 1.0
-"""Seconds beyond its farewell that a node may take to close its sockets."""
+CLOSE_TIMEOUT: Final = 1.0
+"""Seconds for closing the sockets after the leave has been announced."""
 
 GRACE: Final = 5.0
-"""Seconds that a caller waits beyond what the engine promised, before it concludes
-that the I/O thread is gone."""
+"""Seconds past an operation's deadline after which the I/O thread is presumed dead."""
 
 LOOK_AGAIN: Final = 0.02
 """Seconds between two looks how much is left to hand over."""
 
 UNREACHABLE: Final = 15.0
-"""Seconds after which a process leaves a store whose others it cannot reach.
+"""Seconds after which a process leaves a store whose other processes are unreachable.
 
-On a machine that is very busy it takes several to shake hands.
+A handshake can take several seconds on a busy machine.
 """
 
 _log = logging.getLogger("meshcache.members")
 
 
 class Moving(NamedTuple):
-    """The node has to be started again, in another store, or one of its own."""
+    """The node must restart in another store; a private one if `alone`."""
 
     alone: bool
 
 
 class Runtime:
-    """A node that runs. Thread-safe, except where a method says otherwise.
+    """A running node. Thread-safe unless a method says otherwise.
 
     Attributes:
-        gets, generations, tags: of the store, for the hot path of reads.
-        upstreams: whom to read from on other hosts.
+        gets, generations, tags: shortcuts into the store, for the read path.
+        upstreams: the node to read from on each other host.
 
     Raises:
-        ConfigError: it could not listen or register; nothing is left running.
+        ConfigError: the node could not listen or register. Nothing is left running.
     """
 
     def __init__(
@@ -123,7 +121,7 @@ class Runtime:
         self._started = False
         self._moving = False
         self._relieved = False
-        self._lonely = monotonic()
+        self._siblings_seen_at = monotonic()
         self._loaders = Loaders(config, self.loops, self._run_ended)
         self._members: tuple[Member, ...] = ()
         self.place = self._enter()
@@ -151,11 +149,15 @@ class Runtime:
     # --- starting ----------------------------------------------------------------
 
     def _spawn(self) -> Callable[[float], bool]:
-        """Start what drives the engine; return a function that waits for its end."""
+        """Start the I/O thread; return a function that joins it."""
         self._discovery = DiscoveryThread(
-            self.config, _directory(self.config), self._found, self._died, self._keep
+            self.config,
+            _directory(self.config),
+            self._report_addresses,
+            self._report_death,
+            self._maintain_store,
         )
-        return start_thread("io", self._body)
+        return start_thread("io", self._run_io_thread)
 
     def _await_start(self) -> None:
         if not self.news.wait_for(lambda: self._started, START_TIMEOUT):
@@ -163,14 +165,14 @@ class Runtime:
         if self._startup is not None:
             raise self._startup
         self._discovery.start(self.me)
-        # The first use finds out what this host holds; others find that out already.
+        # Wait until it is known which partitions this host owns.
         timeout = self.config.request_timeout + GRACE
         self.news.wait_for(
             lambda: self.settled or self._engine.searching or self.closed, timeout
         )
 
-    def _body(self) -> None:
-        """Be the I/O thread: ZeroMQ's sockets are made where they are used."""
+    def _run_io_thread(self) -> None:
+        """Run the I/O thread. ZeroMQ sockets must be created on it."""
         try:
             self._build()
         except BaseException as error:  # noqa: BLE001 - raised by `_await_start`
@@ -186,7 +188,7 @@ class Runtime:
         if self._started:
             self._driver.run()
         else:
-            self._driver.close()  # It took too long: nobody waits for it any more.
+            self._driver.close()  # The start has timed out.
 
     def _build(self) -> None:
         config = self.config
@@ -241,21 +243,23 @@ class Runtime:
             self._driver.post(Engine.end_probation)
             self._find_out(lambda _engine: 0)
 
-    # --- what the edges find out -------------------------------------------------
+    # --- callbacks from other threads --------------------------------------------
 
-    def _found(self, addresses: Iterable[str], siblings: Iterable[str]) -> None:
+    def _report_addresses(
+        self, addresses: Iterable[str], siblings: Iterable[str]
+    ) -> None:
         known, sharing = tuple(addresses), tuple(siblings)
         self.news.tell()
         seeds = partial(Engine.seeds, resolved=self._discovery.resolved)
         self._driver.post(lambda engine, now: seeds(engine, known, now, sharing))
 
-    def _died(self, record: Record) -> None:
-        """Hear from the kernel that a process of this machine is gone."""
+    def _report_death(self, record: Record) -> None:
+        """Report a killed process of this machine to the engine."""
         proof = record.node_id, record.epoch
         self._driver.post(lambda engine, now: engine.proof_of_death(*proof, now))
 
-    def _keep(self) -> None:
-        """Say that somebody lives in the store, and find out whether to stay there."""
+    def _maintain_store(self) -> None:
+        """Maintain the store, and restart the node if it can no longer use it."""
         place = self.place
         place.beat(self.config.linger)
         fit(place)
@@ -267,19 +271,23 @@ class Runtime:
             return
         mates = [m for m in self._members if m.home == self.me.home]
         if place.founder or len(mates) > 1 or len(place.processes()) == 1:
-            self._lonely = monotonic()
-        if monotonic() > self._lonely + UNREACHABLE:
+            self._siblings_seen_at = monotonic()
+        if monotonic() > self._siblings_seen_at + UNREACHABLE:
             why = "the other processes that share the store of this host do not answer"
-            self._move(
-                f"{why}, so this one goes on with a store of its own", alone=True
+            self._request_restart(
+                f"{why}; restarting with a store of its own", alone=True
             )
         elif not place.stands:
-            self._move(f"{place.path} was removed; going on with a new store")
+            self._request_restart(
+                f"{place.path} was removed; restarting with a new store"
+            )
         elif not self._transport.key.stands():
-            self._move("this host has another key now; going on with that")
+            self._request_restart(
+                "the host's key has changed; restarting with the new key"
+            )
 
-    def _move(self, why: str, *, alone: bool = False) -> None:
-        """Have the node started again, once."""
+    def _request_restart(self, why: str, *, alone: bool = False) -> None:
+        """Request a restart of the node, at most once."""
         if not self._moving:
             _log.warning("%s", why)
             self._moving = True
@@ -289,18 +297,19 @@ class Runtime:
         self._driver.submit(None, ended)
 
     def _tell(self, news: Told) -> None:
-        # A tuple replaced by assignment, since the machine's own may be half changed
-        # when another thread looks.
+        # Publish a snapshot: other threads must not see the roster mid-update.
         self._members = self._engine.members()
         if isinstance(news, Changed):
             log_change(self.me, news)
         if isinstance(news, Outbid):
-            self._move("somebody speaks for this node; it goes on as a new member")
+            self._request_restart(
+                "another node uses this id; rejoining as a new member"
+            )
             return
         self.news.tell()
         self._told(news)
 
-    # --- what any thread may look at ---------------------------------------------
+    # --- state -------------------------------------------------------------------
 
     @property
     def me(self) -> Member:
@@ -309,7 +318,7 @@ class Runtime:
 
     @property
     def table(self) -> Table:
-        """The partition table that this node goes by."""
+        """This node's partition table."""
         table: Table = self._engine.table
         return table
 
@@ -319,20 +328,20 @@ class Runtime:
         return self._engine.recovery
 
     def _connect(self, upstream: Upstream) -> None:
-        """Have a connection made while nobody waits for it: that may take long."""
+        """Open a connection in the background, before a read needs it."""
         start_thread("connect", lambda: self.connections.prepare(upstream.address))
 
     @property
     def routes(self) -> list[bytes]:
-        """The host to ask for each partition: some are still where they were."""
+        """The host to ask for each partition; the old owner during a handover."""
         return self._engine.routes
 
     def moved(self, hashed: int, home: bytes, holder: int = 0) -> bool:
-        """Hear that a host does not hold a key; return whether to ask another now."""
+        """Record that a host does not own a key; return whether the route changed."""
         return self._engine.moved(hashed, home, holder)
 
     def silent(self, upstream: Upstream) -> None:
-        """Say that a node did not answer a read in time."""
+        """Report that a request to a node has timed out."""
         self._driver.post(lambda engine, now: engine.silent(upstream, now))
 
     @property
@@ -347,7 +356,7 @@ class Runtime:
 
     @property
     def complete(self) -> bool:
-        """Whether nothing is to come to this host or to go, be it a copy."""
+        """Whether no partition is moving, and this host's backups are complete."""
         return bool(self._find_out(lambda engine: engine.complete))
 
     @property
@@ -357,21 +366,21 @@ class Runtime:
 
     @property
     def alone(self) -> bool:
-        """Whether there is no other host that would have to be told anything."""
+        """Whether this node knows no live member on another host."""
         home = self.me.home
         return all(m.home == home or m.state > State.SUSPECT for m in self._members)
 
     def members(self) -> tuple[Member, ...]:
-        """Return everyone this node knows of, in whatever state."""
+        """Return all known members, in any state."""
         return self._members
 
     @property
     def siblings(self) -> frozenset[str] | None:
-        """The addresses of this machine's other nodes; None before the first look."""
+        """The addresses of this machine's other nodes; None before the first scan."""
         return self._discovery.siblings
 
     def stats(self) -> dict[str, Any]:
-        """Return the counters of the store, the engine and the edges."""
+        """Return the counters of the store, the engine and the transport."""
         traffic = self._transport.traffic
         traffic.errors = self._driver.errors
         traffic.discovery_failures = self._discovery.failures
@@ -387,12 +396,10 @@ class Runtime:
     # --- this host's store -------------------------------------------------------
 
     def set_now(self, key: bytes, hashed: int, value: bytes, ttl_ms: int) -> bool:
-        """Store a value, if this host holds its key and nobody is in the way.
+        """Try an unconditional local set without waiting; return whether it was done.
 
-        It is stored whatever is there, unless it or its key is over a limit.
-
-        Returns:
-            whether it was done; if not, nothing was.
+        It is not done if another host owns the key, the lock is taken, or the key or
+        value is too large.
         """
         if len(key) > self.max_key_bytes or len(value) > self.config.max_value_bytes:
             return False
@@ -405,7 +412,7 @@ class Runtime:
         return True
 
     def finish(self, done: EndLoad, parcel: bytes | None) -> None:
-        """End a load without waiting: here if that can be, else on the I/O thread."""
+        """End a load without waiting: at once if possible, else on the I/O thread."""
         if done.store != self.store.shared.host:
             self.tell(done)
             return
@@ -416,35 +423,35 @@ class Runtime:
         if finish(*arguments, parcel) in {Code.BUSY, *range(Code.RESERVE, 64)}:
             self.tell(done)
 
-    # --- asking ------------------------------------------------------------------
+    # --- calls into the engine ---------------------------------------------------
 
-    def _patience(self, operation: Asked) -> float:
+    def _timeout_of(self, operation: Asked) -> float:
         extra = operation.timeout if isinstance(operation, LegacyRequest) else 0.0
         return self.config.request_timeout + extra + GRACE
 
     def ask(self, operation: Asked) -> Outcome:
-        """Put *operation* to the engine and wait for its outcome."""
+        """Submit *operation* to the engine, and wait for its outcome."""
         ticket = SyncTicket(green=self._greenlets)
         if not self._driver.submit(ticket, operation):
             return Closed(taken=False)
         outcome: Outcome = Closed()
         try:
-            outcome = ticket.wait(self._patience(operation))
+            outcome = ticket.wait(self._timeout_of(operation))
         finally:
-            # Ctrl-C while waiting, say: nobody is here to take a lease any more.
+            # After an interrupt or a timeout, release any lease that is granted.
             if isinstance(outcome, Closed):
                 self.tell(CancelRequest(ticket))
         return outcome
 
     async def aask(self, operation: Asked) -> Outcome:
-        """Put *operation* to the engine and await its outcome."""
+        """Submit *operation* to the engine, and await its outcome."""
         import asyncio  # noqa: PLC0415 - only tasks need it
 
         ticket = AsyncTicket(asyncio.get_running_loop())
         if not self._driver.submit(ticket, operation):
             return Closed(taken=False)
         try:
-            async with asyncio.timeout(self._patience(operation)):
+            async with asyncio.timeout(self._timeout_of(operation)):
                 return await ticket.future
         except TimeoutError:
             self.tell(CancelRequest(ticket))
@@ -454,11 +461,11 @@ class Runtime:
             raise
 
     def tell(self, operation: Operation) -> None:
-        """Put *operation* to the engine; it has no outcome."""
+        """Submit an *operation* that has no outcome."""
         self._driver.submit(None, operation)
 
     def publish(self, channel: bytes, message: bytes) -> None:
-        """Tell every other member that this was said; nobody answers."""
+        """Send a pub/sub message to every other member, without acknowledgement."""
         said = Publish(channel, message)
         others = [m for m in self._members if m.node_id != self.me.node_id]
         living = [m.data_address for m in others if m.state <= State.SUSPECT]
@@ -466,19 +473,19 @@ class Runtime:
             self._driver.post(lambda _engine, _now: [Send(to, said) for to in living])
 
     def register(self, loader: Loader) -> None:
-        """Let other nodes have *loader* run here."""
+        """Let other nodes run *loader* in this process."""
         self.tell(self._loaders.register(loader))
 
     def catch_up(self) -> None:
-        """Have done what is due by now, and wait for that: time has been moved."""
+        """Run the timers that are due after a test has moved the clock."""
         self._driver.post(Engine.tick)
-        self._driver.post(Engine.tick)  # For what the first has put on the timers.
+        self._driver.post(Engine.tick)  # For timers that the first tick has set.
         self._find_out(lambda _engine: 0)
 
-    # --- ending ------------------------------------------------------------------
+    # --- shutdown ----------------------------------------------------------------
 
     def _find_out(self, read: Callable[[Engine], int]) -> int:
-        """Return something that only the I/O thread may look at."""
+        """Call *read* with the engine on the I/O thread, and return its result."""
         done, found = SyncTicket(), [0]
 
         def look(engine: Engine, _now: float) -> list[Effect]:
@@ -491,11 +498,10 @@ class Runtime:
         return found[0]
 
     def await_successor(self, timeout: float) -> None:
-        """Go on to answer for this host until another of its nodes does.
+        """Keep serving until another node of this host has joined.
 
-        A server may replace all its workers at nearly the same time. To the last of
-        them that looks like the end of the host, until one of the new ones is there.
-        One that has had no siblings lately does not wait.
+        A server may replace all its workers at once, which the last one must not
+        mistake for the host's shutdown. A node without recent siblings does not wait.
         """
         me, end = self.me, monotonic() + timeout
         while me.weight and not self.alone and monotonic() < end:
@@ -530,11 +536,11 @@ class Runtime:
         return drain.finish(left)
 
     def stop(self, timeout: float) -> bool:
-        """Say farewell and end the threads; False if one would not end in time."""
-        end = monotonic() + timeout + CLOSING
+        """Announce the leave and stop the threads; return False on timeout."""
+        end = monotonic() + timeout + CLOSE_TIMEOUT
         if self.recovery.outbox.has_undelivered and self.place.retire():
             self._hand_over_outbox(timeout)
-        self._driver.stop(max(0.0, end - CLOSING - monotonic()))
+        self._driver.stop(max(0.0, end - CLOSE_TIMEOUT - monotonic()))
         self._loaders.close()
         self.background.close()
         self.waiters.close()
@@ -554,10 +560,7 @@ class Runtime:
             )
 
     def abandon_after_fork(self) -> None:
-        """In a forked child: close what was inherited, and touch nothing else.
-
-        The place in the store lets go in a handler of its own.
-        """
+        """Close inherited sockets in a forked child. The store has its own handler."""
         drop_inherited()
         self._discovery.abandon_after_fork()
         addresses = self._transport.addresses() | self.upstreams.list_addresses()
@@ -565,7 +568,7 @@ class Runtime:
 
 
 def member_of(config: Config, place: Place, address: str, data_address: str) -> Member:
-    """Return this node as its peers shall see it."""
+    """Return the member record of a new node."""
     return Member(
         make_node_id(uuid4().bytes),
         time_ns(),

@@ -1,4 +1,4 @@
-"""Which store a node uses, by its settings: that of its host, or one of its own."""
+"""Choose a node's store from its settings: the host's, or a private one."""
 
 from __future__ import annotations
 
@@ -64,14 +64,14 @@ def _shared_memory() -> str | None:
 
 
 def enter_host(config: Config) -> Place:
-    """Return a node's place in the store of its host, or in one of its own."""
+    """Attach to the host store, or fall back to a private one."""
     greenlets = is_patched("time")
     # Nodes that can never meet must not share a store either.
     meets = config.directory or bool(config.seeds)
     if config.host_lane and meets:
         path = store_path(config)
         for left in clean(path.parent):
-            _log.info("removed a store in which nobody lived any more: %s", left)
+            _log.info("removed an unused store: %s", left)
         try:
             place = enter(
                 path,

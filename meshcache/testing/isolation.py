@@ -1,10 +1,10 @@
-"""A default node for one test: fresh, alone, and gone afterwards.
+"""An empty, private default node for one test.
 
     with isolated() as node:
-        assert load_user(7) == "Ada"  # loaded: nothing is left of the test before
+        assert load_user(7) == "Ada"  # Loaded, whatever earlier tests have cached.
 
-Whatever the application holds, module-level caches and memoized functions, uses that
-node meanwhile. Nothing is shared with any other process, and nothing reaches the disk.
+Module-level caches and memoized functions use that node inside the block. It shares
+nothing with other processes, and writes no files.
 """
 
 from __future__ import annotations
@@ -27,26 +27,24 @@ from meshcache.transport.threads import STACK_NAME
 __all__ = ["isolated"]
 
 _SMALL: Final[Keywords] = {"max_bytes": "16MB", "linger": 0}
-_PATIENCE: Final = 1.0
-"""Seconds that the end waits for loads that still run."""
+_LOAD_TIMEOUT: Final = 1.0
+"""Seconds to wait for running loads when the block ends."""
 
 _used: Final[WeakSet[Attached]] = WeakSet()
-"""What has been on an isolated node: each new one leaves its counts out."""
+"""Caches that have used an isolated node. Later nodes exclude their earlier counts."""
 
 
 @contextmanager
 def isolated(**settings: Unpack[Keywords]) -> Iterator[Node]:
-    """Give the process a default node of its own for a while.
+    """Replace the default node with an empty, private one inside a `with` block.
 
-    It is empty and starts at its first use, in a few milliseconds. `meshcache.start`
-    returns it whatever its arguments are, and `meshcache.stop` empties it. Afterwards
-    the default node is the one it was.
-
-    Nodes that the body makes itself are as they always are.
+    It starts on first use, within milliseconds. `meshcache.start` returns it whatever
+    the arguments, and `meshcache.stop` empties it. Nodes that are created explicitly
+    are not affected.
 
     Args:
-        **settings: of the node; see docs/reference/configuration.md. Those that say
-            where it listens and how it finds others have no effect.
+        **settings: see docs/reference/configuration.md. Network and discovery settings
+            have no effect.
     """
     wanted: dict[str, Any] = {"cluster": f"test-{uuid4().hex[:12]}"}
     wanted |= _SMALL | settings | STANDALONE
@@ -63,7 +61,7 @@ def isolated(**settings: Unpack[Keywords]) -> Iterator[Node]:
             yield node
         finally:
             _used.update(node.release())
-            node.stop(_PATIENCE)
+            node.stop(_LOAD_TIMEOUT)
             _await_end(_threads() - before)
 
 
@@ -73,6 +71,6 @@ def _threads() -> set[threading.Thread]:
 
 
 def _await_end(threads: set[threading.Thread]) -> None:
-    end = monotonic() + _PATIENCE
+    end = monotonic() + _LOAD_TIMEOUT
     for thread in threads:
         thread.join(max(0.0, end - monotonic()))

@@ -140,7 +140,7 @@ def test_operators_of_both_sides_hear_of_an_address_that_nobody_reaches(
     make_node(arena_dir=tmp_path / "here", **quick)
     make_node(arena_dir=tmp_path / "there", advertise=nowhere, **quick)
 
-    until(lambda: f"a node says that it lives at {nowhere}" in caplog.text)
+    until(lambda: f"does not answer at its advertised address {nowhere}" in caplog.text)
     until(lambda: "no member has connected to this node" in caplog.text)
 
 
