@@ -1,1 +1,1 @@
-"""One node's whole behaviour, pure: what comes in, what must be done about it."""
+"""A node's behaviour towards other hosts, as a state machine without I/O."""

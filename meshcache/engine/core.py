@@ -1,4 +1,4 @@
-"""What the parts of the engine share: who we are, what we hold, what we want done."""
+"""The state that the parts of the engine share."""
 
 from __future__ import annotations
 
@@ -31,13 +31,12 @@ from meshcache.store.recovery.state import RecoveryState
 from meshcache.store.store import Pauses, Store, Stuck
 from meshcache.store.stream import StreamReader
 
-__all__ = ["FOUNDER_FIRST", "Core", "EngineCounters"]
+__all__ = ["FOUNDER_HEAD_START", "Core", "EngineCounters"]
 
 Result = TypeVar("Result")
 
-FOUNDER_FIRST: Final = 1.0
-"""Seconds for which others leave it to the process that found the store empty to say
-which hosts there are, and to have their share come."""
+FOUNDER_HEAD_START: Final = 1.0
+"""Seconds during which only the process that created the store may join its cluster."""
 
 
 @final
@@ -106,10 +105,10 @@ class EngineCounters(Counters):
 class Core:
     """The state that the engine's parts work on. Confined to the driver thread.
 
-    `now` is the time of the input in hand, `born` that of the first; `out` gathers the
-    effects. `founder` tells whether this process has found the store empty. `table`
-    says who is to hold what, `routes` who is asked for it. `retabling` tells that
-    members have changed and `table` is about to. `contacts` has the time of the last
+    `now` is the time of the current input, and `born` that of the first. `out` collects
+    the effects. `founder` is true in the first process to open the store. `table` has
+    each partition's owner, and `routes` the host that currently serves it. `retabling`
+    is true while the table is being recomputed. `contacts` has the time of the last
     message from each host, by store id. `snapshots_resume_at` and `incoming_bytes` are
     the bandwidth limit and the backlog that all replication streams share.
     """
@@ -159,41 +158,38 @@ class Core:
         self.recovery.ledger.words[LedgerWord.SENT_AT] = max(int(self.now * 1000), 0)
 
     def send(self, peer: Peer, message: Data) -> None:
-        """Have *message* sent to *peer* on the data plane."""
+        """Send *message* to *peer* on the data plane."""
         self.out.append(Send(peer.member.data_address, message))
 
     def reply(self, route: Route, message: Data) -> None:
-        """Have *message* sent back along *route*."""
+        """Send *message* back along *route*."""
         self.out.append(Reply(route, message))
 
-    def tell_readers(self) -> bool:
-        """Tell readers on other hosts what has been written since the last time.
-
-        Return whether there was anything.
-        """
+    def send_invalidations(self) -> bool:
+        """Send subscribers the new invalidations; return whether there were any."""
         told = list(self.readers.look())
         self.counters.invalidations_sent += len(told)
         self.out.extend(told)
         return bool(told)
 
     def follow_writes(self, now: float) -> None:
-        """Tell them now, and every moment as long as somebody writes."""
-        self.telling = self.tell_readers()
+        """Send invalidations now, and in batches for as long as writes continue."""
+        self.telling = self.send_invalidations()
         if self.telling:
             self.timers.at(now + GATHER, self.follow_writes)
 
     def complete(self, ticket: Ticket, outcome: Outcome) -> None:
-        """Have the application told."""
+        """Deliver an operation's outcome to its caller."""
         self.out.append(Complete(ticket, outcome))
 
     @property
     def wall_ns(self) -> int:
-        """The wall time of the input in hand."""
+        """The wall time of the current input."""
         return int(self.now * 1e9) + self.wall_offset_ns
 
     @property
     def clock(self) -> Clock:
-        """Both times, as writes want them."""
+        """The monotonic and the wall time of the current input."""
         return Clock(self.now, self.wall_ns)
 
     def run(
@@ -202,7 +198,7 @@ class Core:
         done: Callable[[Result], None],
         stuck: Callable[[], None] = lambda: None,
     ) -> None:
-        """Go through *steps* in the store, with pauses where its locks are taken."""
+        """Run a store operation, using timers to wait for its locks."""
         try:
             pause = next(steps)
         except StopIteration as end:
@@ -212,14 +208,11 @@ class Core:
         else:
             self.timers.at(self.now + pause, lambda _now: self.run(steps, done, stuck))
 
-    # --- what one node does for its host -----------------------------------------
+    # --- roles that one node has for its host ------------------------------------
 
-    def charged(self, duty: int) -> Peer | None:
-        """Return the other node of this host that has a duty, if it lives.
-
-        *duty* is the word of the store that names it.
-        """
-        named = self.store.shared.words[duty].to_bytes(8, "big")
+    def find_role_holder(self, role: int) -> Peer | None:
+        """Return the live sibling that has a role, given the role's store word."""
+        named = self.store.shared.words[role].to_bytes(8, "big")
         mates = self.peers.of(self.me.home)
         return next((p for p in mates if p.member.node_id.startswith(named)), None)
 
@@ -227,23 +220,22 @@ class Core:
         """Return whether the store's word *role* names this node."""
         return self.store.shared.words[role] == int.from_bytes(self.me.node_id[:8])
 
-    def is_charged(self, duty: int) -> bool:
-        """Whether this node has a duty; it takes it if nobody lives who has it."""
+    def try_acquire_role(self, role: int) -> bool:
+        """Take a role unless a live sibling has it; return whether this node has it."""
         words, me = self.store.shared.words, int.from_bytes(self.me.node_id[:8], "big")
         # Processes that start together do not know each other yet.
-        knows = self.founder or self.now >= self.born + FOUNDER_FIRST
-        if words[duty] != me and knows and self.charged(duty) is None:
-            words[duty] = me
-        return words[duty] == me
+        knows = self.founder or self.now >= self.born + FOUNDER_HEAD_START
+        if words[role] != me and knows and self.find_role_holder(role) is None:
+            words[role] = me
+        return words[role] == me
 
     # --- routes ------------------------------------------------------------------
 
     def peer_of(self, hashed: int, but: Any = None) -> Peer | None:
-        """Return a member to ask about a key: one of the host that holds it.
+        """Return a node of the host that owns a key; None if it is local or unowned.
 
-        The table says which, so that all are asked alike, unless the key has not moved
-        yet. If that one is avoided, or is *but*, another of its host does as well. None
-        for a key of ours, or nobody's.
+        The table spreads keys over a host's nodes. If its choice is unresponsive or is
+        *but*, a sibling is returned.
         """
         home, owner = (
             self.routes.homes[partition_of(hashed)],
@@ -262,9 +254,10 @@ class Core:
         return None if first is but else first
 
     def avoid(self, peer: Peer) -> None:
-        """Ask nothing new of a peer that does not answer.
+        """Send no new requests to an unresponsive peer.
 
-        If that was the last of its host, what was to go elsewhere is asked for there.
+        If its host has no usable node left, route its moving partitions to their new
+        owners.
         """
         peer.avoided = True
         home = peer.member.home
@@ -272,31 +265,30 @@ class Core:
             self.renew(self.routes.left(home))
 
     def moved(self, hashed: int, home: bytes, holder: int = 0) -> bool:
-        """Hear that a host does not hold a key for which it was asked. Thread-safe.
+        """Record that a host does not own a key. Thread-safe.
 
         Args:
             hashed: the key's hash.
-            home: the host.
-            holder: the store of the one that does, as far as it knows.
+            home: the host that was asked.
+            holder: the store id of the owner that it named, if any.
 
         Returns:
-            whether another one is to be asked now.
+            whether the key is now routed to another host.
         """
         partition, named = partition_of(hashed), home_of(holder)
         if named == self.me.home:
             state = state_of(self.store.shared.floors[partition])
             if state in {State.LEAVING, State.AWAY, State.BACKUP}:
-                named = NOBODY  # It has not heard yet that this host gave it up.
+                named = NOBODY  # It does not know that this host has released it.
         partitions = self.routes.moved(partition, home, named)
-        # Where it was read, nobody tells of writes any more.
+        # The old owner no longer sends invalidations for these.
         self.renew(partitions)
         return self.routes.homes[partition] != home
 
     def renew(self, partitions: Iterable[int]) -> None:
-        """End what is near of *partitions*, as far as other hosts answer for them.
+        """Invalidate the near entries of those *partitions* that other hosts own.
 
-        Of what this host holds nobody else is told anything: it would be sent on to all
-        who read here, and come back from them.
+        Own partitions are skipped: their invalidation would echo between hosts.
         """
         floors = self.store.shared.floors
         self.store.renew([p for p in partitions if floors[p] >= LEAVING_BIT])
@@ -304,11 +296,11 @@ class Core:
     # --- times -------------------------------------------------------------------
 
     def ttl_ms(self, expires: float) -> int:
-        """Return what remains until *expires* as it goes on the wire: at least 1."""
+        """Return the TTL for the wire: at least 1 ms, or -1 for no expiry."""
         if expires == NEVER:
             return -1
         return max(1, int((expires - self.now) * 1000))
 
     def expires(self, ttl_ms: int) -> float:
-        """Return when something with *ttl_ms* to live will be dead."""
+        """Return the monotonic expiry time for a TTL from the wire."""
         return NEVER if ttl_ms < 0 else self.now + ttl_ms / 1000

@@ -1,8 +1,7 @@
-"""What the engine wants done. The driver does it, in order, and reports nothing back.
+"""The effects that the engine returns, which the driver carries out in order.
 
-Two kinds: something for the driver to do (`Send`, `Reply`, `RunLoader`), and something
-to tell the application (`Complete`, `Changed`, `Retabled`, `MakeReport`, `Outbid`) or
-its operators (`Unreached`).
+`Send`, `Reply` and `RunLoader` are work for the driver. The others notify the
+application or its operators.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ __all__ = [
 
 
 class Complete(NamedTuple):
-    """The operation of this ticket has its outcome."""
+    """The operation with this ticket has finished."""
 
     ticket: Ticket
     outcome: Outcome
@@ -56,13 +55,13 @@ class RunLoader(NamedTuple):
 
 
 class Retabled(NamedTuple):
-    """The partition table has changed, or what this host holds."""
+    """The partition table, or the set of partitions on this host, has changed."""
 
     table: Table
 
 
 class MakeReport(NamedTuple):
-    """Somebody wants to know what this node counts; `ReportMade` tells."""
+    """A peer has requested this node's report; answer with `ReportMade`."""
 
 
 Effect: TypeAlias = (

@@ -1,20 +1,16 @@
-"""One node as a machine: messages, operations and time in, effects out.
+"""One node as a state machine: messages, operations and time in, effects out.
 
-What this host holds, its processes read and write in the store that they share. The
-engine is there for everything else: who belongs to the cluster, which partitions this
-host holds, and the requests between hosts. The driver feeds it and does what it
-returns; the simulator does the same with a clock of its own. Nothing here reads a
-clock, opens a socket, starts a thread, runs a loader or calls the application.
+Callers use the host store directly. The engine handles membership, the ownership of
+partitions, and messages between hosts. The I/O thread or the simulator drives it; it
+never reads a clock, opens a socket, starts a thread or calls the application.
 
-    receive   a message from a peer, with the route it came by
+    receive   a peer's message, with the route for replies
     request   an operation of this process, with a ticket for its outcome
-    tick      time has come for something; `deadline` says when that is next
-    woken     the store says that something was written, or that a load has ended
-    join, seeds, retire, leave, connection_lost, connection_made, proof_of_death
-              what the edges find out
+    tick      a timer is due; `deadline` gives the next one
+    woken     the store reports a write or the end of a load
 
-The parts share one `Core`. `Swim` says who is there. From that come the table, by which
-other hosts are asked, and what `Holding` enters into the store.
+The other inputs come from discovery, the transport and shutdown. All parts share one
+`Core`. `Swim` tracks the members, which determine the table and the store's host list.
 """
 
 from __future__ import annotations
@@ -96,24 +92,22 @@ __all__ = ["Engine"]
 
 @final
 class Engine:
-    """The machine described above. Confined to the driver thread.
+    """The state machine of one node. Confined to the driver thread.
 
-    For any thread are `table` and `routes`, which change by assignment, `moved`, what
-    `upstreams` has for them, and `stats()`. `answers` is for the thread that receives
-    reads.
+    Any thread may use `table`, `routes`, `moved`, `stats` and the public attributes of
+    `upstreams`. `answers` is for the threads that receive direct requests.
 
     Args:
-        me: this node as its peers shall see it; its addresses are already bound.
-        config: the settings; every bound of the engine is in there.
+        me: this node's member record; its addresses are already bound.
+        config: the settings.
         rng: the only source of randomness.
         now: the time, in monotonic seconds.
-        wall_offset_ns: wall time less monotonic time, for the versions of writes.
-        store: this host's.
+        wall_offset_ns: wall time minus monotonic time, for the versions of writes.
+        store: the host store.
         recovery: the memory of its outbox and write histories.
-        lingered: its floors, if nobody lived in it and it may go on as it was.
-        founder: whether this process has found it empty.
-        expecting: whether others are looked for. If so nothing is held before discovery
-            has found somebody or nobody.
+        lingered: its floors, if it has outlived its processes and may be reused.
+        founder: whether this is the only process that has opened the store.
+        expecting: whether to wait for discovery before owning partitions.
         probation: whether to take no partitions at first.
     """
 
@@ -178,39 +172,39 @@ class Engine:
         self._routing = Routing(core, placement, *parts)
         if not expecting:
             self._hosts.joining.expect(set())
-        core.timers.at(now + BEAT, self._beat)
-        core.timers.at(now + LOOK, self._look)
+        core.timers.at(now + BEAT, self._run_heartbeat)
+        core.timers.at(now + LOOK, self._poll_store)
 
-    # --- what others may look at ---------------------------------------------------
+    # --- state ---------------------------------------------------------------------
 
     @property
     def me(self) -> Member:
-        """This node as membership knows it."""
+        """This node's member record."""
         return self.swim.me
 
     @property
     def table(self) -> Any:
-        """Who owns which partition, as this node sees it."""
+        """This node's partition table."""
         return self._core.table
 
     @property
     def routes(self) -> list[bytes]:
-        """The host to ask for each partition: some are still where they were."""
+        """The host to ask for each partition; the old owner during a handover."""
         return self._core.routes.homes
 
     def moved(self, hashed: int, home: bytes, holder: int = 0) -> bool:
-        """Hear that a host does not hold a key; see `Core.moved`."""
+        """Record that a host does not own a key; see `Core.moved`."""
         self._core.counters.not_owner_received += 1
         return self._core.moved(hashed, home, holder)
 
     def place_of(self, address: str) -> str:
-        """Return where the member takes messages to which *address* leads."""
+        """Return the control address of the member that listens at *address*."""
         peer = self._core.peers.at(address)
         return address if peer is None else peer.member.address
 
     @property
     def settled(self) -> bool:
-        """Whether it is settled which partitions this host holds."""
+        """Whether it is known which partitions this host owns."""
         return self._core.holding.opened
 
     @property
@@ -219,16 +213,16 @@ class Engine:
         return self._hosts.joining.searching
 
     def listen(self, port: int) -> None:
-        """Have this node told at *port* of what happens in the store; see `woken`."""
+        """Set the UDP port at which the store wakes this node; see `woken`."""
         self._loads.port = port
 
     # --- inputs ------------------------------------------------------------------
 
     def join(self, seeds: Iterable[str], now: float) -> list[Effect]:
-        """Begin: look for the cluster at the control addresses *seeds*."""
+        """Start, and contact the control addresses in *seeds*."""
         self._core.now = now
-        self._take(self.swim.join(seeds, now))
-        return self._out()
+        self._apply_membership(self.swim.join(seeds, now))
+        return self._pop_effects()
 
     def seeds(
         self,
@@ -246,94 +240,90 @@ class Engine:
         known = tuple(addresses)
         self._core.now = now
         self._hosts.joining.expect(set(known) - set(siblings), resolved=resolved)
-        self._take(self.swim.seeds(known, now))
+        self._apply_membership(self.swim.seeds(known, now))
         self._hosts.look()
-        return self._out()
+        return self._pop_effects()
 
     def receive(self, message: Message, route: Route, now: float) -> list[Effect]:
-        """Take one message of a peer."""
+        """Handle a message from a peer."""
         self._core.now = now
         if isinstance(message, Control):
             self._receive_control(message, route)
         elif not isinstance(message, WrongCluster):
             self._receive_data(message, route)
-        return self._out()
+        return self._pop_effects()
 
     def request(self, ticket: Ticket, op: Operation, now: float) -> list[Effect]:
-        """Take one operation of this process; see `ops` for what comes back."""
+        """Start an operation of this process; `ops` lists the outcomes."""
         self._core.now = now
         if self._core.leaving and isinstance(op, Asked):
             self._core.complete(ticket, Closed(taken=False))
         else:
-            self._operate(ticket, op)
-        return self._out()
+            self._start_operation(ticket, op)
+        return self._pop_effects()
 
     def serve(self, request: Request, route: Route, now: float) -> list[Effect]:
         """Start a waiting request that arrived on a TCP connection."""
         self._core.now = now
         self._dispatcher.serve(route, request)
-        return self._out()
+        return self._pop_effects()
 
     def woken(self, now: float) -> list[Effect]:
-        """Hear that something was written, or a load has ended, in the store."""
+        """Handle a write, or the end of a load, in the store."""
         self._core.now = now
         self._loads.check_waiters()
         if not self._core.telling:
             self._core.follow_writes(now)
         self._backup_sender.on_write()
-        return self._out()
+        return self._pop_effects()
 
     def tick(self, now: float) -> list[Effect]:
-        """Do everything that is due."""
+        """Run the timers that are due."""
         core = self._core
         core.now = now
         for action in core.timers.due(now):
             action(now)
         due = self.swim.deadline()
         if due is not None and due <= now:
-            self._take(self.swim.tick(now))
-        return self._out()
+            self._apply_membership(self.swim.tick(now))
+        return self._pop_effects()
 
     def deadline(self) -> float | None:
-        """Return when `tick` is wanted next, in monotonic seconds."""
+        """Return the monotonic time of the next `tick`."""
         dues = (self._core.timers.next(), self.swim.deadline())
         return min((due for due in dues if due is not None), default=None)
 
     def retire(self, now: float) -> list[Effect]:
-        """Hand all that this host holds to other hosts; `remaining` tells how it goes.
-
-        That begins when all nodes of the host have said so.
-        """
+        """Announce weight 0. The host drains once all its nodes have done so."""
         self._core.now, self.probation.weight = now, 0
         if self.me.weight:
             self._announce(0)
-        return self._out()
+        return self._pop_effects()
 
     def end_probation(self, now: float) -> list[Effect]:
         """Ask for this host's share of the partitions, if that was put off."""
         self._core.now = now
         self.probation.end()
-        return self._out()
+        return self._pop_effects()
 
     def _announce(self, weight: int) -> None:
-        self._take(self.swim.announce(self.me._replace(weight=weight), self._core.now))
+        self._apply_membership(
+            self.swim.announce(self.me._replace(weight=weight), self._core.now)
+        )
 
     @property
     def remaining(self) -> int:
-        """How many partitions this host has something of; 0 if no other could take it.
-
-        Others take them over as soon as they know that all its nodes have retired.
-        """
+        """The number of partitions left to hand over; 0 if there is no other host."""
         return self._core.holding.remaining
 
     @property
     def complete(self) -> bool:
-        """Whether nothing is to come to this host or to go, be it a copy."""
+        """Whether no partition is moving, and this host's backups are complete."""
         core = self._core
         return core.holding.is_complete(self._hosts.weights(), core.config.replicas)
 
     def leave(self, now: float) -> list[Effect]:
-        """Say farewell and end all that waits. `left` tells when it has been said."""
+        """Announce the leave, and fail all outstanding requests."""
         core = self._core
         core.now = now
         if not core.leaving:
@@ -341,19 +331,19 @@ class Engine:
             self.upstreams.subscriptions.release_all()
             for peer in core.peers:
                 self._calls.lose(peer)
-            self._take(self.swim.leave(now))
-        return self._out()
+            self._apply_membership(self.swim.leave(now))
+        return self._pop_effects()
 
     @property
     def left(self) -> bool:
-        """Whether the farewell has been said as often as it will be."""
+        """Whether the leave has been announced, so that the node may close."""
         return self._core.leaving and self.swim.left
 
     def connection_lost(self, address: str, now: float) -> list[Effect]:
-        """Hear that a connection was refused or broke. A probe decides what it means.
+        """Handle a refused or broken connection, and probe the peer.
 
-        Until then nothing is asked of that peer, what it was asked is done without it,
-        and nothing read from it is trusted: its invalidations may be lost.
+        Its outstanding requests fail, it gets no new ones, and values cached from it
+        are dropped, because its invalidations may have been lost.
         """
         core = self._core
         core.now = now
@@ -361,36 +351,36 @@ class Engine:
         peer = core.peers.at(address)
         if peer is not None:
             core.avoid(peer)
-            self._gone(peer)
+            self._drop_peer(peer)
         if peer is not None and address != peer.member.address:
             # On the data plane a heartbeat may have waited behind a big value.
             self._suspect(peer)
         else:
-            self._take(self.swim.connection_lost(address, now))
-        return self._out()
+            self._apply_membership(self.swim.connection_lost(address, now))
+        return self._pop_effects()
 
     def connection_made(self, address: str, now: float) -> list[Effect]:
-        """Hear that a process has answered to a new connection."""
+        """Handle a completed handshake with *address*."""
         self._core.now = now
-        self._take(self.swim.connection_made(address, now))
-        return self._out()
+        self._apply_membership(self.swim.connection_made(address, now))
+        return self._pop_effects()
 
     def route_lost(self, route: Route) -> None:
-        """Hear that nobody is at the other end of *route* any more."""
+        """Drop the subscription of a closed connection."""
         self._core.readers.drop(route)
 
     def silent(self, upstream: Upstream, now: float) -> list[Effect]:
-        """Hear that a node did not answer a read in time."""
+        """Handle the timeout of a direct request."""
         self._core.now = now
         if not upstream.gone:
             self._calls.silent(upstream.peer)
-        return self._out()
+        return self._pop_effects()
 
     def proof_of_death(self, node_id: Any, epoch: int, now: float) -> list[Effect]:
-        """Hear from the host itself that a process is no more."""
+        """Declare a process of this machine dead that is known to have exited."""
         self._core.now = now
-        self._take(self.swim.proof_of_death(node_id, epoch, now))
-        return self._out()
+        self._apply_membership(self.swim.proof_of_death(node_id, epoch, now))
+        return self._pop_effects()
 
     # --- messages ----------------------------------------------------------------
 
@@ -399,10 +389,9 @@ class Engine:
         if isinstance(message, Ack | Ping):
             peer = self._core.peers.get(message.sender.node_id)
             if peer is not None and peer.avoided:
-                # It lives, but that was the other plane: whether it answers requests
-                # is for a request to find out, and not for somebody's read.
+                # That was the control plane. Test the data plane before a caller does.
                 self._tables.try_again(peer)
-        self._take(self.swim.receive(message, route, self._core.now))
+        self._apply_membership(self.swim.receive(message, route, self._core.now))
 
     def _receive_data(self, message: Data, route: Route) -> None:
         if isinstance(message, Answer):
@@ -425,7 +414,7 @@ class Engine:
                 self._receive_request(message, route)
 
     def _receive_request(self, message: Any, route: Route) -> None:
-        """Take what is meant for this very process, not for one before it."""
+        """Serve a request, unless it is for an earlier process at this address."""
         core = self._core
         if message.epoch != core.me.epoch or core.leaving:
             core.counters.wrong_epoch += message.epoch != core.me.epoch
@@ -463,7 +452,7 @@ class Engine:
 
     # --- operations --------------------------------------------------------------
 
-    def _operate(self, ticket: Ticket, op: Operation) -> None:
+    def _start_operation(self, ticket: Ticket, op: Operation) -> None:
         match op:
             case ops.FollowHosts() | ops.SelectLoader() | ops.FindBackups():
                 self.upstreams.start(ticket, op)
@@ -480,9 +469,9 @@ class Engine:
             case ops.GetReports():
                 self._reports.ask(ticket)
             case _:
-                self._take_note(op)
+                self._handle_note(op)
 
-    def _take_note(self, op: Note) -> None:
+    def _handle_note(self, op: Note) -> None:
         match op:
             case ops.EndLoad():
                 self._loads.leases.end(op)
@@ -497,8 +486,8 @@ class Engine:
 
     # --- membership --------------------------------------------------------------
 
-    def _take(self, effects: list[SwimEffect]) -> None:
-        """Pass membership's effects on, and follow what has changed."""
+    def _apply_membership(self, effects: list[SwimEffect]) -> None:
+        """Forward the effects of membership, and react to its changes."""
         core = self._core
         changed = False
         for effect in effects:
@@ -506,14 +495,14 @@ class Engine:
             if not isinstance(effect, Reached):
                 core.out.append(effect)
             if isinstance(effect, Changed):
-                self._follow(effect.member)
+                self._update_peer(effect.member)
         if changed:
             self._routing.changed()
 
-    def _follow(self, member: Member) -> None:
+    def _update_peer(self, member: Member) -> None:
         core = self._core
         if member.home == core.me.home and not member.weight:
-            # A handover may be over before gossip has told all who read here of it.
+            # Tell subscribers directly: the handover may finish before gossip does.
             news = messages.Gossip(self.me, (member,))
             core.out.extend(Reply(route, news) for route in core.readers)
         elif not member.weight and member.state is State.ALIVE:
@@ -525,63 +514,63 @@ class Engine:
         if member.state <= State.SUSPECT:
             peer = core.peers.learn(member)
             if known is not None and known is not peer:
-                self._gone(known)  # another process has taken its place
+                self._drop_peer(known)  # A newer process has replaced it.
         elif known is not None and known.member.epoch <= member.epoch:
-            self._gone(known, left=member.state is State.LEFT)
+            self._drop_peer(known, left=member.state is State.LEFT)
             core.peers.drop(member)
 
-    def _gone(self, peer: Peer, *, left: bool = False) -> None:
-        """Go on without a peer: its answers, its leases, its invalidations."""
+    def _drop_peer(self, peer: Peer, *, left: bool = False) -> None:
+        """Drop a peer's outstanding requests, leases and subscription."""
         self.upstreams.lose_peer(peer, left=left)
         self._calls.lose(peer, left=left)
         self._loads.drop_member(peer.member.node_id)
 
     def _suspect(self, peer: Peer) -> None:
-        """A peer was silent: have membership probe it now."""
+        """Stop reading from an unresponsive peer, and probe it."""
         self.upstreams.give_up(peer)
-        self._take(self.swim.suspect(peer.member.address, self._core.now))
+        self._apply_membership(self.swim.suspect(peer.member.address, self._core.now))
 
-    # --- beats -------------------------------------------------------------------
+    # --- periodic work -----------------------------------------------------------
 
-    def _beat(self, now: float) -> None:
+    def _run_heartbeat(self, now: float) -> None:
         core = self._core
         core.store.shared.heal(core.wall_ns)
         core.out.extend(core.readers.beat(now))
         for peer in core.peers:
             if peer.avoided and peer.member.state is State.ALIVE:
-                # Few peers ping this node, so it cannot wait for a word of it.
+                # Only a few peers ping this node, so do not wait for a ping.
                 self._tables.try_again(peer)
         self.upstreams.subscriptions.check(now)
         contact_after_reunion(core, self._calls)
         self._hosts.look()
-        core.timers.at(now + BEAT, self._beat)
+        core.timers.at(now + BEAT, self._run_heartbeat)
 
-    def _look(self, now: float) -> None:
+    def _poll_store(self, now: float) -> None:
         core = self._core
-        core.tell_readers()
+        core.send_invalidations()
         self._backup_sender.poll()
         often = len(core.readers) or self._backup_sender.is_incomplete
-        core.timers.at(now + (LOOK if often else BEAT), self._look)
+        core.timers.at(now + (LOOK if often else BEAT), self._poll_store)
 
     # --- outputs -----------------------------------------------------------------
 
-    def _out(self) -> list[Effect]:
+    def _pop_effects(self) -> list[Effect]:
         core = self._core
         effects, core.out = core.out, []
         return effects
 
     def members(self) -> tuple[Member, ...]:
-        """Return everyone this node knows of, itself included, in whatever state."""
+        """Return all known members in any state, including this node."""
         return self.swim.members()
 
     @property
     def watching(self) -> bool:
-        """Whether to be woken at the next write: other hosts are to hear of it."""
+        """Whether the next write must wake this node, for subscribers or backups."""
         told = bool(len(self._core.readers)) and not self._core.telling
         return told or self._backup_sender.awaits_writes
 
     def stats(self) -> dict[str, Any]:
-        """Return what the engine and its parts have counted."""
+        """Return the counters of membership and of the engine."""
         core, counters = self._core, self._core.counters
         self._invalidations.update_gauges()
         update_progress(core)

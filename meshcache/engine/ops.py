@@ -1,9 +1,7 @@
-"""What the application asks of the engine, and what it is told.
+"""The operations that callers submit to the engine, and their outcomes.
 
-The engine is asked about keys that another host holds; what this host holds, callers
-find in its store themselves. An operation is put to the engine with a *ticket*, any
-hashable token of the driver's; its outcome comes back in one `Complete` effect for that
-ticket. What is listed under `Note` has no outcome.
+An operation comes with a *ticket*, any hashable token. Its outcome is returned in one
+`Complete` effect with that ticket. A `Note` has no outcome.
 """
 
 from __future__ import annotations
@@ -78,10 +76,10 @@ class Tier(StrEnum):
     PEER = "peer"
     FILL = "fill"
     LOCAL = "local"
-    """The mesh could not answer, so the loader ran here and for this process only."""
+    """No owner was reachable, so the loader ran here and its result is not shared."""
 
 
-# --- asked -----------------------------------------------------------------------
+# --- operations ------------------------------------------------------------------
 
 
 class FollowHosts(NamedTuple):
@@ -118,13 +116,11 @@ class LegacyRequest(NamedTuple):
 
 
 class LoadKey(NamedTuple):
-    """The value of one key, loaded if nobody has it.
+    """Get the value of one key, loading it on a miss.
 
-    With a `loader` name the owner may run it. `chain` holds the hashes of the keys
-    whose loaders the caller is inside of; `timeout` is how long it will wait.
-
-    A value that is not `newer_than` this version will not do: the caller holds it and
-    wants it refreshed. `tags` are the hashes of the tags that the value will bear.
+    With a `loader` name, the owner may run the loader. `chain` has the key hashes of
+    the enclosing loads, and `timeout` is how long the caller waits. A refresh accepts
+    only a version `newer_than` its own. `tags` are the hashes of the value's tags.
     """
 
     key: bytes
@@ -160,9 +156,9 @@ class HandOverOutbox(NamedTuple):
 
 
 class FindKeys(NamedTuple):
-    """The full keys that begin with `prefix`, of another host, some at a time.
+    """List a batch of the full keys with `prefix` on the host `home`.
 
-    `home` says which host, `cursor` where to go on: 0, or as in the last `Listing`.
+    `cursor` is 0 at first, and then that of the last `Listing`.
     """
 
     home: bytes
@@ -181,13 +177,13 @@ class GetTables(NamedTuple):
 
 
 class GetReports(NamedTuple):
-    """What every living member counts, this one too."""
+    """Collect the reports of all live members, including this node."""
 
 
 class EndLoad(NamedTuple):
-    """A `Granted` load has ended: its lease is handed in, with what came of it.
+    """Return the lease of a `Granted` load, with its value or failure.
 
-    That is a value, a failure, or neither: then another one loads.
+    With neither, another caller gets the lease.
     """
 
     store: int
@@ -200,20 +196,20 @@ class EndLoad(NamedTuple):
 
 
 class CancelRequest(NamedTuple):
-    """Nobody waits for this ticket any more."""
+    """The caller no longer waits for this ticket."""
 
     ticket: Ticket
 
 
 class Register(NamedTuple):
-    """All loaders this process can run for others, and which of them are tasks."""
+    """The loaders that this process can run for others; `tasks` are the async ones."""
 
     loaders: tuple[LoaderName, ...]
     tasks: frozenset[LoaderName] = frozenset()
 
 
 class RunEnded(NamedTuple):
-    """How a `RunLoader` went. Without value and failure it could not be started."""
+    """The result of a `RunLoader`; no value and no failure if it could not start."""
 
     run: int
     value: bytes | None = None
@@ -222,7 +218,7 @@ class RunEnded(NamedTuple):
 
 
 class ReportMade(NamedTuple):
-    """What this node counts, as a `MakeReport` wanted it."""
+    """The report that a `MakeReport` has requested."""
 
     body: bytes
 
@@ -247,15 +243,12 @@ OutboxOperation: TypeAlias = (
 Operation: TypeAlias = Asked | Note | DeliverOutbox
 
 
-# --- told ------------------------------------------------------------------------
+# --- outcomes --------------------------------------------------------------------
 
 
 @dataclass(slots=True)
 class Got:
-    """A value, until when it is good, and the stamp a near entry of it may stand on.
-
-    Without a stamp it must not be kept near.
-    """
+    """An encoded value and its expiry. It may be cached near only if it has a stamp."""
 
     value: bytes
     expires: float
@@ -294,13 +287,13 @@ class LegacyReply(NamedTuple):
 
 @dataclass(slots=True)
 class Granted:
-    """The caller shall run the loader, and hand in what it brings.
+    """The caller must run the loader, and store the result under this lease.
 
     Attributes:
-        lease: by which it is handed in; None for a load that nobody shares.
-        store: the id of the store that granted it.
-        tier: where the value will have come from.
-        stamp: under which it may be kept near; None for not at all.
+        lease: None if the load is not shared.
+        store: the id of the store that granted the lease.
+        tier: the tier that the read is counted under.
+        stamp: validates a near entry of the result; None forbids one.
     """
 
     lease: Lease | None
@@ -310,7 +303,7 @@ class Granted:
 
 
 ALONE: Final = Granted(None, 0, Tier.LOCAL, None)
-"""The lease of a load that nobody shares: what it brings is not told to anybody."""
+"""Permission for a load whose result is neither stored nor shared."""
 
 
 class Raised(NamedTuple):
@@ -320,7 +313,7 @@ class Raised(NamedTuple):
 
 
 class Here(NamedTuple):
-    """The partition has come to this host: the key is to be looked for there."""
+    """The partition has moved to this host, so the caller must use its store."""
 
 
 class TimedOut(NamedTuple):
@@ -328,10 +321,7 @@ class TimedOut(NamedTuple):
 
 
 class Busy(NamedTuple):
-    """Somebody else is loading that key: ask for it by `LoadKey`, and wait.
-
-    A caller that holds leases hands them all in before it waits.
-    """
+    """Another caller is loading the key. Release all leases before waiting for it."""
 
 
 class Unreached(NamedTuple):
@@ -367,17 +357,14 @@ class Reports(NamedTuple):
 
 
 class Listing(NamedTuple):
-    """The outcome of `FindKeys`. After the last key, the cursor is 0."""
+    """The outcome of `FindKeys`. The cursor is 0 after the last key."""
 
     cursor: int
     keys: tuple[bytes, ...]
 
 
 class Closed(NamedTuple):
-    """The node stopped before it could answer, or had not even `taken` the operation.
-
-    That is so, too, where too many operations wait.
-    """
+    """The node has stopped or is overloaded. Unless `taken`, nothing was done."""
 
     taken: bool = True
 

@@ -1,4 +1,4 @@
-"""From who is there to whom to ask: the partition table, and the routes under it."""
+"""Derive the partition table and the routes from the members."""
 
 from __future__ import annotations
 
@@ -17,21 +17,23 @@ from meshcache.store.store import Pauses
 
 __all__ = ["Routing"]
 
-PAUSE: Final = 0.002, 0.012
-"""Seconds between two steps to a new table, by chance. Each takes a millisecond, in
-which this process answers nobody, and all of a host hear of a change at once."""
+STEP_PAUSE: Final = 0.002, 0.012
+"""The range of the random pause between steps towards a new table, in seconds.
+
+A step blocks its process for a millisecond, and siblings must not all block at once.
+"""
 
 
 @final
 class Routing:
-    """Keeps both as membership has it. Confined to the driver thread.
+    """Keeps the table and the routes up to date. Confined to the driver thread.
 
     Args:
-        core: of the engine; has the table and the routes.
-        placement: makes the tables.
-        swim: who is there.
-        upstreams: is told of hosts that are new.
-        hosts: looks what is to move when the table has changed.
+        core: holds the table and the routes.
+        placement: computes tables.
+        swim: the membership machine.
+        upstreams: connects to new hosts.
+        hosts: starts handovers after a change.
     """
 
     def __init__(
@@ -50,54 +52,51 @@ class Routing:
         self._stale = False
 
     def changed(self) -> None:
-        """Hear that members have changed, and go by those that there are by now.
-
-        This takes several turns; the table is the one before until then.
-        """
+        """Recompute the table over several turns; the old one applies until then."""
         core = self._core
         self._stale = True
         if not core.retabling:
             core.retabling = True
-            core.run(self._steps(), lambda _none: self._hosts.look())
+            core.run(self._recompute(), lambda _none: self._hosts.look())
 
-    def _steps(self) -> Pauses[None]:
+    def _recompute(self) -> Pauses[None]:
         core, placement = self._core, self._placement
         while self._stale:
-            yield 0.0  # All messages of a turn have it done once.
+            yield 0.0  # Recompute once for all messages of this turn.
             while not placement.ready(members := self._swim.owners()):
-                yield PAUSE[0]
+                yield STEP_PAUSE[0]
             self._stale = False
             old, table = core.table, placement.update(members)
             moves = table.homes is not old.homes
             if moves:
-                yield core.rng.uniform(*PAUSE)
-            self._ask_by(table)
+                yield core.rng.uniform(*STEP_PAUSE)
+            self._switch_table(table)
             if table is not old:
                 core.out.append(Retabled(table))
             if moves:
-                yield core.rng.uniform(*PAUSE)
+                yield core.rng.uniform(*STEP_PAUSE)
         core.retabling = False
 
-    def _ask_by(self, table: Table) -> None:
-        """Go by *table*: some of what it says are hosts to ask only later."""
-        core, there, routes = self._core, self._others(), self._core.routes
+    def _switch_table(self, table: Table) -> None:
+        """Switch to *table*. A moving partition stays routed to its old owner."""
+        core, there, routes = self._core, self._find_usable_hosts(), self._core.routes
         old, core.table = core.table, table
         if table.homes is not old.homes or routes.there - there:
-            before = self._asked_so_far()
+            before = self._list_current_routes()
             core.routes = Routes(table.homes, before, there, core.me.home, routes.lost)
-            # Who held these told of writes there.
+            # Their old owners no longer send invalidations.
             core.renew(core.routes.changed)
             self._upstreams.expect(there - routes.there)
 
-    def _others(self) -> set[bytes]:
+    def _find_usable_hosts(self) -> set[bytes]:
         """Return the other hosts that answer."""
         core = self._core
         return {p.member.home for p in core.peers if p.usable} - {core.me.home}
 
-    def _asked_so_far(self) -> list[bytes]:
-        """Return the host that was asked for each partition until now.
+    def _list_current_routes(self) -> list[bytes]:
+        """Return the host to which each partition has been routed so far.
 
-        A host that has only just started holds nothing: the others share it all.
+        On a host that has just started, the other hosts own all partitions.
         """
         core = self._core
         members = core.table.members

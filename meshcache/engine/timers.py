@@ -1,9 +1,7 @@
-"""What is due when: one heap for every deadline of the engine.
+"""One heap for all timers of the engine.
 
-A deadline that was put off is not searched for. Its owner pushes it again when the
-old one comes up (`due` hands out the entry, the owner looks at its own clock), so a
-change of mind costs nothing and the heap holds at most one live entry per thing plus
-those not yet due.
+Timers cannot be cancelled. To postpone one, its action checks the time when it fires
+and schedules itself again.
 """
 
 from __future__ import annotations
@@ -31,7 +29,7 @@ class Timers:
         return len(self._heap)
 
     def at(self, when: float, action: Action) -> None:
-        """Have *action* handed out once *when* has come."""
+        """Schedule *action* for the time *when*."""
         self._sequence += 1
         heappush(self._heap, (when, self._sequence, action))
 
@@ -40,6 +38,6 @@ class Timers:
         return self._heap[0][0] if self._heap else None
 
     def due(self, now: float) -> Iterator[Action]:
-        """Yield the actions due by *now*, those added meanwhile for later excluded."""
+        """Remove and yield the actions that are due by *now*."""
         while self._heap and self._heap[0][0] <= now:
             yield heappop(self._heap)[2]

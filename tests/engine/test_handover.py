@@ -325,13 +325,13 @@ def test_of_processes_that_start_together_one_moves(world):
     mesh = world()
     first, second = mesh.simulator.start(2, hosts=1)
     cores = [seat.machine._core for seat in (first, second)]
-    assert [False, True] == [core.is_charged(Part.MOVER) for core in cores[::-1]]
+    assert [False, True] == [core.try_acquire_role(Part.MOVER) for core in cores[::-1]]
     mesh.find_each_other()
     mesh.simulator.advance_until(mesh.settled, within=5.0)
     mesh.simulator.crash(0)
     mesh.simulator.advance(5.0)
 
-    assert cores[1].is_charged(Part.MOVER)
+    assert cores[1].try_acquire_role(Part.MOVER)
 
 
 def test_what_one_process_copies_another_one_of_its_host_leaves_alone():

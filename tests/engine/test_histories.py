@@ -9,7 +9,7 @@ import os
 
 import pytest
 
-from meshcache.codec.requests import READ, WRITE
+from meshcache.codec.requests import FILL, READ, TAKE, WRITE
 from meshcache.engine.outbox.backlog import Backlogs
 from meshcache.store.recovery import lineage
 from meshcache.store.recovery.lineage import WriteHistory
@@ -38,6 +38,13 @@ def test_no_history_returns_a_stale_value_or_loses_an_untouched_key(world, seed)
 
     assert history.checked_reads > 100
     assert history.mesh.requests.keys() >= {READ, WRITE}
+
+
+def test_histories_use_the_direct_requests_of_production(world):
+    history = History(world, 0)
+    history.work(5.0)
+
+    assert history.mesh.requests.keys() >= {READ, WRITE, TAKE, FILL}
 
 
 DEFECTS = {

@@ -106,7 +106,7 @@ class BackupSender:
         if not core.config.replicas:
             _stop_idle_log(core)
             return
-        if core.leaving or not core.is_charged(Part.COPIER):
+        if core.leaving or not core.try_acquire_role(Part.COPIER):
             self._backups.clear()
             self._seen = ()
             return

@@ -104,7 +104,7 @@ class Arrivals:
             self._claiming = True
             core.timers.at(core.now + RETRY_DELAY, self._resume_reconcile)
             return
-        if not core.is_charged(Part.MOVER):
+        if not core.try_acquire_role(Part.MOVER):
             return
         self._claiming = True
         merging, self._merging = self._merging, set()
@@ -140,7 +140,7 @@ class Arrivals:
     ) -> None:
         """Acquire partitions, unless a sibling has become the mover meanwhile."""
         core, promotions = self._core, self._promotions
-        if not core.is_charged(Part.MOVER):
+        if not core.try_acquire_role(Part.MOVER):
             self._claiming = False
             self._merging |= merging
             return
@@ -294,7 +294,11 @@ class Arrivals:
         """Give up the mover's role if nothing is arriving."""
         words = self._core.store.shared.words
         busy = self._backfills or self._claiming or self._promotions.in_progress
-        if words[Part.MOVER] and not busy and self._core.charged(Part.MOVER) is None:
+        if (
+            words[Part.MOVER]
+            and not busy
+            and self._core.find_role_holder(Part.MOVER) is None
+        ):
             words[Part.MOVER] = 0
 
     # --- after a split -----------------------------------------------------------
@@ -332,7 +336,7 @@ class Arrivals:
         core = self._core
         if core.holding.review().missing or core.outbox.must_discard:
             return
-        mover = self._core.charged(Part.MOVER)
+        mover = self._core.find_role_holder(Part.MOVER)
         if mover is not None:
             core.send(mover, message)
             return

@@ -149,7 +149,7 @@ def fetch_missing(
     if not missing:
         then()
         return
-    if (mover := core.charged(Part.MOVER)) is not None:
+    if (mover := core.find_role_holder(Part.MOVER)) is not None:
         calls.ask(mover, partial(FetchKeys, keys=missing), lambda _reply: then())
         return
 

@@ -83,7 +83,8 @@ class Departures:
         refused = pack(p for p in asked if owners[p] != home)
         theirs = [p for p in asked if owners[p] == home]
         given = yield from core.holding.give(theirs, core.wall_ns)
-        core.tell_readers()  # The new owner does not know this host's subscribers.
+        # The new owner does not know this host's subscribers.
+        core.send_invalidations()
         core.counters.partitions_moved += len(given)
         core.record_contact(request.store)
         return encode_release(core, request.rid, request.store, given, refused)

@@ -14,7 +14,7 @@ from __future__ import annotations
 from typing import Final, final
 
 from meshcache.clock import NEVER
-from meshcache.engine.core import FOUNDER_FIRST, Core
+from meshcache.engine.core import FOUNDER_HEAD_START, Core
 from meshcache.engine.effects import Retabled
 from meshcache.membership.machine import Swim
 
@@ -64,7 +64,9 @@ class Joining:
         """Return whether this node may decide which partitions its host holds."""
         core = self._core
         finished = core.holding.opened or self._knows_cluster()
-        late = core.now - core.born >= max(core.config.request_timeout, FOUNDER_FIRST)
+        late = core.now - core.born >= max(
+            core.config.request_timeout, FOUNDER_HEAD_START
+        )
         if late and not finished and not self._overdue:
             core.out.append(Retabled(core.table))  # Wakes the thread that is starting.
         self._overdue = late and not finished
@@ -78,7 +80,7 @@ class Joining:
         )
         if any(other.weight or other.address in self._dialled_at for other in others):
             self._met_at = min(self._met_at, core.born if age < timeout else core.now)
-        if not core.founder and age < FOUNDER_FIRST:
+        if not core.founder and age < FOUNDER_HEAD_START:
             return False
         silent = self._dialled_at.keys() - self._swim.reached_addresses()
         if self._resolved and not silent:

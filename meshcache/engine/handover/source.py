@@ -128,7 +128,8 @@ class StreamSource:
             raise Stuck  # A sibling has met the follower. It will ask again.
         stamps = {p: stamp for p, stamp in asked.items() if owners[p] == home}
         given = yield from core.holding.release_replicated(stamps)
-        core.tell_readers()  # The new owner does not know this host's subscribers.
+        # The new owner does not know this host's subscribers.
+        core.send_invalidations()
         core.counters.partitions_moved += len(given)
         refused = pack(asked.keys() - stamps.keys())
         reply = encode_release(core, request.rid, request.store, given, refused)

@@ -63,7 +63,7 @@ def _apply_all(core: Core, message: ApplyInvalidations) -> Pauses[None]:
     if late and records:
         # Other hosts may have cached the stale values after their own invalidation.
         core.store.renew(range(PARTITIONS))
-        core.tell_readers()
+        core.send_invalidations()
     if message.delivery is Delivery.BACKLOG_END:
         yield from outbox.mark_synced(message.store)
 

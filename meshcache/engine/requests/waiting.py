@@ -55,7 +55,7 @@ class WaitingRequests:
 
         def finish(replies: tuple[Item, ...]) -> None:
             # Invalidate before replying, so the writer's next read can stay cached.
-            core.tell_readers()
+            core.send_invalidations()
             done([*replies])
 
         def start() -> None:
