@@ -21,6 +21,8 @@ from meshcache.host.pressure import lift_caps
 from meshcache.host.stores import Place
 from meshcache.store.entries import Entries
 from meshcache.store.layout import (
+    CLOSED,
+    COPY,
     MAIN,
     OFFSETS_AT,
     PAGE,
@@ -60,6 +62,8 @@ def fit(place: Place) -> None:
     wanted = max(place.processes(), default=0)
     if wanted in {0, shared.words[Part.BYTES]} or not place.path or not place.locks:
         return
+    if not shared.words[Part.OPENED] and min(shared.floors) == CLOSED:
+        return  # The entries of a lingering store cannot be read until it is reopened.
     if not pass_gate(place.locks):
         return
     try:
@@ -107,6 +111,7 @@ def _replace(place: Place, path: Path, number: int, layout: Layout) -> None:
         _copy(place, number, before, write, words)
         words[Words.STAMPED] = max(words[Words.STAMPED], old[Words.STAMPED])
         words[Words.TOKENS] = old[Words.TOKENS]
+        _drop_replicas(place, number)
         rows = store.rows[number]
         for at in range(len(rows)):
             rows[at] = 0  # Callers that wait for a load ask again.
@@ -118,6 +123,15 @@ def _replace(place: Place, path: Path, number: int, layout: Layout) -> None:
     for pause in store.locked(number, move):
         time.sleep(pause)
     store.follow()
+
+
+def _drop_replicas(place: Place, number: int) -> None:
+    """Close a segment's replicas, which are not copied. Their owners resend them."""
+    floors = place.store.shared.floors
+    count = len(floors) // len(place.store.segments)
+    for partition in range(number * count, (number + 1) * count):
+        if floors[partition] >= COPY:
+            floors[partition] = CLOSED
 
 
 def _copy(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from array import array
+
 import pytest
 
 from meshcache.clock import time_ns
@@ -10,7 +12,8 @@ from meshcache.hashing import key_hash
 from meshcache.host.resize import fit
 from meshcache.host.stores import enter
 from meshcache.store.changes import DONE, Clock, change
-from meshcache.store.layout import Shared
+from meshcache.store.layout import CLOSED, Shared
+from meshcache.store.partitions import Event, State, moved, state_of
 from meshcache.store.segment import Code
 from tests.host.test_stores import SIZE, another, opened, read, write
 
@@ -87,4 +90,32 @@ def test_a_conditional_write_finds_its_entry_after_a_sibling_has_resized(path):
             [next(steps) for _ in range(1000)]
 
     assert end.value.value == DONE
+    place.leave()
+
+
+def test_replicas_that_a_resize_drops_do_not_count_as_complete(path):
+    place = opened(enter(path, SIZE))
+    floors = place.store.shared.floors
+    floors[0] = moved(CLOSED, Event.COPY, 0)
+    floors[-1] = moved(CLOSED, Event.PRECOPY, 0)
+    place.store.shared.processes[1] = 2 * SIZE
+    fit(place)
+
+    states = [state_of(floors[partition]) for partition in (0, 1, -1)]
+    assert states == [State.AWAY, State.HELD, State.AWAY]
+    place.leave()
+
+
+def test_a_lingering_store_is_not_resized_before_it_is_reopened(path):
+    place = opened(enter(path, SIZE, linger=60))
+    write(place, KEYS[0], b"kept")
+    place.store.shared.words[Shared.OPENED] = 1
+    place.leave()
+    place = enter(path, SIZE)
+    place.store.shared.processes[1] = 2 * SIZE
+    fit(place)
+    place.store.shared.floors[:] = array("Q", place.lingered)
+    fit(place)
+
+    assert (size_of(place), read(place, KEYS[0])) == (2 * SIZE, b"kept")
     place.leave()
