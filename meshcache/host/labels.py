@@ -13,6 +13,8 @@ from pathlib import Path
 from typing import Final
 
 from meshcache.config.place import is_secure
+from meshcache.host.files import map_existing
+from meshcache.store.layout import PAGE, Shared
 
 __all__ = ["find_store", "label_store"]
 
@@ -21,32 +23,55 @@ _PADDING: Final = "+"
 
 
 def find_store(parent: Path, names: Sequence[str]) -> Path:
-    """Return the store with the first of *names* that exists, or a path for a new one.
+    """Return the most recently used store with one of *names*, or a path for a new one.
 
     The path lacks the layout number, as `stores.enter` expects.
     """
-    labels: dict[str, str] = {}
-    with suppress(OSError):
-        for folder in sorted(parent.iterdir()):
-            if folder.suffix[1:].isdigit() and is_secure(folder):
-                labels[folder.stem] = _read_label(folder)
-    for name in names:
-        for stem, label in labels.items():
-            if label == name:
-                return parent / stem
-    stem = names[0]
-    while stem in labels:  # That folder belongs to a newer secret now.
+    labels = _list_labels(parent)
+    if matches := [folder for folder, label in labels.items() if label in names]:
+        return parent / max(matches, key=_read_last_use).stem
+    stem, taken = names[0], {folder.stem for folder in labels}
+    while stem in taken:  # That folder belongs to another secret now.
         stem += _PADDING
     return parent / stem
 
 
-def label_store(folder: Path, name: str) -> None:
-    """Make the store in *folder* known as *name*, and no longer as anything else."""
-    if _read_label(folder) != name:
-        draft = folder / f"{_LABEL_FILE}.{os.urandom(8).hex()}"
-        draft.touch(0o600)
-        draft.write_text(name, encoding="ascii")
-        draft.replace(folder / _LABEL_FILE)
+def label_store(folder: Path, names: Sequence[str]) -> None:
+    """Give the store in *folder* the first of *names*, and retire others with any.
+
+    Those miss every invalidation from now on, so no process may find them again.
+    """
+    os.utime(folder)
+    for other, label in _list_labels(folder.parent).items():
+        if label in names and other.stem != folder.stem:
+            _write_label(other, "")
+    if _read_label(folder) != names[0]:
+        _write_label(folder, names[0])
+
+
+def _list_labels(parent: Path) -> dict[Path, str]:
+    labels = {}
+    with suppress(OSError):
+        for folder in parent.iterdir():
+            if folder.suffix[1:].isdigit() and is_secure(folder):
+                labels[folder] = _read_label(folder)
+    return labels
+
+
+def _read_last_use(folder: Path) -> tuple[int, int]:
+    """Return the second of a store's last heartbeat, and when it was last entered."""
+    try:
+        header = memoryview(map_existing(folder / "shared"))[:PAGE].cast("Q")
+        return header[Shared.LIVED], folder.stat().st_mtime_ns
+    except (OSError, ValueError, TypeError, IndexError):
+        return 0, 0
+
+
+def _write_label(folder: Path, name: str) -> None:
+    draft = folder / f"{_LABEL_FILE}.{os.urandom(8).hex()}"
+    draft.touch(0o600)
+    draft.write_text(name, encoding="ascii")
+    draft.replace(folder / _LABEL_FILE)
 
 
 def _read_label(folder: Path) -> str:

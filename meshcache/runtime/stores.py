@@ -40,15 +40,19 @@ def store_path(config: Config) -> Path:
     path = directory_path(config.cluster, base, os.environ)
     if config.secret is None:
         return path
-    secrets = config.secret, *config.accepted_secrets
-    return find_store(path.parent, [_name_store(config, each) for each in secrets])
+    return find_store(path.parent, _list_store_names(config))
+
+
+def _list_store_names(config: Config) -> list[str]:
+    secrets = filter(None, (config.secret, *config.accepted_secrets))
+    return [_name_store(config, secret) for secret in secrets]
 
 
 def _record_secret(config: Config, place: Place) -> None:
     """Let processes find the store once they no longer accept its previous secret."""
     if config.secret is not None and place.path is not None and not config.observer:
         try:
-            label_store(place.path, _name_store(config, config.secret))
+            label_store(place.path, _list_store_names(config))
         except OSError as error:
             _log.warning(
                 "cannot record the new secret in the store, so this host will get a "

@@ -68,3 +68,6 @@ def test_store_follows_the_secret_through_restarts(make_node):
 
     assert [1, 2, 3, 4] == [count_start(settings) for settings in STEPS]
     assert [1, 2, 5] == [count_start(each) for each in (BEFORE, BEFORE, DROPPED)]
+    # After that rollback there are two stores, and the one used last must win.
+    steps = BEFORE, SWITCHED, ADDED, DROPPED
+    assert [3, 4, 5, 1] == [count_start(settings) for settings in steps]
