@@ -57,3 +57,17 @@ def test_a_host_that_shuts_down_during_a_split_costs_no_data(world):
 
     assert count_old(mesh, 2) == 0
     assert count_old(mesh, 2, "other") == len(KEYS)
+
+
+def test_a_host_that_joins_in_a_split_gets_earlier_tags_of_the_other_side(world):
+    mesh = isolate_host_2(world)
+    call(mesh, 2, "ainvalidate_tags", "red", mode="raise")
+    mesh.simulator.advance(2.0)
+    mesh.simulator.start(seeds=())
+    mesh.simulator.partition([3], [2])
+    mesh.find_each_other()
+    mesh.simulator.advance(5.0)
+    recover(mesh)
+
+    assert count_old(mesh, 3) == 0
+    assert count_old(mesh, 3, "other") == len(KEYS)

@@ -59,7 +59,10 @@ def _apply_all(core: Core, message: ApplyInvalidations) -> Pauses[None]:
     relays = message.delivery is Delivery.RELAY
     if logged := [record for record in records if record.id]:
         progress = Progress.PENDING if relays else Progress.RECEIVED
+        position = outbox.broadcasts.head
         yield from outbox.log(logged, core.now, progress)
+        if late:
+            yield from outbox.forward_backlog(message.store, position)
     if late and records:
         # Other hosts may have cached the stale values after their own invalidation.
         core.store.renew(range(PARTITIONS))

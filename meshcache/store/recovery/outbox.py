@@ -23,6 +23,7 @@ from typing import Final, final
 
 from xxhash import xxh3_64_intdigest
 
+from meshcache.clock import NEVER
 from meshcache.codec.fields import MAX_UNTAGGED
 from meshcache.codec.recovery import Invalidation, Scope
 from meshcache.hashing import bare, key_hash, partition_of
@@ -259,6 +260,29 @@ class Outbox:
                 self.cursors.write(cursor._replace(start=position, behind=behind))
 
         return self._change(advance)
+
+    def forward_backlog(self, sender: int, position: int) -> Pauses[None]:
+        """Pass a returned host's records on to the hosts that joined in its absence.
+
+        The sender skips records that are older than a host. But these hosts were handed
+        entries by others that had not applied those records.
+        """
+
+        def forward() -> None:
+            cursors, head = self.cursors.read(), self.broadcasts.head
+            away = cursors.get(sender)
+            if away is None or not away.lost_at:
+                return
+            start, end = away.lost_at - LOOKBACK, NEVER if away.absent else away.met_at
+            for cursor in cursors.values():
+                if (
+                    not (cursor.absent or cursor.lost_at)
+                    and start < cursor.met_at < end
+                ):
+                    behind = _rewind(cursor, position, cursor.met_at)
+                    self.cursors.write(behind._replace(end=head))
+
+        return self._change(forward)
 
     def mark_synced(self, store: int) -> Pauses[None]:
         """Record that another host's backlog for this one has been applied."""
