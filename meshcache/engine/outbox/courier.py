@@ -132,7 +132,7 @@ class Courier:
         if tags:
             yield from core.store.invalidate_tags(sorted(tags), core.wall_ns)
             core.store.renew(range(PARTITIONS))
-            core.tell_readers()
+            core.send_invalidations()
 
     def _end_maintenance(self, _none: None = None) -> None:
         self._maintaining = False
