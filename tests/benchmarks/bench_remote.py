@@ -166,7 +166,7 @@ def jobs(stack: ExitStack, places: Sequence[Place], *, tls: bool) -> Iterator[Jo
     keys = [next(elsewhere) for _ in range(MANY)]
     cache.set_many(dict.fromkeys(keys, VALUE))
     redis.mset(dict.fromkeys(keys, packed))
-    key = keys[0]
+    key, counter, values = keys[0], next(elsewhere), dict.fromkeys(keys, VALUE)
 
     async def aget() -> object:
         return unpackb(await aio.get(key))
@@ -209,6 +209,18 @@ def jobs(stack: ExitStack, places: Sequence[Place], *, tls: bool) -> Iterator[Jo
             100,
             timed(lambda: cache.set(key, VALUE)),
             timed(lambda: redis.set(key, packb(VALUE))),
+        ),
+        (
+            "incr",
+            100,
+            timed(lambda: cache.incr(counter)),
+            timed(lambda: redis.incr(counter)),
+        ),
+        (
+            f"set_many({MANY})",
+            20,
+            timed(lambda: cache.set_many(values)),
+            timed(lambda: redis.mset({k: packb(v) for k, v in values.items()})),
         ),
     ):
         yield Job(name, calls, Side(ours, pids), Side(theirs, [server]))
