@@ -242,10 +242,10 @@ static int
 channel_next(const channel *self, const char **start, size_t *size)
 {
     size_t came = self->came.end - self->came.at;
-    const char *at = self->came.start + self->came.at;
     uint32_t length;
     if (came < FRAME_HEAD)
         return 0;
+    const char *at = self->came.start + self->came.at;
     memcpy(&length, at, FRAME_HEAD);
     if (length > self->most) {
         errno = EMSGSIZE;
