@@ -73,6 +73,7 @@ nav:
       - explanation/single-flight.md
       - explanation/store.md
       - explanation/eviction.md
+      - explanation/requests.md
       - explanation/replication.md
       - explanation/membership.md
       - explanation/threads.md

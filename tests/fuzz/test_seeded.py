@@ -1,0 +1,34 @@
+"""The fuzz targets on seeded mutations; `guided.py` has the coverage-guided form."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from tests.fuzz import request_target, stream_target
+
+EDGES = [b"\0", b"\1", b"\x7f", b"\x80", b"\xc1", b"\xff", b"\xff" * 8, bytes(8)]
+
+
+def mutate(rng, seed):
+    """Return *seed* with some bytes replaced, inserted or cut, except for the first."""
+    data = bytearray(seed)
+    for _ in range(rng.choice((1, 1, 2, 4))):
+        at = rng.randint(1, len(data))
+        patch = rng.choice(EDGES) if rng.random() < 0.5 else rng.randbytes(1)
+        removed = len(patch) if rng.random() < 0.85 else rng.choice((0, 3, len(data)))
+        data[at : at + removed] = patch
+    return bytes(data)
+
+
+@pytest.mark.parametrize("target", [request_target, stream_target])
+@pytest.mark.parametrize("rounds", [10, pytest.param(300, marks=pytest.mark.slow)])
+def test_parsers_survive_mutated_input(target, rounds):
+    rng, seeds = random.Random(rounds), target.seeds()
+    for data in seeds + [mutate(rng, seed) for seed in seeds * rounds]:
+        try:
+            target.run(data)
+        except Exception as error:
+            error.add_note(f"input: {data!r}")
+            raise
