@@ -11,8 +11,9 @@ These make up most of the traffic, so they have a fixed layout instead of being
     6 LOAD         terms, want, loader, args  a TAKE that may wait, or run the loader
     7 WRITE_WAIT   as WRITE                   may wait for a handover or a lock
     8 READ_BACKUP  as READ                    also reads replicas
+    9 FAIL         failure, leased keys       passes an exception to the waiters
 
-Kinds 5 to 8 need a peer of wire revision 1.
+Kinds 5 to 9 need a peer of wire revision 1.
 
     request    head, then count times: length (4 bytes) and bytes
     reply      head, then count times: an item, and its bytes
@@ -24,6 +25,8 @@ Kinds 5 to 8 need a peer of wire revision 1.
     want       the version that a value must exceed (8), the key
     loader     version (4), name in UTF-8; empty if the caller runs the loader
     fill       lease (24), TTL in seconds (8, a double)
+    leased key lease (24), the key
+    failure    `failure.packed`
     verb       `messages.Verb` (1)
     change     TTL in ms (8), delta (8), when (8), length of the key (2), the key, the
                value: `messages.Item`
@@ -46,6 +49,7 @@ from meshcache.codec.messages import Lease, LoaderName, Status, Verb
 __all__ = [
     "AWAY",
     "BUSY",
+    "FAIL",
     "FAILED",
     "FILL",
     "HIT",
@@ -78,6 +82,7 @@ __all__ = [
     "change",
     "change_of",
     "check_key",
+    "decode_leased_key",
     "decode_load",
     "decode_write",
     "encode_loader",
@@ -104,6 +109,7 @@ READ_WAIT: Final = 5
 LOAD: Final = 6
 WRITE_WAIT: Final = 7
 READ_BACKUP: Final = 8
+FAIL: Final = 9
 """The kinds. No message starts with one of these bytes (`frames.MAGIC`)."""
 
 WAITING_FORM: Final = {READ: READ_WAIT, TAKE: LOAD, WRITE: WRITE_WAIT}
@@ -202,7 +208,7 @@ def request(kind: int, number: int, epoch: int, strings: Sequence[bytes]) -> byt
 
 def head_of(frame: bytes) -> tuple[int, int, int] | None:
     """Return a request's kind, number and epoch; None if *frame* is malformed."""
-    if len(frame) < _HEAD.size or not READ <= frame[0] <= READ_BACKUP:
+    if len(frame) < _HEAD.size or not READ <= frame[0] <= FAIL:
         return None
     kind, _, number, epoch = _HEAD.unpack_from(frame)
     return kind, number, epoch
@@ -219,7 +225,7 @@ def request_of(frame: bytes) -> Request | None:
             strings.append(frame[first:at])
     except error:
         return None
-    if at != len(frame) or not READ <= kind <= READ_BACKUP:
+    if at != len(frame) or not READ <= kind <= FAIL:
         return None
     return Request(kind, number, epoch, strings)
 
@@ -347,3 +353,8 @@ def decode_load(strings: Sequence[bytes]) -> LoadSpec:
     newer_than, key = want_of(wanted)
     name = LoaderName(loader[_LENGTH.size :].decode(), *_LENGTH.unpack_from(loader))
     return LoadSpec(terms_of(header), newer_than, check_key(key), name, args)
+
+
+def decode_leased_key(string: bytes) -> tuple[Lease, bytes]:
+    """Decode a further string of a `FAIL`; raises as `terms_of`."""
+    return Lease(*_LEASE.unpack_from(string)), check_key(string[_LEASE.size :])

@@ -31,7 +31,7 @@ from meshcache.errors import LoadTimeout, SerializationError, ValueTooLarge
 from meshcache.operations.freshness import Age, StorePolicy
 from meshcache.operations.reads import UNSTORED, CachedValue, classify, keep_near
 from meshcache.operations.region import Region
-from meshcache.operations.remote_leases import acquire_remote, fill_remote
+from meshcache.operations.remote_leases import acquire_remote, fail_remote, fill_remote
 from meshcache.operations.steps import Await, Steps
 from meshcache.runtime.chain import loading
 from meshcache.runtime.failures import failure_of
@@ -42,7 +42,7 @@ from meshcache.store.segment import UNSHARED, Code
 from meshcache.store.store import Stuck
 from meshcache.store.waits import AGAIN, FAILED, VALUE, look, pack
 
-__all__ = ["Absent", "PendingLoad", "acquire", "take_here"]
+__all__ = ["Absent", "PendingLoad", "acquire", "fail_loads", "take_here"]
 
 MIN_POLL_INTERVAL: Final = 0.02
 MAX_POLL_INTERVAL: Final = 0.5
@@ -274,6 +274,16 @@ class PendingLoad:
         else:
             self._end(None, 0, None)  # A caller that joins just now loads next.
 
+    def has_remote_failure(self, error: BaseException, scope: loading) -> bool:
+        """Return whether `fail` would pass *error* to waiters on another host."""
+        return (
+            self.granted.store not in {0, self.runtime.store.shared.host}
+            and isinstance(error, Exception)
+            and not isinstance(error, LoadTimeout | Absent)
+            and not scope.private
+            and (scope.has_too_many_tags or not self.policy.remembers(error))
+        )
+
     def give_up(self) -> bool:
         """Release the lease of a stalled caller if others wait; return whether done."""
         if self.granted.lease is not None and not self._may_have_waiters():
@@ -301,3 +311,25 @@ class PendingLoad:
             lease = granted.store, granted.lease, op.key, op.hashed
             done = EndLoad(*lease, value, ttl_ms, failure)
             self.runtime.finish(done, parcel)
+
+
+def fail_loads(
+    loads: list[PendingLoad], error: BaseException, scope: loading
+) -> Steps[None]:
+    """End failed loads, and wait until their owners have the exception.
+
+    Otherwise the caller's retry could arrive first, join the load that has already
+    failed, and receive the same exception again.
+    """
+    remote = [
+        (x.granted, x.op.key) for x in loads if x.has_remote_failure(error, scope)
+    ]
+    confirmed: set[bytes] = set()
+    try:
+        if remote and isinstance(error, Exception):
+            failure = failure_of(error, scope.tag_hashes)
+            confirmed = yield from fail_remote(loads[0].runtime, remote, failure)
+    finally:
+        for load in loads:
+            if load.op.key not in confirmed:
+                load.fail(error, scope)

@@ -26,7 +26,7 @@ from meshcache.errors import RecursiveLoad
 from meshcache.operations.around import around
 from meshcache.operations.audit import MAX_AUDITS, start_audit
 from meshcache.operations.freshness import Age, StorePolicy
-from meshcache.operations.lease import Absent, PendingLoad, take_here
+from meshcache.operations.lease import Absent, PendingLoad, fail_loads, take_here
 from meshcache.operations.loads import (
     LoadRequest,
     RefreshDiscarded,
@@ -287,8 +287,7 @@ class _Loading:
             if not isinstance(error, Exception) or not self._fall_back(keys):
                 raise
         finally:
-            for lease in leases.values():
-                lease.fail(failed, scope)
+            yield from fail_loads([*leases.values()], failed, scope)
 
     def _check_shareable(self, scope: loading) -> None:
         if scope.private and not self.read:

@@ -20,7 +20,7 @@ from meshcache.engine.ops import Got, Granted, LoadKey, Raised, TimedOut
 from meshcache.errors import LoadError, LoadTimeout, MeshCacheError, RecursiveLoad
 from meshcache.operations.around import around
 from meshcache.operations.freshness import Age, StorePolicy
-from meshcache.operations.lease import Absent, PendingLoad, acquire
+from meshcache.operations.lease import Absent, PendingLoad, acquire, fail_loads
 from meshcache.operations.reads import UNSTORED, CachedValue, classify
 from meshcache.operations.region import Region
 from meshcache.operations.steps import PENDING, Refresh, RunHere, Steps
@@ -323,7 +323,7 @@ def load_with_lease(
                 _check_arguments(request, scope)
         return (yield from pending.complete(value, monotonic() - started, scope))
     except BaseException as error:
-        pending.fail(error, scope)
+        yield from fail_loads([pending], error, scope)
         raise
 
 

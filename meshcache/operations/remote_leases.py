@@ -10,16 +10,18 @@ from contextlib import suppress
 from typing import Final, TypeAlias, TypeVar, final
 
 from meshcache.clock import monotonic
-from meshcache.codec.failure import unpacked
+from meshcache.codec.failure import Failure, packed, unpacked
 from meshcache.codec.requests import (
     AWAY,
     BUSY,
+    FAIL,
     FAILED,
     FILL,
     HIT,
     LEASED,
     LOAD,
     LOADED,
+    MAX_STRINGS,
     MISS,
     READ,
     TAKE,
@@ -27,6 +29,7 @@ from meshcache.codec.requests import (
     Item,
     encode_loader,
     fill,
+    lease_bytes,
     lease_of,
     terms,
     want,
@@ -61,7 +64,13 @@ from meshcache.runtime.runtime import Runtime
 from meshcache.store.generations import Stamp
 from meshcache.transport.streams import Part
 
-__all__ = ["acquire_remote", "fill_remote", "release_leases", "take_remote"]
+__all__ = [
+    "acquire_remote",
+    "fail_remote",
+    "fill_remote",
+    "release_leases",
+    "take_remote",
+]
 
 Other = TypeVar("Other")
 Acquired: TypeAlias = Got | Granted | Raised | TimedOut | Here
@@ -129,6 +138,24 @@ def fill_remote(
     part = Part(upstream, FILL, (fill(granted.lease, seconds), key, value))
     (items,) = yield AskHosts([part], monotonic() + runtime.config.request_timeout)
     return bool(items)
+
+
+def fail_remote(
+    runtime: Runtime, leases: Sequence[tuple[Granted, bytes]], failure: Failure
+) -> Steps[set[bytes]]:
+    """End the leases of some keys with an exception; return the confirmed keys."""
+    by_upstream: dict[Upstream, dict[bytes, bytes]] = {}
+    for granted, key in leases[: MAX_STRINGS - 1]:
+        upstream = runtime.upstreams.by_host.get(home_of(granted.store))
+        if upstream and upstream.peer.member.revision and granted.lease:
+            by_upstream.setdefault(upstream, {})[key] = lease_bytes(granted.lease) + key
+    parts = [
+        Part(upstream, FAIL, [packed(failure), *strings.values()])
+        for upstream, strings in by_upstream.items()
+    ]
+    replies = yield AskHosts(parts, monotonic() + runtime.config.request_timeout)
+    pairs = zip(by_upstream.values(), replies, strict=True)
+    return {key for keys, items in pairs for key in [*keys][: len(items or ())]}
 
 
 def _decode_grant(runtime: Runtime, stamp: Stamp, item: Item) -> Got | Granted:

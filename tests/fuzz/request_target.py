@@ -143,7 +143,9 @@ def seeds() -> list[bytes]:
     key, cold, lease = b"c\0key", b"c\0cold", m.Lease(0, 1, 2**57)
     terms, item = r.terms(b"caller", 0.05, (5,)), m.Item(key, b"\x7f", 9000, 1)
     changes = [r.change(item), r.change(item._replace(when=m.When.SAME))]
+    failure = Failure("KeyError", "message", "traceback", b"")
     bodies = [
+        (r.FAIL, [packed(failure), r.lease_bytes(lease) + cold]),
         *((kind, [key, cold]) for kind in (r.READ, r.READ_WAIT, r.READ_BACKUP)),
         *((r.WRITE, [bytes([verb]), *changes]) for verb in m.Verb),
         (r.WRITE, [b"\0", r.change(item._replace(when=m.When.PROGRAM))]),
@@ -153,7 +155,6 @@ def seeds() -> list[bytes]:
         (r.FILL, [r.fill(lease, 1.0), cold, b"value"]),
     ]
     frames = [r.request(kind, 1, EPOCH, strings) for kind, strings in bodies]
-    failure = Failure("KeyError", "message", "traceback", b"")
     items = [
         r.status_item(r.HIT, NUMBERS.encode({"a": [1, 2.5, "b"]})),
         r.status_item(r.LEASED, r.lease_bytes(lease)),

@@ -1,8 +1,8 @@
 """End leases for callers that cannot wait for a reply or a lock.
 
-A caller normally stores its value itself, or with a `FILL` request. One that failed,
-was cancelled or found the store locked leaves the lease to its engine, which notifies
-the owner with a one-way message.
+A caller normally ends its lease itself, or with a `FILL` or `FAIL` request. One that
+was cancelled, or could not do that, leaves the lease to its engine, which notifies the
+owner with a one-way message.
 """
 
 from __future__ import annotations

@@ -14,12 +14,14 @@ from typing import Final, TypeAlias, TypeVar, final
 
 from meshcache import native
 from meshcache.clock import NEVER
+from meshcache.codec.failure import unpacked
 from meshcache.codec.mail import Route
 from meshcache.codec.messages import Item as Change
 from meshcache.codec.messages import Lease, Verb
 from meshcache.codec.requests import (
     AWAY,
     BUSY,
+    FAIL,
     FILL,
     HIT,
     LEASED,
@@ -33,6 +35,7 @@ from meshcache.codec.requests import (
     answer,
     answer_of,
     check_key,
+    decode_leased_key,
     decode_write,
     fill_of,
     head_of,
@@ -43,6 +46,7 @@ from meshcache.codec.requests import (
     want_of,
 )
 from meshcache.engine.core import Core
+from meshcache.errors import SerializationError
 from meshcache.hashing import PARTITION_SHIFT, key_hash
 from meshcache.store.changes import (
     NOT_OURS,
@@ -59,7 +63,7 @@ from meshcache.store.record import MAX_KEY_BYTES, Entry
 from meshcache.store.segment import Segment
 from meshcache.store.shared import Shared
 from meshcache.store.store import Pauses, Store, Stuck
-from meshcache.store.waits import VALUE, pack
+from meshcache.store.waits import FAILED, VALUE, pack
 
 __all__ = [
     "Answers",
@@ -173,6 +177,7 @@ class Answers:
         self._handlers = {
             TAKE: self._take,
             FILL: self._fill,
+            FAIL: self._fail,
             WRITE: self._write,
             READ_BACKUP: self._read_backups,
         }
@@ -196,7 +201,7 @@ class Answers:
             return None
         try:
             return answer(number, epoch, self._handlers[kind](route, request, now))
-        except (struct.error, ValueError):
+        except (struct.error, ValueError, SerializationError):
             return None
 
     def get_context(self) -> ServingContext:
@@ -272,6 +277,22 @@ class Answers:
         steps = core.store.finish(lease, key, hashed, value, *times, parcel)
         if _try_now(steps) is not None:
             yield HIT, b"", 0, 0, NEVER
+
+    def _fail(self, _: Route, request: Request, now: float) -> Iterator[Item]:
+        store, clock, (failure, *leased) = (
+            self._core.store,
+            self._clock(now),
+            request.strings,
+        )
+        unpacked(failure)  # Waiters must be able to decode it.
+        for lease, key in map(decode_leased_key, leased):
+            if not -1 <= lease.row < ROWS:
+                return
+            parcel = pack(FAILED, key, failure)
+            steps = store.finish(lease, key, key_hash(key), None, 0.0, *clock, parcel)
+            if _try_now(steps) is None:
+                return
+            yield status_item(HIT)
 
     def _write(self, _: Route, request: Request, now: float) -> Iterator[Item]:
         core, clock = self._core, self._clock(now)
