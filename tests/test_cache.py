@@ -176,7 +176,7 @@ def test_counting_something_else_is_refused_and_leaves_it(spot, do, stored):
     cache, key = spot.cache(), spot.key()
     do(cache, "set", key, stored)
 
-    with pytest.raises(NotANumber, match="is no integer"):
+    with pytest.raises(NotANumber, match="is not an integer"):
         do(cache, "incr", key)
 
     assert stored is do(cache, "get", key) or stored == do(cache, "get", key)

@@ -70,8 +70,8 @@ from meshcache.engine.partitions.readers import BEAT, LOOK, Readers
 from meshcache.engine.partitions.routes import Routes
 from meshcache.engine.replication.progress import update_progress
 from meshcache.engine.requests.calls import Answer, Calls
-from meshcache.engine.requests.listings import list_for, list_keys_of
-from meshcache.engine.requests.reads import Answers
+from meshcache.engine.requests.listings import request_listing, serve_listing
+from meshcache.engine.requests.reads import RequestHandler
 from meshcache.engine.requests.reports import Reports
 from meshcache.engine.requests.tables import Tables
 from meshcache.engine.requests.upstreams import Upstream, Upstreams
@@ -149,7 +149,7 @@ class Engine:
         )
         self._core = core
         self._calls = Calls(core, self._suspect)
-        self.answers: Final = Answers(core)
+        self.answers: Final = RequestHandler(core)
         self.upstreams: Final = Upstreams(core, self._calls)
         waiting = WaitingRequests(core, self._fetch_arriving)
         self._loads = LoadServer(core, self._fetch_arriving)
@@ -448,13 +448,13 @@ class Engine:
             case GetReport():
                 self._reports.serve(route, message)
             case _:
-                list_for(self._core, route, message)
+                serve_listing(self._core, route, message)
 
     # --- operations --------------------------------------------------------------
 
     def _start_operation(self, ticket: Ticket, op: Operation) -> None:
         match op:
-            case ops.FollowHosts() | ops.SelectLoader() | ops.FindBackups():
+            case ops.SelectUpstreams() | ops.SelectLoader() | ops.FindBackups():
                 self.upstreams.start(ticket, op)
             case ops.FetchArriving(keys):
                 self._fetch_arriving(keys, partial(self._core.complete, ticket, Done()))
@@ -463,7 +463,7 @@ class Engine:
             case _ if isinstance(op, ops.OutboxOperation):
                 self._invalidations.ask(ticket, op)
             case ops.FindKeys():
-                list_keys_of(self._core, self._calls, ticket, op)
+                request_listing(self._core, self._calls, ticket, op)
             case ops.GetTables():
                 self._tables.ask(ticket, op.nodes)
             case ops.GetReports():

@@ -1,7 +1,8 @@
-"""The operations that callers submit to the engine, and their outcomes.
+"""The operations that a process submits to its engine, and their outcomes.
 
-An operation comes with a *ticket*, any hashable token. Its outcome is returned in one
-`Complete` effect with that ticket. A `Note` has no outcome.
+An operation comes with a *ticket*, any hashable token, and its outcome returns in one
+`Complete` effect for that ticket. A `Note` has no outcome. The results of reads and
+loads are defined here too.
 """
 
 from __future__ import annotations
@@ -33,7 +34,6 @@ __all__ = [
     "FetchArriving",
     "FindBackups",
     "FindKeys",
-    "FollowHosts",
     "GetReports",
     "GetTables",
     "Got",
@@ -55,6 +55,7 @@ __all__ = [
     "Reports",
     "RunEnded",
     "SelectLoader",
+    "SelectUpstreams",
     "Selected",
     "Tables",
     "Ticket",
@@ -82,7 +83,7 @@ class Tier(StrEnum):
 # --- operations ------------------------------------------------------------------
 
 
-class FollowHosts(NamedTuple):
+class SelectUpstreams(NamedTuple):
     """Select an upstream on each of these hosts. The outcome is `Unresponsive`."""
 
     hosts: tuple[bytes, ...]
@@ -116,11 +117,11 @@ class LegacyRequest(NamedTuple):
 
 
 class LoadKey(NamedTuple):
-    """Get the value of one key, loading it on a miss.
+    """A key to read, and to load if it is missing.
 
-    With a `loader` name, the owner may run the loader. `chain` has the key hashes of
-    the enclosing loads, and `timeout` is how long the caller waits. A refresh accepts
-    only a version `newer_than` its own. `tags` are the hashes of the value's tags.
+    With a `loader` name, the owner may run the loader. `chain` has the hashes of the
+    keys whose loaders enclose this call. `timeout` limits the wait. Only a version
+    above `newer_than` is accepted. `tags` are the hashes of the value's tags.
     """
 
     key: bytes
@@ -135,7 +136,10 @@ class LoadKey(NamedTuple):
 
 
 class Broadcast(NamedTuple):
-    """Apply a clear or a tag invalidation on every other host; `patient` as a write."""
+    """Apply a clear or a tag invalidation on every other host.
+
+    Unless `patient`, do not wait for a host that is known to be unresponsive.
+    """
 
     record: Invalidation
     patient: bool = True
@@ -177,14 +181,11 @@ class GetTables(NamedTuple):
 
 
 class GetReports(NamedTuple):
-    """Collect the reports of all live members, including this node."""
+    """Collect the report of every live member, including this one."""
 
 
 class EndLoad(NamedTuple):
-    """Return the lease of a `Granted` load, with its value or failure.
-
-    With neither, another caller gets the lease.
-    """
+    """End a lease with a value or a failure. With neither, a waiter loads next."""
 
     store: int
     lease: Lease
@@ -196,7 +197,7 @@ class EndLoad(NamedTuple):
 
 
 class CancelRequest(NamedTuple):
-    """The caller no longer waits for this ticket."""
+    """The caller has stopped waiting for this ticket."""
 
     ticket: Ticket
 
@@ -218,13 +219,13 @@ class RunEnded(NamedTuple):
 
 
 class ReportMade(NamedTuple):
-    """The report that a `MakeReport` has requested."""
+    """The report that a `MakeReport` requested."""
 
     body: bytes
 
 
 Asked: TypeAlias = (
-    FollowHosts
+    SelectUpstreams
     | SelectLoader
     | FetchArriving
     | FindBackups
@@ -248,7 +249,7 @@ Operation: TypeAlias = Asked | Note | DeliverOutbox
 
 @dataclass(slots=True)
 class Got:
-    """An encoded value and its expiry. It may be cached near only if it has a stamp."""
+    """An encoded value and its metadata. Without a stamp it must not be cached near."""
 
     value: bytes
     expires: float
@@ -287,13 +288,13 @@ class LegacyReply(NamedTuple):
 
 @dataclass(slots=True)
 class Granted:
-    """The caller must run the loader, and store the result under this lease.
+    """The caller must run the loader.
 
     Attributes:
-        lease: None if the load is not shared.
+        lease: None for a load that is not shared.
         store: the id of the store that granted the lease.
-        tier: the tier that the read is counted under.
-        stamp: validates a near entry of the result; None forbids one.
+        tier: the tier to count the read under.
+        stamp: validates the value in the near cache; None if it must not be cached.
     """
 
     lease: Lease | None
@@ -303,7 +304,7 @@ class Granted:
 
 
 ALONE: Final = Granted(None, 0, Tier.LOCAL, None)
-"""Permission for a load whose result is neither stored nor shared."""
+"""A load whose result is neither stored nor shared."""
 
 
 class Raised(NamedTuple):
@@ -313,7 +314,7 @@ class Raised(NamedTuple):
 
 
 class Here(NamedTuple):
-    """The partition has moved to this host, so the caller must use its store."""
+    """The key's partition has moved to or from this host."""
 
 
 class TimedOut(NamedTuple):
@@ -321,7 +322,7 @@ class TimedOut(NamedTuple):
 
 
 class Busy(NamedTuple):
-    """Another caller is loading the key. Release all leases before waiting for it."""
+    """A key of a batch needs a wait. Complete all leases before waiting for it."""
 
 
 class Unreached(NamedTuple):
@@ -364,7 +365,7 @@ class Listing(NamedTuple):
 
 
 class Closed(NamedTuple):
-    """The node has stopped or is overloaded. Unless `taken`, nothing was done."""
+    """The node stopped or is overloaded. Unless `taken`, nothing was started."""
 
     taken: bool = True
 

@@ -28,7 +28,7 @@ from meshcache.operations.options import Settings
 from meshcache.operations.reads import ABSENT, look_up, near_value, read_host
 from meshcache.operations.refresh import refresh
 from meshcache.operations.region import Region
-from meshcache.operations.steps import RunHere, Steps, arun, run
+from meshcache.operations.steps import CallLoader, Steps, arun, run
 from meshcache.operations.writes import delete_many, write_one
 from meshcache.runtime.chain import current, loading
 from meshcache.runtime.failures import failure_of, known
@@ -231,7 +231,7 @@ class Memo:
         scope = loading(chain, cache=region.name, declared=policy.tags, key=key)
         try:
             with continued(region.name, headers):
-                value = yield RunHere(loader, scope, ALONE_TIMEOUT)
+                value = yield CallLoader(loader, scope, ALONE_TIMEOUT)
         except Exception as error:
             policy = _shareable_policy(policy, scope)
             if not policy.remembers(error):

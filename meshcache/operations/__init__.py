@@ -1,1 +1,1 @@
-"""What can be done with a cache, each thing once, for threads and for tasks."""
+"""The cache operations, each written once for both threads and tasks."""

@@ -1,10 +1,9 @@
-"""What an application does around a load that no request waits for.
+"""Hooks around loads that run outside any request.
 
-A loader that a caller waits for runs within that caller's request, and whatever the
-framework opens and closes for a request is open. A refresh behind a reader, and a load
-for another process, come when there may be no request. So a framework's integration
-says here what belongs around them: a database connection to give back, an application
-context.
+A loader normally runs inside its caller's request, with the framework's resources open.
+Background refreshes and loads for other processes have no request, so an integration
+registers hooks that, for example, push an application context or close database
+connections.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ _hooks: tuple[Hook, ...] = ()
 
 
 def around_loads(hook: H) -> H:
-    """Run each load that no request waits for within what *hook* returns.
+    """Run every load outside a request inside the context manager from *hook*.
 
         @meshcache.around_loads
         @contextmanager
@@ -31,45 +30,48 @@ def around_loads(hook: H) -> H:
             yield
             close_old_connections()
 
-    That is a refresh behind a reader of an old value, and with `fill="owner"` a load
-    for another process. The hook is called in the thread or task of the load, with a
-    copy of the reader's context variables. One that raises ends the load. The first
-    hook is the outermost; one that is given again counts once.
+    This covers background refreshes, and loads for other processes with `fill="owner"`.
+    The hook is called in the load's thread or task, with a copy of the reader's context
+    variables. If it raises, the load fails. The first hook is the outermost, and
+    registering one twice has no effect.
 
     Args:
-        hook: takes nothing and returns a context manager. A plain one serves loads of
-            `async def` functions too.
+        hook: returns a synchronous context manager, also for async loaders.
     """
-    global _hooks  # noqa: PLW0603 - one for the process, as the loads are
+    global _hooks  # noqa: PLW0603 - hooks apply to the whole process
     if hook not in _hooks:
         _hooks = (*_hooks, hook)
     return hook
 
 
 def around(loader: Callable[..., Any]) -> Callable[..., Any]:
-    """Return *loader* within all hooks."""
+    """Return *loader* wrapped in all hooks."""
     hooks = _hooks
     if not hooks:
         return loader
 
-    def plain(*args: Any, **kwargs: Any) -> Any:
-        with _within(hooks) as opened:
+    def call(*args: Any, **kwargs: Any) -> Any:
+        with _enter_hooks(hooks) as opened:
             value = loader(*args, **kwargs)
-            return _finish(value, opened.pop_all()) if isawaitable(value) else value
+            return (
+                _await_and_exit(value, opened.pop_all())
+                if isawaitable(value)
+                else value
+            )
 
-    async def later(*args: Any, **kwargs: Any) -> Any:
-        with _within(hooks):
+    async def acall(*args: Any, **kwargs: Any) -> Any:
+        with _enter_hooks(hooks):
             return await loader(*args, **kwargs)
 
-    return later if iscoroutinefunction(loader) else plain
+    return acall if iscoroutinefunction(loader) else call
 
 
-async def _finish(value: Awaitable[Any], opened: ExitStack) -> Any:
+async def _await_and_exit(value: Awaitable[Any], opened: ExitStack) -> Any:
     with opened:
         return await value
 
 
-def _within(hooks: tuple[Hook, ...]) -> ExitStack:
+def _enter_hooks(hooks: tuple[Hook, ...]) -> ExitStack:
     with ExitStack() as stack:
         for hook in hooks:
             stack.enter_context(hook())

@@ -25,7 +25,7 @@ from meshcache.operations.lease import Absent
 from meshcache.operations.loads import LoadRequest
 from meshcache.operations.region import Region
 from meshcache.operations.remote import read_one
-from meshcache.operations.steps import Refresh, RunHere, Steps, arun, run
+from meshcache.operations.steps import CallLoader, Refresh, Steps, arun, run
 from meshcache.operations.writes import write_one
 from meshcache.redaction import redact_key
 from meshcache.runtime.chain import loading, must_skip_store
@@ -123,7 +123,7 @@ def _loads_other_value(
     envelope = unwrap(stored).opened()
     scope = loading((op.hashed,), cache=region.name, key=op.key)
     try:
-        value = yield RunHere(around(request.loader), scope, op.timeout)
+        value = yield CallLoader(around(request.loader), scope, op.timeout)
     except Exception as error:
         if not isinstance(error, Absent) and not policy.remembers(error):
             raise

@@ -1,8 +1,7 @@
-"""Turning the caches off for a while: in one thread or task, for a debug or a test.
+"""Disable the caches temporarily in one thread or task, for debugging or tests.
 
-A near hit asks nothing but its entry, and shall cost no more for this. So while anybody
-bypasses the caches all regions are unbound from their nodes: every call takes the long
-way, where the one who bypasses is told from the others.
+Near hits must not pay for a check. So while any bypass is active, all regions are
+unbound from their nodes, and every call takes the slow path that does check.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ __all__ = ["bypass", "bypassed", "bypassing"]
 
 @final
 class _State:
-    """How many bypass the caches now, and whom that concerns."""
+    """The number of active bypasses, and the regions that they must unbind."""
 
     def __init__(self) -> None:
         self.lock = Lock()
@@ -31,47 +30,47 @@ class _State:
         watch(self)
 
     def after_fork_in_child(self) -> None:
-        """Have a lock that nobody of the parent holds."""
+        """Replace the lock, which a thread of the parent may have held."""
         self.lock = Lock()
 
 
 _state: Final = _State()
-_here: Final[ContextVar[bool]] = ContextVar("meshcache_bypass", default=False)
+_is_bypassed: Final[ContextVar[bool]] = ContextVar("meshcache_bypass", default=False)
 
 
 @contextmanager
 def bypass() -> Iterator[None]:
-    """Turn the caches off in the body, in this thread or task.
+    """Disable the caches inside the block, for this thread or task.
 
         with meshcache.bypass():
-            user = load_user(7)      # the function itself
+            user = load_user(7)      # calls the function
 
-    Reads find nothing, loads run here and store nothing. Writes and invalidations are
-    done as ever, and all others read as ever, a little slower meanwhile.
+    Reads miss, and loaders run without storing their results. Writes and invalidations
+    still apply. Other threads and tasks keep using the caches, slightly more slowly.
     """
     with _state.lock:
         _state.depth += 1
         all_bound = list(_state.bound)
     for bound in all_bound:
         bound.rebind(None)
-    token = _here.set(True)
+    token = _is_bypassed.set(True)
     try:
         yield
     finally:
-        _here.reset(token)
+        _is_bypassed.reset(token)
         with _state.lock:
             _state.depth -= 1
 
 
 def bypassed() -> bool:
     """Whether the caches are off for the caller."""
-    return _here.get()
+    return _is_bypassed.get()
 
 
 def bypassing(bound: Attached) -> bool:
-    """Return whether anybody does, so that *bound* must not stay bound.
+    """Register *bound*, and return whether a bypass requires unbinding it.
 
-    To be asked after it was bound: who begins to bypass counts first, and unbinds then.
+    Call this after binding: `bypass` counts itself first, and unbinds afterwards.
     """
     with _state.lock:
         _state.bound.add(bound)

@@ -1,4 +1,4 @@
-"""What there is to say about one stored value, when somebody asks."""
+"""Read an entry together with its metadata."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ __all__ = ["CacheEntry", "entry"]
 
 
 class CacheEntry(NamedTuple):
-    """A stored value and what is known of it.
+    """A stored value and its metadata.
 
     Attributes:
         value: the value.
-        tier: where a read of it is answered now: "near", "host" or "peer".
-        stale: whether its ttl is over, so that only loads with `stale` or
-            `stale_if_error` are given it.
+        tier: where a read is served from now: "near", "host" or "peer".
+        stale: whether it is past its TTL, so that only loads with `stale` or
+            `stale_if_error` return it.
         age: seconds since it was stored, by the owner's wall clock.
-        ttl: seconds until it is stale; None for never, negative since then.
-        version: orders the writes of this key; the greater is the newer.
-        owner: the member that answers for it, if there is any.
+        ttl: seconds until it is stale; negative if it is, None if it never expires.
+        version: orders the writes of this key; greater is newer.
+        owner: the member that owns it, if any.
     """
 
     value: Any
@@ -41,20 +41,20 @@ class CacheEntry(NamedTuple):
 def entry(
     region: Region, runtime: Runtime | None, key: object
 ) -> Steps[CacheEntry | None]:
-    """Return what is stored under *key*, fresh or stale, with what is known of it."""
+    """Return the entry of *key*, fresh or stale."""
     full, hashed = region.full(runtime, key)
     near_key = region.near_key(key)
-    kept = region.entries.get(near_key)
-    near = kept is not None and kept.lives(monotonic())
-    held = yield from look_up(region, runtime, near_key, full, hashed)
-    if runtime is None or held is None or held.failure is not None:
+    near_entry = region.entries.get(near_key)
+    near = near_entry is not None and near_entry.lives(monotonic())
+    cached = yield from look_up(region, runtime, near_key, full, hashed)
+    if runtime is None or cached is None or cached.failure is not None:
         return None
-    got = held.got
+    got = cached.got
     until = unwrap(got.value).fresh_until(got.expires)
     return CacheEntry(
-        value=held.value,
+        value=cached.value,
         tier="near" if near else got.tier.value,
-        stale=not held.fresh,
+        stale=not cached.fresh,
         age=max(0.0, time_ns() / 1e9 - (got.version >> 16) / 1e3),
         ttl=None if until == NEVER else until - monotonic(),
         version=got.version,

@@ -1,15 +1,13 @@
-"""When a stored value is fresh, when it is old and of use still, and when it is gone.
+"""Decide whether a stored value is fresh, stale but usable, or expired.
 
-    |---------- ttl ----------|----- stale -----|                      |
-    stored                    |------------ stale_if_error ------------|
-       fresh                     stale             late                  gone
-       (early: refresh soon)     given at once,    loaded; given only    a miss
-                                 refreshed behind  if that fails
+    |------ ttl ------|------- stale -------|
+                      |--------------- stale_if_error ---------------|
+      served            served at once, and   loaded; served only      a miss
+                        refreshed             if the load fails
 
-The ends of the two windows count from the end of the ttl. A value is stored until the
-longer of them is over, and its envelope says how long that is, so that every process
-knows when it stopped being fresh; what it may be used for after that is for the reader
-to say.
+Both windows start at the end of the TTL. A value is stored until the longer one ends.
+Its envelope records that extra time, so every process knows when the TTL ended, and
+applies its own windows.
 """
 
 from __future__ import annotations
@@ -36,40 +34,39 @@ __all__ = [
 ]
 
 TtlOf: TypeAlias = Ttl | Callable[[Any], Ttl]
-"""Seconds to live, or what makes them of the loaded value."""
+"""A TTL, or a function that computes it from the loaded value."""
 
 MAX_EARLY: Final = 1000.0
-HEAD_STARTS: Final = 8.0
-"""A head start is looked for within so many mean ones: all but 0.03 % of them."""
-EARLIEST: Final = exp(-HEAD_STARTS)
-"""The chance of the longest one: with it, all are early that ever could be."""
+MAX_LEAD_FACTOR: Final = 8.0
+"""The longest lead of an early refresh, in mean leads. It cuts off 0.03 %."""
+EARLIEST: Final = exp(-MAX_LEAD_FACTOR)
+"""The random draw that gives the longest lead."""
 
 
 class Age(Enum):
-    """What a reader may do with what it has found."""
+    """How a reader may use an entry."""
 
     FRESH = "fresh"
     REFRESH_AHEAD = "refresh ahead"
-    """Fresh, but this reader shall have it loaded again behind its back."""
+    """Fresh, but this reader should start a background refresh."""
     STALE = "stale"
     STALE_IF_ERROR = "stale if error"
     GONE = "gone"
 
 
 class Freshness(NamedTuple):
-    """How old a value may be for its reader.
+    """A reader's tolerance for stale values.
 
     Attributes:
-        stale: seconds for which a value that is over its ttl is given all the same,
-            while one caller in the cluster loads it again.
-        stale_if_error: seconds for which it is given if the load fails or, with a
-            `soft_timeout`, takes long.
-        early: how eagerly a fresh value is loaded again before its ttl is over, by
-            chance: 0 not at all, 1 as the paper has it, more is earlier (beta in
-            XFetch; Vattani et al., VLDB 8(8), 2015, algorithm 2).
-        soft_timeout: seconds to wait for a load where there is an old value to give;
-            0 is to its end.
-        audit: the share of hits that are compared with a new load.
+        stale: seconds past the TTL in which a value is served while one caller in the
+            cluster refreshes it.
+        stale_if_error: seconds past the TTL in which it is served if the load fails or
+            exceeds `soft_timeout`.
+        early: how eagerly values are refreshed at random before their TTL ends; 0 is
+            never, 1 is usual (beta in XFetch; Vattani et al., VLDB 8(8), 2015,
+            algorithm 2).
+        soft_timeout: seconds to wait for a load if a stale value is available; 0 waits
+            until it ends.
     """
 
     stale: float = 0.0
@@ -80,21 +77,21 @@ class Freshness(NamedTuple):
 
     @property
     def keep_ms(self) -> int:
-        """For how long a value is kept once it is over its ttl."""
+        """How long a value stays stored after its TTL."""
         return int(max(self.stale, self.stale_if_error) * 1000)
 
     def age(self, found: Envelope, expires: float, now: float, chance: float) -> Age:
-        """Return how old a value is.
+        """Classify a value.
 
         Args:
-            found: what is said of it.
-            expires: when it will be dead.
-            now: the time.
-            chance: a number drawn evenly from 0 to 1, for a head start.
+            found: its envelope.
+            expires: when it leaves the store.
+            now: the current time.
+            chance: a uniform random number from 0 to 1, for early refresh.
         """
         late = now - found.fresh_until(expires)
         if late < 0:
-            mean = self._head_start(found)
+            mean = self._mean_lead(found)
             early = mean and late >= mean * log(max(chance, EARLIEST))
             return Age.REFRESH_AHEAD if early else Age.FRESH
         if late < self.stale:
@@ -102,36 +99,36 @@ class Freshness(NamedTuple):
         return Age.STALE_IF_ERROR if late < self.stale_if_error else Age.GONE
 
     def near_until(self, found: Envelope, expires: float, now: float) -> float:
-        """Return until when a fresh value may be given without another look at it.
+        """Return until when the near cache may serve a fresh value.
 
-        Before the time of head starts, all of that; within it, a quarter of the mean
-        one, so that each process draws again and again.
+        Once an early refresh is possible, that is a quarter of the mean lead, so that
+        each process keeps drawing.
         """
         until = found.fresh_until(expires)
-        mean = self._head_start(found)
+        mean = self._mean_lead(found)
         if not mean:
             return until
-        quiet = until - HEAD_STARTS * mean
+        quiet = until - MAX_LEAD_FACTOR * mean
         return quiet if quiet > now else min(until, now + mean / 4)
 
-    def _head_start(self, found: Envelope) -> float:
+    def _mean_lead(self, found: Envelope) -> float:
         return found.cost_ms / 1000 * self.early
 
 
 PLAIN: Final = Freshness()
-"""A value is fresh or gone."""
+"""No stale values and no early refresh."""
 
 
 class StorePolicy(NamedTuple):
-    """What is stored of what a loader brings, and for how long.
+    """Which results of a loader are stored, and for how long.
 
     Attributes:
-        ttl: seconds to live, or what makes them of the value.
-        none_ttl: those of `None`; unset, as of any other value.
-        cache_if: whether a value is stored at all; None is always.
-        errors: the exceptions that are remembered.
-        error_ttl: for how long; 0 not at all.
-        tags: the hashes of the tags it bears.
+        ttl: the TTL, or a function of the value.
+        none_ttl: the TTL of `None`; if unset, as for other values.
+        cache_if: returns whether to store a value; None stores all.
+        errors: the exception types that are cached.
+        error_ttl: their TTL; 0 disables caching them.
+        tags: the hashes of the entry's tags.
     """
 
     ttl: TtlOf = UNSET
@@ -142,7 +139,7 @@ class StorePolicy(NamedTuple):
     tags: tuple[int, ...] = ()
 
     def ttl_of(self, value: object) -> Ttl:
-        """Return the seconds that *value* lives; 0 if it is not to be stored."""
+        """Return the TTL of *value*; 0 if it must not be stored."""
         if self.cache_if is not None and not self.cache_if(value):
             return 0
         if value is None and not isinstance(self.none_ttl, Unset):
@@ -150,7 +147,7 @@ class StorePolicy(NamedTuple):
         return self.ttl(value) if callable(self.ttl) else self.ttl
 
     def remembers(self, error: BaseException) -> bool:
-        """Whether *error* is stored, so that the next caller hears it at once."""
+        """Return whether *error* is cached."""
         return self.error_ttl != 0 and isinstance(error, self.errors)
 
 
@@ -158,11 +155,11 @@ def checked_seconds(seconds: object, what: str) -> float:
     """Return a window in seconds, 0 for none.
 
     Raises:
-        ConfigError: it is negative, not finite, over ten years, or no number.
+        ConfigError: it is negative, not finite, over ten years, or not a number.
     """
     found = checked_ttl(seconds, what)
     if found is None:
-        raise ConfigError(f"{what}=None is no number of seconds; 0 turns it off")
+        raise ConfigError(f"{what}=None is not a number of seconds; 0 turns it off")
     return found
 
 
@@ -170,10 +167,12 @@ def checked_early(early: object) -> float:
     """Return how eager early refreshes are.
 
     Raises:
-        ConfigError: it is no number from 0 to 1000.
+        ConfigError: it is not a number from 0 to 1000.
     """
     if isinstance(early, bool) or not isinstance(early, int | float):
-        raise ConfigError(f"early={early!r} is no number; 0 turns it off, 1 is usual")
+        raise ConfigError(
+            f"early={early!r} is not a number; 0 turns it off, 1 is usual"
+        )
     if not 0 <= early <= MAX_EARLY:
         raise ConfigError(f"early={early!r} is not in 0 to {MAX_EARLY:g}; 1 is usual")
     return float(early)

@@ -32,7 +32,7 @@ from meshcache.operations.freshness import Age, StorePolicy
 from meshcache.operations.reads import UNSTORED, CachedValue, classify, keep_near
 from meshcache.operations.region import Region
 from meshcache.operations.remote_leases import acquire_remote, fail_remote, fill_remote
-from meshcache.operations.steps import Await, Steps
+from meshcache.operations.steps import Steps, WaitForLease
 from meshcache.runtime.chain import loading
 from meshcache.runtime.failures import failure_of
 from meshcache.runtime.runtime import Runtime
@@ -86,8 +86,11 @@ def _wait_here(
     port, interval = 0, MIN_POLL_INTERVAL
     while True:
         left = max(0.0, until - monotonic())
-        known, port = port, (yield Await(waited, op.hashed, port, min(interval, left)))
-        if port == known:  # Otherwise the step returned at once: see `Await`.
+        known, port = (
+            port,
+            (yield WaitForLease(waited, op.hashed, port, min(interval, left))),
+        )
+        if port == known:  # Otherwise the step returned at once: see `WaitForLease`.
             interval = min(2 * interval, MAX_POLL_INTERVAL)
         yield from _defer_to_newer_waiters(runtime, op, waited, until)
         if runtime.closed or monotonic() >= until:
@@ -212,7 +215,7 @@ class PendingLoad:
                     self.strict and not scope.has_too_many_tags
                 ):
                     raise
-                region.keep_out(error)
+                region.record_unstored(error)
             else:
                 return (yield from self._store(value, stored, ttl_ms))
         self._end(None, 0, UNSHARED)

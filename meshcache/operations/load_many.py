@@ -1,12 +1,12 @@
-"""Loading many keys at once: one call of the loader for all that are missing.
+"""Load many keys, with one call of the loader for all that are missing.
 
-Each key is still loaded once in the cluster at a time, and shares its load with single
-reads. So a call first takes what is there and the leases of what nobody loads, in one
-request to each owner; loads and hands in the latter; and only then waits for those
-keys that somebody else was at. To wait before would have two calls wait for each other.
+Each key still has one load at a time in the cluster, shared with single reads. A batch
+first gets the stored values and the free leases, with one request per owner. It loads
+the leased keys, and only then waits for those that others are loading; otherwise two
+batches could wait for each other.
 
-Old values that are to stand in for a load that takes long are loaded behind the caller,
-by one call of the loader for all of them, and given when its patience is over.
+With a `soft_timeout`, keys that have a stale value are loaded together in the
+background, and the stale values are returned if that takes too long.
 """
 
 from __future__ import annotations
@@ -39,14 +39,14 @@ from meshcache.operations.loads import (
 from meshcache.operations.reads import (
     UNSTORED,
     CachedValue,
-    check_apart,
+    check_distinct,
     classify,
     host_value,
-    read_held,
+    read_local_many,
 )
 from meshcache.operations.region import Region
 from meshcache.operations.remote_leases import release_leases, take_remote
-from meshcache.operations.steps import PENDING, Refresh, RunHere, Steps
+from meshcache.operations.steps import PENDING, CallLoader, Refresh, Steps
 from meshcache.redaction import describe_callable
 from meshcache.runtime.chain import MAX_DEPTH, current, loading
 from meshcache.runtime.failures import BUILTIN
@@ -54,20 +54,20 @@ from meshcache.runtime.runtime import Runtime
 
 __all__ = ["Batch", "load_many"]
 
-_ANEW: Final = frozenset({Age.REFRESH_AHEAD, Age.STALE})
+_NEEDS_REFRESH: Final = frozenset({Age.REFRESH_AHEAD, Age.STALE})
 
 Loader: TypeAlias = Callable[[list[Any]], Any]
-"""Takes the keys that are missing and returns their values by key, or awaits them."""
+"""Takes the missing keys, and returns a mapping of their values or an awaitable."""
 
 
 class Batch(NamedTuple):
-    """Many values that shall be loaded if nobody has them.
+    """Keys to read, and how to load the missing ones.
 
     Attributes:
-        keys: in any order; what comes twice counts once.
-        loader: takes those of them that are missing.
-        policy: what is stored of what it brings.
-        timeout: seconds to wait for a load elsewhere; 0 is the node's setting.
+        keys: in any order; duplicates count once.
+        loader: called with the missing keys.
+        policy: how its results are stored.
+        timeout: seconds to wait for another caller's load; 0 uses the node's setting.
     """
 
     keys: Sequence[Any]
@@ -77,10 +77,7 @@ class Batch(NamedTuple):
 
 
 class _Key(NamedTuple):
-    """A key of a batch, as the application, the near cache and the cluster know it.
-
-    `old` is what was found of it that will not do.
-    """
+    """One key of a batch. `old` is its stored entry, if that needs replacing."""
 
     key: Any
     near_key: object
@@ -88,8 +85,8 @@ class _Key(NamedTuple):
     old: CachedValue | None = None
 
     @property
-    def is_late(self) -> bool:
-        """Whether what was found may be given if a load fails or takes long."""
+    def has_fallback(self) -> bool:
+        """Whether the old value may be served if the load fails or is slow."""
         old = self.old
         return old is not None and old.age is Age.STALE_IF_ERROR and old.failure is None
 
@@ -97,27 +94,27 @@ class _Key(NamedTuple):
 def load_many(
     region: Region, runtime: Runtime | None, batch: Batch
 ) -> Steps[dict[Any, Any]]:
-    """Return the values of the keys of *batch*, in order, as far as there are any.
+    """Return the values of the keys of *batch* that have one, in order.
 
     Raises:
-        KeyRefused: two of the keys are two keys here and one in a dict.
+        KeyRefused: two distinct cache keys are equal in a dict.
         LoadError, LoadTimeout, RecursiveLoad: see `Cache.get_or_load`.
     """
-    check_apart(region, batch.keys)
+    check_distinct(region, batch.keys)
     batch = batch._replace(timeout=patience(runtime, batch.timeout))
     try:
-        return (yield from _Loading(region, batch, read=True).go(runtime))
+        return (yield from _BatchLoad(region, batch, read=True).execute(runtime))
     except Exception:
         region.counters.raised()
         raise
 
 
-class _Loading:
-    """One load of many keys under way, which is a read or a refresh behind one.
+class _BatchLoad:
+    """A batch in progress, for a caller or as a background refresh.
 
     Attributes:
-        found: what came of them, not counted yet.
-        stale: those whose old values were taken, and are to be refreshed.
+        found: the results so far, not yet counted.
+        stale: the keys whose stale values were used, and which need a refresh.
     """
 
     def __init__(self, region: Region, batch: Batch, *, read: bool) -> None:
@@ -126,24 +123,26 @@ class _Loading:
         self.batch = batch
         self.found: dict[Any, CachedValue] = {}
         self.stale: list[_Key] = []
-        # Nobody waits for a refresh, so it closes no circle.
+        # No caller waits for a refresh, so it cannot be part of a cycle.
         self.chain = current() if read else ()
 
-    def go(self, runtime: Runtime | None) -> Steps[dict[Any, Any]]:
+    def execute(self, runtime: Runtime | None) -> Steps[dict[Any, Any]]:
         """Find or load all keys, and count them."""
         region, keys = self.region, list(dict.fromkeys(self.batch.keys))
         values: dict[Any, Any] = {}
         if runtime is not None:
             if region.freshness.audit:
                 yield from self._audit_sample(runtime, keys)
-            read_held(region, runtime, keys, values)
-        missing = [self._known(runtime, key) for key in keys if key not in values]
+            read_local_many(region, runtime, keys, values)
+        missing = [
+            self._describe_key(runtime, key) for key in keys if key not in values
+        ]
         if runtime is not None:
-            yield from self._find(runtime, missing, values)
+            yield from self._fetch_missing(runtime, missing, values)
         elif missing:
             yield from self._load(missing, {})
-        for key, held in self.found.items():
-            values[key] = record_read(region, held).value
+        for key, cached in self.found.items():
+            values[key] = record_read(region, cached).value
         for _ in range(len(keys) - len(values)):
             region.counters.miss()
         return {key: values[key] for key in keys if key in values}
@@ -152,53 +151,53 @@ class _Loading:
         region, random = self.region, self.region.random
         sample = [key for key in keys if random.random() < region.freshness.audit]
         for key in random.sample(sample, min(len(sample), MAX_AUDITS)):
-            request = self.wanted(self._known(runtime, key))
+            request = self.single_request(self._describe_key(runtime, key))
             yield from start_audit(region, runtime, request)
 
-    def _known(self, runtime: Runtime | None, key: Any) -> _Key:
-        """Return a key as all know it."""
+    def _describe_key(self, runtime: Runtime | None, key: Any) -> _Key:
         region, batch = self.region, self.batch
         located, tags = region.full(runtime, key), batch.policy.tags
         op = LoadKey(*located, "", 0, b"", self.chain, batch.timeout, tags=tags)
         return _Key(key, region.near_key(key), op)
 
-    def _find(
+    def _fetch_missing(
         self, runtime: Runtime, missing: list[_Key], values: dict[Any, Any]
     ) -> Steps[None]:
-        """Find or load what is not there, or not fresh."""
-        began = monotonic()
-        # What is there, but not fresh, is loaded in one go with what is not.
+        """Fetch or load the keys that have no fresh value on this host."""
+        started = monotonic()
+        # Expired and missing keys are loaded together.
         unknown: list[_Key] = []
         for key in missing:
             where = key.near_key, key.op.key, key.op.hashed
-            held = host_value(self.region, runtime, *where)
-            if not self._use(key, held):
-                unknown.append(key._replace(old=held))
-        late, unknown = self._parted(runtime, unknown)
+            cached = host_value(self.region, runtime, *where)
+            if not self._try_use(key, cached):
+                unknown.append(key._replace(old=cached))
+        late, unknown = self._split_fallbacks(runtime, unknown)
         if unknown:
-            yield from late.go(0.0)
-        others = yield from self.in_parts(runtime, unknown)
-        yield from _Behind(self, runtime, self.stale).go(0.0)
-        found_late, others = self._parted(runtime, others)
+            yield from late.execute(0.0)
+        others = yield from self.load_in_chunks(runtime, unknown)
+        yield from _BatchRefresh(self, runtime, self.stale).execute(0.0)
+        found_late, others = self._split_fallbacks(runtime, others)
         for key in others:
             with suppress(Absent):
-                wanted = self.wanted(key)
-                values[key.key] = yield from load(self.region, runtime, wanted)
-        for behind in (late, found_late):
-            patience = began + self.region.freshness.soft_timeout - monotonic()
-            yield from behind.go(patience)
-            self.found |= behind.brought
+                single_request = self.single_request(key)
+                values[key.key] = yield from load(self.region, runtime, single_request)
+        for refresh in (late, found_late):
+            patience = started + self.region.freshness.soft_timeout - monotonic()
+            yield from refresh.execute(patience)
+            self.found |= refresh.loaded
 
-    def _parted(self, runtime: Runtime, keys: list[_Key]) -> tuple[_Behind, list[_Key]]:
-        """Part those whose old values stand in for a load that takes long.
+    def _split_fallbacks(
+        self, runtime: Runtime, keys: list[_Key]
+    ) -> tuple[_BatchRefresh, list[_Key]]:
+        """Separate the keys whose stale values can be served after `soft_timeout`.
 
-        Or for one that has failed just now: an origin in trouble is not asked by every
-        read.
+        A key whose load has just failed is served at once, to spare the origin.
         """
         late: list[_Key] = []
         others: list[_Key] = []
         for key in keys:
-            if not self.region.freshness.soft_timeout or not key.is_late:
+            if not self.region.freshness.soft_timeout or not key.has_fallback:
                 others.append(key)
                 continue
             check_recursion(self.region, key.op)
@@ -206,82 +205,84 @@ class _Loading:
                 late.append(key)
             elif key.old is not None:
                 self.found[key.key] = key.old
-        return _Behind(self, runtime, late), others
+        return _BatchRefresh(self, runtime, late), others
 
-    def _use(self, key: _Key, held: CachedValue | None) -> bool:
-        """Take what was found, if it will do."""
-        if held is None or held.failure is not None:
+    def _try_use(self, key: _Key, cached: CachedValue | None) -> bool:
+        """Record an entry as the result if it is usable; return whether it was."""
+        if cached is None or cached.failure is not None:
             return False
-        if held.age in _ANEW:
-            self.stale.append(key._replace(old=held))
-        elif held.age is not Age.FRESH:
+        if cached.age in _NEEDS_REFRESH:
+            self.stale.append(key._replace(old=cached))
+        elif cached.age is not Age.FRESH:
             return False
-        self.found[key.key] = held
+        self.found[key.key] = cached
         return True
 
-    def in_parts(self, runtime: Runtime, keys: list[_Key]) -> Steps[list[_Key]]:
-        """Ask for *keys*, not too many at once; return those that others load."""
-        most, others = runtime.config.max_batch_keys, []
-        for start in range(0, len(keys), most):
-            others += yield from self._from_owners(runtime, keys[start : start + most])
+    def load_in_chunks(self, runtime: Runtime, keys: list[_Key]) -> Steps[list[_Key]]:
+        """Fetch or load *keys* in chunks; return those that others are loading."""
+        chunk_size, others = runtime.config.max_batch_keys, []
+        for start in range(0, len(keys), chunk_size):
+            others += yield from self._load_chunk(
+                runtime, keys[start : start + chunk_size]
+            )
         return others
 
-    def _from_owners(self, runtime: Runtime, keys: list[_Key]) -> Steps[list[_Key]]:
-        """Take what is stored, load what nobody loads; return the others."""
+    def _load_chunk(self, runtime: Runtime, keys: list[_Key]) -> Steps[list[_Key]]:
+        """Use stored values, load the keys with free leases, and return the rest."""
         region, policy = self.region, self.batch.policy
-        outcomes = yield from _take(runtime, self.batch, keys)
-        mine: list[_Key] = []
+        outcomes = yield from _acquire_all(runtime, self.batch, keys)
+        leased: list[_Key] = []
         leases: dict[Any, PendingLoad] = {}
         others: list[_Key] = []
         undecodable: list[_Key] = []
         for key, outcome in zip(keys, outcomes, strict=True):
             match outcome:
                 case Got():
-                    held = classify(region, runtime, key.near_key, outcome)
-                    if held is None and key.old is None:
+                    cached = classify(region, runtime, key.near_key, outcome)
+                    if cached is None and key.old is None:
                         gone = CachedValue(None, Age.GONE, outcome)
                         undecodable.append(key._replace(old=gone))
-                    elif not self._use(key, held):
-                        others.append(key._replace(old=held or key.old))
+                    elif not self._try_use(key, cached):
+                        others.append(key._replace(old=cached or key.old))
                 case Busy():
                     others.append(key)
                 case Granted():
-                    mine.append(key)
+                    leased.append(key)
                     place = region, runtime, key.near_key, policy
                     leases[key.key] = PendingLoad(*place, outcome, key.op)
-        if mine:
-            yield from self._load(mine, leases)
+        if leased:
+            yield from self._load(leased, leases)
         if undecodable:
-            others += yield from self._from_owners(runtime, undecodable)
+            others += yield from self._load_chunk(runtime, undecodable)
         return others
 
     def _load(self, keys: list[_Key], leases: dict[Any, PendingLoad]) -> Steps[None]:
-        """Call the loader for *keys*, and hand in what it brings for the leased."""
+        """Call the loader for *keys*, and complete their leases."""
         batch = self.batch
         self.region.counters.loads()
-        # Room is left for what the loader loads in its turn. A loader that asks for a
-        # key of its own that is left out here waits until its time is over.
+        # Half the depth is left for nested loads. Recursion into a key that is cut off
+        # here is not detected, and ends in a timeout.
         chain = (*self.chain, *(key.op.hashed for key in keys))[: MAX_DEPTH // 2]
         run = batch.loader if self.read else around(batch.loader)
         loader = partial(run, [key.key for key in keys])
         scope = loading(chain, cache=self.region.name, declared=batch.policy.tags)
-        began = monotonic()
-        # What the loader brings nothing for is dropped, for others to try.
+        started = monotonic()
+        # The leases of keys that the loader omits pass to their waiters.
         failed: BaseException = Absent()
         try:
-            step = RunHere(loader, scope, batch.timeout)
+            step = CallLoader(loader, scope, batch.timeout)
             try:
-                brought = _checked(batch.loader, (yield step))
+                loaded = _check_mapping(batch.loader, (yield step))
             finally:
-                self.region.counters.record_load_time(began, len(keys))
+                self.region.counters.record_load_time(started, len(keys))
             self._check_shareable(scope)
-            cost = monotonic() - began
-            for key in (key.key for key in keys if key.key in brought):
-                held = CachedValue(brought[key], Age.FRESH, UNSTORED)
+            cost = monotonic() - started
+            for key in (key.key for key in keys if key.key in loaded):
+                cached = CachedValue(loaded[key], Age.FRESH, UNSTORED)
                 if key in leases:
-                    held = yield from leases[key].complete(held.value, cost, scope)
+                    cached = yield from leases[key].complete(cached.value, cost, scope)
                     del leases[key]
-                self.found[key] = held
+                self.found[key] = cached
         except BaseException as error:
             failed = error
             if not isinstance(error, Exception) or not self._fall_back(keys):
@@ -294,78 +295,77 @@ class _Loading:
             raise RefreshDiscarded
 
     def _fall_back(self, keys: list[_Key]) -> bool:
-        """Take the old values of keys whose load failed; False if some have none."""
-        if not self.read or not all(key.is_late for key in keys):
+        """Use stale values after a failed load; False if a key has none."""
+        if not self.read or not all(key.has_fallback for key in keys):
             return False
         self.region.counters.raised()
         self.found = {key.key: key.old for key in keys if key.old} | self.found
         return True
 
-    def wanted(self, key: _Key) -> LoadRequest:
-        """Return what a single read would want."""
-        loader = _one(self.batch.loader, key.key)
+    def single_request(self, key: _Key) -> LoadRequest:
+        """Return the request that loads one key on its own."""
+        loader = _adapt_loader(self.batch.loader, key.key)
         return LoadRequest(key.near_key, key.op, loader, self.batch.policy, BUILTIN)
 
 
-class _Behind:
-    """The load of what is newer than old values, which stand in for it.
+class _BatchRefresh:
+    """A background refresh of many keys.
 
     Attributes:
-        brought: what is to be given by now: the old values, until it has ended.
+        loaded: the values to serve; the stale ones until the refresh has finished.
     """
 
-    def __init__(self, loading: _Loading, runtime: Runtime, keys: list[_Key]) -> None:
+    def __init__(self, loading: _BatchLoad, runtime: Runtime, keys: list[_Key]) -> None:
         self._loading = loading
         self._runtime = runtime
         self._keys = keys
         self._ended = not keys
-        self.brought = {key.key: key.old for key in keys if key.old}
+        self.loaded = {key.key: key.old for key in keys if key.old}
 
-    def go(self, patience: float) -> Steps[None]:
-        """Begin, or go on, and wait for the end for so many seconds."""
+    def execute(self, patience: float) -> Steps[None]:
+        """Start the refresh if necessary, and wait up to *patience* seconds."""
         if self._ended:
             return
-        # What this load goes by among those behind their readers.
+        # Identifies this batch among the background refreshes.
         names = (b"%d %b" % (len(key.op.key), key.op.key) for key in self._keys)
         name = xxh3_128_digest(b"".join(names))
         try:
-            brought = yield Refresh(name, self._steps, max(patience, 0.0))
+            loaded = yield Refresh(name, self._steps, max(patience, 0.0))
         except RecursiveLoad:
             raise
-        except Exception:  # noqa: BLE001 - what is old is given in its place
+        except Exception:  # noqa: BLE001 - the stale values are served instead
             self._loading.region.counters.raised()
         else:
-            if brought is not PENDING:
-                self.brought = brought
+            if loaded is not PENDING:
+                self.loaded = loaded
 
     def _steps(self) -> Steps[dict[Any, CachedValue]]:
         region, runtime = self._loading.region, self._runtime
-        newer = _Loading(region, self._loading.batch, read=False)
+        newer = _BatchLoad(region, self._loading.batch, read=False)
         try:
-            for key in (yield from newer.in_parts(runtime, self._keys)):
+            for key in (yield from newer.load_in_chunks(runtime, self._keys)):
                 assert key.old is not None
-                wanted = newer.wanted(key)
+                single_request = newer.single_request(key)
                 with suppress(Absent):
-                    held = yield from load_newer(region, runtime, wanted, key.old)
-                    newer.found[key.key] = held
+                    cached = yield from load_newer(
+                        region, runtime, single_request, key.old
+                    )
+                    newer.found[key.key] = cached
         except Exception:
             for key in self._keys:
                 runtime.background.failed(key.op.key)
             raise
-        # Maybe before the waiting caller looks again.
-        self.brought, self._ended = newer.found, True
+        # The caller may only check after the refresh has finished.
+        self.loaded, self._ended = newer.found, True
         return newer.found
 
 
-def _take(
+def _acquire_all(
     runtime: Runtime, batch: Batch, keys: list[_Key]
 ) -> Steps[list[Got | Granted | Busy]]:
-    """Return the value of each key, the lease to load it, or that it is loaded.
-
-    A value that is no newer than what was found will not do.
-    """
+    """Return each key's value if it is newer than the old one, its lease, or `Busy`."""
     outcomes: list[Got | Granted | Busy] = [ALONE] * len(keys)
-    elsewhere: list[int] = []
+    remote: list[int] = []
     versions = [key.old.got.version if key.old else 0 for key in keys]
     for index, key in enumerate(keys):
         if runtime.store.holds(key.op.hashed):
@@ -374,46 +374,46 @@ def _take(
             if not isinstance(found, Here):
                 outcomes[index] = Busy() if isinstance(found, StoreLease) else found
                 continue
-        elsewhere.append(index)
-    if elsewhere:
+        remote.append(index)
+    if remote:
         located = [(key.op.key, key.op.hashed) for key in keys]
-        asked = [located[index] for index in elsewhere]
-        newer = [versions[index] for index in elsewhere]
+        requested = [located[index] for index in remote]
+        newer = [versions[index] for index in remote]
         terms = batch.timeout, batch.policy.tags, newer
         try:
-            came = yield from take_remote(runtime, asked, *terms)
+            replies = yield from take_remote(runtime, requested, *terms)
         except BaseException:
             release_leases(runtime, located, outcomes)
             raise
-        for index, one in zip(elsewhere, came, strict=True):
+        for index, one in zip(remote, replies, strict=True):
             outcomes[index] = one
     return outcomes
 
 
-def _one(loader: Loader, key: Any) -> Callable[[], Any]:
-    """Return a loader of one key alone."""
+def _adapt_loader(loader: Loader, key: Any) -> Callable[[], Any]:
+    """Adapt a batch loader to a single key."""
 
-    def found(brought: object) -> Any:
-        values = _checked(loader, brought)
+    def found(loaded: object) -> Any:
+        values = _check_mapping(loader, loaded)
         if key not in values:
             raise Absent
         return values[key]
 
-    async def later(brought: Any) -> Any:
-        return found(await brought)
+    async def later(loaded: Any) -> Any:
+        return found(await loaded)
 
     def load_one() -> Any:
-        brought = loader([key])
-        return later(brought) if isawaitable(brought) else found(brought)
+        loaded = loader([key])
+        return later(loaded) if isawaitable(loaded) else found(loaded)
 
     return load_one
 
 
-def _checked(loader: Loader, brought: object) -> Mapping[Any, Any]:
-    if isinstance(brought, Mapping):
-        return brought
+def _check_mapping(loader: Loader, loaded: object) -> Mapping[Any, Any]:
+    if isinstance(loaded, Mapping):
+        return loaded
     raise TypeError(
-        f"{describe_callable(loader)} returned {type(brought).__name__}; "
+        f"{describe_callable(loader)} returned {type(loaded).__name__}; "
         "a loader of many keys returns "
         "a dict from those keys to their values"
     )

@@ -23,7 +23,7 @@ from meshcache.operations.freshness import Age, StorePolicy
 from meshcache.operations.lease import Absent, PendingLoad, acquire, fail_loads
 from meshcache.operations.reads import UNSTORED, CachedValue, classify
 from meshcache.operations.region import Region
-from meshcache.operations.steps import PENDING, Refresh, RunHere, Steps
+from meshcache.operations.steps import PENDING, CallLoader, Refresh, Steps
 from meshcache.redaction import redact_key
 from meshcache.runtime import tracing
 from meshcache.runtime.chain import (
@@ -316,7 +316,7 @@ def load_with_lease(
         _check_arguments(request, scope)  # They may have changed during the wait.
         region.counters.loads()
         try:
-            value = yield RunHere(request.loader, scope, op.timeout, pending.give_up)
+            value = yield CallLoader(request.loader, scope, op.timeout, pending.give_up)
         finally:
             region.counters.record_load_time(started)
             if request.in_background:
@@ -332,7 +332,7 @@ def load_alone(region: Region, request: LoadRequest) -> Steps[CachedValue]:
     region.counters.loads()
     scope, started = _create_scope(region, request.op), monotonic()
     try:
-        value = yield RunHere(request.loader, scope, request.op.timeout)
+        value = yield CallLoader(request.loader, scope, request.op.timeout)
     finally:
         region.counters.record_load_time(started)
     if request.in_background:

@@ -1,4 +1,4 @@
-"""What reading takes for each key, in one call where that is compiled."""
+"""The per-key loops of reads. Each has a compiled equivalent in `native`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from meshcache.store.record import Entry
 from meshcache.store.segment import Segment
 from meshcache.store.shared import Shared
 
-__all__ = ["Keys", "Shares", "Stamped", "find", "find_one", "share", "take"]
+__all__ = ["Keys", "KeysByHost", "Stamped", "find", "find_one", "share", "take"]
 
 Keys: TypeAlias = Sequence[tuple[bytes, int]]
 """Full keys with their hashes."""
@@ -27,8 +27,8 @@ Keys: TypeAlias = Sequence[tuple[bytes, int]]
 Stamped: TypeAlias = tuple[Entry, int, int, int]
 """An entry, its key's hash, and the generation and `Tags.moves` before it was read."""
 
-Shares: TypeAlias = dict[bytes, tuple[list[int], list[bytes]]]
-"""For each host the indexes of its keys, and these."""
+KeysByHost: TypeAlias = dict[bytes, tuple[list[int], list[bytes]]]
+"""For each host, the positions of its keys and those keys."""
 
 
 @native.find_one
@@ -38,38 +38,38 @@ def find_one(  # noqa: PLR0917 - as the compiled one
     prefix: bytes,
     key: object,
     now: float,
-    most: int,
+    max_key_bytes: int,
     door: array[int] | None,
 ) -> bytes | tuple[bytes, int] | Stamped | None:
-    """Return what this host's store knows of a key.
+    """Look up a key in this host's store.
 
     Args:
-        segments: of the store, all of them.
-        shared: what they share.
-        prefix: of the keys of one region.
-        key: as the application has it; None if *prefix* is the full key.
+        segments: all segments of the store.
+        shared: the store's shared part.
+        prefix: the region's key prefix.
+        key: the application's key; None if *prefix* is the full key.
         now: monotonic seconds.
-        most: the greatest length of a full key.
-        door: that of the near cache; None if nothing is kept.
+        max_key_bytes: the limit for a full key.
+        door: the near cache's admission filter; None if it is disabled.
 
     Returns:
-        the bytes of its value, or None for a miss. If another host may have it, the
-        full key and its hash. `Stamped` if it has an envelope or is to be kept near.
+        the value's bytes; None for a miss; the full key and its hash if the key is
+            remote; `Stamped` if the value has an envelope or should be cached near.
 
     Raises:
-        KeyRefused: it has no stable encoding.
-        ValueTooLarge: it is too long.
+        KeyRefused: the key has no stable encoding.
+        ValueTooLarge: the key is too long.
     """
     full, hashed = (prefix, key_hash(prefix)) if key is None else full_key(prefix, key)
-    if len(full) > most:
-        raise too_long(full, most)
+    if len(full) > max_key_bytes:
+        raise too_long(full, max_key_bytes)
     partition = hashed >> PARTITION_SHIFT
     generation, moves = shared.generations[partition], shared.tags.moves
     entry = segments[hashed * len(segments) >> 64].get(full, hashed, now)
     if entry is None:
         return (full, hashed) if shared.floors[partition] & INCOMPLETE else None
-    asked = hashed, generation, len(entry.value)
-    if entry.value[:1] == MARK or (door is not None and admits(door, *asked)):
+    candidate = hashed, generation, len(entry.value)
+    if entry.value[:1] == MARK or (door is not None and admits(door, *candidate)):
         return entry, hashed, generation, moves
     return entry.value
 
@@ -82,24 +82,23 @@ def find(  # noqa: PLR0913, PLR0917 - as the compiled one
     prefix: bytes,
     keys: list[object],
     now: float,
-    most: int,
+    max_key_bytes: int,
     door: array[int] | None,
     decode: Callable[[bytes], object],
 ) -> tuple[list[object], list[tuple[bytes, int]], list[object], int]:
-    """Put into *values* what this host has stored of *keys*, decoded; see `find_one`.
+    """Decode this host's values of *keys* into *values*; see `find_one`.
 
     Returns:
-        the keys that other hosts may have; the same, as the cluster knows them, with
-        their hashes; those that are to be read alone, as they are worth keeping near
-        or take more than decoding; and how many were put into *values*.
+        the remote keys; their full keys with hashes; the keys that must be read one by
+            one; and the number of values added.
     """
     names: list[object] = []
-    elsewhere: list[tuple[bytes, int]] = []
+    remote: list[tuple[bytes, int]] = []
     rest: list[object] = []
     count = 0
     for key in keys:
         full = prefix + encode_key(key)
-        match find_one(segments, shared, full, None, now, most, door):
+        match find_one(segments, shared, full, None, now, max_key_bytes, door):
             case bytes(encoded):
                 try:
                     values[key] = decode(encoded)
@@ -108,10 +107,10 @@ def find(  # noqa: PLR0913, PLR0917 - as the compiled one
                     rest.append(key)
             case (_, hashed):
                 names.append(key)
-                elsewhere.append((full, hashed))
+                remote.append((full, hashed))
             case tuple():
                 rest.append(key)
-    return names, elsewhere, rest, count
+    return names, remote, rest, count
 
 
 @native.share
@@ -121,22 +120,22 @@ def share(
     routes: list[bytes],
     generations: Sequence[int],
     heard: Sequence[int],
-) -> tuple[Shares, bytes, bool]:
-    """Sort some of *keys* by the hosts that are asked for them.
+) -> tuple[KeysByHost, bytes, bool]:
+    """Group keys by the host that serves them.
 
     Args:
-        keys: all that are asked for.
-        indexes: those that are to be sorted.
-        routes: of each partition the host that is asked.
-        generations: of this host's store.
+        keys: the whole batch.
+        indexes: the positions to group.
+        routes: the host for each partition.
+        generations: those of this host's store.
         heard: `Upstreams.heard`.
 
     Returns:
-        what each host is asked for; the generations that the partitions of all keys
-        have, as words of 8 bytes; and whether all that were sorted were heard of.
+        the groups; the generation of every key's partition, 8 bytes each; and whether
+            the owner's generation is known for all grouped keys.
     """
     partitions = [hashed >> PARTITION_SHIFT for _, hashed in keys]
-    by_host: Shares = {}
+    by_host: KeysByHost = {}
     for index in indexes:
         at, full = by_host.setdefault(routes[partitions[index]], ([], []))
         at.append(index)
@@ -156,19 +155,19 @@ def take(  # noqa: PLR0917 - as the compiled one
     heard: Sequence[int],
     decode: Callable[[bytes], object],
 ) -> list[int]:
-    """Put into *values* what of an answer needs no more than decoding.
+    """Decode the plain values of a reply into *values*.
 
     Args:
-        values: by the names of their keys.
-        names: of all keys, as the application has them.
-        keys: all of them, as the cluster knows them.
-        indexes: which of them were asked for.
-        items: what came of these; of the last ones maybe nothing.
-        heard: `Upstreams.heard`: what comes after an unknown write is left.
-        decode: the codec's.
+        values: the results, by the application's keys.
+        names: the application's keys for the whole batch.
+        keys: the full keys for the whole batch.
+        indexes: the positions that were requested.
+        items: the reply, which may end early.
+        heard: `Upstreams.heard`. Items of another generation are skipped.
+        decode: the codec's function.
 
     Returns:
-        the places of all other items.
+        the positions in *items* that were skipped.
     """
     rest = []
     for place, (status, stored, _, generation, _) in enumerate(items):

@@ -32,9 +32,9 @@ __all__ = [
 ]
 
 Tags: TypeAlias = str | Iterable[str]
-"""Words to forget values by."""
+"""Labels by which entries can be invalidated."""
 TagsOf: TypeAlias = Tags | Callable[..., Tags]
-"""Tags, or what makes them of a function's arguments."""
+"""Tags, or a function that computes them from a call's arguments."""
 Errors: TypeAlias = type[Exception] | Iterable[type[Exception]]
 
 
@@ -90,10 +90,10 @@ class ManyOptions(_Memoized, total=False):
 
 
 class Settings(NamedTuple):
-    """How one function is memoized: its options, checked, the cache's in their place.
+    """The validated options of a memoized function, with its cache's defaults.
 
-    `policy` is without tags, which may depend on the arguments. A `load_timeout` of 0
-    is the node's.
+    `policy` has no tags, as they may depend on the arguments. A `load_timeout` of 0
+    uses the node's setting.
     """
 
     key: Callable[..., object] | None
@@ -110,10 +110,10 @@ class Settings(NamedTuple):
 def settings_of(
     options: MemoizeOptions, freshness: Freshness, none_ttl: Ttl
 ) -> Settings:
-    """Return *options* checked, with the cache's where a function says nothing.
+    """Validate *options*, and fill in the cache's defaults.
 
     Raises:
-        ConfigError: one is unknown or out of its bounds.
+        ConfigError: an option is unknown or out of range.
     """
     checked_known(dict(options), MemoizeOptions, "a memoized function")
     fill = options.get("fill", "caller")
@@ -129,15 +129,15 @@ def settings_of(
         fill=fill,
         load_timeout=checked_timeout(options.get("load_timeout")),
         freshness=freshness_of(dict(options), freshness),
-        policy=_recipe(options, none_ttl),
+        policy=_build_policy(options, none_ttl),
     )
 
 
 def freshness_of(options: dict[str, Any], default: Freshness = PLAIN) -> Freshness:
-    """Return how old a value may be by *options*, else by *default*.
+    """Return *default* with the freshness options in *options* applied.
 
     Raises:
-        ConfigError: one is out of its bounds.
+        ConfigError: an option is out of range.
     """
     chosen = {
         name: check(options[name], name)
@@ -147,7 +147,7 @@ def freshness_of(options: dict[str, Any], default: Freshness = PLAIN) -> Freshne
     return default._replace(**chosen)
 
 
-def _soft(seconds: object, what: str) -> float:
+def _check_soft_timeout(seconds: object, what: str) -> float:
     return 0.0 if seconds is None else checked_timeout(seconds, what)
 
 
@@ -165,12 +165,12 @@ _WINDOWS: Final[dict[str, Callable[[object, str], float]]] = {
     "stale": checked_seconds,
     "stale_if_error": checked_seconds,
     "early": lambda early, _: checked_early(early),
-    "soft_timeout": _soft,
+    "soft_timeout": _check_soft_timeout,
     "audit": _checked_share,
 }
 
 
-def _recipe(options: MemoizeOptions, none_ttl: Ttl) -> StorePolicy:
+def _build_policy(options: MemoizeOptions, none_ttl: Ttl) -> StorePolicy:
     ttl = options.get("ttl", UNSET)
     if not callable(ttl):
         _checked_ttl(ttl, "ttl")
@@ -205,7 +205,7 @@ def checked_known(options: dict[str, Any], known: type, whose: str) -> None:
 def _checked_version(version: object) -> int:
     if type(version) is not int or not 0 <= version < 2**32:
         raise ConfigError(
-            f"version={version!r} is no number from 0; raise it by 1 whenever "
+            f"version={version!r} is not an integer from 0; raise it by 1 whenever "
             "the function's results change in kind"
         )
     return version
@@ -216,7 +216,7 @@ def _checked_errors(errors: Errors) -> tuple[type[Exception], ...]:
     classes = (errors,) if isinstance(errors, type) else tuple(errors)
     for error in classes:
         if not _is_exception(error):
-            raise ConfigError(f"errors={error!r}: that is no class of exceptions")
+            raise ConfigError(f"errors={error!r}: not an exception class")
     return classes
 
 

@@ -1,7 +1,6 @@
-"""Reading without loading: near, then this host's memory, then the owner.
+"""Read without loading: from the near cache, the host store, then the owner.
 
-What comes back may be old, an error that is remembered, or unreadable; `classify` says
-what a reader may do with it.
+An entry may be stale, a cached error, or undecodable; `classify` tells these apart.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ __all__ = [
     "ABSENT",
     "UNSTORED",
     "CachedValue",
-    "check_apart",
+    "check_distinct",
     "classify",
     "contains",
     "host_value",
@@ -46,30 +45,30 @@ __all__ = [
     "look_up",
     "near_value",
     "read",
-    "read_held",
     "read_host",
     "read_local",
+    "read_local_many",
     "read_many",
 ]
 
 ABSENT: Final[Any] = object()
-"""What `read_local` returns of a key that this host holds, and that is not stored."""
+"""Returned by `read_local` for a miss on a key that this host owns."""
 
 _WITHIN_TTL: Final = Age.FRESH, Age.REFRESH_AHEAD
 
 UNSTORED: Final = Got(b"", NEVER, 0, Tier.LOCAL, None)
-"""Where the value of a caller was found that has loaded it for itself."""
+"""The origin of a value that a caller loaded only for itself."""
 
 
 @dataclass(slots=True)
 class CachedValue:
-    """What was found of a key, decoded, and what it may be used for.
+    """A decoded entry.
 
     Attributes:
-        value: what is stored; nothing of use where there is a *failure*.
-        age: how old it is for this region.
-        got: where it was found, in which version and until when it is stored.
-        failure: the error that is remembered in place of a value.
+        value: the value; meaningless if there is a *failure*.
+        age: its freshness for this region.
+        got: its bytes, tier, version and expiry.
+        failure: the error that is cached instead of a value.
     """
 
     value: Any
@@ -79,15 +78,14 @@ class CachedValue:
 
     @property
     def fresh(self) -> bool:
-        """Whether it is a value whose ttl is not over."""
+        """Whether it is a value within its TTL."""
         return self.failure is None and self.age in _WITHIN_TTL
 
 
 def read_local(region: Region, runtime: Runtime | None, key: object) -> Any:
-    """Return what this process or this host's shared memory holds, or MISSING.
+    """Return the value in the near cache or the host store, `ABSENT`, or MISSING.
 
-    The hot path of every read: near, then the host's store if it has the key's
-    partition, written out in one piece. Its budget is in tests/benchmarks.
+    This is the hot path of every read, so the near lookup is inlined.
     """
     if runtime is None:
         return MISSING
@@ -122,13 +120,15 @@ def read_host(  # noqa: PLR0917 - the hot path
 
     A key whose variant is not the region's is passed as *full*.
     """
-    store, prefix, most = runtime.store, region.prefix, runtime.max_key_bytes
+    store, prefix, max_key_bytes = runtime.store, region.prefix, runtime.max_key_bytes
     if full:
         prefix, key = full, None
     elif type(near_key) is bytes:
         prefix, key = prefix + near_key, None  # It is encoded already.
     door = runtime.near.door if region.near_seconds else None
-    found = find_one(store.segments, store.shared, prefix, key, now, most, door)
+    found = find_one(
+        store.segments, store.shared, prefix, key, now, max_key_bytes, door
+    )
     if found is None:
         return ABSENT
     try:
@@ -137,7 +137,7 @@ def read_host(  # noqa: PLR0917 - the hot path
         elif len(found) == 2:  # noqa: PLR2004 - another host may have it
             return MISSING
         else:
-            value = _kept(region, runtime, near_key, found, now)
+            value = _decode_and_cache(region, runtime, near_key, found, now)
     except SerializationError:
         return MISSING  # Stored by other code, with another codec.
     if value is not MISSING:
@@ -145,10 +145,10 @@ def read_host(  # noqa: PLR0917 - the hot path
     return value
 
 
-def _kept(
+def _decode_and_cache(
     region: Region, runtime: Runtime, near_key: object, found: Stamped, now: float
 ) -> Any:
-    """Return a value and keep it near; MISSING if it is old or may be refreshed."""
+    """Decode a value and cache it near; MISSING if it is stale or due for refresh."""
     entry, hashed, generation, moves = found
     encoded, expires, partition = entry.value, entry.expires, hashed >> PARTITION_SHIFT
     stamp = Stamp(
@@ -162,10 +162,12 @@ def _kept(
     )
     if encoded[:1] == MARK:
         got = Got(encoded, expires, entry.version, Tier.HOST, stamp)
-        held = classify(region, runtime, near_key, got, chance=EARLIEST, hashed=hashed)
-        if held is None or held.failure is not None or held.age is not Age.FRESH:
+        cached = classify(
+            region, runtime, near_key, got, chance=EARLIEST, hashed=hashed
+        )
+        if cached is None or cached.failure is not None or cached.age is not Age.FRESH:
             return MISSING
-        return held.value
+        return cached.value
     value, until = region.codec.decode(encoded), min(expires, now + region.near_seconds)
     kept = encoded if region.copy else value
     runtime.near.put(near_key, kept, until, stamp, len(encoded), now, region.shelf)
@@ -188,7 +190,7 @@ def near_value(region: Region, near_key: object) -> Any:
 def host_value(
     region: Region, runtime: Runtime, near_key: object, full: bytes, hashed: int
 ) -> CachedValue | None:
-    """Return what this host's store has, whatever its age."""
+    """Return the entry in this host's store, whatever its age."""
     stamp = runtime.store.stamp(hashed)  # Before the read: see `Stamp`.
     found = runtime.store.get(full, hashed, monotonic())
     if found is None:
@@ -207,23 +209,22 @@ def classify(
     chance: float | None = None,
     hashed: int | None = None,
 ) -> CachedValue | None:
-    """Decode what was found, and keep it near if it is fresh.
+    """Decode an entry, and put it into the near cache if it is fresh.
 
     Args:
-        region: whose value it is.
-        runtime: to keep it in.
-        near_key: to keep it under.
-        got: what was found.
-        chance: as in `Freshness.age`; None draws one.
-        hashed: of a key that can be read in this host's memory: such are kept
-            near only when they are asked for more than once.
+        region: the region that it belongs to.
+        runtime: owns the near cache.
+        near_key: its key in the near cache.
+        got: the entry.
+        chance: as in `Freshness.age`; None draws a random number.
+        hashed: given for keys in this host's store, which are cached near only after
+            repeated reads.
 
     Returns:
-        None if it cannot be read: another version of the application may have
-        stored it, with another codec.
+        None if it cannot be decoded, for example because another codec stored it.
     """
     now, body = monotonic(), got.value
-    age, envelope = Age.FRESH, None  # As it is of a plain value.
+    age, envelope = Age.FRESH, None  # True of every plain value.
     try:
         if body[:1] == MARK or got.expires <= now:
             drawn = region.random.random() if chance is None else chance
@@ -259,10 +260,7 @@ def keep_near(
     *,
     envelope: Envelope | None,
 ) -> None:
-    """Keep a fresh value near, as long as it may be given unasked.
-
-    One with tags falls with each of them. A plain one has no *envelope*.
-    """
+    """Put a fresh value into the near cache. A plain value has no *envelope*."""
     stamp, body, until, now = got.stamp, got.value, got.expires, monotonic()
     if stamp is not None and envelope is not None:
         stamp = stamp.tagged(envelope.tags) if envelope.tags else stamp
@@ -278,7 +276,7 @@ def keep_near(
 def read(
     region: Region, runtime: Runtime | None, key: object
 ) -> Steps[CachedValue | None]:
-    """Return what is stored of *key*, counted as a read."""
+    """Return the entry of *key*, and count the read."""
     full, hashed = region.full(runtime, key)
     return look_up(region, runtime, region.near_key(key), full, hashed)
 
@@ -286,48 +284,48 @@ def read(
 def look_up(
     region: Region, runtime: Runtime | None, near_key: object, full: bytes, hashed: int
 ) -> Steps[CachedValue | None]:
-    """Return what is stored of a key that is not near, counted as a read."""
-    held = None
+    """Return the entry of a key without using the near cache, and count the read."""
+    cached = None
     if runtime is not None:
         if runtime.store.holds(hashed):
-            held = host_value(region, runtime, near_key, full, hashed)
+            cached = host_value(region, runtime, near_key, full, hashed)
         else:
             got = yield from read_one(
                 runtime, full, hashed, ask_owner=region.near_ttl == 0
             )
-            held = None if got is None else classify(region, runtime, near_key, got)
-    if held is None or not held.fresh:
+            cached = None if got is None else classify(region, runtime, near_key, got)
+    if cached is None or not cached.fresh:
         region.counters.miss()
     else:
-        region.counters.at(held.got.tier)
-    return held
+        region.counters.at(cached.got.tier)
+    return cached
 
 
 def read_many(
     region: Region, runtime: Runtime | None, keys: list[object]
 ) -> Steps[dict[Any, Any]]:
-    """Return the values of those of *keys* that are stored, by key.
+    """Return the fresh values of *keys*, by key.
 
     Raises:
-        KeyRefused: two of them are two keys here and one in a dict.
+        KeyRefused: two distinct cache keys are equal in a dict.
     """
-    check_apart(region, keys)
+    check_distinct(region, keys)
     values: dict[Any, Any] = {}
     if runtime is None:
-        region.names(None, keys)  # Refused here as anywhere else.
+        region.names(None, keys)  # Invalid keys raise even without a node.
     else:
-        names, located, old = read_held(region, runtime, keys, values)
+        names, located, old = read_local_many(region, runtime, keys, values)
         for key in old:
             full, hashed = region.full(runtime, key)
-            held = host_value(region, runtime, region.near_key(key), full, hashed)
-            if held is None:
+            cached = host_value(region, runtime, region.near_key(key), full, hashed)
+            if cached is None:
                 names.append(key)
                 located.append((full, hashed))
-            elif held.fresh:
+            elif cached.fresh:
                 region.counters.host()
-                values[key] = held.value
+                values[key] = cached.value
         if names:
-            yield from _read_there(region, runtime, values, names, located)
+            yield from _read_remote_values(region, runtime, values, names, located)
     if len(values) == len(keys):
         return values if [*values] == keys else {key: values[key] for key in keys}
     for key in keys:
@@ -339,7 +337,7 @@ def read_many(
 def _read_near(
     region: Region, runtime: Runtime, keys: list[object], values: dict[Any, Any]
 ) -> list[object]:
-    """Add to *values* what is near, and return the other keys."""
+    """Add the near hits to *values*, and return the other keys."""
     entries = region.entries
     if not entries:
         return keys
@@ -357,22 +355,20 @@ def _read_near(
     return left
 
 
-def read_held(
+def read_local_many(
     region: Region, runtime: Runtime, keys: list[object], values: dict[Any, Any]
 ) -> tuple[list[object], list[tuple[bytes, int]], list[object]]:
-    """Add to *values* what this process or this host's store has of many keys.
-
-    It is `read_local` for many at once.
+    """Add the hits of the near cache and the host store to *values*.
 
     Returns:
-        the keys that others may have; the same, as the cluster knows them, with their
-        hashes; and the keys of which something old is here, or may be.
+        the remote keys; their full keys with hashes; and the local keys whose entries
+            may be stale.
     """
     left = _read_near(region, runtime, keys, values)
     where = runtime.store.segments, runtime.store.shared, region.prefix
     door = runtime.near.door if region.near_seconds else None
-    now, most, decode = monotonic(), runtime.max_key_bytes, region.codec.decode
-    found = find(values, *where, left, now, most, door, decode)
+    now, max_key_bytes, decode = monotonic(), runtime.max_key_bytes, region.codec.decode
+    found = find(values, *where, left, now, max_key_bytes, door, decode)
     names, elsewhere, rest, count = found
     region.counters.add("host", count)
     old: list[object] = []
@@ -385,27 +381,27 @@ def read_held(
     return names, elsewhere, old
 
 
-def _read_there(
+def _read_remote_values(
     region: Region,
     runtime: Runtime,
     values: dict[Any, Any],
     names: list[object],
     located: list[tuple[bytes, int]],
 ) -> Steps[None]:
-    """Add to *values* what other hosts have of some keys."""
-    plainly = partial(_take_plain, region, runtime, values, names, located)
+    """Add the values of remote keys to *values*."""
+    consume = partial(_consume_plain, region, runtime, values, names, located)
     found = yield from read_remote(
-        runtime, located, plainly, ask_owner=region.near_ttl == 0
+        runtime, located, consume, ask_owner=region.near_ttl == 0
     )
     for key, got in zip(names, found, strict=True) if any(found) else ():
         if got is not None:
-            held = classify(region, runtime, region.near_key(key), got)
-            if held is not None and held.fresh:
-                values[key] = held.value
-                region.counters.at(held.got.tier)
+            cached = classify(region, runtime, region.near_key(key), got)
+            if cached is not None and cached.fresh:
+                values[key] = cached.value
+                region.counters.at(cached.got.tier)
 
 
-def _take_plain(  # noqa: PLR0917 - bound once for many
+def _consume_plain(  # noqa: PLR0917 - bound once for many
     region: Region,
     runtime: Runtime,
     values: dict[Any, Any],
@@ -415,7 +411,7 @@ def _take_plain(  # noqa: PLR0917 - bound once for many
     before: Sequence[int],
     items: Sequence[Item],
 ) -> list[IndexedItem]:
-    """Take the values that need no more than decoding; return what else there is."""
+    """Decode the plain values of a reply, and return the other items."""
     heard, decode = runtime.upstreams.heard, region.codec.decode
     rest = take(values, names, located, at, items, heard, decode)
     region.counters.add("peer", len(items) - len(rest))
@@ -432,8 +428,8 @@ def _take_plain(  # noqa: PLR0917 - bound once for many
     return [(at[place], items[place]) for place in rest] if rest else []
 
 
-def check_apart(region: Region, keys: Sequence[object]) -> None:
-    """Refuse `1` beside `True`: the dict that is returned has room for one."""
+def check_distinct(region: Region, keys: Sequence[object]) -> None:
+    """Refuse keys such as `1` and `True`, which would collide in the result."""
     if set(map(type, keys)) == {str}:
         return
     known: dict[Any, tuple[object, object]] = {}
@@ -448,7 +444,7 @@ def check_apart(region: Region, keys: Sequence[object]) -> None:
 
 
 def contains(region: Region, runtime: Runtime | None, key: object) -> Steps[bool]:
-    """Return whether something is stored under *key*."""
+    """Return whether *key* has a fresh value."""
     full, hashed = region.full(runtime, key)
     if runtime is None:
         return False

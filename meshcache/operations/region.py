@@ -1,12 +1,7 @@
-"""A region of the cluster's memory: its names and times, and how its reads go.
+"""A named region of the cache: how its keys, values and TTLs are encoded.
 
-Each operation is a generator of steps (`runtime.steps`), so that `Cache` and memoized
-functions can offer it sync and async without a second copy. A read goes near (this
-process's decoded objects), then host (this node's own range), then to the owner. How
-what is missing is loaded is in `loads`, how what is there is changed in `changes`.
-
-The runtime is an argument: the node may be stopped by another thread at any time, and
-an operation ends with the runtime it began with.
+Methods take the runtime as an argument. Another thread may stop the node at any time,
+and an operation must finish with the runtime that it started with.
 """
 
 from __future__ import annotations
@@ -59,8 +54,8 @@ __all__ = ["MAX_KEY", "Home", "Region", "too_long"]
 Home: TypeAlias = Node | Callable[[], Node] | None
 """The node of a region: itself, a callable that returns it, or None, the default."""
 
-QUIET: Final = 60.0
-"""Seconds between two warnings of a cache about writes that it ignores."""
+WARNING_INTERVAL: Final = 60.0
+"""Seconds between a cache's warnings about ignored write failures."""
 
 MAX_KEY: Final = 65_536
 MAX_NAME: Final = 1000
@@ -104,10 +99,10 @@ class Region:
         self.compression: Final = compression
         self.freshness: Final = freshness
         self._keep_ms: Final = freshness.keep_ms
-        self.id = _identity(self.prefix, codec, near_ttl, copy=copy)
+        self.id = _compute_near_id(self.prefix, codec, near_ttl, copy=copy)
         self.counters: Final = ReadCounters()
         self.runtime: Runtime | None = None
-        # The runtime's near entries, or none: what a memoized call looks at first.
+        # The runtime's near entries, which a memoized call checks first.
         self.entries: dict[Hashable, NearEntry] = {}
         # Never none: a put that outlives the node must not lose its region's name.
         self.shelf = NearShelf(self.id)
@@ -117,7 +112,7 @@ class Region:
         self._loader: Loader | None = None
         self._has_warned = False
         self.lenient: Final = lenient
-        self._quiet_until = 0.0
+        self._next_warning_at = 0.0
 
     def part(
         self,
@@ -126,16 +121,16 @@ class Region:
         variant: Callable[[], bytes] | None = None,
         codec: Codec | None = None,
     ) -> Region:
-        """Return a region within this one: cleared with it, or alone.
+        """Return a subregion, which can be cleared alone or with this region.
 
         Args:
-            name: what it is called in this one.
-            freshness: how old its values may be.
+            name: its name within this region.
+            freshness: its tolerance for stale values.
             variant: returns the variant of its keys, at the first use; see `hashing`.
-            codec: one of its own; None is this one's.
+            codec: None uses this region's.
 
         Raises:
-            ConfigError: the two names together are too long.
+            ConfigError: the combined name is too long.
         """
         full = f"{self.name}|{name}"
         if len(full.encode()) > MAX_NAME:
@@ -170,14 +165,16 @@ class Region:
         """Complete `prefix` and `id` with the variant. `bind` and `attached` do so."""
         if (compute := self._compute_variant) is not None:
             prefix = compute() + self.name.encode() + b"\0"
-            near_id = _identity(prefix, self.codec, self.near_ttl, copy=self.copy)
+            near_id = _compute_near_id(
+                prefix, self.codec, self.near_ttl, copy=self.copy
+            )
             # Threads that race here all use the first result.
             self._identities.append((prefix, near_id))
             self.prefix, self.id = self._identities[0]
             self._compute_variant = None
 
     def bind(self) -> Runtime | None:
-        """Return the runtime to read and load by; None inside `bypass`."""
+        """Return the runtime for reads and loads; None inside `bypass`."""
         runtime = self.runtime
         if runtime is None:
             self.resolve_variant()
@@ -188,7 +185,7 @@ class Region:
         """Return the running node's runtime; None if it is stopped or disabled.
 
         Raises:
-            ConfigError: the codec is "pickle", and strangers could write here.
+            ConfigError: the codec is "pickle", and the cluster has no secret.
         """
         runtime = self.runtime
         if runtime is None:
@@ -202,24 +199,24 @@ class Region:
         return runtime
 
     def rebind(self, runtime: Runtime | None) -> None:
-        """Use *runtime* from now on; None is to ask the node at the next use."""
+        """Use *runtime* from now on. With None, ask the node at the next use."""
         self.runtime = runtime
         if runtime is None:
             self.shelf, self.entries = NearShelf(self.id), {}
             return
         self.shelf = runtime.near.shelf(self.id)
         self.entries = self.shelf.entries
-        self.near_seconds = self._seconds_near(runtime.config)
+        self.near_seconds = self._compute_near_ttl(runtime.config)
         if bypassing(self):
-            # All take the long way then, which asks.
+            # Force the slow path, which checks for a bypass.
             self.runtime, self.entries = None, {}
 
-    def _seconds_near(self, config: Config) -> float:
-        """Return for how long this process may keep what it reads; 0 for not at all."""
+    def _compute_near_ttl(self, config: Config) -> float:
+        """Return the TTL of near entries; 0 if the near cache is disabled."""
         if not config.near_entries or not config.near_bytes:
             return 0.0
-        most = config.near_ttl
-        return most if self.near_ttl is None else min(self.near_ttl, most)
+        limit = config.near_ttl
+        return limit if self.near_ttl is None else min(self.near_ttl, limit)
 
     def register(self, loader: Loader) -> None:
         """Let peers have *loader* run in this process, once the node runs.
@@ -234,17 +231,17 @@ class Region:
             self._loader = loader
 
     def near_key(self, key: object) -> object:
-        """Return what stands for *key* in the near cache of this region."""
+        """Return the key under which the near cache holds *key*."""
         return key if type(key) in _PLAIN else encode_key(key)
 
     # --- keys, values, times -----------------------------------------------------
 
     def full(self, runtime: Runtime | None, key: object) -> tuple[bytes, int]:
-        """Return the key as the cluster knows it, and its hash.
+        """Return the full key, with the region's prefix, and its hash.
 
         Raises:
-            KeyRefused: it has no stable encoding.
-            ValueTooLarge: it is over `max_key_bytes`.
+            KeyRefused: the key has no stable encoding.
+            ValueTooLarge: the key exceeds `max_key_bytes`.
         """
         located = full, _ = full_key(self.prefix, key)
         if runtime is not None and len(full) <= runtime.max_key_bytes:
@@ -252,7 +249,7 @@ class Region:
         return self.checked_key(runtime, full)
 
     def names(self, runtime: Runtime | None, keys: Iterable[object]) -> list[bytes]:
-        """Return each of *keys* as the cluster knows it; see `full`."""
+        """Return the full key of each of *keys*; see `full`."""
         prefix = self.prefix
         limit = MAX_KEY if runtime is None else runtime.config.max_key_bytes
         names = [prefix + encode_key(key) for key in keys]
@@ -270,7 +267,7 @@ class Region:
     def item(
         self, runtime: Runtime | None, key: object, value: bytes, ttl_ms: int
     ) -> Item:
-        """Return what a write of *key* sends, unless it is over a limit."""
+        """Return the write item for *key*, after checking the size limits."""
         full, _ = self.full(runtime, key)
         self.check_size(runtime, full, value)
         return Item(full, value, ttl_ms, 0)
@@ -287,16 +284,16 @@ class Region:
     def encode_value(
         self, body: bytes, ttl: Ttl, tags: tuple[int, ...] = (), cost: float = 0.0
     ) -> tuple[bytes, int]:
-        """Return what is stored of a value's bytes, and for how many milliseconds.
+        """Return the bytes to store, and their lifetime in milliseconds.
 
         Args:
-            body: the codec's bytes.
-            ttl: seconds for which they are fresh.
+            body: the codec's output.
+            ttl: how long the value is fresh.
             tags: the hashes of its tags.
-            cost: seconds that its load took.
+            cost: the seconds that its load took.
 
         Raises:
-            ConfigError: the ttl is no time, or over ten years.
+            ConfigError: the TTL is not valid.
         """
         ttl_ms = self.ttl_ms(ttl)
         keep_ms = self._keep_ms if ttl_ms > 0 else 0
@@ -316,10 +313,10 @@ class Region:
         ttl: Ttl,
         tags: tuple[int, ...],
     ) -> tuple[list[bytes], list[bytes], list[float]]:
-        """Return what is stored of many keys and values, and when each expires.
+        """Return the full keys, the bytes to store and the expiry times.
 
         Raises:
-            ValueTooLarge: one is over `max_key_bytes` or `max_value_bytes`.
+            ValueTooLarge: an entry exceeds `max_key_bytes` or `max_value_bytes`.
         """
         encode, now, stored, expires = self.codec.encode, monotonic(), [], []
         limit = NEVER if runtime is None else runtime.config.max_value_bytes
@@ -333,19 +330,19 @@ class Region:
         return keys, stored, expires
 
     def encode_loaded(self, value: object, policy: StorePolicy, cost: float) -> Loaded:
-        """Return what is stored of what a load brought after *cost* seconds.
+        """Encode a value that took *cost* seconds to load.
 
         Raises:
-            SerializationError: the value would not come back the same.
-            ConfigError: its ttl is no time, or over ten years.
+            SerializationError: the value would not survive a round trip.
+            ConfigError: its TTL is not valid.
         """
         body = self.codec.encode(value)
         paid = cost if self.freshness.early else 0.0
         ttl = policy.ttl_of(value)
         return self.encode_value(body, ttl, policy.tags, paid)
 
-    def keep_out(self, error: Exception) -> None:
-        """Count a result that cannot be stored, and say once why."""
+    def record_unstored(self, error: Exception) -> None:
+        """Count a result that cannot be stored, and log the first one's reason."""
         self.counters.unstored()
         if not self._has_warned:
             self._has_warned = True
@@ -356,48 +353,48 @@ class Region:
             )
 
     def give_up(self, error: MeshCacheError) -> None:
-        """Raise *error*, or go on without that write if the cache is to ignore it."""
+        """Raise a write's *error*, or log it if the cache ignores failed writes."""
         if not self.lenient:
             raise error
         self.counters.unwritten()
         now = monotonic()
-        if now >= self._quiet_until:
-            self._quiet_until = now + QUIET
+        if now >= self._next_warning_at:
+            self._next_warning_at = now + WARNING_INTERVAL
             _log.warning("%s (ignored, and so are others like it)", error)
 
     def encode_error(self, failure: Failure, policy: StorePolicy) -> Loaded:
-        """Return what is stored of an error that a load ended with."""
+        """Encode a loader's exception for caching."""
         ttl_ms = self.ttl_ms(policy.error_ttl)
         envelope = Envelope(packed(failure), tags=policy.tags, kind=Kind.ERROR)
         return envelope.wrap(), ttl_ms
 
     def tag_hashes(self, tags: str | Iterable[str]) -> tuple[int, ...]:
-        """Return what stands for *tags* in this cache, each once, in order.
+        """Return the hashes of the distinct *tags*, sorted by name.
 
         Raises:
-            ConfigError: one is no text, or there are too many.
+            ConfigError: a tag is not a string, or there are too many.
         """
         names = sorted({tags} if isinstance(tags, str) else set(tags))
         for name in names:
             if type(name) is not str or not name:
-                raise ConfigError(f"tags: {name!r} is no tag; a tag is a word of text")
+                raise ConfigError(f"tags: {name!r} is not a valid tag; use a string")
         if len(names) > MAX_TAGS:
             raise ConfigError(f"{len(names)} tags are over the {MAX_TAGS} of one value")
         return tuple(tag_hash(self.name, name) for name in names)
 
     def ttl_ms(self, ttl: Ttl) -> int:
-        """Return a ttl in the wire's milliseconds, with the region's jitter taken off.
+        """Return a TTL in milliseconds, reduced by the region's jitter.
 
         Raises:
-            ConfigError: it is no time, or over ten years.
+            ConfigError: the TTL is not valid.
         """
         seconds = self.ttl if ttl is UNSET else remaining(ttl)
         if seconds is None:
             return NO_EXPIRY
         if seconds == 0:
             return 0
-        less = self.random.random() * self.jitter
-        return int(seconds * (1 - less) * 1000) or 1
+        reduction = self.random.random() * self.jitter
+        return int(seconds * (1 - reduction) * 1000) or 1
 
 
 def too_long(full: bytes, limit: int) -> ValueTooLarge:
@@ -415,14 +412,13 @@ _OPEN_TO_PICKLES: Final = (
 )
 
 
-def _identity(
+def _compute_near_id(
     prefix: bytes, codec: Codec, near_ttl: float | None, *, copy: bool
 ) -> str:
-    """Return what regions have in common that may use each other's decoded values.
+    """Return an id that is equal for regions that may share decoded values.
 
-    Two caches of one name and the same options may, so one made for each request
-    finds what the one before it kept. Whether two codecs of the application's are
-    alike is not known.
+    Caches with the same name and options share them, so a cache that is created per
+    request still gets near hits. Custom codecs cannot be compared, and never share.
     """
     codec = codec.inner if isinstance(codec, Counting) else codec
     ours = isinstance(codec, MsgpackCodec | JsonCodec | BytesCodec | PickleCodec)

@@ -19,13 +19,13 @@ from meshcache.engine.ops import Backups, FindBackups, Got, Tier
 from meshcache.engine.requests.reads import read_backup
 from meshcache.hashing import PARTITION_SHIFT
 from meshcache.operations.invalidations import is_invalidated
-from meshcache.operations.lookups import Keys, Shares, share
+from meshcache.operations.lookups import Keys, KeysByHost, share
 from meshcache.operations.retry import Attempt, IndexedItem, RemoteCall, find_upstream
-from meshcache.operations.steps import AskHosts, Steps
+from meshcache.operations.steps import SendRequests, Steps
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.generations import Stamp
 from meshcache.store.record import Entry
-from meshcache.transport.streams import Part
+from meshcache.transport.streams import PeerRequest
 
 __all__ = [
     "Lookup",
@@ -62,9 +62,9 @@ def read_one(
     upstream, first = find_upstream(runtime, hashed), None
     if upstream is not None and not runtime.recovery.pending:
         # The first attempt nearly always succeeds, and needs none of a batch's lists.
-        stamp, part = take_stamp(runtime, hashed), Part(upstream, READ, (key,))
+        stamp, part = take_stamp(runtime, hashed), PeerRequest(upstream, READ, (key,))
         deadline = monotonic() + runtime.config.request_timeout
-        (items,) = yield AskHosts([part], deadline)
+        (items,) = yield SendRequests([part], deadline)
         if items and items[0][0] <= HIT:
             return _decode(items[0], check_generation(runtime, stamp, items[0][3]))
         first = Attempt(part, deadline, items)
@@ -188,7 +188,7 @@ class Lookup(RemoteCall[Got | Other]):
                 remaining.append(index)
         return remaining
 
-    def group_by_host(self, indexes: list[int]) -> Shares:
+    def group_by_host(self, indexes: list[int]) -> KeysByHost:
         """Group the keys, and do for all of them what `take_stamp` does for one."""
         runtime, keys, heard = self.runtime, self.keys, self.runtime.upstreams.heard
         self._tag_changes = runtime.tags.moves
@@ -222,7 +222,7 @@ class _Read(Lookup[None]):
         self._consume = consume
 
     def accept(
-        self, part: Part, indexes: list[int], items: Sequence[Item]
+        self, part: PeerRequest, indexes: list[int], items: Sequence[Item]
     ) -> Iterable[IndexedItem]:
         pairs: Iterable[IndexedItem] = zip(indexes, items, strict=False)
         if self._consume is not None and part.kind == READ:
@@ -261,8 +261,8 @@ class _BackupRead(RemoteCall[Got | None]):
                 yield from self.serve_locally(index)
         yield from self.run([index for index in indexes if hosts[index] != local])
 
-    def group_by_host(self, indexes: list[int]) -> Shares:
-        by_host: Shares = {}
+    def group_by_host(self, indexes: list[int]) -> KeysByHost:
+        by_host: KeysByHost = {}
         for index in indexes:
             positions, keys = by_host.setdefault(self._hosts[index], ([], []))
             positions.append(index)
@@ -270,7 +270,7 @@ class _BackupRead(RemoteCall[Got | None]):
         return by_host
 
     def accept(
-        self, part: Part, indexes: list[int], items: Sequence[Item]
+        self, part: PeerRequest, indexes: list[int], items: Sequence[Item]
     ) -> Iterable[IndexedItem]:
         for index, item in zip(indexes, items, strict=False):
             self.results[index] = _decode(item, None)

@@ -59,10 +59,10 @@ from meshcache.operations.remote import (
     take_stamp,
 )
 from meshcache.operations.retry import Attempt, IndexedItem, find_upstream
-from meshcache.operations.steps import AskHosts, Steps
+from meshcache.operations.steps import SendRequests, Steps
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.generations import Stamp
-from meshcache.transport.streams import Part
+from meshcache.transport.streams import PeerRequest
 
 __all__ = [
     "acquire_remote",
@@ -91,10 +91,10 @@ def acquire_remote(runtime: Runtime, op: LoadKey, until: float) -> Steps[Acquire
     if upstream is not None and not op.loader and not runtime.recovery.pending:
         # The first attempt nearly always succeeds, and needs none of a batch's lists.
         header = terms(runtime.me.node_id, op.timeout, op.tags)
-        part = Part(upstream, TAKE, (header, want(op.key, op.newer_than)))
+        part = PeerRequest(upstream, TAKE, (header, want(op.key, op.newer_than)))
         stamp = take_stamp(runtime, op.hashed)
         deadline = monotonic() + runtime.config.request_timeout
-        (items,) = yield AskHosts([part], deadline)
+        (items,) = yield SendRequests([part], deadline)
         if items and items[0][0] in _GRANTS:
             return _decode_grant(runtime, stamp, items[0])
         first = Attempt(part, deadline, items)
@@ -135,8 +135,8 @@ def fill_remote(
     upstream = runtime.upstreams.by_host.get(home_of(granted.store))
     if upstream is None or granted.lease is None:
         return False
-    part = Part(upstream, FILL, (fill(granted.lease, seconds), key, value))
-    (items,) = yield AskHosts([part], monotonic() + runtime.config.request_timeout)
+    part = PeerRequest(upstream, FILL, (fill(granted.lease, seconds), key, value))
+    (items,) = yield SendRequests([part], monotonic() + runtime.config.request_timeout)
     return bool(items)
 
 
@@ -150,10 +150,10 @@ def fail_remote(
         if upstream and upstream.peer.member.revision and granted.lease:
             by_upstream.setdefault(upstream, {})[key] = lease_bytes(granted.lease) + key
     parts = [
-        Part(upstream, FAIL, [packed(failure), *strings.values()])
+        PeerRequest(upstream, FAIL, [packed(failure), *strings.values()])
         for upstream, strings in by_upstream.items()
     ]
-    replies = yield AskHosts(parts, monotonic() + runtime.config.request_timeout)
+    replies = yield SendRequests(parts, monotonic() + runtime.config.request_timeout)
     pairs = zip(by_upstream.values(), replies, strict=True)
     return {key for keys, items in pairs for key in [*keys][: len(items or ())]}
 
@@ -214,11 +214,11 @@ class _Take(_LeaseCall[Busy]):
         self.newer_than = newer_than
         self._header = header
 
-    def build_request(self, upstream: Upstream, strings: list[bytes]) -> Part:
-        return Part(upstream, TAKE, [self._header, *strings])
+    def build_request(self, upstream: Upstream, strings: list[bytes]) -> PeerRequest:
+        return PeerRequest(upstream, TAKE, [self._header, *strings])
 
     def accept(
-        self, part: Part, indexes: list[int], items: Sequence[Item]
+        self, part: PeerRequest, indexes: list[int], items: Sequence[Item]
     ) -> Iterable[IndexedItem]:
         for index, item in zip(indexes, items, strict=False):
             if item[0] in _GRANTS:
@@ -260,18 +260,22 @@ class _Load(_LeaseCall[Raised | TimedOut | Here]):
             self._runner = self.runtime.upstreams.by_node.get(node) if node else None
         yield from super().send(indexes)
 
-    def build_request(self, upstream: Upstream, strings: list[bytes]) -> Part:
+    def build_request(self, upstream: Upstream, strings: list[bytes]) -> PeerRequest:
         op, caller, self._sent_at = self._op, self.runtime.me.node_id, monotonic()
         if self.kind == READ:
-            return Part(upstream, READ, [op.key])
+            return PeerRequest(upstream, READ, [op.key])
         if self.kind == TAKE:
-            return Part(upstream, TAKE, [terms(caller, op.timeout, op.tags), *strings])
+            return PeerRequest(
+                upstream, TAKE, [terms(caller, op.timeout, op.tags), *strings]
+            )
         runner, home = self._runner, upstream.peer.member.home
         if runner is not None and not runner.gone and runner.peer.member.home == home:
             upstream, runner.used = runner, True
         header = terms(caller, max(0.001, self._until - self._sent_at), op.tags)
         loader = encode_loader(op.loader, op.loader_version)
-        return Part(upstream, LOAD, [header, *strings, loader, op.args], self._until)
+        return PeerRequest(
+            upstream, LOAD, [header, *strings, loader, op.args], self._until
+        )
 
     def handle_reply(self, attempt: Attempt, indexes: list[int]) -> None:
         part, _, items = attempt
@@ -287,7 +291,7 @@ class _Load(_LeaseCall[Raised | TimedOut | Here]):
         super().handle_reply(attempt, indexes)
 
     def accept(
-        self, part: Part, indexes: list[int], items: Sequence[Item]
+        self, part: PeerRequest, indexes: list[int], items: Sequence[Item]
     ) -> Iterable[IndexedItem]:
         item, status = items[0], items[0][0]
         if part.kind == LOAD and status not in {AWAY, BUSY}:

@@ -20,7 +20,7 @@ from meshcache.engine.requests.upstreams import Upstream
 from meshcache.engine.requests.waiting import needs_stored_value
 from meshcache.operations.lookups import Keys
 from meshcache.operations.retry import Attempt, IndexedItem, RemoteCall, find_upstream
-from meshcache.operations.steps import AskHosts, Steps
+from meshcache.operations.steps import SendRequests, Steps
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.changes import (
     DONE,
@@ -32,7 +32,7 @@ from meshcache.store.changes import (
     change,
 )
 from meshcache.store.store import Stuck
-from meshcache.transport.streams import Part
+from meshcache.transport.streams import PeerRequest
 
 __all__ = ["BLOCKED", "write_remote"]
 
@@ -55,9 +55,9 @@ def write_remote(
     first, hashed = None, keys[0][1]
     if len(items) == 1 and (upstream := find_upstream(runtime, hashed)):
         # The first attempt nearly always succeeds, and needs none of a batch's lists.
-        part = Part(upstream, WRITE, [_VERBS[verb], requests.change(items[0])])
+        part = PeerRequest(upstream, WRITE, [_VERBS[verb], requests.change(items[0])])
         deadline = monotonic() + runtime.config.request_timeout
-        (reply,) = yield AskHosts([part], deadline)
+        (reply,) = yield SendRequests([part], deadline)
         if reply and (result := _RESULTS.get(reply[0][0])):
             _, number, _, generation, _ = reply[0]
             runtime.store.renew_keys([hashed])
@@ -91,11 +91,11 @@ class _Write(RemoteCall[WriteResult | Unreached]):
     def encode(self, indexes: list[int], keys: list[bytes]) -> list[bytes]:
         return [*map(requests.change, map(self._items.__getitem__, indexes))]
 
-    def build_request(self, upstream: Upstream, strings: list[bytes]) -> Part:
-        return Part(upstream, self.kind, [_VERBS[self._verb], *strings])
+    def build_request(self, upstream: Upstream, strings: list[bytes]) -> PeerRequest:
+        return PeerRequest(upstream, self.kind, [_VERBS[self._verb], *strings])
 
     def accept(
-        self, part: Part, indexes: list[int], items: Sequence[requests.Item]
+        self, part: PeerRequest, indexes: list[int], items: Sequence[requests.Item]
     ) -> Iterable[IndexedItem]:
         keys, results, wrote = self.keys, self.results, self.runtime.upstreams.wrote
         self.runtime.store.renew_keys([keys[index][1] for index in indexes])

@@ -25,17 +25,17 @@ from meshcache.codec.requests import AWAY, MAX_STRINGS, WAITING_FORM, WRITE, Ite
 from meshcache.engine.ops import (
     Closed,
     FetchArriving,
-    FollowHosts,
     LegacyReply,
     LegacyRequest,
+    SelectUpstreams,
     Unresponsive,
 )
 from meshcache.engine.requests.upstreams import Upstream
 from meshcache.hashing import PARTITION_SHIFT
-from meshcache.operations.lookups import Keys, Shares, share
-from meshcache.operations.steps import AskHosts, Found, Steps
+from meshcache.operations.lookups import Keys, KeysByHost, share
+from meshcache.operations.steps import Replies, SendRequests, Steps
 from meshcache.runtime.runtime import Runtime
-from meshcache.transport.streams import Part
+from meshcache.transport.streams import PeerRequest
 
 __all__ = ["Attempt", "IndexedItem", "RemoteCall", "find_upstream"]
 
@@ -44,7 +44,7 @@ Result = TypeVar("Result")
 IndexedItem: TypeAlias = tuple[int, Item]
 """A key's position in the batch, and the reply for it."""
 
-Share: TypeAlias = tuple[list[int], list[bytes]]
+HostKeys: TypeAlias = tuple[list[int], list[bytes]]
 """The positions of the keys that go to one host, and those keys."""
 
 MIN_RETRY_DELAY: Final = 0.0005
@@ -58,7 +58,7 @@ redirected after that uses the waiting form."""
 class Attempt(NamedTuple):
     """A request that was sent, its deadline, and its reply if there was one."""
 
-    part: Part
+    part: PeerRequest
     deadline: float
     items: Sequence[Item] | None
 
@@ -101,7 +101,7 @@ class RemoteCall(ABC, Generic[Result]):
 
     @abstractmethod
     def accept(
-        self, part: Part, indexes: list[int], items: Sequence[Item]
+        self, part: PeerRequest, indexes: list[int], items: Sequence[Item]
     ) -> Iterable[IndexedItem]:
         """Record the results in a reply; return the items that are not results."""
 
@@ -113,11 +113,11 @@ class RemoteCall(ABC, Generic[Result]):
         """Return one string of the request for each key."""
         return keys
 
-    def build_request(self, upstream: Upstream, strings: list[bytes]) -> Part:
+    def build_request(self, upstream: Upstream, strings: list[bytes]) -> PeerRequest:
         """Return the request for the encoded keys."""
-        return Part(upstream, self.kind, strings)
+        return PeerRequest(upstream, self.kind, strings)
 
-    def group_by_host(self, indexes: list[int]) -> Shares:
+    def group_by_host(self, indexes: list[int]) -> KeysByHost:
         """Group keys by the host to send them to. Called just before sending."""
         runtime = self.runtime
         words = runtime.generations, runtime.upstreams.heard
@@ -200,7 +200,9 @@ class RemoteCall(ABC, Generic[Result]):
                 yield from self._send_legacy(part, positions)
         if requests:
             deadline = self._compute_reply_deadline()
-            replies: Found = yield AskHosts([part for part, _ in requests], deadline)
+            replies: Replies = yield SendRequests(
+                [part for part, _ in requests], deadline
+            )
             for (part, positions), items in zip(requests, replies, strict=True):
                 self.handle_reply(Attempt(part, deadline, items), positions)
 
@@ -208,7 +210,7 @@ class RemoteCall(ABC, Generic[Result]):
         least = self.MIN_TIMEOUT_SHARE * self.runtime.config.request_timeout
         return max(self.deadline, monotonic() + least)
 
-    def _send_legacy(self, part: Part, indexes: list[int]) -> Steps[None]:
+    def _send_legacy(self, part: PeerRequest, indexes: list[int]) -> Steps[None]:
         """Have the engine translate a request that a peer is too old to know."""
         deadline, peer = self._compute_reply_deadline(), part.upstream.peer.member
         seconds = max(0.0, part.wait_until - monotonic())
@@ -233,7 +235,7 @@ class RemoteCall(ABC, Generic[Result]):
             else:
                 self.on_must_wait(index)
 
-    def _follow_redirect(self, part: Part, index: int, owner: int) -> None:
+    def _follow_redirect(self, part: PeerRequest, index: int, owner: int) -> None:
         runtime, home = self.runtime, part.upstream.peer.member.home
         has_moved = runtime.moved(self.keys[index][1], home, owner)
         elapsed = monotonic() + runtime.config.request_timeout - self.deadline
@@ -247,7 +249,7 @@ class RemoteCall(ABC, Generic[Result]):
 
     # --- routing -----------------------------------------------------------------
 
-    def _route(self, indexes: list[int]) -> Steps[list[tuple[Upstream, Share]]]:
+    def _route(self, indexes: list[int]) -> Steps[list[tuple[Upstream, HostKeys]]]:
         """Find an upstream for each key, and set aside the keys that have none."""
         runtime, by_host = self.runtime, self.group_by_host(indexes)
         local, upstreams = runtime.me.home, runtime.upstreams.by_host
@@ -258,7 +260,7 @@ class RemoteCall(ABC, Generic[Result]):
         )
         unresponsive: Mapping[bytes, str] = {}
         if missing:
-            outcome = yield FollowHosts(missing)
+            outcome = yield SelectUpstreams(missing)
             if not isinstance(outcome, Unresponsive):  # This node is stopping or busy.
                 outcome = Unresponsive(dict.fromkeys(missing, ""))
             unresponsive, by_host = outcome.addresses, self.group_by_host(indexes)
@@ -303,8 +305,8 @@ class RemoteCall(ABC, Generic[Result]):
         return remote
 
     def _build_requests(
-        self, routed: list[tuple[Upstream, Share]]
-    ) -> list[tuple[Part, list[int]]]:
+        self, routed: list[tuple[Upstream, HostKeys]]
+    ) -> list[tuple[PeerRequest, list[int]]]:
         config, requests = self.runtime.config, []
         max_keys = min(config.max_batch_keys, MAX_STRINGS - 1)
         for upstream, (indexes, keys) in routed:

@@ -1,12 +1,10 @@
-"""One way to write an operation, two ways to run it.
+"""Run an operation either synchronously or asynchronously.
 
-An operation of the facade is a generator. It yields what it needs done: a question for
-another host, a loader to run, or some time to pass. It is sent what came of it. `run`
-does these steps by waiting, `arun` by awaiting, and neither knows what the operation is
-about; so the sync and the async face cannot differ.
+An operation is a generator. It yields steps, such as a request, a loader call or a
+delay, and is sent their results. `run` blocks on each step and `arun` awaits it, so the
+sync and async APIs share all their logic.
 
-What each load or remote read makes and drops again is a class with slots. A named tuple
-takes twice as long to make and to read.
+Steps on hot paths are classes with slots, because named tuples are twice as slow.
 """
 
 from __future__ import annotations
@@ -26,20 +24,20 @@ from meshcache.redaction import describe_callable
 from meshcache.runtime.chain import loading
 from meshcache.runtime.overruns import Overruns
 from meshcache.runtime.runtime import Runtime
-from meshcache.transport.streams import Part
+from meshcache.transport.streams import PeerRequest
 
 if TYPE_CHECKING:
     import asyncio
 
 __all__ = [
     "PENDING",
-    "AskHosts",
-    "Await",
-    "Found",
+    "CallLoader",
     "Refresh",
-    "RunHere",
+    "Replies",
+    "SendRequests",
     "Step",
     "Steps",
+    "WaitForLease",
     "arun",
     "run",
 ]
@@ -48,7 +46,7 @@ Result = TypeVar("Result")
 
 
 @dataclass(slots=True)
-class RunHere:
+class CallLoader:
     """Run *loader* in the caller's own context, inside *scope*.
 
     An awaitable is cancelled after *timeout* seconds, or later if it overran before
@@ -62,12 +60,12 @@ class RunHere:
     give_up: Callable[[], bool] | None = None
 
 
-class Await(NamedTuple):
-    """Wait until somebody's lease has ended, for *seconds* at most.
+class WaitForLease(NamedTuple):
+    """Wait up to *seconds* for another caller's lease to end.
 
-    Sent back: the port at which this caller is woken. If that is not the one by which
-    the lease knows it, nothing was waited for: it is to be found again with that. A
-    thread has port 0, and is woken all the same.
+    The result is the port at which this caller is woken; 0 for a thread. If that
+    differs from *port*, the step returns at once, and the caller must register the new
+    port with the lease.
     """
 
     lease: Lease
@@ -77,22 +75,21 @@ class Await(NamedTuple):
 
 
 @dataclass(slots=True)
-class AskHosts:
-    """Ask other hosts, all of them at once, for what their stores can answer.
+class SendRequests:
+    """Send requests to other hosts concurrently.
 
-    Sent back: what came of each part, which may end before its last key; None where no
-    answer has come by the time *until*.
+    The result has one reply for each, or None where none arrived by the time *until*.
     """
 
-    parts: list[Part]
+    parts: list[PeerRequest]
     until: float
 
 
 class Refresh(NamedTuple):
-    """Do *steps* as the refresh of *key*, and wait *patience* seconds for their end.
+    """Run *steps* as the background refresh of *key*, and wait *patience* seconds.
 
-    Sent back: what they return; `PENDING` if they have not ended by then, or were not
-    begun because there is no room for them.
+    The result is theirs, or `PENDING` if they are still running or could not be
+    started.
     """
 
     key: bytes
@@ -101,19 +98,19 @@ class Refresh(NamedTuple):
 
 
 PENDING: Final = object()
-"""What a `Refresh` answers that has not ended."""
+"""The result of a `Refresh` that has not finished."""
 
-Found: TypeAlias = "Iterable[Sequence[Item] | None]"
-"""What an `AskHosts` answers. A thread waits for each when it comes to it."""
+Replies: TypeAlias = "Iterable[Sequence[Item] | None]"
+"""The result of `SendRequests`. A thread blocks for each reply as it iterates."""
 
-Step: TypeAlias = Asked | AskHosts | RunHere | Refresh | Await | float
-"""A number is seconds to wait, as the store asks where its locks are taken."""
+Step: TypeAlias = Asked | SendRequests | CallLoader | Refresh | WaitForLease | float
+"""A number is a delay in seconds."""
 
 Steps: TypeAlias = Generator[Step, Any, Result]
 
 
 def run(runtime: Runtime | None, steps: Steps[Result]) -> Result:
-    """Do *steps* on the calling thread.
+    """Run *steps* on the calling thread.
 
     Raises:
         TypeError: a loader turned out to be asynchronous.
@@ -123,7 +120,7 @@ def run(runtime: Runtime | None, steps: Steps[Result]) -> Result:
         step = next(steps)
         while True:
             try:
-                answer = _do(runtime, step)
+                answer = _run_step(runtime, step)
             except BaseException as error:  # noqa: BLE001 - the operation decides
                 raised = error
                 step = steps.throw(error)
@@ -133,32 +130,32 @@ def run(runtime: Runtime | None, steps: Steps[Result]) -> Result:
         result: Result = done.value
         return result
     except RuntimeError as error:
-        # What a loader's StopIteration becomes on its way out of a generator (PEP 479).
+        # A generator turns a loader's StopIteration into RuntimeError (PEP 479).
         stop = error.__cause__
         if isinstance(stop, StopIteration) and error is not raised:
             raise stop from None
         raise
 
 
-def _do(runtime: Runtime | None, step: Step) -> Any:
-    if isinstance(step, AskHosts):
+def _run_step(runtime: Runtime | None, step: Step) -> Any:
+    if isinstance(step, SendRequests):
         assert runtime is not None
         return runtime.connections.exchange(step.parts, step.until)
-    if isinstance(step, RunHere):
-        return _load_here(step)
+    if isinstance(step, CallLoader):
+        return _call_loader(step)
     if isinstance(step, float):
         time.sleep(step)
         return None
     assert runtime is not None
     if isinstance(step, Refresh):
         return _refresh(runtime, step)
-    if isinstance(step, Await):
+    if isinstance(step, WaitForLease):
         runtime.place.sleep(step.lease, step.hashed, step.seconds)
         return 0
     return runtime.ask(step)
 
 
-def _load_here(step: RunHere) -> Any:
+def _call_loader(step: CallLoader) -> Any:
     with step.scope:
         value = step.loader()
     if hasattr(value, "__await__"):
@@ -173,13 +170,13 @@ def _load_here(step: RunHere) -> Any:
 
 
 def _refresh(runtime: Runtime, step: Refresh) -> Any:
-    ended = runtime.background.start(step.key, lambda: run(runtime, step.steps()))
-    if ended is None or not step.patience:
+    future = runtime.background.start(step.key, lambda: run(runtime, step.steps()))
+    if future is None or not step.patience:
         return PENDING
     try:
-        return ended.result(step.patience)
+        return future.result(step.patience)
     except TimeoutError:
-        if ended.done():
+        if future.done():
             raise
         return PENDING
 
@@ -187,13 +184,13 @@ def _refresh(runtime: Runtime, step: Refresh) -> Any:
 async def arun(
     runtime: Runtime | None, steps: Steps[Result], step: Step | None = None
 ) -> Result:
-    """Do *steps* on the running loop, of which *step* may have come already."""
+    """Run *steps* on the event loop. Pass *step* if the first is already yielded."""
     try:
         if step is None:
             step = next(steps)
         while True:
             try:
-                answer = await _ado(runtime, step)
+                answer = await _arun_step(runtime, step)
             except BaseException as error:  # noqa: BLE001 - the operation decides
                 step = steps.throw(error)
             else:
@@ -203,12 +200,12 @@ async def arun(
         return result
 
 
-def _ado(runtime: Runtime | None, step: Step) -> Awaitable[Any]:
-    if isinstance(step, AskHosts):
+def _arun_step(runtime: Runtime | None, step: Step) -> Awaitable[Any]:
+    if isinstance(step, SendRequests):
         assert runtime is not None
         return runtime.connections.aexchange(step.parts, step.until)
-    if isinstance(step, RunHere):
-        return _load_within(runtime, step)
+    if isinstance(step, CallLoader):
+        return _acall_with_timeout(runtime, step)
     if isinstance(step, float):
         import asyncio  # noqa: PLC0415 - only tasks need it
 
@@ -216,7 +213,7 @@ def _ado(runtime: Runtime | None, step: Step) -> Awaitable[Any]:
     assert runtime is not None
     if isinstance(step, Refresh):
         return _arefresh(runtime, step)
-    if isinstance(step, Await):
+    if isinstance(step, WaitForLease):
         return runtime.waiters.wait(runtime.store, *step)
     return runtime.aask(step)
 
@@ -225,23 +222,23 @@ async def _arefresh(runtime: Runtime, step: Refresh) -> Any:
     import asyncio  # noqa: PLC0415 - only tasks need it
 
     background = runtime.background
-    ended = background.start_task(step.key, lambda: arun(runtime, step.steps()))
-    if ended is None or not step.patience:
+    future = background.start_task(step.key, lambda: arun(runtime, step.steps()))
+    if future is None or not step.patience:
         return PENDING
-    # Not by `wait_for`: what is given up here goes on for others.
-    waiting = asyncio.wrap_future(ended)
-    waiting.add_done_callback(_seen)
+    # `wait_for` would cancel the refresh, which other callers still need.
+    waiting = asyncio.wrap_future(future)
+    waiting.add_done_callback(_retrieve_exception)
     done, _ = await asyncio.wait([waiting], timeout=step.patience)
     return done.pop().result() if done else PENDING
 
 
-def _seen(waiting: asyncio.Future[object]) -> None:
-    """Take note of an error that nobody waits for any more: it was told elsewhere."""
+def _retrieve_exception(waiting: asyncio.Future[object]) -> None:
+    """Retrieve an exception that was reported elsewhere, so asyncio does not log it."""
     if not waiting.cancelled():
         waiting.exception()
 
 
-async def _load_within(runtime: Runtime | None, step: RunHere) -> Any:
+async def _acall_with_timeout(runtime: Runtime | None, step: CallLoader) -> Any:
     import asyncio  # noqa: PLC0415 - only tasks need it
 
     overruns = Overruns() if runtime is None else runtime.loops.overruns
@@ -252,7 +249,7 @@ async def _load_within(runtime: Runtime | None, step: RunHere) -> Any:
     try:
         with step.scope:
             async with asyncio.timeout(step.timeout * factor) as limit:
-                value = await _load(step.loader)
+                value = await _acall_loader(step.loader)
     except TimeoutError:
         if not limit.expired():
             raise
@@ -271,25 +268,25 @@ async def _load_within(runtime: Runtime | None, step: RunHere) -> Any:
     return value
 
 
-async def _load(loader: Callable[[], Any]) -> Any:
+async def _acall_loader(loader: Callable[[], Any]) -> Any:
     if iscoroutinefunction(loader):
         return await loader()
     import asyncio  # noqa: PLC0415 - only tasks need it
 
-    # A plain function may block, so it does so elsewhere, in the caller's context.
-    # What it returns may still be for us to await: `lambda: fetch(key)`.
-    value = await asyncio.to_thread(_plainly, loader)
+    # A plain function may block, so it runs in a thread with the caller's context.
+    # Its result may still be awaitable, as with `lambda: fetch(key)`.
+    value = await asyncio.to_thread(_call_in_thread, loader)
     if isawaitable(value):
         awaitable: Awaitable[Any] = value
         return await awaitable
     return value
 
 
-def _plainly(loader: Callable[[], Any]) -> Any:
+def _call_in_thread(loader: Callable[[], Any]) -> Any:
     try:
         return loader()
     except StopIteration as error:
-        # No future takes this one: its caller would wait for ever.
+        # A future cannot hold StopIteration, so the caller would hang.
         raise RuntimeError(
             f"{describe_callable(loader)} raised StopIteration"
         ) from error

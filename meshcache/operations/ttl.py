@@ -1,4 +1,4 @@
-"""Seconds as the application gives them: how long to keep, and how long to wait."""
+"""Validate the TTLs and timeouts that an application passes."""
 
 from __future__ import annotations
 
@@ -22,40 +22,42 @@ Seconds: TypeAlias = float | timedelta
 """A time, as a number of seconds or as a `timedelta`."""
 
 Ttl: TypeAlias = Seconds | Unset | None
-"""Time to live; None for ever; 0 or less not at all; UNSET the cache's default."""
+"""None never expires, 0 or less is not stored, and UNSET is the cache's default."""
 
 MAX_TTL: Final = 10 * 365 * 86_400.0
 MAX_LOAD_TIMEOUT: Final = 86_400.0
 
 
 def checked_ttl(ttl: object, what: str) -> float | None:
-    """Return a time to live in seconds, or None for ever.
+    """Return a time to live in seconds, or None for no expiry.
 
     Raises:
-        ConfigError: it is negative, not finite, over ten years, or no time.
+        ConfigError: it is negative, not finite, over ten years, or not a duration.
     """
     if ttl is None:
         return None
-    seconds = _seconds(ttl)
+    seconds = _to_seconds(ttl)
     if seconds is None:
-        raise ConfigError(f"{what}={ttl!r} is no number of seconds; None is for ever")
+        raise ConfigError(
+            f"{what}={ttl!r} is not a number of seconds; None never expires"
+        )
     if not 0 <= seconds <= MAX_TTL:
         raise ConfigError(
-            f"{what}={ttl!r} is not in 0 to {MAX_TTL:g} seconds; None is for ever"
+            f"{what}={ttl!r} is not in 0 to {MAX_TTL:g} seconds; None never expires"
         )
     return seconds
 
 
 def remaining(ttl: object) -> float | None:
-    """Return for how long a value is to live from now on, or None for ever.
+    """Return a value's TTL in seconds, or None if it never expires.
 
-    Unlike a setting it may be negative, as the difference of two times can be. Then it
-    is over already, which is 0.
+    Unlike a setting, it may be negative, as a difference of two times can be. That
+    counts as 0.
 
     Raises:
-        ConfigError: it is not finite, over ten years, or no time.
+        ConfigError: it is not a finite duration of up to ten years.
     """
-    seconds = _seconds(ttl)
+    seconds = _to_seconds(ttl)
     if seconds is not None and seconds < 0:
         return 0.0
     return checked_ttl(ttl, "ttl")
@@ -65,21 +67,21 @@ def checked_timeout(timeout: object, what: str = "load_timeout") -> float:
     """Return a time to wait in seconds, or 0 for the node's setting.
 
     Raises:
-        ConfigError: it is not positive, not finite, over a day, or no time.
+        ConfigError: it is not positive, not finite, over a day, or not a duration.
     """
     if timeout is None:
         return 0.0
-    seconds = _seconds(timeout)
+    seconds = _to_seconds(timeout)
     if seconds is None or not 0 < seconds <= MAX_LOAD_TIMEOUT:
         raise ConfigError(
-            f"{what}={timeout!r} is no number of seconds above 0, up to "
+            f"{what}={timeout!r} is not a number of seconds above 0, up to "
             f"{MAX_LOAD_TIMEOUT:g}; None is the node's setting"
         )
     return seconds
 
 
-def _seconds(time: object) -> float | None:
-    """Return *time* in seconds, or None if it is none."""
+def _to_seconds(time: object) -> float | None:
+    """Return *time* in seconds, or None if it is not a duration."""
     if isinstance(time, timedelta):
         return time.total_seconds()
     if isinstance(time, bool) or not isinstance(time, int | float):

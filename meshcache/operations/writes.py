@@ -69,24 +69,28 @@ __all__ = [
     "write_one",
 ]
 
-PAUSE: Final = 0.01
-"""Seconds before an operation is offered again that the node had no room for."""
+MAILBOX_RETRY_DELAY: Final = 0.01
+"""Seconds before an operation is submitted again when the engine's mailbox is full."""
 
-Told: TypeAlias = tuple[int, Item, WriteResult | Unreached]
-"""The index of one of many writes, what it was, and how it went."""
+IndexedResult: TypeAlias = tuple[int, Item, WriteResult | Unreached]
+"""A write's position in its batch, the write, and its result."""
 
 
 def write(
     region: Region, runtime: Runtime | None, verb: Verb, items: Sequence[Item]
 ) -> Steps[tuple[WriteResult | Unreached, ...]]:
-    """Do one write of each item; return how each went, in order.
+    """Execute each item, and return the results in order.
 
     Raises:
-        NodeClosed: the node does not run.
+        NodeClosed: the node is not running.
     """
     if runtime is None:
-        goes = _not_kept if _is_off(region, verb.name.lower()) else _ignored
-        return tuple(goes(verb, item) for item in items)
+        get_result = (
+            _result_when_disabled
+            if _check_disabled(region, verb.name.lower())
+            else _result_when_ignored
+        )
+        return tuple(get_result(verb, item) for item in items)
     queued = find_queued(runtime, verb, items) if runtime.recovery.pending else None
     results: list[WriteResult | Unreached] = []
     keys = [(item.key, key_hash(item.key)) for item in items]
@@ -106,13 +110,13 @@ def write(
         theirs = [items[index] for index in elsewhere]
         located = [keys[index] for index in elsewhere]
         try:
-            told = yield from write_remote(
+            checks = yield from write_remote(
                 runtime, verb, theirs, located, patient=not region.lenient
             )
         except BaseException:
             abandon_writes(runtime, verb, theirs)
             raise
-        for index, result in zip(elsewhere, told, strict=True):
+        for index, result in zip(elsewhere, checks, strict=True):
             results[index] = result
     if queued:
         yield from cancel_queued(runtime, queued, results)
@@ -124,7 +128,7 @@ def write(
 def write_one(
     region: Region, runtime: Runtime | None, verb: Verb, item: Item
 ) -> Steps[WriteResult]:
-    """Do one write of one item, or raise what kept it from being done."""
+    """Execute one item, and raise if it fails."""
     results = yield from write(region, runtime, verb, [item])
     return outcome(region, verb, item, results[0])
 
@@ -136,11 +140,12 @@ def write_many(  # noqa: PLR0917 - columns of one table
     keys: list[bytes],
     values: Sequence[bytes | None],
     expires: list[float],
-) -> Steps[tuple[int, list[Told]]]:
-    """SET or DELETE many keys, by their full names.
+) -> Steps[tuple[int, list[IndexedResult]]]:
+    """Set or delete many full keys.
 
     Returns:
-        how many values were removed, and how each write went that was not simply done.
+        the number of values removed in bulk, and the results that the caller must
+            check.
     """
     now, outcomes = monotonic(), bytearray(len(keys))
     # Deletes that must also reach backups take the general path.
@@ -162,21 +167,21 @@ def write_many(  # noqa: PLR0917 - columns of one table
 def delete_many(
     region: Region, runtime: Runtime | None, keys: list[bytes]
 ) -> Steps[int]:
-    """Remove many keys; return how many there were."""
+    """Delete many keys, and return how many existed."""
     columns = keys, [None] * len(keys), [0.0] * len(keys)
-    count, told = yield from write_many(region, runtime, Verb.DELETE, *columns)
-    results = [outcome(region, Verb.DELETE, item, one) for _, item, one in told]
+    count, checks = yield from write_many(region, runtime, Verb.DELETE, *columns)
+    results = [outcome(region, Verb.DELETE, item, one) for _, item, one in checks]
     return count + sum(result.status is Status.HIT for result in results)
 
 
 def clear(region: Region, runtime: Runtime | None) -> Steps[None]:
-    """Forget the region and its parts, on every member.
+    """Invalidate a region and its subregions on every host.
 
     Raises:
-        PeerUnavailable, PeerTimeout: some member was not reached.
+        PeerUnavailable, PeerTimeout: a host was not reached.
     """
     if runtime is None:
-        _is_off(region, "clear")
+        _check_disabled(region, "clear")
         return
     cache = region.name.encode(errors="surrogatepass")
     yield from runtime.store.clear(cache, time_ns())
@@ -186,14 +191,14 @@ def clear(region: Region, runtime: Runtime | None) -> Steps[None]:
 
 
 def untag(region: Region, runtime: Runtime | None, tags: Iterable[str]) -> Steps[None]:
-    """Forget all in the region's cache that bears one of *tags*, on every member.
+    """Invalidate the cache's entries that have one of *tags*, on every host.
 
     Raises:
-        PeerUnavailable, PeerTimeout: some member was not reached.
+        PeerUnavailable, PeerTimeout: a host was not reached.
     """
     names = list(dict.fromkeys(tags))
     if runtime is None:
-        _is_off(region, "invalidate_tags")
+        _check_disabled(region, "invalidate_tags")
         return
     if len(names) > MAX_UNTAGGED:
         raise ConfigError(
@@ -236,7 +241,7 @@ def _submit_broadcast(runtime: Runtime, operation: Broadcast) -> Steps[list[Unre
             return [each for each in result.results if isinstance(each, Unreached)]
         if result.taken or runtime.closed or monotonic() > deadline:
             return [Unreached("", unknown=result.taken)]
-        yield PAUSE
+        yield MAILBOX_RETRY_DELAY
 
 
 def _is_only_host(runtime: Runtime) -> bool:
@@ -255,8 +260,8 @@ def _broadcast_error(what: str, missed: list[Unreached]) -> PeerUnavailable:
     )
 
 
-def _is_off(region: Region, what: str) -> bool:
-    """Whether there is no node because none is wanted; else give up what was asked."""
+def _check_disabled(region: Region, what: str) -> bool:
+    """Return whether caching is disabled; otherwise report the stopped node."""
     if region.node.state is NodeState.DISABLED:
         return True
     error = f"{what} in {region.name!r}: {region.node!r} does not run"
@@ -267,20 +272,17 @@ def _is_off(region: Region, what: str) -> bool:
 def outcome(
     region: Region, verb: Verb, item: Item, result: WriteResult | Unreached
 ) -> WriteResult:
-    """Return *result*, or raise what kept the write from being done.
-
-    In a cache that ignores that, it is as if nothing was stored there, nor is now.
-    """
+    """Return *result*, or raise its error unless the cache ignores failed writes."""
     if region.lenient and isinstance(result, Unreached):
-        region.give_up(_unreached(item, result))
-        return _ignored(verb, item)
+        region.give_up(_unreachable_error(item, result))
+        return _result_when_ignored(verb, item)
     return checked(item, result)
 
 
 def checked(item: Item, result: WriteResult | Unreached) -> WriteResult:
-    """Return *result*, or raise what kept the write from being done."""
+    """Return *result*, or raise its error."""
     if isinstance(result, Unreached):
-        raise _unreached(item, result)
+        raise _unreachable_error(item, result)
     if result.status is Status.TOO_LARGE:
         raise ValueTooLarge(
             f"the value of {redact_key(item.key)} takes {len(item.value)} bytes, over "
@@ -288,14 +290,14 @@ def checked(item: Item, result: WriteResult | Unreached) -> WriteResult:
         )
     if result.status is Status.NOT_A_NUMBER:
         raise NotANumber(
-            f"{redact_key(item.key)} holds something that is no integer to count; "
+            f"{redact_key(item.key)} holds a value that is not an integer; "
             "delete it, or count under another key"
         )
     return result
 
 
-def _not_kept(verb: Verb, item: Item) -> WriteResult:
-    """Return how a write goes in a cache that is always empty: meshcache is off."""
+def _result_when_disabled(verb: Verb, item: Item) -> WriteResult:
+    """Return the result of a write while caching is disabled."""
     if item.when not in {When.ANYTHING, When.NOTHING}:
         return NOTHING
     if verb is Verb.INCR:
@@ -305,13 +307,13 @@ def _not_kept(verb: Verb, item: Item) -> WriteResult:
     return DONE if verb is Verb.SET else NOTHING
 
 
-def _ignored(verb: Verb, item: Item) -> WriteResult:
-    """Return how a write goes that was not done, in a cache that ignores it."""
-    return NOTHING if verb is Verb.SET else _not_kept(verb, item)
+def _result_when_ignored(verb: Verb, item: Item) -> WriteResult:
+    """Return the result of a failed write in a cache that ignores failures."""
+    return NOTHING if verb is Verb.SET else _result_when_disabled(verb, item)
 
 
-def _unreached(item: Item, result: Unreached) -> PeerUnavailable:
-    """Return the error of a write whose owner did not do it."""
+def _unreachable_error(item: Item, result: Unreached) -> PeerUnavailable:
+    """Return the error for a write that its owner did not confirm."""
     what = f"key {redact_key(item.key)}"
     where = result.address or "its owner"
     if result.unknown:

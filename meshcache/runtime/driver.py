@@ -40,7 +40,7 @@ from meshcache.engine.effects import (
 )
 from meshcache.engine.engine import Engine
 from meshcache.engine.ops import CancelRequest, Closed, Operation
-from meshcache.engine.requests.calls import LAST_WORDS
+from meshcache.engine.requests.calls import LEAVE_GRACE
 from meshcache.errors import LocalProtocolError, RemoteProtocolError
 from meshcache.host.stores import Place
 from meshcache.host.wakes import Port
@@ -317,7 +317,7 @@ class Driver:
             member, now = news.member, monotonic()
             self._transport.forget(member.address)
             # A member that has left may still have replies in flight.
-            when = now + 2 * LAST_WORDS if member.state is State.LEFT else now
+            when = now + 2 * LEAVE_GRACE if member.state is State.LEFT else now
             self._parted.append((when, member.data_address))
             self._close_links(now)
         self._told(news)

@@ -1,1 +1,1 @@
-"""How frames travel: over ZeroMQ, or through memory for the simulator."""
+"""Transports: TCP for requests, ZeroMQ for control, and a simulated network."""

@@ -1,4 +1,4 @@
-"""What comes in, by whatever way, and what is counted of it."""
+"""Received frames, and the transport's counters."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Arrival(NamedTuple):
 @final
 @dataclass(slots=True)
 class Traffic(Counters):
-    """Network traffic and connections."""
+    """The transport's counters."""
 
     frames_sent: int = counter("frames sent on the control and data planes")
     frames_received: int = counter("frames received on both planes")

@@ -1,7 +1,7 @@
-"""Frames over a connected socket, encrypted by TLS where the cluster has a key.
+"""Frames over a connected socket, with TLS if the cluster has a key.
 
-A frame is its length (4 bytes, little-endian) and its bytes. Where it can be, this is
-done by compiled code, which has OpenSSL from where Python's `ssl` has it.
+A frame is its length (4 bytes, little-endian) and its bytes. The compiled channel is
+used where available, with the same OpenSSL as Python's `ssl`.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ if TYPE_CHECKING:
 
 __all__ = ["Channel", "channel", "is_key_mismatch", "report_handshake_failure"]
 
-ROOM: Final = 1 << 16
-"""Bytes that are taken from the kernel at once. More would cost a mapping each time."""
+RECEIVE_BYTES: Final = 1 << 16
+"""Bytes per `recv`. A larger buffer would need a memory mapping each time."""
 
-RECORD: Final = 1 << 14
-"""The most that TLS gives at once (RFC 8446, 5.1)."""
+TLS_RECORD_BYTES: Final = 1 << 14
+"""The largest TLS record (RFC 8446, 5.1)."""
 
 _LENGTH: Final = Struct("<I")
 _HEAD: Final = _LENGTH.size
-_AT_ONCE: Final = int(getattr(network, "MSG_DONTWAIT", 0))
+_DONT_WAIT: Final = int(getattr(network, "MSG_DONTWAIT", 0))
 
 
 @final
@@ -41,13 +41,13 @@ class Channel:
     Args:
         socket: connected.
         context: of TLS; None for none.
-        most: the largest frame that is taken.
-        server: whether this end was connected to.
+        max_frame: the size of the largest frame that is accepted.
+        server: whether this end accepted the connection.
 
     Attributes:
-        open: whether hands have been shaken.
-        begun: how many bytes of frames have come that are not complete, or not taken.
-        unsent: how many bytes the kernel had no room for yet.
+        open: whether the handshake is complete.
+        begun: the number of received bytes in the buffer.
+        unsent: the number of bytes waiting to be sent.
 
     Raises:
         OSError: by all methods, when the connection is lost.
@@ -57,72 +57,72 @@ class Channel:
         self,
         socket: Socket,
         context: ssl.SSLContext | None,
-        most: int,
+        max_frame: int,
         *,
         server: bool,
     ) -> None:
         self._socket = socket
-        self._most = most
+        self._max_frame = max_frame
         self._buffer = bytearray()
-        self._left: bytes | memoryview = b""
+        self._outgoing: bytes | memoryview = b""
         self._tls: ssl.SSLObject | None = None
         self.open = context is None
         self.begun = self.unsent = 0
         if context is not None:
             import ssl  # noqa: PLC0415 - loaded already, with the context
 
-            self._wants: type[Exception] = ssl.SSLWantReadError
+            self._want_read: type[Exception] = ssl.SSLWantReadError
             self._in, self._out = ssl.MemoryBIO(), ssl.MemoryBIO()
             self._tls = context.wrap_bio(self._in, self._out, server_side=server)
 
     # --- sending -----------------------------------------------------------------
 
     def send(self, frame: bytes, flags: int, /) -> None:
-        """Send a frame; with *flags* what the kernel has no room for is left."""
+        """Send a frame. With *flags*, buffer the rest instead of blocking."""
         data = _LENGTH.pack(len(frame)) + frame
         if self._tls is not None:
             self._tls.write(data)
             data = self._out.read()
-        self._left = b"".join((self._left, data)) if self._left else data
+        self._outgoing = b"".join((self._outgoing, data)) if self._outgoing else data
         self.flush(flags)
 
     def flush(self, flags: int, /) -> None:
-        """Send what is left."""
+        """Send the buffered bytes."""
         try:
-            while self._left:
-                sent = self._socket.send(self._left, _AT_ONCE if flags else 0)
-                whole = sent == len(self._left)
-                self._left = b"" if whole else memoryview(self._left)[sent:]
+            while self._outgoing:
+                sent = self._socket.send(self._outgoing, _DONT_WAIT if flags else 0)
+                whole = sent == len(self._outgoing)
+                self._outgoing = b"" if whole else memoryview(self._outgoing)[sent:]
         except BlockingIOError:
             if not flags:
                 raise
         finally:
-            self.unsent = len(self._left)
+            self.unsent = len(self._outgoing)
 
     # --- receiving ---------------------------------------------------------------
 
     def take(self, flags: int, /) -> bytes | None:
-        """Take what has come, and return what `next` does.
+        """Receive from the socket, and return `next()`.
 
         Raises:
-            BlockingIOError: nothing has come in time; with *flags*, nothing is there.
+            BlockingIOError: no data arrived in time or, with *flags*, none is ready.
         """
-        data = self._take(flags)
+        data = self._receive(flags)
         size = len(data) - _HEAD
-        alone = not self.begun and 0 <= size <= self._most
+        alone = not self.begun and 0 <= size <= self._max_frame
         if alone and _LENGTH.unpack_from(data)[0] == size:
-            return data[_HEAD:]  # One whole frame, as mostly: it needs no buffer.
+            return data[_HEAD:]  # Exactly one frame, the usual case.
         self._buffer += data
         return self.next()
 
     def next(self) -> bytes | None:
-        """Return the next frame of what was taken; None if not all of it was."""
+        """Return the next complete frame in the buffer, or None."""
         buffer = self._buffer
         self.begun = len(buffer)
         if self.begun < _HEAD:
             return None
         (size,) = _LENGTH.unpack_from(buffer)
-        if size > self._most:
+        if size > self._max_frame:
             raise OSError(errno.EMSGSIZE, "a frame over the limit")
         end = _HEAD + size
         if self.begun < end:
@@ -132,66 +132,71 @@ class Channel:
         self.begun -= end
         return frame
 
-    def _take(self, flags: int) -> bytes:
-        """Return what the kernel has, or wait for it."""
-        data, tls = self._socket.recv(ROOM, _AT_ONCE if flags else 0), self._tls
+    def _receive(self, flags: int) -> bytes:
+        """Receive bytes from the socket, and decrypt them."""
+        data, tls = (
+            self._socket.recv(RECEIVE_BYTES, _DONT_WAIT if flags else 0),
+            self._tls,
+        )
         if not data:
             raise ConnectionResetError(errno.ECONNRESET, "closed by the other end")
         if tls is None:
             return data
         self._in.write(data)
         if not self.open:
-            self._shake(tls)
+            self._advance_handshake(tls)
         plain = b""
         try:
             # Each read takes one whole record, so OpenSSL keeps nothing back.
             while self.open and self._in.pending:
-                record = tls.read(RECORD)
+                record = tls.read(TLS_RECORD_BYTES)
                 if not record:
                     raise ConnectionResetError(errno.ECONNRESET, "TLS was shut down")
                 plain += record
-        except self._wants:
+        except self._want_read:
             pass  # The rest of a record is yet to come.
         return plain
 
-    def _shake(self, tls: ssl.SSLObject) -> None:
-        """Go on with the handshake as far as it goes."""
+    def _advance_handshake(self, tls: ssl.SSLObject) -> None:
+        """Advance the handshake as far as the received data allows."""
         try:
-            with suppress(self._wants):
+            with suppress(self._want_read):
                 tls.do_handshake()
                 self.open = True
         finally:  # After a failure this is the alert, which tells the peer the reason.
-            self._left = b"".join((self._left, self._out.read()))
+            self._outgoing = b"".join((self._outgoing, self._out.read()))
             self.flush(1)
 
     def shake(self) -> None:
-        """Shake hands, as the end that has connected."""
+        """Perform the client's handshake."""
         if not self.open and self._tls is not None:
-            self._shake(self._tls)
+            self._advance_handshake(self._tls)
         while not self.open:
-            self._buffer += self._take(0)
+            self._buffer += self._receive(0)
         self.begun = len(self._buffer)
 
     def close(self) -> None:
-        """The socket itself knows that it is closed."""
+        """Do nothing: only the compiled channel has state to release."""
 
 
-def channel(socket: Socket, key: bytes | None, most: int, *, server: bool) -> Channel:
+def channel(
+    socket: Socket, key: bytes | None, max_frame: int, *, server: bool
+) -> Channel:
     """Return the end of a connection that *socket* is.
 
     Args:
         socket: connected.
         key: the cluster's, if it has one.
-        most: the largest frame that is taken.
-        server: whether this end was connected to.
+        max_frame: the size of the largest frame that is accepted.
+        server: whether this end accepted the connection.
     """
     kind = native.channel()
     sealed = None if kind is None or key is None else compiled(key)
     if kind is not None and (key is None or sealed is not None):
-        made: Channel = kind(socket.fileno(), sealed, most, server)
+        made: Channel = kind(socket.fileno(), sealed, max_frame, server)
         return made
     context = None if key is None else contexts(key)[not server]
-    return Channel(socket, context, most, server=server)
+    return Channel(socket, context, max_frame, server=server)
 
 
 def is_key_mismatch(error: Exception) -> bool:

@@ -40,11 +40,11 @@ from meshcache.transport.keyring import Keyring
 from meshcache.transport.streams import (
     POLL_INTERVAL,
     NumberedReply,
-    Part,
+    PeerRequest,
     ReplyFuture,
     Stream,
 )
-from meshcache.transport.tcp import CONNECT, TcpSocket, connect_with_keyring
+from meshcache.transport.tcp import CONNECT_TIMEOUT, TcpSocket, connect_with_keyring
 from meshcache.transport.threads import allocate_lock, is_patched, start_thread
 
 if TYPE_CHECKING:
@@ -106,7 +106,7 @@ class Connections:
     # --- threads -----------------------------------------------------------------
 
     def exchange(
-        self, parts: Sequence[Part], deadline: float
+        self, parts: Sequence[PeerRequest], deadline: float
     ) -> Iterable[Sequence[Item] | None]:
         """Send all requests, and return their replies.
 
@@ -121,9 +121,9 @@ class Connections:
         return (self._finish(part, socket, number, deadline),)
 
     def _exchange_many(
-        self, parts: Sequence[Part], deadline: float
+        self, parts: Sequence[PeerRequest], deadline: float
     ) -> Iterator[Sequence[Item] | None]:
-        sent: list[tuple[Part, TcpSocket | None, int]] = []
+        sent: list[tuple[PeerRequest, TcpSocket | None, int]] = []
         try:
             sent += (self._send(part, deadline) for part in parts)
             sent.reverse()
@@ -133,7 +133,9 @@ class Connections:
             for part, socket, number in sent:  # Only if the caller was interrupted.
                 self._abandon(part, socket, number)
 
-    def _wait_for_load(self, part: Part, deadline: float) -> Sequence[Item] | None:
+    def _wait_for_load(
+        self, part: PeerRequest, deadline: float
+    ) -> Sequence[Item] | None:
         if len(self._waiting_loads) >= MAX_WAITING_THREADS:
             time.sleep(LOAD_POLL_INTERVAL)
             return [status_item(BUSY)]
@@ -143,7 +145,9 @@ class Connections:
         finally:
             self._waiting_loads.discard(id(part))
 
-    def _send(self, part: Part, deadline: float) -> tuple[Part, TcpSocket | None, int]:
+    def _send(
+        self, part: PeerRequest, deadline: float
+    ) -> tuple[PeerRequest, TcpSocket | None, int]:
         number, address = next(self._numbers) & U32_MAX, part.upstream.address
         frame = request(part.kind, number, part.upstream.epoch, part.strings)
         is_new = False
@@ -162,7 +166,7 @@ class Connections:
         return part, None, number
 
     def _finish(
-        self, part: Part, socket: TcpSocket | None, number: int, deadline: float
+        self, part: PeerRequest, socket: TcpSocket | None, number: int, deadline: float
     ) -> Sequence[Item] | None:
         while socket is None:
             if self._closed or monotonic() >= deadline:
@@ -186,7 +190,7 @@ class Connections:
         return items
 
     def _receive(
-        self, socket: TcpSocket, number: int, part: Part, deadline: float
+        self, socket: TcpSocket, number: int, part: PeerRequest, deadline: float
     ) -> Sequence[Item] | None:
         upstream, pause = part.upstream, GREENLET_POLL_INTERVAL
         while True:
@@ -211,7 +215,9 @@ class Connections:
                 upstream.gone = True  # Another process has this address now.
                 return []
 
-    def _abandon(self, part: Part, socket: TcpSocket | None, number: int) -> None:
+    def _abandon(
+        self, part: PeerRequest, socket: TcpSocket | None, number: int
+    ) -> None:
         """Close a connection on which a reply may still arrive."""
         if socket is None or socket.closed:
             return
@@ -235,12 +241,12 @@ class Connections:
         except (KeyError, IndexError):
             raise OSError(errno.EHOSTUNREACH, address) from None
 
-    def _connect(self, address: str, seconds: float = CONNECT) -> TcpSocket:
+    def _connect(self, address: str, seconds: float = CONNECT_TIMEOUT) -> TcpSocket:
         if self._closed:
             raise OSError(errno.ESHUTDOWN, "the node has stopped")
         if self._lacks_descriptors():
             self._close_idle(())
-        timeout = max(MIN_CONNECT_TIMEOUT, min(seconds, CONNECT))
+        timeout = max(MIN_CONNECT_TIMEOUT, min(seconds, CONNECT_TIMEOUT))
         return connect_with_keyring(
             address, self._keyring, self._max_frame, POLL_INTERVAL, timeout
         )
@@ -263,7 +269,7 @@ class Connections:
     # --- event loops -------------------------------------------------------------
 
     async def aexchange(
-        self, parts: Sequence[Part], deadline: float
+        self, parts: Sequence[PeerRequest], deadline: float
     ) -> list[Sequence[Item] | None]:
         """Send all requests, and return their replies."""
         import asyncio  # noqa: PLC0415 - only tasks need it
@@ -312,7 +318,7 @@ class Connections:
         self,
         loop: asyncio.AbstractEventLoop,
         streams: dict[str, Stream],
-        part: Part,
+        part: PeerRequest,
         deadline: float,
     ) -> NumberedReply | None:
         stream = await self._get_stream(loop, streams, part.upstream, deadline)
@@ -403,7 +409,7 @@ class Connections:
         self.sweep(())
 
 
-def _may_block(part: Part) -> bool:
+def _may_block(part: PeerRequest) -> bool:
     has_values = part.kind in WRITING_KINDS
     return has_values and sum(map(len, part.strings)) > MAX_NONBLOCKING_BYTES
 

@@ -1,9 +1,8 @@
-"""Descriptors: a quarter of those that this process may open stays the application's.
+"""Reserve a quarter of the process's file descriptors for the application.
 
-A connection takes several, and neither a cluster nor a port scanner has a bound. When
-no more than that quarter is left, a new connection to a member takes the place of
-another. When half of it is taken, for libzmq closes late, none is begun, and those that
-others begin are closed at once.
+When only that quarter is left, a new link replaces an existing one. libzmq closes
+sockets late, so usage can still grow; when an eighth is left, no connection is opened
+or accepted.
 """
 
 from __future__ import annotations
@@ -25,47 +24,47 @@ __all__ = ["EIGHTH", "Descriptors"]
 QUARTER: Final = 4
 EIGHTH: Final = 8
 
-LEAST: Final = 128
-"""The application has as much as if this were the limit where that is lower."""
+MIN_LIMIT: Final = 128
+"""The reserve is computed as if the limit were at least this."""
 
-OPEN: Final = "/dev/fd"
-"""Where Linux, macOS and the BSDs list what a process has open."""
+DESCRIPTOR_DIRECTORY: Final = "/dev/fd"
+"""Where Linux, macOS and the BSDs list a process's descriptors."""
 
-FOR_EACH: Final = 16
-"""What a member takes at most: eleven for its connections, and some for reads."""
+DESCRIPTORS_PER_MEMBER: Final = 16
+"""The most that one member needs: eleven for its links, and some for requests."""
 
 _log = logging.getLogger("meshcache.transport")
 
 
 @final
 class Descriptors:
-    """Those of this process, of which the operating system keeps account."""
+    """Checks this process's descriptor usage."""
 
     def __init__(self) -> None:
-        self._told = False
+        self._has_warned = False
 
     def are_short(self, part: int = QUARTER) -> bool:
-        """Return whether less than a *part* of all is left; warn once."""
+        """Return whether less than 1/*part* of the limit is free; warn once."""
         if not LIMITED:
             return False
         limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         try:
-            with os.scandir(OPEN) as found:
+            with os.scandir(DESCRIPTOR_DIRECTORY) as found:
                 used = sum(1 for _ in found)
         except OSError as error:
             if error.errno not in {errno.EMFILE, errno.ENFILE}:
                 return False  # They are not listed here.
             used = limit
         left = limit - used
-        short = limit != resource.RLIM_INFINITY and left < max(limit, LEAST) // part
-        if short and not self._told:
-            self._told = True
+        short = limit != resource.RLIM_INFINITY and left < max(limit, MIN_LIMIT) // part
+        if short and not self._has_warned:
+            self._has_warned = True
             _log.warning(
                 "this process may open %d files and has %d open: connections to other "
                 "members take turns now, which is slow, and may fail; raise the limit "
                 "(ulimit -n) to %d for each member, and what the application needs",
                 limit,
                 used,
-                FOR_EACH,
+                DESCRIPTORS_PER_MEMBER,
             )
         return short

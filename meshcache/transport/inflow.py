@@ -1,18 +1,15 @@
-"""What comes by each connection, and an end of those by which too much does.
+"""Close ZeroMQ connections that send too much without completing a message.
 
-libzmq keeps what has come of a message until its last part is there. A part may be as
-large as the largest value, there may be any number of them, and the first is taken
-before hands have been shaken. No option bounds that. So the kernel is asked what has
-come by each connection, and one by which more comes than a message takes is closed.
-Members are watched like everybody else, and so is who was connected to: a stranger may
-have named the address.
+libzmq buffers a message until its last part arrives. It limits the size of a part but
+not their number, and reads the first part before the handshake. So this module asks the
+kernel how many bytes each connection has received. Outgoing connections are checked
+too, because an untrusted peer may have supplied the address.
 
-Where the cluster has a key, a listener takes no more than an introduction from who has
-not shown it: CURVE answers who has, and nobody else, with more than a greeting. What
-all have begun and not ended is bounded, too: who has sent most of it has to go.
+With a cluster key, a client may send only a handshake until it has proved the key;
+CURVE sends more than a greeting only to such clients. The total size of incomplete
+messages is limited as well.
 
-Linux counts the bytes of a connection. Elsewhere nothing is bounded but the handshake's
-time.
+Only Linux reports the byte counts. Elsewhere only the handshake's duration is limited.
 """
 
 from __future__ import annotations
@@ -32,35 +29,35 @@ from meshcache.transport import monitors
 from meshcache.transport.arrivals import Traffic
 from meshcache.transport.descriptors import EIGHTH, Descriptors
 
-__all__ = ["LOOK", "TOGETHER", "Inflow"]
+__all__ = ["CHECK_INTERVAL", "MAX_PARTIAL_MESSAGES", "Inflow"]
 
 Socket: TypeAlias = "zmq.Socket[bytes]"
 
-LOOK: Final = 0.05
-"""Seconds between two looks while something comes. What does meanwhile is too late."""
+CHECK_INTERVAL: Final = 0.05
+"""Seconds between checks while data is arriving."""
 
-REST: Final = 0.5
-"""Seconds between two looks while nothing does."""
+IDLE_CHECK_INTERVAL: Final = 0.5
+"""Seconds between checks otherwise."""
 
-GREETING: Final = 64
-"""Bytes that libzmq sends to everybody (ZMTP 3.1, 3.2)."""
+GREETING_BYTES: Final = 64
+"""Bytes that libzmq sends to every client (ZMTP 3.1, 3.2)."""
 
-INTRODUCTION: Final = 1024
-"""Bytes, and some more, by which who has the key has shown it."""
+MAX_HANDSHAKE_BYTES: Final = 1024
+"""More bytes than a client needs to prove that it has the key."""
 
-TOGETHER: Final = 16
-"""As many of the largest messages may be under way at once, where nobody has a key."""
+MAX_PARTIAL_MESSAGES: Final = 16
+"""The limit for all incomplete messages, in multiples of the largest message."""
 
-HEARTBEATS: Final = 1 << 20
-"""Bytes that may come between two messages and are none."""
+OVERHEAD_BYTES: Final = 1 << 20
+"""An allowance for protocol traffic between two messages."""
 
 _INFO: Final = int(getattr(_socket, "TCP_INFO", 0))
 _COUNTS: Final = struct.Struct("=120xQQ")
 """Of Linux's `tcp_info`: the bytes that the other end has acknowledged, and sent."""
 
 
-class _Flow(NamedTuple):
-    """What has gone and come by a connection, in bytes."""
+class _ByteCounts(NamedTuple):
+    """A connection's byte counts."""
 
     sent: int
     received: int
@@ -69,39 +66,39 @@ class _Flow(NamedTuple):
 @final
 @dataclass(slots=True, eq=False)
 class _Connection:
-    """One of them.
+    """The state of one connection.
 
     Attributes:
-        ports: one of them is at an end of it, or its number is another file's by now.
-        introduced: whether more than an introduction may come.
-        messages: those that arrived; counted by the one thread that receives them.
-        known: of these, those that had at the last look.
-        since: bytes that had come when a look found a new message.
-        seen: bytes that had come at the last look.
-        begun: of these, those of a message that had not ended by the next look.
+        ports: one end must have one of these; otherwise the descriptor was reused.
+        authenticated: whether it may send more than a handshake.
+        messages: the messages received.
+        known: the messages received at the last check.
+        since: the bytes received when a check last found a new message.
+        seen: the bytes received at the last check.
+        partial: the bytes of a message that stayed incomplete between two checks.
     """
 
     ports: Collection[int]
-    introduced: bool
+    authenticated: bool
     messages: int = 0
     known: int = 0
     since: int = 0
     seen: int = 0
-    begun: int = 0
+    partial: int = 0
 
 
 @final
 class Inflow:
-    """All connections of one node. Confined to the driver thread.
+    """Watches all ZeroMQ connections of a node. Confined to the I/O thread.
 
     Args:
-        descriptors: of this process; where they are short, nobody is let in.
-        largest: bytes of the largest message that may come.
-        traffic: the transport's.
+        descriptors: connections are refused while these are scarce.
+        largest: the size of the largest valid message.
+        traffic: the transport's counters.
         guarded: whether the cluster has a key.
 
     Attributes:
-        ports: those that the node listens at.
+        ports: the ports that the node listens at.
     """
 
     def __init__(
@@ -116,121 +113,128 @@ class Inflow:
         self._guarded = guarded
         self._descriptors = descriptors
         self._traffic = traffic
-        self._most = largest + HEARTBEATS
+        self._max_bytes = largest + OVERHEAD_BYTES
         self._monitor: Socket | None = None
-        self._at: dict[int, _Connection] = {}
-        self._looked = 0.0
+        self._connections: dict[int, _Connection] = {}
+        self._checked_at = 0.0
         self._busy = False
 
     def watch(self, listener: Socket) -> Socket:
-        """Return a monitor to poll, which tells of who connects to *listener*.
+        """Return a monitor that reports the connections to *listener*.
 
-        Without the secret, the authenticator is not asked.
+        The authenticator cannot: it never sees clients without the secret.
         """
         self._monitor = monitor = listener.get_monitor_socket(monitors.ARRIVALS)
         return monitor
 
     def connected(self, descriptor: int, port: int) -> None:
-        """Note that this node has connected to a *port*, and by which descriptor."""
-        self._at[descriptor] = _Connection({port}, introduced=True)
+        """Record an outgoing connection to *port*."""
+        self._connections[descriptor] = _Connection({port}, authenticated=True)
 
     def close(self) -> None:
         """Close the monitor."""
         if self._monitor is not None:
             self._monitor.close(0)
 
-    def hear(self, part: zmq.Frame) -> None:
-        """Note that a message has arrived, of which this is a part."""
-        connection = self._at.get(int(part.get(zmq.SRCFD)))
+    def record_message(self, part: zmq.Frame) -> None:
+        """Record the arrival of the message that *part* belongs to."""
+        connection = self._connections.get(int(part.get(zmq.SRCFD)))
         if connection is not None:
             connection.messages += 1
 
-    def patience(self, longest: float | None) -> float | None:
-        """Return how long to wait, at most *longest*, before the next `look`."""
+    def limit_timeout(self, longest: float | None) -> float | None:
+        """Return the poll timeout, at most *longest*, until the next check."""
         if not self._busy:
             return longest
-        return LOOK if longest is None else min(longest, LOOK)
+        return CHECK_INTERVAL if longest is None else min(longest, CHECK_INTERVAL)
 
-    def look(self, ready: Collection[object]) -> None:
-        """Take the monitor's news if it is *ready*, and close what floods us."""
+    def check_connections(self, ready: Collection[object]) -> None:
+        """Read the monitor if it is *ready*, and close connections over the limits."""
         if self._monitor is not None and self._monitor in ready:
-            self._meet(self._monitor)
+            self._read_monitor(self._monitor)
         now = monotonic()
-        if self._at and now - self._looked >= (LOOK if self._busy else REST):
-            self._looked = now
+        if self._connections and now - self._checked_at >= (
+            CHECK_INTERVAL if self._busy else IDLE_CHECK_INTERVAL
+        ):
+            self._checked_at = now
             self._busy = False
-            for descriptor, connection in list(self._at.items()):
+            for descriptor, connection in list(self._connections.items()):
                 self._measure(descriptor, connection)
-            self._relieve()
+            self._enforce_total_limit()
 
-    def _meet(self, monitor: Socket) -> None:
+    def _read_monitor(self, monitor: Socket) -> None:
         while monitor.poll(0):
             accepted = monitors.next_arrival(monitor)
             if accepted is None:
                 self._traffic.refused_keys += 1
             elif self._descriptors.are_short(EIGHTH):
-                _turn_away(accepted, self.ports)
+                _shut_down(accepted, self.ports)
             else:
-                self._at[accepted] = _Connection(self.ports, not self._guarded)
+                self._connections[accepted] = _Connection(self.ports, not self._guarded)
                 self._busy = True
 
     def _measure(self, descriptor: int, connection: _Connection) -> None:
-        """See what has come by a connection, and close it if that is too much."""
-        flow = _flow(descriptor, connection.ports)
+        """Update a connection's counts, and close it if it is over its limit."""
+        flow = _read_byte_counts(descriptor, connection.ports)
         if flow is None:
-            del self._at[descriptor]
+            del self._connections[descriptor]
             return
-        connection.introduced |= flow.sent > GREETING
-        # Two looks, so that a thread that was held up can take what is complete.
+        connection.authenticated |= flow.sent > GREETING_BYTES
+        # Wait for a second check, so a stalled thread can read complete messages.
         if connection.messages != connection.known:
             connection.known, connection.since = connection.messages, flow.received
-            connection.begun = 0
+            connection.partial = 0
         else:
-            connection.begun = connection.seen - connection.since
-            most = self._most if connection.introduced else INTRODUCTION
-            if connection.begun > most:
-                self._cut_off(descriptor)
+            connection.partial = connection.seen - connection.since
+            limit = self._max_bytes if connection.authenticated else MAX_HANDSHAKE_BYTES
+            if connection.partial > limit:
+                self._close_flooding(descriptor)
         self._busy |= (
-            not connection.introduced or flow.received > connection.seen + INTRODUCTION
+            not connection.authenticated
+            or flow.received > connection.seen + MAX_HANDSHAKE_BYTES
         )
         connection.seen = flow.received
 
-    def _relieve(self) -> None:
-        """Close those who have sent most, while all together have sent too much."""
-        begun = sum(connection.begun for connection in self._at.values())
-        while begun > TOGETHER * self._most:
-            descriptor = max(self._at, key=lambda each: self._at[each].begun)
-            begun -= self._at[descriptor].begun
-            self._cut_off(descriptor)
+    def _enforce_total_limit(self) -> None:
+        """Close the connections with the largest partial messages until all fit."""
+        partial = sum(connection.partial for connection in self._connections.values())
+        while partial > MAX_PARTIAL_MESSAGES * self._max_bytes:
+            descriptor = max(
+                self._connections, key=lambda each: self._connections[each].partial
+            )
+            partial -= self._connections[descriptor].partial
+            self._close_flooding(descriptor)
 
-    def _cut_off(self, descriptor: int) -> None:
-        """Close a connection by which more comes than may."""
+    def _close_flooding(self, descriptor: int) -> None:
         self._traffic.endless += 1
-        connection = self._at[descriptor]
-        connection.begun = 0
-        _turn_away(descriptor, connection.ports)
+        connection = self._connections[descriptor]
+        connection.partial = 0
+        _shut_down(descriptor, connection.ports)
 
 
-def _flow(descriptor: int, ports: Collection[int]) -> _Flow | None:
-    """Return what has passed by a connection; None if it is gone, or nobody counts."""
-    with suppress(OSError, struct.error), _borrowed(descriptor, ports) as connection:
+def _read_byte_counts(descriptor: int, ports: Collection[int]) -> _ByteCounts | None:
+    """Return a connection's byte counts; None if it is closed or they are unknown."""
+    with (
+        suppress(OSError, struct.error),
+        _borrow_socket(descriptor, ports) as connection,
+    ):
         info = connection.getsockopt(_socket.IPPROTO_TCP, _INFO, _COUNTS.size)
-        return _Flow(*_COUNTS.unpack(info))
+        return _ByteCounts(*_COUNTS.unpack(info))
     return None
 
 
-def _turn_away(descriptor: int, ports: Collection[int]) -> None:
-    """End a connection, by its descriptor, if one of *ports* is at an end of it."""
-    with suppress(OSError), _borrowed(descriptor, ports) as connection:
+def _shut_down(descriptor: int, ports: Collection[int]) -> None:
+    """Shut down a connection, if one of its ends has one of *ports*."""
+    with suppress(OSError), _borrow_socket(descriptor, ports) as connection:
         connection.shutdown(_socket.SHUT_RDWR)
 
 
 @contextmanager
-def _borrowed(descriptor: int, ports: Collection[int]) -> Iterator[_socket.socket]:
-    """Lend a connection, by its descriptor, that has one of *ports* at an end.
+def _borrow_socket(descriptor: int, ports: Collection[int]) -> Iterator[_socket.socket]:
+    """Wrap a descriptor without owning it, if one of its ends has one of *ports*.
 
     Raises:
-        OSError: by now it is closed, and its number may be another file's.
+        OSError: it has been closed, or reused for another file.
     """
     # Not `socket.socket`, which is a greenlet's if gevent has patched it.
     connection = _socket.socket(fileno=descriptor)

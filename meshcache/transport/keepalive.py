@@ -1,4 +1,4 @@
-"""Having the kernel find out whether the other end of a connection is there: tcp(7)."""
+"""Detect dead connections with TCP keep-alives: tcp(7)."""
 
 from __future__ import annotations
 
@@ -10,18 +10,17 @@ __all__ = ["keep_alive"]
 
 
 def keep_alive(any_socket: zmq.Socket[bytes], every: float, timeout: float) -> None:
-    """Have the other end's kernel asked after *every* so many seconds of quiet.
+    """Probe after *every* idle seconds, and disconnect after *timeout* without reply.
 
-    A connection is lost when *timeout* seconds have passed without an answer. The
-    kernel counts whole seconds of quiet. Call it before the socket connects or listens.
+    The interval is rounded up to whole seconds. Call this before connecting or binding.
     """
-    pause = ceil(every)
+    interval = ceil(every)
     for option, value in (
         (zmq.TCP_KEEPALIVE, 1),
-        (zmq.TCP_KEEPALIVE_IDLE, pause),
-        (zmq.TCP_KEEPALIVE_INTVL, pause),
-        # Where the kernel knows no time-out (macOS), it counts what goes unanswered.
-        (zmq.TCP_KEEPALIVE_CNT, ceil(timeout / pause)),
+        (zmq.TCP_KEEPALIVE_IDLE, interval),
+        (zmq.TCP_KEEPALIVE_INTVL, interval),
+        # macOS has no such timeout, and counts unanswered probes instead.
+        (zmq.TCP_KEEPALIVE_CNT, ceil(timeout / interval)),
         (zmq.TCP_MAXRT, int(timeout * 1000)),
     ):
         any_socket.setsockopt(option, value)

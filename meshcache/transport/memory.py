@@ -1,18 +1,13 @@
-"""A network in memory, under virtual time and as bad as it is told to be.
+"""A simulated network with virtual time and configurable faults.
 
-It carries what a real one would: encoded frames, between addresses it knows nothing
-about. Like TCP it keeps the order of a connection, holds what a stopped process does
-not read, and tells a sender whose connection was refused or reset. Unlike TCP it can
-lose, repeat and reorder, which is what reconnects amount to. Everything random comes
-from one generator, so that a seed replays a run.
+It carries encoded frames. Like TCP, it preserves the order on a connection, buffers for
+a paused process, and reports refused or reset connections. It can also lose, duplicate
+and reorder frames, as reconnects do. A seed replays a run.
 
-Connections have heartbeats, as TCP's do: one over which nothing can pass any more,
-because a host is gone or a line is cut, is lost a while later without a word from the
-other end, and made again soon after that is over. A process that is slow, blocked or
-stopped keeps its connections, as the kernel does for it.
+A connection to a dead host, or across a cut, fails after a heartbeat timeout, and is
+restored soon after the fault ends. A slow or paused process keeps its connections.
 
-An *owner* is a process: it has one or more addresses and a codec, and lives until it
-crashes. Time is what the caller says it is; nothing here waits.
+An *owner* is a process, with its addresses and a codec. The caller supplies the time.
 """
 
 from __future__ import annotations
@@ -44,7 +39,7 @@ LINK_IDLE: Final = 30.0
 """Seconds without a message after which a connection is closed, as by default."""
 
 REMADE_WITHIN: Final = 1.0
-"""Seconds within which a lost connection is made again when nothing is in its way."""
+"""Seconds within which a lost connection is restored after a fault ends."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +95,7 @@ Event: TypeAlias = Arrival | Lost | Made
 
 
 class Way(NamedTuple):
-    """The route back to one process; a later one of the same name is not meant."""
+    """The route back to one process, but not to a successor with the same name."""
 
     owner: str
     life: int
@@ -118,12 +113,12 @@ class _Reset(NamedTuple):
     address: str
 
 
-class _Remade(NamedTuple):
+class _Restored(NamedTuple):
     to: Way
     address: str
 
 
-class _Look(NamedTuple):
+class _LinkCheck(NamedTuple):
     """A heartbeat's time-out, or without `since` a new attempt to connect."""
 
     to: Way
@@ -131,7 +126,7 @@ class _Look(NamedTuple):
     since: float | None
 
 
-_Flying: TypeAlias = _Frame | _Reset | _Remade | _Look
+_Flying: TypeAlias = _Frame | _Reset | _Restored | _LinkCheck
 _Line: TypeAlias = tuple[str, str]
 """A connection: its owner, and the address it goes to."""
 
@@ -147,7 +142,7 @@ class _Outgoing(NamedTuple):
 @final
 @dataclass(slots=True)
 class Traffic:
-    """What one process has sent, by kind of message."""
+    """The messages and bytes that one process has sent, by message type."""
 
     messages: Counter[str] = field(default_factory=Counter)
     octets: Counter[str] = field(default_factory=Counter)
@@ -170,7 +165,7 @@ class MemoryNetwork:
         self.held_back = 0
         self.refused: Counter[str] = Counter()
         self._rng = rng
-        self._special: dict[tuple[str, str], Conditions] = {}
+        self._overrides: dict[tuple[str, str], Conditions] = {}
         self._codecs: dict[str, FrameCodec] = {}
         self._lives: dict[str, int] = {}
         self._listening: dict[str, str] = {}
@@ -181,7 +176,7 @@ class MemoryNetwork:
         self._lines: dict[str, dict[str, bool]] = {}
         """By address, who connects to it, and whether the connection is there."""
         self._used: dict[_Line, float] = {}
-        self._apart: dict[_Line, float] = {}
+        self._severed_at: dict[_Line, float] = {}
         self._broken: set[_Line] = set()
         self._latest: dict[tuple[str, str], float] = {}
         self._paused: dict[str, deque[_Flying]] = {}
@@ -196,7 +191,7 @@ class MemoryNetwork:
     # --- processes --------------------------------------------------------------
 
     def attach(self, owner: str, codec: FrameCodec, *addresses: str) -> None:
-        """Let a process live, listening at *addresses*."""
+        """Start a process that listens at *addresses*."""
         assert owner not in self._codecs
         self._codecs[owner] = codec
         self._lives[owner] = self._lives.get(owner, 0) + 1
@@ -208,16 +203,15 @@ class MemoryNetwork:
             self._dark.pop(address, None)
 
     def crash(self, owner: str, now: float, *, silent: bool = False) -> None:
-        """Let a process die. What is on its way to it is lost.
+        """Kill a process, and lose the frames in flight to it.
 
-        The kernel resets its connections and refuses new ones; *silent* is the loss of
-        the whole host, which nobody is told of.
+        Its connections are reset, unless *silent*, which simulates losing the host.
         """
         del self._codecs[owner]
         self._paused.pop(owner, None)
         self._unsent.pop(owner, None)
         self._slow.pop(owner, None)
-        self._hang_up(owner)
+        self._close_outgoing(owner)
         for address in self._homes[owner]:
             del self._listening[address]
             if silent:
@@ -227,9 +221,9 @@ class MemoryNetwork:
             self._close_idle(lines, now)
             for peer in self._lines.pop(address, {}):
                 self._dialled[peer].pop(address, None)
-                self._apart.pop((peer, address), None)
+                self._severed_at.pop((peer, address), None)
                 self._report_lost(peer, owner, address, now)
-        self._review(self._lines_of(owner), now)
+        self._schedule_checks(self._lines_of(owner), now)
 
     def pause(self, owner: str, now: float | None = None) -> None:
         """Pause a process, as SIGSTOP does; frames queue up. *now* is deprecated."""
@@ -239,26 +233,26 @@ class MemoryNetwork:
         self._hold(owner)
 
     def block(self, owner: str) -> None:
-        """Let a process neither read nor send: what comes and what it sends waits."""
+        """Stop a process from reading and sending; frames queue in both directions."""
         self._hold(owner)
         self._unsent.setdefault(owner, deque(maxlen=HELD_MAX))
 
     def resume(self, owner: str, now: float) -> None:
-        """Let a process read and send again, first of all what has waited."""
+        """Resume a process, starting with its queued frames."""
         for frame in self._paused.pop(owner, ()):
             self._push(now, frame)
         for waiting in self._unsent.pop(owner, ()):
             self._post(waiting, now)
 
     def slow(self, owner: str, seconds: float) -> None:
-        """Let whatever is for a process reach it so much later; 0 for no more."""
+        """Delay all frames to a process by *seconds*."""
         self._slow[owner] = seconds
 
     # --- the state of the lines -------------------------------------------------
 
     def between(self, source: str, target: str, conditions: Conditions) -> None:
         """Set how frames from one process to another travel; one direction only."""
-        self._special[source, target] = conditions
+        self._overrides[source, target] = conditions
 
     def cut(self, source: str, target: str, now: float, *, hold: bool = False) -> None:
         """Let nothing through from one process to another; one direction only.
@@ -269,13 +263,15 @@ class MemoryNetwork:
         self._cut[source, target] = hold
         there = [(source, address) for address in self._homes.get(target, ())]
         back = [(target, address) for address in self._homes.get(source, ())]
-        self._review([line for line in there + back if self._is_dialled(line)], now)
+        self._schedule_checks(
+            [line for line in there + back if self._is_dialled(line)], now
+        )
 
     def heal(self, now: float) -> None:
-        """Mend every line: all cuts, and all that `between` has set."""
+        """Undo every `cut` and `between`."""
         self._cut.clear()
-        self._special.clear()
-        self._review(list(self._apart), now)
+        self._overrides.clear()
+        self._schedule_checks(list(self._severed_at), now)
         held, self._behind_cut = self._behind_cut, {}
         for frames in held.values():
             for frame in frames:
@@ -289,14 +285,14 @@ class MemoryNetwork:
         self._post(_Outgoing(owner, address, None, frame), now)
 
     def reply(self, owner: str, route: Route, message: Message, now: float) -> None:
-        """Send a message back along the way another came."""
+        """Send a message back along *route*."""
         frame = self._encode(owner, message)
         self._post(_Outgoing(owner, "", cast("Way", route), frame), now)
 
     def send_direct(self, owner: str, target: str, frame: bytes, now: float) -> None:
         """Send a frame of `codec.requests` to a process, on a separate connection."""
         if target in self._codecs:
-            self._carry(owner, target, _DIRECT_LINE + target, frame, now)
+            self._transmit(owner, target, _DIRECT_LINE + target, frame, now)
         else:
             self.lost += 1
 
@@ -307,7 +303,7 @@ class MemoryNetwork:
         return self._flying[0][0] if self._flying else None
 
     def deliver(self, now: float) -> Event | None:
-        """Return the next event due by *now*, or None where a frame came to nothing."""
+        """Return the next event due by *now*; None also for a dropped frame."""
         if not self._flying or self._flying[0][0] > now:
             return None
         _, _, flying = heappop(self._flying)
@@ -316,8 +312,8 @@ class MemoryNetwork:
         if codec is None or self._lives[owner] != life:
             self.lost += isinstance(flying, _Frame)
             return None
-        if isinstance(flying, _Look):
-            self._look(flying, now)
+        if isinstance(flying, _LinkCheck):
+            self._check_link(flying, now)
             return None
         if owner in self._paused:
             self.held_back += 1
@@ -363,7 +359,7 @@ class MemoryNetwork:
         elif way is None:
             self._post_to(address, owner, data, now)
         elif way.owner in self._codecs and self._lives[way.owner] == way.life:
-            self._carry(owner, way.owner, way.owner, data, now)
+            self._transmit(owner, way.owner, way.owner, data, now)
         else:
             self.lost += 1
 
@@ -372,13 +368,13 @@ class MemoryNetwork:
         if target is not None or address in self._dark:
             self._dial(owner, address, now)
         if target is not None:
-            self._carry(owner, target, address, data, now)
+            self._transmit(owner, target, address, data, now)
         elif address in self._dark:
             self.lost += 1
         else:
             self._report_lost(owner, address, address, now)
 
-    def _carry(
+    def _transmit(
         self, source: str, target: str, line: str, data: bytes, now: float
     ) -> None:
         pair = (source, target)
@@ -389,40 +385,40 @@ class MemoryNetwork:
             line.startswith(_DIRECT_LINE),
         )
         if self._cut and pair in self._cut:
-            self._stop(pair, frame)
+            self._hold_or_drop(pair, frame)
             return
-        how = self._special.get(pair, self.conditions)
-        if how.loss and self._rng.random() < how.loss:
+        conditions = self._overrides.get(pair, self.conditions)
+        if conditions.loss and self._rng.random() < conditions.loss:
             self.lost += 1
             return
-        self._push(self._arrival(how, pair, line, now), frame)
-        if how.duplicate and self._rng.random() < how.duplicate:
-            self._push(self._arrival(how, pair, line, now), frame)
+        self._push(self._draw_arrival_time(conditions, pair, line, now), frame)
+        if conditions.duplicate and self._rng.random() < conditions.duplicate:
+            self._push(self._draw_arrival_time(conditions, pair, line, now), frame)
 
-    def _stop(self, pair: tuple[str, str], frame: _Frame) -> None:
+    def _hold_or_drop(self, pair: tuple[str, str], frame: _Frame) -> None:
         if self._cut[pair]:
             self._behind_cut.setdefault(pair, deque(maxlen=HELD_MAX)).append(frame)
         else:
             self.lost += 1
 
-    def _arrival(
-        self, how: Conditions, pair: tuple[str, str], line: str, now: float
+    def _draw_arrival_time(
+        self, conditions: Conditions, pair: tuple[str, str], line: str, now: float
     ) -> float:
         source, target = pair
-        at = now + how.delay + how.jitter * self._rng.random()
+        at = now + conditions.delay + conditions.jitter * self._rng.random()
         at += self._slow.get(target, 0.0) if self._slow else 0.0
-        if how.reorder and self._rng.random() < how.reorder:
-            return at + how.straggle * self._rng.random()
+        if conditions.reorder and self._rng.random() < conditions.reorder:
+            return at + conditions.straggle * self._rng.random()
         at = max(at, self._latest.get((source, line), at))
         self._latest[source, line] = at
         return at
 
     def _report_lost(self, owner: str, target: str, address: str, now: float) -> None:
-        how = self._special.get((owner, target), self.conditions)
+        conditions = self._overrides.get((owner, target), self.conditions)
         if (target, owner) not in self._cut:
             way = Way(owner, self._lives[owner])
             self._broken.add((owner, address))
-            self._push(now + how.delay, _Reset(way, address))
+            self._push(now + conditions.delay, _Reset(way, address))
 
     def _hold(self, owner: str) -> None:
         self._paused.setdefault(owner, deque(maxlen=HELD_MAX))
@@ -430,7 +426,7 @@ class MemoryNetwork:
     # --- heartbeats -------------------------------------------------------------
 
     def _dial(self, owner: str, address: str, now: float) -> None:
-        """Have a connection begun, if there is none yet."""
+        """Open a connection if there is none."""
         peers = self._lines.setdefault(address, {})
         line = (owner, address)
         self._close_idle([line], now)
@@ -439,18 +435,18 @@ class MemoryNetwork:
             return
         peers[owner] = True
         self._dialled.setdefault(owner, {})[address] = None
-        self._review([line], now)
-        if line in self._broken and line not in self._apart:
+        self._schedule_checks([line], now)
+        if line in self._broken and line not in self._severed_at:
             self._broken.discard(line)
             way = Way(owner, self._lives[owner])
-            self._push(now + self.conditions.delay, _Remade(way, address))
+            self._push(now + self.conditions.delay, _Restored(way, address))
 
-    def _hang_up(self, owner: str) -> None:
+    def _close_outgoing(self, owner: str) -> None:
         """Drop the connections that a process has made."""
         for address in self._dialled.pop(owner, ()):
             self._lines[address].pop(owner, None)
             self._used.pop((owner, address), None)
-            self._apart.pop((owner, address), None)
+            self._severed_at.pop((owner, address), None)
             self._broken.discard((owner, address))
 
     def _close_idle(self, lines: list[_Line], now: float) -> list[_Line]:
@@ -458,7 +454,7 @@ class MemoryNetwork:
         open_ = []
         for line in lines:
             owner, address = line
-            if now - self._used.get(line, now) <= LINK_IDLE or line in self._apart:
+            if now - self._used.get(line, now) <= LINK_IDLE or line in self._severed_at:
                 open_.append(line)
                 continue
             del self._used[line]
@@ -476,42 +472,42 @@ class MemoryNetwork:
         homes = self._homes[owner]
         return made + [(p, home) for home in homes for p in self._lines.get(home, ())]
 
-    def _is_apart(self, line: _Line) -> bool:
-        """Return whether nothing passes between the ends of a connection."""
+    def _is_severed(self, line: _Line) -> bool:
+        """Return whether a connection's ends cannot reach each other."""
         owner, address = line
         if address in self._dark:
             return True
         target = self._listening[address]
         return (owner, target) in self._cut or (target, owner) in self._cut
 
-    def _review(self, lines: list[_Line], now: float) -> None:
-        """See which connections have fallen silent by now, and which no longer are."""
+    def _schedule_checks(self, lines: list[_Line], now: float) -> None:
+        """Schedule the failure or the restoration of these connections."""
         if not self._heartbeats:
             return
         for line in self._close_idle(lines, now):
             owner, address = line
             way = Way(owner, self._lives[owner])
-            if not self._is_apart(line):
-                silent = self._apart.pop(line, None) is not None
+            if not self._is_severed(line):
+                silent = self._severed_at.pop(line, None) is not None
                 if silent and not self._lines[address][owner]:
                     at = now + REMADE_WITHIN * self._rng.random()
-                    self._push(at, _Look(way, address, None))
-            elif line not in self._apart:
-                self._apart[line] = now
+                    self._push(at, _LinkCheck(way, address, None))
+            elif line not in self._severed_at:
+                self._severed_at[line] = now
                 at = now + HEARTBEAT_TIMEOUT + HEARTBEAT_INTERVAL * self._rng.random()
-                self._push(at, _Look(way, address, now))
+                self._push(at, _LinkCheck(way, address, now))
 
-    def _look(self, look: _Look, now: float) -> None:
-        """Lose a connection that has been silent, or make it again."""
-        line = (look.to.owner, look.address)
-        if not self._is_dialled(line) or self._apart.get(line) != look.since:
+    def _check_link(self, check: _LinkCheck, now: float) -> None:
+        """Fail a silent connection, or restore one."""
+        line = (check.to.owner, check.address)
+        if not self._is_dialled(line) or self._severed_at.get(line) != check.since:
             return
-        made = look.since is None
-        if self._lines[look.address][look.to.owner] is made:
+        made = check.since is None
+        if self._lines[check.address][check.to.owner] is made:
             return
-        self._lines[look.address][look.to.owner] = made
-        event = _Remade if made else _Reset
-        self._push(now, event(look.to, look.address))
+        self._lines[check.address][check.to.owner] = made
+        event = _Restored if made else _Reset
+        self._push(now, event(check.to, check.address))
 
     def _push(self, at: float, flying: _Flying) -> None:
         self._order += 1

@@ -1,4 +1,4 @@
-"""What the monitor of a socket tells of its connections: zmq_socket_monitor(3)."""
+"""Decode the events of ZeroMQ socket monitors: zmq_socket_monitor(3)."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ import zmq
 __all__ = ["ALL", "ARRIVALS", "Event", "next_arrival", "next_event"]
 
 _MADE: Final = zmq.EVENT_HANDSHAKE_SUCCEEDED
-_BROKE_OFF: Final = zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
+_ABORTED: Final = zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
 
 REFUSALS: Final = (
-    zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | _BROKE_OFF
+    zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | _ABORTED
 )
 """The events of a handshake that fails."""
 
@@ -27,13 +27,12 @@ ALL: Final = (
 )
 """The events that `next_event` understands."""
 
-_HANG_UPS: Final = {errno.EPIPE, errno.ECONNRESET}
-"""Values of `_BROKE_OFF` where the other side has closed, as it does when it cannot
-read what we say. If the time for the handshake is over, it has another one."""
+_CLOSED_BY_PEER: Final = {errno.EPIPE, errno.ECONNRESET}
+"""The errors of a handshake that the peer closed, as it does for a wrong key."""
 
 
 class Event(Enum):
-    """What has become of a connection."""
+    """A change in a connection's state."""
 
     BEGUN = "begun"
     MADE = "made"
@@ -47,12 +46,12 @@ def next_event(monitor: zmq.Socket[bytes]) -> tuple[Event, int]:
     Returns:
         the event; with `BEGUN` the descriptor of the connection, else 0.
     """
-    kind, value = _next(monitor)
+    kind, value = _read_event(monitor)
     if kind == zmq.EVENT_CONNECTED:
         return Event.BEGUN, value
     if kind == _MADE:
         return Event.MADE, 0
-    if kind & REFUSALS and (kind != _BROKE_OFF or value in _HANG_UPS):
+    if kind & REFUSALS and (kind != _ABORTED or value in _CLOSED_BY_PEER):
         return Event.REFUSED, 0
     return Event.BROKEN, 0
 
@@ -63,11 +62,11 @@ def next_arrival(monitor: zmq.Socket[bytes]) -> int | None:
     Returns:
         the descriptor of a connection that it has accepted; None for one refused.
     """
-    kind, value = _next(monitor)
+    kind, value = _read_event(monitor)
     return value if kind == zmq.EVENT_ACCEPTED else None
 
 
-def _next(monitor: zmq.Socket[bytes]) -> tuple[int, int]:
+def _read_event(monitor: zmq.Socket[bytes]) -> tuple[int, int]:
     # pyzmq's own function for this would load asyncio, and with it OpenSSL.
     event, _ = monitor.recv_multipart()
     kind = int.from_bytes(event[:2], sys.byteorder)

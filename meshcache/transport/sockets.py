@@ -177,7 +177,7 @@ class Sockets:
         frame = part.bytes
         self.traffic.frames_received += 1
         self.traffic.bytes_received += len(frame)
-        self.inflow.hear(part)
+        self.inflow.record_message(part)
         return frame
 
     def write_frame(self, socket: Socket, frame: bytes) -> bool:

@@ -31,7 +31,7 @@ from meshcache.transport.tcp import TcpSocket
 if TYPE_CHECKING:
     import asyncio
 
-__all__ = ["POLL_INTERVAL", "NumberedReply", "Part", "ReplyFuture", "Stream"]
+__all__ = ["POLL_INTERVAL", "NumberedReply", "PeerRequest", "ReplyFuture", "Stream"]
 
 NumberedReply: TypeAlias = tuple[int, Sequence[Item]]
 """The number of a request, and one task's items of its reply."""
@@ -43,7 +43,7 @@ POLL_INTERVAL: Final = 0.02
 
 
 @dataclass(slots=True)
-class Part:
+class PeerRequest:
     """A request of `codec.requests` to one node, before it is numbered.
 
     Keep-alives can extend the deadline of a `LOAD` up to `wait_until`.
@@ -65,7 +65,7 @@ class Part:
         return min(self.wait_until, now + keepalive[4])
 
 
-_Waiter: TypeAlias = tuple[Part, float, ReplyFuture]
+_Waiter: TypeAlias = tuple[PeerRequest, float, ReplyFuture]
 """One task's request, its deadline and its future."""
 
 
@@ -122,7 +122,7 @@ class Stream:
         loop.add_reader(self._descriptor, self._receive)
 
     def submit(
-        self, loop: asyncio.AbstractEventLoop, part: Part, deadline: float
+        self, loop: asyncio.AbstractEventLoop, part: PeerRequest, deadline: float
     ) -> ReplyFuture:
         """Send a request; return a future of its reply, or of None after a timeout."""
         future: ReplyFuture = loop.create_future()
@@ -263,7 +263,7 @@ class Stream:
         with suppress(OSError):
             self._socket.channel.send(self._encode_cancel(number), 1)
 
-    def cancel(self, part: Part, future: ReplyFuture) -> None:
+    def cancel(self, part: PeerRequest, future: ReplyFuture) -> None:
         """Withdraw a cancelled task's request, with any lease it was just granted."""
         if part.kind in LEASING_KINDS and not self.closed:
             if future in self._leasing:

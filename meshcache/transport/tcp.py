@@ -1,7 +1,7 @@
-"""A plain TCP connection for requests, encrypted by TLS where the cluster has a key.
+"""A TCP connection for requests, with TLS if the cluster has a key.
 
-ZeroMQ hands each frame to a thread of its own, at both ends. Here who waits for an
-answer is woken by the kernel itself: two wake-ups for an exchange, and not six.
+ZeroMQ passes each frame through its own thread at both ends. Here the kernel wakes the
+caller directly, so an exchange takes two wake-ups instead of six.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from meshcache.transport.channel import channel, report_handshake_failure
 from meshcache.transport.keyring import Keyring
 
 __all__ = [
-    "CONNECT",
+    "CONNECT_TIMEOUT",
     "TcpSocket",
     "close_in_child",
     "connect",
@@ -29,17 +29,17 @@ __all__ = [
     "drop_inherited",
 ]
 
-CONNECT: Final = 0.5
-"""Seconds for each step of a connection to be made: a busy node takes its time."""
+CONNECT_TIMEOUT: Final = 0.5
+"""Seconds allowed for each step of connecting."""
 
-STALL: Final = 1.0
-"""Seconds for which the other end may take nothing of a large frame."""
+SEND_TIMEOUT: Final = 1.0
+"""Seconds for which sending a large frame may make no progress."""
 
-_held: WeakSet[Holder] = WeakSet()
+_holders: WeakSet[Holder] = WeakSet()
 
 
 class Holder(Protocol):
-    """What has a descriptor that a fork would copy."""
+    """An object with a descriptor that a fork would copy."""
 
     def detach(self) -> int:
         """Give up the descriptor, and return it."""
@@ -52,24 +52,24 @@ class TcpSocket:
     Args:
         socket: connected.
         key: the cluster's, if it has one.
-        most: the largest frame that is taken.
-        server: whether this end was connected to.
+        max_frame: the size of the largest frame that is accepted.
+        server: whether this end accepted the connection.
 
     Attributes:
-        channel: what it sends and receives by.
+        channel: sends and receives the frames.
     """
 
     def __init__(
-        self, socket: Socket, key: bytes | None, most: int, *, server: bool
+        self, socket: Socket, key: bytes | None, max_frame: int, *, server: bool
     ) -> None:
         self._socket = socket
-        self.channel: Final = channel(socket, key, most, server=server)
+        self.channel: Final = channel(socket, key, max_frame, server=server)
         self.closed = False
         socket.setsockopt(network.IPPROTO_TCP, network.TCP_NODELAY, 1)
         close_in_child(self)
 
     def fileno(self) -> int:
-        """Return the descriptor, which is readable when something has come."""
+        """Return the descriptor."""
         return self._socket.fileno()
 
     def recv(self, flags: int = 0) -> bytes:
@@ -93,21 +93,25 @@ class TcpSocket:
         return self._socket.detach()
 
     def close(self) -> None:
-        """Close it. What the kernel has taken goes out all the same."""
+        """Close the connection. The kernel still sends the data that it has."""
         self.closed = True
         self.channel.close()
         self._socket.close()
 
 
 def connect(
-    address: str, key: bytes | None, most: int, patience: float, within: float = CONNECT
+    address: str,
+    key: bytes | None,
+    max_frame: int,
+    patience: float,
+    within: float = CONNECT_TIMEOUT,
 ) -> TcpSocket:
     """Return a connection to *address*, of which the other end is a member.
 
     Args:
         address: host and port.
         key: the cluster's, if it has one.
-        most: the largest frame that is taken.
+        max_frame: the size of the largest frame that is accepted.
         patience: seconds that `recv` waits.
         within: seconds for each step.
 
@@ -116,37 +120,37 @@ def connect(
         OSError: nothing answered in time.
     """
     socket: Socket | None = None
-    made = None
+    connection = None
     try:
         host, port = parse(address)
         found = look_up(host, port)
         socket = Socket(*found[:3])
         socket.settimeout(None)
-        _wait_for(socket, within, network.SO_SNDTIMEO, network.SO_RCVTIMEO)
+        _set_timeout(socket, within, network.SO_SNDTIMEO, network.SO_RCVTIMEO)
         socket.connect(found[4])
-        made = TcpSocket(socket, key, most, server=False)
-        made.channel.shake()
-        _wait_for(socket, STALL, network.SO_SNDTIMEO)
-        _wait_for(socket, patience, network.SO_RCVTIMEO)
+        connection = TcpSocket(socket, key, max_frame, server=False)
+        connection.channel.shake()
+        _set_timeout(socket, SEND_TIMEOUT, network.SO_SNDTIMEO)
+        _set_timeout(socket, patience, network.SO_RCVTIMEO)
     except (OSError, ValueError) as error:
         if socket is not None:
             socket.close()
         report_handshake_failure(address, error)
-        refused = made is not None and not isinstance(error, BlockingIOError)
+        refused = connection is not None and not isinstance(error, BlockingIOError)
         code = errno.EACCES if refused else errno.EHOSTUNREACH
         raise OSError(code, f"{address}: {error}") from None
-    return made
+    return connection
 
 
 def connect_with_keyring(
-    address: str, keyring: Keyring, most: int, patience: float, within: float
+    address: str, keyring: Keyring, max_frame: int, patience: float, within: float
 ) -> TcpSocket:
     """Call `connect` with each key until a handshake succeeds."""
     keys = keyring.list_keys(address)
     while True:
         key = keys.pop(0)
         try:
-            socket = connect(address, key, most, patience, within)
+            socket = connect(address, key, max_frame, patience, within)
         except PermissionError:
             if not keys:
                 raise
@@ -155,8 +159,8 @@ def connect_with_keyring(
             return socket
 
 
-def _wait_for(socket: Socket, seconds: float, *options: int) -> None:
-    """Have the kernel end a wait: Python's own time-outs take a call more each time."""
+def _set_timeout(socket: Socket, seconds: float, *options: int) -> None:
+    """Set a kernel timeout. Python's timeouts cost an extra system call each time."""
     whole = int(seconds)
     value = struct.pack("@ll", whole, int((seconds - whole) * 1e6))
     for option in options:
@@ -165,11 +169,11 @@ def _wait_for(socket: Socket, seconds: float, *options: int) -> None:
 
 def close_in_child(holder: Holder) -> None:
     """Have a forked child close its copy of a descriptor."""
-    _held.add(holder)
+    _holders.add(holder)
 
 
 def drop_inherited() -> None:
-    """Close, in a forked child, its copies of all these."""
-    for holder in list(_held):
+    """Close the registered descriptors in a forked child."""
+    for holder in list(_holders):
         with suppress(OSError):
             os.close(holder.detach())

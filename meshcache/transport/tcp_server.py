@@ -20,10 +20,10 @@ from itertools import count
 from typing import Any, Final, NamedTuple, TypeAlias, final
 
 from meshcache import native
-from meshcache.engine.requests.reads import Answers
+from meshcache.engine.requests.reads import RequestHandler
 from meshcache.transport.arrivals import Traffic
 from meshcache.transport.descriptors import EIGHTH, Descriptors
-from meshcache.transport.inflow import TOGETHER
+from meshcache.transport.inflow import MAX_PARTIAL_MESSAGES
 from meshcache.transport.tcp import TcpSocket, close_in_child
 from meshcache.transport.threads import new_poller, pause, start_thread
 from meshcache.transport.waker import drain, wake, waker
@@ -80,7 +80,7 @@ class TcpServer:
         handle_frame: FrameHandler,
         descriptors: Descriptors,
         traffic: Traffic,
-        get_handler: Callable[[], Answers | None] = lambda: None,
+        get_handler: Callable[[], RequestHandler | None] = lambda: None,
     ) -> None:
         self._get_handler = get_handler
         self._key = key
@@ -256,7 +256,7 @@ class TcpServer:
     def _enforce_buffer_limit(self) -> None:
         """Close the connections with the largest partial frames until the rest fit."""
         sizes = {fd: each.socket.channel.begun for fd, each in self._clients.items()}
-        while sum(sizes.values()) > TOGETHER * self._max_frame:
+        while sum(sizes.values()) > MAX_PARTIAL_MESSAGES * self._max_frame:
             largest = max(sizes, key=sizes.__getitem__)
             del sizes[largest]
             self._traffic.endless += 1

@@ -35,8 +35,8 @@ STACK_NAME: Final = "meshcache"
 Lock = _thread.LockType
 
 
-def _original(module: ModuleType, name: str) -> Any:
-    """Return what a module calls *name*, from before any patching."""
+def _get_original(module: ModuleType, name: str) -> Any:
+    """Return a module's attribute as it was before monkey-patching."""
     monkey = sys.modules.get("gevent.monkey")
     if monkey is None:
         return getattr(module, name)
@@ -44,38 +44,38 @@ def _original(module: ModuleType, name: str) -> Any:
 
 
 def is_patched(module: str) -> bool:
-    """Whether gevent has replaced what a module of the standard library does."""
+    """Return whether gevent has patched a module of the standard library."""
     monkey = sys.modules.get("gevent.monkey")
     return monkey is not None and bool(monkey.is_module_patched(module))
 
 
 def allocate_lock() -> Lock:
     """Return a lock that blocks an OS thread, never a greenlet."""
-    lock: Lock = _original(_thread, "allocate_lock")()
+    lock: Lock = _get_original(_thread, "allocate_lock")()
     return lock
 
 
 def new_queue() -> SimpleQueue[Any]:
-    """Return a queue from which OS threads take."""
-    made: SimpleQueue[Any] = _original(queue, "SimpleQueue")()
+    """Return a queue that blocks an OS thread."""
+    made: SimpleQueue[Any] = _get_original(queue, "SimpleQueue")()
     return made
 
 
 def pause(seconds: float) -> None:
-    """Have an OS thread sleep."""
-    _original(time, "sleep")(seconds)
+    """Sleep, blocking the OS thread."""
+    _get_original(time, "sleep")(seconds)
 
 
 def new_poller() -> Any:
-    """Return what waits for many descriptors, and blocks an OS thread."""
+    """Return an epoll or poll object that blocks an OS thread."""
     try:
-        return _original(select, "epoll")()
+        return _get_original(select, "epoll")()
     except AttributeError:  # Not on macOS.
-        return _original(select, "poll")()
+        return _get_original(select, "poll")()
 
 
 def start_greenlet(run: Callable[[], object]) -> None:
-    """Run *run* in what the application's threads are where gevent has patched them."""
+    """Run *run* in a greenlet if gevent has patched threads, otherwise in a thread."""
     threading.Thread(target=run, daemon=True).start()
 
 
@@ -87,7 +87,7 @@ def start_thread(name: str, run: Callable[[], object]) -> Callable[[float], bool
     if not is_patched("threading"):
         thread = threading.Thread(target=run, name=f"{STACK_NAME}-{name}", daemon=True)
         thread.start()
-        return lambda timeout: _joined(thread, timeout)
+        return lambda timeout: _join_thread(thread, timeout)
     ended = allocate_lock()
     ended.acquire()
 
@@ -97,7 +97,7 @@ def start_thread(name: str, run: Callable[[], object]) -> Callable[[float], bool
         finally:
             ended.release()
 
-    _original(_thread, "start_new_thread")(body, ())
+    _get_original(_thread, "start_new_thread")(body, ())
     return lambda timeout: await_lock(ended, timeout)
 
 
@@ -111,6 +111,6 @@ def await_lock(lock: Lock, timeout: float) -> bool:
     return True
 
 
-def _joined(thread: threading.Thread, timeout: float) -> bool:
+def _join_thread(thread: threading.Thread, timeout: float) -> bool:
     thread.join(timeout)
     return not thread.is_alive()

@@ -1,4 +1,4 @@
-"""Waking a thread that polls: a descriptor that another thread can make readable."""
+"""A descriptor by which one thread interrupts another thread's poll."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def wake(fd: int) -> None:
 
 
 def drain(fd: int) -> None:
-    """Take what was written to end a poll."""
+    """Discard the pending wake-ups."""
     try:
         while len(os.read(fd, 4096)) == 4096:  # noqa: PLR2004 - the size just asked for
             pass

@@ -24,7 +24,7 @@ from meshcache.codec.mail import Route
 from meshcache.codec.messages import Cancel
 from meshcache.codec.requests import answer, head_of
 from meshcache.config import Config
-from meshcache.engine.requests.reads import Answers
+from meshcache.engine.requests.reads import RequestHandler
 from meshcache.transport.arrivals import Arrival, Traffic
 from meshcache.transport.connections import Connections
 from meshcache.transport.keys import ClusterKey
@@ -70,7 +70,7 @@ class ZmqTransport:
         self._tunnels: Tunnels
         self._relay: Relay
         self._answer: FrameHandler = lambda _by, _frame: None
-        self._reads: Answers | None = None
+        self._reads: RequestHandler | None = None
         self._from_tcp: deque[Arrival] = deque()
         self._authenticator: ZapAuthenticator | None = None
         self.connections = Connections(
@@ -117,7 +117,7 @@ class ZmqTransport:
     def _can_relay(self, address: str) -> bool:
         return self.can_relay(address)
 
-    def answer(self, answer: FrameHandler, reads: Answers | None = None) -> None:
+    def answer(self, answer: FrameHandler, reads: RequestHandler | None = None) -> None:
         """Set the handler for requests, which runs on the TCP server's thread.
 
         Compiled code may answer from *reads* without calling it.
@@ -198,7 +198,7 @@ class ZmqTransport:
 
     def poll(self, timeout: float | None) -> None:
         """Wait until a frame arrives, `wake` is called or *timeout* seconds pass."""
-        timeout = self._sockets.inflow.patience(timeout)
+        timeout = self._sockets.inflow.limit_timeout(timeout)
         due = min(self._tunnels.deadline, self._ports.takeover_at)
         if due != NEVER:
             timeout = min(NEVER if timeout is None else timeout, due - monotonic())
@@ -225,7 +225,7 @@ class ZmqTransport:
         ready = self._ready
         if self._authenticator is not None and self._authenticator.socket in ready:
             self._authenticator.answer()
-        self._sockets.inflow.look(ready)
+        self._sockets.inflow.check_connections(ready)
         if self._listener is not None and self._listener in ready:
             yield from self._receive_inbound(self._listener)
         for _ in range(len(self._from_tcp)):

@@ -17,7 +17,7 @@ from collections import Counter
 from typing import Any
 
 from meshcache.codec.messages import CONTROL
-from meshcache.engine.ops import FollowHosts
+from meshcache.engine.ops import SelectUpstreams
 from meshcache.model import State
 from meshcache.transport.memory import LINK_IDLE, Conditions
 from tests.engine.world import World, simulated_runtime
@@ -32,7 +32,7 @@ def use_every_host(world: World) -> None:
 
     def connect(seat):
         others = {m.home for m in seat.machine.table.members} - {seat.machine.me.home}
-        yield FollowHosts(tuple(sorted(others)))
+        yield SelectUpstreams(tuple(sorted(others)))
         for upstream in seat.machine.upstreams.by_host.values():
             upstream.used = True
 

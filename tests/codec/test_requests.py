@@ -138,7 +138,7 @@ def test_a_lease_is_not_for_ever(seconds):
 
 @pytest.mark.parametrize("seconds", [math.nan, -1.0])
 def test_a_value_is_good_for_a_time_or_not_at_all(seconds):
-    with pytest.raises(ValueError, match="for a time"):
+    with pytest.raises(ValueError, match="invalid TTL"):
         fill_of(fill(Lease(1, 2, 3), seconds))
 
 

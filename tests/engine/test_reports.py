@@ -6,7 +6,7 @@ from meshcache.codec.mail import Reply
 from meshcache.codec.messages import GetReport, Refused, Report
 from meshcache.engine.effects import Complete, MakeReport
 from meshcache.engine.ops import GetReports, ReportMade, Reports
-from meshcache.engine.requests.reports import MAX_ASKERS
+from meshcache.engine.requests.reports import MAX_WAITERS
 
 
 def ask(seat, world, number=1):
@@ -35,7 +35,7 @@ def test_a_report_that_never_came_is_not_in_the_way_of_the_next(world):
     ours = world()
     ours.start(1, hosts=1)
     (seat,) = ours.simulator.running()
-    for number in range(MAX_ASKERS):
+    for number in range(MAX_WAITERS):
         ask(seat, ours, number)
 
     ours.simulator.advance(ours.config.request_timeout)
@@ -47,7 +47,7 @@ def test_of_too_many_who_ask_the_last_are_refused(world):
     ours = world()
     ours.start(1, hosts=1)
     (seat,) = ours.simulator.running()
-    for number in range(MAX_ASKERS):
+    for number in range(MAX_WAITERS):
         ask(seat, ours, number)
 
     (refused,) = ask(seat, ours, 99)

@@ -43,7 +43,7 @@ from meshcache.model import Member, make_node_id
 from meshcache.operations import loads, steps, writes
 from meshcache.operations.freshness import StorePolicy
 from meshcache.operations.remote import read_one
-from meshcache.operations.steps import AskHosts, Await, RunHere
+from meshcache.operations.steps import CallLoader, SendRequests, WaitForLease
 from meshcache.placement.placement import Placement
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.layout import Shared
@@ -52,7 +52,7 @@ from meshcache.store.partitions import State, state_of
 from meshcache.testing.simulator import Seat, Simulator
 from meshcache.testing.timetravel import _exchange
 from meshcache.transport.memory import Arrival, Conditions
-from meshcache.transport.streams import POLL_INTERVAL, Part
+from meshcache.transport.streams import POLL_INTERVAL, PeerRequest
 
 EPOCH_NS: Final = 1_700_000_000_000_000_000
 STEADY: Final = Conditions(delay=0.001, jitter=0.004)
@@ -98,7 +98,7 @@ def simulated_runtime() -> Iterator[None]:
     _exchange(real, simulated)
     try:
         with (
-            patch.object(steps, "_ado", _yield_step),
+            patch.object(steps, "_arun_step", _yield_step),
             patch.object(
                 Placement, "_assign", lambda _, h: place(frozenset(h.items()))
             ),
@@ -401,12 +401,12 @@ class World:
         match step:
             case float():
                 finish(None, step)
-            case Await():
+            case WaitForLease():
                 finish(0, min(step.seconds, 0.01))
-            case RunHere():
+            case CallLoader():
                 with step.scope:
                     finish(step.loader(), getattr(step.loader, "seconds", 0.0))
-            case AskHosts():
+            case SendRequests():
                 self._ask_hosts(seat, step, finish)
             case _:
                 ticket = object()
@@ -437,7 +437,7 @@ class World:
     # --- direct requests ----------------------------------------------------------
 
     def _ask_hosts(
-        self, seat: Seat, step: AskHosts, finish: Callable[..., None]
+        self, seat: Seat, step: SendRequests, finish: Callable[..., None]
     ) -> None:
         answers: dict[int, Any] = {}
 
@@ -452,7 +452,7 @@ class World:
             self._ask_host(seat, part, step.until, partial(collect, index))
 
     def _ask_host(
-        self, seat: Seat, part: Part, until: float, done: Callable[[Any], None]
+        self, seat: Seat, part: PeerRequest, until: float, done: Callable[[Any], None]
     ) -> None:
         """Send one request and wait for its reply, as `Connections.exchange` does."""
         simulator, upstream, number = self.simulator, part.upstream, next(self._numbers)

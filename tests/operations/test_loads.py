@@ -32,7 +32,7 @@ from meshcache.operations.load_many import Batch, load_many
 from meshcache.operations.loads import ALONE_TIMEOUT, LoadRequest, load, patience
 from meshcache.operations.options import settings_of
 from meshcache.operations.reads import contains
-from meshcache.operations.steps import PENDING, AskHosts, Refresh, RunHere
+from meshcache.operations.steps import PENDING, CallLoader, Refresh, SendRequests
 from meshcache.runtime.chain import MAX_DEPTH
 from meshcache.testing import isolated, time_travel
 from tests.operations.conftest import away
@@ -85,7 +85,7 @@ def go_on(steps, answer=None):
             [(HIT, answer.value, answer.version, 0, answer.expires - monotonic())]
         ]
     step = steps.send(answer)
-    while isinstance(step, AskHosts):
+    while isinstance(step, SendRequests):
         if step.parts[0].kind == LOAD:
             return decode_load(step.parts[0].strings)
         step = steps.send([[(BUSY, b"", 0, 1, 0.0)]])
@@ -122,7 +122,7 @@ def test_what_is_too_old_once_more_is_loaded_here(region):
     old = found(kept("old"), late=100.0)
     step = answered(steps, old, replace(old, version=8))
 
-    assert isinstance(step, RunHere)
+    assert isinstance(step, CallLoader)
     assert "new" == result(steps, step.loader())
 
 
@@ -156,7 +156,7 @@ def test_what_cannot_be_read_twice_is_loaded_here(region):
     steps = loading(region)
     step = answered(steps, found(MARK + b"junk"), found(MARK + b"junk", version=8))
 
-    assert isinstance(step, RunHere)
+    assert isinstance(step, CallLoader)
     assert "new" == result(steps, step.loader())
     assert [1, 1, 0] == counted(region, "loads", "local", "raised")
 
@@ -219,7 +219,7 @@ def test_a_load_whose_node_has_ended_does_not_wait_for_its_store():
         wanted = LoadRequest("k", op, lambda: "new", StorePolicy(), {})
         steps = load(region, runtime, wanted)
 
-        assert isinstance(next(steps), RunHere)
+        assert isinstance(next(steps), CallLoader)
         assert "new" == result(steps, "new")
 
 
@@ -230,10 +230,10 @@ def test_who_has_waited_for_a_silent_owner_for_one_time_out_loads():
         op = LoadKey(full, hashed, "a loader that may run there", 1, b"", (), TIMEOUT)
         wanted = LoadRequest("k", op, lambda: "new", StorePolicy(), {})
         steps = load(region, runtime, wanted)
-        assert isinstance(next(steps), AskHosts)
+        assert isinstance(next(steps), SendRequests)
         time.advance(runtime.config.request_timeout)
 
-        assert isinstance(steps.send([None]), RunHere)
+        assert isinstance(steps.send([None]), CallLoader)
         steps.close()
 
 
@@ -247,7 +247,7 @@ def test_a_key_of_a_batch_that_is_too_old_is_asked_for_by_itself(region):
     item = HIT, old.value, old.version, 1, old.expires - monotonic()
     alone = go_on(steps, [[item]])
 
-    assert isinstance(asked, AskHosts)
+    assert isinstance(asked, SendRequests)
     assert isinstance(alone, LoadSpec)
     assert asked.parts[0].strings[1].endswith(alone.key)
     anew = found(kept("anew"))
@@ -269,7 +269,7 @@ def test_a_cache_contains_what_its_owner_has_fresh(region, stored, late, expecte
     got = found(stored, late)
     item = HIT, got.value, got.version, 1, got.expires - monotonic()
 
-    assert isinstance(step, AskHosts)
+    assert isinstance(step, SendRequests)
     assert expected is result(steps, [[item]])
 
 

@@ -170,4 +170,4 @@ def test_nothing_stays_near_for_longer_than_the_node_lets_it(
 ):
     config = Config(cluster="c", near_ttl=5.0, **settings)
 
-    assert seconds == region(near_ttl=near_ttl)._seconds_near(config)
+    assert seconds == region(near_ttl=near_ttl)._compute_near_ttl(config)

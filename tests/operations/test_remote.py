@@ -9,10 +9,10 @@ from meshcache.clock import NEVER
 from meshcache.codec.requests import AWAY, HIT, MISS, READ, READ_WAIT
 from meshcache.engine.ops import (
     ALONE,
-    FollowHosts,
     Granted,
     Here,
     LoadKey,
+    SelectUpstreams,
     Unresponsive,
 )
 from meshcache.hashing import PARTITION_SHIFT
@@ -21,9 +21,9 @@ from meshcache.operations.remote import (
     read_remote,
 )
 from meshcache.operations.remote_leases import acquire_remote
-from meshcache.operations.steps import AskHosts
+from meshcache.operations.steps import SendRequests
 from meshcache.testing import isolated, time_travel
-from meshcache.transport.streams import Part
+from meshcache.transport.streams import PeerRequest
 from tests.operations.conftest import away
 
 KEYS = [b"c\0a", b"c\0b", b"c\0c"]
@@ -63,7 +63,7 @@ def upstream(runtime):
 def test_many_keys_of_one_host_are_one_request(runtime):
     steps, asked = reading(runtime, *KEYS)
 
-    assert [Part(upstream(runtime), READ, KEYS)] == asked.parts
+    assert [PeerRequest(upstream(runtime), READ, KEYS)] == asked.parts
     missing = MISS, b"", 0, 1, 0.0
     assert [b"1", None, b"3"] == end(steps, [[hit(b"1"), missing, hit(b"3")]])
 
@@ -94,7 +94,7 @@ def test_a_key_that_its_host_does_not_hold_yet_is_requested_with_a_wait(runtime)
     gone = AWAY, b"", 0, 0, 0.0
 
     asked = steps.send([[gone, hit(b"2")]])
-    assert [Part(upstream(runtime), READ_WAIT, KEYS[:1])] == asked.parts
+    assert [PeerRequest(upstream(runtime), READ_WAIT, KEYS[:1])] == asked.parts
     assert [b"1", b"2"] == end(steps, [[hit(b"1")]])
 
 
@@ -137,7 +137,7 @@ def test_a_silent_host_costs_who_wants_one_key_one_time_out(runtime, ask, lost):
     silent = upstream(runtime)
     with time_travel() as time:
         steps = ask(runtime, KEYS[0], hashed(KEYS[0]))
-        assert isinstance(next(steps), AskHosts)
+        assert isinstance(next(steps), SendRequests)
         time.advance(5.0)
         with pytest.raises(StopIteration) as done:
             steps.send([None])
@@ -150,7 +150,7 @@ def test_when_the_node_that_answers_is_gone_another_is_looked_for(runtime):
     steps, _ = reading(runtime, *KEYS)
     upstream(runtime).gone = True
 
-    assert isinstance(steps.send([None]), FollowHosts)
+    assert isinstance(steps.send([None]), SelectUpstreams)
 
 
 @pytest.mark.parametrize("is_silent", [False, True])
@@ -175,7 +175,7 @@ def test_a_load_waits_for_a_new_owner_but_not_for_a_silent_one(runtime, is_silen
 def stamps(runtime, generation):
     """Read a key whose partition has that generation, and return its stamp."""
     steps, asked = reading(runtime, KEYS[0])
-    assert isinstance(asked, AskHosts)
+    assert isinstance(asked, SendRequests)
     with pytest.raises(StopIteration) as done:
         steps.send([[hit(b"v", generation)]])
     return done.value.value[0].stamp

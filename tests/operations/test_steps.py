@@ -10,7 +10,7 @@ import threading
 import pytest
 
 from meshcache.errors import LoadTimeout
-from meshcache.operations.steps import RunHere, arun, run
+from meshcache.operations.steps import CallLoader, arun, run
 from meshcache.runtime.chain import current, loading
 
 place = contextvars.ContextVar("place", default="outside")
@@ -29,7 +29,7 @@ def steps_of(*loaders, timeout=10.0):
     results = []
     for loader in loaders:
         try:
-            results.append((yield RunHere(loader, loading((7,)), timeout)))
+            results.append((yield CallLoader(loader, loading((7,)), timeout)))
         except Exception as error:  # noqa: BLE001 - it is what came of it
             results.append(error)
     return results
@@ -54,7 +54,7 @@ def test_an_operation_hears_of_an_error_and_may_go_on(perform):
 
 def test_an_error_of_the_operation_itself_goes_to_its_caller(perform):
     def steps():
-        yield RunHere(int, loading(()), 1.0)
+        yield CallLoader(int, loading(()), 1.0)
         raise KeyError("mine")
 
     with pytest.raises(KeyError, match="mine"):
@@ -74,7 +74,7 @@ def test_a_stop_iteration_of_a_loader_s_is_no_end_of_the_operation(chained):
         raise chained
 
     def steps():
-        yield RunHere(broken, loading(()), 1.0)
+        yield CallLoader(broken, loading(()), 1.0)
 
     with pytest.raises(StopIteration) as caught:
         run(None, steps())
@@ -88,7 +88,7 @@ def test_a_runtime_error_that_a_loader_s_own_generator_made_stays_one():
         yield next(iter(()))
 
     def steps():
-        yield RunHere(lambda: list(generator()), loading(()), 1.0)
+        yield CallLoader(lambda: list(generator()), loading(()), 1.0)
 
     with pytest.raises(RuntimeError, match="generator raised StopIteration"):
         run(None, steps())
@@ -144,7 +144,7 @@ def test_a_cancelled_task_has_its_operation_clean_up():
 
     def steps():
         try:
-            yield RunHere(asyncio.Event().wait, loading(()), 10.0)
+            yield CallLoader(asyncio.Event().wait, loading(()), 10.0)
         except BaseException as error:
             cleaned.append(type(error))
             raise

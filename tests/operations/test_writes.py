@@ -9,7 +9,7 @@ from meshcache.codec.messages import Item, Status, Verb, When
 from meshcache.codec.requests import AWAY, BUSY, HIT, WRITE, WRITE_WAIT, change
 from meshcache.engine.ops import (
     Closed,
-    FollowHosts,
+    SelectUpstreams,
     Unreached,
     Unresponsive,
     WriteResults,
@@ -80,7 +80,7 @@ def test_what_the_node_had_no_room_for_is_offered_again(monkeypatch):
         steps = changes.clear(region, region.bind())
 
         asked = next(steps)
-        assert changes.PAUSE == steps.send(Closed(taken=False))
+        assert changes.MAILBOX_RETRY_DELAY == steps.send(Closed(taken=False))
         assert asked == next(steps)
         with pytest.raises(StopIteration):
             steps.send(WriteResults((DONE,)))
@@ -206,7 +206,7 @@ def test_one_that_does_no_harm_twice_is_and_the_doubt_remains(writing):
     upstream.gone = True
     with time_travel() as time:
         step = steps.send([None])
-        assert isinstance(step, FollowHosts)
+        assert isinstance(step, SelectUpstreams)
         time.advance(5)
         results = end(steps, Unresponsive(dict.fromkeys(step.hosts, "sibling:2")))
 

@@ -21,7 +21,7 @@ from meshcache.engine.partitions.peers import Peer
 from meshcache.engine.requests.upstreams import Upstream
 from meshcache.model import Member, NodeId, State
 from meshcache.transport.connections import Connections
-from meshcache.transport.streams import POLL_INTERVAL, Part
+from meshcache.transport.streams import POLL_INTERVAL, PeerRequest
 from meshcache.transport.zeromq import ZmqTransport
 
 EPOCH = 7
@@ -74,8 +74,8 @@ class Node:
         """How many connections have been made to it and not closed."""
         return len(self.transport._tcp._clients)
 
-    def part(self, *keys: bytes) -> Part:
-        return Part(self.upstream, READ, keys)
+    def part(self, *keys: bytes) -> PeerRequest:
+        return PeerRequest(self.upstream, READ, keys)
 
 
 @pytest.fixture
@@ -95,10 +95,14 @@ def node() -> Iterator[Callable[..., Node]]:
 def read(request) -> Callable[..., Any]:
     """Read as a thread does, or as a task."""
 
-    def by_thread(connections: Connections, *parts: Part, seconds: float = PATIENCE):
+    def by_thread(
+        connections: Connections, *parts: PeerRequest, seconds: float = PATIENCE
+    ):
         return [*connections.exchange(parts, monotonic() + seconds)]
 
-    def by_task(connections: Connections, *parts: Part, seconds: float = PATIENCE):
+    def by_task(
+        connections: Connections, *parts: PeerRequest, seconds: float = PATIENCE
+    ):
         return asyncio.run(connections.aexchange(parts, monotonic() + seconds))
 
     return by_thread if request.param == "thread" else by_task
@@ -190,7 +194,7 @@ def test_who_stops_waiting_for_a_lease_says_so_on_the_same_connection(
 ):
     caller, owner = node(), node()
     owner.silent = True
-    part = Part(owner.upstream, TAKE, (b"terms", b"want"))
+    part = PeerRequest(owner.upstream, TAKE, (b"terms", b"want"))
     assert [None] == read(connections_of(caller), part, seconds=0.05)
     until(lambda: len(owner.handed_on) >= 2)
     asked, cancelled = owner.handed_on[:2]
@@ -201,7 +205,7 @@ def test_who_stops_waiting_for_a_lease_says_so_on_the_same_connection(
 
 def test_a_task_that_was_cancelled_gives_its_lease_back(node, until):
     caller, owner = node(), node()
-    part = Part(owner.upstream, TAKE, (b"terms", b"want"))
+    part = PeerRequest(owner.upstream, TAKE, (b"terms", b"want"))
 
     async def main() -> None:
         mine = connections_of(caller)
@@ -243,7 +247,9 @@ def test_a_node_that_refuses_connections_is_asked_as_soon_as_it_takes_them(node,
     caller, other = node(), node()
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
-    part = Part(Upstream(other.upstream.peer, f"127.0.0.1:{port}", EPOCH), READ, [b"k"])
+    part = PeerRequest(
+        Upstream(other.upstream.peer, f"127.0.0.1:{port}", EPOCH), READ, [b"k"]
+    )
     coming = threading.Timer(0.1, node, kwargs={"data_port": port})
     coming.start()
 
@@ -271,7 +277,7 @@ def test_when_a_connection_breaks_only_what_does_no_harm_twice_is_asked_again(
     server = owner.transport._tcp
     owner.before = lambda: [server._drop(fd) for fd in list(server._clients)]
 
-    part = Part(owner.upstream, kind, (b"a",))
+    part = PeerRequest(owner.upstream, kind, (b"a",))
     assert [came] == read(connections_of(caller), part)
 
 
@@ -284,7 +290,7 @@ def test_of_a_connection_that_broke_while_idle_it_is_known_that_nothing_was_done
     (idle,) = mine._idle[owner.upstream.address]
     idle._socket.shutdown(socket.SHUT_WR)
 
-    answers = values(read(mine, Part(owner.upstream, WRITE, (b"k",))))
+    answers = values(read(mine, PeerRequest(owner.upstream, WRITE, (b"k",))))
     assert answers in ([[b"k"]], [[]])
     assert answers == [[*owner.asked[1:]] and owner.asked[1]]
 

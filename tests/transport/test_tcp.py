@@ -17,7 +17,7 @@ from meshcache.transport.binding import listen
 from meshcache.transport.channel import Channel, channel
 from meshcache.transport.descriptors import Descriptors
 from meshcache.transport.identity import contexts, load_identity
-from meshcache.transport.inflow import TOGETHER
+from meshcache.transport.inflow import MAX_PARTIAL_MESSAGES
 from meshcache.transport.tcp import TcpSocket, connect, drop_inherited
 from meshcache.transport.tcp_server import TcpServer
 
@@ -187,7 +187,7 @@ def test_a_frame_over_the_limit_ends_the_connection(echo):
 
 def test_without_a_key_all_together_begin_sixteen_of_the_largest_frames(until):
     echo, frame = Echo(None, most=1_000_000), (1_000_000).to_bytes(4, "little")
-    for _ in range(TOGETHER + 4):
+    for _ in range(MAX_PARTIAL_MESSAGES + 4):
         echo.caller()._socket.sendall(frame + bytes(999_000))
     until(lambda: echo.traffic.endless == 4)
 

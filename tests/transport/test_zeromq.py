@@ -21,7 +21,7 @@ import zmq
 
 from meshcache.config import Config
 from meshcache.errors import ConfigError
-from meshcache.transport.inflow import TOGETHER
+from meshcache.transport.inflow import MAX_PARTIAL_MESSAGES
 from meshcache.transport.links import MAX_QUEUE_AGE, MAX_QUEUED
 from meshcache.transport.sockets import FRAMES_PER_TURN
 from meshcache.transport.zeromq import ZmqTransport
@@ -630,7 +630,9 @@ def test_strangers_together_begin_no_more_than_sixteen_of_the_largest_messages(p
     ann, bob = peer(insecure=True, **SMALL), peer(insecure=True, **SMALL)
     largest = bob.transport.max_frame
     with ExitStack() as stack:
-        for _ in range(2 * TOGETHER + 8):  # Half of what one may is heartbeats.
+        for _ in range(
+            2 * MAX_PARTIAL_MESSAGES + 8
+        ):  # Half of what one may is heartbeats.
             stranger = stack.enter_context(closing(greeted(bob.control, b"NULL")))
             stranger.sendall(command(READY))
             stranger.sendall(b"\2" + largest.to_bytes(8, "big") + bytes(largest - 1))
@@ -638,7 +640,7 @@ def test_strangers_together_begin_no_more_than_sixteen_of_the_largest_messages(p
         ann.send(bob.control, b"members are heard", "data")
         until(lambda: bob.arrived, ann, bob)
 
-    assert bob.count("endless") < TOGETHER
+    assert bob.count("endless") < MAX_PARTIAL_MESSAGES
 
 
 def test_a_stranger_sends_no_value_before_it_has_shown_the_key(peer):

@@ -1,1 +1,1 @@
-"""Requests between nodes: reads, writes and invalidations."""
+"""Serving requests, selecting upstreams, and control calls between nodes."""

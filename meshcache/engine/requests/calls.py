@@ -1,8 +1,7 @@
-"""Requests under way: each has one answer, one loss or one time-out, and then is over.
+"""Control calls in progress. Each ends with one reply, loss or timeout.
 
-A call that a peer does not answer in time marks the peer as avoided and asks membership
-to probe it. `Pending` puts a call's deadline off: the owner lives and the load goes on.
-Answers to calls that are over are counted and dropped.
+A timeout marks the peer as avoided, and has membership probe it. Late replies are
+counted and dropped.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ from meshcache.codec.replication import BackupApplied, StreamData, StreamOpened
 from meshcache.engine.core import Core
 from meshcache.engine.partitions.peers import Peer
 
-__all__ = ["LAST_WORDS", "Answer", "Call", "Calls", "Loss"]
+__all__ = ["LEAVE_GRACE", "Answer", "Call", "Calls", "Loss"]
 
 Answer: TypeAlias = (
     Followed
@@ -68,27 +67,27 @@ Answer: TypeAlias = (
 )
 
 
-LAST_WORDS: Final = 0.1
-"""Seconds for which the answers of a peer that has left may be on their way."""
+LEAVE_GRACE: Final = 0.1
+"""Seconds for which replies may still arrive from a peer that has left."""
 
 
 class Loss(Enum):
-    """Why a call has no answer."""
+    """Why a call has no reply."""
 
     AVOIDED = "avoided"
     """It was never sent: the peer is avoided, or too many calls are under way."""
     SILENT = "silent"
     """The peer did not answer in time."""
     GONE = "gone"
-    """The connection broke, or membership gave the peer up."""
+    """The connection broke, or the peer is no longer a member."""
     LATE = "late"
-    """The peer lives, but the caller's time is over."""
+    """The peer is alive, but the caller's time limit has passed."""
 
 
 @final
 @dataclass(slots=True, eq=False)
 class Call:
-    """One request under way, and what to do when it ends."""
+    """One call in progress, and its callbacks."""
 
     rid: int
     peer: Peer
@@ -101,15 +100,15 @@ class Call:
 
 @final
 class Calls:
-    """All requests of this node that are under way, bounded by `max_requests`."""
+    """This node's calls in progress, at most `max_requests`."""
 
-    __slots__ = ("_by_rid", "_core", "_next", "_suspect")
+    __slots__ = ("_by_rid", "_core", "_last_rid", "_suspect")
 
     def __init__(self, core: Core, suspect: Callable[[Peer], None]) -> None:
         self._core = core
         self._suspect = suspect
         self._by_rid: dict[int, Call] = {}
-        self._next = core.rng.getrandbits(48)
+        self._last_rid = core.rng.getrandbits(48)
 
     def __len__(self) -> int:
         return len(self._by_rid)
@@ -126,25 +125,24 @@ class Calls:
         avoided_too: bool = False,
         listens: bool = False,
     ) -> int | None:
-        """Send what *message* makes of a fresh request id, and return that id.
+        """Send the *message* built for a new request id, and return that id.
 
-        The peer has to give a sign of life before *deadline*, and its answer before
-        *until*. A caller that *listens* wants to know what was done, and so waits a
-        moment for the last words of a peer that leaves.
+        The peer must reply or send a keep-alive by *deadline*, and reply by *until*.
+        With *listens*, the call outlives the peer's graceful shutdown by `LEAVE_GRACE`.
 
-        Returns None, with nothing sent and *lost* not called, when the peer is
-        avoided or too much is under way.
+        If the peer is avoided or there are too many calls, return None without sending
+        anything or calling *lost*.
         """
         core = self._core
         if peer.avoided and not avoided_too:
             return None
         if len(self._by_rid) >= core.config.max_requests:
             return None
-        self._next += 1
-        rid = self._next
+        self._last_rid += 1
+        rid = self._last_rid
         deadline = min(deadline, until)
         self._by_rid[rid] = Call(rid, peer, deadline, until, answered, lost, listens)
-        core.timers.at(deadline, lambda now: self._check(rid, now))
+        core.timers.at(deadline, lambda now: self._check_deadline(rid, now))
         core.send(peer, message(rid))
         return rid
 
@@ -157,9 +155,9 @@ class Calls:
         until: float = NEVER,
         avoided_too: bool = False,
     ) -> None:
-        """Ask what takes one time-out at most; *done* takes the answer, if any.
+        """Make a call with the default timeout, and pass its reply or None to *done*.
 
-        *question* makes the message of a request id and the peer's epoch.
+        *question* builds the message from a request id and the peer's epoch.
         """
         core, epoch = self._core, peer.member.epoch
         started = self.start(
@@ -180,7 +178,7 @@ class Calls:
         if call is None:
             self._core.counters.late_answers += 1
             if isinstance(message, Leased):
-                # Nobody here will load under its leases: they are for the next.
+                # The caller has gone, so the lease must pass to a waiter.
                 self._core.reply(route, Cancel(message.rid))
             return
         call.peer.avoided = False
@@ -188,29 +186,29 @@ class Calls:
         call.answered(message)
 
     def pending(self, message: Pending) -> None:
-        """Put off the deadlines of calls whose load goes on."""
+        """Extend the deadlines of calls that wait for a load."""
         for rid in message.rids:
             call = self._by_rid.get(rid)
             if call is not None:
                 call.peer.avoided = False
-                patience = self._core.config.request_timeout
-                call.deadline = min(self._core.now + patience, call.until)
+                timeout = self._core.config.request_timeout
+                call.deadline = min(self._core.now + timeout, call.until)
 
     def forget(self, rid: int) -> None:
         """Drop a call without running its callbacks."""
         self._by_rid.pop(rid, None)
 
     def lose(self, peer: Peer, *, left: bool = False) -> None:
-        """End every call to a peer that is gone, or has *left* in good order."""
+        """End every call to a peer that has failed, or has *left* gracefully."""
         for call in [c for c in self._by_rid.values() if c.peer is peer]:
             if left and call.listens:
                 # The news of its leaving may have overtaken its answer.
-                when = self._core.now + LAST_WORDS
-                self._core.timers.at(when, partial(self._end, call))
+                when = self._core.now + LEAVE_GRACE
+                self._core.timers.at(when, partial(self._fail_call, call))
             else:
-                self._end(call)
+                self._fail_call(call)
 
-    def _end(self, call: Call, _now: float = 0.0) -> None:
+    def _fail_call(self, call: Call, _now: float = 0.0) -> None:
         if self._by_rid.pop(call.rid, None) is not None:
             self._core.counters.lost += 1
             call.lost(Loss.GONE)
@@ -221,15 +219,17 @@ class Calls:
         self._core.avoid(peer)
         self._suspect(peer)
 
-    def _check(self, rid: int, now: float) -> None:
+    def _check_deadline(self, rid: int, now: float) -> None:
         call = self._by_rid.get(rid)
         if call is None:
             return
         if call.deadline > now:
-            self._core.timers.at(call.deadline, lambda later: self._check(rid, later))
+            self._core.timers.at(
+                call.deadline, lambda later: self._check_deadline(rid, later)
+            )
             return
         del self._by_rid[rid]
-        # Its answer may be lost on the way. If that was a lease, others wait for us.
+        # The lost reply may have granted a lease that others wait for.
         self._core.send(call.peer, Cancel(rid))
         if now >= call.until:
             call.lost(Loss.LATE)

@@ -1,4 +1,4 @@
-"""One question to several members: the answers, in order, once all are there."""
+"""Collect the results of concurrent calls."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ Result = TypeVar("Result")
 
 @final
 class Gather(Generic[Result]):
-    """The results of one operation, in order, and what to do when all are there."""
+    """Calls *done* with *count* results in order, once all have been set."""
 
-    __slots__ = ("_done", "_left", "results")
+    __slots__ = ("_done", "_remaining", "results")
 
     def __init__(
         self, count: int, default: Result, done: Callable[[tuple[Result, ...]], None]
     ) -> None:
         self.results = [default] * count
-        self._left = count
+        self._remaining = count
         self._done = done
 
     def put(self, index: int, result: Result) -> None:
         """Set one result; the last one completes the operation."""
         self.results[index] = result
-        self._left -= 1
-        if self._left == 0:
+        self._remaining -= 1
+        if self._remaining == 0:
             self._done(tuple(self.results))

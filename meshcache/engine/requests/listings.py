@@ -1,4 +1,4 @@
-"""Which keys another host has: asked for a stretch at a time."""
+"""List another host's keys, one page at a time."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from meshcache.engine.ops import Closed, FindKeys, Listing, Ticket
 from meshcache.engine.requests.calls import Answer, Calls
 from meshcache.store.listing import list_keys
 
-__all__ = ["list_for", "list_keys_of"]
+__all__ = ["request_listing", "serve_listing"]
 
 
-def list_keys_of(core: Core, calls: Calls, ticket: Ticket, op: FindKeys) -> None:
-    """Ask a member of that host; `Closed` says that none has answered."""
+def request_listing(core: Core, calls: Calls, ticket: Ticket, op: FindKeys) -> None:
+    """Request a page from a host. The outcome is `Closed` if it does not reply."""
 
     def done(answer: Answer | None) -> None:
         if isinstance(answer, Listed):
@@ -31,8 +31,8 @@ def list_keys_of(core: Core, calls: Calls, ticket: Ticket, op: FindKeys) -> None
         calls.ask(peer, lambda rid, epoch: ListKeys(rid, epoch, *where), done)
 
 
-def list_for(core: Core, route: Route, message: ListKeys) -> None:
-    """Tell another host some of the keys that are here."""
+def serve_listing(core: Core, route: Route, message: ListKeys) -> None:
+    """Reply with a page of this host's keys."""
 
     def done(found: tuple[int, list[bytes]]) -> None:
         cursor, keys = found

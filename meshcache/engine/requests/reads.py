@@ -66,7 +66,7 @@ from meshcache.store.store import Pauses, Store, Stuck
 from meshcache.store.waits import FAILED, VALUE, pack
 
 __all__ = [
-    "Answers",
+    "RequestHandler",
     "ServingContext",
     "encode_entry",
     "limit_reply",
@@ -167,7 +167,7 @@ def redirect(core: Core, hashed: int) -> Item:
 
 
 @final
-class Answers:
+class RequestHandler:
     """Serves immediate requests. Thread-safe, though a race may lose a count."""
 
     __slots__ = ("_core", "_handlers")

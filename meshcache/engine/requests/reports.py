@@ -1,7 +1,6 @@
-"""Asking everybody what they count, for who watches the cluster.
+"""Collect the statistics of all members, for the dashboard and the command line.
 
-A report is made outside the engine, and takes a moment. Who asks meanwhile is given the
-one that is being made.
+A report is built outside the engine. Requests that arrive meanwhile share it.
 """
 
 from __future__ import annotations
@@ -21,10 +20,10 @@ from meshcache.engine.requests.calls import Answer, Calls
 from meshcache.engine.requests.gather import Gather
 from meshcache.model import NodeId
 
-__all__ = ["MAX_ASKERS", "Reports"]
+__all__ = ["MAX_WAITERS", "Reports"]
 
-MAX_ASKERS: Final = 64
-"""Who may wait for one report of this node; more are refused."""
+MAX_WAITERS: Final = 64
+"""Requests that may wait for one report; more are refused."""
 
 _Found: TypeAlias = tuple[NodeId, bytes] | None
 
@@ -33,59 +32,61 @@ _Found: TypeAlias = tuple[NodeId, bytes] | None
 class Reports:
     """Reports of this node and of others. Confined to the driver thread."""
 
-    __slots__ = ("_askers", "_calls", "_core", "_give_up")
+    __slots__ = ("_calls", "_core", "_deadline", "_waiters")
 
     def __init__(self, core: Core, calls: Calls) -> None:
         self._core = core
         self._calls = calls
-        self._askers: list[Callable[[bytes], None]] = []
-        self._give_up = 0.0
+        self._waiters: list[Callable[[bytes], None]] = []
+        self._deadline = 0.0
 
     def ask(self, ticket: Ticket) -> None:
-        """Ask everybody who lives, this node too. Who is silent is left out."""
+        """Request a report from every live node. Silent nodes are left out."""
         core, peers = self._core, list(self._core.peers)
 
         def done(found: tuple[_Found, ...]) -> None:
             core.complete(ticket, Gathered(tuple(filter(None, found))))
 
         gather: Gather[_Found] = Gather(1 + len(peers), None, done)
-        # One that is too busy to report may still be quick to answer reads.
+        # A slow report must not mark its node as silent: it may still serve reads.
         until = core.now + core.config.request_timeout
         for index, peer in enumerate(peers, 1):
-            take = partial(_take, gather, index, peer)
-            self._calls.ask(peer, GetReport, take, until=until)
+            record = partial(_record_reply, gather, index, peer)
+            self._calls.ask(peer, GetReport, record, until=until)
         me = core.me.node_id
-        if not self._expect(lambda body: gather.put(0, (me, body))):
+        if not self._add_waiter(lambda body: gather.put(0, (me, body))):
             gather.put(0, None)
 
     def serve(self, route: Route, message: GetReport) -> None:
-        """Tell a peer what this node counts, once that is known."""
+        """Reply with this node's report when it is ready."""
         core = self._core
-        if not self._expect(lambda body: core.reply(route, Report(message.rid, body))):
+        if not self._add_waiter(
+            lambda body: core.reply(route, Report(message.rid, body))
+        ):
             core.reply(route, Refused(message.rid, Reason.OVERLOADED))
 
     def made(self, body: bytes) -> None:
-        """Take the report that was wanted, and give it to all who asked."""
-        askers, self._askers = self._askers, []
-        for tell in askers:
-            tell(body)
+        """Pass a finished report to all waiting requests."""
+        waiters, self._waiters = self._waiters, []
+        for callback in waiters:
+            callback(body)
 
-    def _expect(self, tell: Callable[[bytes], None]) -> bool:
-        """Have *tell* given the next report, unless too many wait for it already."""
+    def _add_waiter(self, callback: Callable[[bytes], None]) -> bool:
+        """Register a callback for the next report; False if too many are waiting."""
         now = self._core.now
-        if now >= self._give_up:
-            # The last one never came, and who asked for it waits no longer.
-            self._askers.clear()
-        if len(self._askers) >= MAX_ASKERS:
+        if now >= self._deadline:
+            # The previous report never arrived, and its requests have timed out.
+            self._waiters.clear()
+        if len(self._waiters) >= MAX_WAITERS:
             return False
-        if not self._askers:
-            self._give_up = now + self._core.config.request_timeout
+        if not self._waiters:
+            self._deadline = now + self._core.config.request_timeout
             self._core.out.append(MakeReport())
-        self._askers.append(tell)
+        self._waiters.append(callback)
         return True
 
 
-def _take(
+def _record_reply(
     gather: Gather[_Found], index: int, peer: Peer, answer: Answer | None
 ) -> None:
     body = answer.body if isinstance(answer, Report) else None

@@ -1,4 +1,4 @@
-"""Asking everybody which table they go by, so that a caller can wait for agreement."""
+"""Compare the members' partition tables, so that a caller can wait for agreement."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ __all__ = ["Tables"]
 
 @final
 class Tables:
-    """Comparing tables. Confined to the driver thread."""
+    """Requests and serves table epochs. Confined to the I/O thread."""
 
     __slots__ = ("_calls", "_core")
 
@@ -40,11 +40,13 @@ class Tables:
             if peer is None:
                 gather.put(index, None)
             else:
-                self._calls.ask(peer, GetTableEpoch, partial(_take, gather, index))
+                self._calls.ask(
+                    peer, GetTableEpoch, partial(_record_reply, gather, index)
+                )
         gather.put(0, core.table.epoch)
 
     def try_again(self, peer: Peer) -> None:
-        """Ask an avoided peer; its answer, as any answer, ends the avoiding."""
+        """Probe an avoided peer. Any reply makes it usable again."""
         if peer.tried:
             return
         deadline = self._core.now + self._core.config.request_timeout
@@ -52,21 +54,23 @@ class Tables:
             peer,
             lambda rid: GetTableEpoch(rid, peer.member.epoch),
             deadline,
-            lambda _answer: _tried(peer),
-            lambda _why: _tried(peer),
+            lambda _answer: _end_probe(peer),
+            lambda _why: _end_probe(peer),
             avoided_too=True,
         )
         peer.tried = started is not None
 
     def serve(self, route: Route, message: GetTableEpoch) -> None:
-        """Tell a peer which table this node goes by."""
+        """Reply with the epoch of this node's table."""
         answer = TableEpoch(message.rid, self._core.table.epoch)
         self._core.reply(route, answer)
 
 
-def _take(gather: Gather[int | None], index: int, answer: Answer | None) -> None:
+def _record_reply(
+    gather: Gather[int | None], index: int, answer: Answer | None
+) -> None:
     gather.put(index, answer.table if isinstance(answer, TableEpoch) else None)
 
 
-def _tried(peer: Peer) -> None:
+def _end_probe(peer: Peer) -> None:
     peer.tried = False

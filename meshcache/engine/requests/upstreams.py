@@ -30,9 +30,9 @@ from meshcache.engine.core import Core
 from meshcache.engine.ops import (
     Backups,
     FindBackups,
-    FollowHosts,
     Selected,
     SelectLoader,
+    SelectUpstreams,
     Ticket,
     Unresponsive,
 )
@@ -110,10 +110,10 @@ class Upstreams:
         core.timers.at(core.now + RENEW, self._renew)
 
     def start(
-        self, ticket: Ticket, op: FollowHosts | SelectLoader | FindBackups
+        self, ticket: Ticket, op: SelectUpstreams | SelectLoader | FindBackups
     ) -> None:
         """Start an operation of this process."""
-        if isinstance(op, FollowHosts):
+        if isinstance(op, SelectUpstreams):
             self._select_all(ticket, op)
         elif isinstance(op, SelectLoader):
             self._select_loader(ticket, op)
@@ -149,7 +149,7 @@ class Upstreams:
         if upstream := self.by_node.pop(peer.member.node_id, None):
             upstream.gone = True
 
-    def _select_all(self, ticket: Ticket, op: FollowHosts) -> None:
+    def _select_all(self, ticket: Ticket, op: SelectUpstreams) -> None:
         """Find an upstream on each of these hosts that has a responsive node."""
         core = self._core
 
