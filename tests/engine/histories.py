@@ -8,7 +8,8 @@ docs/explanation/consistency.md in both directions:
   recovery that includes invalidations that raised or were ignored. No value outlives
   its TTL, and all nodes agree.
 - No lost value. A key that was stored before a fault, and not changed since, is still
-  there after it, unless its only copy was on a host that crashed.
+  there after it, unless its only copy was on a host that crashed, or its owner has
+  evicted it.
 
 Untouched keys share their partitions with keys that change and with evicted ones, so
 any doubt that costs a whole partition is noticed.
@@ -347,13 +348,16 @@ class History:
     def split_and_flood(self) -> None:
         (host,), others = self.cut_off(1)
         recent = self.simulator.now - PROPAGATION
-        for key in self.held_by(host):  # The flood may evict the only copy.
+        owned, store = self.held_by(host), self.mesh.places[host].store
+        for key in owned:  # The flood may evict the only copy.
             key.must_survive &= bool(self.replicas)
             key.must_survive &= all(change.at < recent for change in key.changes)
         self.work_until(lambda: self.held_by(host) == self.keys)
         self.work_until(lambda: sum(map(self.mesh.held, others)) == PARTITIONS)
         self.mesh.do(self.nodes([host])[0], self.flood)
         self.work(3)
+        for key in owned:  # An owner cannot tell its own eviction from a delete.
+            key.must_survive &= store.get_left(key.full, 0.0) is not None
 
     def late_discovery(self) -> None:
         self.simulator.start(seeds=())
