@@ -263,7 +263,8 @@ class Entries:
             return
         for slot in self._matches(hashed):
             other = self.key_at(self.offsets[slot])
-            if other[:1] == VARIANT and other != key and bare(other) == bare(key):
+            has_variant = other[:1] == VARIANT and len(other) == len(key)
+            if has_variant and other != key and bare(other) == bare(key):
                 self.unlink(slot)
 
     def unlink(self, slot: int, age: int = GHOST_AGE + 1) -> None:

@@ -6,7 +6,10 @@ import random
 
 import pytest
 
+from meshcache.codec.blocks import LOGGED, BlockRecord
+from meshcache.hashing import VARIANT
 from tests.fuzz import request_target, stream_target
+from tests.store.conftest import WALL
 
 EDGES = [b"\0", b"\1", b"\x7f", b"\x80", b"\xc1", b"\xff", b"\xff" * 8, bytes(8)]
 
@@ -32,3 +35,10 @@ def test_parsers_survive_mutated_input(target, rounds):
         except Exception as error:
             error.add_note(f"input: {data!r}")
             raise
+
+
+def test_both_stores_keep_truncated_variant_keys_apart():
+    version = (WALL // 10**6 << 16) + 2**17
+    keys = VARIANT + b"a", VARIANT + b"ab"
+    records = [BlockRecord(key, b"v", version, 9.0, LOGGED).encode() for key in keys]
+    stream_target.run(b"\0" + b"".join(records))  # Asserts that they agree.
