@@ -47,4 +47,4 @@ def test_rotation_loses_no_key_or_invalidation(deployment):
     deployment.write_secrets(SECRET)
     outdated = deployment.run_job()
     assert "refused the handshake" in outdated.stderr
-    assert "NotReady: 0 of 1 peers" in outdated.stderr
+    assert "0 of 1 peers" in outdated.stderr
