@@ -168,13 +168,22 @@ def find_unmerged(core: Core, lost: int, last_contact: float) -> list[int]:
     dead = cursors.get(lost)
     if dead is None or core.peers.of(home_of(lost)):
         return []
+    # A host may be returning in the same change that drops the dead one.
+    owners = {member.store for member in core.table.members}
+    current = [
+        c._replace(absent=False, met_at=core.now)
+        if c.absent and c.store in owners
+        else c
+        for c in cursors.values()
+    ]
     returned = [
         c.store
-        for c in cursors.values()
+        for c in current
         if c.lost_at and not c.absent
         if not dead.lost_at or dead.met_at < c.lost_at  # It was on our side.
         if c.lost_at + CONTACT_MARGIN < last_contact < c.met_at + REUNION_TIMEOUT
-        if core.contacts.get(c.store, 0.0) > last_contact + CONTACT_MARGIN
+        if c.met_at > last_contact
+        or core.contacts.get(c.store, 0.0) > last_contact + CONTACT_MARGIN
     ]
     return core.holding.list_owned(lost, excluding=returned) if returned else []
 
