@@ -210,7 +210,7 @@ def test_a_newcomer_is_ready_when_its_host_has_its_share(make_node, tmp_path, un
 
 
 def test_waiting_for_peers_that_do_not_come_says_what_to_check(node):
-    with pytest.raises(NotReady, match=r"0 of 3 peers.*share its name, and seeds=\(\)"):
+    with pytest.raises(NotReady, match=r"0 of 3 peers.*cluster name and seeds=\(\)"):
         node.wait_ready(peers=3, timeout=0.05)
 
     with pytest.raises(TimeoutError):

@@ -107,7 +107,7 @@ class _Walk:
         self._hash = xxh3_64()
         # Code is visited before data, to learn which names are mutable state.
         self._code_queue: deque[Callable[[], None]] = deque()
-        self._data_queue: deque[Callable[[], None]] = deque()
+        self._data_queue: deque[Callable[[], object]] = deque()
         self._writes: set[str] = set()
         self._numbers: dict[int, tuple[int, object]] = {}
         self._modules: dict[int, Module] = {}

@@ -24,6 +24,7 @@ from meshcache.store.store import Pauses, Store, Stuck
 __all__ = [
     "DONE",
     "NOTHING",
+    "NOT_A_NUMBER",
     "NOT_OURS",
     "TOO_LARGE",
     "Clock",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from meshcache.codec.messages import Gossip, Status, Verb
-from meshcache.engine.routing import PAUSE
+from meshcache.engine.routing import STEP_PAUSE
 from meshcache.transport.memory import Conditions
 
 
@@ -185,7 +185,7 @@ def test_many_hosts_that_join_at_once_hold_up_no_turn_of_a_node(world):
     turns = 0
     while engine.table is before:
         turns += 1
-        engine.tick(now + turns * max(PAUSE))
+        engine.tick(now + turns * max(STEP_PAUSE))
     assert turns >= 10
     assert 42 == len(engine.table.members)
 

@@ -173,7 +173,7 @@ def test_an_object_is_told_apart_by_what_it_says_of_itself():
         with pytest.raises(KeyRefused) as caught:
             binder.encode((first, "tea")[: len(binder.kept)])
         assert f"argument {name!r} of " in str(caught.value)
-        assert "Shop this is in a way" in str(caught.value)
+        assert "Shop has no identity" in str(caught.value)
         assert f'ignore=("{name}",)' in str(caught.value)
 
     with pytest.raises(KeyRefused, match=r"argument 'item'.*stable encoding"):

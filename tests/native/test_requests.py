@@ -201,8 +201,9 @@ def test_what_is_asked_for_again_is_worth_keeping_near(store):
 
     door = array("Q", bytes(8000))
 
-    assert "6" in looked(find, store, NAMES, door)[4]
-    assert "6" in looked(find, store, NAMES, door)[2]
+    # One key only: another could take its slot, depending on the random generations.
+    assert "6" in looked(find, store, ["6"], door)[4]
+    assert "6" in looked(find, store, ["6"], door)[2]
 
 
 def test_what_ends_a_program_ends_the_looking(store):

@@ -88,8 +88,8 @@ def test_outside_of_a_load_there_is_nothing_to_tell():
 
 
 @pytest.mark.parametrize("word", ["", 7, None])
-def test_a_tag_is_a_word(word):
-    with pytest.raises(ConfigError, match="word"):
+def test_a_tag_must_be_a_non_empty_string(word):
+    with pytest.raises(ConfigError, match="non-empty string"):
         meshcache.tag(word)
 
 

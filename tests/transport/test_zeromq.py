@@ -1004,7 +1004,7 @@ def test_connections_to_many_members_leave_descriptors_to_the_application(
         for number in range(1, 100):
             ann.send(f"127.0.0.{number}:{port}", b"hello")
             ann.turn(0)
-            work_as_an_application()
+            until(an_application_works, ann)  # libzmq closes replaced links late.
 
     assert f"127.0.0.99:{port}" in {*ann.transport.addresses(), *ann.lost}
     # How many stay depends on how soon libzmq closes those that made room.
