@@ -12,7 +12,6 @@ from typing import Any, Final
 
 from meshcache.codec.counters import NUMBERS, start
 from meshcache.codec.keys import full_key
-from meshcache.codec.messages import Item, Status, Verb, When
 from meshcache.engine.ops import Unreached
 from meshcache.errors import ConfigError, KeyMissing, NotANumber, ValueTooLarge
 from meshcache.model import UNSET
@@ -30,6 +29,7 @@ from meshcache.operations.writes import (
 )
 from meshcache.redaction import redact_key
 from meshcache.runtime.runtime import Runtime
+from meshcache.wire.messages import Item, Status, Verb, When
 
 __all__ = ["Writing"]
 

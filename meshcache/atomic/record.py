@@ -12,9 +12,9 @@ from typing import Any, Final, NamedTuple, TypeAlias, final
 from meshcache.clock import NEVER
 from meshcache.codec.envelope import MARK, Envelope, Kind, unwrap
 from meshcache.codec.extensions import MARK_HEADER
-from meshcache.codec.fields import NO_EXPIRY, expiry_of
 from meshcache.codec.msgpacked import MsgpackCodec
 from meshcache.errors import SerializationError
+from meshcache.wire.fields import NO_EXPIRY, expiry_of
 
 __all__ = [
     "MAX_TTL_MS",

@@ -23,8 +23,8 @@ from typing import Final, NamedTuple
 from xxhash import xxh3_64_intdigest
 
 from meshcache.codec.compression import Compression, expand
-from meshcache.codec.fields import MAX_TAGS
 from meshcache.errors import SerializationError
+from meshcache.wire.fields import MAX_TAGS
 
 __all__ = [
     "MARK",

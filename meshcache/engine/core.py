@@ -8,8 +8,6 @@ from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar, final
 
 from meshcache.clock import NEVER
-from meshcache.codec.mail import Reply, Route, Send
-from meshcache.codec.messages import Data
 from meshcache.config import Config
 from meshcache.counters import Counters, counter, gauge
 from meshcache.engine.effects import Complete, Effect
@@ -30,6 +28,8 @@ from meshcache.store.recovery.outbox import Outbox
 from meshcache.store.recovery.state import RecoveryState
 from meshcache.store.store import Pauses, Store, Stuck
 from meshcache.store.stream import StreamReader
+from meshcache.wire.messages import Data
+from meshcache.wire.outgoing import Reply, Route, Send
 
 __all__ = ["FOUNDER_HEAD_START", "Core", "EngineCounters"]
 

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from typing import NamedTuple, TypeAlias
 
-from meshcache.codec.mail import Reply, Route, Send
 from meshcache.engine.ops import Outcome, Ticket
 from meshcache.membership.effects import Changed, Outbid, Unreached
 from meshcache.placement.table import Table
+from meshcache.wire.outgoing import Reply, Route, Send
 
 __all__ = [
     "Changed",

@@ -22,32 +22,6 @@ from functools import partial
 from mmap import mmap
 from typing import Any, Final, final
 
-from meshcache.codec import messages
-from meshcache.codec.mail import Reply, Route
-from meshcache.codec.messages import (
-    Ack,
-    Cancel,
-    Control,
-    Data,
-    Follow,
-    GetReport,
-    GetTableEpoch,
-    Invalidate,
-    LeaseRelease,
-    LeaseSet,
-    Load,
-    Message,
-    PartitionsOffered,
-    PartitionsTaken,
-    Pending,
-    Ping,
-    Reason,
-    Refused,
-    Write,
-    WrongCluster,
-)
-from meshcache.codec.requests import Request
-from meshcache.codec.subscriptions import SubscriptionNews, Unfollow
 from meshcache.config import Config
 from meshcache.engine import ops
 from meshcache.engine.backups.receiver import BackupReceiver, BackupRequest
@@ -86,6 +60,32 @@ from meshcache.model import Member, State
 from meshcache.placement.placement import Placement
 from meshcache.store.recovery.state import RecoveryState
 from meshcache.store.store import Store
+from meshcache.wire import messages
+from meshcache.wire.messages import (
+    Ack,
+    Cancel,
+    Control,
+    Data,
+    Follow,
+    GetReport,
+    GetTableEpoch,
+    Invalidate,
+    LeaseRelease,
+    LeaseSet,
+    Load,
+    Message,
+    PartitionsOffered,
+    PartitionsTaken,
+    Pending,
+    Ping,
+    Reason,
+    Refused,
+    Write,
+    WrongCluster,
+)
+from meshcache.wire.outgoing import Reply, Route
+from meshcache.wire.requests import Request
+from meshcache.wire.subscriptions import SubscriptionNews, Unfollow
 
 __all__ = ["Engine"]
 

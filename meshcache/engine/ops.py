@@ -13,12 +13,12 @@ from enum import StrEnum
 from typing import Final, NamedTuple, TypeAlias
 
 from meshcache.codec.failure import Failure
-from meshcache.codec.messages import Lease, LoaderName
-from meshcache.codec.recovery import Invalidation
-from meshcache.codec.requests import Item
 from meshcache.model import NodeId
 from meshcache.store.changes import WriteResult
 from meshcache.store.generations import Stamp
+from meshcache.wire.messages import Lease, LoaderName
+from meshcache.wire.recovery import Invalidation
+from meshcache.wire.requests import Item
 
 __all__ = [
     "ALONE",

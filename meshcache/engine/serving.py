@@ -7,8 +7,12 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final, final
 
-from meshcache.codec.mail import Route
-from meshcache.codec.requests import (
+from meshcache.engine.core import Core
+from meshcache.engine.effects import Respond
+from meshcache.engine.loads.server import LoadServer
+from meshcache.engine.requests.waiting import WaitingRequests
+from meshcache.wire.outgoing import Route
+from meshcache.wire.requests import (
     LOAD,
     PENDING,
     READ_WAIT,
@@ -19,10 +23,6 @@ from meshcache.codec.requests import (
     decode_load,
     decode_write,
 )
-from meshcache.engine.core import Core
-from meshcache.engine.effects import Respond
-from meshcache.engine.loads.server import LoadServer
-from meshcache.engine.requests.waiting import WaitingRequests
 
 __all__ = ["Dispatcher"]
 

@@ -17,8 +17,6 @@ from meshcache.atomic.record import Context, Record, decode_value, encode_value
 from meshcache.cache import Cache
 from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.codec.envelope import MARK, Envelope
-from meshcache.codec.fields import ttl_of
-from meshcache.codec.messages import Item, Status, Verb, When
 from meshcache.errors import NodeClosed, PeerTimeout, PeerUnavailable, ValueTooLarge
 from meshcache.gateways.parsing import Request
 from meshcache.hashing import key_hash
@@ -33,6 +31,8 @@ from meshcache.runtime.runtime import Runtime
 from meshcache.store.changes import DONE
 from meshcache.store.programs import run_program
 from meshcache.store.store import Stuck
+from meshcache.wire.fields import ttl_of
+from meshcache.wire.messages import Item, Status, Verb, When
 
 __all__ = ["NEEDS_READ", "Keyspace", "wall_ms"]
 

@@ -30,7 +30,6 @@ from typing import Final, final
 
 from meshcache import native
 from meshcache.clock import monotonic
-from meshcache.codec.messages import Lease
 from meshcache.config.place import is_secure, secure
 from meshcache.errors import ConfigError
 from meshcache.hashing import PARTITIONS
@@ -82,6 +81,7 @@ from meshcache.store.room import grow
 from meshcache.store.segment import Segment, format_segment
 from meshcache.store.shared import Shared
 from meshcache.store.store import Parts, Reserve, Store
+from meshcache.wire.messages import Lease
 
 __all__ = [
     "NoStore",

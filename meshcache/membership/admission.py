@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from typing import Final, final
 
 from meshcache.clock import NEVER
-from meshcache.codec.messages import Control, Gossip, PushPull
 from meshcache.membership.core import Core
 from meshcache.membership.effects import Unreached
 from meshcache.model import Member
+from meshcache.wire.messages import Control, Gossip, PushPull
 
 __all__ = ["Admission", "Reachability", "strip_updates"]
 

@@ -12,8 +12,8 @@ from collections.abc import Hashable, Iterable
 from itertools import islice
 from typing import Generic, TypeVar, final
 
-from meshcache.codec.messages import Accusation
 from meshcache.model import Member, NodeId, State
+from meshcache.wire.messages import Accusation
 
 __all__ = ["Broadcasts", "Queue"]
 

@@ -7,8 +7,6 @@ from dataclasses import dataclass, field
 from typing import Final, final
 
 from meshcache.clock import NEVER
-from meshcache.codec.mail import Reply, Route, Send
-from meshcache.codec.messages import Accusation, Ack, Ping
 from meshcache.membership.awareness import Awareness
 from meshcache.membership.broadcast import Broadcasts
 from meshcache.membership.counters import MembershipCounters
@@ -16,6 +14,8 @@ from meshcache.membership.effects import Effect
 from meshcache.membership.roster import Roster
 from meshcache.membership.settings import Settings
 from meshcache.model import Member, NodeId, State
+from meshcache.wire.messages import Accusation, Ack, Ping
+from meshcache.wire.outgoing import Reply, Route, Send
 
 __all__ = ["Core"]
 

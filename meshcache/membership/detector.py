@@ -9,13 +9,13 @@ from collections import Counter
 from typing import Final, final
 
 from meshcache.clock import NEVER
-from meshcache.codec.mail import Reply, Route, Send
-from meshcache.codec.messages import Ack, Nack, PingReq
 from meshcache.membership.core import Core
 from meshcache.membership.probe import Probe, Relay
 from meshcache.membership.view import View
 from meshcache.membership.watch import Watch
 from meshcache.model import Member, NodeId
+from meshcache.wire.messages import Ack, Nack, PingReq
+from meshcache.wire.outgoing import Reply, Route, Send
 
 __all__ = ["Detector"]
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple, TypeAlias
 
-from meshcache.codec.mail import Reply, Send
 from meshcache.model import Member, State
+from meshcache.wire.outgoing import Reply, Send
 
 __all__ = ["Changed", "Effect", "Outbid", "Reached", "Unreached"]
 

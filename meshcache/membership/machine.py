@@ -41,16 +41,6 @@ from collections.abc import Iterable
 from typing import Final, final
 
 from meshcache.clock import NEVER
-from meshcache.codec.mail import Reply, Route, Send
-from meshcache.codec.messages import (
-    Ack,
-    Control,
-    Gossip,
-    Nack,
-    Ping,
-    PingReq,
-    PushPull,
-)
 from meshcache.membership.admission import Admission, Reachability, strip_updates
 from meshcache.membership.awareness import Awareness
 from meshcache.membership.core import Core
@@ -64,6 +54,16 @@ from meshcache.membership.seeds import Seeds
 from meshcache.membership.settings import Settings
 from meshcache.membership.view import INCARNATION_MAX, View
 from meshcache.model import Member, NodeId, State
+from meshcache.wire.messages import (
+    Ack,
+    Control,
+    Gossip,
+    Nack,
+    Ping,
+    PingReq,
+    PushPull,
+)
+from meshcache.wire.outgoing import Reply, Route, Send
 
 __all__ = ["Swim"]
 

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from typing import Final, final
 
-from meshcache.codec.mail import Route
 from meshcache.model import NodeId
+from meshcache.wire.outgoing import Route
 
 __all__ = ["NACK_FRACTION", "Probe", "Relay"]
 

@@ -9,13 +9,13 @@ from __future__ import annotations
 
 from typing import Final, final
 
-from meshcache.codec.messages import Accusation
 from meshcache.membership.core import Core
 from meshcache.membership.effects import Changed, Outbid
 from meshcache.membership.roster import Record
 from meshcache.membership.rules import accuses, supersedes
 from meshcache.membership.suspicion import Suspicion, Suspicions
 from meshcache.model import Member, NodeId, State
+from meshcache.wire.messages import Accusation
 
 __all__ = ["INCARNATION_MAX", "View"]
 

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Final, final
 
 from meshcache.clock import monotonic
 from meshcache.codec.keys import decode_key, encode_key
-from meshcache.codec.messages import Item, LoaderName, Verb
 from meshcache.codec.values import MsgpackCodec
 from meshcache.engine.ops import LoadKey
 from meshcache.errors import SerializationError, ValueTooLarge
@@ -35,6 +34,7 @@ from meshcache.runtime.failures import failure_of, known
 from meshcache.runtime.loaders import CannotRun, Loaded
 from meshcache.runtime.runtime import Runtime
 from meshcache.runtime.tracing import continued, unpack
+from meshcache.wire.messages import Item, LoaderName, Verb
 
 if TYPE_CHECKING:
     import asyncio

@@ -93,10 +93,10 @@ answer: Final = _twin("answer")
 """Answers a read request from compiled segments."""
 
 request: Final = _twin("request")
-"""Makes a request to another host: `codec.requests.request`."""
+"""Makes a request to another host: `wire.requests.request`."""
 
 parse: Final = _twin("parse")
-"""Parses the answer of another host: `codec.requests.parse`."""
+"""Parses the answer of another host: `wire.requests.parse`."""
 
 take: Final = _twin("take")
 """Decodes the values in such an answer: `operations.lookups.take`."""

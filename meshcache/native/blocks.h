@@ -1,5 +1,5 @@
 /* Replication blocks, copied from and to a segment without the GIL. Compiled twin of
- * store/blocks.py and of Segment.apply_block; codec/blocks.py describes the format. */
+ * store/blocks.py and of Segment.apply_block; wire/blocks.py describes the format. */
 #ifndef MESHCACHE_BLOCKS_H
 #define MESHCACHE_BLOCKS_H
 

@@ -18,7 +18,6 @@ from typing import Any, Final
 from meshcache.clock import monotonic, time_ns, time_of
 from meshcache.codec.comparison import have_same_content
 from meshcache.codec.envelope import Kind, unwrap
-from meshcache.codec.messages import Item, Status, Verb
 from meshcache.engine.ops import Got, LoadKey
 from meshcache.operations.around import around
 from meshcache.operations.lease import Absent
@@ -32,6 +31,7 @@ from meshcache.runtime.chain import loading, must_skip_store
 from meshcache.runtime.runtime import Runtime
 from meshcache.runtime.tracing import title
 from meshcache.store.record import Entry
+from meshcache.wire.messages import Item, Status, Verb
 
 __all__ = ["MAX_AUDITS", "add_audit", "start_audit"]
 

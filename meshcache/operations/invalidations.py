@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from meshcache.clock import monotonic, time_ns
-from meshcache.codec.messages import Item, Status, Verb, When
-from meshcache.codec.recovery import Invalidation, Scope
 from meshcache.engine.ops import DeliverOutbox, Got, InvalidateReplicas, Unreached
 from meshcache.hashing import key_hash, partition_of
 from meshcache.operations.steps import Steps
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.changes import DONE, Clock, WriteResult
 from meshcache.store.recovery.log import Progress
+from meshcache.wire.messages import Item, Status, Verb, When
+from meshcache.wire.recovery import Invalidation, Scope
 
 __all__ = [
     "abandon_writes",

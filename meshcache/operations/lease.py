@@ -12,8 +12,6 @@ from typing import Any, Final
 from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.codec.envelope import MARK, unwrap
 from meshcache.codec.failure import Failure, packed, unpacked
-from meshcache.codec.fields import expiry_of
-from meshcache.codec.messages import Lease
 from meshcache.engine.ops import (
     ALONE,
     Closed,
@@ -41,6 +39,8 @@ from meshcache.store.record import Entry
 from meshcache.store.segment import UNSHARED, Code
 from meshcache.store.store import Stuck
 from meshcache.store.waits import AGAIN, FAILED, VALUE, look, pack
+from meshcache.wire.fields import expiry_of
+from meshcache.wire.messages import Lease
 
 __all__ = ["Absent", "PendingLoad", "acquire", "fail_loads", "take_here"]
 

@@ -20,7 +20,6 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from xxhash import xxh3_128_digest
 
 from meshcache.clock import monotonic
-from meshcache.codec.messages import Lease as StoreLease
 from meshcache.engine.ops import ALONE, Busy, Got, Granted, Here, LoadKey
 from meshcache.errors import RecursiveLoad
 from meshcache.operations.around import around
@@ -51,6 +50,7 @@ from meshcache.redaction import describe_callable
 from meshcache.runtime.chain import MAX_DEPTH, current, loading
 from meshcache.runtime.failures import BUILTIN
 from meshcache.runtime.runtime import Runtime
+from meshcache.wire.messages import Lease as StoreLease
 
 __all__ = ["Batch", "load_many"]
 

@@ -15,7 +15,6 @@ from contextlib import nullcontext, suppress
 from typing import Final, NamedTuple, Self, final
 
 from meshcache.clock import NEVER, monotonic, time_ns, version_at
-from meshcache.codec.messages import Status, Verb, When
 from meshcache.codec.values import codec
 from meshcache.errors import (
     ConfigError,
@@ -33,6 +32,7 @@ from meshcache.operations.writes import write_one
 from meshcache.redaction import redact_key
 from meshcache.runtime.fork import watch
 from meshcache.runtime.runtime import Runtime
+from meshcache.wire.messages import Status, Verb, When
 
 __all__ = ["Lock", "make_lock_region"]
 

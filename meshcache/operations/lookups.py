@@ -9,7 +9,6 @@ from typing import Any, TypeAlias
 from meshcache import native
 from meshcache.codec.envelope import MARK
 from meshcache.codec.keys import encode_key, full_key
-from meshcache.codec.requests import HIT, Item
 from meshcache.errors import SerializationError
 from meshcache.hashing import PARTITION_SHIFT, key_hash
 from meshcache.operations.region import too_long
@@ -18,6 +17,7 @@ from meshcache.store.near import admits
 from meshcache.store.record import Entry
 from meshcache.store.segment import Segment
 from meshcache.store.shared import Shared
+from meshcache.wire.requests import HIT, Item
 
 __all__ = ["Keys", "KeysByHost", "Stamped", "find", "find_one", "share", "take"]
 

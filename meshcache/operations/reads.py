@@ -14,7 +14,6 @@ from meshcache.clock import NEVER, monotonic
 from meshcache.codec.envelope import MARK, Envelope, Kind, unwrap
 from meshcache.codec.failure import Failure, unpacked
 from meshcache.codec.keys import encode_key
-from meshcache.codec.requests import Item
 from meshcache.engine.ops import Got, Tier
 from meshcache.errors import KeyRefused, SerializationError
 from meshcache.hashing import PARTITION_SHIFT
@@ -32,6 +31,7 @@ from meshcache.store.changes import current
 from meshcache.store.generations import Stamp
 from meshcache.store.near import VISITED_MAX, admits
 from meshcache.store.record import Entry
+from meshcache.wire.requests import Item
 
 __all__ = [
     "ABSENT",

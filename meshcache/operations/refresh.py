@@ -11,8 +11,6 @@ from dataclasses import replace
 from typing import Any, Final
 
 from meshcache.clock import monotonic
-from meshcache.codec.fields import U64_MAX, ttl_of
-from meshcache.codec.messages import Item, Status, Verb
 from meshcache.engine.ops import ALONE, EndLoad, Got, Granted, LoadKey
 from meshcache.hashing import partition_of
 from meshcache.operations.lease import acquire
@@ -23,6 +21,8 @@ from meshcache.operations.steps import Steps
 from meshcache.operations.writes import delete_many, write_one
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.record import Entry
+from meshcache.wire.fields import U64_MAX, ttl_of
+from meshcache.wire.messages import Item, Status, Verb
 
 __all__ = ["refresh"]
 

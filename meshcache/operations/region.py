@@ -18,9 +18,7 @@ from meshcache.codec.compression import Compression, compress
 from meshcache.codec.counters import Counting, countable
 from meshcache.codec.envelope import MARK, Envelope, Kind, tag_hash
 from meshcache.codec.failure import Failure, packed
-from meshcache.codec.fields import MAX_TAGS, NO_EXPIRY, expiry_of
 from meshcache.codec.keys import encode_key, full_key
-from meshcache.codec.messages import Item
 from meshcache.codec.values import (
     BytesCodec,
     Codec,
@@ -48,6 +46,8 @@ from meshcache.runtime.lifecycle import Lifecycle as Node
 from meshcache.runtime.loaders import Loaded, Loader
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.near import NearEntry, NearShelf
+from meshcache.wire.fields import MAX_TAGS, NO_EXPIRY, expiry_of
+from meshcache.wire.messages import Item
 
 __all__ = ["MAX_KEY", "Home", "Region", "too_long"]
 

@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import TypeAlias, TypeVar, final
 
 from meshcache.clock import monotonic
-from meshcache.codec.requests import HIT, MISS, READ, READ_BACKUP, Item
 from meshcache.engine.ops import Backups, FindBackups, Got, Tier
 from meshcache.engine.requests.reads import read_backup
 from meshcache.hashing import PARTITION_SHIFT
@@ -26,6 +25,7 @@ from meshcache.runtime.runtime import Runtime
 from meshcache.store.generations import Stamp
 from meshcache.store.record import Entry
 from meshcache.transport.streams import PeerRequest
+from meshcache.wire.requests import HIT, MISS, READ, READ_BACKUP, Item
 
 __all__ = [
     "Lookup",

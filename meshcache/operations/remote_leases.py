@@ -11,29 +11,6 @@ from typing import Final, TypeAlias, TypeVar, final
 
 from meshcache.clock import monotonic
 from meshcache.codec.failure import Failure, packed, unpacked
-from meshcache.codec.requests import (
-    AWAY,
-    BUSY,
-    FAIL,
-    FAILED,
-    FILL,
-    HIT,
-    LEASED,
-    LOAD,
-    LOADED,
-    MAX_STRINGS,
-    MISS,
-    READ,
-    TAKE,
-    TIMED_OUT,
-    Item,
-    encode_loader,
-    fill,
-    lease_bytes,
-    lease_of,
-    terms,
-    want,
-)
 from meshcache.engine.ops import (
     ALONE,
     Busy,
@@ -63,6 +40,29 @@ from meshcache.operations.steps import SendRequests, Steps
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.generations import Stamp
 from meshcache.transport.streams import PeerRequest
+from meshcache.wire.requests import (
+    AWAY,
+    BUSY,
+    FAIL,
+    FAILED,
+    FILL,
+    HIT,
+    LEASED,
+    LOAD,
+    LOADED,
+    MAX_STRINGS,
+    MISS,
+    READ,
+    TAKE,
+    TIMED_OUT,
+    Item,
+    encode_loader,
+    fill,
+    lease_bytes,
+    lease_of,
+    terms,
+    want,
+)
 
 __all__ = [
     "acquire_remote",

@@ -12,9 +12,6 @@ from collections.abc import Iterable, Sequence
 from typing import Final, final
 
 from meshcache.clock import monotonic, time_ns
-from meshcache.codec import requests
-from meshcache.codec.messages import Item, Status, Verb, When
-from meshcache.codec.requests import WRITE
 from meshcache.engine.ops import Unreached
 from meshcache.engine.requests.upstreams import Upstream
 from meshcache.engine.requests.waiting import needs_stored_value
@@ -33,6 +30,9 @@ from meshcache.store.changes import (
 )
 from meshcache.store.store import Stuck
 from meshcache.transport.streams import PeerRequest
+from meshcache.wire import requests
+from meshcache.wire.messages import Item, Status, Verb, When
+from meshcache.wire.requests import WRITE
 
 __all__ = ["BLOCKED", "write_remote"]
 

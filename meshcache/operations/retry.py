@@ -21,7 +21,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import ClassVar, Final, Generic, NamedTuple, TypeAlias, TypeVar
 
 from meshcache.clock import monotonic
-from meshcache.codec.requests import AWAY, MAX_STRINGS, WAITING_FORM, WRITE, Item
 from meshcache.engine.ops import (
     Closed,
     FetchArriving,
@@ -36,6 +35,7 @@ from meshcache.operations.lookups import Keys, KeysByHost, share
 from meshcache.operations.steps import Replies, SendRequests, Steps
 from meshcache.runtime.runtime import Runtime
 from meshcache.transport.streams import PeerRequest
+from meshcache.wire.requests import AWAY, MAX_STRINGS, WAITING_FORM, WRITE, Item
 
 __all__ = ["Attempt", "IndexedItem", "RemoteCall", "find_upstream"]
 

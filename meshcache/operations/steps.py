@@ -16,8 +16,6 @@ from inspect import isawaitable, iscoroutine, iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from meshcache.clock import monotonic
-from meshcache.codec.messages import Lease
-from meshcache.codec.requests import Item
 from meshcache.engine.ops import Asked
 from meshcache.errors import LoadTimeout
 from meshcache.redaction import describe_callable
@@ -25,6 +23,8 @@ from meshcache.runtime.chain import loading
 from meshcache.runtime.overruns import Overruns
 from meshcache.runtime.runtime import Runtime
 from meshcache.transport.streams import PeerRequest
+from meshcache.wire.messages import Lease
+from meshcache.wire.requests import Item
 
 if TYPE_CHECKING:
     import asyncio

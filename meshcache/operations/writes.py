@@ -13,9 +13,6 @@ from typing import Final, TypeAlias
 from meshcache.clock import monotonic, time_ns
 from meshcache.codec.counters import add
 from meshcache.codec.envelope import tag_hash
-from meshcache.codec.fields import MAX_UNTAGGED, ttl_of
-from meshcache.codec.messages import Item, Status, Verb, When
-from meshcache.codec.recovery import Invalidation, Scope
 from meshcache.engine.ops import (
     Broadcast,
     Closed,
@@ -57,6 +54,9 @@ from meshcache.store.layout import Shared
 from meshcache.store.recovery.log import Progress
 from meshcache.store.segment import LEFT, REMOVED
 from meshcache.store.store import Stuck
+from meshcache.wire.fields import MAX_UNTAGGED, ttl_of
+from meshcache.wire.messages import Item, Status, Verb, When
+from meshcache.wire.recovery import Invalidation, Scope
 
 __all__ = [
     "checked",

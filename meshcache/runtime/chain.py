@@ -17,8 +17,8 @@ from contextvars import ContextVar
 from typing import Final, final
 
 from meshcache.codec.envelope import tag_hash
-from meshcache.codec.fields import MAX_TAGS
 from meshcache.errors import ConfigError, ValueTooLarge
+from meshcache.wire.fields import MAX_TAGS
 
 __all__ = [
     "MAX_DEPTH",

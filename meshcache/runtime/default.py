@@ -9,7 +9,6 @@ from dataclasses import fields
 from threading import Lock
 from typing import Any, Final, Unpack, final
 
-from meshcache.codec.messages import LoaderName
 from meshcache.config import Config, Keywords
 from meshcache.config.config import preset_values
 from meshcache.config.setting import Setting
@@ -20,6 +19,7 @@ from meshcache.runtime.lifecycle import STOP_TIMEOUT
 from meshcache.runtime.lifecycle import Lifecycle as Node
 from meshcache.runtime.loaders import Loader
 from meshcache.runtime.standalone import STANDALONE, is_django_test_run
+from meshcache.wire.messages import LoaderName
 
 __all__ = ["node", "register", "stand_in", "start", "stop"]
 

@@ -20,10 +20,6 @@ from collections.abc import Callable, Iterable
 from typing import Final, TypeAlias, final
 
 from meshcache.clock import NEVER, monotonic
-from meshcache.codec.frames import REFUSAL, FrameCodec
-from meshcache.codec.mail import Route
-from meshcache.codec.messages import CONTROL, Message, Publish, WrongCluster
-from meshcache.codec.requests import WAITING_KINDS, request_of
 from meshcache.config import Config
 from meshcache.engine.effects import (
     Changed,
@@ -50,6 +46,10 @@ from meshcache.runtime.tickets import AsyncTicket, SyncTicket, Ticket, Wakeups
 from meshcache.store.layout import WATCHERS
 from meshcache.transport.arrivals import Arrival, Garbage
 from meshcache.transport.zeromq import ZmqTransport
+from meshcache.wire.frames import REFUSAL, FrameCodec
+from meshcache.wire.messages import CONTROL, Message, Publish, WrongCluster
+from meshcache.wire.outgoing import Route
+from meshcache.wire.requests import WAITING_KINDS, request_of
 
 __all__ = ["Driver", "Post", "Told"]
 

@@ -18,10 +18,10 @@ from types import MappingProxyType
 from typing import Any, Final
 
 from meshcache.codec.failure import Failure
-from meshcache.codec.fields import MAX_TAGS
 from meshcache.codec.values import MsgpackCodec
 from meshcache.errors import LoadError, LoadTimeout, MeshCacheError, RecursiveLoad
 from meshcache.runtime.exception_state import capture_state, class_name, restore_state
+from meshcache.wire.fields import MAX_TAGS
 
 __all__ = ["BUILTIN", "error_of", "failure_of", "known", "tags_of_failure"]
 

@@ -18,7 +18,6 @@ from weakref import WeakSet
 
 from meshcache import native
 from meshcache.clock import monotonic
-from meshcache.codec.messages import LoaderName, Publish
 from meshcache.config import Config, Keywords, disabled
 from meshcache.engine.effects import Changed, MakeReport
 from meshcache.engine.ops import ReportMade
@@ -48,6 +47,7 @@ from meshcache.runtime.totals import (
 )
 from meshcache.store.accounts import Usage
 from meshcache.transport.threads import start_thread
+from meshcache.wire.messages import LoaderName, Publish
 
 __all__ = ["STOP_TIMEOUT", "Lifecycle", "NodeState", "running"]
 

@@ -12,7 +12,6 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, final
 
-from meshcache.codec.messages import LoaderName
 from meshcache.config import Config
 from meshcache.engine.effects import RunLoader
 from meshcache.engine.ops import Register, RunEnded
@@ -20,6 +19,7 @@ from meshcache.runtime.chain import loading
 from meshcache.runtime.failures import failure_of
 from meshcache.runtime.loops import Loops, Work, forget
 from meshcache.transport.threads import new_queue, start_thread
+from meshcache.wire.messages import LoaderName
 
 if TYPE_CHECKING:
     import asyncio

@@ -16,8 +16,6 @@ from typing import Any, Final, NamedTuple
 from uuid import uuid4
 
 from meshcache.clock import NEVER, monotonic, time_ns
-from meshcache.codec.fields import expiry_of
-from meshcache.codec.messages import Publish
 from meshcache.config import Config
 from meshcache.config.place import directory_path
 from meshcache.discovery.directory import Directory, Record
@@ -60,6 +58,8 @@ from meshcache.transport.connections import Connections
 from meshcache.transport.tcp import drop_inherited
 from meshcache.transport.threads import is_patched, start_thread
 from meshcache.transport.zeromq import ZmqTransport
+from meshcache.wire.fields import expiry_of
+from meshcache.wire.messages import Publish
 
 __all__ = ["Moving", "Runtime", "member_of"]
 

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple, final
 from weakref import WeakKeyDictionary, finalize
 
 from meshcache.clock import monotonic
-from meshcache.codec.messages import Lease
 from meshcache.host.wakes import Port
 from meshcache.store.store import Store
+from meshcache.wire.messages import Lease
 
 if TYPE_CHECKING:
     import asyncio

@@ -8,13 +8,13 @@ from __future__ import annotations
 from itertools import compress, count
 from typing import Final, NamedTuple, TypeAlias, final
 
-from meshcache.codec.blocks import HEADER_BYTES, LOGGED, OVERSIZED, BlockRecord
 from meshcache.codec.envelope import tags_of
 from meshcache.hashing import PARTITION_SHIFT, VARIANT, key_hash
 from meshcache.store.entries import Entries
 from meshcache.store.layout import SMALL, UNIT, Ring
 from meshcache.store.policy import RANK_SHIFT
 from meshcache.store.record import PAD, RELOCATED, extent
+from meshcache.wire.blocks import HEADER_BYTES, LOGGED, OVERSIZED, BlockRecord
 
 __all__ = ["LOG_LOST", "BlockRead", "Selection", "read_log", "read_snapshot"]
 

@@ -11,8 +11,6 @@ from typing import Final, NamedTuple
 
 from meshcache.codec.counters import add
 from meshcache.codec.envelope import MARK, Envelope, Kind, unwrap
-from meshcache.codec.fields import expiry_of
-from meshcache.codec.messages import Item, Status, Verb, When
 from meshcache.errors import SerializationError
 from meshcache.hashing import partition_of
 from meshcache.store.programs import read_for_write, serve_program
@@ -20,6 +18,8 @@ from meshcache.store.record import Entry
 from meshcache.store.segment import ANY, LEFT, REMOVED, Code
 from meshcache.store.segment import DONE as APPLIED
 from meshcache.store.store import Pauses, Store, Stuck
+from meshcache.wire.fields import expiry_of
+from meshcache.wire.messages import Item, Status, Verb, When
 
 __all__ = [
     "DONE",

@@ -5,10 +5,10 @@ from __future__ import annotations
 from mmap import mmap
 from typing import Final, Protocol, TypeAlias
 
-from meshcache.codec.messages import Lease
 from meshcache.store.layout import MAGIC, MAIN, PAGE, SMALL, Layout, Ring, Words
 from meshcache.store.record import Entry
 from meshcache.store.rings import RESERVE, TOO_LARGE
+from meshcache.wire.messages import Lease
 
 __all__ = [
     "ANY",

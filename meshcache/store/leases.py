@@ -15,7 +15,6 @@ from collections.abc import Callable
 from mmap import mmap
 from typing import Final, TypeAlias, final
 
-from meshcache.codec.messages import Lease
 from meshcache.hashing import PARTITION_SHIFT
 from meshcache.store.layout import (
     LEASE_WAYS,
@@ -29,6 +28,7 @@ from meshcache.store.layout import (
 )
 from meshcache.store.layout import Shared as Part
 from meshcache.store.shared import Shared
+from meshcache.wire.messages import Lease
 
 __all__ = ["Leases", "Wake"]
 

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterator
 from typing import Final
 
-from meshcache.codec.messages import Lease
 from meshcache.store.layout import ROW_WORDS, Row
 from meshcache.store.store import Store
+from meshcache.wire.messages import Lease
 
 __all__ = ["lend", "lent_for", "lent_to"]
 

@@ -7,7 +7,6 @@ from itertools import islice
 from typing import Final, TypeAlias, final
 
 from meshcache.clock import version_at
-from meshcache.codec.blocks import LOGGED, OVERSIZED, decode_block
 from meshcache.codec.envelope import tags_of
 from meshcache.hashing import PARTITION_SHIFT, key_hash
 from meshcache.store.entries import Entries
@@ -20,6 +19,7 @@ from meshcache.store.partitions import floor_of
 from meshcache.store.policy import RANKS
 from meshcache.store.record import Entry
 from meshcache.store.shared import MAX_AHEAD
+from meshcache.wire.blocks import LOGGED, OVERSIZED, decode_block
 
 __all__ = ["BlockResult", "Merger"]
 
@@ -112,7 +112,7 @@ class Merger:
         """Merge some records of a block. Those that do not fit are skipped.
 
         Args:
-            block: see `codec.blocks`.
+            block: see `wire.blocks`.
             position: where to start in it.
             number: this segment's among those of the store.
             state: the state bits that a record's partition must have.

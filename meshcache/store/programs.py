@@ -6,13 +6,13 @@ from typing import Final
 
 from meshcache.atomic.program import Program, Result
 from meshcache.atomic.record import Record
-from meshcache.codec.messages import Status
 from meshcache.hashing import PARTITION_SHIFT
 from meshcache.store.history import written_bits
 from meshcache.store.layout import Words
 from meshcache.store.record import Entry
 from meshcache.store.segment import Code
 from meshcache.store.store import Pauses, Store
+from meshcache.wire.messages import Status
 
 __all__ = ["read_for_write", "run_program", "serve_program"]
 

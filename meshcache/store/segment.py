@@ -18,7 +18,6 @@ from typing import Any, Final, TypeVar, cast, final
 
 from meshcache.clock import version_at
 from meshcache.codec.envelope import MARK, is_error
-from meshcache.codec.messages import Lease
 from meshcache.hashing import PARTITION_SHIFT, key_hash
 from meshcache.store.blocks import BlockRead, read_log, read_snapshot
 from meshcache.store.entries import Entries
@@ -48,6 +47,7 @@ from meshcache.store.record import Entry, hash_of, parcel_key
 from meshcache.store.rings import RESERVE, TOO_LARGE
 from meshcache.store.scans import scrub, survey, sweep
 from meshcache.store.shared import MAX_AHEAD, Shared
+from meshcache.wire.messages import Lease
 
 __all__ = [
     "ANY",

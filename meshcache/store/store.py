@@ -14,8 +14,6 @@ from itertools import count
 from typing import Any, Final, final
 
 from meshcache.clock import time_ns
-from meshcache.codec.blocks import decode_block
-from meshcache.codec.messages import Lease
 from meshcache.hashing import PARTITION_SHIFT, key_hash
 from meshcache.store.access import SPINS, Parts, Pauses, Reserve, SegmentAccess, Stuck
 from meshcache.store.accounts import Usage, sum_usage
@@ -41,6 +39,8 @@ from meshcache.store.partitions import raised
 from meshcache.store.record import Carried, Entry
 from meshcache.store.segment import ANY, Code, Lock
 from meshcache.store.shared import Shared
+from meshcache.wire.blocks import decode_block
+from meshcache.wire.messages import Lease
 
 __all__ = [
     "Parts",

@@ -13,8 +13,6 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple, final
 from zlib import crc32
 
-from meshcache.codec.blocks import decode_block
-from meshcache.codec.replication import SNAPSHOT_DONE, StreamCursor
 from meshcache.hashing import key_hash
 from meshcache.store.blocks import LOG_LOST, BlockRead, Selection
 from meshcache.store.changes import Clock
@@ -25,6 +23,8 @@ from meshcache.store.partitions import STATE_BITS, State
 from meshcache.store.policy import RANKS
 from meshcache.store.segment import Code
 from meshcache.store.store import Pauses, Store
+from meshcache.wire.blocks import decode_block
+from meshcache.wire.replication import SNAPSHOT_DONE, StreamCursor
 
 __all__ = ["PASS_SHIFT", "Batch", "Ranking", "StreamReader", "apply_blocks"]
 

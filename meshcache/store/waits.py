@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from meshcache.codec.messages import Lease
 from meshcache.hashing import VARIANT, VARIANT_BYTES
 from meshcache.store.record import hash_of, parcel_key
 from meshcache.store.store import Store
+from meshcache.wire.messages import Lease
 
 __all__ = ["AGAIN", "FAILED", "VALUE", "Parcel", "look", "pack"]
 

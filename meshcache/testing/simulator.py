@@ -21,14 +21,14 @@ from heapq import heappop, heappush
 from typing import Any, Final, NamedTuple, Protocol, final
 
 from meshcache.clock import NEVER
-from meshcache.codec.frames import FrameCodec
-from meshcache.codec.mail import Reply, Route, Send
 from meshcache.membership.effects import Changed
 from meshcache.membership.machine import Swim
 from meshcache.membership.settings import Settings
 from meshcache.model import Member, NodeId, State, make_node_id
 from meshcache.testing.invariants import InvariantBroken, Invariants
 from meshcache.transport.memory import Arrival, Conditions, Lost, MemoryNetwork
+from meshcache.wire.frames import FrameCodec
+from meshcache.wire.outgoing import Reply, Route, Send
 
 __all__ = ["Happening", "Machine", "MakeMachine", "Seat", "Simulator"]
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple, final
 
-from meshcache.codec.mail import Route
 from meshcache.counters import Counters, counter
+from meshcache.wire.outgoing import Route
 
 __all__ = ["Arrival", "Garbage", "Traffic"]
 

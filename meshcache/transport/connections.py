@@ -22,7 +22,18 @@ from typing import TYPE_CHECKING, Final, final
 from weakref import WeakKeyDictionary, finalize
 
 from meshcache.clock import monotonic
-from meshcache.codec.requests import (
+from meshcache.engine.requests.upstreams import Upstream
+from meshcache.transport.keyring import Keyring
+from meshcache.transport.streams import (
+    POLL_INTERVAL,
+    NumberedReply,
+    PeerRequest,
+    ReplyFuture,
+    Stream,
+)
+from meshcache.transport.tcp import CONNECT_TIMEOUT, TcpSocket, connect_with_keyring
+from meshcache.transport.threads import allocate_lock, is_patched, start_thread
+from meshcache.wire.requests import (
     BUSY,
     LEASING_KINDS,
     LOAD,
@@ -35,17 +46,6 @@ from meshcache.codec.requests import (
     request,
     status_item,
 )
-from meshcache.engine.requests.upstreams import Upstream
-from meshcache.transport.keyring import Keyring
-from meshcache.transport.streams import (
-    POLL_INTERVAL,
-    NumberedReply,
-    PeerRequest,
-    ReplyFuture,
-    Stream,
-)
-from meshcache.transport.tcp import CONNECT_TIMEOUT, TcpSocket, connect_with_keyring
-from meshcache.transport.threads import allocate_lock, is_patched, start_thread
 
 if TYPE_CHECKING:
     import asyncio

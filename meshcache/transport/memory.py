@@ -21,10 +21,10 @@ from typing import Final, NamedTuple, TypeAlias, cast, final
 
 from xxhash import xxh3_64
 
-from meshcache.codec.frames import FrameCodec
-from meshcache.codec.mail import Route
-from meshcache.codec.messages import Message
 from meshcache.errors import RemoteProtocolError
+from meshcache.wire.frames import FrameCodec
+from meshcache.wire.messages import Message
+from meshcache.wire.outgoing import Route
 
 __all__ = ["Arrival", "Conditions", "Lost", "Made", "MemoryNetwork", "Traffic", "Way"]
 
@@ -290,7 +290,7 @@ class MemoryNetwork:
         self._post(_Outgoing(owner, "", cast("Way", route), frame), now)
 
     def send_direct(self, owner: str, target: str, frame: bytes, now: float) -> None:
-        """Send a frame of `codec.requests` to a process, on a separate connection."""
+        """Send a frame of `wire.requests` to a process, on a separate connection."""
         if target in self._codecs:
             self._transmit(owner, target, _DIRECT_LINE + target, frame, now)
         else:

@@ -1,6 +1,6 @@
 """Relaying frames from the host's fixed port to its other workers.
 
-This is the receiving side of `tunnels`; `codec.relay` shows the path. The port holder
+This is the receiving side of `tunnels`; `wire.relay` shows the path. The port holder
 has one link per plane to each sibling, which all callers share. It forwards only to the
 worker range of its own machine, and only for callers that passed the handshake.
 """
@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple, final
 
-from meshcache.codec.relay import Envelope, Kind, unwrap_frame
 from meshcache.config import Address
 from meshcache.transport.arrivals import Arrival
 from meshcache.transport.links import Links
 from meshcache.transport.ports import Ports
 from meshcache.transport.sockets import Sockets
+from meshcache.wire.relay import Envelope, Kind, unwrap_frame
 
 __all__ = ["Relay", "RelayedRoute"]
 

@@ -14,7 +14,9 @@ from itertools import takewhile
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias, final
 
 from meshcache.clock import monotonic
-from meshcache.codec.requests import (
+from meshcache.engine.requests.upstreams import Upstream
+from meshcache.transport.tcp import TcpSocket
+from meshcache.wire.requests import (
     LEASING_KINDS,
     MAX_STRINGS,
     PENDING,
@@ -25,8 +27,6 @@ from meshcache.codec.requests import (
     parse,
     request,
 )
-from meshcache.engine.requests.upstreams import Upstream
-from meshcache.transport.tcp import TcpSocket
 
 if TYPE_CHECKING:
     import asyncio
@@ -44,7 +44,7 @@ POLL_INTERVAL: Final = 0.02
 
 @dataclass(slots=True)
 class PeerRequest:
-    """A request of `codec.requests` to one node, before it is numbered.
+    """A request of `wire.requests` to one node, before it is numbered.
 
     Keep-alives can extend the deadline of a `LOAD` up to `wait_until`.
     """

@@ -1,6 +1,6 @@
 """The server of the request path: one thread that polls all TCP connections.
 
-It replies to each request from this host's store (`codec.requests`). Requests that have
+It replies to each request from this host's store (`wire.requests`). Requests that have
 to wait go to the engine, whose replies come back through `send_later`. Compiled code
 serves the common requests without the GIL, so a busy application does not delay them.
 

@@ -18,11 +18,6 @@ from typing import Final, final
 import zmq
 
 from meshcache.clock import NEVER, monotonic
-from meshcache.codec import relay
-from meshcache.codec.frames import FrameCodec
-from meshcache.codec.mail import Route
-from meshcache.codec.messages import Cancel
-from meshcache.codec.requests import answer, head_of
 from meshcache.config import Config
 from meshcache.engine.requests.reads import RequestHandler
 from meshcache.transport.arrivals import Arrival, Traffic
@@ -36,6 +31,11 @@ from meshcache.transport.sockets import FRAMES_PER_TURN, NOBLOCK, Plane, Socket,
 from meshcache.transport.tcp_server import FrameHandler, TcpServer
 from meshcache.transport.tunnels import Tunnels
 from meshcache.transport.waker import drain, wake, waker
+from meshcache.wire import relay
+from meshcache.wire.frames import FrameCodec
+from meshcache.wire.messages import Cancel
+from meshcache.wire.outgoing import Route
+from meshcache.wire.requests import answer, head_of
 
 __all__ = ["Arrival", "Plane", "Traffic", "ZmqTransport"]
 

@@ -16,10 +16,10 @@ import json
 from collections import Counter
 from typing import Any
 
-from meshcache.codec.messages import CONTROL
 from meshcache.engine.ops import SelectUpstreams
 from meshcache.model import State
 from meshcache.transport.memory import LINK_IDLE, Conditions
+from meshcache.wire.messages import CONTROL
 from tests.engine.world import World, simulated_runtime
 
 WRITES_PER_SECOND = 10

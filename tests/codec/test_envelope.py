@@ -13,9 +13,9 @@ from meshcache.codec.envelope import (
     tags_of,
     unwrap,
 )
-from meshcache.codec.fields import MAX_TAGS
 from meshcache.codec.values import MsgpackCodec
 from meshcache.errors import SerializationError
+from meshcache.wire.fields import MAX_TAGS
 
 words = st.integers(0, 2**64 - 1)
 parts = {

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from meshcache.codec import messages
 from meshcache.config import PRESETS, Config, disabled
 from meshcache.config.config import ORDERS
 from meshcache.config.setting import Setting
 from meshcache.errors import ConfigError
+from meshcache.wire import messages
 
 SECRET = "correct horse battery"
 SETTINGS = {spec.name: Setting.of(spec) for spec in fields(Config)}

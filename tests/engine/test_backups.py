@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from meshcache.codec.messages import Status, Verb
 from meshcache.hashing import key_hash, partition_of
 from meshcache.operations.remote import read_backups
 from meshcache.store.layout import CLOSED
 from meshcache.store.partitions import State, state_of
+from meshcache.wire.messages import Status, Verb
 
 KEYS = [b"c\0%d" % number for number in range(300)]
 

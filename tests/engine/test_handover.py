@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from meshcache.codec.messages import Status, Verb, When
-from meshcache.codec.replication import OpenStream
-from meshcache.codec.requests import AWAY, READ, READ_WAIT, answer_of, request
 from meshcache.engine.handover.departures import Departures
 from meshcache.engine.handover.promotion import Promotions
 from meshcache.engine.handover.source import StreamSource
@@ -20,6 +17,9 @@ from meshcache.store.layout import LEAVING_BIT
 from meshcache.store.layout import Shared as Part
 from meshcache.store.partitions import State, state_of, unpack
 from meshcache.store.recovery.state import RecoveryState
+from meshcache.wire.messages import Status, Verb, When
+from meshcache.wire.replication import OpenStream
+from meshcache.wire.requests import AWAY, READ, READ_WAIT, answer_of, request
 
 KEYS = [b"c\0%d" % number for number in range(300)]
 

@@ -9,13 +9,13 @@ import os
 
 import pytest
 
-from meshcache.codec.requests import FILL, READ, TAKE, WRITE
 from meshcache.engine.outbox.backlog import Backlogs
 from meshcache.store.recovery import lineage
 from meshcache.store.recovery.lineage import WriteHistory
 from meshcache.store.recovery.outbox import Outbox
 from meshcache.store.stream import Batch
 from meshcache.testing.invariants import InvariantBroken
+from meshcache.wire.requests import FILL, READ, TAKE, WRITE
 from tests.engine.histories import FAULTS, History
 
 SEEDS = 300 if os.environ.get("TESTS_LONG") else 2

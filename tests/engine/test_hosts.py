@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from meshcache.codec.messages import Gossip, Status, Verb
 from meshcache.engine.routing import STEP_PAUSE
 from meshcache.transport.memory import Conditions
+from meshcache.wire.messages import Gossip, Status, Verb
 
 
 def test_each_partition_is_held_by_one_host_and_the_table_says_by_whom(world):

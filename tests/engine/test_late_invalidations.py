@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from meshcache.codec.recovery import Invalidation, Scope
 from meshcache.engine.outbox.backlog import Backlogs
 from meshcache.engine.outbox.receiver import apply_record
 from meshcache.operations.lock import LOCK_CACHE
+from meshcache.wire.recovery import Invalidation, Scope
 from tests.engine.test_outbox import KEYS, call, count_old, fill, key_on, recover
 
 pytestmark = pytest.mark.slow

@@ -8,8 +8,11 @@ import pytest
 
 from meshcache import native
 from meshcache.clock import NEVER, monotonic
-from meshcache.codec.messages import Cancel, Item, Lease, Status, Verb, When
-from meshcache.codec.requests import (
+from meshcache.hashing import PARTITIONS, key_hash
+from meshcache.store.layout import ARRIVING_BIT, CLOSED, SEGMENT_SHIFT
+from meshcache.testing import isolated
+from meshcache.wire.messages import Cancel, Item, Lease, Status, Verb, When
+from meshcache.wire.requests import (
     AWAY,
     BUSY,
     FILL,
@@ -27,9 +30,6 @@ from meshcache.codec.requests import (
     terms,
     want,
 )
-from meshcache.hashing import PARTITIONS, key_hash
-from meshcache.store.layout import ARRIVING_BIT, CLOSED, SEGMENT_SHIFT
-from meshcache.testing import isolated
 from tests.native.office import Office
 
 KEY = b"c\0k"

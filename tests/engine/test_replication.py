@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from meshcache.codec.messages import Verb
 from meshcache.engine.replication import flow
 from meshcache.hashing import partition_of
 from meshcache.runtime.draining import Drain
 from meshcache.store.recovery.ledger import LedgerWord
+from meshcache.wire.messages import Verb
 from tests.engine.test_handover import KEYS, join, some_copied, values
 
 VALUE = bytes(200)

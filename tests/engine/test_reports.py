@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from meshcache.codec.mail import Reply
-from meshcache.codec.messages import GetReport, Refused, Report
 from meshcache.engine.effects import Complete, MakeReport
 from meshcache.engine.ops import GetReports, ReportMade, Reports
 from meshcache.engine.requests.reports import MAX_WAITERS
+from meshcache.wire.messages import GetReport, Refused, Report
+from meshcache.wire.outgoing import Reply
 
 
 def ask(seat, world, number=1):

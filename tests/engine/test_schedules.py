@@ -21,10 +21,10 @@ from collections import defaultdict
 
 import pytest
 
-from meshcache.codec.messages import Status, Verb
 from meshcache.engine.ops import Unreached
 from meshcache.testing.invariants import InvariantBroken
 from meshcache.transport.memory import Conditions
+from meshcache.wire.messages import Status, Verb
 
 SEEDS = 300 if os.environ.get("TESTS_LONG") else 4
 KEYS = [b"c\0%d" % number for number in range(12)]

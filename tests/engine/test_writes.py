@@ -6,12 +6,12 @@ from collections import Counter
 
 import pytest
 
-from meshcache.codec.fields import NO_EXPIRY
-from meshcache.codec.messages import Item, Status, Verb
 from meshcache.engine.ops import Unreached
 from meshcache.hashing import key_hash
 from meshcache.operations.remote_writes import write_remote
 from meshcache.transport.memory import Conditions
+from meshcache.wire.fields import NO_EXPIRY
+from meshcache.wire.messages import Item, Status, Verb
 
 KEYS = [b"c\0%d" % number for number in range(40)]
 ONE = b"\1"

@@ -22,15 +22,6 @@ from typing import Any, Final
 from unittest.mock import patch
 
 from meshcache import Cache
-from meshcache.codec.fields import NO_EXPIRY
-from meshcache.codec.messages import Cancel, Item, Verb, When
-from meshcache.codec.requests import (
-    LEASING_KINDS,
-    PENDING,
-    answer_of,
-    request,
-    request_of,
-)
 from meshcache.config import Config
 from meshcache.engine.effects import Complete, Respond, RunLoader
 from meshcache.engine.engine import Engine
@@ -53,6 +44,15 @@ from meshcache.testing.simulator import Seat, Simulator
 from meshcache.testing.timetravel import _exchange
 from meshcache.transport.memory import Arrival, Conditions
 from meshcache.transport.streams import POLL_INTERVAL, PeerRequest
+from meshcache.wire.fields import NO_EXPIRY
+from meshcache.wire.messages import Cancel, Item, Verb, When
+from meshcache.wire.requests import (
+    LEASING_KINDS,
+    PENDING,
+    answer_of,
+    request,
+    request_of,
+)
 
 EPOCH_NS: Final = 1_700_000_000_000_000_000
 STEADY: Final = Conditions(delay=0.001, jitter=0.004)

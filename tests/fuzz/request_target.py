@@ -15,11 +15,8 @@ from functools import cache, partial
 
 from meshcache import native
 from meshcache.clock import monotonic, time_ns
-from meshcache.codec import messages as m
-from meshcache.codec import requests as r
 from meshcache.codec.counters import NUMBERS
 from meshcache.codec.failure import Failure, packed
-from meshcache.codec.frames import FrameCodec
 from meshcache.config import Config
 from meshcache.engine.effects import Respond
 from meshcache.engine.engine import Engine
@@ -32,6 +29,9 @@ from meshcache.operations.lookups import take
 from meshcache.operations.remote_leases import _decode_load
 from meshcache.runtime.runtime import member_of
 from meshcache.transport.channel import Channel, channel
+from meshcache.wire import messages as m
+from meshcache.wire import requests as r
+from meshcache.wire.frames import FrameCodec
 from tests.native.office import Office
 
 EPOCH = STORE = 7

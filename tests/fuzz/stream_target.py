@@ -11,14 +11,14 @@ from functools import cache
 from struct import Struct
 
 from meshcache import native
-from meshcache.codec.blocks import LOGGED, OVERSIZED, BlockRecord, decode_block
-from meshcache.codec.frames import FrameCodec
-from meshcache.codec.replication import PushBackup, ReadStream, StreamCursor, StreamData
 from meshcache.errors import RemoteProtocolError
 from meshcache.hashing import PARTITIONS, VARIANT, VARIANT_BYTES
 from meshcache.store.blocks import Selection
 from meshcache.store.layout import MAIN, SMALL, Shared
 from meshcache.store.partitions import STATE_BITS, State
+from meshcache.wire.blocks import LOGGED, OVERSIZED, BlockRecord, decode_block
+from meshcache.wire.frames import FrameCodec
+from meshcache.wire.replication import PushBackup, ReadStream, StreamCursor, StreamData
 from tests.store.conftest import WALL, Bench
 
 ALL = b"\xff" * (PARTITIONS // 8)

@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from meshcache.codec.blocks import LOGGED, BlockRecord
 from meshcache.hashing import VARIANT
+from meshcache.wire.blocks import LOGGED, BlockRecord
 from tests.fuzz import request_target, stream_target
 from tests.store.conftest import WALL
 

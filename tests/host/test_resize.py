@@ -7,7 +7,6 @@ from array import array
 import pytest
 
 from meshcache.clock import time_ns
-from meshcache.codec.messages import Item, Verb, When
 from meshcache.hashing import key_hash
 from meshcache.host.resize import fit
 from meshcache.host.stores import enter
@@ -15,6 +14,7 @@ from meshcache.store.changes import DONE, Clock, change
 from meshcache.store.layout import CLOSED, Shared
 from meshcache.store.partitions import Event, State, moved, state_of
 from meshcache.store.segment import Code
+from meshcache.wire.messages import Item, Verb, When
 from tests.host.test_stores import SIZE, another, opened, read, write
 
 GROW = """

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from meshcache.codec.mail import Reply, Send
-from meshcache.codec.messages import Ack, Ping
 from meshcache.membership.machine import Swim
 from meshcache.membership.roster import _hash_of
 from meshcache.membership.settings import Settings
 from meshcache.model import Member, NodeId, State
+from meshcache.wire.messages import Ack, Ping
+from meshcache.wire.outgoing import Reply, Send
 
 ROUTE = "the way it came"
 
@@ -46,7 +46,7 @@ class Story:
             self.meets(other)
 
     def gossip(self, sender: Member, *updates: Member, accusations: Any = ()) -> Any:
-        from meshcache.codec.messages import Gossip
+        from meshcache.wire.messages import Gossip
 
         return Gossip(sender, updates, tuple(accusations))
 

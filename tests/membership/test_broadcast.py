@@ -5,9 +5,9 @@ from collections import Counter
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from meshcache.codec.messages import Accusation
 from meshcache.membership.broadcast import Broadcasts, Queue
 from meshcache.model import NodeId, State
+from meshcache.wire.messages import Accusation
 
 LIMIT = 3
 

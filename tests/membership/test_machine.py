@@ -8,9 +8,15 @@ from itertools import pairwise
 import pytest
 
 from meshcache.clock import NEVER
-from meshcache.codec.frames import FrameCodec
-from meshcache.codec.mail import Reply, Send
-from meshcache.codec.messages import (
+from meshcache.membership.detector import MAX_FAILED
+from meshcache.membership.effects import Changed, Outbid, Unreached
+from meshcache.membership.machine import Swim
+from meshcache.membership.probe import Probe
+from meshcache.membership.settings import Settings
+from meshcache.membership.view import INCARNATION_MAX, MAX_PROOFS
+from meshcache.model import State
+from meshcache.wire.frames import FrameCodec
+from meshcache.wire.messages import (
     Accusation,
     Ack,
     Gossip,
@@ -19,13 +25,7 @@ from meshcache.codec.messages import (
     PingReq,
     PushPull,
 )
-from meshcache.membership.detector import MAX_FAILED
-from meshcache.membership.effects import Changed, Outbid, Unreached
-from meshcache.membership.machine import Swim
-from meshcache.membership.probe import Probe
-from meshcache.membership.settings import Settings
-from meshcache.membership.view import INCARNATION_MAX, MAX_PROOFS
-from meshcache.model import State
+from meshcache.wire.outgoing import Reply, Send
 
 A, S, D, L = State.ALIVE, State.SUSPECT, State.DEAD, State.LEFT
 

@@ -18,14 +18,14 @@ from unittest.mock import patch
 
 import pytest
 
-from meshcache.codec.mail import Reply
-from meshcache.codec.messages import Ping
 from meshcache.membership import broadcast, core, detector, machine, view
 from meshcache.membership.settings import Settings
 from meshcache.membership.suspicion import Suspicion
 from meshcache.membership.watch import Watch
 from meshcache.model import State
 from meshcache.testing import Conditions, Simulator, run
+from meshcache.wire.messages import Ping
+from meshcache.wire.outgoing import Reply
 
 Check = Callable[[], None]
 

@@ -8,7 +8,10 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from meshcache.codec.requests import (
+from meshcache.errors import SerializationError
+from meshcache.hashing import PARTITION_SHIFT, PARTITIONS
+from meshcache.operations.lookups import share, take
+from meshcache.wire.requests import (
     HIT,
     MISS,
     READ,
@@ -17,9 +20,6 @@ from meshcache.codec.requests import (
     parse,
     request,
 )
-from meshcache.errors import SerializationError
-from meshcache.hashing import PARTITION_SHIFT, PARTITIONS
-from meshcache.operations.lookups import share, take
 
 WORDS = st.integers(0, 2**64 - 1)
 ITEMS = st.lists(

@@ -7,23 +7,6 @@ from array import array
 import pytest
 
 from meshcache.clock import NEVER, monotonic, time_ns
-from meshcache.codec.messages import Item, Lease, Verb, When
-from meshcache.codec.requests import (
-    FILL,
-    HIT,
-    LEASED,
-    MISS,
-    READ,
-    TAKE,
-    WRITE,
-    answer_of,
-    change,
-    fill,
-    lease_of,
-    request,
-    terms,
-    want,
-)
 from meshcache.engine.requests.reads import read
 from meshcache.hashing import PARTITION_SHIFT, PARTITIONS, key_hash
 from meshcache.host.stores import enter_private
@@ -39,6 +22,23 @@ from meshcache.store.layout import (
 )
 from meshcache.store.lending import lent_for, lent_to
 from meshcache.transport.channel import Channel
+from meshcache.wire.messages import Item, Lease, Verb, When
+from meshcache.wire.requests import (
+    FILL,
+    HIT,
+    LEASED,
+    MISS,
+    READ,
+    TAKE,
+    WRITE,
+    answer_of,
+    change,
+    fill,
+    lease_of,
+    request,
+    terms,
+    want,
+)
 from tests.native.office import Office
 
 KEYS = [b"c\0s%d" % number for number in range(40)]

@@ -10,13 +10,13 @@ from hypothesis import strategies as st
 
 from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.codec.envelope import MARK
-from meshcache.codec.requests import HIT, READ, TAKE, answer_of, request, terms, want
 from meshcache.engine.requests.reads import read
 from meshcache.errors import KeyRefused, SerializationError, ValueTooLarge
 from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.host.stores import enter_private
 from meshcache.operations.lookups import find, find_one
 from meshcache.store.layout import ARRIVING_BIT, BACKUP_BIT, CLOSED, LEAVING_BIT
+from meshcache.wire.requests import HIT, READ, TAKE, answer_of, request, terms, want
 
 NAMES = [str(number) for number in range(40)]
 KEYS = [b"c\0s%d" % number for number in range(40)]

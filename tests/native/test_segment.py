@@ -10,7 +10,6 @@ import pytest
 from meshcache import native
 from meshcache.clock import NEVER
 from meshcache.codec.envelope import Envelope, Kind
-from meshcache.codec.messages import Lease
 from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.store.blocks import LOG_LOST, Selection
 from meshcache.store.layout import (
@@ -28,6 +27,7 @@ from meshcache.store.layout import (
 from meshcache.store.layout import Shared as Part
 from meshcache.store.record import hash_of, parcel_key
 from meshcache.store.segment import ANY, Code
+from meshcache.wire.messages import Lease
 from tests.store.conftest import DEAD, ME, Bench
 
 RED = 5 | 6 << 32

@@ -10,15 +10,6 @@ import meshcache
 from meshcache.clock import monotonic
 from meshcache.codec.envelope import MARK, Envelope, Kind, unwrap
 from meshcache.codec.failure import Failure, packed
-from meshcache.codec.requests import (
-    BUSY,
-    HIT,
-    LOAD,
-    MISS,
-    LoadSpec,
-    decode_load,
-    status_item,
-)
 from meshcache.codec.values import codec
 from meshcache.engine.ops import (
     Got,
@@ -35,6 +26,15 @@ from meshcache.operations.reads import contains
 from meshcache.operations.steps import PENDING, CallLoader, Refresh, SendRequests
 from meshcache.runtime.chain import MAX_DEPTH
 from meshcache.testing import isolated, time_travel
+from meshcache.wire.requests import (
+    BUSY,
+    HIT,
+    LOAD,
+    MISS,
+    LoadSpec,
+    decode_load,
+    status_item,
+)
 from tests.operations.conftest import away
 
 TIMEOUT = 10.0

@@ -9,7 +9,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshcache.codec.envelope import Kind, unwrap
-from meshcache.codec.fields import MAX_TAGS, NO_EXPIRY
 from meshcache.codec.values import codec
 from meshcache.config import Config
 from meshcache.engine.ops import Failure
@@ -18,6 +17,7 @@ from meshcache.model import UNSET
 from meshcache.operations.freshness import Freshness, StorePolicy
 from meshcache.operations.region import MAX_KEY, Region
 from meshcache.operations.ttl import MAX_TTL
+from meshcache.wire.fields import MAX_TAGS, NO_EXPIRY
 
 SECONDS = st.one_of(
     st.floats(0, MAX_TTL, exclude_min=True), st.integers(1, int(MAX_TTL))

@@ -6,7 +6,6 @@ import pytest
 
 import meshcache
 from meshcache.clock import NEVER
-from meshcache.codec.requests import AWAY, HIT, MISS, READ, READ_WAIT
 from meshcache.engine.ops import (
     ALONE,
     Granted,
@@ -24,6 +23,7 @@ from meshcache.operations.remote_leases import acquire_remote
 from meshcache.operations.steps import SendRequests
 from meshcache.testing import isolated, time_travel
 from meshcache.transport.streams import PeerRequest
+from meshcache.wire.requests import AWAY, HIT, MISS, READ, READ_WAIT
 from tests.operations.conftest import away
 
 KEYS = [b"c\0a", b"c\0b", b"c\0c"]

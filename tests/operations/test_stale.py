@@ -21,12 +21,12 @@ from meshcache import (
 )
 from meshcache.clock import monotonic, time_ns
 from meshcache.codec.envelope import MARK
-from meshcache.codec.messages import Verb
 from meshcache.operations.entry import entry
 from meshcache.operations.reads import near_value, read_local
 from meshcache.operations.steps import run
 from meshcache.operations.writes import write_one
 from meshcache.testing import isolated, time_travel
+from meshcache.wire.messages import Verb
 
 
 def near_of(region, _runtime, key):

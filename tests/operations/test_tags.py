@@ -11,8 +11,8 @@ import pytest
 
 import meshcache
 from meshcache import ConfigError
-from meshcache.codec.fields import MAX_UNTAGGED
 from meshcache.testing import isolated
+from meshcache.wire.fields import MAX_UNTAGGED
 
 
 @pytest.fixture(autouse=True)

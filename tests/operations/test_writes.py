@@ -5,8 +5,6 @@ from __future__ import annotations
 import pytest
 
 import meshcache
-from meshcache.codec.messages import Item, Status, Verb, When
-from meshcache.codec.requests import AWAY, BUSY, HIT, WRITE, WRITE_WAIT, change
 from meshcache.engine.ops import (
     Closed,
     SelectUpstreams,
@@ -21,6 +19,8 @@ from meshcache.store.changes import NOTHING, WriteResult
 from meshcache.store.history import digest_of, pack_digests
 from meshcache.testing import isolated, time_travel
 from meshcache.testing.alone import Alone
+from meshcache.wire.messages import Item, Status, Verb, When
+from meshcache.wire.requests import AWAY, BUSY, HIT, WRITE, WRITE_WAIT, change
 from tests.operations.conftest import away
 
 DONE = WriteResult(Status.HIT, b"")

@@ -11,11 +11,11 @@ from collections.abc import Iterator
 import pytest
 import zmq
 
-from meshcache.codec.frames import FrameCodec
-from meshcache.codec.messages import Ack, Gossip, Ping
 from meshcache.model import Member, NodeId, State
 from meshcache.transport.keys import stretch
 from meshcache.transport.security import Curve
+from meshcache.wire.frames import FrameCodec
+from meshcache.wire.messages import Ack, Gossip, Ping
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(120)]
 

@@ -5,6 +5,7 @@ When a test here fails, restore or deprecate the item. Never edit a release's re
 
 from __future__ import annotations
 
+import importlib
 import random
 from pathlib import Path
 
@@ -115,3 +116,20 @@ def test_a_small_store_is_rounded_up_and_counts_under_the_old_keys(make_node):
     assert 200 <= stats["store"]["evicted"] < 400
     assert 500_000 < stats["store"]["bytes_live"] <= 2_000_000
     assert {} == stats["transport"]["garbage"]
+
+
+@pytest.mark.parametrize(
+    ("module", "name"),
+    [
+        ("fields", "MAX_TAGS"),
+        ("frames", "FrameCodec"),
+        ("gateways", "Publish"),
+        ("handover", "CarriedEntry"),
+        ("mail", "Send"),
+        ("messages", "Ping"),
+        ("reports", "Report"),
+        ("requests", "READ"),
+    ],
+)
+def test_wire_modules_can_be_imported_from_codec(module, name):
+    assert name in importlib.import_module(f"meshcache.codec.{module}").__all__

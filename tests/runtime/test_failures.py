@@ -8,8 +8,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshcache.codec.frames import FrameCodec
-from meshcache.codec.messages import Failed
 from meshcache.engine.ops import Failure
 from meshcache.errors import LoadError, LoadTimeout, RecursiveLoad
 from meshcache.runtime.failures import (
@@ -21,6 +19,8 @@ from meshcache.runtime.failures import (
     failure_of,
     known,
 )
+from meshcache.wire.frames import FrameCodec
+from meshcache.wire.messages import Failed
 
 
 class Mine(Exception):

@@ -8,13 +8,13 @@ from queue import Queue
 
 import pytest
 
-from meshcache.codec.messages import LoaderName
 from meshcache.config import Config
 from meshcache.engine.effects import RunLoader
 from meshcache.runtime.chain import current
 from meshcache.runtime.loaders import CannotRun, Loaders
 from meshcache.runtime.loops import Loops
 from meshcache.testing import time_travel
+from meshcache.wire.messages import LoaderName
 
 
 class Fake:

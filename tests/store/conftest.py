@@ -13,7 +13,6 @@ import pytest
 
 from meshcache import native
 from meshcache.clock import NEVER
-from meshcache.codec.messages import Lease
 from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.store.generations import Stamp
 from meshcache.store.layout import Layout, shared_bytes
@@ -22,6 +21,7 @@ from meshcache.store.record import Entry
 from meshcache.store.segment import ANY, Segment, format_segment
 from meshcache.store.shared import Shared
 from meshcache.store.tags import Sketch
+from meshcache.wire.messages import Lease
 
 ME: Final = 7 << 16 | 3
 DEAD: Final = 9 << 16 | 5

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 
-from meshcache.codec.recovery import Invalidation, Scope
 from meshcache.host.recovery import map_recovery
 from meshcache.host.stores import enter_private
 from meshcache.store import store as store_module
@@ -14,6 +13,7 @@ from meshcache.store.recovery.lineage import NO_WRITES
 from meshcache.store.recovery.log import Log, Progress
 from meshcache.store.recovery.outbox import Word
 from meshcache.store.recovery.state import RecoveryState
+from meshcache.wire.recovery import Invalidation, Scope
 
 CLOCK = Clock(1.0, 10**18)
 

@@ -15,9 +15,7 @@ from typing import Any
 import pytest
 
 from meshcache.clock import NEVER, version_at
-from meshcache.codec.blocks import decode_block
 from meshcache.codec.envelope import MARK, Envelope, Kind
-from meshcache.codec.messages import Lease
 from meshcache.hashing import (
     PARTITION_SHIFT,
     PARTITIONS,
@@ -47,6 +45,8 @@ from meshcache.store.segment import (
     UNSHARED,
     Code,
 )
+from meshcache.wire.blocks import decode_block
+from meshcache.wire.messages import Lease
 from tests.store.conftest import DEAD, Bench
 
 RED = 5 | 6 << 32

@@ -8,14 +8,14 @@ from array import array
 import pytest
 
 from meshcache.clock import NEVER
-from meshcache.codec.blocks import LOGGED, BlockRecord, decode_block
-from meshcache.codec.replication import SNAPSHOT_DONE, StreamCursor
 from meshcache.hashing import PARTITIONS, VARIANT, VARIANT_BYTES, key_hash
 from meshcache.host.stores import enter_private
 from meshcache.store.changes import Clock
 from meshcache.store.layout import Shared
 from meshcache.store.partitions import STATE_BITS, State, pack
 from meshcache.store.stream import Batch, Ranking, StreamReader, apply_blocks
+from meshcache.wire.blocks import LOGGED, BlockRecord, decode_block
+from meshcache.wire.replication import SNAPSHOT_DONE, StreamCursor
 from tests.fuzz import stream_target
 
 ALL = pack(range(PARTITIONS))

@@ -13,9 +13,6 @@ from typing import Any
 import pytest
 
 from meshcache.clock import monotonic
-from meshcache.codec.frames import FrameCodec
-from meshcache.codec.messages import Cancel
-from meshcache.codec.requests import HIT, READ, TAKE, WRITE, answer, request_of
 from meshcache.config import Config
 from meshcache.engine.partitions.peers import Peer
 from meshcache.engine.requests.upstreams import Upstream
@@ -23,6 +20,9 @@ from meshcache.model import Member, NodeId, State
 from meshcache.transport.connections import Connections
 from meshcache.transport.streams import POLL_INTERVAL, PeerRequest
 from meshcache.transport.zeromq import ZmqTransport
+from meshcache.wire.frames import FrameCodec
+from meshcache.wire.messages import Cancel
+from meshcache.wire.requests import HIT, READ, TAKE, WRITE, answer, request_of
 
 EPOCH = 7
 PATIENCE = 10.0

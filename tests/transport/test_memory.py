@@ -4,9 +4,9 @@ import random
 
 import pytest
 
-from meshcache.codec.frames import FrameCodec
-from meshcache.codec.messages import Cancel
 from meshcache.transport.memory import Arrival, Conditions, Lost, Made, MemoryNetwork
+from meshcache.wire.frames import FrameCodec
+from meshcache.wire.messages import Cancel
 
 STEADY = Conditions(delay=0.001, jitter=0.0)
 

@@ -6,9 +6,9 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from meshcache.codec.relay import Envelope, Kind, unwrap_frame
 from meshcache.transport import ports, tunnels
 from meshcache.transport.ports import worker_ports
+from meshcache.wire.relay import Envelope, Kind, unwrap_frame
 from tests.transport.test_zeromq import SECRET, Peer, free_port, until
 
 CLOSED_PORT = "127.0.0.1:1"

@@ -14,7 +14,7 @@ from meshcache.atomic.memcached import text
 from meshcache.atomic.record import CommandError, Record, Reply, as_bytes
 from meshcache.atomic.table import CommandTable, Request
 from meshcache.codec.envelope import MAX_COST_MS
-from meshcache.codec.fields import NO_EXPIRY
+from meshcache.wire.fields import NO_EXPIRY
 
 __all__ = [
     "COMMANDS",

@@ -6,7 +6,7 @@ from typing import Final
 
 from meshcache.atomic.record import MAX_TTL_MS, CommandError, Record, Reply, as_bytes
 from meshcache.atomic.table import CommandTable, Request
-from meshcache.codec.fields import NO_EXPIRY
+from meshcache.wire.fields import NO_EXPIRY
 
 __all__ = [
     "BAD_EXPTIME",

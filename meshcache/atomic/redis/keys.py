@@ -11,7 +11,7 @@ from meshcache.atomic.redis.arguments import (
     parse_ttl,
 )
 from meshcache.atomic.table import CommandTable, Request
-from meshcache.codec.fields import NO_EXPIRY
+from meshcache.wire.fields import NO_EXPIRY
 
 __all__ = ["COMMANDS", "get_type_name"]
 

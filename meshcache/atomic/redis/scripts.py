@@ -20,7 +20,7 @@ from meshcache.atomic.redis.strings import (
     set_string,
 )
 from meshcache.atomic.table import CommandTable, Request
-from meshcache.codec.fields import NO_EXPIRY
+from meshcache.wire.fields import NO_EXPIRY
 
 __all__ = ["COMMANDS", "RELEASE_LOCK"]
 

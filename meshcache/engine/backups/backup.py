@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 from typing import final
 
 from meshcache.clock import NEVER
-from meshcache.codec.replication import SNAPSHOT_DONE, StreamCursor
 from meshcache.engine.replication.flow import FlowControl
 from meshcache.engine.replication.follower import split_by_segment
 from meshcache.store.partitions import pack
+from meshcache.wire.replication import SNAPSHOT_DONE, StreamCursor
 
 __all__ = ["Backup"]
 

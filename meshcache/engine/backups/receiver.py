@@ -13,16 +13,6 @@ from functools import partial
 from typing import Final, NamedTuple, TypeAlias, final
 from zlib import crc32
 
-from meshcache.codec.mail import Route
-from meshcache.codec.messages import (
-    CopiesKept,
-    CopyEntries,
-    Data,
-    KeepCopies,
-    Reason,
-    Refused,
-)
-from meshcache.codec.replication import BackupApplied, PushBackup
 from meshcache.engine.core import Core
 from meshcache.engine.legacy.handover import downgrade_applied, upgrade_push
 from meshcache.engine.partitions.sets import States
@@ -31,6 +21,16 @@ from meshcache.model import home_of
 from meshcache.placement.sets import held_by, members
 from meshcache.store.partitions import State, pack, unpack
 from meshcache.store.store import Pauses
+from meshcache.wire.messages import (
+    CopiesKept,
+    CopyEntries,
+    Data,
+    KeepCopies,
+    Reason,
+    Refused,
+)
+from meshcache.wire.outgoing import Route
+from meshcache.wire.replication import BackupApplied, PushBackup
 
 __all__ = ["BackupReceiver", "BackupRequest"]
 

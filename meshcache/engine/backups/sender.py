@@ -14,13 +14,6 @@ from typing import Final, NamedTuple, final
 from zlib import crc32
 
 from meshcache.clock import NEVER
-from meshcache.codec.messages import CopiesKept, Data, KeepCopies
-from meshcache.codec.replication import (
-    SNAPSHOT_DONE,
-    BackupApplied,
-    PushBackup,
-    StreamCursor,
-)
 from meshcache.engine.backups.backup import Backup
 from meshcache.engine.core import Core
 from meshcache.engine.legacy.handover import downgrade_push, upgrade_reply
@@ -34,6 +27,13 @@ from meshcache.store.partitions import pack, unpack
 from meshcache.store.recovery.ledger import LedgerWord
 from meshcache.store.store import Pauses
 from meshcache.store.stream import Batch
+from meshcache.wire.messages import CopiesKept, Data, KeepCopies
+from meshcache.wire.replication import (
+    SNAPSHOT_DONE,
+    BackupApplied,
+    PushBackup,
+    StreamCursor,
+)
 
 __all__ = ["BackupSender"]
 

@@ -18,13 +18,6 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final, final
 
-from meshcache.codec.messages import (
-    ClaimPartitions,
-    PartitionsGiven,
-    PartitionsOffered,
-    PartitionsTaken,
-)
-from meshcache.codec.recovery import PartitionsReleased
 from meshcache.engine.core import Core
 from meshcache.engine.effects import Retabled
 from meshcache.engine.handover.backfill import Backfill, fetch_missing
@@ -39,6 +32,13 @@ from meshcache.store.layout import Shared as Part
 from meshcache.store.partitions import State, pack, unpack
 from meshcache.store.recovery.lineage import WriteHistory
 from meshcache.store.store import Pauses
+from meshcache.wire.messages import (
+    ClaimPartitions,
+    PartitionsGiven,
+    PartitionsOffered,
+    PartitionsTaken,
+)
+from meshcache.wire.recovery import PartitionsReleased
 
 __all__ = ["Arrivals"]
 

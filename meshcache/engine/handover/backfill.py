@@ -10,9 +10,6 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Final, final
 
-from meshcache.codec.blocks import OVERSIZED, decode_block
-from meshcache.codec.messages import Carried, FetchKeys, FetchLeft, PartitionsTaken
-from meshcache.codec.replication import SNAPSHOT_DONE, StreamData
 from meshcache.engine.core import Core
 from meshcache.engine.handover.merging import Merge, Release
 from meshcache.engine.legacy.handover import encode_entries
@@ -31,6 +28,9 @@ from meshcache.store.layout import Shared as Part
 from meshcache.store.partitions import State, pack
 from meshcache.store.segment import Code
 from meshcache.store.store import Pauses, Stuck
+from meshcache.wire.blocks import OVERSIZED, decode_block
+from meshcache.wire.messages import Carried, FetchKeys, FetchLeft, PartitionsTaken
+from meshcache.wire.replication import SNAPSHOT_DONE, StreamData
 
 __all__ = ["Backfill", "fetch_missing"]
 

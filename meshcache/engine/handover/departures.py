@@ -8,17 +8,6 @@ from __future__ import annotations
 from functools import partial
 from typing import TypeAlias, final
 
-from meshcache.codec.handover import CarriedEntry, FindPartitions, WalkPartitions
-from meshcache.codec.mail import Route
-from meshcache.codec.messages import (
-    Carried,
-    ClaimPartitions,
-    Data,
-    FetchCopies,
-    FetchLeft,
-    PartitionsTaken,
-)
-from meshcache.codec.replication import OpenStream, ReadStream
 from meshcache.engine.core import Core
 from meshcache.engine.handover.merging import encode_release
 from meshcache.engine.handover.source import StreamSource
@@ -28,6 +17,17 @@ from meshcache.model import home_of
 from meshcache.store.partitions import State, pack, state_of, unpack
 from meshcache.store.record import Entry
 from meshcache.store.store import Pauses
+from meshcache.wire.handover import CarriedEntry, FindPartitions, WalkPartitions
+from meshcache.wire.messages import (
+    Carried,
+    ClaimPartitions,
+    Data,
+    FetchCopies,
+    FetchLeft,
+    PartitionsTaken,
+)
+from meshcache.wire.outgoing import Route
+from meshcache.wire.replication import OpenStream, ReadStream
 
 __all__ = ["DepartureRequest", "Departures"]
 

@@ -12,8 +12,6 @@ from typing import Final, NamedTuple, final
 
 from meshcache.clock import NEVER, time_of, version_at
 from meshcache.codec.envelope import tags_of
-from meshcache.codec.messages import GetTableEpoch, PartitionsGiven
-from meshcache.codec.recovery import HistoryGap, PartitionsReleased
 from meshcache.engine.core import Core
 from meshcache.engine.requests.calls import Calls
 from meshcache.hashing import key_hash, partition_of
@@ -25,6 +23,8 @@ from meshcache.store.recovery.cursors import Cursor
 from meshcache.store.recovery.lineage import NO_WRITES, WriteHistory, widen_by_gaps
 from meshcache.store.shared import MAX_AHEAD
 from meshcache.store.store import Pauses
+from meshcache.wire.messages import GetTableEpoch, PartitionsGiven
+from meshcache.wire.recovery import HistoryGap, PartitionsReleased
 
 __all__ = [
     "Merge",

@@ -18,14 +18,6 @@ from functools import partial
 from itertools import chain, takewhile
 from typing import Final, final
 
-from meshcache.codec.messages import PartitionsTaken
-from meshcache.codec.recovery import PartitionsReleased
-from meshcache.codec.replication import (
-    SNAPSHOT_DONE,
-    OpenStream,
-    StreamData,
-    StreamOpened,
-)
 from meshcache.engine.core import Core
 from meshcache.engine.effects import Retabled
 from meshcache.engine.handover.merging import Release
@@ -45,6 +37,14 @@ from meshcache.engine.requests.gather import Gather
 from meshcache.store.layout import CLOSED
 from meshcache.store.partitions import State, pack, paired, state_of, unpack
 from meshcache.store.store import Pauses
+from meshcache.wire.messages import PartitionsTaken
+from meshcache.wire.recovery import PartitionsReleased
+from meshcache.wire.replication import (
+    SNAPSHOT_DONE,
+    OpenStream,
+    StreamData,
+    StreamOpened,
+)
 
 __all__ = ["Promotions"]
 

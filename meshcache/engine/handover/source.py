@@ -8,16 +8,6 @@ from __future__ import annotations
 from functools import partial
 from typing import final
 
-from meshcache.codec.mail import Route
-from meshcache.codec.recovery import PartitionsReleased
-from meshcache.codec.replication import (
-    SNAPSHOT_DONE,
-    OpenStream,
-    ReadStream,
-    StreamCursor,
-    StreamData,
-    StreamOpened,
-)
 from meshcache.engine.core import Core
 from meshcache.engine.handover.merging import encode_release
 from meshcache.engine.replication.progress import estimate_snapshot
@@ -30,6 +20,16 @@ from meshcache.store.partitions import pack, packed, paired, unpack
 from meshcache.store.recovery.ledger import LedgerWord
 from meshcache.store.store import Pauses, Stuck
 from meshcache.store.stream import Batch, Ranking
+from meshcache.wire.outgoing import Route
+from meshcache.wire.recovery import PartitionsReleased
+from meshcache.wire.replication import (
+    SNAPSHOT_DONE,
+    OpenStream,
+    ReadStream,
+    StreamCursor,
+    StreamData,
+    StreamOpened,
+)
 
 __all__ = ["StreamSource"]
 

@@ -10,9 +10,13 @@ from collections.abc import Iterable
 from typing import Final
 
 from meshcache.clock import NEVER
-from meshcache.codec.blocks import LOGGED, BlockRecord, decode_block
-from meshcache.codec.fields import ttl_of
-from meshcache.codec.handover import (
+from meshcache.engine.core import Core
+from meshcache.engine.requests.calls import Answer
+from meshcache.hashing import PARTITIONS
+from meshcache.store.record import MAX_KEY_BYTES
+from meshcache.wire.blocks import LOGGED, BlockRecord, decode_block
+from meshcache.wire.fields import ttl_of
+from meshcache.wire.handover import (
     Carried,
     CarriedEntry,
     CopyEntries,
@@ -21,7 +25,7 @@ from meshcache.codec.handover import (
     PartitionsFound,
     WalkPartitions,
 )
-from meshcache.codec.replication import (
+from meshcache.wire.replication import (
     SNAPSHOT_DONE,
     BackupApplied,
     PushBackup,
@@ -30,10 +34,6 @@ from meshcache.codec.replication import (
     StreamData,
     StreamOpened,
 )
-from meshcache.engine.core import Core
-from meshcache.engine.requests.calls import Answer
-from meshcache.hashing import PARTITIONS
-from meshcache.store.record import MAX_KEY_BYTES
 
 __all__ = [
     "answer_handover",

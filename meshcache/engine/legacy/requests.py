@@ -19,10 +19,15 @@ from typing import final
 
 from meshcache.clock import NEVER
 from meshcache.codec.failure import Failure, packed, unpacked
-from meshcache.codec.fields import expiry_of
-from meshcache.codec.handover import CarriedEntry
-from meshcache.codec.mail import Route
-from meshcache.codec.messages import (
+from meshcache.engine.core import Core
+from meshcache.engine.loads.server import LoadServer
+from meshcache.engine.ops import LegacyReply, LegacyRequest, Ticket
+from meshcache.engine.partitions.peers import Peer
+from meshcache.engine.requests.calls import Answer, Calls
+from meshcache.engine.requests.waiting import WaitingRequests
+from meshcache.wire.fields import expiry_of
+from meshcache.wire.handover import CarriedEntry
+from meshcache.wire.messages import (
     Cancel,
     Carried,
     Data,
@@ -41,7 +46,8 @@ from meshcache.codec.messages import (
     Write,
     Written,
 )
-from meshcache.codec.requests import (
+from meshcache.wire.outgoing import Route
+from meshcache.wire.requests import (
     AWAY,
     FAILED,
     HIT,
@@ -62,12 +68,6 @@ from meshcache.codec.requests import (
     lease_of,
     status_item,
 )
-from meshcache.engine.core import Core
-from meshcache.engine.loads.server import LoadServer
-from meshcache.engine.ops import LegacyReply, LegacyRequest, Ticket
-from meshcache.engine.partitions.peers import Peer
-from meshcache.engine.requests.calls import Answer, Calls
-from meshcache.engine.requests.waiting import WaitingRequests
 
 __all__ = ["LegacyClient", "LegacyServer"]
 

@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterable
 from typing import Final, final
 
 from meshcache.codec.failure import Failure, packed
-from meshcache.codec.messages import Lease, LeaseRelease, LeaseSet
 from meshcache.engine.core import Core
 from meshcache.engine.ops import EndLoad
 from meshcache.hashing import key_hash
@@ -19,6 +18,7 @@ from meshcache.model import home_of
 from meshcache.store.layout import ROWS
 from meshcache.store.segment import UNSHARED
 from meshcache.store.waits import FAILED, VALUE, pack
+from meshcache.wire.messages import Lease, LeaseRelease, LeaseSet
 
 __all__ = ["Leases"]
 

@@ -15,20 +15,6 @@ from typing import Final, NamedTuple, Protocol, final
 
 from meshcache.clock import NEVER
 from meshcache.codec.failure import packed
-from meshcache.codec.mail import Route
-from meshcache.codec.messages import Lease, LoaderName
-from meshcache.codec.requests import (
-    FAILED,
-    HIT,
-    LEASED,
-    LOADED,
-    MISS,
-    TIMED_OUT,
-    Item,
-    LoadSpec,
-    lease_bytes,
-    status_item,
-)
 from meshcache.engine.core import Core
 from meshcache.engine.effects import RunLoader
 from meshcache.engine.loads.leases import Leases
@@ -40,6 +26,20 @@ from meshcache.model import NodeId
 from meshcache.store import waits
 from meshcache.store.lending import lend, lent_for, lent_to
 from meshcache.store.record import Entry
+from meshcache.wire.messages import Lease, LoaderName
+from meshcache.wire.outgoing import Route
+from meshcache.wire.requests import (
+    FAILED,
+    HIT,
+    LEASED,
+    LOADED,
+    MISS,
+    TIMED_OUT,
+    Item,
+    LoadSpec,
+    lease_bytes,
+    status_item,
+)
 
 __all__ = ["LoadServer", "Responder"]
 

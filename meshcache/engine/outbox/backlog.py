@@ -7,15 +7,6 @@ from functools import partial
 from typing import Final, final
 
 from meshcache.clock import NEVER
-from meshcache.codec.messages import Written
-from meshcache.codec.recovery import (
-    MAX_BATCH_RECORDS,
-    ApplyInvalidations,
-    Delivery,
-    Invalidation,
-    InvalidationsApplied,
-    Scope,
-)
 from meshcache.engine.core import Core
 from meshcache.engine.outbox.broadcast import make_legacy_message
 from meshcache.engine.partitions.peers import Peer
@@ -25,6 +16,15 @@ from meshcache.model import home_of
 from meshcache.store.recovery.cursors import Cursor
 from meshcache.store.recovery.log import Logged, Progress
 from meshcache.store.recovery.outbox import Word
+from meshcache.wire.messages import Written
+from meshcache.wire.recovery import (
+    MAX_BATCH_RECORDS,
+    ApplyInvalidations,
+    Delivery,
+    Invalidation,
+    InvalidationsApplied,
+    Scope,
+)
 
 __all__ = ["Backlogs", "take_batch"]
 

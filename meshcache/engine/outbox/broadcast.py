@@ -13,14 +13,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, final
 
-from meshcache.codec.messages import Clear, Data, InvalidateTags, Written
-from meshcache.codec.recovery import (
-    ApplyInvalidations,
-    Delivery,
-    Invalidation,
-    InvalidationsApplied,
-    Scope,
-)
 from meshcache.engine.core import Core
 from meshcache.engine.ops import Broadcast, Ticket, Unreached, WriteResults
 from meshcache.engine.outbox.receiver import apply_record
@@ -29,6 +21,14 @@ from meshcache.engine.requests.calls import Answer, Calls, Loss
 from meshcache.engine.requests.gather import Gather
 from meshcache.model import home_of
 from meshcache.store.changes import DONE
+from meshcache.wire.messages import Clear, Data, InvalidateTags, Written
+from meshcache.wire.recovery import (
+    ApplyInvalidations,
+    Delivery,
+    Invalidation,
+    InvalidationsApplied,
+    Scope,
+)
 
 __all__ = ["Broadcasting", "make_legacy_message"]
 

@@ -13,7 +13,6 @@ from typing import Final, final
 
 from meshcache.clock import NEVER
 from meshcache.codec.envelope import tags_of
-from meshcache.codec.recovery import Delivery, Scope
 from meshcache.engine.core import Core
 from meshcache.engine.ops import Closed, Done, Ticket
 from meshcache.engine.outbox.backlog import Backlogs, take_batch
@@ -27,6 +26,7 @@ from meshcache.store.recovery.cursors import Cursor
 from meshcache.store.recovery.log import Logged, Progress
 from meshcache.store.recovery.outbox import Word
 from meshcache.store.store import Pauses
+from meshcache.wire.recovery import Delivery, Scope
 
 __all__ = ["Courier"]
 

@@ -10,15 +10,15 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import final
 
-from meshcache.codec import requests
-from meshcache.codec.mail import Route
-from meshcache.codec.messages import Found, Item, Status, Verb, Write, Written
 from meshcache.engine.core import Core
 from meshcache.engine.partitions.peers import Peer
 from meshcache.engine.requests.calls import Answer, Calls
 from meshcache.engine.requests.gather import Gather
 from meshcache.engine.requests.waiting import WaitingRequests
 from meshcache.hashing import key_hash
+from meshcache.wire import requests
+from meshcache.wire.messages import Found, Item, Status, Verb, Write, Written
+from meshcache.wire.outgoing import Route
 
 __all__ = ["Deletes"]
 

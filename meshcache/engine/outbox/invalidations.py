@@ -4,9 +4,6 @@ from __future__ import annotations
 
 from typing import Final, TypeAlias, final
 
-from meshcache.codec.mail import Route
-from meshcache.codec.messages import Clear, InvalidateTags
-from meshcache.codec.recovery import ApplyInvalidations, DeleteReplicas
 from meshcache.engine.core import Core
 from meshcache.engine.ops import (
     Broadcast,
@@ -22,6 +19,9 @@ from meshcache.engine.outbox.receiver import serve_invalidations, serve_legacy
 from meshcache.engine.outbox.replicas import delete_replicas, serve_delete
 from meshcache.engine.requests.calls import Calls
 from meshcache.store.recovery.outbox import Word
+from meshcache.wire.messages import Clear, InvalidateTags
+from meshcache.wire.outgoing import Route
+from meshcache.wire.recovery import ApplyInvalidations, DeleteReplicas
 
 __all__ = ["InvalidationRequest", "Invalidations"]
 

@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 from meshcache.clock import time_of, version_at
-from meshcache.codec.mail import Route
-from meshcache.codec.messages import Clear, Found, InvalidateTags, Status, Written
-from meshcache.codec.recovery import (
-    ApplyInvalidations,
-    Delivery,
-    Invalidation,
-    InvalidationsApplied,
-    Scope,
-)
 from meshcache.engine.core import Core
 from meshcache.hashing import PARTITIONS
 from meshcache.store.recovery.log import Progress
 from meshcache.store.recovery.outbox import Word
 from meshcache.store.shared import MAX_AHEAD
 from meshcache.store.store import Pauses
+from meshcache.wire.messages import Clear, Found, InvalidateTags, Status, Written
+from meshcache.wire.outgoing import Route
+from meshcache.wire.recovery import (
+    ApplyInvalidations,
+    Delivery,
+    Invalidation,
+    InvalidationsApplied,
+    Scope,
+)
 
 __all__ = ["acknowledge", "apply_record", "serve_invalidations", "serve_legacy"]
 

@@ -10,8 +10,6 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Final
 
-from meshcache.codec.mail import Route
-from meshcache.codec.recovery import DeleteReplicas
 from meshcache.engine.core import Core
 from meshcache.engine.ops import Done, InvalidateReplicas, Ticket
 from meshcache.engine.outbox.receiver import acknowledge
@@ -20,6 +18,8 @@ from meshcache.engine.requests.gather import Gather
 from meshcache.hashing import VARIANT, key_hash, partition_of
 from meshcache.store.partitions import State, state_of
 from meshcache.store.store import Pauses
+from meshcache.wire.outgoing import Route
+from meshcache.wire.recovery import DeleteReplicas
 
 __all__ = ["delete_replicas", "serve_delete"]
 

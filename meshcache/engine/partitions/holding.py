@@ -12,7 +12,6 @@ from functools import partial
 from typing import Final, final
 
 from meshcache.clock import version_at
-from meshcache.codec.recovery import HistoryGap
 from meshcache.engine.partitions.ownership import Ownership
 from meshcache.engine.partitions.sets import States
 from meshcache.hashing import PARTITIONS, partition_of
@@ -46,6 +45,7 @@ from meshcache.store.recovery.lineage import WriteHistory
 from meshcache.store.recovery.purge import purge
 from meshcache.store.recovery.state import RecoveryState
 from meshcache.store.store import Pauses, Store
+from meshcache.wire.recovery import HistoryGap
 
 __all__ = ["Holding"]
 

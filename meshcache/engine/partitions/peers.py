@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import final
 
-from meshcache.codec.messages import Invalidate
 from meshcache.model import Member, NodeId, State
+from meshcache.wire.messages import Invalidate
 
 __all__ = ["Peer", "Peers"]
 

@@ -13,13 +13,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final, final
 
-from meshcache.codec.mail import Reply, Route
-from meshcache.codec.messages import Invalidate
 from meshcache.engine.partitions.sets import changed
 from meshcache.model import Member
 from meshcache.store.history import History, pack_digests
 from meshcache.store.layout import COPY
 from meshcache.store.shared import Shared
+from meshcache.wire.messages import Invalidate
+from meshcache.wire.outgoing import Reply, Route
 
 __all__ = ["BEAT", "GATHER", "LOOK", "READER_IDLE", "SILENCE", "Readers"]
 

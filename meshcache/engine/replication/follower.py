@@ -14,13 +14,6 @@ from functools import partial
 from itertools import groupby
 from typing import Final, final
 
-from meshcache.codec.messages import Data
-from meshcache.codec.replication import (
-    SNAPSHOT_DONE,
-    ReadStream,
-    StreamCursor,
-    StreamData,
-)
 from meshcache.engine.core import Core
 from meshcache.engine.legacy.handover import downgrade_read, upgrade_reply
 from meshcache.engine.partitions.peers import Peer
@@ -32,6 +25,13 @@ from meshcache.store.partitions import State, pack, packed
 from meshcache.store.recovery.ledger import LedgerWord
 from meshcache.store.store import Pauses
 from meshcache.store.stream import PASS_SHIFT
+from meshcache.wire.messages import Data
+from meshcache.wire.replication import (
+    SNAPSHOT_DONE,
+    ReadStream,
+    StreamCursor,
+    StreamData,
+)
 
 __all__ = ["RETRY_DELAY", "Follower", "Lane", "choose_peer", "split_by_segment"]
 

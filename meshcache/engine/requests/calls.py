@@ -13,8 +13,9 @@ from functools import partial
 from typing import Final, TypeAlias, final
 
 from meshcache.clock import NEVER
-from meshcache.codec.mail import Route
-from meshcache.codec.messages import (
+from meshcache.engine.core import Core
+from meshcache.engine.partitions.peers import Peer
+from meshcache.wire.messages import (
     Cancel,
     Carried,
     CopiesKept,
@@ -35,10 +36,9 @@ from meshcache.codec.messages import (
     TableEpoch,
     Written,
 )
-from meshcache.codec.recovery import InvalidationsApplied, PartitionsReleased
-from meshcache.codec.replication import BackupApplied, StreamData, StreamOpened
-from meshcache.engine.core import Core
-from meshcache.engine.partitions.peers import Peer
+from meshcache.wire.outgoing import Route
+from meshcache.wire.recovery import InvalidationsApplied, PartitionsReleased
+from meshcache.wire.replication import BackupApplied, StreamData, StreamOpened
 
 __all__ = ["LEAVE_GRACE", "Answer", "Call", "Calls", "Loss"]
 

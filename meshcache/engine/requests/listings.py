@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from functools import partial
 
-from meshcache.codec.mail import Route
-from meshcache.codec.messages import Listed, ListKeys, Reason, Refused
 from meshcache.engine.core import Core
 from meshcache.engine.ops import Closed, FindKeys, Listing, Ticket
 from meshcache.engine.requests.calls import Answer, Calls
 from meshcache.store.listing import list_keys
+from meshcache.wire.messages import Listed, ListKeys, Reason, Refused
+from meshcache.wire.outgoing import Route
 
 __all__ = ["request_listing", "serve_listing"]
 

@@ -1,6 +1,6 @@
 """Serve the requests that this host's store can answer immediately.
 
-The thread that receives a request (`codec.requests`) replies without waking the engine.
+The thread that receives a request (`wire.requests`) replies without waking the engine.
 If a key needs a wait, for a lock, a load or a handover, the reply says so, and the
 caller sends the waiting form of the request.
 """
@@ -15,10 +15,29 @@ from typing import Final, TypeAlias, TypeVar, final
 from meshcache import native
 from meshcache.clock import NEVER
 from meshcache.codec.failure import unpacked
-from meshcache.codec.mail import Route
-from meshcache.codec.messages import Item as Change
-from meshcache.codec.messages import Lease, Verb
-from meshcache.codec.requests import (
+from meshcache.engine.core import Core
+from meshcache.errors import SerializationError
+from meshcache.hashing import PARTITION_SHIFT, key_hash
+from meshcache.store.changes import (
+    NOT_OURS,
+    TOO_LARGE,
+    Clock,
+    WriteResult,
+    change,
+    change_many,
+)
+from meshcache.store.layout import INCOMPLETE, ROWS
+from meshcache.store.lending import lend
+from meshcache.store.partitions import State, state_of
+from meshcache.store.record import MAX_KEY_BYTES, Entry
+from meshcache.store.segment import Segment
+from meshcache.store.shared import Shared
+from meshcache.store.store import Pauses, Store, Stuck
+from meshcache.store.waits import FAILED, VALUE, pack
+from meshcache.wire.messages import Item as Change
+from meshcache.wire.messages import Lease, Verb
+from meshcache.wire.outgoing import Route
+from meshcache.wire.requests import (
     AWAY,
     BUSY,
     FAIL,
@@ -45,25 +64,6 @@ from meshcache.codec.requests import (
     terms_of,
     want_of,
 )
-from meshcache.engine.core import Core
-from meshcache.errors import SerializationError
-from meshcache.hashing import PARTITION_SHIFT, key_hash
-from meshcache.store.changes import (
-    NOT_OURS,
-    TOO_LARGE,
-    Clock,
-    WriteResult,
-    change,
-    change_many,
-)
-from meshcache.store.layout import INCOMPLETE, ROWS
-from meshcache.store.lending import lend
-from meshcache.store.partitions import State, state_of
-from meshcache.store.record import MAX_KEY_BYTES, Entry
-from meshcache.store.segment import Segment
-from meshcache.store.shared import Shared
-from meshcache.store.store import Pauses, Store, Stuck
-from meshcache.store.waits import FAILED, VALUE, pack
 
 __all__ = [
     "RequestHandler",

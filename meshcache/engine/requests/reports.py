@@ -9,8 +9,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, TypeAlias, final
 
-from meshcache.codec.mail import Route
-from meshcache.codec.messages import GetReport, Reason, Refused, Report
 from meshcache.engine.core import Core
 from meshcache.engine.effects import MakeReport
 from meshcache.engine.ops import Reports as Gathered
@@ -19,6 +17,8 @@ from meshcache.engine.partitions.peers import Peer
 from meshcache.engine.requests.calls import Answer, Calls
 from meshcache.engine.requests.gather import Gather
 from meshcache.model import NodeId
+from meshcache.wire.messages import GetReport, Reason, Refused, Report
+from meshcache.wire.outgoing import Route
 
 __all__ = ["MAX_WAITERS", "Reports"]
 

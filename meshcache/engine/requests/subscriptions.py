@@ -20,9 +20,6 @@ from typing import Final, final
 
 from xxhash import xxh3_64_intdigest
 
-from meshcache.codec.mail import Send
-from meshcache.codec.messages import Follow, Followed, GetTableEpoch, Gossip, Invalidate
-from meshcache.codec.subscriptions import SubscriptionNews, Unfollow
 from meshcache.engine.core import Core
 from meshcache.engine.partitions.peers import Peer
 from meshcache.engine.partitions.readers import BEAT, READER_IDLE, SILENCE
@@ -31,6 +28,9 @@ from meshcache.engine.requests.calls import Answer, Calls
 from meshcache.hashing import PARTITIONS
 from meshcache.model import Member
 from meshcache.placement.sets import held_by, members
+from meshcache.wire.messages import Follow, Followed, GetTableEpoch, Gossip, Invalidate
+from meshcache.wire.outgoing import Send
+from meshcache.wire.subscriptions import SubscriptionNews, Unfollow
 
 __all__ = ["Subscriptions"]
 

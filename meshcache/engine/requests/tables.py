@@ -5,8 +5,6 @@ from __future__ import annotations
 from functools import partial
 from typing import final
 
-from meshcache.codec.mail import Route
-from meshcache.codec.messages import GetTableEpoch, TableEpoch
 from meshcache.engine.core import Core
 from meshcache.engine.ops import Tables as Compared
 from meshcache.engine.ops import Ticket
@@ -14,6 +12,8 @@ from meshcache.engine.partitions.peers import Peer
 from meshcache.engine.requests.calls import Answer, Calls
 from meshcache.engine.requests.gather import Gather
 from meshcache.model import NodeId
+from meshcache.wire.messages import GetTableEpoch, TableEpoch
+from meshcache.wire.outgoing import Route
 
 __all__ = ["Tables"]
 

@@ -1,7 +1,7 @@
 """The node of each other host that this node sends its reads and writes to.
 
 Any node can answer for its host, so one is picked at random; behind a firewall it is
-the one that holds the fixed ports. Requests bypass the engine (`codec.requests`). An
+the one that holds the fixed ports. Requests bypass the engine (`wire.requests`). An
 upstream is used only while this host is subscribed to its invalidations, and is dropped
 as soon as it is silent or gone.
 """
@@ -14,18 +14,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, final
 
-from meshcache.codec.mail import Reply, Route
-from meshcache.codec.messages import (
-    Follow,
-    Followed,
-    GetTableEpoch,
-    Gossip,
-    Invalidate,
-    Reason,
-    Refused,
-    TableEpoch,
-)
-from meshcache.codec.subscriptions import Subscribing, Unfollow
 from meshcache.engine.core import Core
 from meshcache.engine.ops import (
     Backups,
@@ -44,6 +32,18 @@ from meshcache.hashing import partition_of
 from meshcache.model import NodeId
 from meshcache.store.history import digest_of, pack_digests, unpack_hashes
 from meshcache.store.layout import LEAVING_BIT
+from meshcache.wire.messages import (
+    Follow,
+    Followed,
+    GetTableEpoch,
+    Gossip,
+    Invalidate,
+    Reason,
+    Refused,
+    TableEpoch,
+)
+from meshcache.wire.outgoing import Reply, Route
+from meshcache.wire.subscriptions import Subscribing, Unfollow
 
 __all__ = ["Upstream", "Upstreams"]
 

@@ -6,15 +6,15 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import TypeAlias, final
 
-from meshcache.codec.messages import Item as Change
-from meshcache.codec.messages import Verb, When
-from meshcache.codec.requests import AWAY, BUSY, Item, status_item
 from meshcache.engine.core import Core
 from meshcache.engine.requests.gather import Gather
 from meshcache.engine.requests.reads import encode_entry, limit_reply, redirect
 from meshcache.hashing import key_hash
 from meshcache.store.changes import TOO_LARGE, change
 from meshcache.store.store import Pauses, Stuck
+from meshcache.wire.messages import Item as Change
+from meshcache.wire.messages import Verb, When
+from meshcache.wire.requests import AWAY, BUSY, Item, status_item
 
 __all__ = ["Fetch", "WaitingRequests", "needs_stored_value"]
 

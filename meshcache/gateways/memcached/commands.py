@@ -13,13 +13,13 @@ from meshcache.atomic.memcached import meta, text
 from meshcache.atomic.program import MEMCACHED
 from meshcache.atomic.record import CommandError
 from meshcache.clock import monotonic
-from meshcache.codec.fields import NO_EXPIRY
 from meshcache.errors import ValueTooLarge
 from meshcache.gateways.connection import Response
 from meshcache.gateways.keyspace import wall_ms
 from meshcache.gateways.memcached.session import ERROR, Session, command
 from meshcache.gateways.parsing import Request
 from meshcache.operations.steps import Steps
+from meshcache.wire.fields import NO_EXPIRY
 
 __all__: list[str] = []
 

@@ -21,7 +21,6 @@ from meshcache.atomic.redis.arguments import (
 )
 from meshcache.atomic.redis.keys import get_type_name
 from meshcache.atomic.redis.scripts import RELEASE_LOCK
-from meshcache.codec.fields import NO_EXPIRY
 from meshcache.gateways.connection import Response
 from meshcache.gateways.keyspace import NEEDS_READ, wall_ms
 from meshcache.gateways.parsing import Request
@@ -39,6 +38,7 @@ from meshcache.gateways.redis.session import Session
 from meshcache.gateways.redis.slots import hash_slot
 from meshcache.operations.steps import Steps
 from meshcache.patterns import compile_glob
+from meshcache.wire.fields import NO_EXPIRY
 
 __all__ = ["delete_matching", "run_at_owner"]
 

@@ -10,12 +10,12 @@ from array import array
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, final
 
-from meshcache.codec.replication import SNAPSHOT_DONE, StreamCursor
 from meshcache.hashing import PARTITIONS
 from meshcache.store.layout import PAGE
 from meshcache.store.layout import Shared as Part
 from meshcache.store.partitions import floor_of
 from meshcache.store.shared import Shared
+from meshcache.wire.replication import SNAPSHOT_DONE, StreamCursor
 
 __all__ = ["LEDGER_BYTES", "Ledger", "LedgerWord"]
 

@@ -16,12 +16,12 @@ from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple, final
 
 from meshcache.clock import version_at
-from meshcache.codec.recovery import MAX_GAPS, HistoryGap
 from meshcache.hashing import PARTITIONS
 from meshcache.store.history import written_bits
 from meshcache.store.layout import CLOSED
 from meshcache.store.partitions import floor_of, pack, unpack
 from meshcache.store.shared import Shared
+from meshcache.wire.recovery import MAX_GAPS, HistoryGap
 
 __all__ = ["LINEAGE_BYTES", "NO_WRITES", "Lineage", "WriteHistory", "widen_by_gaps"]
 

@@ -14,8 +14,8 @@ from enum import IntEnum
 from struct import Struct
 from typing import Final, NamedTuple, final
 
-from meshcache.codec.fields import MAX_UNTAGGED
-from meshcache.codec.recovery import Invalidation, Scope
+from meshcache.wire.fields import MAX_UNTAGGED
+from meshcache.wire.recovery import Invalidation, Scope
 
 __all__ = ["Log", "Logged", "Progress", "record_size"]
 

@@ -24,13 +24,13 @@ from typing import Final, final
 from xxhash import xxh3_64_intdigest
 
 from meshcache.clock import NEVER
-from meshcache.codec.fields import MAX_UNTAGGED
-from meshcache.codec.recovery import Invalidation, Scope
 from meshcache.hashing import bare, key_hash, partition_of
 from meshcache.store.changes import Clock
 from meshcache.store.recovery.cursors import CURSORS_BYTES, Cursor, Cursors
 from meshcache.store.recovery.log import Log, Progress
 from meshcache.store.store import Pauses, Store, Stuck
+from meshcache.wire.fields import MAX_UNTAGGED
+from meshcache.wire.recovery import Invalidation, Scope
 
 __all__ = ["OUTBOX_FIXED_BYTES", "Outbox", "Word"]
 

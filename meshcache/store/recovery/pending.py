@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 from typing import TypeAlias, final
 
 from meshcache.codec.envelope import tags_of
-from meshcache.codec.recovery import Scope
 from meshcache.hashing import bare, key_hash, partition_of
 from meshcache.store.recovery.log import Log, Progress
 from meshcache.store.recovery.outbox import Outbox, Word
+from meshcache.wire.recovery import Scope
 
 __all__ = ["PendingIndex"]
 

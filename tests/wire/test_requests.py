@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshcache.codec.frames import MAGIC
-from meshcache.codec.messages import Lease
-from meshcache.codec.requests import (
+from meshcache.wire.frames import MAGIC
+from meshcache.wire.messages import Lease
+from meshcache.wire.requests import (
     AWAY,
     FILL,
     HIT,

@@ -30,16 +30,16 @@ from typing import (
 
 import msgpack
 
-from meshcache.codec.fields import Bound
-from meshcache.codec.messages import (
+from meshcache.errors import LocalProtocolError, RemoteProtocolError
+from meshcache.model import Member, State
+from meshcache.wire.fields import Bound
+from meshcache.wire.messages import (
     CONTROL,
     DATA,
     WRONG_CLUSTER,
     Message,
     WrongCluster,
 )
-from meshcache.errors import LocalProtocolError, RemoteProtocolError
-from meshcache.model import Member, State
 
 __all__ = [
     "MAGIC",

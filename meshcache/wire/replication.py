@@ -4,16 +4,16 @@
     new owner -- ReadStream ---> host ---- StreamData ----> new owner
     owner ------ PushBackup ---> backup -- BackupApplied -> owner
 
-`store` is always the id of the sender's host. `codec.blocks` describes the blocks.
+`store` is always the id of the sender's host. `wire.blocks` describes the blocks.
 """
 
 from __future__ import annotations
 
 from typing import Annotated, Any, Final, NamedTuple, TypeAlias
 
-from meshcache.codec.fields import U32, U64, U64_MAX, Blob, Bound
-from meshcache.codec.handover import PartitionSet
-from meshcache.codec.recovery import PartitionsReleased
+from meshcache.wire.fields import U32, U64, U64_MAX, Blob, Bound
+from meshcache.wire.handover import PartitionSet
+from meshcache.wire.recovery import PartitionsReleased
 
 __all__ = [
     "REPLICATION",

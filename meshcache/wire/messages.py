@@ -32,7 +32,7 @@ dead process to its successor at the same address). Times on the wire are remain
 milliseconds; no host reads another's clock.
 
 Each class is a tuple, packed as one; a field's `Annotated` bounds are enforced on
-arrival (see `frames`). A change here changes `tests/codec/vectors/`.
+arrival (see `frames`). A change here changes `tests/wire/vectors/`.
 """
 
 from __future__ import annotations
@@ -40,7 +40,9 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Annotated, Final, NamedTuple, TypeAlias
 
-from meshcache.codec.fields import (
+from meshcache.hashing import PARTITIONS
+from meshcache.model import Member
+from meshcache.wire.fields import (
     I64,
     MAX_ITEMS,
     MAX_UNTAGGED,
@@ -58,8 +60,8 @@ from meshcache.codec.fields import (
     Text,
     Updates,
 )
-from meshcache.codec.gateways import GATEWAYS, Gateway, Listed, ListKeys, Publish
-from meshcache.codec.handover import (
+from meshcache.wire.gateways import GATEWAYS, Gateway, Listed, ListKeys, Publish
+from meshcache.wire.handover import (
     HANDOVER,
     Carried,
     ClaimPartitions,
@@ -77,17 +79,15 @@ from meshcache.codec.handover import (
     PartitionsOffered,
     PartitionsTaken,
 )
-from meshcache.codec.recovery import RECOVERY, Recovery
-from meshcache.codec.replication import REPLICATION, Replication
-from meshcache.codec.reports import REPORTS, GetReport, Report, Reporting
-from meshcache.codec.subscriptions import (
+from meshcache.wire.recovery import RECOVERY, Recovery
+from meshcache.wire.replication import REPLICATION, Replication
+from meshcache.wire.reports import REPORTS, GetReport, Report, Reporting
+from meshcache.wire.subscriptions import (
     SUBSCRIPTIONS,
     Subscribing,
     SubscriptionNews,
     Unfollow,
 )
-from meshcache.hashing import PARTITIONS
-from meshcache.model import Member
 
 __all__ = [
     "CONTROL",

@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import NamedTuple, TypeAlias
 
-from meshcache.codec.messages import Control, Data, Message
+from meshcache.wire.messages import Control, Data, Message
 
-__all__ = ["Mail", "Reply", "Route", "Send"]
+__all__ = ["Outgoing", "Reply", "Route", "Send"]
 
 Route: TypeAlias = Hashable
 """The transport's opaque token for the connection on which a message arrived."""
@@ -33,4 +33,4 @@ class Reply(NamedTuple):
     message: Message
 
 
-Mail: TypeAlias = Send | Reply
+Outgoing: TypeAlias = Send | Reply

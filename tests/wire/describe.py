@@ -8,17 +8,18 @@ from enum import IntEnum
 from inspect import cleandoc
 from typing import Annotated, Any, Final, get_args, get_origin
 
-from meshcache.codec import messages
-from meshcache.codec.fields import Bound
-from meshcache.codec.frames import (
+from meshcache.model import Member, State
+from meshcache.wire import messages
+from meshcache.wire.fields import Bound
+from meshcache.wire.frames import (
     MAGIC,
     MAX_LABEL,
     PROTOCOL,
     PROTOCOL_OLDEST,
     hints,
 )
-from meshcache.codec.handover import CarriedEntry
-from meshcache.codec.messages import (
+from meshcache.wire.handover import CarriedEntry
+from meshcache.wire.messages import (
     CONTROL,
     DATA,
     WRONG_CLUSTER,
@@ -31,16 +32,15 @@ from meshcache.codec.messages import (
     Verb,
     WrongCluster,
 )
-from meshcache.codec.recovery import Delivery, HistoryGap, Invalidation, Scope
-from meshcache.codec.replication import StreamCursor
-from meshcache.model import Member, State
+from meshcache.wire.recovery import Delivery, HistoryGap, Invalidation, Scope
+from meshcache.wire.replication import StreamCursor
 
 __all__ = ["page"]
 
 _INTRODUCTION: Final = f"""\
 # The wire protocol
 
-<!-- Made by `python -m tests.codec.describe > docs/reference/wire.md`. -->
+<!-- Made by `python -m tests.wire.describe > docs/reference/wire.md`. -->
 
 Everything that two nodes say to each other is a frame over ZeroMQ, and a frame is one
 message in one part. This is protocol {PROTOCOL}.
@@ -48,12 +48,12 @@ message in one part. This is protocol {PROTOCOL}.
 A node's id announces its *revision* of the protocol: byte 6 is 0x80 plus the revision,
 and any other value means revision 0. Kinds from 70 on are not sent to revision 0.
 
-Requests that a host's store can answer are no messages: `codec/requests.py` has their
+Requests that a host's store can answer are no messages: `wire/requests.py` has their
 layout. They go over plain TCP, each after its length (4 bytes, little-endian), and
 within TLS where the cluster has a key.
 
 Frames for a worker whose port is blocked go through its host's fixed port, in the
-envelope of `codec/relay.py` (revision 1).
+envelope of `wire/relay.py` (revision 1).
 
 ## Frames
 

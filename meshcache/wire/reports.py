@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple, TypeAlias
 
-from meshcache.codec.fields import U64, Blob
+from meshcache.wire.fields import U64, Blob
 
 __all__ = ["REPORTS", "GetReport", "Report", "Reporting"]
 

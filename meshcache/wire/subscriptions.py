@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Annotated, Final, NamedTuple, TypeAlias
 
-from meshcache.codec.fields import U64, Bound, Id
 from meshcache.hashing import PARTITIONS
+from meshcache.wire.fields import U64, Bound, Id
 
 __all__ = ["SUBSCRIPTIONS", "Subscribing", "SubscriptionNews", "Unfollow"]
 

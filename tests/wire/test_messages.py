@@ -9,9 +9,9 @@ from typing import get_args
 
 import pytest
 
-from meshcache.codec.frames import hints
-from meshcache.codec.messages import CONTROL, DATA, WRONG_CLUSTER, Message, WrongCluster
-from tests.codec.describe import page
+from meshcache.wire.frames import hints
+from meshcache.wire.messages import CONTROL, DATA, WRONG_CLUSTER, Message, WrongCluster
+from tests.wire.describe import page
 
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs" / "reference" / "wire.md"
@@ -39,7 +39,7 @@ def test_every_message_is_exported_by_its_module():
 
 def test_the_page_is_up_to_date():
     assert PAGE.read_text(encoding="utf-8") == page(), (
-        "run: python -m tests.codec.describe > docs/reference/wire.md"
+        "run: python -m tests.wire.describe > docs/reference/wire.md"
     )
 
 
@@ -59,7 +59,7 @@ def test_the_page_has_each_message_with_its_kind_its_fields_and_its_sentence(
 @pytest.mark.slow
 def test_the_page_is_what_the_module_prints():
     found = subprocess.run(
-        [sys.executable, "-m", "tests.codec.describe"],
+        [sys.executable, "-m", "tests.wire.describe"],
         cwd=ROOT,
         capture_output=True,
         check=True,

@@ -43,8 +43,8 @@ from struct import Struct, error
 from typing import Final, NamedTuple, TypeAlias
 
 from meshcache import native
-from meshcache.codec.messages import Item as Change
-from meshcache.codec.messages import Lease, LoaderName, Status, Verb
+from meshcache.wire.messages import Item as Change
+from meshcache.wire.messages import Lease, LoaderName, Status, Verb
 
 __all__ = [
     "AWAY",

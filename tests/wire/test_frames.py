@@ -14,9 +14,11 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from meshcache.codec.fields import MAX_ITEMS
-from meshcache.codec.frames import REFUSAL, FrameCodec, hints
-from meshcache.codec.messages import (
+from meshcache.errors import LocalProtocolError, RemoteProtocolError
+from meshcache.model import Member, NodeId, State
+from meshcache.wire.fields import MAX_ITEMS
+from meshcache.wire.frames import REFUSAL, FrameCodec, hints
+from meshcache.wire.messages import (
     CONTROL,
     DATA,
     WRONG_CLUSTER,
@@ -28,8 +30,6 @@ from meshcache.codec.messages import (
     Pending,
     WrongCluster,
 )
-from meshcache.errors import LocalProtocolError, RemoteProtocolError
-from meshcache.model import Member, NodeId, State
 
 VECTORS = Path(__file__).parent / "vectors" / "frames.txt"
 LABEL = "shop"

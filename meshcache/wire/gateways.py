@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Final, NamedTuple, TypeAlias
 
-from meshcache.codec.fields import MAX_ITEMS, U64, Blob, Bound, Key
+from meshcache.wire.fields import MAX_ITEMS, U64, Blob, Bound, Key
 
 __all__ = ["GATEWAYS", "Gateway", "ListKeys", "Listed", "Publish"]
 

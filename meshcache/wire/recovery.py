@@ -10,8 +10,8 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Annotated, Any, Final, NamedTuple, TypeAlias
 
-from meshcache.codec.fields import MAX_ITEMS, MAX_UNTAGGED, U64, Blob, Bound, Key
-from meshcache.codec.handover import PartitionSet
+from meshcache.wire.fields import MAX_ITEMS, MAX_UNTAGGED, U64, Blob, Bound, Key
+from meshcache.wire.handover import PartitionSet
 
 __all__ = [
     "MAX_BATCH_RECORDS",

@@ -15,8 +15,8 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Final, NamedTuple, TypeAlias
 
-from meshcache.codec.fields import MAX_ITEMS, U32, U64, Blob, Bound, Id, Key, Millis
 from meshcache.hashing import PARTITIONS
+from meshcache.wire.fields import MAX_ITEMS, U32, U64, Blob, Bound, Id, Key, Millis
 
 __all__ = [
     "HANDOVER",
