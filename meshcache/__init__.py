@@ -39,9 +39,9 @@ from meshcache.membership.effects import Changed
 from meshcache.memoized.handles import AsyncMemoized, CacheInfo, Memoized
 from meshcache.model import MISSING, UNSET, Member, State
 from meshcache.nodes import Explanation, Node, NodeState, node, start
-from meshcache.operations.around import around_loads
 from meshcache.operations.bypass import bypass
 from meshcache.operations.entry import CacheEntry
+from meshcache.operations.hooks import around_loads
 from meshcache.operations.lock import Lock
 from meshcache.redaction import show_keys
 from meshcache.runtime.chain import tag

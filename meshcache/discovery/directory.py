@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import Final, NamedTuple, final
 
 from meshcache.config.address import parse
-from meshcache.config.place import secure
+from meshcache.config.runtime_dir import secure
 from meshcache.errors import ConfigError
 from meshcache.model import NodeId
 

@@ -12,10 +12,10 @@ from meshcache.config import Config
 from meshcache.counters import Counters, counter, gauge
 from meshcache.engine.effects import Complete, Effect
 from meshcache.engine.ops import Outcome, Ticket
-from meshcache.engine.partitions.holding import Holding
 from meshcache.engine.partitions.peers import Peer, Peers
-from meshcache.engine.partitions.readers import GATHER, Readers
+from meshcache.engine.partitions.publisher import GATHER, Readers
 from meshcache.engine.partitions.routes import Routes
+from meshcache.engine.partitions.transitions import Holding
 from meshcache.engine.timers import Timers
 from meshcache.hashing import partition_of
 from meshcache.model import Member, home_of

@@ -38,10 +38,10 @@ from meshcache.engine.loads.server import LoadServer
 from meshcache.engine.ops import Asked, Closed, Done, Note, Operation, Ticket
 from meshcache.engine.outbox.deletes import Deletes
 from meshcache.engine.outbox.invalidations import InvalidationRequest, Invalidations
-from meshcache.engine.partitions.holding import Holding
 from meshcache.engine.partitions.peers import Peer, Peers
-from meshcache.engine.partitions.readers import BEAT, LOOK, Readers
+from meshcache.engine.partitions.publisher import BEAT, LOOK, Readers
 from meshcache.engine.partitions.routes import Routes
+from meshcache.engine.partitions.transitions import Holding
 from meshcache.engine.replication.progress import update_progress
 from meshcache.engine.requests.calls import Answer, Calls
 from meshcache.engine.requests.listings import request_listing, serve_listing

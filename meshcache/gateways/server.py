@@ -14,7 +14,7 @@ from typing import Final, Protocol, TypeAlias, final
 
 from meshcache.config import Config
 from meshcache.config.address import Address, parse
-from meshcache.config.place import directory_path, secure
+from meshcache.config.runtime_dir import directory_path, secure
 from meshcache.errors import ConfigError
 from meshcache.gateways.connection import Clients, Connection
 from meshcache.gateways.port import BACKLOG, Port

@@ -14,7 +14,7 @@ from mmap import mmap
 from pathlib import Path
 from typing import Final
 
-from meshcache.config.place import is_secure
+from meshcache.config.runtime_dir import is_secure
 from meshcache.host.locks import GATE, Locks
 from meshcache.host.memory import boot, map_file, reserve, room
 from meshcache.store.layout import PAGE, Shared

@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from meshcache.config.place import is_secure
+from meshcache.config.runtime_dir import is_secure
 from meshcache.host.files import map_existing
 from meshcache.store.layout import PAGE, Shared
 

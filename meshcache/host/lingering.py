@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from meshcache.config.place import is_secure
+from meshcache.config.runtime_dir import is_secure
 from meshcache.host.memory import boot
 from meshcache.store.layout import LAYOUT, PAGE, Shared
 

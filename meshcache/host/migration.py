@@ -18,7 +18,7 @@ from mmap import mmap
 from pathlib import Path
 from typing import Final
 
-from meshcache.config.place import is_secure
+from meshcache.config.runtime_dir import is_secure
 from meshcache.host.files import (
     create,
     is_same_file,

@@ -13,7 +13,7 @@ from meshcache.host.stores import Place
 from meshcache.store.entries import Entries
 from meshcache.store.eviction import Allocator
 from meshcache.store.layout import MAIN, SMALL, Ring
-from meshcache.store.room import is_capped, lift_cap
+from meshcache.store.reservation import is_capped, lift_cap
 from meshcache.store.store import Stuck
 
 __all__ = ["lift_caps"]

@@ -30,7 +30,7 @@ from typing import Final, final
 
 from meshcache import native
 from meshcache.clock import monotonic
-from meshcache.config.place import is_secure, secure
+from meshcache.config.runtime_dir import is_secure, secure
 from meshcache.errors import ConfigError
 from meshcache.hashing import PARTITIONS
 from meshcache.host.files import (
@@ -55,7 +55,7 @@ from meshcache.host.locks import (
 )
 from meshcache.host.memory import boot, private, reserver
 from meshcache.host.migration import migrate
-from meshcache.host.wakes import Sleepers, Waker
+from meshcache.host.wakeups import Sleepers, Waker
 from meshcache.store.layout import (
     CLOSED,
     LAYOUT,
@@ -77,7 +77,7 @@ from meshcache.store.layout import (
 from meshcache.store.layout import Shared as Part
 from meshcache.store.maintenance import retire_dead
 from meshcache.store.record import Entry
-from meshcache.store.room import grow
+from meshcache.store.reservation import grow
 from meshcache.store.segment import Segment, format_segment
 from meshcache.store.shared import Shared
 from meshcache.store.store import Parts, Reserve, Store

@@ -20,8 +20,8 @@ from meshcache.memoized.calls import Call, CallKeys, are_plain
 from meshcache.memoized.contents import is_mutable
 from meshcache.memoized.names import code_of
 from meshcache.model import MISSING
-from meshcache.operations.around import around
 from meshcache.operations.freshness import StorePolicy
+from meshcache.operations.hooks import around
 from meshcache.operations.loads import ALONE_TIMEOUT, LoadRequest, load, patience
 from meshcache.operations.options import Settings
 from meshcache.operations.reads import ABSENT, look_up, near_value, read_host

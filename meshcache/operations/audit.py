@@ -19,7 +19,7 @@ from meshcache.clock import monotonic, time_ns, time_of
 from meshcache.codec.comparison import have_same_content
 from meshcache.codec.envelope import Kind, unwrap
 from meshcache.engine.ops import Got, LoadKey
-from meshcache.operations.around import around
+from meshcache.operations.hooks import around
 from meshcache.operations.lease import Absent
 from meshcache.operations.loads import LoadRequest
 from meshcache.operations.region import Region

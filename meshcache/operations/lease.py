@@ -35,10 +35,10 @@ from meshcache.runtime.chain import loading
 from meshcache.runtime.failures import failure_of
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.near import admits
+from meshcache.store.parcels import AGAIN, FAILED, VALUE, look, pack
 from meshcache.store.record import Entry
 from meshcache.store.segment import UNSHARED, Code
 from meshcache.store.store import Stuck
-from meshcache.store.waits import AGAIN, FAILED, VALUE, look, pack
 from meshcache.wire.fields import expiry_of
 from meshcache.wire.messages import Lease
 

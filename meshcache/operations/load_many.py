@@ -22,9 +22,9 @@ from xxhash import xxh3_128_digest
 from meshcache.clock import monotonic
 from meshcache.engine.ops import ALONE, Busy, Got, Granted, Here, LoadKey
 from meshcache.errors import RecursiveLoad
-from meshcache.operations.around import around
 from meshcache.operations.audit import MAX_AUDITS, start_audit
 from meshcache.operations.freshness import Age, StorePolicy
+from meshcache.operations.hooks import around
 from meshcache.operations.lease import Absent, PendingLoad, fail_loads, take_here
 from meshcache.operations.loads import (
     LoadRequest,

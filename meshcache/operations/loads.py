@@ -18,8 +18,8 @@ from meshcache.codec.envelope import tags_of
 from meshcache.codec.failure import Failure
 from meshcache.engine.ops import Got, Granted, LoadKey, Raised, TimedOut
 from meshcache.errors import LoadError, LoadTimeout, MeshCacheError, RecursiveLoad
-from meshcache.operations.around import around
 from meshcache.operations.freshness import Age, StorePolicy
+from meshcache.operations.hooks import around
 from meshcache.operations.lease import Absent, PendingLoad, acquire, fail_loads
 from meshcache.operations.reads import UNSTORED, CachedValue, classify
 from meshcache.operations.region import Region

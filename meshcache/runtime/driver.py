@@ -39,12 +39,12 @@ from meshcache.engine.ops import CancelRequest, Closed, Operation
 from meshcache.engine.requests.calls import LEAVE_GRACE
 from meshcache.errors import LocalProtocolError, RemoteProtocolError
 from meshcache.host.stores import Place
-from meshcache.host.wakes import Port
+from meshcache.host.wakeups import Port
 from meshcache.model import State
 from meshcache.runtime.loops import LOOK, Loops
 from meshcache.runtime.tickets import AsyncTicket, SyncTicket, Ticket, Wakeups
 from meshcache.store.layout import WATCHERS
-from meshcache.transport.arrivals import Arrival, Garbage
+from meshcache.transport.traffic import Arrival, Garbage
 from meshcache.transport.zeromq import ZmqTransport
 from meshcache.wire.frames import REFUSAL, FrameCodec
 from meshcache.wire.messages import CONTROL, Message, Publish, WrongCluster

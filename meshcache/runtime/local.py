@@ -30,10 +30,10 @@ from meshcache.runtime.driver import Post
 from meshcache.runtime.loops import LOOK, Loops
 from meshcache.runtime.runtime import Runtime, member_of
 from meshcache.runtime.tickets import AsyncTicket, SyncTicket, Ticket
-from meshcache.transport.arrivals import Garbage, Traffic
 from meshcache.transport.connections import Connections
 from meshcache.transport.keyring import Keyring
 from meshcache.transport.threads import start_thread
+from meshcache.transport.traffic import Garbage, Traffic
 
 __all__ = ["LocalRuntime"]
 

@@ -13,7 +13,7 @@ from meshcache.runtime.events import EventCounters
 from meshcache.runtime.gateways import ClientCounters
 from meshcache.store.counters import SegmentCounters, StoreCounters
 from meshcache.store.near import NearCounters
-from meshcache.transport.arrivals import Garbage, Traffic
+from meshcache.transport.traffic import Garbage, Traffic
 
 __all__ = ["PROCESS_COUNTERS", "READS", "SECTIONS"]
 

@@ -17,7 +17,7 @@ from uuid import uuid4
 
 from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.config import Config
-from meshcache.config.place import directory_path
+from meshcache.config.runtime_dir import directory_path
 from meshcache.discovery.directory import Directory, Record
 from meshcache.engine.effects import Changed, Complete, Effect, Outbid, Send
 from meshcache.engine.engine import Engine
@@ -46,7 +46,7 @@ from meshcache.runtime.fork import close_inherited
 from meshcache.runtime.loaders import Loader, Loaders
 from meshcache.runtime.loops import Loops
 from meshcache.runtime.member_log import log_change
-from meshcache.runtime.news import News
+from meshcache.runtime.notifier import News
 from meshcache.runtime.stores import enter_host
 from meshcache.runtime.tickets import AsyncTicket, SyncTicket
 from meshcache.runtime.waiters import Waiters

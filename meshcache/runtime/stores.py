@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from meshcache.config import Config
-from meshcache.config.place import directory_path
+from meshcache.config.runtime_dir import directory_path
 from meshcache.host.labels import find_store, label_store
 from meshcache.host.projects import register_project
 from meshcache.host.stores import NoStore, Place, clean, enter, enter_private

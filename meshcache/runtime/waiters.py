@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, final
 from weakref import WeakKeyDictionary, finalize
 
 from meshcache.clock import monotonic
-from meshcache.host.wakes import Port
+from meshcache.host.wakeups import Port
 from meshcache.store.store import Store
 from meshcache.wire.messages import Lease
 

@@ -20,7 +20,7 @@ from meshcache.clock import monotonic
 from meshcache.store.layout import (
     Words,
 )
-from meshcache.store.room import grow
+from meshcache.store.reservation import grow
 from meshcache.store.segment import Code, Lock, Segment
 from meshcache.store.shared import Shared
 

@@ -260,7 +260,7 @@ class Row:
     BORN: Final = 4  # The version that the value will have.
     TAGS: Final = 5  # The sum of the hashes of the value's tags.
     CALLER: Final = 6  # The remote member that has the lease, and its request; see
-    REQUEST: Final = 7  # lending.py. 0 = a local caller.
+    REQUEST: Final = 7  # remote_leases.py. 0 = a local caller.
     WAITED: Final = 8  # Whether threads wait.
     PORTS: Final = 9  # Waiting event loops.
 

@@ -21,7 +21,7 @@ from meshcache.config import Keywords
 from meshcache.nodes import Attached, Node
 from meshcache.runtime.default import stand_in
 from meshcache.runtime.standalone import STANDALONE
-from meshcache.testing.alone import Alone
+from meshcache.testing.isolated_runtime import Alone
 from meshcache.transport.threads import STACK_NAME
 
 __all__ = ["isolated"]

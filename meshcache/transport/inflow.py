@@ -26,8 +26,8 @@ import zmq
 
 from meshcache.clock import monotonic
 from meshcache.transport import monitors
-from meshcache.transport.arrivals import Traffic
 from meshcache.transport.descriptors import EIGHTH, Descriptors
+from meshcache.transport.traffic import Traffic
 
 __all__ = ["CHECK_INTERVAL", "MAX_PARTIAL_MESSAGES", "Inflow"]
 

@@ -25,7 +25,7 @@ from typing import Final, final
 
 from meshcache.clock import monotonic
 from meshcache.config import Config
-from meshcache.config.place import directory_path, secure_one
+from meshcache.config.runtime_dir import directory_path, secure_one
 from meshcache.errors import ConfigError
 from meshcache.transport.keyring import Keyring
 

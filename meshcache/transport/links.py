@@ -18,8 +18,8 @@ import zmq
 
 from meshcache.clock import monotonic
 from meshcache.transport import monitors
-from meshcache.transport.arrivals import Arrival
 from meshcache.transport.sockets import FRAMES_PER_TURN, Plane, Socket, Sockets
+from meshcache.transport.traffic import Arrival
 
 __all__ = ["MAX_QUEUED", "MAX_QUEUE_AGE", "Link", "Links"]
 

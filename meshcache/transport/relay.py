@@ -11,10 +11,10 @@ from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple, final
 
 from meshcache.config import Address
-from meshcache.transport.arrivals import Arrival
 from meshcache.transport.links import Links
 from meshcache.transport.ports import Ports
 from meshcache.transport.sockets import Sockets
+from meshcache.transport.traffic import Arrival
 from meshcache.wire.relay import Envelope, Kind, unwrap_frame
 
 __all__ = ["Relay", "RelayedRoute"]

@@ -20,12 +20,12 @@ import zmq
 
 from meshcache.config import Config
 from meshcache.transport import monitors
-from meshcache.transport.arrivals import Traffic
 from meshcache.transport.descriptors import EIGHTH, Descriptors
 from meshcache.transport.inflow import Inflow
 from meshcache.transport.keepalive import keep_alive
 from meshcache.transport.keyring import Keyring
 from meshcache.transport.security import Curve
+from meshcache.transport.traffic import Traffic
 
 __all__ = [
     "CONNECT_TIMEOUT",

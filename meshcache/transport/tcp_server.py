@@ -21,11 +21,11 @@ from typing import Any, Final, NamedTuple, TypeAlias, final
 
 from meshcache import native
 from meshcache.engine.requests.reads import RequestHandler
-from meshcache.transport.arrivals import Traffic
 from meshcache.transport.descriptors import EIGHTH, Descriptors
 from meshcache.transport.inflow import MAX_PARTIAL_MESSAGES
 from meshcache.transport.tcp import TcpSocket, close_in_child
 from meshcache.transport.threads import new_poller, pause, start_thread
+from meshcache.transport.traffic import Traffic
 from meshcache.transport.waker import drain, wake, waker
 
 __all__ = ["FrameHandler", "TcpServer"]

@@ -16,10 +16,10 @@ from typing import Final, final
 from meshcache.clock import NEVER, monotonic
 from meshcache.config import Address
 from meshcache.config.address import parse
-from meshcache.transport.arrivals import Arrival
 from meshcache.transport.links import Link, Links
 from meshcache.transport.ports import Ports
 from meshcache.transport.sockets import Sockets
+from meshcache.transport.traffic import Arrival
 from meshcache.wire.relay import Envelope, Kind, unwrap_frame
 
 __all__ = ["Tunnels"]

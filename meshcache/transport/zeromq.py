@@ -20,7 +20,6 @@ import zmq
 from meshcache.clock import NEVER, monotonic
 from meshcache.config import Config
 from meshcache.engine.requests.reads import RequestHandler
-from meshcache.transport.arrivals import Arrival, Traffic
 from meshcache.transport.connections import Connections
 from meshcache.transport.keys import ClusterKey
 from meshcache.transport.links import Links
@@ -29,6 +28,7 @@ from meshcache.transport.relay import Relay, RelayedRoute
 from meshcache.transport.security import ZapAuthenticator
 from meshcache.transport.sockets import FRAMES_PER_TURN, NOBLOCK, Plane, Socket, Sockets
 from meshcache.transport.tcp_server import FrameHandler, TcpServer
+from meshcache.transport.traffic import Arrival, Traffic
 from meshcache.transport.tunnels import Tunnels
 from meshcache.transport.waker import drain, wake, waker
 from meshcache.wire import relay

@@ -21,7 +21,7 @@ from statistics import median
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from meshcache.engine.partitions.readers import READER_IDLE
+from meshcache.engine.partitions.publisher import READER_IDLE
 from meshcache.engine.requests.upstreams import RENEW
 from tests.hosts.lab import Lab
 from tests.processes.namespaces import why_not

@@ -7,7 +7,7 @@ import pytest
 from meshcache.engine.handover.departures import Departures
 from meshcache.engine.handover.promotion import Promotions
 from meshcache.engine.handover.source import StreamSource
-from meshcache.engine.partitions.holding import Holding
+from meshcache.engine.partitions.transitions import Holding
 from meshcache.engine.replication.flow import FlowControl
 from meshcache.hashing import PARTITIONS
 from meshcache.host.recovery import map_recovery

@@ -9,7 +9,7 @@ from meshcache.engine.backups.sender import BackupSender
 from meshcache.engine.handover.joining import FOUNDING_TIMEOUT
 from meshcache.engine.handover.probation import PROBATION_SECONDS
 from meshcache.engine.ops import Done, HandOverOutbox
-from meshcache.engine.outbox.courier import Courier
+from meshcache.engine.outbox.replay import Courier
 from meshcache.errors import PeerUnavailable
 from meshcache.hashing import PARTITIONS
 

@@ -6,7 +6,7 @@ from array import array
 
 import pytest
 
-from meshcache.engine.partitions.readers import READER_IDLE, SILENCE
+from meshcache.engine.partitions.publisher import READER_IDLE, SILENCE
 from meshcache.engine.partitions.subscribers import Subscriber, SubscriberTable
 
 KEYS = range(12)

@@ -17,7 +17,7 @@ from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.host import files, memory
 from meshcache.host.stores import NoStore, clean, enter, enter_private
-from meshcache.host.wakes import Port
+from meshcache.host.wakeups import Port
 from meshcache.store.layout import LAYOUT, SEGMENT_SHIFT, Shared
 from meshcache.store.segment import DONE, Code
 

@@ -20,7 +20,7 @@ from meshcache.store.layout import (
     Row,
     Words,
 )
-from meshcache.store.lending import lent_for, lent_to
+from meshcache.store.remote_leases import lent_for, lent_to
 from meshcache.transport.channel import Channel
 from meshcache.wire.messages import Item, Lease, Verb, When
 from meshcache.wire.requests import (

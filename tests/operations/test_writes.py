@@ -18,7 +18,7 @@ from meshcache.operations import writes as changes
 from meshcache.store.changes import NOTHING, WriteResult
 from meshcache.store.history import digest_of, pack_digests
 from meshcache.testing import isolated, time_travel
-from meshcache.testing.alone import Alone
+from meshcache.testing.isolated_runtime import Alone
 from meshcache.wire.messages import Item, Status, Verb, When
 from meshcache.wire.requests import AWAY, BUSY, HIT, WRITE, WRITE_WAIT, change
 from tests.operations.conftest import away

@@ -8,7 +8,7 @@ import pytest
 
 from meshcache import native
 from meshcache.clock import NEVER, time_ns
-from meshcache.engine.partitions.readers import MANY, Readers
+from meshcache.engine.partitions.publisher import MANY, Readers
 from meshcache.hashing import PARTITION_SHIFT
 from meshcache.host.stores import enter_private
 from meshcache.store.history import DEPTH, History, unpack_hashes

@@ -12,7 +12,6 @@ import pytest
 from cryptography import x509
 
 from meshcache.transport import tcp, tcp_server
-from meshcache.transport.arrivals import Traffic
 from meshcache.transport.binding import listen
 from meshcache.transport.channel import Channel, channel
 from meshcache.transport.descriptors import Descriptors
@@ -20,6 +19,7 @@ from meshcache.transport.identity import contexts, load_identity
 from meshcache.transport.inflow import MAX_PARTIAL_MESSAGES
 from meshcache.transport.tcp import TcpSocket, connect, drop_inherited
 from meshcache.transport.tcp_server import TcpServer
+from meshcache.transport.traffic import Traffic
 
 KEY = b"k" * 32
 MOST = 20_000_000

@@ -17,7 +17,7 @@ from meshcache.engine.handover.arrivals import Arrivals
 from meshcache.engine.handover.joining import Joining
 from meshcache.engine.handover.merging import find_unmerged
 from meshcache.engine.handover.probation import Probation
-from meshcache.engine.partitions.readers import BEAT
+from meshcache.engine.partitions.publisher import BEAT
 from meshcache.membership.machine import Swim
 from meshcache.store.store import Pauses
 

@@ -16,8 +16,8 @@ from meshcache.engine.ops import EndLoad
 from meshcache.hashing import key_hash
 from meshcache.model import home_of
 from meshcache.store.layout import ROWS
+from meshcache.store.parcels import FAILED, VALUE, pack
 from meshcache.store.segment import UNSHARED
-from meshcache.store.waits import FAILED, VALUE, pack
 from meshcache.wire.messages import Lease, LeaseRelease, LeaseSet
 
 __all__ = ["Leases"]

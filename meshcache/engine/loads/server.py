@@ -23,9 +23,9 @@ from meshcache.engine.requests.reads import redirect
 from meshcache.engine.requests.waiting import Fetch
 from meshcache.hashing import key_hash
 from meshcache.model import NodeId
-from meshcache.store import waits
-from meshcache.store.lending import lend, lent_for, lent_to
+from meshcache.store import parcels
 from meshcache.store.record import Entry
+from meshcache.store.remote_leases import lend, lent_for, lent_to
 from meshcache.wire.messages import Lease, LoaderName
 from meshcache.wire.outgoing import Route
 from meshcache.wire.requests import (
@@ -195,12 +195,12 @@ class LoadServer:
                 self._reply(request, status_item(TIMED_OUT))
                 continue
             lease, key = waiting[request], request.spec.key
-            parcel = waits.look(core.store, lease, key, request.hashed, core.now)
+            parcel = parcels.look(core.store, lease, key, request.hashed, core.now)
             if parcel is None:
                 self._waiting[request] = lease
-            elif parcel.kind == waits.VALUE:
+            elif parcel.kind == parcels.VALUE:
                 self._reply(request, (LOADED, parcel.content, 0, 0, NEVER))
-            elif parcel.kind == waits.FAILED:
+            elif parcel.kind == parcels.FAILED:
                 self._reply(request, status_item(FAILED, parcel.content))
             else:
                 self._acquire(request)

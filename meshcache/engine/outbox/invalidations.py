@@ -13,9 +13,9 @@ from meshcache.engine.ops import (
     Ticket,
 )
 from meshcache.engine.outbox.broadcast import Broadcasting
-from meshcache.engine.outbox.courier import Courier
 from meshcache.engine.outbox.deletes import Deletes
 from meshcache.engine.outbox.receiver import serve_invalidations, serve_legacy
+from meshcache.engine.outbox.replay import Courier
 from meshcache.engine.outbox.replicas import delete_replicas, serve_delete
 from meshcache.engine.requests.calls import Calls
 from meshcache.store.recovery.outbox import Word

@@ -27,13 +27,13 @@ from meshcache.store.changes import (
     change_many,
 )
 from meshcache.store.layout import INCOMPLETE, ROWS
-from meshcache.store.lending import lend
+from meshcache.store.parcels import FAILED, VALUE, pack
 from meshcache.store.partitions import State, state_of
 from meshcache.store.record import MAX_KEY_BYTES, Entry
+from meshcache.store.remote_leases import lend
 from meshcache.store.segment import Segment
 from meshcache.store.shared import Shared
 from meshcache.store.store import Pauses, Store, Stuck
-from meshcache.store.waits import FAILED, VALUE, pack
 from meshcache.wire.messages import Item as Change
 from meshcache.wire.messages import Lease, Verb
 from meshcache.wire.outgoing import Route

@@ -22,7 +22,7 @@ from xxhash import xxh3_64_intdigest
 
 from meshcache.engine.core import Core
 from meshcache.engine.partitions.peers import Peer
-from meshcache.engine.partitions.readers import BEAT, READER_IDLE, SILENCE
+from meshcache.engine.partitions.publisher import BEAT, READER_IDLE, SILENCE
 from meshcache.engine.partitions.subscribers import SubscriberTable, short_id
 from meshcache.engine.requests.calls import Answer, Calls
 from meshcache.hashing import PARTITIONS

@@ -9,7 +9,7 @@ from contextvars import ContextVar
 import pytest
 
 import meshcache
-from meshcache.operations import around as around_module
+from meshcache.operations import hooks
 from meshcache.testing import isolated, time_travel
 
 tenant = ContextVar("tenant", default="nobody")
@@ -24,7 +24,7 @@ def time():
 @pytest.fixture
 def events(monkeypatch):
     """Notes when the hook opens and closes, and for whom."""
-    monkeypatch.setattr(around_module, "_hooks", ())
+    monkeypatch.setattr(hooks, "_hooks", ())
     noted = []
 
     @meshcache.around_loads

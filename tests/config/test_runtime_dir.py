@@ -8,7 +8,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from meshcache.config.place import directory_path, is_secure, secure
+from meshcache.config.runtime_dir import directory_path, is_secure, secure
 from meshcache.errors import ConfigError
 
 NAMES = st.text(min_size=1, max_size=16)

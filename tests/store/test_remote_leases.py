@@ -10,7 +10,7 @@ from meshcache.clock import monotonic, time_ns
 from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.host.stores import enter_private
 from meshcache.store.layout import ROW_WORDS, SEGMENT_SHIFT, Row
-from meshcache.store.lending import lend, lent_for, lent_to
+from meshcache.store.remote_leases import lend, lent_for, lent_to
 
 ONE, OTHER = b"a" * 16, b"b" * 16
 KEYS = [b"c\0%d" % number for number in range(20)]
