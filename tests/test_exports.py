@@ -118,7 +118,7 @@ def extra(integration: str) -> bool:
         "prometheus", "prometheus_client"
     )
     return (
-        framework in {"asgi", "changes", "habits", "readings"}
+        framework in {"asgi", "backends", "changes", "habits", "readings"}
         or find_spec(framework) is not None
     )
 

@@ -11,7 +11,12 @@ from typing import Any, Unpack, final
 from cachelib import BaseCache
 
 from meshcache.cache import Options
-from meshcache.integrations.habits import accustomed, lossy, store, store_many
+from meshcache.integrations.backends import (
+    create_cache,
+    store,
+    store_many,
+    suppress_write_errors,
+)
 
 __all__ = ["MeshCache"]
 
@@ -39,7 +44,7 @@ class MeshCache(BaseCache):
         **options: Unpack[Options],
     ) -> None:
         super().__init__(default_timeout, ignore_delete_many_errors)
-        self._cache = accustomed(name, options)
+        self._cache = create_cache(name, options)
 
     def _ttl(self, timeout: int | timedelta | None) -> int | None:
         """Return the TTL in seconds, or None for no expiry."""
@@ -55,11 +60,11 @@ class MeshCache(BaseCache):
         return [found.get(key) for key in keys]
 
     def has(self, key: str) -> bool:
-        """Return whether something is stored under *key*."""
+        """Return whether *key* exists."""
         return key in self._cache
 
     def set(self, key: str, value: Any, timeout: int | timedelta | None = None) -> bool:
-        """Store *value* under *key*; return whether that was done."""
+        """Store *value* under *key*; return whether it was stored."""
         return store(self._cache, key, value, self._ttl(timeout))
 
     def set_many(
@@ -71,13 +76,13 @@ class MeshCache(BaseCache):
 
     def add(self, key: str, value: Any, timeout: int | timedelta | None = None) -> bool:
         """Store *value* unless *key* exists; return whether it was stored."""
-        with lossy:
+        with suppress_write_errors:
             return self._cache.add(key, value, self._ttl(timeout))
         return False
 
     def delete(self, key: str) -> bool:
         """Delete *key*; return whether it existed."""
-        with lossy:
+        with suppress_write_errors:
             return self._cache.delete(key)
         return False
 
@@ -87,14 +92,14 @@ class MeshCache(BaseCache):
         Raises:
             RuntimeError: a delete failed and `ignore_delete_many_errors` is False.
         """
-        with lossy:
+        with suppress_write_errors:
             self._cache.delete_many(keys)
             return list(keys)
         return super().delete_many(*keys)
 
     def clear(self) -> bool:
         """Delete all entries of this cache; return whether that succeeded."""
-        with lossy:
+        with suppress_write_errors:
             self._cache.clear()
             return True
         return False
@@ -104,7 +109,7 @@ class MeshCache(BaseCache):
 
         Returns the new value, or None if the key's owner is unreachable.
         """
-        with lossy:
+        with suppress_write_errors:
             return self._cache.incr(key, delta, initial=0, ttl=self._ttl(None))
         return None
 

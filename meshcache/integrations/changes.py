@@ -1,4 +1,4 @@
-"""What `depends_on` does for both Django and SQLAlchemy.
+"""The part of `depends_on` that Django and SQLAlchemy share.
 
 Each ORM reports changes twice. A hook on the connection sees every statement, and a
 write to a watched table invalidates the whole function. Row events narrow that to the
@@ -21,7 +21,7 @@ from weakref import ref
 
 from meshcache.codec.keys import encode_key
 from meshcache.errors import ConfigError, KeyRefused
-from meshcache.integrations.habits import lossy
+from meshcache.integrations.backends import suppress_write_errors
 from meshcache.memoized.methods import Method, method
 from meshcache.redaction import describe_callable
 from meshcache.runtime.chain import skip_store, skip_store_unless
@@ -32,6 +32,8 @@ __all__ = [
     "Dependency",
     "Forget",
     "Forgetful",
+    "Invalidatable",
+    "Invalidation",
     "LazyIndex",
     "Transaction",
     "Writer",
@@ -52,7 +54,7 @@ ArgumentsOf: TypeAlias = Callable[[Any], tuple[Any, ...]] | None
 """Maps a row to the arguments of the call that depends on it. None means all calls."""
 
 
-class Forgetful(Protocol):
+class Invalidatable(Protocol):
     """The invalidation methods of a memoized function."""
 
     def invalidate(self, *args: Any) -> bool:
@@ -62,31 +64,38 @@ class Forgetful(Protocol):
         """Invalidate all results."""
 
 
-class Forget(NamedTuple):
+class Invalidation(NamedTuple):
     """An invalidation of one call of *function*, or of all. Call it to apply it."""
 
-    function: Forgetful
+    function: Invalidatable
     arguments: tuple[Any, ...] | None
 
     @classmethod
-    def after(cls, function: Forgetful, arguments_of: ArgumentsOf, row: Any) -> Forget:
+    def after(
+        cls, function: Invalidatable, arguments_of: ArgumentsOf, row: Any
+    ) -> Invalidation:
         """Return the invalidation that a change of *row* requires."""
         return cls(function, None if arguments_of is None else arguments_of(row))
 
     def __call__(self) -> None:
-        """Invalidate. The change is committed, so a failure is only logged."""
-        with lossy:
+        """Apply the invalidation. A failure is only logged: the commit is done."""
+        with suppress_write_errors:
             if self.arguments is None:
                 self.function.invalidate_all()
             else:
                 self.function.invalidate(*self.arguments)
 
 
+# Deprecated aliases, as release 0.1 exported them.
+Forget: TypeAlias = Invalidation
+Forgetful: TypeAlias = Invalidatable
+
+
 class Writer(Protocol):
     """A transaction or session that can have uncommitted changes."""
 
     def affects(self, dependency: Dependency) -> bool:
-        """Whether those changes may alter the function's results."""
+        """Whether the uncommitted changes may alter the function's results."""
 
 
 _writers: ContextVar[tuple[ref[Writer], ...]] = ContextVar(
@@ -124,7 +133,7 @@ class LazyIndex(Generic[T]):
         self._slot: list[T] = []
 
     def __call__(self) -> T:
-        """Return the value."""
+        """Return the value, building it if necessary."""
         slot = self._slot
         if not slot:
             slot.append(self._build())
@@ -138,7 +147,7 @@ class LazyIndex(Generic[T]):
 @final
 @dataclass(eq=False)
 class Dependency:
-    """One use of `depends_on`."""
+    """A memoized function and the models that `depends_on` declared for it."""
 
     function: Any
     models: tuple[Any, ...]
@@ -196,18 +205,18 @@ class Transaction:
     """The invalidations that wait for a commit. Confined to one connection.
 
     Attributes:
-        has_writes: whether it has written to any table, watched or not.
+        has_writes: whether the transaction has written to any table, watched or not.
     """
 
     def __init__(self) -> None:
         self.has_writes = False
         self._committed = False
         # None stands for all calls.
-        self._calls: dict[Dependency, dict[object, Forget] | None] = {}
+        self._calls: dict[Dependency, dict[object, Invalidation] | None] = {}
         self._row_reads: dict[Dependency, int] = {}
 
     def affects(self, dependency: Dependency) -> bool:
-        """Whether it has uncommitted changes that the function depends on."""
+        """Whether the function depends on uncommitted changes of this transaction."""
         return self.has_writes and dependency in self._calls
 
     def record_statement(self, *, is_write: bool) -> None:
@@ -222,7 +231,7 @@ class Transaction:
 
     def find_calls(
         self, dependency: Dependency, read_rows: Callable[[], Iterable[Any]]
-    ) -> list[Forget] | None:
+    ) -> list[Invalidation] | None:
         """Return the invalidations for some rows, or None for the whole function."""
         reads = self._row_reads[dependency] = self._row_reads.get(dependency, 0) + 1
         function, arguments = dependency.function, dependency.arguments
@@ -230,14 +239,18 @@ class Transaction:
         if arguments is None or covered or reads > MAX_ROW_READS:
             return None
         try:
-            calls = [Forget.after(function, arguments, row) for row in read_rows()]
+            calls = [
+                Invalidation.after(function, arguments, row) for row in read_rows()
+            ]
         except Exception as error:  # noqa: BLE001 - the cache must not fail a save
             dependency.warn_once(error)
             return None
         whole = any(not isinstance(call.arguments, tuple | list) for call in calls)
         return None if whole else calls
 
-    def add(self, dependency: Dependency, calls: list[Forget] | None = None) -> None:
+    def add(
+        self, dependency: Dependency, calls: list[Invalidation] | None = None
+    ) -> None:
         """Invalidate *calls* at the commit; by default the whole function."""
         pending = self._calls.setdefault(dependency, {})
         if calls is None or pending is None:
@@ -264,4 +277,4 @@ class Transaction:
                     continue
             except Exception as error:  # noqa: BLE001 - the commit has succeeded
                 dependency.warn_once(error)
-            Forget(dependency.function, None)()
+            Invalidation(dependency.function, None)()

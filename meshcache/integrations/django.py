@@ -20,17 +20,17 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
 from meshcache.cache import Cache
 from meshcache.errors import KeyMissing, LoadError, PeerUnavailable
+from meshcache.integrations.backends import (
+    astore,
+    astore_many,
+    store,
+    store_many,
+    suppress_write_errors,
+)
 from meshcache.integrations.django_keys import escape_glob, find_keys, shorten_key
 from meshcache.integrations.django_lock import RedisStyleLock
 from meshcache.integrations.django_options import open_caches
 from meshcache.integrations.django_orm import depends_on
-from meshcache.integrations.habits import (
-    astore,
-    astore_many,
-    lossy,
-    store,
-    store_many,
-)
 from meshcache.operations.ttl import MAX_TTL, Seconds
 from meshcache.redaction import redact_key
 
@@ -95,7 +95,7 @@ class MeshCache(BaseCache):
         self, keys: Iterable[Any], version: int | None = None
     ) -> dict[Any, Any]:
         """Return a dict with the values of the keys that exist."""
-        names = self._names(keys, version)
+        names = self._map_keys(keys, version)
         found = self._cache.get_many(names)
         return {names[full]: value for full, value in found.items()}
 
@@ -103,20 +103,20 @@ class MeshCache(BaseCache):
         self, keys: Iterable[Any], version: int | None = None
     ) -> dict[Any, Any]:
         """Return a dict with the values of the keys that exist."""
-        names = self._names(keys, version)
+        names = self._map_keys(keys, version)
         found = await self._cache.aget_many(names)
         return {names[full]: value for full, value in found.items()}
 
-    def _names(self, keys: Iterable[Any], version: int | None) -> dict[str, Any]:
+    def _map_keys(self, keys: Iterable[Any], version: int | None) -> dict[str, Any]:
         """Map each prefixed and versioned key to the application's key."""
         return {self.make_and_validate_key(key, version): key for key in keys}
 
     def has_key(self, key: Any, version: int | None = None) -> bool:
-        """Return whether something is stored under *key*."""
+        """Return whether *key* exists."""
         return self.make_and_validate_key(key, version) in self._cache_for(key)
 
     async def ahas_key(self, key: Any, version: int | None = None) -> bool:
-        """Return whether something is stored under *key*."""
+        """Return whether *key* exists."""
         return await self._cache_for(key).acontains(
             self.make_and_validate_key(key, version)
         )
@@ -140,7 +140,7 @@ class MeshCache(BaseCache):
         full, ttl = self.make_and_validate_key(key, version), self._ttl(timeout)
         load = default if callable(default) else lambda: default
         try:
-            with lossy:
+            with suppress_write_errors:
                 return self._cache.get_or_load(full, load, ttl=ttl)
         except LoadError:
             # Another caller's load failed or timed out. Run the loader here, so that
@@ -154,9 +154,9 @@ class MeshCache(BaseCache):
         timeout: Timeout = DEFAULT_TIMEOUT,
         version: int | None = None,
     ) -> Any:
-        """Return the value under *key*, stored from *default* if there is none.
+        """Return the value of *key*, storing *default* on a miss.
 
-        *default* may be a coroutine function, too. See `get_or_set`.
+        *default* may also be a coroutine function. See `get_or_set`.
         """
         full, ttl = self.make_and_validate_key(key, version), self._ttl(timeout)
 
@@ -166,7 +166,7 @@ class MeshCache(BaseCache):
             return await value if inspect.isawaitable(value) else value
 
         try:
-            with lossy:
+            with suppress_write_errors:
                 return await self._cache.aget_or_load(full, load, ttl=ttl)
         except LoadError:
             return await load()
@@ -198,7 +198,7 @@ class MeshCache(BaseCache):
         full, ttl = self.make_and_validate_key(key, version), self._ttl(timeout)
         if not xx:
             return store(self._cache, full, value, ttl)
-        with lossy:
+        with suppress_write_errors:
             while found := self._direct.get_entry(full):
                 if self._cache.set(full, value, ttl, if_version=found.version):
                     return True
@@ -224,7 +224,7 @@ class MeshCache(BaseCache):
     ) -> bool:
         """Store *value* unless *key* exists; return whether it was stored."""
         full = self.make_and_validate_key(key, version)
-        with lossy:
+        with suppress_write_errors:
             added = self._cache.add(full, value, self._ttl(timeout))
             self._session_failures = 0
             return added
@@ -239,7 +239,7 @@ class MeshCache(BaseCache):
     ) -> bool:
         """Store *value* unless *key* exists; return whether it was stored."""
         full = self.make_and_validate_key(key, version)
-        with lossy:
+        with suppress_write_errors:
             added = await self._cache.aadd(full, value, self._ttl(timeout))
             self._session_failures = 0
             return added
@@ -264,7 +264,7 @@ class MeshCache(BaseCache):
     ) -> bool:
         """Set a new timeout for *key*; return whether the key exists."""
         full = self.make_and_validate_key(key, version)
-        with lossy:
+        with suppress_write_errors:
             return self._cache.touch(full, self._ttl(timeout))
         return False
 
@@ -273,7 +273,7 @@ class MeshCache(BaseCache):
     ) -> bool:
         """Set a new timeout for *key*; return whether the key exists."""
         full = self.make_and_validate_key(key, version)
-        with lossy:
+        with suppress_write_errors:
             return await self._cache.atouch(full, self._ttl(timeout))
         return False
 
@@ -293,18 +293,18 @@ class MeshCache(BaseCache):
         """
         full = self.make_and_validate_key(key, version)
         initial = 0 if ignore_key_check else None
-        with lossy, suppress(KeyMissing):
+        with suppress_write_errors, suppress(KeyMissing):
             return self._cache.incr(full, delta, initial=initial, ttl=None)
-        raise _not_found(key)
+        raise _make_missing_key_error(key)
 
     async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
         """Add *delta* to the integer under *key*, atomically; see `incr`."""
         full = self.make_and_validate_key(key, version)
-        with lossy, suppress(KeyMissing):
+        with suppress_write_errors, suppress(KeyMissing):
             return await self._cache.aincr(full, delta, initial=None)
-        raise _not_found(key)
+        raise _make_missing_key_error(key)
 
-    # --- many at once ------------------------------------------------------------
+    # --- batches -----------------------------------------------------------------
 
     def set_many(
         self,
@@ -313,7 +313,7 @@ class MeshCache(BaseCache):
         version: int | None = None,
     ) -> list[Any]:
         """Store all items of *data*; return the keys that failed."""
-        names = self._names(data, version)
+        names = self._map_keys(data, version)
         values = {full: data[key] for full, key in names.items()}
         failed = store_many(self._cache, values, self._ttl(timeout))
         return [names[full] for full in failed]
@@ -325,7 +325,7 @@ class MeshCache(BaseCache):
         version: int | None = None,
     ) -> list[Any]:
         """Store all items of *data*; return the keys that failed."""
-        names = self._names(data, version)
+        names = self._map_keys(data, version)
         values = {full: data[key] for full, key in names.items()}
         failed = await astore_many(self._cache, values, self._ttl(timeout))
         return [names[full] for full in failed]
@@ -333,41 +333,41 @@ class MeshCache(BaseCache):
     # --- deleting ----------------------------------------------------------------
 
     def delete(self, key: Any, version: int | None = None) -> bool:
-        """Delete *key*; return whether anything was stored under it."""
+        """Delete *key*; return whether it existed."""
         full = self.make_and_validate_key(key, version)
-        with lossy:
+        with suppress_write_errors:
             return self._cache.delete(full)
         return False
 
     async def adelete(self, key: Any, version: int | None = None) -> bool:
-        """Delete *key*; return whether anything was stored under it."""
+        """Delete *key*; return whether it existed."""
         full = self.make_and_validate_key(key, version)
-        with lossy:
+        with suppress_write_errors:
             return await self._cache.adelete(full)
         return False
 
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
         """Delete all of *keys*."""
-        names = self._names(keys, version)
-        with lossy:
+        names = self._map_keys(keys, version)
+        with suppress_write_errors:
             self._cache.delete_many(names)
 
     async def adelete_many(
         self, keys: Iterable[Any], version: int | None = None
     ) -> None:
         """Delete all of *keys*."""
-        names = self._names(keys, version)
-        with lossy:
+        names = self._map_keys(keys, version)
+        with suppress_write_errors:
             await self._cache.adelete_many(names)
 
     def clear(self) -> None:
         """Delete everything under this cache's `LOCATION`."""
-        with lossy:
+        with suppress_write_errors:
             self._cache.clear()
 
     async def aclear(self) -> None:
         """Delete everything under this cache's `LOCATION`."""
-        with lossy:
+        with suppress_write_errors:
             await self._cache.aclear()
 
     # --- extensions of django-redis ----------------------------------------------
@@ -396,7 +396,7 @@ class MeshCache(BaseCache):
         return None if milliseconds is None else round(milliseconds / 1000)
 
     def pttl(self, key: Any, version: int | None = None) -> int | None:
-        """Return `ttl` in milliseconds."""
+        """Return the milliseconds until *key* expires: 0 if missing, None for never."""
         found = self._cache.get_entry(self.make_and_validate_key(key, version))
         if found is None or found.stale:
             return 0
@@ -409,7 +409,7 @@ class MeshCache(BaseCache):
         return self.touch(key, timeout, version)
 
     def pexpire(self, key: Any, timeout: Seconds, version: int | None = None) -> bool:
-        """Like `expire`, with a number counted in milliseconds."""
+        """Expire *key* after milliseconds or a `timedelta`; see `expire`."""
         if not isinstance(timeout, timedelta):
             timeout /= 1000
         return self.expire(key, timeout, version)
@@ -424,7 +424,7 @@ class MeshCache(BaseCache):
     def pexpire_at(
         self, key: Any, when: datetime | float, version: int | None = None
     ) -> bool:
-        """Like `expire_at`, with a number counted in milliseconds."""
+        """Expire *key* at a `datetime` or Unix milliseconds; see `expire_at`."""
         if not isinstance(when, datetime):
             when /= 1000
         return self.expire_at(key, when, version)
@@ -466,7 +466,7 @@ class MeshCache(BaseCache):
         runtime = self._cache.region.attached()
         # One scan misses a key that moves to a host which it has already passed.
         for _ in range(1 if runtime is None or runtime.alone else 2):
-            keys = find_keys(self._cache, full, doubtful=True)
+            keys = find_keys(self._cache, full, include_shortened=True)
             while batch := list(islice(keys, _DELETE_BATCH)):
                 deleted += self._cache.delete_many(batch)
         return deleted
@@ -483,5 +483,5 @@ def _is_session(key: object) -> bool:
     return isinstance(key, str) and key.startswith(_SESSION_PREFIX)
 
 
-def _not_found(key: object) -> ValueError:
+def _make_missing_key_error(key: object) -> ValueError:
     return ValueError(f"Key {redact_key(key)} not found")

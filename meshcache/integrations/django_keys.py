@@ -37,10 +37,12 @@ def escape_glob(text: object) -> str:
     return _SPECIAL.sub(r"\\\g<0>", str(text))
 
 
-def find_keys(cache: Cache, pattern: str, *, doubtful: bool = False) -> Iterator[str]:
+def find_keys(
+    cache: Cache, pattern: str, *, include_shortened: bool = False
+) -> Iterator[str]:
     """Yield the keys on all hosts that match a Redis glob pattern.
 
-    With *doubtful*, include shortened keys whose missing end might have matched.
+    With *include_shortened*, also yield hashed long keys whose end could have matched.
 
     Raises:
         PeerUnavailable: a host did not respond.
@@ -56,7 +58,9 @@ def find_keys(cache: Cache, pattern: str, *, doubtful: bool = False) -> Iterator
         for full in page:
             encoded = full[len(prefix) :]
             key = encoded.decode(errors="surrogatepass")
-            if matches(encoded) or (doubtful and _may_start_with(key, literal)):
+            if matches(encoded) or (
+                include_shortened and _may_start_with(key, literal)
+            ):
                 yield key
 
 

@@ -64,7 +64,9 @@ class RedisStyleLock:
         with _raise_as_redis_errors():
             left = self._lock.remaining()
             if left is None:
-                raise LockError("a lock without a timeout cannot be extended")
+                raise LockError(
+                    "cannot extend a lock without a timeout; pass timeout= to lock()"
+                )
             self._lock.extend(additional_time + (0 if replace_ttl else left))
         return True
 

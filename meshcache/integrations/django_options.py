@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 from meshcache.cache import Cache
 from meshcache.errors import ConfigError
-from meshcache.integrations.habits import accustomed
+from meshcache.integrations.backends import create_cache
 
 __all__ = ["open_caches"]
 
@@ -81,4 +81,4 @@ def _open(
         # Names that start with "redis:" belong to the gateway and cannot hold pickles.
         url = urlsplit(name)
         name = f"{_DEFAULT_NAME}:{url.netloc.rpartition('@')[2]}{url.path}"
-    return accustomed(name, chosen), accustomed(name, {"near_ttl": 0, **chosen})
+    return create_cache(name, chosen), create_cache(name, {"near_ttl": 0, **chosen})

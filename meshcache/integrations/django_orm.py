@@ -22,8 +22,8 @@ from meshcache.errors import ConfigError
 from meshcache.integrations.changes import (
     ArgumentsOf,
     Dependency,
-    Forget,
-    Forgetful,
+    Invalidatable,
+    Invalidation,
     LazyIndex,
     Transaction,
     iter_subclasses,
@@ -38,7 +38,7 @@ from meshcache.operations.hooks import around_loads
 
 __all__ = ["depends_on"]
 
-F = TypeVar("F", bound=Forgetful)
+F = TypeVar("F", bound=Invalidatable)
 
 _MAX_OPEN_SAVES: Final = 256
 _dependencies: Final[list[Dependency]] = []
@@ -66,7 +66,10 @@ def depends_on(*models: type | str, arguments: ArgumentsOf = None) -> Callable[[
     """
     for model in models:
         if not isinstance(model, str) and Model not in getattr(model, "__mro__", ()):
-            raise ConfigError(f"depends_on takes Django models, not {model!r}")
+            raise ConfigError(
+                f"depends_on() got {model!r}; pass a Django model class or an "
+                '"app.Model" label'
+            )
 
     def decorate(function: F) -> F:
         dependency = Dependency(function, (), arguments)
@@ -191,7 +194,7 @@ class _Tracker:
     def __init__(self, connection: Any) -> None:
         self._connection = connection
         self.transaction = Transaction()
-        self.old_calls: dict[tuple[int, Dependency], list[Forget] | None] = {}
+        self.old_calls: dict[tuple[int, Dependency], list[Invalidation] | None] = {}
         self.deleting: set[str] = set()
         # At the front, because `execute_wrapper` removes the last one when it exits.
         connection.execute_wrappers.insert(0, self)
@@ -244,7 +247,8 @@ class _Tracker:
             commit()
             committed = True
         finally:
-            # Django refuses to commit within `atomic`. Other failures leave doubt.
+            # Django refuses to commit within `atomic`. After any other failure
+            # the outcome is unknown.
             if not self._connection.in_atomic_block:
                 self._end_transaction().apply(committed=committed)
 
@@ -288,7 +292,7 @@ def _track_open_connections(**_: Any) -> None:
 
 def _find_calls(
     dependency: Dependency, instance: Any, using: str
-) -> list[Forget] | None:
+) -> list[Invalidation] | None:
     """Return the invalidations for the row of *instance*, as the database has it.
 
     The instance itself may be outdated or partly saved, and may hold `F()` expressions.

@@ -20,7 +20,12 @@ from dogpile.cache.api import (
 
 from meshcache.cache import Cache
 from meshcache.errors import LockNotHeld
-from meshcache.integrations.habits import accustomed, lossy, store, store_many
+from meshcache.integrations.backends import (
+    create_cache,
+    store,
+    store_many,
+    suppress_write_errors,
+)
 from meshcache.model import UNSET
 
 __all__ = ["Lease", "MeshCache"]
@@ -41,7 +46,7 @@ class MeshCache(BytesBackend):
 
     def __init__(self, arguments: Mapping[str, Any]) -> None:
         options = {"codec": "bytes", "ttl": arguments.get("ttl")}
-        self._cache = accustomed(arguments.get("name", "dogpile"), options)
+        self._cache = create_cache(arguments.get("name", "dogpile"), options)
         self._lock_timeout = arguments.get("lock_timeout", LOCK_TIMEOUT)
 
     def has_lock_timeout(self) -> bool:
@@ -75,12 +80,12 @@ class MeshCache(BytesBackend):
 
     def delete(self, key: str) -> None:
         """Delete *key*."""
-        with lossy:
+        with suppress_write_errors:
             self._cache.delete(key)
 
     def delete_multi(self, keys: Iterable[str]) -> None:
         """Delete all *keys*."""
-        with lossy:
+        with suppress_write_errors:
             self._cache.delete_many(keys)
 
 
@@ -99,7 +104,7 @@ class Lease(CacheMutex):
     def acquire(self, wait: bool = True) -> bool:  # noqa: FBT001, FBT002 - dogpile's
         """Acquire the mutex; without *wait*, return False if it is held."""
         lock = self._make_lock()
-        with lossy:
+        with suppress_write_errors:
             if not lock.acquire(blocking=wait):
                 return False
         self._lock = lock
@@ -107,7 +112,7 @@ class Lease(CacheMutex):
 
     def release(self) -> None:
         """Release the mutex, unless it has expired."""
-        with lossy, suppress(LockNotHeld):
+        with suppress_write_errors, suppress(LockNotHeld):
             self._lock.release()
 
     def locked(self) -> bool:

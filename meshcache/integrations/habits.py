@@ -1,23 +1,13 @@
-"""Defaults and error handling shared by the framework backends.
+"""Deprecated aliases for the names in `backends`, as release 0.1 exported them."""
 
-Frameworks expect that any picklable object can be stored, that each reader gets a copy,
-and that TTLs are exact. A failed write is logged and does not fail the request.
-"""
-
-from __future__ import annotations
-
-import logging
-from collections.abc import Mapping
-from pickle import PicklingError
-from types import TracebackType
-from typing import Any, Final, final
-
-from meshcache.cache import Cache
-from meshcache.errors import (
-    NodeClosed,
-    PeerUnavailable,
-    SerializationError,
-    ValueTooLarge,
+from meshcache.integrations.backends import (
+    SuppressWriteErrors,
+    astore,
+    astore_many,
+    create_cache,
+    store,
+    store_many,
+    suppress_write_errors,
 )
 
 __all__ = [
@@ -30,89 +20,6 @@ __all__ = [
     "store_many",
 ]
 
-_log = logging.getLogger("meshcache.integrations")
-
-_FRAMEWORK_DEFAULTS: Final[Mapping[str, Any]] = {
-    "codec": "pickle",
-    "copy": True,
-    "jitter": 0.0,
-}
-
-
-def accustomed(name: str, options: Mapping[str, Any]) -> Cache:
-    """Return a cache with the frameworks' defaults, overridden by *options*."""
-    return Cache(name, **{**_FRAMEWORK_DEFAULTS, **options})
-
-
-@final
-class Lossy:
-    """A context manager that logs and suppresses a failed write. Thread-safe."""
-
-    def __enter__(self) -> None: ...
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> bool:
-        if isinstance(error, SerializationError):
-            # Other backends raise PicklingError, so applications catch that.
-            raise PicklingError(str(error)) from error
-        if isinstance(error, PeerUnavailable | NodeClosed | ValueTooLarge):
-            _log.warning("a cache write failed and was ignored: %s", error)
-            return True
-        return False
-
-
-lossy: Final = Lossy()
-
-
-def store(cache: Cache, key: str, value: object, ttl: Any) -> bool:
-    """Store *value* and return whether it worked. An oversized one deletes the key.
-
-    Raises:
-        PicklingError: it cannot be pickled.
-    """
-    with lossy:
-        try:
-            cache.set(key, value, ttl)
-        except ValueTooLarge:
-            cache.delete(key)
-            raise
-        return True
-    return False
-
-
-async def astore(cache: Cache, key: str, value: object, ttl: Any) -> bool:
-    """Store *value*; return whether that was done. See `store`."""
-    with lossy:
-        try:
-            await cache.aset(key, value, ttl)
-        except ValueTooLarge:
-            await cache.adelete(key)
-            raise
-        return True
-    return False
-
-
-def store_many(cache: Cache, values: Mapping[str, Any], ttl: Any) -> list[str]:
-    """Store all *values*; return the keys that failed. See `store`."""
-    with lossy:
-        try:
-            return cache.set_many(values, ttl)
-        except ValueTooLarge:
-            # The whole batch was rejected, so store the values one by one.
-            return [k for k, value in values.items() if not store(cache, k, value, ttl)]
-    return list(values)
-
-
-async def astore_many(cache: Cache, values: Mapping[str, Any], ttl: Any) -> list[str]:
-    """Store all *values*; return the keys that failed. See `store`."""
-    with lossy:
-        try:
-            return await cache.aset_many(values, ttl)
-        except ValueTooLarge:
-            stored = {k: await astore(cache, k, v, ttl) for k, v in values.items()}
-            return [key for key, done in stored.items() if not done]
-    return list(values)
+Lossy = SuppressWriteErrors
+accustomed = create_cache
+lossy = suppress_write_errors

@@ -12,7 +12,7 @@ from typing import Any, final
 from litestar.stores.base import NamespacedStore
 
 from meshcache.cache import Cache
-from meshcache.integrations.habits import lossy
+from meshcache.integrations.backends import suppress_write_errors
 
 __all__ = ["MeshCache"]
 
@@ -46,7 +46,7 @@ class MeshCache(NamespacedStore):
     ) -> None:
         """Store *value* under *key*. Without *expires_in*, it never expires."""
         data = value.encode() if isinstance(value, str) else value
-        with lossy:
+        with suppress_write_errors:
             await self._cache.aset(
                 self._key(key), data, expires_in or None, tags=self._tags
             )
@@ -65,7 +65,7 @@ class MeshCache(NamespacedStore):
         if entry is None:
             return None
         if entry.ttl is not None:
-            with lossy:
+            with suppress_write_errors:
                 await self._cache.atouch(full, renew_for)
         return self._found(entry.value)
 
@@ -76,16 +76,16 @@ class MeshCache(NamespacedStore):
 
     async def delete(self, key: str) -> None:
         """Delete *key*."""
-        with lossy:
+        with suppress_write_errors:
             await self._cache.adelete(self._key(key))
 
     async def delete_all(self) -> None:
         """Delete all entries of this namespace and of nested namespaces."""
-        with lossy:
+        with suppress_write_errors:
             await self._cache.ainvalidate_tags(self._tags[-1])
 
     async def exists(self, key: str) -> bool:
-        """Return whether something is stored under *key*."""
+        """Return whether *key* exists."""
         return await self._cache.acontains(self._key(key))
 
     async def expires_in(self, key: str) -> int | None:

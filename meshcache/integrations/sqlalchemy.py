@@ -19,7 +19,7 @@ from meshcache.errors import ConfigError
 from meshcache.integrations.changes import (
     ArgumentsOf,
     Dependency,
-    Forgetful,
+    Invalidatable,
     LazyIndex,
     Transaction,
     iter_subclasses,
@@ -36,7 +36,7 @@ from meshcache.runtime.chain import skip_store_if
 
 __all__ = ["depends_on"]
 
-F = TypeVar("F", bound=Forgetful)
+F = TypeVar("F", bound=Invalidatable)
 
 _ROW_WRITERS: Final = (
     ["emit_insert_statements", "save_obj"],
@@ -79,7 +79,9 @@ def depends_on(
     """
     for model in models:
         if not isinstance(model, type | Table):
-            raise ConfigError(f"depends_on takes classes or tables, not {model!r}")
+            raise ConfigError(
+                f"depends_on() got {model!r}; pass a mapped SQLAlchemy class or a Table"
+            )
 
     def decorate(function: F) -> F:
         dependency = Dependency(function, models, arguments)
@@ -226,7 +228,7 @@ def _after_statement(connection: Connection, _cursor: Any, sql: str, *_: Any) ->
 
 
 def _before_commit(connection: Connection, *two_phase: Any) -> None:
-    """Have the dialect invalidate: SQLAlchemy has no event for after a commit."""
+    """Hook the dialect's commit, since SQLAlchemy has no after-commit event."""
     transaction = _transactions.pop(connection, None)
     if transaction is None or connection.invalidated:
         return
@@ -252,7 +254,7 @@ def _commit(
 
 
 def _before_rollback(connection: Connection, *_: Any) -> None:
-    """Invalidate anyway: the driver may be in an autocommit mode of its own."""
+    """Invalidate on rollback too, since the driver may be in autocommit mode."""
     if (transaction := _transactions.pop(connection, None)) is not None:
         transaction.apply(committed=False)
 

@@ -83,7 +83,7 @@ def has_opted_in_endpoints() -> bool:
 
 @final
 class _Endpoint:
-    """A decorated function with its options."""
+    """An endpoint decorated with `cached`, and the decorator's options."""
 
     def __init__(
         self,

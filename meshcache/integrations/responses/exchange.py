@@ -6,7 +6,8 @@ have run by then, also on a hit. A route that only sends `Cache-Control` offers 
 moment: it is served ahead of the application, and only if it has no guard at all.
 
 A second task waits for the page. If that task gets the lease, the request renders the
-page and hands it over. A background refresh replays the request without a client.
+page and passes it to that task. A background refresh replays the request without a
+client.
 """
 
 from __future__ import annotations
@@ -77,7 +78,7 @@ class Permit(NamedTuple):
 
 @dataclass(slots=True)
 class Site:
-    """What all requests to one `ResponseCache` share."""
+    """The state that all requests to one `ResponseCache` share."""
 
     app: App
     routes: Routes
@@ -167,7 +168,7 @@ class Exchange:
     # --- looking up --------------------------------------------------------------
 
     async def find_page(self, permit: Permit) -> bool:
-        """Look up the page of a `cached` endpoint; False means that it has to run."""
+        """Look up the page of a `cached` endpoint; return whether it was a hit."""
         if self._lookup is not None:  # The route had no decorator until recently.
             return False
         self._permit = permit
@@ -207,7 +208,7 @@ class Exchange:
                 return await self._replay(record)
             decided.set()
             await self._rendered.wait()
-            return await self._hand_over(record)
+            return await self._get_storable_page(record)
 
         async def fetch() -> Page | None:
             try:
@@ -239,11 +240,11 @@ class Exchange:
         messages: asyncio.Queue[Message] = asyncio.Queue()
         messages.put_nowait({"type": "http.request", "body": b"", "more_body": False})
         await replay.run(messages.get)
-        page = await replay._hand_over(record)
+        page = await replay._get_storable_page(record)
         return page if replay._permit == self._permit else None
 
-    async def _hand_over(self, record: Index) -> Page | None:
-        """As a loader, return the rendered page if it may be stored under *record*."""
+    async def _get_storable_page(self, record: Index) -> Page | None:
+        """Return the rendered page if it may be stored under *record*, else None."""
         if self._failed:
             raise RenderFailed("the application failed to render the page")
         tags = self._load.tag_hashes
@@ -261,7 +262,7 @@ class Exchange:
     # --- collecting the response -------------------------------------------------
 
     async def intercept(self, message: Message) -> None:
-        """Take a message from the application; the ASGI `send` that it is given."""
+        """Buffer or forward a message. This is the application's ASGI `send`."""
         kind = message["type"]
         if self._rendered.is_set():
             await self._send(message)
@@ -338,7 +339,7 @@ class Exchange:
         await self._end_rendering()
         if record is not None and record != leased:
             # Only the response has revealed the key.
-            render = partial(self._hand_over, record)
+            render = partial(self._get_storable_page, record)
             await self._site.pages.fetch(self._build_key(record), render)
         await self._reply(page)
 

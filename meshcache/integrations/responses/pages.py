@@ -41,7 +41,7 @@ class RenderFailed(MeshCacheError):
 
 
 class Index(NamedTuple):
-    """The record of one URL.
+    """The index record of one URL, which all its cached variants depend on.
 
     Attributes:
         generation: part of the key of each variant.

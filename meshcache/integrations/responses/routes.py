@@ -1,7 +1,7 @@
 """Finds the guards and middleware of the route that a request has matched.
 
 Starlette, FastAPI and Litestar are recognised by their attributes, so none of them is
-imported. Code that is not recognised counts as a guard: doubt costs a miss.
+imported. Code that is not recognised counts as a guard, so it causes a cache miss.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _LITESTAR_INPUTS: Final = frozenset({"request", "scope", "headers", "cookies"})
 
 
 class Route(NamedTuple):
-    """What the response cache needs to know about a route.
+    """The properties of a route that decide whether its responses can be cached.
 
     Attributes:
         functions: the endpoint and the functions that it wraps, outermost first.
@@ -164,7 +164,7 @@ def _unwrap_endpoint(endpoint: Any) -> tuple[Any, ...]:
 
 
 def _inspect_code(route: Route) -> Route:
-    """Add what the endpoint's decorators and its own code reveal."""
+    """Add the guards and headers found in the endpoint's code and decorators."""
     *wrappers, function = route.functions
     if any(getattr(each, WRAPPER_ATTRIBUTE, None) is not each for each in wrappers):
         route = route._replace(guard="it has another decorator")

@@ -128,7 +128,7 @@ class Request:
         return b",".join(self._headers.get(name, ()))
 
     def needs_origin(self) -> bool:
-        """Whether only the application may answer (4.3.2, 5.2.1)."""
+        """Whether the request must bypass the cache (RFC 9111, 4.3.2 and 5.2.1)."""
         return (
             any(name in self._headers for name in _FOR_ORIGIN)
             or self._get(b"content-length") not in {b"", b"0"}
@@ -146,7 +146,7 @@ class Request:
         )
 
     def digest_variant(self, vary: Collection[bytes], user: bytes) -> bytes:
-        """Return what tells this request from others for the same URL (4.1)."""
+        """Return a hash of the headers and user that select a variant (4.1)."""
         headers = sorted(
             item
             for item in self._headers.items()
@@ -156,11 +156,11 @@ class Request:
 
     def accepts(self, page: Page, now: float) -> bool:
         """Whether a stored page is fresh enough for this request (4.2.4, 5.2.1)."""
-        age, asked = now - page.created, self._directives
-        if b"max-age" in asked and age >= _parse_seconds(asked[b"max-age"]):
+        age, limits = now - page.created, self._directives
+        if b"max-age" in limits and age >= _parse_seconds(limits[b"max-age"]):
             return False
-        if page.must_revalidate or b"min-fresh" in asked or b"max-age" in asked:
-            return age + _parse_seconds(asked.get(b"min-fresh", b"")) < page.lifetime
+        if page.must_revalidate or b"min-fresh" in limits or b"max-age" in limits:
+            return age + _parse_seconds(limits.get(b"min-fresh", b"")) < page.lifetime
         return True
 
     def has_current_copy(self, page: Page) -> bool:
@@ -228,7 +228,7 @@ def compute_lifetime(headers: Headers, ttl: float | None, now: float) -> float:
     """Return a response's freshness lifetime, or 0 if it must not be stored (3, 4.2.1).
 
     Args:
-        headers: those of the response.
+        headers: the response headers.
         ttl: the TTL from `cached`, which the response's own headers can only shorten.
         now: the Unix time.
     """
