@@ -23,7 +23,7 @@ from typing import (
     overload,
 )
 
-from meshcache.codec.compression import compression
+from meshcache.codec.compression import parse_compression
 from meshcache.codec.values import Codec, codec
 from meshcache.config.gateways import is_for_clients
 from meshcache.engine.ops import LoadKey
@@ -153,7 +153,7 @@ class Cache(Writing):
             near_ttl=checked_ttl(options.get("near_ttl"), "near_ttl"),
             jitter=_checked_jitter(options.get("jitter", DEFAULT_JITTER)),
             copy=_checked_copy(options.get("copy", False)),
-            compression=compression(options.get("compress")),
+            compression=parse_compression(options.get("compress")),
             home=node,
             freshness=freshness_of(dict(options)),
             lenient=_is_lenient(options.get("on_unreachable", "raise")),

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from functools import cached_property
 from typing import Any, Final
 
-from meshcache.codec.counters import NUMBERS, start
+from meshcache.codec.counters import NUMBERS, encode_counter
 from meshcache.codec.keys import full_key
 from meshcache.engine.ops import Unreached
 from meshcache.errors import ConfigError, KeyMissing, NotANumber, ValueTooLarge
@@ -265,7 +265,7 @@ class Writing:
         if not -(2**63) <= delta < 2**63:
             raise ValueTooLarge(f"delta={delta} is not within 64 bits; add it in parts")
         number = 0 if initial is None else _checked_number(initial, "initial")
-        first = start(region.codec, number)
+        first = encode_counter(region.codec, number)
         item = region.item(runtime, key, first, region.ttl_ms(ttl))
         when = When.SOMETHING if initial is None else When.ANYTHING
         item = item._replace(delta=delta, when=when)

@@ -123,7 +123,7 @@ class Record:
         metadata = _NO_METADATA
         if body[:1] == MARK:
             try:
-                metadata = unwrap(body).opened()
+                metadata = unwrap(body).decompress()
             except SerializationError:
                 return
             body, expires = metadata.body, metadata.fresh_until(expires)

@@ -256,7 +256,7 @@ def get(*, cache: str, key: str, literal: bool, codec: str, **options: Any) -> N
         if got is None:
             _confirm_miss(node, cache)
             raise click.ClickException(f"nothing is stored {where}")
-    envelope = unwrap(got.value).opened()
+    envelope = unwrap(got.value).decompress()
     if envelope.kind is Kind.ERROR:
         raise click.ClickException(f"an exception is cached {where}")
     if envelope.fresh_until(got.expires) <= monotonic():

@@ -13,38 +13,46 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Final
 
-__all__ = ["find", "is_found", "is_known_by_name", "main_name", "name_of"]
+__all__ = [
+    "find_class",
+    "get_class_name",
+    "get_main_module_name",
+    "has_unique_name",
+    "is_resolvable",
+]
 
 _MAIN: Final = "__main__"
 _MAINS: Final = frozenset({_MAIN, "__mp_main__"})
 """The names of the main module in a script and in a `multiprocessing` child."""
 
 
-def name_of(cls: type[Any]) -> str:
+def get_class_name(cls: type[Any]) -> str:
     """Return the `module:qualname` of *cls*."""
     module = cls.__module__
-    return f"{main_name() if module in _MAINS else module}:{cls.__qualname__}"
+    return (
+        f"{get_main_module_name() if module in _MAINS else module}:{cls.__qualname__}"
+    )
 
 
-def is_known_by_name(cls: type[Any]) -> bool:
+def has_unique_name(cls: type[Any]) -> bool:
     """Return whether the name of *cls* identifies it uniquely in every process."""
-    at_a_prompt = name_of(cls).startswith(f"{_MAIN}:")
+    at_a_prompt = get_class_name(cls).startswith(f"{_MAIN}:")
     return not at_a_prompt and "<locals>" not in cls.__qualname__
 
 
-def find(name: str) -> type[Any] | None:
+def find_class(name: str) -> type[Any] | None:
     """Return the class of that name, if its module is imported here."""
     module, _, qualified = name.partition(":")
     if (
-        module == main_name()
+        module == get_main_module_name()
         and (found := _find_in_module(_MAIN, qualified)) is not None
     ):
         return found
     return _find_in_module(module, qualified)
 
 
-def is_found(cls: type[Any]) -> bool:
-    """Return whether `find` resolves the name of *cls* to *cls*."""
+def is_resolvable(cls: type[Any]) -> bool:
+    """Return whether `find_class` resolves the name of *cls* to *cls*."""
     return _find_in_module(cls.__module__, cls.__qualname__) is cls
 
 
@@ -58,7 +66,7 @@ def _find_in_module(module: str, qualified: str) -> type[Any] | None:
     return found if isinstance(found, type) else None
 
 
-def main_name() -> str:
+def get_main_module_name() -> str:
     """Return the importable name of the main module."""
     main = sys.modules.get(_MAIN)
     spec, file = getattr(main, "__spec__", None), getattr(main, "__file__", None)

@@ -12,7 +12,7 @@ from enum import IntEnum
 from importlib import import_module
 from typing import Any, Final, NamedTuple
 
-from meshcache.codec.retry import comes_again
+from meshcache.codec.retry import is_reproducible
 from meshcache.errors import ConfigError, SerializationError
 
 __all__ = [
@@ -20,8 +20,8 @@ __all__ = [
     "MAX_EXPANDED",
     "Compression",
     "compress",
-    "compression",
-    "expand",
+    "decompress",
+    "parse_compression",
 ]
 
 COMPRESS_ABOVE: Final = 1024
@@ -61,7 +61,7 @@ _ALGORITHMS: Final[dict[Compression, Callable[[], _Algorithm]]] = {
 }
 
 
-def compression(name: object) -> Compression:
+def parse_compression(name: object) -> Compression:
     """Return the algorithm that a `compress=` option names.
 
     Raises:
@@ -84,35 +84,38 @@ def compression(name: object) -> Compression:
     return found
 
 
-def compress(body: bytes, how: Compression) -> tuple[bytes, Compression]:
+def compress(body: bytes, algorithm: Compression) -> tuple[bytes, Compression]:
     """Return the compressed body and its algorithm, or *body* if that is no larger."""
-    if how is Compression.NONE or not COMPRESS_ABOVE < len(body) <= MAX_EXPANDED:
+    if algorithm is Compression.NONE or not COMPRESS_ABOVE < len(body) <= MAX_EXPANDED:
         return body, Compression.NONE
-    smaller = _ALGORITHMS[how]().pack(body)
-    return (smaller, how) if len(smaller) < len(body) else (body, Compression.NONE)
+    smaller = _ALGORITHMS[algorithm]().pack(body)
+    return (
+        (smaller, algorithm) if len(smaller) < len(body) else (body, Compression.NONE)
+    )
 
 
-def expand(body: bytes, how: Compression) -> bytes:
+def decompress(body: bytes, algorithm: Compression) -> bytes:
     """Decompress a body.
 
     Raises:
         SerializationError: the body is corrupt or exceeds `MAX_EXPANDED`.
     """
-    if how is Compression.NONE:
+    if algorithm is Compression.NONE:
         return body
     try:
-        return _decompress_bounded(body, how)
+        return _decompress_bounded(body, algorithm)
     except Exception as error:  # Each library has its own exception class.
-        if not comes_again(error, _decompress_bounded, body, how):
+        if not is_reproducible(error, _decompress_bounded, body, algorithm):
             raise
         raise SerializationError(
-            f"{body[:40]!r} cannot be decompressed with {how.name.lower()}: {error}"
+            f"the stored value {body[:40]!r} cannot be decompressed with "
+            f"{algorithm.name.lower()}: {error}"
         ) from error
 
 
-def _decompress_bounded(body: bytes, how: Compression) -> bytes:
-    opener = _ALGORITHMS[how]().opener()
+def _decompress_bounded(body: bytes, algorithm: Compression) -> bytes:
+    opener = _ALGORITHMS[algorithm]().opener()
     data: bytes = opener.decompress(body, MAX_EXPANDED)
     if not opener.eof:
-        raise ValueError("the data is truncated or too long")
+        raise ValueError("the data is truncated, or exceeds 1 GiB when decompressed")
     return data

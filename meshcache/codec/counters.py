@@ -2,7 +2,7 @@
 
 The same bytes can be an integer in one codec and text in another, so counters are
 always stored in msgpack's format. The "msgpack" and "pickle" codecs do that already.
-Any other codec is wrapped in `Counting`, which marks integers with a prefix byte.
+Any other codec is wrapped in `CounterCodec`, which marks integers with a prefix byte.
 """
 
 from __future__ import annotations
@@ -14,7 +14,15 @@ from meshcache.codec.pickled import PickleCodec
 from meshcache.codec.values import BytesCodec, Codec, JsonCodec
 from meshcache.errors import SerializationError
 
-__all__ = ["MAX_COUNTER", "NUMBERS", "Counted", "Counting", "add", "countable", "start"]
+__all__ = [
+    "MAX_COUNTER",
+    "NUMBERS",
+    "CounterCodec",
+    "Increment",
+    "add_counter_support",
+    "encode_counter",
+    "increment_counter",
+]
 
 NUMBERS: Final = MsgpackCodec()
 """The codec of every counter."""
@@ -26,38 +34,38 @@ _MARK: Final = b"\xc0"
 """A byte that starts no msgpack integer, JSON text or pickle."""
 
 
-def countable(codec: Codec) -> Codec:
+def add_counter_support(codec: Codec) -> Codec:
     """Return *codec*, wrapped if necessary so that it can read counters."""
-    if isinstance(codec, MsgpackCodec | PickleCodec | Counting):
+    if isinstance(codec, MsgpackCodec | PickleCodec | CounterCodec):
         return codec
-    return Counting(codec)
+    return CounterCodec(codec)
 
 
 @final
-class Counting:
+class CounterCodec:
     """A wrapper that adds counter support to a codec. Thread-safe.
 
     A custom codec still encodes the integers passed to `set`, since it may encrypt
     them. With such a codec, `incr` works only on counters that `incr` created.
     """
 
-    __slots__ = ("_ours", "_raw", "inner", "name")
+    __slots__ = ("_is_builtin", "_raw", "inner", "name")
 
     def __init__(self, inner: Codec) -> None:
         self.inner: Final = inner
         self.name: Final = inner.name
-        self._ours = isinstance(inner, JsonCodec | BytesCodec)
+        self._is_builtin = isinstance(inner, JsonCodec | BytesCodec)
         self._raw = isinstance(inner, BytesCodec)
 
     def encode(self, value: object) -> bytes:
-        """Return the bytes of *value*; see `Codec`."""
-        if self._ours and type(value) is int:
+        """Encode *value*; see `Codec`."""
+        if self._is_builtin and type(value) is int:
             return _MARK + NUMBERS.encode(value)
         data = value if self._raw and type(value) is bytes else self.inner.encode(value)
         return _MARK + data if data[:1] == _MARK else data
 
     def decode(self, data: bytes) -> object:
-        """Return the value whose bytes are *data*; see `Codec`."""
+        """Decode *data*; see `Codec`."""
         if data[:1] != _MARK:
             return data if self._raw else self.inner.decode(data)
         # The marker precedes either a counter or a value that starts with that byte.
@@ -65,20 +73,20 @@ class Counting:
         return (self.inner if rest.startswith(_MARK) else NUMBERS).decode(rest)
 
 
-def start(codec: Codec, number: int) -> bytes:
+def encode_counter(codec: Codec, number: int) -> bytes:
     """Encode a new counter with the value *number*, for a cache with this codec."""
     plain = NUMBERS.encode(number)
-    return _MARK + plain if isinstance(codec, Counting) else plain
+    return _MARK + plain if isinstance(codec, CounterCodec) else plain
 
 
-class Counted(NamedTuple):
+class Increment(NamedTuple):
     """An incremented counter: its stored bytes, and its value encoded by `NUMBERS`."""
 
     stored: bytes
     number: bytes
 
 
-def add(stored: bytes, delta: int, like: bytes) -> Counted | None:
+def increment_counter(stored: bytes, delta: int, like: bytes) -> Increment | None:
     """Add *delta* to a stored counter; return None if the value is not a counter.
 
     Args:
@@ -96,4 +104,4 @@ def add(stored: bytes, delta: int, like: bytes) -> Counted | None:
     if type(number) is not int:
         return None
     encoded = NUMBERS.encode(number + delta)
-    return Counted(mark + encoded, encoded)
+    return Increment(mark + encoded, encoded)

@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
-from meshcache.codec.compression import Compression, expand
+from meshcache.codec.compression import Compression, decompress
 from meshcache.errors import SerializationError
 from meshcache.wire.fields import MAX_TAGS
 
@@ -72,7 +72,7 @@ class Envelope(NamedTuple):
         tags: the hashes of the value's tags, at most `MAX_TAGS`.
         kind: whether the body is a value or a cached error.
         flags: 32 bits set by a Memcached client.
-        compression: the body's compression; `opened` removes it.
+        compression: the body's compression; `decompress` removes it.
     """
 
     body: bytes
@@ -86,8 +86,8 @@ class Envelope(NamedTuple):
     def wrap(self) -> bytes:
         """Return the bytes to store: only the body if there is no metadata."""
         body, keep_ms, cost_ms, tags, kind, flags, compression = self
-        said = keep_ms or cost_ms or tags or kind or flags or compression
-        if not said and not body.startswith(MARK):
+        has_metadata = keep_ms or cost_ms or tags or kind or flags or compression
+        if not has_metadata and not body.startswith(MARK):
             return body
         written: int = kind
         if flags:
@@ -97,7 +97,7 @@ class Envelope(NamedTuple):
         head = _HEAD.pack(MARK[0], written, keep_ms, min(cost_ms, MAX_COST_MS), count)
         return head + _TAGS[count].pack(*tags) + body
 
-    def opened(self) -> Envelope:
+    def decompress(self) -> Envelope:
         """Return this envelope with its body decompressed.
 
         Raises:
@@ -105,7 +105,7 @@ class Envelope(NamedTuple):
         """
         if self.compression is Compression.NONE:
             return self
-        body = expand(self.body, self.compression)
+        body = decompress(self.body, self.compression)
         return self._replace(body=body, compression=Compression.NONE)
 
     def fresh_until(self, expires: float) -> float:
@@ -133,7 +133,7 @@ def unwrap(stored: bytes) -> Envelope:
         return Envelope(body, keep_ms, cost_ms, tags, kind, flags, compression)
     except (StructError, ValueError, IndexError) as error:
         raise SerializationError(
-            f"{stored[:40]!r} has a malformed envelope: {error}"
+            f"the stored value {stored[:40]!r} has a malformed envelope: {error}"
         ) from error
 
 

@@ -17,10 +17,15 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, final
 
 from msgpack import ExtType, Timestamp
 
-from meshcache.codec.refusal import Refusal, why_not
-from meshcache.codec.retry import comes_again
+from meshcache.codec.diagnostics import UnsupportedValue, explain_unsupported
+from meshcache.codec.retry import is_reproducible
 from meshcache.codec.scalars import SCALARS
-from meshcache.codec.types import NESTING, Returned, class_named, registered
+from meshcache.codec.types import (
+    CONTAINER_TYPES,
+    ReturnTypes,
+    find_converter,
+    find_converter_by_name,
+)
 from meshcache.errors import SerializationError
 
 if TYPE_CHECKING:
@@ -29,10 +34,10 @@ if TYPE_CHECKING:
 __all__ = [
     "MARK_HEADER",
     "Marks",
-    "boxed",
-    "extended",
+    "box_lookalikes",
+    "decode_scalar",
+    "encode_extension",
     "may_hold_lookalikes",
-    "scalar",
 ]
 
 _BIG_INT: Final = ord("I")
@@ -50,13 +55,13 @@ _LOOKALIKES: Final = frozenset({bytearray, memoryview, ExtType, Timestamp})
 _LOOKALIKE_BYTES: Final = bytes([*range(0xC4, 0xCA), *range(0xD4, 0xD9)])
 """The first bytes of msgpack's bin and ext families."""
 
-_SEARCHED_TYPES: Final = _LOOKALIKES | NESTING
+_SEARCHED_TYPES: Final = _LOOKALIKES | CONTAINER_TYPES
 
 
 # --- encoding --------------------------------------------------------------------
 
 
-def extended(value: Any, returned: Returned | None = None) -> object:
+def encode_extension(value: Any, returned: ReturnTypes | None = None) -> object:
     """Return the msgpack representation of a type that msgpack does not support.
 
     Args:
@@ -64,49 +69,55 @@ def extended(value: Any, returned: Returned | None = None) -> object:
         returned: classes that are allowed in addition to the registered ones.
 
     Raises:
-        Refusal: decoding would not give an equal value.
+        UnsupportedValue: decoding would not give an equal value.
     """
     cls = type(value)
-    form = _FORMS.get(cls)
-    if form is not None:
+    encoder = _ENCODERS.get(cls)
+    if encoder is not None:
         try:
-            return form(value)
+            return encoder(value)
         except ValueError as error:
-            raise Refusal(
+            raise UnsupportedValue(
                 value, f"cannot be serialized without loss: {error}"
             ) from error
     return _encode_registered(value.value if cls is _Boxed else value, returned)
 
 
-def _encode_registered(value: Any, returned: Returned | None) -> object:
-    known = registered(type(value))
-    if known is None and returned is not None:
-        known = returned.known(type(value))
-    if known is None:
-        raise Refusal(value, *why_not(type(value)))
+def _encode_registered(value: Any, returned: ReturnTypes | None) -> object:
+    converter = find_converter(type(value))
+    if converter is None and returned is not None:
+        converter = returned.find_by_class(type(value))
+    if converter is None:
+        raise UnsupportedValue(value, *explain_unsupported(type(value)))
     try:
-        payload = known.take(value)
+        payload = converter.to_payload(value)
     except Exception as error:  # A custom encode= may raise anything.
-        if not comes_again(error, known.take, value):
+        if not is_reproducible(error, converter.to_payload, value):
             raise
-        raise Refusal(value, f"cannot be serialized without loss: {error}") from error
-    return [_OBJECT, known.name, boxed(payload)]
+        raise UnsupportedValue(
+            value, f"cannot be serialized without loss: {error}"
+        ) from error
+    return [_OBJECT, converter.name, box_lookalikes(payload)]
 
 
 def _encode_big_int(value: int) -> ExtType:
     return ExtType(_BIG_INT, value.to_bytes(value.bit_length() // 8 + 1, signed=True))
 
 
-def _scalar_form(code: int, pack: Callable[[Any], bytes]) -> Callable[[Any], object]:
+def _make_scalar_encoder(
+    code: int, pack: Callable[[Any], bytes]
+) -> Callable[[Any], object]:
     return lambda value: ExtType(code, pack(value))
 
 
-_FORMS: Final[dict[type[Any], Callable[[Any], object]]] = {
+_ENCODERS: Final[dict[type[Any], Callable[[Any], object]]] = {
     int: _encode_big_int,
     tuple: lambda value: [_TUPLE, *value],
     set: lambda value: [_SET, *value],
     frozenset: lambda value: [_FROZENSET, *value],
-    **{scalar.cls: _scalar_form(scalar.code, scalar.pack) for scalar in SCALARS},
+    **{
+        scalar.cls: _make_scalar_encoder(scalar.code, scalar.pack) for scalar in SCALARS
+    },
 }
 
 
@@ -120,48 +131,54 @@ class _Boxed(NamedTuple):
 
 
 def may_hold_lookalikes(data: bytes) -> bool:
-    """Return whether the encoded *data* could contain a look-alike.
+    """Return whether *data* could hold an object that decodes as another type.
 
     If no byte can start a bin or an ext, the value does not need to be searched.
     """
     return len(data.translate(None, _LOOKALIKE_BYTES)) != len(data)
 
 
-def boxed(value: Any) -> Any:
-    """Return *value* with its look-alikes boxed: itself, if there are none.
+def box_lookalikes(value: Any) -> Any:
+    """Wrap the objects in *value* that msgpack would decode as another type.
+
+    Returns *value* itself if it has none.
 
     Raises:
-        Refusal: one of them is not registered.
+        UnsupportedValue: such an object's class is not registered.
     """
-    if type(value) not in NESTING:
+    if type(value) not in CONTAINER_TYPES:
         return _box(value)
     seen: set[int] = set()
     todo = [value]
-    for nest in todo:
-        kinds = set(map(type, nest))
-        if type(nest) is dict:
-            kinds.update(map(type, nest.values()))
+    for container in todo:
+        kinds = set(map(type, container))
+        if type(container) is dict:
+            kinds.update(map(type, container.values()))
         if kinds.isdisjoint(_SEARCHED_TYPES):
             continue
         if not kinds.isdisjoint(_LOOKALIKES):
             return _box(value)
         # A registered type's payload may be cyclic; msgpack has not checked it yet.
-        if id(nest) not in seen:
-            seen.add(id(nest))
-            items = [*nest, *nest.values()] if type(nest) is dict else nest
-            todo.extend(item for item in items if type(item) in NESTING)
+        if id(container) not in seen:
+            seen.add(id(container))
+            items = (
+                [*container, *container.values()]
+                if type(container) is dict
+                else container
+            )
+            todo.extend(item for item in items if type(item) in CONTAINER_TYPES)
     return value
 
 
 def _box(value: Any) -> Any:
     cls = type(value)
     if cls in _LOOKALIKES:
-        if registered(cls) is None:
-            raise Refusal(value, *why_not(cls))
+        if find_converter(cls) is None:
+            raise UnsupportedValue(value, *explain_unsupported(cls))
         return _Boxed(value)
     if cls is dict:
         return {_box(key): _box(item) for key, item in value.items()}
-    if cls in NESTING:
+    if cls in CONTAINER_TYPES:
         return cls(_box(item) for item in value)
     return value
 
@@ -169,7 +186,7 @@ def _box(value: Any) -> Any:
 # --- decoding --------------------------------------------------------------------
 
 
-def scalar(code: int, data: bytes) -> object:
+def decode_scalar(code: int, data: bytes) -> object:
     """Decode a scalar extension. Malformed data raises the scalar's own error."""
     return _SCALARS[code](data)
 
@@ -184,7 +201,7 @@ class Marks:
 
     __slots__ = ("_makers", "_open", "_returned")
 
-    def __init__(self, returned: Returned | None = None) -> None:
+    def __init__(self, returned: ReturnTypes | None = None) -> None:
         self._returned = returned
         self._makers: dict[object, Callable[[Any], object]] = {}
         self._open = 0
@@ -192,7 +209,7 @@ class Marks:
     def extension(self, code: int, data: bytes) -> object:
         """Decode an extension into a scalar or a mark."""
         if data or code not in _MARKS:
-            return scalar(code, data)
+            return decode_scalar(code, data)
         self._open += 1
         return _MARKS[code]
 
@@ -206,27 +223,27 @@ class Marks:
 
     def _decode_object(self, items: list[Any]) -> object:
         _, name, payload = items
-        make = self._makers.get(name)
-        if make is None:
-            make = self._makers[name] = self._find_decoder(name)
-        return make(payload)
+        from_payload = self._makers.get(name)
+        if from_payload is None:
+            from_payload = self._makers[name] = self._find_decoder(name)
+        return from_payload(payload)
 
     def _find_decoder(self, name: object) -> Callable[[Any], object]:
-        known = class_named(name) if type(name) is str else None
-        if known is None and self._returned is not None:
-            known = self._returned.named(name)
-        if known is None:
+        converter = find_converter_by_name(name) if type(name) is str else None
+        if converter is None and self._returned is not None:
+            converter = self._returned.find_by_name(name)
+        if converter is None:
             raise SerializationError(
-                f"The value holds a {name}, and no class of that name is known in this "
-                "process. Import its module before reading, and register it with "
-                "meshcache.register if it is more than an Enum or a named tuple."
+                f"The cached value contains a {name}, but that class is unknown in "
+                "this process. Import its module before reading and, unless it is an "
+                "Enum or a named tuple, register it with meshcache.register."
             )
-        return known.make
+        return converter.from_payload
 
     def check(self) -> None:
-        """Raise ValueError if a mark began no list."""
+        """Raise ValueError if a container mark was not at the start of a list."""
         if self._open:
-            raise ValueError("a container mark outside a list")
+            raise ValueError("the data has a container mark outside a list")
 
 
 class _Mark(NamedTuple):
@@ -238,7 +255,7 @@ class _Mark(NamedTuple):
 def _rebuild_set(items: list[Any]) -> set[object]:
     value = set(items)
     if len(value) != len(items):
-        raise ValueError("a set with a duplicate element")
+        raise ValueError("the stored set has a duplicate element")
     return value
 
 

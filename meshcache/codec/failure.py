@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 from meshcache.codec.values import MsgpackCodec
 from meshcache.errors import SerializationError
 
-__all__ = ["Failure", "packed", "unpacked"]
+__all__ = ["Failure", "decode_failure", "encode_failure"]
 
 _codec: Final = MsgpackCodec()
 
@@ -21,12 +21,12 @@ class Failure(NamedTuple):
     args: bytes
 
 
-def packed(failure: Failure) -> bytes:
-    """Return *failure* as bytes to store."""
+def encode_failure(failure: Failure) -> bytes:
+    """Encode a loader's exception for the store."""
     return _codec.encode(tuple(failure))
 
 
-def unpacked(data: bytes) -> Failure:
+def decode_failure(data: bytes) -> Failure:
     """Decode a stored failure.
 
     Raises:
@@ -35,4 +35,6 @@ def unpacked(data: bytes) -> Failure:
     found = _codec.decode(data)
     if isinstance(found, tuple) and [*map(type, found)] == [str, str, str, bytes]:
         return Failure(*found)
-    raise SerializationError(f"{data[:40]!r} is not a valid cached error")
+    raise SerializationError(
+        f"the stored value {data[:40]!r} is not a valid cached error"
+    )

@@ -1,14 +1,14 @@
-"""Keys: one encoding for each value, and one value for each encoding.
+"""The canonical, reversible encoding of cache keys.
 
-Two keys share an entry exactly if they are of the same type and content, all the way
-down: `1`, `True`, `1.0`, `"1"`, `b"1"`, `(1,)` and `[1]` are seven keys. The encoding
+Two keys share an entry exactly if they have the same type and content at every
+depth: `1`, `True`, `1.0`, `"1"`, `b"1"`, `(1,)` and `[1]` are seven keys. The encoding
 is the same in every process, on every machine and in every version of meshcache, and
 it can be decoded, so that an owner can run a loader from the key alone.
 
     key        one letter for the type, then the content to the end
     element    length (one byte, or FF and four), then a key
     int        i  hexadecimal                 str    s  UTF-8, surrogates passed
-    float      f  eight bytes as they are     bytes  b  as they are
+    float      f  eight bytes, IEEE 754       bytes  b  unchanged
     tuple      (  elements                    list   [  elements
     dict       {  pairs of elements, sorted
     set        <  elements, sorted            frozenset  |  elements, sorted
@@ -16,7 +16,7 @@ it can be decoded, so that an owner can run a loader from the key alone.
     a class    Y  its name, as a str's content
     named tuple, frozen pydantic model, path, numpy scalar, a library's time zone
                V  class, the payload that it has as a value
-    any class  K  class, what its `__cache_key__` says; cannot be decoded
+    any class  K  class, the result of its `__cache_key__`; cannot be decoded
 
 `n`, `F` and `T` are None, False and True; the other letters are those of `scalars`.
 
@@ -36,21 +36,21 @@ from struct import Struct
 from typing import TYPE_CHECKING, Any, Final
 
 from meshcache import native
-from meshcache.codec.forms import (
+from meshcache.codec.converters import (
+    Converter,
     Kind,
-    Known,
     enum_token,
-    field_names,
     is_frozen_model,
     is_named_tuple,
-    like_built_in,
-    structure,
+    list_dataclass_fields,
+    make_record_converter,
+    make_subclass_converter,
 )
-from meshcache.codec.library import in_library, is_immutable
-from meshcache.codec.refusal import brief, called, in_short
-from meshcache.codec.retry import comes_again
+from meshcache.codec.diagnostics import format_class, format_error, format_value
+from meshcache.codec.library import find_library_converter, is_immutable
+from meshcache.codec.retry import is_reproducible
 from meshcache.codec.scalars import SCALARS, Scalar
-from meshcache.codec.types import class_named, key_name
+from meshcache.codec.types import find_converter_by_name, key_name
 from meshcache.errors import KeyRefused, ValueTooLarge
 from meshcache.hashing import key_hash
 from meshcache.redaction import redact_key
@@ -93,8 +93,8 @@ def encode_key(value: Any, *, name: str = "key") -> bytes:
     else:
         try:
             data = _encode(value, 0)
-        except _Refusal as refusal:
-            raise KeyRefused(refusal.explain(name)) from None
+        except _UnsupportedKey as unsupported:
+            raise KeyRefused(unsupported.explain(name)) from None
     if len(data) > MAX_KEY_BYTES:
         raise ValueTooLarge(_explain_size(len(data)))
     return data
@@ -124,11 +124,15 @@ def decode_key(data: bytes) -> object:
     except KeyRefused:
         raise
     except Exception as error:  # a registered class may raise anything
-        if not comes_again(error, _decode, data, 0):
+        if not is_reproducible(error, _decode, data, 0):
             raise
-        raise KeyRefused(f"{redact_key(data)} is no key: {in_short(error)}") from error
+        raise KeyRefused(
+            f"{redact_key(data)} is not a valid encoded key: {format_error(error)}"
+        ) from error
     if not canonical:
-        raise KeyRefused(f"{redact_key(data)} is not how this key is written.")
+        raise KeyRefused(
+            f"The encoded key {redact_key(data)} is not in canonical form."
+        )
     return value
 
 
@@ -154,7 +158,9 @@ def _encode_elements(
 ) -> bytes:
     """Encode *tag* and the elements; *step* gives an element's path for errors."""
     if depth >= MAX_KEY_DEPTH:
-        raise _Refusal(f"nests over {MAX_KEY_DEPTH} levels, or contains itself", "")
+        raise _UnsupportedKey(
+            f"nests over {MAX_KEY_DEPTH} levels, or contains itself", ""
+        )
     parts = [tag]
     total = 0
     try:
@@ -173,8 +179,8 @@ def _encode_elements(
             if total > MAX_KEY_BYTES:
                 # Lists that share their items can expand beyond available memory.
                 raise ValueTooLarge(_explain_size(total))
-    except _Refusal as refusal:
-        refusal.path.append(step(len(parts) - 1))
+    except _UnsupportedKey as unsupported:
+        unsupported.path.append(step(len(parts) - 1))
         raise
     return b"".join(parts)
 
@@ -201,19 +207,21 @@ def _encode_dict(value: dict[object, object], depth: int) -> bytes:
 
 def _encode_pair(pair: tuple[object, object], depth: int) -> bytes:
     def step(index: int) -> str:
-        return f"[{brief(pair[0])}]" if index else ".keys()"
+        return f"[{format_value(pair[0])}]" if index else ".keys()"
 
     return _encode_elements(b"", pair, depth, step)
 
 
-def _scalar(code: int, pack: Callable[[Any], bytes]) -> Callable[[Any, int], bytes]:
+def _make_scalar_encoder(
+    code: int, pack: Callable[[Any], bytes]
+) -> Callable[[Any, int], bytes]:
     tag = bytes([code])
 
     def encode(value: object, _depth: int) -> bytes:
         try:
             return tag + pack(value)
         except ValueError as error:
-            raise _Refusal(f"has no stable encoding: {error}", "") from None
+            raise _UnsupportedKey(f"has no stable encoding: {error}", "") from None
 
     return encode
 
@@ -230,7 +238,9 @@ _ENCODERS: Final[dict[type[Any], Callable[[Any, int], bytes]]] = {
     dict: _encode_dict,
     set: lambda value, depth: _encode_set(b"<", value, depth),
     frozenset: lambda value, depth: _encode_set(b"|", value, depth),
-    **{scalar.cls: _scalar(scalar.code, scalar.pack) for scalar in SCALARS},
+    **{
+        scalar.cls: _make_scalar_encoder(scalar.code, scalar.pack) for scalar in SCALARS
+    },
 }
 
 
@@ -239,77 +249,81 @@ def _encode_object(cls: type[Any], value: Any, depth: int) -> bytes:
     if hasattr(cls, "__cache_key__"):
         return _encode_opaque(cls, value.__cache_key__, depth)
     if issubclass(cls, type):
-        return b"Y" + _name(value).encode("utf-8", "surrogatepass")
+        return b"Y" + _get_key_name(value).encode("utf-8", "surrogatepass")
     if issubclass(cls, Enum):
-        return _encode_elements(b"E", (_name(cls), _token(value)), depth, _index)
-    names = field_names(cls)
+        return _encode_elements(
+            b"E", (_get_key_name(cls), _get_enum_token(value)), depth, _index
+        )
+    names = list_dataclass_fields(cls)
     if names is None or not cls.__dataclass_params__.frozen:
         return _encode_payload(cls, value, depth)
     return _encode_dataclass(cls, value, sorted(names), depth)
 
 
 @lru_cache(maxsize=256)
-def _find_form(cls: type[Any]) -> Known | None:
+def _find_immutable_converter(cls: type[Any]) -> Converter | None:
     """Return the value encoding of an immutable class; None for any other class."""
     if is_named_tuple(cls):
-        return like_built_in(cls, _name(cls))
+        return make_subclass_converter(cls, _get_key_name(cls))
     if is_frozen_model(cls):
-        return structure(cls, _name(cls))
-    known = in_library(cls)
-    return known if known is not None and is_immutable(known.name) else None
+        return make_record_converter(cls, _get_key_name(cls))
+    converter = find_library_converter(cls)
+    return converter if converter is not None and is_immutable(converter.name) else None
 
 
 def _encode_payload(cls: Any, value: Any, depth: int) -> bytes:
-    form = _find_form(cls)
-    if form is None:
-        raise _Refusal(*_explain_type(cls))
+    converter = _find_immutable_converter(cls)
+    if converter is None:
+        raise _UnsupportedKey(*_explain_type(cls))
     try:
-        payload = form.take(value)
+        payload = converter.to_payload(value)
     except ValueError as error:
-        raise _Refusal(f"has no stable encoding: {error}", "") from None
-    return _encode_elements(b"V", (form.name, payload), depth, lambda _: "")
+        raise _UnsupportedKey(f"has no stable encoding: {error}", "") from None
+    return _encode_elements(b"V", (converter.name, payload), depth, lambda _: "")
 
 
 def _encode_opaque(cls: type[Any], token: object, depth: int) -> bytes:
-    way = ".__cache_key__"
+    accessor = ".__cache_key__"
     if callable(token) and not isinstance(token, type):
-        way, token = way + "()", token()
-    return _encode_elements(b"K", (_name(cls), token), depth, lambda _: way)
+        accessor, token = accessor + "()", token()
+    return _encode_elements(
+        b"K", (_get_key_name(cls), token), depth, lambda _: accessor
+    )
 
 
 def _encode_dataclass(
     cls: type[Any], value: Any, names: list[str], depth: int
 ) -> bytes:
     """Encode the fields sorted by name, so that reordering them keeps the key."""
-    parts: list[object] = [_name(cls)]
+    parts: list[object] = [_get_key_name(cls)]
     for name in names:
         if not hasattr(value, name):
-            raise _Refusal(f"has no value in its field {name!r}", "")
+            raise _UnsupportedKey(f"has no value in its field {name!r}", "")
         parts += (name, getattr(value, name))
     return _encode_elements(b"@", parts, depth, lambda index: f".{parts[index - 1]}")
 
 
-def _token(member: Enum) -> str | int:
+def _get_enum_token(member: Enum) -> str | int:
     try:
         return enum_token(member)
     except ValueError as error:
-        raise _Refusal(f"has no stable encoding: {error}", "") from None
+        raise _UnsupportedKey(f"has no stable encoding: {error}", "") from None
 
 
-def _name(cls: type[Any]) -> str:
+def _get_key_name(cls: type[Any]) -> str:
     name = key_name(cls)
     if name is None:
-        raise _Refusal(
-            f"is of type {called(cls)}, and that name may mean several classes",
+        raise _UnsupportedKey(
+            f"is of type {format_class(cls)}, whose name is not unique",
             "Define the class at the top of a module, or register it with a name=.",
         )
     return name
 
 
-# --- refusing --------------------------------------------------------------------
+# --- error messages --------------------------------------------------------------
 
 
-class _Refusal(Exception):
+class _UnsupportedKey(Exception):
     """Collects the path to an unsupported object while the stack unwinds."""
 
     def __init__(self, why: str, remedy: str) -> None:
@@ -329,27 +343,27 @@ class _Refusal(Exception):
 
 def _explain_type(cls: type[Any]) -> tuple[str, str]:
     """Return why instances of *cls* have no stable encoding, and the remedy."""
-    why = f"is of type {called(cls)}, "
+    why = f"is of type {format_class(cls)}, "
     if cls in {bytearray, memoryview}:
-        return why + "which can change", "Pass bytes."
-    if field_names(cls) is not None:
+        return why + "which is mutable", "Convert it to bytes."
+    if list_dataclass_fields(cls) is not None:
         remedy = "Make it @dataclass(frozen=True) or define __cache_key__(self) on it."
-        return why + "a dataclass that can change", remedy
+        return why + "a mutable dataclass", remedy
     if hasattr(cls, "__pydantic_fields__"):
         remedy = "Configure it with frozen=True or define __cache_key__(self) on it."
-        return why + "a model that can change", remedy
+        return why + "a mutable pydantic model", remedy
     base = next((base for base in cls.__mro__ if base in _ENCODERS), None)
     if base is not None:
         plain = base.__name__
-        why += f"a subclass that may mean more than a {plain} of the same content"
+        why += f"a subclass that may behave differently from an equal {plain}"
         return why, f"Pass a plain {plain} or define __cache_key__(self) on the class."
     why += (
-        "which has no stable encoding: Python tells its instances apart by address or "
+        "which has no stable encoding: Python identifies its instances by address or "
         "hash, and those differ between processes"
     )
     remedy = (
-        "Pass what identifies it (an id, a name, a tuple of such), or define "
-        "__cache_key__(self) on the class to return that."
+        "Pass an identifier instead (an id, a name or a tuple), or define "
+        "__cache_key__(self) on the class to return one."
     )
     return why, remedy
 
@@ -359,7 +373,7 @@ def _explain_type(cls: type[Any]) -> tuple[str, str]:
 
 def _decode(data: bytes, depth: int) -> object:
     if depth > MAX_KEY_DEPTH:
-        raise ValueError("it nests too deeply")
+        raise ValueError(f"the key nests over {MAX_KEY_DEPTH} levels")
     return _DECODERS[data[:1]](data[1:], depth)
 
 
@@ -385,7 +399,7 @@ def _decode_elements(data: bytes, depth: int) -> list[object]:
 def _make_constant_decoder(value: object) -> Callable[[bytes, int], object]:
     def decode(data: bytes, _depth: int) -> object:
         if data:
-            raise ValueError("something follows")
+            raise ValueError("the key has extra bytes after None, True or False")
         return value
 
     return decode
@@ -414,20 +428,20 @@ def _decode_dataclass(data: bytes, depth: int) -> object:
 
 def _decode_payload(data: bytes, depth: int) -> object:
     name, payload = _decode_elements(data, depth)
-    known = class_named(name) if isinstance(name, str) else None
-    cls: Any = known and known.cls
-    form = cls and _find_form(cls)
-    if form is None:
+    converter = find_converter_by_name(name) if isinstance(name, str) else None
+    cls: Any = converter and converter.cls
+    converter = cls and _find_immutable_converter(cls)
+    if converter is None:
         raise KeyRefused(_explain_unknown(name, "class"))
-    return form.make(payload)
+    return converter.from_payload(payload)
 
 
 def _decode_class(data: bytes, _depth: int) -> object:
     name = data.decode("utf-8", "surrogatepass")
-    known = class_named(name)
-    if known is None:
+    converter = find_converter_by_name(name)
+    if converter is None:
         raise KeyRefused(_explain_unknown(name, "class"))
-    return known.cls
+    return converter.cls
 
 
 def _decode_opaque(_data: bytes, _depth: int) -> object:
@@ -439,15 +453,15 @@ def _decode_opaque(_data: bytes, _depth: int) -> object:
 
 def _build_instance(kind: Kind, name: object, payload: object) -> object:
     """Return the instance, if its class is registered here. Imports nothing."""
-    known = class_named(name) if isinstance(name, str) else None
-    if known is None or known.kind is not kind:
+    converter = find_converter_by_name(name) if isinstance(name, str) else None
+    if converter is None or converter.kind is not kind:
         raise KeyRefused(_explain_unknown(name, kind.value))
-    return known.make(payload)
+    return converter.from_payload(payload)
 
 
 def _explain_unknown(name: object, what: str) -> str:
     return (
-        f"The key holds {name}, and no {what} of that name is registered in this "
+        f"The key contains {name}, but no {what} of that name is registered in this "
         "process; register it with meshcache.register."
     )
 

@@ -10,7 +10,7 @@ import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from meshcache.codec.forms import Kind, Known
+from meshcache.codec.converters import Converter, Kind
 from meshcache.codec.zones import (
     is_library_zone,
     pack_library_zone,
@@ -20,28 +20,33 @@ from meshcache.codec.zones import (
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-__all__ = ["bring_in", "in_library", "is_immutable", "named_in_library"]
+__all__ = [
+    "find_library_converter",
+    "find_library_converter_by_name",
+    "import_allowed_module",
+    "is_immutable",
+]
 
 _IMPORTABLE_MODULES: Final = frozenset({"http", "markupsafe"})
 """Modules that decoding may import for their subclasses of built-in types."""
 
 
-class _Form(NamedTuple):
+class _Conversion(NamedTuple):
     """Functions that turn an instance into a payload, and back."""
 
-    take: Callable[[Any], object]
-    make: Callable[[type[Any], Any], object]
+    to_payload: Callable[[Any], object]
+    from_payload: Callable[[type[Any], Any], object]
 
 
-def _make_constructor_form(take: Callable[[Any], list[object]]) -> _Form:
-    return _Form(take, lambda cls, parts: cls(*parts))
+def _convert_by_constructor(to_payload: Callable[[Any], list[object]]) -> _Conversion:
+    return _Conversion(to_payload, lambda cls, parts: cls(*parts))
 
 
-_TEXT: Final = _Form(str, lambda cls, text: cls(text))
+_TEXT: Final = _Conversion(str, lambda cls, text: cls(text))
 _ZONE: Final = "datetime:tzinfo"
 
 
-def _take_ordered(value: Any) -> object:
+def _dump_ordered_dict(value: Any) -> object:
     if vars(value):
         raise ValueError(f"the attribute {min(vars(value))!r} would be lost")
     return dict(value)
@@ -55,18 +60,18 @@ _FACTORIES: Final = {
 }
 
 
-def _take_defaults(value: Any) -> object:
+def _dump_defaultdict(value: Any) -> object:
     factory = value.default_factory
     name = getattr(factory, "__name__", "")
     if factory is not None and _FACTORIES.get(name) is not factory:
         raise ValueError(
             f"its factory {name or factory!r} is a function, not a built-in class; "
-            "return dict(...) of it"
+            "convert it with dict()"
         )
     return [name if factory else None, dict.copy(value)]
 
 
-def _make_defaults(cls: type[Any], parts: Any) -> object:
+def _load_defaultdict(cls: type[Any], parts: Any) -> object:
     name, items = parts
     return cls(None if name is None else _FACTORIES[name], items)
 
@@ -85,14 +90,14 @@ def _describe_dtype(dtype: Any) -> object:
     return described
 
 
-def _dtype(described: object) -> Any:
+def _parse_dtype(described: object) -> Any:
     dtype = import_module("numpy.lib.format").descr_to_dtype(described)
     if dtype.hasobject:
-        raise ValueError(f"a dtype of objects: {described!r}")
+        raise ValueError(f"the stored dtype {described!r} holds Python objects")
     return dtype
 
 
-def _take_array(value: Any) -> object:
+def _dump_array(value: Any) -> object:
     columns = value.flags.f_contiguous and not value.flags.c_contiguous
     order = "F" if columns else "C"
     return [
@@ -103,39 +108,41 @@ def _take_array(value: Any) -> object:
     ]
 
 
-def _make_array(cls: type[Any], parts: Any) -> object:
+def _load_array(cls: type[Any], parts: Any) -> object:
     described, shape, order, data = parts
-    value = cls(shape, _dtype(described), data, order=order)
+    value = cls(shape, _parse_dtype(described), data, order=order)
     if value.nbytes != len(data):
         raise ValueError("the data does not match the array's shape")
     return value.copy(order)  # An array backed by bytes is read-only.
 
 
-def _take_number(value: Any) -> object:
+def _dump_number(value: Any) -> object:
     return [_describe_dtype(value.dtype), value.tobytes()]
 
 
-def _make_number(_cls: type[Any], parts: Any) -> object:
+def _load_number(_cls: type[Any], parts: Any) -> object:
     described, data = parts
-    return import_module("numpy").ndarray((), _dtype(described), data).copy()[()]
+    return import_module("numpy").ndarray((), _parse_dtype(described), data).copy()[()]
 
 
 # --- the table -------------------------------------------------------------------
 
-_FORMS: Final[dict[str, _Form]] = {
-    "builtins:bytearray": _Form(bytes, lambda cls, data: cls(data)),
-    "builtins:range": _make_constructor_form(
+_CONVERSIONS: Final[dict[str, _Conversion]] = {
+    "builtins:bytearray": _Conversion(bytes, lambda cls, data: cls(data)),
+    "builtins:range": _convert_by_constructor(
         lambda value: [value.start, value.stop, value.step]
     ),
-    "collections:OrderedDict": _Form(_take_ordered, lambda cls, items: cls(items)),
-    "collections:defaultdict": _Form(_take_defaults, _make_defaults),
-    "collections:deque": _make_constructor_form(
+    "collections:OrderedDict": _Conversion(
+        _dump_ordered_dict, lambda cls, items: cls(items)
+    ),
+    "collections:defaultdict": _Conversion(_dump_defaultdict, _load_defaultdict),
+    "collections:deque": _convert_by_constructor(
         lambda value: [list(value), value.maxlen]
     ),
-    "fractions:Fraction": _make_constructor_form(
+    "fractions:Fraction": _convert_by_constructor(
         lambda value: [value.numerator, value.denominator]
     ),
-    "time:struct_time": _make_constructor_form(
+    "time:struct_time": _convert_by_constructor(
         lambda value: list(value.__reduce__()[1])
     ),
     **dict.fromkeys(
@@ -154,37 +161,37 @@ _FORMS: Final[dict[str, _Form]] = {
         ],
         _TEXT,
     ),
-    _ZONE: _Form(pack_library_zone, lambda _cls, data: unpack_library_zone(data)),
-    _ARRAY: _Form(_take_array, _make_array),
-    _NUMBER: _Form(_take_number, _make_number),
+    _ZONE: _Conversion(pack_library_zone, lambda _cls, data: unpack_library_zone(data)),
+    _ARRAY: _Conversion(_dump_array, _load_array),
+    _NUMBER: _Conversion(_dump_number, _load_number),
 }
 
 
-def in_library(cls: type[Any]) -> Known | None:
-    """Return the encoding of *cls*, if the table has it."""
+def find_library_converter(cls: type[Any]) -> Converter | None:
+    """Return the converter for *cls*, if it is a supported library class."""
     module = cls.__module__
     if module == "numpy" and sys.modules[module].generic in cls.__mro__:
-        return _bind_form(cls, _NUMBER)
+        return _make_converter(cls, _NUMBER)
     if is_library_zone(cls):
-        return _bind_form(cls, _ZONE)
+        return _make_converter(cls, _ZONE)
     # Since 3.13 the classes of pathlib have another module, and they may move again.
     name = f"{module.partition('.')[0]}:{cls.__qualname__}"
-    known = _bind_form(cls, name) if name in _FORMS else None
-    return known if known is None or _import_class(name) is cls else None
+    converter = _make_converter(cls, name) if name in _CONVERSIONS else None
+    return converter if converter is None or _import_class(name) is cls else None
 
 
 def is_immutable(name: str) -> bool:
-    """Return whether *name* is an immutable class of the table, usable in a key."""
+    """Return whether *name* is an immutable library class, usable in a key."""
     mutable = _ARRAY, "builtins:bytearray", "collections:"
-    return name in _FORMS and not name.startswith(mutable)
+    return name in _CONVERSIONS and not name.startswith(mutable)
 
 
-def named_in_library(name: str) -> Known | None:
-    """Return the encoding of a class by its name, importing its module if needed."""
-    return _bind_form(_import_class(name), name) if name in _FORMS else None
+def find_library_converter_by_name(name: str) -> Converter | None:
+    """Return the converter for a class by its name, importing its module if needed."""
+    return _make_converter(_import_class(name), name) if name in _CONVERSIONS else None
 
 
-def bring_in(name: str) -> None:
+def import_allowed_module(name: str) -> None:
     """Import the module of the class *name*, if it is on the allow list."""
     module = name.partition(":")[0]
     if module in _IMPORTABLE_MODULES:
@@ -197,6 +204,8 @@ def _import_class(name: str) -> type[Any]:
     return cls
 
 
-def _bind_form(cls: type[Any], name: str) -> Known:
-    take, make = _FORMS[name]
-    return Known(cls, name, Kind.CUSTOM, take, lambda payload: make(cls, payload))
+def _make_converter(cls: type[Any], name: str) -> Converter:
+    to_payload, from_payload = _CONVERSIONS[name]
+    return Converter(
+        cls, name, Kind.CUSTOM, to_payload, lambda payload: from_payload(cls, payload)
+    )

@@ -8,17 +8,22 @@ from typing import TYPE_CHECKING, Final, final
 from msgpack import Packer, unpackb
 
 from meshcache import native
+from meshcache.codec.diagnostics import (
+    UnsupportedValue,
+    format_class,
+    format_error,
+    make_decode_error,
+)
 from meshcache.codec.extensions import (
     MARK_HEADER,
     Marks,
-    boxed,
-    extended,
+    box_lookalikes,
+    decode_scalar,
+    encode_extension,
     may_hold_lookalikes,
-    scalar,
 )
-from meshcache.codec.refusal import Refusal, called, in_short, not_an_encoding
-from meshcache.codec.retry import comes_again
-from meshcache.codec.types import Returned
+from meshcache.codec.retry import is_reproducible
+from meshcache.codec.types import ReturnTypes
 from meshcache.errors import SerializationError
 
 if TYPE_CHECKING:
@@ -48,9 +53,13 @@ class MsgpackCodec:
     decode: Final[Callable[[bytes], object]]
     """Decodes a value. Raises SerializationError for bad data or an unknown class."""
 
-    def __init__(self, returned: Returned | None = None) -> None:
+    def __init__(self, returned: ReturnTypes | None = None) -> None:
         self._returned: Final = returned
-        default = extended if returned is None else partial(extended, returned=returned)
+        default = (
+            encode_extension
+            if returned is None
+            else partial(encode_extension, returned=returned)
+        )
         self._packer: Final = partial(
             Packer, default=default, strict_types=True, buf_size=1024
         )
@@ -63,7 +72,7 @@ class MsgpackCodec:
         # are atomic, so threads share the idle ones without a lock.
         self._idle: list[Packer] = []
 
-    def __reduce__(self) -> tuple[type[MsgpackCodec], tuple[Returned | None]]:
+    def __reduce__(self) -> tuple[type[MsgpackCodec], tuple[ReturnTypes | None]]:
         return MsgpackCodec, (self._returned,)
 
     def encode(self, value: object) -> bytes:
@@ -75,22 +84,24 @@ class MsgpackCodec:
         try:
             data = self._pack(value)
             if may_hold_lookalikes(data):
-                safe = boxed(value)
+                safe = box_lookalikes(value)
                 return data if safe is value else self._pack(safe)
-        except Refusal as refusal:
-            raise SerializationError(refusal.explain(value)) from refusal.__cause__
+        except UnsupportedValue as unsupported:
+            raise SerializationError(
+                unsupported.explain(value)
+            ) from unsupported.__cause__
         except Exception as error:  # msgpack's limits on depth and length
-            if not comes_again(error, self._encode_again, value):
+            if not is_reproducible(error, self._encode_again, value):
                 raise
             raise SerializationError(
-                f"The {called(type(value))} cannot be encoded; it nests too deeply, "
-                f"contains itself or is too long ({in_short(error)})"
+                f"The {format_class(type(value))} cannot be encoded; it nests too "
+                f"deeply, contains itself or is too long ({format_error(error)})"
             ) from error
         return data
 
     def _encode_again(self, value: object) -> None:
         self._pack(value)
-        self._pack(boxed(value))
+        self._pack(box_lookalikes(value))
 
     def _pack(self, value: object) -> bytes:
         try:
@@ -110,26 +121,26 @@ class MsgpackCodec:
         return data
 
 
-def _decode(data: bytes, *, returned: Returned | None = None) -> object:
+def _decode(data: bytes, *, returned: ReturnTypes | None = None) -> object:
     try:
         return _unpack(data, returned)
     except SerializationError:
         raise
     except Exception as error:  # a registered class may raise anything
-        if not comes_again(error, _unpack, data, returned):
+        if not is_reproducible(error, _unpack, data, returned):
             raise
-        raise not_an_encoding(data, MsgpackCodec.name, error) from error
+        raise make_decode_error(data, MsgpackCodec.name, error) from error
 
 
 _DECODE: Final = native.decoder(_decode)
 
 
-def _unpack(data: bytes, returned: Returned | None) -> object:
+def _unpack(data: bytes, returned: ReturnTypes | None) -> object:
     if data.find(MARK_HEADER) >= 0:
         return _unpack_marked(data, Marks(returned))
     value: object = unpackb(
         data,
-        ext_hook=scalar,
+        ext_hook=decode_scalar,
         strict_map_key=False,
         unicode_errors="surrogatepass",
         timestamp=_AS_FLOAT,

@@ -9,10 +9,10 @@ from __future__ import annotations
 import pickle
 from typing import Final, final
 
+from meshcache.codec.diagnostics import format_class, format_error, make_decode_error
 from meshcache.codec.msgpacked import MsgpackCodec
-from meshcache.codec.refusal import called, in_short, not_an_encoding
-from meshcache.codec.retry import comes_again
-from meshcache.codec.types import SIGNS
+from meshcache.codec.retry import is_reproducible
+from meshcache.codec.types import SENTINEL_TYPES
 from meshcache.errors import SerializationError
 
 __all__ = ["PickleCodec"]
@@ -37,25 +37,25 @@ class PickleCodec:
     name: Final = "pickle"
 
     def encode(self, value: object) -> bytes:
-        """Return the bytes of *value*.
+        """Pickle *value*.
 
         Raises:
-            SerializationError: it cannot be pickled.
+            SerializationError: the value cannot be pickled.
         """
         if type(value) is int:
             return _numbers.encode(value)
-        if type(value) in SIGNS:
+        if type(value) in SENTINEL_TYPES:
             raise SerializationError(
                 f"{value!r} is a marker for no value; store None instead."
             )
         try:
             return pickle.dumps(value, _PROTOCOL)
         except Exception as error:  # a class may raise anything
-            if not comes_again(error, pickle.dumps, value, _PROTOCOL):
+            if not is_reproducible(error, pickle.dumps, value, _PROTOCOL):
                 raise
             raise SerializationError(
-                f"The {called(type(value))} cannot be pickled "
-                f"({in_short(error)}). Store plain data instead: a list in "
+                f"The {format_class(type(value))} cannot be pickled "
+                f"({format_error(error)}). Store plain data instead: a list in "
                 "place of a generator, a name or an id in place of a "
                 "connection, a lock or a function."
             ) from error
@@ -65,9 +65,9 @@ class PickleCodec:
         if not data.startswith(_HEADER):
             return _numbers.decode(data)
         try:
-            value: object = pickle.loads(data)  # noqa: S301 - `Region` sees to it
+            value: object = pickle.loads(data)  # noqa: S301 - `Region` requires trust
         except Exception as error:  # a class may raise anything
-            if not comes_again(error, pickle.loads, data):
+            if not is_reproducible(error, pickle.loads, data):
                 raise
-            raise not_an_encoding(data, self.name, error) from error
+            raise make_decode_error(data, self.name, error) from error
         return value

@@ -11,13 +11,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-__all__ = ["comes_again"]
+__all__ = ["is_reproducible"]
 
 
-def comes_again(error: Exception, do: Callable[..., object], *args: Any) -> bool:
-    """Return whether calling `do(*args)` again raises the same type as *error*."""
+def is_reproducible(
+    error: Exception, operation: Callable[..., object], *args: Any
+) -> bool:
+    """Return whether a second call of *operation* raises the same type as *error*."""
     try:
-        do(*args)
-    except Exception as second:  # noqa: BLE001 - it is what we want to know
+        operation(*args)
+    except Exception as second:  # noqa: BLE001 - only its type is compared
         return type(second) is type(error)
     return False

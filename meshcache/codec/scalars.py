@@ -31,7 +31,7 @@ __all__ = ["SCALARS", "Scalar"]
 
 
 class Scalar(NamedTuple):
-    """One class of `SCALARS`."""
+    """The type code and the pack and unpack functions of one scalar class."""
 
     code: int
     cls: type[Any]
@@ -65,38 +65,38 @@ def _unpack_offset(data: bytes) -> timezone:
     if not rest:
         return timezone(offset)
     if rest[:1] != b"=":
-        raise ValueError("not a fixed offset")
+        raise ValueError("the stored UTC offset is malformed")
     return timezone(offset, rest[1:].decode("utf-8", "surrogatepass"))
 
 
-def _pack_region(zone: ZoneInfo) -> bytes:
+def _pack_zoneinfo(zone: ZoneInfo) -> bytes:
     # A zone made by ZoneInfo.from_file has None for a key, whatever typeshed says.
     if not ZONE_NAME.fullmatch(zone.key or ""):
-        raise ValueError(f"{zone!r} has no IANA name that other processes could find")
+        raise ValueError(f"{zone!r} has no IANA name; create it with ZoneInfo(name)")
     return zone.key.encode()
 
 
-def _unpack_region(data: bytes) -> ZoneInfo:
+def _unpack_zoneinfo(data: bytes) -> ZoneInfo:
     key = data.decode("ascii")
     if not ZONE_NAME.fullmatch(key):
-        raise ValueError("not an IANA zone name")
+        raise ValueError("the stored time zone is not an IANA zone name")
     return ZoneInfo(key)
 
 
 def _pack_zone(zone: tzinfo | None) -> bytes:
-    """Return nothing for a naive time, else a letter and the zone."""
+    """Encode a time zone as a type code and its data; None encodes as empty."""
     if zone is None:
         return b""
     if type(zone) is timezone:
         return b"O" + _pack_offset(zone)
     if type(zone) is ZoneInfo:
-        return b"Z" + _pack_region(zone)
+        return b"Z" + _pack_zoneinfo(zone)
     cls = type(zone)
     if is_library_zone(cls):
         return b"L" + pack_library_zone(zone)
     raise ValueError(
-        f"its zone is a {cls.__module__}.{cls.__qualname__}; only the zones of "
-        "datetime, pydantic, pytz and dateutil, and ZoneInfo, come back the same"
+        f"its zone is a {cls.__module__}.{cls.__qualname__}, which is not supported; "
+        "use a time zone from zoneinfo, datetime, pydantic, pytz or dateutil"
     )
 
 
@@ -106,10 +106,10 @@ def _unpack_zone(data: bytes) -> tzinfo | None:
     if data[:1] == b"O":
         return _unpack_offset(data[1:])
     if data[:1] == b"Z":
-        return _unpack_region(data[1:])
+        return _unpack_zoneinfo(data[1:])
     if data[:1] == b"L":
         return unpack_library_zone(data[1:])
-    raise ValueError("not a time zone")
+    raise ValueError("the stored time zone has an unknown type code")
 
 
 # --- dates and times -------------------------------------------------------------
@@ -176,7 +176,7 @@ def _unpack_decimal(data: bytes) -> Decimal:
     value = Decimal(data.decode("ascii"))
     if _pack_decimal(value) != data:
         # Without traps in the decimal context, invalid text parses as NaN.
-        raise ValueError("not a canonical decimal")
+        raise ValueError("the stored Decimal is not in canonical form")
     return value
 
 
@@ -202,7 +202,7 @@ SCALARS: Final = (
     Scalar(ord("H"), time, _pack_time, _unpack_time),
     Scalar(ord("P"), timedelta, _pack_timedelta, _unpack_timedelta),
     Scalar(ord("O"), timezone, _pack_offset, _unpack_offset),
-    Scalar(ord("Z"), ZoneInfo, _pack_region, _unpack_region),
+    Scalar(ord("Z"), ZoneInfo, _pack_zoneinfo, _unpack_zoneinfo),
     Scalar(ord("Q"), Decimal, _pack_decimal, _unpack_decimal),
     Scalar(ord("U"), UUID, _pack_uuid, _unpack_uuid),
     Scalar(ord("C"), complex, _pack_complex, _unpack_complex),

@@ -20,9 +20,24 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, overload
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
-from meshcache.codec.classes import find, is_found, is_known_by_name, name_of
-from meshcache.codec.forms import Kind, Known, enumeration, like_built_in, structure
-from meshcache.codec.library import bring_in, in_library, named_in_library
+from meshcache.codec.classes import (
+    find_class,
+    get_class_name,
+    has_unique_name,
+    is_resolvable,
+)
+from meshcache.codec.converters import (
+    Converter,
+    Kind,
+    make_enum_converter,
+    make_record_converter,
+    make_subclass_converter,
+)
+from meshcache.codec.library import (
+    find_library_converter,
+    find_library_converter_by_name,
+    import_allowed_module,
+)
 from meshcache.errors import ConfigError
 from meshcache.model import Missing, Unset
 
@@ -30,24 +45,24 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 __all__ = [
+    "CONTAINER_TYPES",
     "MAX_NAME",
-    "NATIVE",
-    "NESTING",
-    "SIGNS",
-    "Returned",
-    "class_named",
+    "NATIVE_TYPES",
+    "SENTINEL_TYPES",
+    "ReturnTypes",
+    "find_converter",
+    "find_converter_by_name",
     "key_name",
-    "no_more_than_content",
+    "make_implicit_converter",
     "register",
-    "registered",
 ]
 
 T = TypeVar("T")
 
 MAX_NAME: Final = 255
-"""The greatest length of a registered name, in characters."""
+"""The maximum length of a registered name, in characters."""
 
-NATIVE: Final = frozenset(
+NATIVE_TYPES: Final = frozenset(
     {
         *(type(None), bool, int, float, complex, str, bytes),
         *(list, tuple, dict, set, frozenset),
@@ -57,16 +72,16 @@ NATIVE: Final = frozenset(
 )
 """The exact classes that are supported without registration."""
 
-NESTING: Final = frozenset({list, tuple, dict, set, frozenset})
-"""The containers among `NATIVE`."""
+CONTAINER_TYPES: Final = frozenset({list, tuple, dict, set, frozenset})
+"""The containers among `NATIVE_TYPES`."""
 
-SIGNS: Final = frozenset({Missing, Unset})
+SENTINEL_TYPES: Final = frozenset({Missing, Unset})
 """The types of `MISSING` and `UNSET`, which cannot be stored."""
 
-_by_class: dict[type[Any], Known] = {}
-_by_name: dict[str, Known] = {}
-_implicit: dict[type[Any], Known] = {}
-"""Encodings of the classes seen so far that need no registration."""
+_by_class: dict[type[Any], Converter] = {}
+_by_name: dict[str, Converter] = {}
+_implicit: dict[type[Any], Converter] = {}
+"""Converters for the classes seen so far that need no registration."""
 
 
 @overload
@@ -125,51 +140,51 @@ def register(
     return _register(cls, name, encode, decode)
 
 
-class Returned(Protocol):
+class ReturnTypes(Protocol):
     """The classes that one function may return, besides the registered ones."""
 
-    def known(self, cls: type[Any]) -> Known | None:
-        """Return the encoding of exactly this class, or None."""
+    def find_by_class(self, cls: type[Any]) -> Converter | None:
+        """Return the converter for exactly this class, or None."""
 
-    def named(self, name: object) -> Known | None:
-        """Return the encoding of the class with this name, or None."""
+    def find_by_name(self, name: object) -> Converter | None:
+        """Return the converter for the class with this name, or None."""
 
 
-def registered(cls: type[Any]) -> Known | None:
-    """Return the encoding of exactly this class; None if it is not supported."""
+def find_converter(cls: type[Any]) -> Converter | None:
+    """Return the converter for exactly this class; None if it is not supported."""
     return _by_class.get(cls) or _implicit.get(cls) or _find_implicit(cls)
 
 
-def class_named(name: str) -> Known | None:
-    """Return the encoding of the class with this name, or None.
+def find_converter_by_name(name: str) -> Converter | None:
+    """Return the converter for the class with this name, or None.
 
-    Imports nothing but a few modules that are named in `library`.
+    Only the few modules listed in `library` may be imported for it.
     """
-    known = _by_name.get(name) or named_in_library(name)
-    if known is not None:
-        return known
-    bring_in(name)
-    cls = find(name)
-    return None if cls is None else registered(cls)
+    converter = _by_name.get(name) or find_library_converter_by_name(name)
+    if converter is not None:
+        return converter
+    import_allowed_module(name)
+    cls = find_class(name)
+    return None if cls is None else find_converter(cls)
 
 
-def _find_implicit(cls: type[Any]) -> Known | None:
-    """Find and cache the encoding of a class that needs no registration."""
-    known = in_library(cls)
-    if known is None and is_found(cls):
-        known = no_more_than_content(cls)
-    if known is not None:
-        _implicit[cls] = known
-    return known
+def _find_implicit(cls: type[Any]) -> Converter | None:
+    """Find and cache the converter for a class that needs no registration."""
+    converter = find_library_converter(cls)
+    if converter is None and is_resolvable(cls):
+        converter = make_implicit_converter(cls)
+    if converter is not None:
+        _implicit[cls] = converter
+    return converter
 
 
-def no_more_than_content(cls: type[Any]) -> Known | None:
-    """Return the encoding of an Enum or of a subclass of a built-in class."""
-    if cls in SIGNS:
+def make_implicit_converter(cls: type[Any]) -> Converter | None:
+    """Return the converter for an Enum or of a subclass of a built-in class."""
+    if cls in SENTINEL_TYPES:
         return None
     if issubclass(cls, Enum):
-        return enumeration(cls, name_of(cls))
-    return like_built_in(cls, name_of(cls))
+        return make_enum_converter(cls, get_class_name(cls))
+    return make_subclass_converter(cls, get_class_name(cls))
 
 
 def key_name(cls: type[Any]) -> str | None:
@@ -178,11 +193,11 @@ def key_name(cls: type[Any]) -> str | None:
     An importable class always uses `module:qualname`, so registering it later does not
     change any key. Other classes use their registered name.
     """
-    if is_known_by_name(cls):
-        return name_of(cls)
-    known = _by_class.get(cls)
-    if known is not None:
-        return known.name
+    if has_unique_name(cls):
+        return get_class_name(cls)
+    converter = _by_class.get(cls)
+    if converter is not None:
+        return converter.name
     # Classes defined in a function share a qualified name, so keys would collide.
     return None if "<locals>" in cls.__qualname__ else f"__main__:{cls.__qualname__}"
 
@@ -197,35 +212,35 @@ def _register(
     decode: Callable[[Any], T] | None,
 ) -> type[T]:
     if not isinstance(cls, type):
-        raise ConfigError(f"register() takes a class, not {cls!r}.")
-    if cls in NATIVE:
+        raise ConfigError(f"register() got {cls!r}; pass a class, not an instance.")
+    if cls in NATIVE_TYPES:
         raise ConfigError(
             f"{cls.__qualname__} is already supported; do not register it."
         )
     if (encode is None) != (decode is None):
         raise ConfigError(
-            f"Registering {cls.__qualname__} takes both encode= and decode=, or neither"
+            f"To register {cls.__qualname__}, pass both encode= and decode=, or neither"
         )
-    name = _checked_name(cls, name)
+    name = _check_name(cls, name)
     if encode is not None and decode is not None:
-        known = _make_custom_form(cls, name, encode, decode)
+        converter = _make_custom_converter(cls, name, encode, decode)
     elif issubclass(cls, Enum):
-        known = enumeration(cls, name)
+        converter = make_enum_converter(cls, name)
     else:
-        known = _make_field_form(cls, name)
-    _add_to_registry(known)
+        converter = _make_field_converter(cls, name)
+    _add_to_registry(converter)
     return cls
 
 
-def _checked_name(cls: type[Any], name: str | None) -> str:
+def _check_name(cls: type[Any], name: str | None) -> str:
     if name is None:
-        if not is_known_by_name(cls):
+        if not has_unique_name(cls):
             raise ConfigError(
-                f"{name_of(cls)} has no unique name that other processes can "
+                f"{get_class_name(cls)} has no unique name that other processes can "
                 "import. Give it one: "
                 f'register(name="{cls.__name__.lower()}").'
             )
-        return name_of(cls)
+        return get_class_name(cls)
     if not name or len(name) > MAX_NAME or ":" in name:
         raise ConfigError(
             f"name={name!r} must have 1 to {MAX_NAME} characters and no colon "
@@ -234,58 +249,60 @@ def _checked_name(cls: type[Any], name: str | None) -> str:
     return name
 
 
-def _add_to_registry(known: Known) -> None:
-    """Add *known* to both tables, replacing an earlier registration of the class."""
-    mine = _by_class.get(known.cls)
-    if mine is not None and mine.name != known.name:
+def _add_to_registry(converter: Converter) -> None:
+    """Register a converter, replacing any earlier one for the same class."""
+    previous = _by_class.get(converter.cls)
+    if previous is not None and previous.name != converter.name:
         raise ConfigError(
-            f"{name_of(known.cls)} is registered as {mine.name!r} already; "
-            f"it cannot be {known.name!r} as well."
+            f"{get_class_name(converter.cls)} is already registered as "
+            f"{previous.name!r} and cannot also be {converter.name!r}; use one name."
         )
     # Keys use the qualified name of an importable class, not its custom name.
-    names = {known.name}
-    if is_known_by_name(known.cls):
-        names.add(name_of(known.cls))
+    names = {converter.name}
+    if has_unique_name(converter.cls):
+        names.add(get_class_name(converter.cls))
     holders = [_by_name[name] for name in names if name in _by_name]
     for holder in holders:
-        if name_of(holder.cls) != name_of(known.cls):
+        if get_class_name(holder.cls) != get_class_name(converter.cls):
             raise ConfigError(
-                f"The name {holder.name!r} belongs to {name_of(holder.cls)}; "
-                f"register {name_of(known.cls)} under another name=."
+                f"The name {holder.name!r} belongs to {get_class_name(holder.cls)}; "
+                f"register {get_class_name(converter.cls)} under another name=."
             )
     for holder in holders:
         _by_class.pop(holder.cls, None)
-    _by_class[known.cls] = known
-    _by_name.update(dict.fromkeys(names, known))
+    _by_class[converter.cls] = converter
+    _by_name.update(dict.fromkeys(names, converter))
 
 
-def _make_field_form(cls: type[Any], name: str) -> Known:
+def _make_field_converter(cls: type[Any], name: str) -> Converter:
     try:
-        known = structure(cls, name)
+        converter = make_record_converter(cls, name)
     except TypeError as error:
         raise ConfigError(
-            f"{name_of(cls)} cannot be made from its fields alone ({error}). "
+            f"{get_class_name(cls)} cannot be rebuilt from its fields ({error}). "
             "Register it with encode=... and decode=..."
         ) from error
-    if known is None:
+    if converter is None:
         raise ConfigError(
-            f"{name_of(cls)} is not an Enum, dataclass, attrs class or "
+            f"{get_class_name(cls)} is not an Enum, dataclass, attrs class or "
             "pydantic model (@register goes above @dataclass). Provide "
             "conversion functions: register(cls, encode=..., decode=...)."
         )
-    return known
+    return converter
 
 
-def _make_custom_form(
+def _make_custom_converter(
     cls: type[T],
     name: str,
     encode: Callable[[T], object],
     decode: Callable[[Any], T],
-) -> Known:
-    def make(payload: Any) -> object:
+) -> Converter:
+    def from_payload(payload: Any) -> object:
         instance = decode(payload)
         if type(instance) is not cls:
-            raise ValueError(f"decode= made a {type(instance)}, not a {cls}")
+            raise ValueError(
+                f"the decode= function returned a {type(instance)}, not a {cls}"
+            )
         return instance
 
-    return Known(cls, name, Kind.CUSTOM, encode, make)
+    return Converter(cls, name, Kind.CUSTOM, encode, from_payload)

@@ -11,9 +11,14 @@ import json
 from math import isfinite
 from typing import TYPE_CHECKING, Any, Final, Protocol, final, runtime_checkable
 
+from meshcache.codec.diagnostics import (
+    UnsupportedValue,
+    format_class,
+    format_error,
+    make_decode_error,
+)
 from meshcache.codec.msgpacked import MsgpackCodec
 from meshcache.codec.pickled import PickleCodec
-from meshcache.codec.refusal import Refusal, called, in_short, not_an_encoding
 from meshcache.errors import ConfigError, SerializationError
 
 if TYPE_CHECKING:
@@ -37,10 +42,10 @@ class Codec(Protocol):
         """The codec's name in options and error messages."""
 
     def encode(self, value: object) -> bytes:
-        """Return the bytes of *value*."""
+        """Serialize *value* to bytes."""
 
     def decode(self, data: bytes) -> object:
-        """Return the value whose bytes are *data*."""
+        """Deserialize bytes that `encode` returned."""
 
 
 def codec(spec: str | Codec) -> Codec:
@@ -73,16 +78,16 @@ class BytesCodec:
     name: Final = "bytes"
 
     def encode(self, value: object) -> bytes:
-        """Return *value*; SerializationError unless it is bytes."""
+        """Return *value* unchanged; raise SerializationError unless it is bytes."""
         if type(value) is bytes:
             return value
         raise SerializationError(
-            f"The bytes codec stores bytes, not {called(type(value))}. Convert "
-            'it, or give the cache codec="msgpack".'
+            f"The bytes codec stores bytes, not {format_class(type(value))}. Convert "
+            'it, or create the cache with codec="msgpack".'
         )
 
     def decode(self, data: bytes) -> object:
-        """Return *data*."""
+        """Return the stored bytes unchanged."""
         return data
 
 
@@ -99,10 +104,10 @@ class JsonCodec:
     name: Final = "json"
 
     def encode(self, value: object) -> bytes:
-        """Return the bytes of *value*.
+        """Serialize *value* to bytes.
 
         Raises:
-            SerializationError: JSON would change it.
+            SerializationError: JSON would change the value.
         """
         try:
             _check_json(value)
@@ -110,21 +115,23 @@ class JsonCodec:
                 value, ensure_ascii=False, allow_nan=False, separators=(",", ":")
             )
             return text.encode()
-        except Refusal as refusal:
+        except UnsupportedValue as refusal:
             raise SerializationError(refusal.explain(value)) from None
         except (ValueError, RecursionError) as error:
             raise SerializationError(
-                f"JSON cannot hold the value ({in_short(error)})"
+                f"The value cannot be serialized as JSON ({format_error(error)})"
             ) from error
 
     def decode(self, data: bytes) -> object:
         """Decode *data*; raise SerializationError if it is malformed."""
         try:
             value: object = json.loads(
-                data.decode(), parse_float=_finite, parse_constant=_finite
+                data.decode(),
+                parse_float=_parse_finite_float,
+                parse_constant=_parse_finite_float,
             )
         except (ValueError, RecursionError) as error:
-            raise not_an_encoding(data, self.name, error) from error
+            raise make_decode_error(data, self.name, error) from error
         return value
 
 
@@ -138,9 +145,9 @@ def _check_json(root: object) -> None:
         value = todo.pop()
         cls = type(value)
         if cls not in _JSON:
-            raise Refusal(
+            raise UnsupportedValue(
                 value,
-                f"is of type {called(cls)}, which JSON would change",
+                f"is of type {format_class(cls)}, which JSON would change",
                 _USE_MSGPACK,
             )
         if cls in {list, dict} and id(value) not in seen:
@@ -154,14 +161,16 @@ def _json_items(value: Any) -> Iterable[object]:
         items = value.values()
         for key in value:
             if type(key) is not str:
-                raise Refusal(key, "is a key that JSON would make a str", _USE_MSGPACK)
+                raise UnsupportedValue(
+                    key, "is a dict key that JSON would turn into a str", _USE_MSGPACK
+                )
     return items
 
 
-_USE_MSGPACK: Final = 'Convert it, or give the cache codec="msgpack".'
+_USE_MSGPACK: Final = 'Convert it, or create the cache with codec="msgpack".'
 
 
-def _finite(text: str) -> float:
+def _parse_finite_float(text: str) -> float:
     number = float(text)
     if not isfinite(number):
         raise ValueError(f"{text} is not a valid JSON number")

@@ -1,6 +1,6 @@
 """Time zones of pydantic, pytz and dateutil, as a class name and its arguments.
 
-A zone comes back as an instance of the same class, since the classes differ in their
+A zone is decoded as an instance of the same class, since the classes differ in their
 arithmetic and their methods. A library is imported only to decode one of its zones.
 """
 
@@ -27,7 +27,7 @@ def is_library_zone(cls: type) -> bool:
 
 
 def pack_library_zone(zone: tzinfo) -> bytes:
-    """Encode a zone; raise ValueError if it would not come back equal."""
+    """Encode a zone; raise ValueError if it would decode to a different zone."""
     kind, *arguments = description = _describe_zone(zone)
     try:
         rebuilt = _BUILDERS[kind](*arguments)
@@ -77,7 +77,7 @@ def _build_local_zone(*description: object) -> object:
 
 def _check_name(name: str) -> str:
     if not ZONE_NAME.fullmatch(name):
-        raise LookupError("not an IANA zone name")
+        raise LookupError("the time zone name is not an IANA zone name")
     return name
 
 

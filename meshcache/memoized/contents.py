@@ -5,7 +5,7 @@ from __future__ import annotations
 from copy import copy
 from typing import Any, Final
 
-from meshcache.codec.forms import field_names
+from meshcache.codec.converters import list_dataclass_fields
 from meshcache.codec.keys import MAX_KEY_DEPTH, encode_key
 
 __all__ = ["is_mutable", "list_dict_orders", "snapshot"]
@@ -24,7 +24,7 @@ def _read_fields(value: Any) -> dict[str, Any]:
             return {}
         names = (*cls.model_fields, "__pydantic_extra__", "__pydantic_private__")
     elif getattr(getattr(cls, "__dataclass_params__", None), "frozen", False):
-        names = tuple(field_names(cls) or ())
+        names = tuple(list_dataclass_fields(cls) or ())
     else:
         return {}
     return {name: getattr(value, name, None) for name in names}

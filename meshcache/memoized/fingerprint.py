@@ -34,8 +34,8 @@ from typing import Any, Final, get_args
 
 from xxhash import xxh3_64
 
-from meshcache.codec.retry import comes_again
-from meshcache.codec.types import NATIVE
+from meshcache.codec.retry import is_reproducible
+from meshcache.codec.types import NATIVE_TYPES
 from meshcache.memoized import inspection, sources
 from meshcache.memoized.bytecode import CodeSummary, Reference, Step, summarize_code
 from meshcache.memoized.definitions import Module, Namespace, Statement
@@ -84,7 +84,7 @@ def compute_fingerprint(
     try:
         return walk()
     except Exception as error:  # No object of the application's may break the call.
-        if not comes_again(error, walk):
+        if not is_reproducible(error, walk):
             raise
         _log.warning(
             "this process does not share the results of %s with other processes, "
@@ -385,7 +385,7 @@ class _Walk:
                 pending += islice(items, max(0, MAX_DEFINITIONS - len(pending)))
             elif has_type(value, ModuleType):
                 self._add_value("a module", value)
-            elif type(value) not in NATIVE:
+            elif type(value) not in NATIVE_TYPES:
                 pending += inspection.find_wrapped(value)
 
     def _describe(self, value: Any, depth: int) -> str:

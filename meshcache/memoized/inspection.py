@@ -17,8 +17,8 @@ from pathlib import PurePath
 from types import FunctionType, MemberDescriptorType, MethodType
 from typing import Any, Final
 
-from meshcache.codec.forms import structured
-from meshcache.codec.types import NATIVE, NESTING
+from meshcache.codec.converters import list_record_fields
+from meshcache.codec.types import CONTAINER_TYPES, NATIVE_TYPES
 
 __all__ = [
     "UNKNOWN",
@@ -37,7 +37,7 @@ __all__ = [
 UNKNOWN: Final = object()
 """The value of a name or attribute that cannot be read."""
 
-_SCALARS: Final = (NATIVE - NESTING) | {range}
+_SCALARS: Final = (NATIVE_TYPES - CONTAINER_TYPES) | {range}
 _WRAPPERS: Final[dict[type, tuple[str, ...]]] = {
     MethodType: ("__func__", "__self__"),
     classmethod: ("__func__",),
@@ -96,7 +96,7 @@ def read_fields(value: object) -> dict[str, Any] | None:
     """Return the fields of a dataclass, model or namespace; None for other objects."""
     if has_base(type(value), "SimpleNamespace", "_AttributeHolder"):
         return read_attributes(value)
-    names = structured(type(value))
+    names = list_record_fields(type(value))
     if names is None:
         return None
     return {name: read_attribute(value, name) for name in names}
@@ -134,7 +134,7 @@ def read_django_setting(settings: Any, name: str) -> Any:
 
 def find_settings_variables(cls: Any) -> Iterator[str]:
     """Yield the environment variables that a pydantic-settings class would read."""
-    if has_base(cls, "BaseSettings") and (fields := structured(cls)):
+    if has_base(cls, "BaseSettings") and (fields := list_record_fields(cls)):
         prefix = cls.model_config.get("env_prefix", "")
         names = {f"{prefix}{name}".lower() for name in fields}
         yield from (key for key in os.environ if key.lower().split("__")[0] in names)

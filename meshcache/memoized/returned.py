@@ -32,10 +32,14 @@ from typing import (
     is_typeddict,
 )
 
-from meshcache.codec.classes import find, is_found, name_of
-from meshcache.codec.forms import Known, structure, structured
-from meshcache.codec.retry import comes_again
-from meshcache.codec.types import no_more_than_content
+from meshcache.codec.classes import find_class, get_class_name, is_resolvable
+from meshcache.codec.converters import (
+    Converter,
+    list_record_fields,
+    make_record_converter,
+)
+from meshcache.codec.retry import is_reproducible
+from meshcache.codec.types import make_implicit_converter
 from meshcache.codec.values import Codec, MsgpackCodec
 from meshcache.memoized.inspection import read_annotations
 
@@ -59,21 +63,21 @@ class Returned:
         self._function: Final = function
         self._modules = 0
         self._classes: dict[str, type[Any]] = {}
-        self._known: dict[type[Any], Known | None] = {}
+        self._known: dict[type[Any], Converter | None] = {}
 
-    def known(self, cls: type[Any]) -> Known | None:
-        """Return the encoding of *cls*, if the function may return it."""
-        name = name_of(cls)
+    def find_by_class(self, cls: type[Any]) -> Converter | None:
+        """Return the converter for *cls*, if the function may return it."""
+        name = get_class_name(cls)
         if self._find_class(name) is not cls:
             return None
         if cls not in self._known:
             self._known[cls] = _make_form(cls, name)
         return self._known[cls]
 
-    def named(self, name: object) -> Known | None:
-        """Return the encoding of the class with this name; see `known`."""
+    def find_by_name(self, name: object) -> Converter | None:
+        """Return the converter for the class with this name; or None."""
         cls = self._find_class(name) if isinstance(name, str) else None
-        return None if cls is None else self.known(cls)
+        return None if cls is None else self.find_by_class(cls)
 
     def _find_class(self, name: str) -> type[Any] | None:
         # Search again only if a module was imported since the last search.
@@ -84,9 +88,9 @@ class Returned:
         return self._classes.get(name)
 
 
-def _make_form(cls: type[Any], name: str) -> Known | None:
+def _make_form(cls: type[Any], name: str) -> Converter | None:
     with suppress(TypeError):  # A dataclass with a built-in base has more state.
-        return structure(cls, name) or no_more_than_content(cls)
+        return make_record_converter(cls, name) or make_implicit_converter(cls)
     return None
 
 
@@ -101,7 +105,7 @@ def _read_return_hint(function: Any) -> list[object]:
     hint = _resolve_hints(function).get("return")
     if hint is Self:
         around = function.__qualname__.rpartition(".")[0]
-        return [find(f"{function.__module__}:{around}")]
+        return [find_class(f"{function.__module__}:{around}")]
     return [hint]
 
 
@@ -110,7 +114,7 @@ def _resolve_hints(thing: Any) -> dict[str, Any]:
     try:
         return get_type_hints(thing)
     except Exception as error:  # Annotations can run any code.
-        if not comes_again(error, get_type_hints, thing):
+        if not is_reproducible(error, get_type_hints, thing):
             raise
         module = sys.modules.get(thing.__module__)
         scope = getattr(thing, "__globals__", None) or vars(module)
@@ -125,7 +129,7 @@ def _resolve_hint(written: object, scope: dict[str, Any]) -> object:
     try:
         return get_type_hints(alone, scope)["it"]
     except Exception as error:  # as above
-        if not comes_again(error, get_type_hints, alone, scope):
+        if not is_reproducible(error, get_type_hints, alone, scope):
             raise
         return written
 
@@ -143,8 +147,8 @@ def _collect_classes(hints: Iterable[object]) -> dict[str, type[Any]]:
         if not isinstance(hint, type):
             todo += _split_hint(hint)
         elif hint.__module__.partition(".")[0] not in sys.stdlib_module_names:
-            name = name_of(hint)
-            if name not in found or is_found(hint):
+            name = get_class_name(hint)
+            if name not in found or is_resolvable(hint):
                 found[name] = hint
             todo += type.__subclasses__(hint)
             todo += _read_field_hints(hint)
@@ -181,7 +185,7 @@ def _read_field_hints(cls: type[Any]) -> Iterable[object]:
     if models is not None:
         return [field.annotation for field in models.values()]
     if (
-        structured(cls) is None
+        list_record_fields(cls) is None
         and not is_typeddict(cls)
         and not hasattr(cls, "_fields")
     ):

@@ -120,7 +120,7 @@ def _loads_other_value(
 ) -> Steps[bool]:
     """Run the loader, and return whether its outcome contradicts the entry."""
     op, policy, codec = request.op, request.policy, region.codec
-    envelope = unwrap(stored).opened()
+    envelope = unwrap(stored).decompress()
     scope = loading((op.hashed,), cache=region.name, key=op.key)
     try:
         value = yield CallLoader(around(request.loader), scope, op.timeout)

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.codec.envelope import MARK, unwrap
-from meshcache.codec.failure import Failure, packed, unpacked
+from meshcache.codec.failure import Failure, decode_failure, encode_failure
 from meshcache.engine.ops import (
     ALONE,
     Closed,
@@ -177,7 +177,7 @@ def _collect_parcel(
         runtime.finish(given_back, None)
     if left.kind == VALUE:
         return Got(left.content, NEVER, 0, Tier.FILL, None)
-    return Raised(unpacked(left.content)) if left.kind == FAILED else ALONE
+    return Raised(decode_failure(left.content)) if left.kind == FAILED else ALONE
 
 
 @dataclass(slots=True)
@@ -273,7 +273,9 @@ class PendingLoad:
             self._end(stored, ttl_ms, pack(VALUE, self.op.key, stored))
         elif self._may_have_waiters():
             failure = failure_of(error, scope.tag_hashes)
-            self._end(None, 0, pack(FAILED, self.op.key, packed(failure)), failure)
+            self._end(
+                None, 0, pack(FAILED, self.op.key, encode_failure(failure)), failure
+            )
         else:
             self._end(None, 0, None)  # A caller that joins just now loads next.
 

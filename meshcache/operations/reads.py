@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from meshcache.clock import NEVER, monotonic
 from meshcache.codec.envelope import MARK, Envelope, Kind, unwrap
-from meshcache.codec.failure import Failure, unpacked
+from meshcache.codec.failure import Failure, decode_failure
 from meshcache.codec.keys import encode_key
 from meshcache.engine.ops import Got, Tier
 from meshcache.errors import KeyRefused, SerializationError
@@ -232,8 +232,8 @@ def classify(
             inherit_tags(envelope.tags)
             age = region.freshness.age(envelope, got.expires, now, drawn)
             if envelope.kind is Kind.ERROR:
-                return CachedValue(None, age, got, unpacked(envelope.body))
-            envelope = envelope.opened()
+                return CachedValue(None, age, got, decode_failure(envelope.body))
+            envelope = envelope.decompress()
             body = envelope.body
         value = region.codec.decode(body)
     except SerializationError:
@@ -265,7 +265,7 @@ def keep_near(
     if stamp is not None and envelope is not None:
         stamp = stamp.tagged(envelope.tags) if envelope.tags else stamp
         until = region.freshness.near_until(envelope, until, now)
-        body = envelope.opened().body if region.copy else body
+        body = envelope.decompress().body if region.copy else body
     if stamp is None:
         return
     kept, until = body if region.copy else value, min(until, now + region.near_seconds)

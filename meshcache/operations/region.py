@@ -15,9 +15,9 @@ from typing import Any, Final, TypeAlias, final
 
 from meshcache.clock import NEVER, monotonic
 from meshcache.codec.compression import Compression, compress
-from meshcache.codec.counters import Counting, countable
+from meshcache.codec.counters import CounterCodec, add_counter_support
 from meshcache.codec.envelope import MARK, Envelope, Kind, tag_hash
-from meshcache.codec.failure import Failure, packed
+from meshcache.codec.failure import Failure, encode_failure
 from meshcache.codec.keys import encode_key, full_key
 from meshcache.codec.values import (
     BytesCodec,
@@ -91,7 +91,7 @@ class Region:
         self.prefix = name.encode() + b"\0"
         self._compute_variant = variant
         self._identities: list[tuple[bytes, str]] = []
-        self.codec: Final = countable(codec)
+        self.codec: Final = add_counter_support(codec)
         self.ttl: Final = ttl
         self.near_ttl: Final = near_ttl
         self.jitter: Final = jitter
@@ -365,7 +365,7 @@ class Region:
     def encode_error(self, failure: Failure, policy: StorePolicy) -> Loaded:
         """Encode a loader's exception for caching."""
         ttl_ms = self.ttl_ms(policy.error_ttl)
-        envelope = Envelope(packed(failure), tags=policy.tags, kind=Kind.ERROR)
+        envelope = Envelope(encode_failure(failure), tags=policy.tags, kind=Kind.ERROR)
         return envelope.wrap(), ttl_ms
 
     def tag_hashes(self, tags: str | Iterable[str]) -> tuple[int, ...]:
@@ -420,7 +420,7 @@ def _compute_near_id(
     Caches with the same name and options share them, so a cache that is created per
     request still gets near hits. Custom codecs cannot be compared, and never share.
     """
-    codec = codec.inner if isinstance(codec, Counting) else codec
+    codec = codec.inner if isinstance(codec, CounterCodec) else codec
     ours = isinstance(codec, MsgpackCodec | JsonCodec | BytesCodec | PickleCodec)
     # Interned, so that a look-up compares pointers.
     name = prefix.decode(errors="backslashreplace")

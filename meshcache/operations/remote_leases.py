@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Final, TypeAlias, TypeVar, final
 
 from meshcache.clock import monotonic
-from meshcache.codec.failure import Failure, packed, unpacked
+from meshcache.codec.failure import Failure, decode_failure, encode_failure
 from meshcache.engine.ops import (
     ALONE,
     Busy,
@@ -150,7 +150,7 @@ def fail_remote(
         if upstream and upstream.peer.member.revision and granted.lease:
             by_upstream.setdefault(upstream, {})[key] = lease_bytes(granted.lease) + key
     parts = [
-        PeerRequest(upstream, FAIL, [packed(failure), *strings.values()])
+        PeerRequest(upstream, FAIL, [encode_failure(failure), *strings.values()])
         for upstream, strings in by_upstream.items()
     ]
     replies = yield SendRequests(parts, monotonic() + runtime.config.request_timeout)
@@ -183,7 +183,7 @@ def _decode_load(stamp: Stamp, item: Item) -> Acquired:
         return _decode_lease(stamp, item)
     if status == FAILED:
         with suppress(SerializationError):
-            return Raised(unpacked(value))
+            return Raised(decode_failure(value))
     return TimedOut() if status == TIMED_OUT else ALONE
 
 

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final, TypeAlias
 
 from meshcache.clock import monotonic, time_ns
-from meshcache.codec.counters import add
+from meshcache.codec.counters import increment_counter
 from meshcache.codec.envelope import tag_hash
 from meshcache.engine.ops import (
     Broadcast,
@@ -301,7 +301,7 @@ def _result_when_disabled(verb: Verb, item: Item) -> WriteResult:
     if item.when not in {When.ANYTHING, When.NOTHING}:
         return NOTHING
     if verb is Verb.INCR:
-        counted = add(item.value, item.delta, like=item.value)
+        counted = increment_counter(item.value, item.delta, like=item.value)
         assert counted is not None
         return WriteResult(Status.HIT, counted.number)
     return DONE if verb is Verb.SET else NOTHING

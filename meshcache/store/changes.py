@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from meshcache.codec.counters import add
+from meshcache.codec.counters import increment_counter
 from meshcache.codec.envelope import MARK, Envelope, Kind, unwrap
 from meshcache.errors import SerializationError
 from meshcache.hashing import partition_of
@@ -126,7 +126,10 @@ def _meets_condition(item: Item, entry: Entry | None, found: Entry | None) -> bo
         case When.NOTHING:
             return found is None
         case When.SAME:
-            return found is not None and unwrap(found.value).opened().body == item.value
+            return (
+                found is not None
+                and unwrap(found.value).decompress().body == item.value
+            )
         case version:
             return entry is not None and entry.version == version
 
@@ -155,7 +158,7 @@ def _plan_incr(
     item: Item, found: Entry | None, expires: float
 ) -> WriteResult | tuple[bytes | None, float, WriteResult]:
     envelope = Envelope(item.value) if found is None else unwrap(found.value)
-    counted = add(envelope.body, item.delta, like=item.value)
+    counted = increment_counter(envelope.body, item.delta, like=item.value)
     if counted is None:
         return NOT_A_NUMBER
     result = WriteResult(Status.HIT, counted.number)

@@ -9,8 +9,8 @@ from meshcache.codec.compression import (
     COMPRESS_ABOVE,
     Compression,
     compress,
-    compression,
-    expand,
+    decompress,
+    parse_compression,
 )
 from meshcache.codec.envelope import Envelope, Kind, unwrap
 from meshcache.errors import ConfigError, SerializationError
@@ -22,7 +22,7 @@ PAGE = b"<tr><td>row</td></tr>" * 500
 def how(request):
     if request.param == "zstd" and sys.version_info < (3, 14):
         pytest.importorskip("backports.zstd")
-    return compression(request.param)
+    return parse_compression(request.param)
 
 
 def test_what_is_compressed_is_smaller_and_comes_back(how):
@@ -30,7 +30,7 @@ def test_what_is_compressed_is_smaller_and_comes_back(how):
 
     assert how is done
     assert len(body) < len(PAGE) / 10
-    assert PAGE == expand(body, done)
+    assert PAGE == decompress(body, done)
 
 
 @pytest.mark.parametrize(
@@ -46,7 +46,7 @@ def test_an_envelope_says_how_its_body_is_compressed(how):
     read = unwrap(envelope.wrap())
 
     assert envelope == read
-    assert Envelope(PAGE, 5, 6, (7, 8)) == read.opened()
+    assert Envelope(PAGE, 5, 6, (7, 8)) == read.decompress()
     assert Kind.VALUE is read.kind
 
 
@@ -55,17 +55,17 @@ def test_what_is_damaged_or_endless_is_refused(how, monkeypatch):
 
     for wrong in (b"", b"nonsense", body[:-1], body[:9]):
         with pytest.raises(SerializationError, match="cannot be decompressed"):
-            expand(wrong, done)
+            decompress(wrong, done)
 
     monkeypatch.setattr("meshcache.codec.compression.MAX_EXPANDED", 1000)
-    with pytest.raises(SerializationError, match="too long"):
-        expand(body, done)
+    with pytest.raises(SerializationError, match="exceeds"):
+        decompress(body, done)
 
 
 @pytest.mark.parametrize("name", ["gzip", True, 1])
 def test_an_unknown_compression_is_refused(name):
     with pytest.raises(ConfigError, match="compress="):
-        compression(name)
+        parse_compression(name)
 
 
 def test_a_compression_that_is_not_installed_says_what_to_install(monkeypatch):
@@ -73,4 +73,4 @@ def test_a_compression_that_is_not_installed_says_what_to_install(monkeypatch):
         monkeypatch.setitem(sys.modules, module, None)
 
     with pytest.raises(ConfigError, match=r"meshcache\[zstd\]"):
-        compression("zstd")
+        parse_compression("zstd")

@@ -274,7 +274,7 @@ def test_an_array_that_says_it_is_larger_than_its_bytes_is_refused():
     assert b"\x91\x03" in data
 
     for lie in (b"\x91\x7f", b"\x91\x02"):
-        with pytest.raises(SerializationError, match="not msgpack"):
+        with pytest.raises(SerializationError, match="not valid msgpack"):
             MSGPACK.decode(data.replace(b"\x91\x03", lie))
 
 

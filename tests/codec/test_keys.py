@@ -392,14 +392,17 @@ class Named(tuple):
             r"key is of type object, which has no stable encoding.*__cache_key__",
         ),
         (lambda: 0, r"key is of type function, .*address or hash"),
-        (type("f.<locals>.Local", (), {}), r"that name may mean several classes"),
+        (type("f.<locals>.Local", (), {}), r"whose name is not unique"),
         (iter([1]), r"key is of type list_iterator, "),
-        (bytearray(b"a"), r"key is of type bytearray, which can change\. Pass bytes"),
-        (memoryview(b"a"), r"key is of type memoryview, .*Pass bytes"),
+        (
+            bytearray(b"a"),
+            r"key is of type bytearray, which is mutable\. Convert it to bytes",
+        ),
+        (memoryview(b"a"), r"key is of type memoryview, .*Convert it to bytes"),
         (UserId(1), r"UserId, a subclass .* plain int .*__cache_key__"),
         (Named((1, 2)), r"Named, a subclass .*Pass a plain tuple"),
         (OrderedDict(), r"OrderedDict, a subclass .*Pass a plain dict"),
-        (Mutable(1), r"Mutable, a dataclass that can change.*frozen=True"),
+        (Mutable(1), r"Mutable, a mutable dataclass.*frozen=True"),
         ([0, object()], r"key\[1\] is of type object"),
         ((0, [1, {"a": object()}]), r"key\[1\]\[1\]\['a'\] is of type object"),
         ({len: 1}, r"key\.keys\(\) is of type builtin_function"),
@@ -430,7 +433,7 @@ def test_a_zone_of_another_library_is_refused():
     class Pytz(type(UTC).__base__):
         pass
 
-    with pytest.raises(KeyRefused, match=r"key\[0\] .*zone is a .*Pytz.*ZoneInfo"):
+    with pytest.raises(KeyRefused, match=r"key\[0\] .*zone is a .*Pytz.*zoneinfo"):
         encode_key((datetime(2024, 1, 1, tzinfo=Pytz()),))
 
 
@@ -451,7 +454,7 @@ def test_a_class_whose_name_may_mean_several_is_refused():
 
         return Row
 
-    with pytest.raises(KeyRefused, match="may mean several classes"):
+    with pytest.raises(KeyRefused, match="whose name is not unique"):
         encode_key(row_of("users")(1))
 
 
@@ -570,7 +573,7 @@ def test_a_class_that_is_not_registered_is_named_and_not_imported(monkeypatch):
     monkeypatch.setattr(types, "_by_name", {})
     data = encode_key(Color.RED).replace(b"Color", b"Other")
 
-    with pytest.raises(KeyRefused, match="Other, and no enum"):
+    with pytest.raises(KeyRefused, match="Other, but no enum"):
         decode_key(data)
 
 

@@ -123,5 +123,5 @@ def test_what_cannot_be_pickled_is_refused_by_name(value, message):
     ],
 )
 def test_what_is_no_pickle_is_refused(data):
-    with pytest.raises(SerializationError, match=r"is not (pickle|msgpack)"):
+    with pytest.raises(SerializationError, match=r"is not valid (pickle|msgpack)"):
         PICKLE.decode(data)

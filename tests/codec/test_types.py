@@ -11,14 +11,14 @@ from typing import Generic, TypeVar
 import pytest
 
 from meshcache.codec import types
-from meshcache.codec.classes import find
-from meshcache.codec.forms import Kind
+from meshcache.codec.classes import find_class
+from meshcache.codec.converters import Kind
 from meshcache.codec.types import (
     MAX_NAME,
-    class_named,
+    find_converter,
+    find_converter_by_name,
     key_name,
     register,
-    registered,
 )
 from meshcache.errors import ConfigError
 
@@ -56,16 +56,16 @@ def empty_register(monkeypatch):
 def test_the_default_name_is_module_and_qualified_name():
     register(Point)
 
-    assert f"{__name__}:Point" == registered(Point).name
-    assert registered(Point) is class_named(f"{__name__}:Point")
+    assert f"{__name__}:Point" == find_converter(Point).name
+    assert find_converter(Point) is find_converter_by_name(f"{__name__}:Point")
 
 
 def test_a_given_name_and_the_qualified_one_both_find_the_class():
     register(Point, name="point")
 
-    assert registered(Point) is class_named("point")
-    assert registered(Point) is class_named(f"{__name__}:Point")
-    assert registered(Point).name == "point"
+    assert find_converter(Point) is find_converter_by_name("point")
+    assert find_converter(Point) is find_converter_by_name(f"{__name__}:Point")
+    assert find_converter(Point).name == "point"
 
 
 def test_it_decorates_bare_and_called():
@@ -80,15 +80,15 @@ def test_it_decorates_bare_and_called():
 
     register(Color)
 
-    assert Kind.DATACLASS is registered(A).kind
-    assert Kind.CUSTOM is registered(B).kind
-    assert Kind.ENUM is registered(Color).kind
+    assert Kind.DATACLASS is find_converter(A).kind
+    assert Kind.CUSTOM is find_converter(B).kind
+    assert Kind.ENUM is find_converter(Color).kind
 
 
 def test_an_unknown_class_is_not_found_and_nothing_is_imported():
-    assert registered(Point) is None
-    assert class_named("os:system") is None
-    assert class_named(f"{__name__}:Point") is None
+    assert find_converter(Point) is None
+    assert find_converter_by_name("os:system") is None
+    assert find_converter_by_name(f"{__name__}:Point") is None
 
 
 def test_a_subclass_is_not_registered_with_its_base():
@@ -97,7 +97,7 @@ def test_a_subclass_is_not_registered_with_its_base():
     class Deeper(Point):
         pass
 
-    assert registered(Deeper) is None
+    assert find_converter(Deeper) is None
 
 
 @pytest.mark.parametrize("cls", [int, str, dict, tuple, type(None)])
@@ -107,7 +107,7 @@ def test_what_travels_anyway_is_not_registered(cls):
 
 
 def test_what_is_no_class_is_refused():
-    with pytest.raises(ConfigError, match="takes a class"):
+    with pytest.raises(ConfigError, match="pass a class"):
         register(Point(1))
 
 
@@ -135,7 +135,7 @@ def test_a_name_belongs_to_one_class():
     with pytest.raises(ConfigError, match="belongs to"):
         register(Point, name="thing")
 
-    assert registered(Point) is None
+    assert find_converter(Point) is None
 
 
 def test_a_class_has_one_name():
@@ -149,7 +149,7 @@ def test_registering_twice_is_fine():
     register(Point)
     register(Point)
 
-    assert Point is registered(Point).cls
+    assert Point is find_converter(Point).cls
 
 
 def test_a_reloaded_class_takes_the_place_of_the_old_one():
@@ -157,8 +157,8 @@ def test_a_reloaded_class_takes_the_place_of_the_old_one():
     register(old, encode=vars, decode=lambda _: old())
     register(Point)
 
-    assert registered(old) is None
-    assert Point is class_named(f"{__name__}:Point").cls
+    assert find_converter(old) is None
+    assert Point is find_converter_by_name(f"{__name__}:Point").cls
 
 
 def test_a_reloaded_class_may_not_hide_behind_a_new_name():
@@ -166,8 +166,8 @@ def test_a_reloaded_class_may_not_hide_behind_a_new_name():
     register(old, encode=vars, decode=lambda _: old())
     register(Point, name="point")
 
-    assert registered(old) is None
-    assert Point is class_named(f"{__name__}:Point").cls
+    assert find_converter(old) is None
+    assert Point is find_converter_by_name(f"{__name__}:Point").cls
 
 
 @pytest.mark.parametrize("name", ["", "a:b", "x" * (MAX_NAME + 1)])
@@ -195,8 +195,8 @@ def test_a_class_of_a_script_has_the_name_by_which_others_import_it(of_main, tmp
     (tmp_path / "shop" / "__init__.py").touch()
     cls = register(of_main(str(tmp_path / "shop" / "jobs.py")))
 
-    assert "shop.jobs:Job" == registered(cls).name == key_name(cls)
-    assert cls is find("shop.jobs:Job")
+    assert "shop.jobs:Job" == find_converter(cls).name == key_name(cls)
+    assert cls is find_class("shop.jobs:Job")
 
 
 def test_a_class_of_a_prompt_needs_a_name(of_main):
@@ -238,45 +238,45 @@ def test_a_class_of_a_function_has_a_key_name_only_by_registration():
 
 
 def test_a_member_travels_by_name_and_an_alias_is_its_member():
-    known = registered(register(Color))
+    known = find_converter(register(Color))
 
-    assert known.take(Color.ROUGE) == "RED"
-    assert Color.RED is known.make("RED")
+    assert known.to_payload(Color.ROUGE) == "RED"
+    assert Color.RED is known.from_payload("RED")
 
 
 @pytest.mark.parametrize("token", ["BLUE", 1, None, "mro", ["RED"]])
 def test_what_names_no_member_is_refused(token):
-    known = registered(register(Color))
+    known = find_converter(register(Color))
 
     with pytest.raises(ValueError, match="no member"):
-        known.make(token)
+        known.from_payload(token)
 
 
 @pytest.mark.parametrize("token", ["READ", None, 4, True])
 def test_what_is_no_number_of_a_flag_is_refused(token):
-    known = registered(register(Right))
+    known = find_converter(register(Right))
 
     with pytest.raises(ValueError, match="Right"):
-        known.make(token)
+        known.from_payload(token)
 
 
 def test_flags_travel_by_number_and_so_combined():
-    known = registered(register(Right))
+    known = find_converter(register(Right))
     both = Right.READ | Right.WRITE
 
-    assert known.take(both) == 3
-    assert both is known.make(3)
-    assert Right(0) is known.make(known.take(Right(0)))
+    assert known.to_payload(both) == 3
+    assert both is known.from_payload(3)
+    assert Right(0) is known.from_payload(known.to_payload(Right(0)))
 
 
 @pytest.mark.parametrize("name", ["BLUE", "RED"])
 def test_a_member_made_by_hand_is_refused(name):
-    known = registered(register(Color))
+    known = find_converter(register(Color))
     stray = object.__new__(Color)
     stray._name_, stray._value_ = name, 3
 
     with pytest.raises(ValueError, match=name):
-        known.take(stray)
+        known.to_payload(stray)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -313,18 +313,18 @@ class Checked:
     [Point(1, 2), Frozen(a=1, b=[2]), Derived(3, hidden="x"), Checked(4)],
 )
 def test_a_dataclass_comes_back_by_its_fields_alone(instance, fingerprint):
-    known = registered(register(type(instance)))
-    made = known.make(known.take(instance))
+    known = find_converter(register(type(instance)))
+    made = known.from_payload(known.to_payload(instance))
 
     assert instance == made
     assert fingerprint(instance) == fingerprint(made)
 
 
 def test_a_cached_property_may_stay_behind():
-    known = registered(register(Checked))
+    known = find_converter(register(Checked))
     instance = Checked(1)
     expected = instance.square
-    made = known.make(known.take(instance))
+    made = known.from_payload(known.to_payload(instance))
 
     assert "square" not in vars(made)
     assert expected == made.square
@@ -336,18 +336,18 @@ class Box(Generic[T]):
 
 
 def test_a_generic_dataclass_may_leave_its_parameter_behind():
-    known = registered(register(Box))
+    known = find_converter(register(Box))
 
-    assert Box(1) == known.make(known.take(Box[int](1)))
+    assert Box(1) == known.from_payload(known.to_payload(Box[int](1)))
 
 
 def test_an_attribute_that_is_no_field_is_refused():
-    known = registered(register(Point))
+    known = find_converter(register(Point))
     point = Point(1)
     point.z = 3
 
     with pytest.raises(ValueError, match="'z' is not a field"):
-        known.take(point)
+        known.to_payload(point)
 
 
 def test_a_slot_that_is_no_field_is_refused():
@@ -358,33 +358,33 @@ def test_a_slot_that_is_no_field_is_refused():
     class Slotted(Base):
         a: int
 
-    known = registered(register(Slotted, name="slotted"))
+    known = find_converter(register(Slotted, name="slotted"))
     instance = Slotted(1)
 
-    assert known.take(instance) == {"a": 1}
+    assert known.to_payload(instance) == {"a": 1}
 
     instance.memo = 1
 
     with pytest.raises(ValueError, match="'memo' is not a field"):
-        known.take(instance)
+        known.to_payload(instance)
 
 
 def test_a_field_without_a_value_is_refused():
-    known = registered(register(Derived))
+    known = find_converter(register(Derived))
     instance = object.__new__(Derived)
 
-    with pytest.raises(ValueError, match="no value"):
-        known.take(instance)
+    with pytest.raises(ValueError, match="is not set"):
+        known.to_payload(instance)
 
 
 @pytest.mark.parametrize(
     "payload", [None, [], {}, {"x": 1}, {"x": 1, "y": 2, "z": 3}, {"x": 1, "_y": 2}]
 )
 def test_what_are_not_its_fields_is_refused(payload):
-    known = registered(register(Point))
+    known = find_converter(register(Point))
 
     with pytest.raises(ValueError, match="fields do not match"):
-        known.make(payload)
+        known.from_payload(payload)
 
 
 def test_a_dataclass_upon_a_built_in_needs_functions():
@@ -392,7 +392,7 @@ def test_a_dataclass_upon_a_built_in_needs_functions():
     class Bag(OrderedDict):
         a: int = 0
 
-    with pytest.raises(ConfigError, match="fields alone"):
+    with pytest.raises(ConfigError, match="rebuilt from its fields"):
         register(Bag, name="bag")
 
 
@@ -403,4 +403,4 @@ def test_decode_must_make_the_very_class():
     register(Plain, encode=vars, decode=lambda fields: Deeper(**fields))
 
     with pytest.raises(ValueError, match="Deeper"):
-        registered(Plain).make({"n": 1})
+        find_converter(Plain).from_payload({"n": 1})

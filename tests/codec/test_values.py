@@ -21,7 +21,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from meshcache.codec import types
-from meshcache.codec.types import NATIVE, register
+from meshcache.codec.types import NATIVE_TYPES, register
 from meshcache.codec.values import BytesCodec, Codec, JsonCodec, MsgpackCodec, codec
 from meshcache.errors import ConfigError, SerializationError
 
@@ -184,7 +184,7 @@ def test_every_native_type_is_among_those_tested():
     ]
     samples += [Decimal(1), UUID(int=1)]
 
-    assert set(map(type, samples)) == NATIVE
+    assert set(map(type, samples)) == NATIVE_TYPES
     assert samples == MSGPACK.decode(MSGPACK.encode(samples))
 
 
@@ -273,8 +273,8 @@ def local_class():
     [
         (object(), r"value is of type object, which the codec does not support\. Ret"),
         ((n for n in "ab"), r"type generator, which can be read only once.* a list"),
-        (map(str, "ab"), r"type map, .*Return a list"),
-        ({}.keys(), r"type dict_keys, .*Return a list of it, or register"),
+        (map(str, "ab"), r"type map, .*Convert it to a list"),
+        ({}.keys(), r"type dict_keys, .*Convert it to a list, or register"),
         (
             memoryview(b"a"),
             r"value is of type memoryview, .*as bytes\. Convert it to b",
@@ -292,7 +292,7 @@ def local_class():
         (Point(1, {"z": object()}), r"value\.y\['z'\] is of type object"),
         (Point(1, [memoryview(b"")]), r"value\.y\[0\] is of type memoryview"),
         (Session([memoryview(b"")]), r"inside the value is of type memoryview"),
-        ([time(0, tzinfo=Pytz())], r"value\[0\] cannot be serial.*Pytz.*ZoneInfo"),
+        ([time(0, tzinfo=Pytz())], r"value\[0\] cannot be serial.*Pytz.*zoneinfo"),
         ({2**20_000: object()}, r"value\[<int.*>\] is of type object"),
     ],
 )
@@ -494,7 +494,7 @@ def test_an_error_quotes_only_the_beginning_of_the_bytes():
 def test_a_class_that_is_not_registered_here_is_named_and_not_imported():
     data = MSGPACK.encode(Color.RED).replace(b"color", b"sys:x")
 
-    with pytest.raises(SerializationError, match="holds a sys:x, and no class"):
+    with pytest.raises(SerializationError, match="contains a sys:x, but that class"):
         MSGPACK.decode(data)
 
 
@@ -575,11 +575,11 @@ def test_json_is_compact_and_readable_by_anyone():
     [
         ((1, 2), r"value is of type tuple, which JSON would change.*msgpack"),
         ({"a": [(1,)]}, r"value\['a'\]\[0\] is of type tuple"),
-        ({1: 2}, r"value\.keys\(\) is a key that JSON would make a str"),
-        ({None: 2}, "would make a str"),
-        ({Word("a"): 2}, "would make a str"),
-        (nan, "JSON cannot hold"),
-        ([inf], "JSON cannot hold"),
+        ({1: 2}, r"value\.keys\(\) is a dict key that JSON would turn"),
+        ({None: 2}, "would turn into a str"),
+        ({Word("a"): 2}, "would turn into a str"),
+        (nan, "cannot be serialized as JSON"),
+        ([inf], "cannot be serialized as JSON"),
         (b"a", "bytes"),
         ({1, 2}, "set"),
         (Word("a"), "Word"),
@@ -612,7 +612,7 @@ def test_json_refuses_what_contains_itself():
     ids=map(str, range(11)),
 )
 def test_what_is_no_json_is_refused(data):
-    with pytest.raises(SerializationError, match="not json"):
+    with pytest.raises(SerializationError, match="not valid json"):
         JSON.decode(data)
 
 

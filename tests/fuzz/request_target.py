@@ -16,7 +16,7 @@ from functools import cache, partial
 from meshcache import native
 from meshcache.clock import monotonic, time_ns
 from meshcache.codec.counters import NUMBERS
-from meshcache.codec.failure import Failure, packed
+from meshcache.codec.failure import Failure, encode_failure
 from meshcache.config import Config
 from meshcache.engine.effects import Respond
 from meshcache.engine.engine import Engine
@@ -145,7 +145,7 @@ def seeds() -> list[bytes]:
     changes = [r.change(item), r.change(item._replace(when=m.When.SAME))]
     failure = Failure("KeyError", "message", "traceback", b"")
     bodies = [
-        (r.FAIL, [packed(failure), r.lease_bytes(lease) + cold]),
+        (r.FAIL, [encode_failure(failure), r.lease_bytes(lease) + cold]),
         *((kind, [key, cold]) for kind in (r.READ, r.READ_WAIT, r.READ_BACKUP)),
         *((r.WRITE, [bytes([verb]), *changes]) for verb in m.Verb),
         (r.WRITE, [b"\0", r.change(item._replace(when=m.When.PROGRAM))]),
@@ -158,7 +158,7 @@ def seeds() -> list[bytes]:
     items = [
         r.status_item(r.HIT, NUMBERS.encode({"a": [1, 2.5, "b"]})),
         r.status_item(r.LEASED, r.lease_bytes(lease)),
-        r.status_item(r.FAILED, packed(failure)),
+        r.status_item(r.FAILED, encode_failure(failure)),
     ]
     messages = [
         m.Load(1, EPOCH, 50, b"caller", cold, "f", 1, b"", ()),

@@ -157,9 +157,9 @@ def test_what_it_does_not_say_is_refused_and_told(annotation):
 def test_a_name_from_elsewhere_finds_no_class_that_was_not_named():
     data = codec_for(says(Stranger), MSGPACK).encode(Stranger(1))
 
-    with pytest.raises(SerializationError, match="no class of that name"):
+    with pytest.raises(SerializationError, match="that class is unknown"):
         codec_for(says(User), MSGPACK).decode(data)
-    with pytest.raises(SerializationError, match="no class of that name"):
+    with pytest.raises(SerializationError, match="that class is unknown"):
         MSGPACK.decode(data)
 
 

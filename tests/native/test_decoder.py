@@ -258,7 +258,7 @@ def test_what_is_cut_anywhere_is_refused(agree, alone, value):
     data = MSGPACK.encode(value)
     for size in range(len(data)):
         assert alone(data[:size]) is LEFT
-        assert "is not msgpack" in agree(data[:size])
+        assert "is not valid msgpack" in agree(data[:size])
 
 
 @pytest.mark.slow
@@ -304,7 +304,7 @@ def test_what_is_followed_by_something_is_refused(agree, alone, value):
         data = MSGPACK.encode(value) + more
 
         assert alone(data) is LEFT
-        assert "is not msgpack" in agree(data)
+        assert "is not valid msgpack" in agree(data)
 
 
 @pytest.mark.parametrize("key", [[1], {1: 2}, [[]]])
@@ -322,7 +322,7 @@ def test_a_str_that_is_no_utf8_is_refused(agree, alone, text):
     data = bytes([0xA0 + len(text)]) + text
 
     assert alone(data) is LEFT
-    assert "is not msgpack" in agree(data)
+    assert "is not valid msgpack" in agree(data)
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ import pytest
 import meshcache
 from meshcache.clock import monotonic
 from meshcache.codec.envelope import MARK, Envelope, Kind, unwrap
-from meshcache.codec.failure import Failure, packed
+from meshcache.codec.failure import Failure, encode_failure
 from meshcache.codec.values import codec
 from meshcache.engine.ops import (
     Got,
@@ -59,7 +59,7 @@ def kept(value):
 def error():
     """A remembered error, kept for as long as a value is."""
     failure = Failure("builtins:KeyError", "nobody", "", b"")
-    return Envelope(packed(failure), 300_000, kind=Kind.ERROR).wrap()
+    return Envelope(encode_failure(failure), 300_000, kind=Kind.ERROR).wrap()
 
 
 def loading(region, *, timeout=TIMEOUT, chain=(), node=True):

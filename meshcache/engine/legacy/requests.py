@@ -18,7 +18,7 @@ from functools import partial
 from typing import final
 
 from meshcache.clock import NEVER
-from meshcache.codec.failure import Failure, packed, unpacked
+from meshcache.codec.failure import Failure, decode_failure, encode_failure
 from meshcache.engine.core import Core
 from meshcache.engine.loads.server import LoadServer
 from meshcache.engine.ops import LegacyReply, LegacyRequest, Ticket
@@ -164,7 +164,7 @@ def _decode_load_reply(answer: Answer) -> Item:
         case Leased(_, store, lease):
             return LEASED, lease_bytes(lease), store, 0, 0.0
         case Failed():
-            return status_item(FAILED, packed(Failure(*answer[1:])))
+            return status_item(FAILED, encode_failure(Failure(*answer[1:])))
         case NotOwner():
             return status_item(AWAY)
         case Refused(_, Reason.TIMED_OUT):
@@ -217,7 +217,7 @@ class LegacyServer:
         elif status == LEASED and (lease := lease_of(value)):
             message = Leased(number, version, lease)
         elif status == FAILED:
-            message = Failed(number, *unpacked(value))
+            message = Failed(number, *decode_failure(value))
         elif status == AWAY:
             message = NotOwner(number)
         else:

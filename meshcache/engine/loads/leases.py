@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final, final
 
-from meshcache.codec.failure import Failure, packed
+from meshcache.codec.failure import Failure, encode_failure
 from meshcache.engine.core import Core
 from meshcache.engine.ops import EndLoad
 from meshcache.hashing import key_hash
@@ -41,7 +41,9 @@ class Leases:
             self._notify_owner(load)
         elif load.value is None:
             failure = load.failure
-            self._finish(load, failure and pack(FAILED, load.key, packed(failure)))
+            self._finish(
+                load, failure and pack(FAILED, load.key, encode_failure(failure))
+            )
         elif len(load.value) > core.config.max_value_bytes:
             self._finish(load._replace(value=None, ttl_ms=0), UNSHARED)
         else:

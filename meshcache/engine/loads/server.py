@@ -14,7 +14,7 @@ from functools import partial
 from typing import Final, NamedTuple, Protocol, final
 
 from meshcache.clock import NEVER
-from meshcache.codec.failure import packed
+from meshcache.codec.failure import encode_failure
 from meshcache.engine.core import Core
 from meshcache.engine.effects import RunLoader
 from meshcache.engine.loads.leases import Leases
@@ -254,7 +254,7 @@ class LoadServer:
         elif op.value is not None:
             item = LOADED, op.value, 0, 0, NEVER
         elif op.failure is not None:
-            item = status_item(FAILED, packed(op.failure))
+            item = status_item(FAILED, encode_failure(op.failure))
         else:  # The loader could not run here, so the caller runs it.
             self._grant(request, lease)
             return

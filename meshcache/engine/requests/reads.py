@@ -14,7 +14,7 @@ from typing import Final, TypeAlias, TypeVar, final
 
 from meshcache import native
 from meshcache.clock import NEVER
-from meshcache.codec.failure import unpacked
+from meshcache.codec.failure import decode_failure
 from meshcache.engine.core import Core
 from meshcache.errors import SerializationError
 from meshcache.hashing import PARTITION_SHIFT, key_hash
@@ -284,7 +284,7 @@ class RequestHandler:
             self._clock(now),
             request.strings,
         )
-        unpacked(failure)  # Waiters must be able to decode it.
+        decode_failure(failure)  # Waiters must be able to decode it.
         for lease, key in map(decode_leased_key, leased):
             if not -1 <= lease.row < ROWS:
                 return

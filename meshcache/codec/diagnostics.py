@@ -10,22 +10,29 @@ from collections import deque
 from reprlib import repr as repr_of
 from typing import TYPE_CHECKING, Any, Final, final
 
-from meshcache.codec.forms import structured
-from meshcache.codec.retry import comes_again
-from meshcache.codec.types import NATIVE, SIGNS
+from meshcache.codec.converters import list_record_fields
+from meshcache.codec.retry import is_reproducible
+from meshcache.codec.types import NATIVE_TYPES, SENTINEL_TYPES
 from meshcache.errors import SerializationError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-__all__ = ["Refusal", "brief", "called", "in_short", "not_an_encoding", "why_not"]
+__all__ = [
+    "UnsupportedValue",
+    "explain_unsupported",
+    "format_class",
+    "format_error",
+    "format_value",
+    "make_decode_error",
+]
 
 _MAX_ERROR_LENGTH: Final = 200
 """Characters to quote from another error, whose text may contain the whole value."""
 
 
 @final
-class Refusal(Exception):
+class UnsupportedValue(Exception):
     """Signals, within the codec only, that *culprit* cannot be encoded."""
 
     def __init__(self, culprit: object, why: str, remedy: str = "") -> None:
@@ -35,61 +42,64 @@ class Refusal(Exception):
         self.remedy = remedy
 
     def explain(self, root: object) -> str:
-        """Return the error's text, given the value that was to be encoded."""
+        """Return the error message, with the path from *root* to the object."""
         return f"{_find_path(root, self.culprit)} {self.why}. {self.remedy}".rstrip()
 
 
-def called(cls: type[Any]) -> str:
+def format_class(cls: type[Any]) -> str:
     """Return the dotted name of *cls*, for messages."""
     module = "" if cls.__module__ == "builtins" else f"{cls.__module__}."
     return module + cls.__qualname__
 
 
-def in_short(error: Exception) -> str:
+def format_error(error: Exception) -> str:
     """Return the type and the beginning of the text of *error*, which may be long."""
     return f"{type(error).__name__}: {str(error)[:_MAX_ERROR_LENGTH]}"
 
 
-def brief(value: object) -> str:
+def format_value(value: object) -> str:
     """Return a short repr of *value*, even if its own repr fails."""
     try:
         return repr_of(value)
     except Exception as error:  # an int of many digits has no repr
-        if not comes_again(error, repr_of, value):
+        if not is_reproducible(error, repr_of, value):
             raise
-        return f"<{called(type(value))}>"
+        return f"<{format_class(type(value))}>"
 
 
-def not_an_encoding(data: bytes, name: str, error: Exception) -> SerializationError:
+def make_decode_error(data: bytes, name: str, error: Exception) -> SerializationError:
     """Return the error to raise for *data*, which the codec *name* cannot decode."""
-    return SerializationError(f"{brief(data)} is not {name}: {in_short(error)}")
+    return SerializationError(
+        f"the stored value {format_value(data)} is not valid {name}: "
+        f"{format_error(error)}"
+    )
 
 
-def why_not(cls: type[Any]) -> tuple[str, str]:
+def explain_unsupported(cls: type[Any]) -> tuple[str, str]:
     """Return why instances of *cls* are not supported as values, and the remedy."""
     why, remedy = "which the codec does not support", _CONVERT_ADVICE
-    base = next((base for base in cls.__mro__ if base in NATIVE), None)
-    if cls in SIGNS:
+    base = next((base for base in cls.__mro__ if base in NATIVE_TYPES), None)
+    if cls in SENTINEL_TYPES:
         why, remedy = "which is a marker for no value", "Return None."
     elif hasattr(cls, "__next__"):
-        why, remedy = "which can be read only once", "Return a list of it."
+        why, remedy = "which can be read only once", "Convert it to a list."
     elif hasattr(cls, "__await__"):
         why, remedy = "which has not been awaited", "Await it."
     elif cls is memoryview:
-        why, remedy = "which would come back as bytes", "Convert it to bytes."
-    elif structured(cls) is not None:
+        why, remedy = "which would be decoded as bytes", "Convert it to bytes."
+    elif list_record_fields(cls) is not None:
         why, remedy = "which is not registered", _ANNOTATE_ADVICE.format(cls.__name__)
     elif base is not None:
-        why = f"which would come back as a plain {base.__name__}"
+        why = f"which would be decoded as a plain {base.__name__}"
         remedy = f"Convert it to {base.__name__}, or {_REGISTER_ADVICE}"
     elif hasattr(cls, "__iter__"):
-        remedy = f"Return a list of it, or {_REGISTER_ADVICE}"
-    return f"is of type {called(cls)}, {why}", remedy
+        remedy = f"Convert it to a list, or {_REGISTER_ADVICE}"
+    return f"is of type {format_class(cls)}, {why}", remedy
 
 
 _REGISTER_ADVICE: Final = (
     "register the class: meshcache.register(cls, encode=..., decode=...). "
-    'Or give the cache codec="pickle".'
+    'Or create the cache with codec="pickle".'
 )
 _CONVERT_ADVICE: Final = (
     f"Return the data as a dict or a dataclass, or {_REGISTER_ADVICE}"
@@ -116,11 +126,11 @@ def _find_path(root: object, culprit: object) -> str:
 
 def _iter_children(value: Any) -> Iterator[tuple[str, object]]:
     """Yield the direct children of *value*, each with its path step."""
-    names = structured(type(value)) or ()
+    names = list_record_fields(type(value)) or ()
     yield from ((f".{name}", getattr(value, name, None)) for name in names)
     if isinstance(value, dict):
         yield from ((".keys()", key) for key in value)
-        yield from ((f"[{brief(key)}]", item) for key, item in value.items())
+        yield from ((f"[{format_value(key)}]", item) for key, item in value.items())
     elif isinstance(value, list | tuple):
         yield from ((f"[{index}]", item) for index, item in enumerate(value))
     elif isinstance(value, set | frozenset):

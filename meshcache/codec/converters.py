@@ -13,23 +13,23 @@ from enum import Enum, Flag
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from meshcache.codec.classes import name_of
+from meshcache.codec.classes import get_class_name
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
 __all__ = [
+    "Converter",
     "Kind",
-    "Known",
     "enum_member",
     "enum_token",
-    "enumeration",
-    "field_names",
     "is_frozen_model",
     "is_named_tuple",
-    "like_built_in",
-    "structure",
-    "structured",
+    "list_dataclass_fields",
+    "list_record_fields",
+    "make_enum_converter",
+    "make_record_converter",
+    "make_subclass_converter",
 ]
 
 
@@ -41,19 +41,18 @@ class Kind(Enum):
     CUSTOM = "custom"
 
 
-class Known(NamedTuple):
-    """The encoding of one class.
+class Converter(NamedTuple):
+    """The functions that convert instances of one class to payloads and back.
 
-    `take` turns an instance into its payload and `make` does the reverse. Both raise
-    ValueError if the round trip would change the value, and pass on the errors of the
-    application's own functions.
+    Both raise ValueError if the round trip would change the value, and pass on the
+    errors of the application's own functions.
     """
 
     cls: type[Any]
     name: str
     kind: Kind
-    take: Callable[[Any], object]
-    make: Callable[[Any], object]
+    to_payload: Callable[[Any], object]
+    from_payload: Callable[[Any], object]
 
 
 # --- enums -----------------------------------------------------------------------
@@ -73,18 +72,18 @@ def enum_token(member: Enum) -> str | int:
 
 
 def enum_member(cls: type[Enum], token: object) -> Enum:
-    """Return the member that *token* stands for; ValueError if there is none."""
+    """Return the member with this name or number, or raise ValueError."""
     if issubclass(cls, Flag):
         if type(token) is int:
             return cls(token)
     elif type(token) is str and token in cls.__members__:
         return cls.__members__[token]
-    raise ValueError(f"{name_of(cls)} has no member {token!r}")
+    raise ValueError(f"{get_class_name(cls)} has no member {token!r}")
 
 
-def enumeration(cls: type[Enum], name: str) -> Known:
-    """Return the encoding of an Enum: by member name, or by number for a Flag."""
-    return Known(
+def make_enum_converter(cls: type[Enum], name: str) -> Converter:
+    """Return the converter for an Enum: by member name, or by number for a Flag."""
+    return Converter(
         cls, name, Kind.ENUM, enum_token, lambda token: enum_member(cls, token)
     )
 
@@ -95,7 +94,7 @@ _IGNORED_ATTRIBUTES: Final = frozenset({"__orig_class__", "_attrs_cached_hash"})
 """Attributes that `typing` and attrs set, and that do not affect equality."""
 
 
-def field_names(cls: type[Any]) -> tuple[str, ...] | None:
+def list_dataclass_fields(cls: type[Any]) -> tuple[str, ...] | None:
     """Return the fields of a class that `@dataclass` itself decorates, or None.
 
     An undecorated subclass inherits the fields but may have more state.
@@ -105,28 +104,28 @@ def field_names(cls: type[Any]) -> tuple[str, ...] | None:
     return tuple(field.name for field in dataclasses.fields(cls))
 
 
-def structured(cls: type[Any]) -> tuple[str, ...] | None:
+def list_record_fields(cls: type[Any]) -> tuple[str, ...] | None:
     """Return the fields of a dataclass, an attrs class or a pydantic model."""
     if _is_model(cls):
         return tuple(cls.__pydantic_fields__)
     if "__attrs_attrs__" in cls.__dict__:
         return tuple(field.name for field in cls.__attrs_attrs__)
-    return field_names(cls)
+    return list_dataclass_fields(cls)
 
 
-def structure(cls: type[Any], name: str) -> Known | None:
-    """Return the encoding of a `structured` class; None for any other class.
+def make_record_converter(cls: type[Any], name: str) -> Converter | None:
+    """Return the converter for a dataclass, attrs class or model, else None.
 
     Raises:
-        TypeError: it cannot be built from its fields alone.
+        TypeError: the class cannot be built from its fields alone.
     """
-    fields = structured(cls)
+    fields = list_record_fields(cls)
     if fields is None:
         return None
     if _is_model(cls):
-        return _make_model_form(cls, name, frozenset(fields))
+        return _make_model_converter(cls, name, frozenset(fields))
     object.__new__(cls)
-    return Known(cls, name, Kind.DATACLASS, *_make_field_codec(cls, fields))
+    return Converter(cls, name, Kind.DATACLASS, *_make_field_codec(cls, fields))
 
 
 def _make_field_codec(
@@ -136,16 +135,18 @@ def _make_field_codec(
     hashing = getattr(cls.__hash__, "__code__", None)
     caches_hash = hashing is not None and "_attrs_cached_hash" in hashing.co_names
 
-    def take(instance: Any) -> object:
+    def to_payload(instance: Any) -> object:
         check(instance)
         try:
             return {field: getattr(instance, field) for field in fields}
         except AttributeError as error:
-            raise ValueError(f"a field has no value: {error}") from error
+            raise ValueError(
+                f"a declared field is not set on the instance: {error}"
+            ) from error
 
-    def make(payload: Any) -> object:
+    def from_payload(payload: Any) -> object:
         if type(payload) is not dict or payload.keys() != names:
-            raise ValueError(f"the stored fields do not match {name_of(cls)}")
+            raise ValueError(f"the stored fields do not match {get_class_name(cls)}")
         instance = object.__new__(cls)
         for field in fields:
             object.__setattr__(instance, field, payload[field])
@@ -153,7 +154,7 @@ def _make_field_codec(
             object.__setattr__(instance, "_attrs_cached_hash", None)
         return instance
 
-    return take, make
+    return to_payload, from_payload
 
 
 def _make_state_check(cls: type[Any], names: Iterable[str]) -> Callable[[Any], None]:
@@ -199,7 +200,7 @@ def _list_slots(cls: type[Any]) -> frozenset[str]:
     return frozenset(names) - {"__dict__", "__weakref__"}
 
 
-# --- models of pydantic ----------------------------------------------------------
+# --- pydantic models -------------------------------------------------------------
 
 
 def _is_model(cls: type[Any]) -> bool:
@@ -214,17 +215,21 @@ def is_frozen_model(cls: type[Any]) -> bool:
     return _is_model(cls) and bool(cls.model_config.get("frozen"))
 
 
-def _make_model_form(cls: type[Any], name: str, fields: frozenset[str]) -> Known:
-    """Return the encoding of a model: the state that pydantic pickles."""
+def _make_model_converter(
+    cls: type[Any], name: str, fields: frozenset[str]
+) -> Converter:
+    """Return the converter for a model: the state that pydantic pickles."""
     cached, order = _cached_properties(cls), tuple(cls.__pydantic_fields__)
     base = sys.modules["pydantic"].BaseModel
     new: Callable[[type[Any]], Any] = base.__new__
 
-    def take(instance: Any) -> object:
+    def to_payload(instance: Any) -> object:
         state = base.__getstate__(instance)
         values = state["__dict__"]
         if extra := values.keys() - fields - cached:
-            raise ValueError(f"the attribute {min(extra)!r} is not a field")
+            raise ValueError(
+                f"the attribute {min(extra)!r} is not a field and would be lost"
+            )
         given = state["__pydantic_fields_set__"]
         return [
             {name: values[name] for name in values if name in fields},
@@ -233,10 +238,10 @@ def _make_model_form(cls: type[Any], name: str, fields: frozenset[str]) -> Known
             state["__pydantic_private__"],
         ]
 
-    def make(payload: Any) -> object:
+    def from_payload(payload: Any) -> object:
         values, given, extra, private = payload
         if values.keys() != fields:
-            raise ValueError(f"the stored fields do not match {name_of(cls)}")
+            raise ValueError(f"the stored fields do not match {get_class_name(cls)}")
         if tuple(values) != order:  # Another release declares them in another order.
             values = {field: values[field] for field in order}
         instance = new(cls)
@@ -249,7 +254,7 @@ def _make_model_form(cls: type[Any], name: str, fields: frozenset[str]) -> Known
         base.__setstate__(instance, state)
         return instance
 
-    return Known(cls, name, Kind.DATACLASS, take, make)
+    return Converter(cls, name, Kind.DATACLASS, to_payload, from_payload)
 
 
 # --- subclasses of built-in classes ----------------------------------------------
@@ -268,8 +273,8 @@ class _Base(NamedTuple):
     """Functions that extract and restore the content of a built-in base class."""
 
     content: type[Any]
-    take: Callable[[Any], Any]
-    make: Callable[[type[Any], Any], object]
+    to_payload: Callable[[Any], Any]
+    from_payload: Callable[[type[Any], Any], object]
 
 
 def _make_filler(
@@ -277,12 +282,12 @@ def _make_filler(
 ) -> Callable[..., object]:
     new: Callable[..., object] = base.__new__
 
-    def make(cls: type[Any], content: object) -> object:
+    def from_payload(cls: type[Any], content: object) -> object:
         instance = new(cls)
         fill(instance, content)
         return instance
 
-    return make
+    return from_payload
 
 
 def _to_plain_date(value: date) -> date:
@@ -320,8 +325,8 @@ _BASES: Final[dict[type[Any], _Base]] = {
 }
 
 
-def like_built_in(cls: type[Any], name: str) -> Known | None:
-    """Return the encoding of a subclass of a built-in class: its name and content.
+def make_subclass_converter(cls: type[Any], name: str) -> Converter | None:
+    """Return the converter for a subclass of a built-in class: its name and content.
 
     Returns None for other classes, and for those that may have hidden state.
     """
@@ -331,21 +336,21 @@ def like_built_in(cls: type[Any], name: str) -> Known | None:
     above = cls.__mro__[: cls.__mro__.index(built_in)]
     if not all(map(_is_python_class, above)):
         return None
-    expected, plain, again = _BASES[built_in]
+    expected, plain, rebuild = _BASES[built_in]
     check = _make_state_check(cls, ())
     if is_named_tuple(cls):
-        return _make_named_tuple_form(cls, name, check)
+        return _make_named_tuple_converter(cls, name, check)
 
-    def take(instance: Any) -> object:
+    def to_payload(instance: Any) -> object:
         check(instance)
         return plain(instance)
 
-    def make(content: Any) -> object:
+    def from_payload(content: Any) -> object:
         if type(content) is not expected:
-            raise ValueError(f"the stored content does not match {name_of(cls)}")
-        return again(cls, content)
+            raise ValueError(f"the stored content does not match {get_class_name(cls)}")
+        return rebuild(cls, content)
 
-    return Known(cls, name, Kind.CUSTOM, take, make)
+    return Converter(cls, name, Kind.CUSTOM, to_payload, from_payload)
 
 
 def is_named_tuple(cls: type[Any]) -> bool:
@@ -353,22 +358,22 @@ def is_named_tuple(cls: type[Any]) -> bool:
     return issubclass(cls, tuple) and type(getattr(cls, "_fields", None)) is tuple
 
 
-def _make_named_tuple_form(
+def _make_named_tuple_converter(
     cls: type[Any], name: str, check: Callable[[Any], None]
-) -> Known:
+) -> Converter:
     """Encode a named tuple by field name, so that a release may reorder the fields."""
     fields, names = cls._fields, frozenset(cls._fields)
 
-    def take(instance: Any) -> object:
+    def to_payload(instance: Any) -> object:
         check(instance)
         return dict(zip(fields, tuple.__iter__(instance), strict=True))
 
-    def make(payload: Any) -> object:
+    def from_payload(payload: Any) -> object:
         if type(payload) is dict and payload.keys() == names:
             return tuple.__new__(cls, map(payload.__getitem__, fields))
         # Earlier releases stored the fields by position.
         if type(payload) is list and len(payload) == len(fields):
             return tuple.__new__(cls, payload)
-        raise ValueError(f"the stored fields do not match {name_of(cls)}")
+        raise ValueError(f"the stored fields do not match {get_class_name(cls)}")
 
-    return Known(cls, name, Kind.CUSTOM, take, make)
+    return Converter(cls, name, Kind.CUSTOM, to_payload, from_payload)
