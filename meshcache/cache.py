@@ -28,9 +28,9 @@ from meshcache.codec.values import Codec, codec
 from meshcache.config.gateways import is_for_clients
 from meshcache.engine.ops import LoadKey
 from meshcache.errors import ConfigError
+from meshcache.memoized.batches import AsyncManyMemoized, ManyMemoized, memoized_many
 from meshcache.memoized.function import memoized
 from meshcache.memoized.handles import AsyncMemoized, Memoized
-from meshcache.memoized.many import AsyncManyMemoized, ManyMemoized, memoized_many
 from meshcache.model import MISSING, UNSET, Unset
 from meshcache.operations.audit import add_audit
 from meshcache.operations.entry import CacheEntry, entry

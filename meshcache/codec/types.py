@@ -3,7 +3,7 @@
 An instance of a class that is not built in is stored as a name and a payload. Enums,
 named tuples, plain subclasses of built-in types and some standard library classes are
 found by their name. Any other class must be registered, or appear in a memoized
-function's return annotation (`memoized/returned.py`). Data from a peer or from shared
+function's return annotation (`memoized.return_types`). Data from a peer or from shared
 memory therefore cannot instantiate arbitrary classes.
 
 The registry is process-wide. A class is registered under `module:qualname`, or under a

@@ -22,7 +22,7 @@ from weakref import ref
 from meshcache.codec.keys import encode_key
 from meshcache.errors import ConfigError, KeyRefused
 from meshcache.integrations.backends import suppress_write_errors
-from meshcache.memoized.methods import Method, method
+from meshcache.memoized.methods import Method, wrap_if_method
 from meshcache.redaction import describe_callable
 from meshcache.runtime.chain import skip_store, skip_store_unless
 
@@ -193,7 +193,7 @@ class Dependency:
         wrapper = update_wrapper(call_async if is_async else call_sync, function)
         vars(wrapper).update(vars(function))
         if isinstance(function, Method):
-            return method(wrapper, "self")
+            return wrap_if_method(wrapper, "self")
         if not isfunction(function):  # `memoize_many` has its handles on a class.
             names = (name for name in dir(function) if not name.startswith("_"))
             vars(wrapper).update({name: getattr(function, name) for name in names})

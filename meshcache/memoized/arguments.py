@@ -18,18 +18,25 @@ from meshcache.clock import compiled
 from meshcache.codec.keys import encode_key
 from meshcache.errors import ConfigError, KeyRefused
 
-__all__ = ["OBJECTS", "POSITIONAL", "RESERVED", "Binder", "Bound", "signature_of"]
+__all__ = [
+    "POSITIONAL",
+    "RECEIVER_NAMES",
+    "RESERVED_PREFIX",
+    "Binder",
+    "Bound",
+    "signature_of",
+]
 
-RESERVED: Final = "_mesh_"
+RESERVED_PREFIX: Final = "_mesh_"
 """The prefix of the names that generated functions use internally."""
 
 Bound: TypeAlias = tuple[Any, ...]
 
-_DEFINED: Final = f"{RESERVED}defined"
-_PAIRS: Final = f"{RESERVED}pairs"
+_DEFINED: Final = f"{RESERVED_PREFIX}defined"
+_PAIRS: Final = f"{RESERVED_PREFIX}pairs"
 POSITIONAL: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 _VARIADIC: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
-OBJECTS: Final = frozenset({"self", "cls"})
+RECEIVER_NAMES: Final = frozenset({"self", "cls"})
 """Names of a first argument that may identify itself with `__cache_key__`."""
 
 # The signature assumed for a built-in function that has none, such as `max`.
@@ -46,35 +53,37 @@ class Binder:
         bind: takes a call's arguments and returns the canonical tuple, without the
             ignored ones; raises the TypeError that the call itself would.
         takes_keywords: whether the tuple ends with the pairs of `**kwargs`.
-        whole: whether a call can be made again from its tuple.
-        bound, values: the source of that tuple, and of one of all arguments' values.
-        named: whether each argument has a name, and none a reserved one.
-        kept: the names of those in the tuple.
-        first: the name of the first argument; None if it takes none.
+        is_reversible: whether the call can be rebuilt from its tuple.
+        bound, values: Python source for the canonical tuple, and for all arguments.
+        is_fixed: whether there are no variadic parameters and no reserved names.
+        kept: the names of the parameters in the tuple.
+        first: the name of the first argument; None if there is none.
     """
 
     def __init__(self, function: Callable[..., Any], ignore: Iterable[str]) -> None:
         self._function = function
-        parameters = _parameters(function)
+        parameters = _read_parameters(function)
         self._parameters = list(parameters.values())
         self._ignored = ignored = frozenset(ignore)
         if unknown := ignored - set(parameters):
             raise ConfigError(
                 f"ignore={sorted(unknown)} names no argument of "
-                f"{_name(function)}; its arguments are: "
+                f"{_format_name(function)}; its arguments are: "
                 f"{', '.join(parameters) or 'none'}"
             )
         self._kept = [p for name, p in parameters.items() if name not in ignored]
-        self.whole: Final = not ignored
+        self.is_reversible: Final = not ignored
         self.kept: Final = tuple(p.name for p in self._kept)
         self.first: Final = next(iter(parameters), None)
-        self.bound: Final = "".join(f"{_canonical(p)}, " for p in self._kept)
+        self.bound: Final = "".join(f"{_format_canonical(p)}, " for p in self._kept)
         self.values: Final = "".join(f"{name}, " for name in parameters)
-        self.has_reserved_names: Final = any(n.startswith(RESERVED) for n in parameters)
+        self.has_reserved_names: Final = any(
+            n.startswith(RESERVED_PREFIX) for n in parameters
+        )
         is_variadic = any(p.kind in _VARIADIC for p in self._parameters)
-        self.named: Final = not is_variadic and not self.has_reserved_names
+        self.is_fixed: Final = not is_variadic and not self.has_reserved_names
         self.takes_keywords: Final = any(p.kind is p.VAR_KEYWORD for p in self._kept)
-        self._parameter_source, self._defaults = _signature(self._parameters)
+        self._parameter_source, self._defaults = _format_parameters(self._parameters)
         self.bind: Final = self.define(f"    return ({self.bound})", {}, is_async=False)
 
     @cached_property
@@ -88,7 +97,7 @@ class Binder:
         The parameters of positional arguments are unknown. So the tuple lists the
         values in signature order, and ignores only keywords and a leading `self`.
         """
-        if self.first in OBJECTS and self.first in self._ignored - kwargs.keys():
+        if self.first in RECEIVER_NAMES and self.first in self._ignored - kwargs.keys():
             args = args[1:]
         names = [name for name in self.kept if name in kwargs]
         names += sorted(kwargs.keys() - self.kept - self._ignored)
@@ -98,19 +107,19 @@ class Binder:
         """Return the encoding of a canonical tuple.
 
         Raises:
-            KeyRefused: an argument has no stable encoding; it is named.
+            KeyRefused: an argument has no stable encoding. The message names it.
         """
         try:
             return encode_key(bound)
         except KeyRefused:
             if len(bound) == len(self._kept):
-                self._explain(bound)
+                self._raise_for_argument(bound)
             raise
 
-    def _explain(self, bound: Bound) -> None:
+    def _raise_for_argument(self, bound: Bound) -> None:
         """Raise for the argument that has no stable encoding."""
         for parameter, value in zip(self._kept, bound, strict=True):
-            where = f"argument {parameter.name!r} of {_name(self._function)}"
+            where = f"argument {parameter.name!r} of {_format_name(self._function)}"
             try:
                 encode_key(value, name=where)
             except KeyRefused:
@@ -122,14 +131,16 @@ class Binder:
                     ) from None
                 raise
 
-    def call(self, bound: Bound) -> tuple[Bound, dict[str, Any]]:
+    def unbind(self, bound: Bound) -> tuple[Bound, dict[str, Any]]:
         """Return the arguments of a call whose canonical tuple is *bound*.
 
         Raises:
             ValueError: no call of this function has that tuple.
         """
-        if not self.whole or len(bound) != len(self._kept):
-            raise ValueError(f"not the arguments of {_name(self._function)}")
+        if not self.is_reversible or len(bound) != len(self._kept):
+            raise ValueError(
+                f"the key does not fit the parameters of {_format_name(self._function)}"
+            )
         return self.spread(bound)
 
     def spread(self, values: Bound) -> tuple[Bound, dict[str, Any]]:
@@ -150,11 +161,11 @@ class Binder:
     def define(
         self, body: str, scope: Mapping[str, Any], *, is_async: bool
     ) -> Callable[..., Any]:
-        """Return a function of the same signature.
+        """Compile a function that has the memoized function's signature.
 
         Args:
             body: its source, indented; it may use the parameter names.
-            scope: its globals, with names that begin with `RESERVED`.
+            scope: its globals, with names that begin with `RESERVED_PREFIX`.
             is_async: whether it is `async def`.
         """
         keyword = "async def" if is_async else "def"
@@ -179,7 +190,7 @@ def signature_of(function: Callable[..., Any]) -> inspect.Signature:
     return inspect.signature(function, **options)
 
 
-def _parameters(function: Callable[..., Any]) -> Mapping[str, Parameter]:
+def _read_parameters(function: Callable[..., Any]) -> Mapping[str, Parameter]:
     try:
         return signature_of(function).parameters
     except ValueError:
@@ -193,22 +204,22 @@ class _Name(str):
     __repr__ = str.__str__
 
 
-def _signature(parameters: list[Parameter]) -> tuple[str, dict[str, Any]]:
+def _format_parameters(parameters: list[Parameter]) -> tuple[str, dict[str, Any]]:
     """Return the source of a parameter list, and the defaults that it names."""
     defaults: dict[str, Any] = {}
-    written = []
+    formatted = []
     for parameter in parameters:
         bare = parameter.replace(annotation=Parameter.empty)
         if parameter.default is not Parameter.empty:
             # Use an exact str: any other key type slows down all global lookups.
-            name = f"{RESERVED}default_of_{parameter.name}"
+            name = f"{RESERVED_PREFIX}default_of_{parameter.name}"
             defaults[name] = parameter.default
             bare = bare.replace(default=_Name(name))
-        written.append(bare)
-    return str(inspect.Signature(written))[1:-1], defaults
+        formatted.append(bare)
+    return str(inspect.Signature(formatted))[1:-1], defaults
 
 
-def _canonical(parameter: Parameter) -> str:
+def _format_canonical(parameter: Parameter) -> str:
     """Return the source of an argument's part in the canonical tuple.
 
     It calls nothing by the name of a builtin: an argument may have that name.
@@ -224,11 +235,13 @@ def _sorted_pairs(named: dict[str, Any]) -> Bound:
 
 def _lacks_cache_key(parameter: Parameter, value: object) -> bool:
     """Whether *value* is a `self` or `cls` without `__cache_key__`."""
-    return parameter.name in OBJECTS and not hasattr(type(value), "__cache_key__")
+    return parameter.name in RECEIVER_NAMES and not hasattr(
+        type(value), "__cache_key__"
+    )
 
 
 def _explain_missing_key(name: str, where: str, value: object) -> str:
-    """Return the error message for such a method, with the remedies."""
+    """Return the error message for a `self` or `cls` without `__cache_key__`."""
     kind = value.__qualname__ if isinstance(value, type) else type(value).__qualname__
     return (
         f"{where}: this {kind} has no identity that other processes can "
@@ -239,5 +252,5 @@ def _explain_missing_key(name: str, where: str, value: object) -> str:
     )
 
 
-def _name(function: Callable[..., Any]) -> str:
+def _format_name(function: Callable[..., Any]) -> str:
     return f"{getattr(function, '__qualname__', function)}()"

@@ -24,7 +24,7 @@ from xxhash import xxh3_64_digest
 from meshcache.codec.keys import encode_key
 from meshcache.errors import KeyRefused, ValueTooLarge
 from meshcache.hashing import VARIANT, bare
-from meshcache.memoized.arguments import OBJECTS, Binder, Bound
+from meshcache.memoized.arguments import RECEIVER_NAMES, Binder, Bound
 from meshcache.memoized.contents import list_dict_orders, snapshot
 from meshcache.operations.options import Settings
 
@@ -48,14 +48,14 @@ _wrapper_numbers: Final[WeakKeyDictionary[object, int]] = WeakKeyDictionary()
 
 @dataclass(slots=True)
 class Call:
-    """The arguments of one call, and what identifies them.
+    """The arguments of one call, and the keys computed from them.
 
     Attributes:
         args, kwargs: as the function receives them.
         bound: the canonical arguments.
-        canonical: those as a dict key: plain values, or their encoding.
-        spelling: empty if the canonical arguments say everything.
-        near_key: both together.
+        canonical: `bound` as a dict key: plain values, or their encoding.
+        spelling: the order of dicts and keywords, if the function can observe it.
+        near_key: `canonical` and `spelling` together, for the near cache.
     """
 
     args: Bound
@@ -90,10 +90,10 @@ class CallKeys:
         self._is_wrapped = not _has_own_signature(function)
         self.needs_original_call: Final = self._is_wrapped or settings.key is not None
         kept = self.binder.kept
-        self.is_method: Final = bool(kept) and kept[0] in OBJECTS
+        self.is_method: Final = bool(kept) and kept[0] in RECEIVER_NAMES
         number = _number_wrapper(function) if settings.name is None else 0
         self._wrapper: Spelling = (f"#{number}",) if number else ()
-        is_simple = settings.key is None and self.binder.whole and not number
+        is_simple = settings.key is None and self.binder.is_reversible and not number
         self.has_short_keys: Final = self._is_wrapped and is_simple
 
     def canonical_key(self, bound: Bound) -> object:
@@ -120,7 +120,7 @@ class CallKeys:
         return tuple(orders)
 
     def identify(self, args: Bound, kwargs: dict[str, Any]) -> Call:
-        """Return a call with its keys.
+        """Compute the cache keys of a call.
 
         Raises:
             TypeError: the arguments do not fit the function.
@@ -136,12 +136,12 @@ class CallKeys:
         canonical: object
         if self._make_key is not None:
             keyed = (self._make_key(*args, **kwargs),)
-            canonical = encode_key(keyed[0], name="what key= returned")
+            canonical = encode_key(keyed[0], name="the result of key=")
         else:
             canonical = self.canonical_key(bound)
             if self._is_wrapped:
                 spelling += len(args), *kwargs
-                if not self.binder.whole:
+                if not self.binder.is_reversible:
                     spelling += tuple(self._encode_if_shiftable(args, kwargs))
         if type(canonical) is bytes:
             if not self.needs_original_call:
@@ -165,7 +165,7 @@ class CallKeys:
             self.binder.bind(None, *args, **kwargs)
         except TypeError:
             return
-        for argument in args[self.binder.first in OBJECTS :]:
+        for argument in args[self.binder.first in RECEIVER_NAMES :]:
             with suppress(KeyRefused, ValueTooLarge):
                 yield encode_key(argument)
 
@@ -180,10 +180,10 @@ class CallKeys:
         return prefix + encoded
 
     def matches(self, call: Call, args: Bound, kwargs: dict[str, Any]) -> bool:
-        """Whether these arguments have, at present, the key that *call* had."""
+        """Whether these arguments, which may have been mutated, have *call*'s key."""
         try:
             return self.identify(args, kwargs).near_key == call.near_key
-        except Exception:  # noqa: BLE001 - changed beyond having any key
+        except Exception:  # noqa: BLE001 - the mutated arguments have no key
             return False
 
 

@@ -1,4 +1,4 @@
-"""What a key leaves out of its arguments: the order of dicts, and that they change."""
+"""Helpers for mutable arguments: the order of their dicts, and snapshots."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _MUTABLE: Final = frozenset({dict, list, set, bytearray})
 
 
 def _read_fields(value: Any) -> dict[str, Any]:
-    """Return the fields of a frozen dataclass or pydantic model; else nothing."""
+    """Return the fields of a frozen dataclass or pydantic model; else `{}`."""
     cls = type(value)
     if hasattr(cls, "__cache_key__"):
         return {}
@@ -31,7 +31,7 @@ def _read_fields(value: Any) -> dict[str, Any]:
 
 
 def list_dict_orders(value: Any, orders: list[bytes]) -> list[bytes]:
-    """Append the keys, in order, of each dict in an encodable *value* with several."""
+    """Append to *orders* the key order of each dict in *value* with several keys."""
     cls = type(value)
     if cls is dict:
         if len(value) > 1:

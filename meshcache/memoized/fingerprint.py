@@ -96,12 +96,16 @@ def compute_fingerprint(
 
 
 class _Walk:
-    """One traversal. Its order must not depend on addresses or on the hash seed."""
+    """Hashes a function's dependencies, in an order that is the same in any process."""
 
     def __init__(self, inner: Any, file: Path | None) -> None:
         self._inner = inner
         self._file = file
-        home = sources.home_of(file) if file else sources.Home(Path.cwd(), "")
+        home = (
+            sources.locate_module(file)
+            if file
+            else sources.ModuleLocation(Path.cwd(), "")
+        )
         self._root = str(home.root)
         self._package = home.root / home.module.partition(".")[0]
         self._hash = xxh3_64()
@@ -366,7 +370,7 @@ class _Walk:
     # --- values ------------------------------------------------------------------
 
     def _add_value(self, name: str, value: object) -> bool:
-        """Add a constant; return whether its value describes it completely."""
+        """Hash a constant; return whether its value identifies it completely."""
         if name in self._writes:
             self._add_callables([value])
             return False
@@ -448,7 +452,7 @@ class _Walk:
 
     # --- source ------------------------------------------------------------------
 
-    def _find_homes(
+    def _find_defining_modules(
         self, module: Module, name: str, seen: set[object]
     ) -> Iterator[tuple[Module, str]]:
         """Yield a global's module and name, and those that it was imported from."""
@@ -456,12 +460,14 @@ class _Walk:
             seen.add((module, name))
             yield module, name
             for namespace, original in module.find_origins(name):
-                yield from self._find_homes(self._module(namespace), original, seen)
+                yield from self._find_defining_modules(
+                    self._module(namespace), original, seen
+                )
 
     def _find_statements(
         self, module: Module, name: str, seen: set[object]
     ) -> Iterator[tuple[Module, Statement]]:
-        for home, original in self._find_homes(module, name, seen):
+        for home, original in self._find_defining_modules(module, name, seen):
             for statement in home.definitions.statements.get(original, ()):
                 yield home, statement
 
@@ -483,7 +489,7 @@ class _Walk:
     def _add_definition(self, module: Module, name: str) -> None:
         """Add the statements that define a global."""
         label = f"the definition of {name}"
-        for home, original in self._find_homes(module, name, self._seen):
+        for home, original in self._find_defining_modules(module, name, self._seen):
             value = home.namespace.get(original, UNKNOWN)
             statements = home.definitions.statements.get(original, ())
             if statements or value is not UNKNOWN:
@@ -509,7 +515,7 @@ class _Walk:
 
     def _add_package(self, file: Path) -> None:
         """Add the top-level package of *file*, or its folder if it is in none."""
-        root, module = sources.home_of(file)
+        root, module = sources.locate_module(file)
         package = root / module.partition(".")[0]
         folder = package if package.is_dir() else root
         if file.is_file() and self._is_new(folder):

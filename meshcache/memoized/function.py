@@ -1,10 +1,10 @@
-"""The `memoize` decorator, and the handles of the function that it returns.
+"""The `memoize` decorator, and the helper methods of the function it returns.
 
     @users.memoize(ttl=60)
     def load_user(user_id: int) -> dict: ...
 
 The result is still a function: it works as a method, has the same signature, and is
-`async def` if the original is. Its handles, such as `invalidate`, are attributes.
+`async def` if the original is. Helpers such as `invalidate` are attributes.
 """
 
 from __future__ import annotations
@@ -18,9 +18,14 @@ from meshcache.memoized.arguments import Bound
 from meshcache.memoized.calls import Call
 from meshcache.memoized.handles import CacheInfo
 from meshcache.memoized.memo import Memo
-from meshcache.memoized.methods import method, rewrap
-from meshcache.memoized.names import check_kind, loader_name, variant_of, wraps
-from meshcache.memoized.returned import codec_for
+from meshcache.memoized.methods import rewrap, wrap_if_method
+from meshcache.memoized.names import (
+    check_memoizable,
+    loader_name,
+    should_unwrap,
+    variant_of,
+)
+from meshcache.memoized.return_types import codec_for
 from meshcache.memoized.wrapper import build_wrapper
 from meshcache.operations.audit import add_audit
 from meshcache.operations.options import Settings
@@ -83,13 +88,13 @@ def memoized(
     """Return *function* memoized in a region of its own, within *cache*.
 
     Raises:
-        ConfigError: it cannot be memoized, or not by that name.
+        ConfigError: the function cannot be memoized, or needs `name=`.
     """
-    if wraps(function, settings):
+    if should_unwrap(function, settings):
         inner = memoized(function.__func__, cache, settings)
-        around: Callable[..., Any] = rewrap(function, inner)
-        return around
-    check_kind(function)
+        descriptor: Callable[..., Any] = rewrap(function, inner)
+        return descriptor
+    check_memoizable(function)
     memo = Memo(function, region_of(function, cache, settings), settings)
     wrapper = build_wrapper(memo)
     if settings.freshness.audit:
@@ -98,7 +103,7 @@ def memoized(
     vars(wrapper).update(_collect_handles(memo))
     if settings.fill == "owner":
         memo.region.register(memo)
-    return method(wrapper, memo.binder.first)
+    return wrap_if_method(wrapper, memo.binder.first)
 
 
 @final

@@ -18,7 +18,7 @@ from meshcache.hashing import bare, key_hash
 from meshcache.memoized.arguments import Bound
 from meshcache.memoized.calls import Call, CallKeys, are_plain
 from meshcache.memoized.contents import is_mutable
-from meshcache.memoized.names import code_of
+from meshcache.memoized.names import get_call_target
 from meshcache.model import MISSING
 from meshcache.operations.freshness import StorePolicy
 from meshcache.operations.hooks import around
@@ -55,13 +55,13 @@ class Memo:
         self.region: Final = region
         self.keys: Final = CallKeys(function, settings)
         self.binder: Final = self.keys.binder
-        self.is_async: Final = iscoroutinefunction(code_of(function))
+        self.is_async: Final = iscoroutinefunction(get_call_target(function))
         self.loop: asyncio.AbstractEventLoop | None = None
         self._settings = settings
         self._errors = known(settings.policy.errors)
         tags = () if callable(settings.tags) else settings.tags
         self._policy = settings.policy._replace(tags=region.tag_hashes(tags))
-        self._runs_on_owner = settings.fill == "owner" and self.binder.whole
+        self._runs_on_owner = settings.fill == "owner" and self.binder.is_reversible
 
     def _locate(self, runtime: Runtime | None, call: Call) -> tuple[bytes, int]:
         """Return the full key of *call*, and its hash."""
@@ -84,7 +84,7 @@ class Memo:
             return MISSING
         key = self.keys.canonical_key(bound)
         if type(key) is not bytes:
-            return MISSING  # The wrapper has looked already.
+            return MISSING  # The wrapper has already read the local caches.
         value = near_value(region, key)
         if value is not MISSING:
             return value
@@ -203,7 +203,9 @@ class Memo:
 
     def _unpack_call(self, key: bytes, packed: bytes) -> Call:
         decoded: Any = decode_key(packed or bare(key).partition(b"\0")[2])
-        arguments: Any = _codec.decode(decoded) if packed else self.binder.call(decoded)
+        arguments: Any = (
+            _codec.decode(decoded) if packed else self.binder.unbind(decoded)
+        )
         call = self.keys.identify(*arguments)
         self.region.resolve_variant()
         if key != self.keys.full_key(self.region.prefix, call):
@@ -255,7 +257,7 @@ class Memo:
         return MISSING if held is None or not held.fresh else held.value
 
     def delete(self, runtime: Runtime | None, call: Call) -> Steps[bool]:
-        """Delete the results of every spelling; return whether this one had any."""
+        """Delete a call's result in all argument orders; return if it was cached."""
         full, _ = self._locate(runtime, call)
         return bool((yield from delete_many(self.region, runtime, [full])))
 
@@ -278,5 +280,5 @@ class Memo:
 
 def _shareable_policy(policy: StorePolicy, scope: loading) -> StorePolicy:
     if scope.private or scope.has_too_many_tags:
-        raise CannotRun("the result cannot be shared")
+        raise CannotRun("the result is private to its caller, or has too many tags")
     return policy._replace(tags=scope.stored_tags())

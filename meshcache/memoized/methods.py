@@ -14,16 +14,23 @@ from functools import partial, update_wrapper
 from types import MethodType
 from typing import Any, Final, TypeAlias, final
 
-from meshcache.memoized.arguments import OBJECTS, POSITIONAL, signature_of
+from meshcache.memoized.arguments import POSITIONAL, RECEIVER_NAMES, signature_of
 
-__all__ = ["OF_A_CALL", "OF_A_VALUE", "Method", "Wrapped", "method", "rewrap"]
+__all__ = [
+    "CALL_HELPERS",
+    "SETTER_HELPERS",
+    "Method",
+    "Wrapped",
+    "rewrap",
+    "wrap_if_method",
+]
 
-OF_A_CALL: Final = frozenset(
+CALL_HELPERS: Final = frozenset(
     {"ainvalidate", "apeek", "invalidate", "key_for", "peek", "refresh", "uncached"}
 )
 """The helper methods that take the arguments of a call."""
 
-OF_A_VALUE: Final = frozenset({"aset", "set"})
+SETTER_HELPERS: Final = frozenset({"aset", "set"})
 """The helper methods that take a value followed by the arguments of a call."""
 
 _FORWARDED_ATTRIBUTES: Final = frozenset({"__doc__", "__module__"})
@@ -45,9 +52,9 @@ class Bound(partial[Any]):
 
     def __getattr__(self, name: str) -> Any:
         found = getattr(self.func, name)
-        if name in OF_A_CALL:
+        if name in CALL_HELPERS:
             return partial(found, *self.args)
-        if name in OF_A_VALUE:
+        if name in SETTER_HELPERS:
             return _bind_setter(found, self.args[0])
         return found
 
@@ -106,7 +113,7 @@ class Method(partial[Any]):
         return qualified
 
 
-def method(function: Function, first: str | None) -> Function:
+def wrap_if_method(function: Function, first: str | None) -> Function:
     """Wrap a memoized function in `Method` if it may be used as a method.
 
     Args:
@@ -114,14 +121,14 @@ def method(function: Function, first: str | None) -> Function:
         first: the name of its first parameter. With `self` or `cls`, a function outside
             a class also counts, since it may be assigned to one later.
     """
-    around = function.__qualname__.rpartition(".")[0]
-    if first not in OBJECTS and (not around or around.endswith("<locals>")):
+    scope = function.__qualname__.rpartition(".")[0]
+    if first not in RECEIVER_NAMES and (not scope or scope.endswith("<locals>")):
         return function
-    made = Method(function)
-    update_wrapper(made, function)
+    descriptor = Method(function)
+    update_wrapper(descriptor, function)
     # Make `__wrapped__` point to the original function, not to the wrapper.
-    vars(made).update(vars(function))
-    return made
+    vars(descriptor).update(vars(function))
+    return descriptor
 
 
 def rewrap(wrapped: Wrapped, memoized: Function) -> Any:

@@ -26,16 +26,22 @@ from meshcache.hashing import VARIANT
 from meshcache.memoized.arguments import Binder
 from meshcache.memoized.fingerprint import compute_fingerprint
 from meshcache.memoized.methods import Wrapped
-from meshcache.memoized.sources import home_of
+from meshcache.memoized.sources import locate_module
 from meshcache.operations.options import Settings
 
-__all__ = ["check_kind", "code_of", "loader_name", "variant_of", "wraps"]
+__all__ = [
+    "check_memoizable",
+    "get_call_target",
+    "loader_name",
+    "should_unwrap",
+    "variant_of",
+]
 
 MAX_NAME: Final = 400
 _COMPILED: Final = tuple(EXTENSION_SUFFIXES)
 
 
-def code_of(function: Callable[..., Any]) -> Callable[..., Any]:
+def get_call_target(function: Callable[..., Any]) -> Callable[..., Any]:
     """Return the function that a call runs: for an object, its `__call__`."""
     if isinstance(function, FunctionType | MethodType | partial | type):
         return function
@@ -43,7 +49,7 @@ def code_of(function: Callable[..., Any]) -> Callable[..., Any]:
     return called
 
 
-def wraps(function: object, settings: Settings) -> TypeGuard[Wrapped]:
+def should_unwrap(function: object, settings: Settings) -> TypeGuard[Wrapped]:
     """Return whether to memoize the function inside a method or descriptor.
 
     A bound method is unwrapped only if its instance can be a key argument.
@@ -61,17 +67,17 @@ def wraps(function: object, settings: Settings) -> TypeGuard[Wrapped]:
     return True
 
 
-def check_kind(function: object) -> None:
+def check_memoizable(function: object) -> None:
     """Raise ConfigError if *function* cannot be memoized."""
     if isinstance(function, property | cached_property):
         kind = type(function).__name__
-        raise ConfigError(f"put @{kind} above @memoize, not below it")
+        raise ConfigError(f"cannot memoize a {kind}; put @{kind} above @memoize")
     if not callable(function):
         raise ConfigError(
             f"{function!r} is not a function; pass options as keywords, as "
             "in @cache.memoize(ttl=60)"
         )
-    code = code_of(function)
+    code = get_call_target(function)
     if isgeneratorfunction(code) or isasyncgenfunction(code):
         raise ConfigError(
             f"{code.__qualname__} is a generator, which can be consumed only "
@@ -83,13 +89,13 @@ def loader_name(function: Callable[..., Any], name: object) -> str:
     """Return the name of *function*, which is the same in every process."""
     if name is not None:
         if not isinstance(name, str) or not name.isprintable() or "|" in name:
-            raise ConfigError(f"name={name!r:.80} must be printable text without |")
+            raise ConfigError(f"name={name!r:.80} must be printable text without '|'")
         if not 1 <= len(name) <= MAX_NAME:
             raise ConfigError(f"name={name!r:.80} must have 1 to {MAX_NAME} characters")
         return name
     qualified = getattr(function, "__qualname__", "<unnamed>")
     if "<lambda>" in qualified or "<unnamed>" in qualified:
-        raise ConfigError(f"{function!r} has no name of its own; pass name=")
+        raise ConfigError(f"cannot memoize {function!r}: it has no name; pass name=")
     if _has_bound_state(function):
         raise ConfigError(
             f"{function!r} is bound to an object or arguments that are not "
@@ -103,7 +109,7 @@ def loader_name(function: Callable[..., Any], name: object) -> str:
             "share results, or define it at the top of a module"
         )
     file = _file_of(function)
-    module = function.__module__ if file is None else home_of(file).module
+    module = function.__module__ if file is None else locate_module(file).module
     return f"{module}:{qualified}"
 
 
@@ -121,7 +127,7 @@ def variant_of(function: Callable[..., Any], settings: Settings) -> bytes:
     file = _file_of(kind)
     fingerprint = compute_fingerprint(callables, kind, file)
     if settings.name is None:
-        root = Path.cwd() if file is None else home_of(file).root
+        root = Path.cwd() if file is None else locate_module(file).root
         fingerprint = xxh3_64_digest(fingerprint + os.fsencode(root))
     return VARIANT + fingerprint
 

@@ -20,12 +20,12 @@ from xxhash import xxh3_64_hexdigest
 from meshcache.memoized.bytecode import CodeSummary, Import
 
 __all__ = [
-    "Home",
+    "ModuleLocation",
     "changed_since_import",
     "find_imported_files",
-    "home_of",
     "is_library_file",
     "list_package_files",
+    "locate_module",
     "summarize_file",
 ]
 
@@ -41,15 +41,15 @@ _QUOTED_WORD: Final = re.compile(r"""["'](\w+)["']""")
 _COMMAND_LINE_NAMES: Final = "argv", "parse_args", "parse_known_args", "docopt"
 
 
-class Home(NamedTuple):
+class ModuleLocation(NamedTuple):
     """The folder that a module is imported from, and the module's name there."""
 
     root: Path
     module: str
 
 
-def home_of(file: Path) -> Home:
-    """Return the home of a source file, however it was run or imported.
+def locate_module(file: Path) -> ModuleLocation:
+    """Return a file's import root and module name, whether run or imported.
 
     The module name is part of every memoized key. Changing how it is derived would
     stop invalidations from reaching other releases.
@@ -59,7 +59,7 @@ def home_of(file: Path) -> Home:
     while (folder / "__init__.py").is_file() and folder != folder.parent:
         parts.insert(0, folder.name)
         folder = folder.parent
-    return Home(folder, ".".join(parts))
+    return ModuleLocation(folder, ".".join(parts))
 
 
 def is_library_file(file: str) -> bool:
@@ -92,14 +92,14 @@ def _find_roots(package: str, start: Path, search_path: tuple[str, ...]) -> list
     """Return the folders that contain a top-level module or package."""
     from importlib.util import find_spec  # noqa: PLC0415 - slow to import, rarely used
 
-    folders = [home_of(start / "module.py").root]
+    folders = [locate_module(start / "module.py").root]
     folders += (Path(entry).absolute() for entry in search_path)
     try:
         spec = find_spec(package)  # An editable install may not be on the path.
     except (ImportError, ValueError):
         spec = None
     if spec is not None and spec.origin and spec.has_location:
-        folders.append(home_of(Path(spec.origin)).root)
+        folders.append(locate_module(Path(spec.origin)).root)
     return [
         folder
         for folder in dict.fromkeys(folders)

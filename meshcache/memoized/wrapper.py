@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from meshcache.clock import monotonic
-from meshcache.memoized.arguments import RESERVED
+from meshcache.memoized.arguments import RESERVED_PREFIX
 from meshcache.memoized.calls import NO_KEY_METHOD, are_plain
 from meshcache.memoized.memo import Memo
 from meshcache.model import MISSING
@@ -93,7 +93,7 @@ def build_wrapper(memo: Memo) -> Callable[..., Any]:
 
 def _compile_wrapper(memo: Memo) -> Callable[..., Any]:
     binder, wait = memo.binder, "await " if memo.is_async else ""
-    body = _format_plain_hit(memo) if binder.named else ""
+    body = _format_plain_hit(memo) if binder.is_fixed else ""
     body += _OTHER_CALLS.format(bound=binder.bound, values=binder.values, wait=wait)
     scope = {
         "no_key_method": NO_KEY_METHOD,
@@ -113,7 +113,7 @@ def _compile_wrapper(memo: Memo) -> Callable[..., Any]:
         "spread": binder.spread,
         "call": memo.acall if memo.is_async else memo.call,
     }
-    named = {RESERVED + name: value for name, value in scope.items()}
+    named = {RESERVED_PREFIX + name: value for name, value in scope.items()}
     return binder.define(body, named, is_async=memo.is_async)
 
 

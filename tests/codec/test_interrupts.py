@@ -20,7 +20,7 @@ from meshcache.codec.keys import decode_key, encode_key
 from meshcache.codec.types import register
 from meshcache.codec.values import codec
 from meshcache.errors import MeshCacheError
-from meshcache.memoized.returned import codec_for
+from meshcache.memoized.return_types import codec_for
 
 
 class TimeLimitExceeded(Exception):

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from meshcache.codec.keys import decode_key
 from meshcache.errors import ConfigError, KeyRefused
-from meshcache.memoized.arguments import RESERVED, Binder
+from meshcache.memoized.arguments import RESERVED_PREFIX, Binder
 
 KINDS = [
     Parameter.POSITIONAL_ONLY,
@@ -101,7 +101,9 @@ def test_a_call_can_be_made_again_from_its_key(call):
     except TypeError:
         return
 
-    again, named = binder.call(decode_key(binder.encode(binder.bind(*args, **kwargs))))
+    again, named = binder.unbind(
+        decode_key(binder.encode(binder.bind(*args, **kwargs)))
+    )
 
     assert typed(expected) == typed(function(*again, **named))
 
@@ -112,8 +114,8 @@ def test_a_defined_function_takes_what_the_function_takes(call):
     parameters, args, kwargs = call
     function = function_of(parameters)
     binder = Binder(function, ())
-    body = f"    return {RESERVED}spread(({binder.values}))"
-    scope = {f"{RESERVED}spread": binder.spread}
+    body = f"    return {RESERVED_PREFIX}spread(({binder.values}))"
+    scope = {f"{RESERVED_PREFIX}spread": binder.spread}
     defined = binder.define(body, scope, is_async=False)
 
     try:
@@ -136,15 +138,15 @@ def test_ignored_arguments_are_left_out_and_keep_the_call_from_being_made_again(
 
     assert (1, 3) == binder.bind(1, 2, c=3)
     assert ("a", "c") == binder.kept
-    assert not binder.whole
-    with pytest.raises(ValueError, match="not the arguments"):
-        binder.call((1, 3))
+    assert not binder.is_reversible
+    with pytest.raises(ValueError, match="does not fit"):
+        binder.unbind((1, 3))
 
 
 def test_an_argument_of_a_reserved_name_keeps_the_others_from_being_named():
-    assert not Binder(sample, ()).named
-    assert not Binder(lambda *args: args, ()).named
-    assert Binder(lambda a, b=0: a, ()).named
+    assert not Binder(sample, ()).is_fixed
+    assert not Binder(lambda *args: args, ()).is_fixed
+    assert Binder(lambda a, b=0: a, ()).is_fixed
 
 
 def test_ignoring_what_is_no_argument_says_what_there_is():
@@ -189,7 +191,7 @@ def test_a_builtin_that_does_not_tell_its_arguments_takes_any():
     assert ((1, 2), (("default", 0), ("key", None))) == binder.bind(
         1, 2, key=None, default=0
     )
-    assert ((1, 2), {"key": None}) == binder.call(binder.bind(1, 2, key=None))
+    assert ((1, 2), {"key": None}) == binder.unbind(binder.bind(1, 2, key=None))
 
 
 def test_an_argument_may_have_the_name_of_a_builtin():
@@ -199,13 +201,13 @@ def test_an_argument_may_have_the_name_of_a_builtin():
     bound = binder.bind(1, 2, dict=3, b=5, a=4)
 
     assert (1, (2,), 3, (("a", 4), ("b", 5))) == bound
-    assert ((1, 2), {"dict": 3, "a": 4, "b": 5}) == binder.call(bound)
+    assert ((1, 2), {"dict": 3, "a": 4, "b": 5}) == binder.unbind(bound)
 
 
 @pytest.mark.parametrize("bound", [(), (1,), (1, 2, 3, 4, 5)])
 def test_a_tuple_of_another_length_is_no_call(bound):
-    with pytest.raises(ValueError, match="not the arguments"):
-        Binder(sample, ()).call(bound)
+    with pytest.raises(ValueError, match="does not fit"):
+        Binder(sample, ()).unbind(bound)
 
 
 def test_a_wrong_call_is_blamed_on_the_function():

@@ -323,7 +323,7 @@ def test_key_makes_the_key_in_place_of_the_arguments(mesh, calls, call):
 def test_what_key_returns_must_have_an_encoding(cache):
     made = cache.memoize(key=lambda a, b=0: object())(module_level)
 
-    with pytest.raises(KeyRefused, match="what key= returned"):
+    with pytest.raises(KeyRefused, match="the result of key="):
         made(1)
 
 

@@ -12,7 +12,7 @@ from uuid import uuid4
 
 import pytest
 
-from meshcache.memoized.sources import home_of
+from meshcache.memoized.sources import locate_module
 
 
 @pytest.fixture
@@ -30,9 +30,9 @@ def project(tmp_path):
 
 
 def test_a_module_has_one_name_however_it_was_run_or_imported(project, tmp_path):
-    assert (tmp_path, "shop.app") == home_of(project("shop/app.py", ""))
-    assert (tmp_path, "shop") == home_of(tmp_path / "shop/__init__.py")
-    assert (tmp_path / "jobs", "night") == home_of(project("jobs/night.py", ""))
+    assert (tmp_path, "shop.app") == locate_module(project("shop/app.py", ""))
+    assert (tmp_path, "shop") == locate_module(tmp_path / "shop/__init__.py")
+    assert (tmp_path / "jobs", "night") == locate_module(project("jobs/night.py", ""))
 
 
 def imported(file):

@@ -18,7 +18,7 @@ import pytest
 
 import meshcache
 from meshcache import MISSING, ConfigError, KeyRefused
-from meshcache.memoized.methods import OF_A_CALL, OF_A_VALUE
+from meshcache.memoized.methods import CALL_HELPERS, SETTER_HELPERS
 
 
 @pytest.fixture
@@ -214,7 +214,7 @@ def test_every_handle_is_known_to_take_a_call_or_not(cache):
         "invalidate_all",
     }
 
-    assert handles == OF_A_CALL | OF_A_VALUE | of_all
+    assert handles == CALL_HELPERS | SETTER_HELPERS | of_all
 
 
 def test_a_method_of_the_parent_knows_whose_it_is(cache):

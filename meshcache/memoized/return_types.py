@@ -43,7 +43,7 @@ from meshcache.codec.types import make_implicit_converter
 from meshcache.codec.values import Codec, MsgpackCodec
 from meshcache.memoized.inspection import read_annotations
 
-__all__ = ["Returned", "codec_for"]
+__all__ = ["AnnotatedTypes", "codec_for"]
 
 _WORD: Final = re.compile(r"[^\W\d]\w*")
 
@@ -52,11 +52,11 @@ def codec_for(function: Callable[..., Any], codec: Codec) -> Codec:
     """Return *codec*, extended by the classes in the function's return annotation."""
     if type(codec) is not MsgpackCodec:
         return codec
-    return MsgpackCodec(Returned(function))
+    return MsgpackCodec(AnnotatedTypes(function))
 
 
 @final
-class Returned:
+class AnnotatedTypes:
     """The classes reachable from a function's return annotation. Thread-safe."""
 
     def __init__(self, function: Callable[..., Any]) -> None:
@@ -71,7 +71,7 @@ class Returned:
         if self._find_class(name) is not cls:
             return None
         if cls not in self._known:
-            self._known[cls] = _make_form(cls, name)
+            self._known[cls] = _make_converter(cls, name)
         return self._known[cls]
 
     def find_by_name(self, name: object) -> Converter | None:
@@ -88,7 +88,7 @@ class Returned:
         return self._classes.get(name)
 
 
-def _make_form(cls: type[Any], name: str) -> Converter | None:
+def _make_converter(cls: type[Any], name: str) -> Converter | None:
     with suppress(TypeError):  # A dataclass with a built-in base has more state.
         return make_record_converter(cls, name) or make_implicit_converter(cls)
     return None
@@ -104,34 +104,34 @@ def _read_return_hint(function: Any) -> list[object]:
         function = type(function).__call__
     hint = _resolve_hints(function).get("return")
     if hint is Self:
-        around = function.__qualname__.rpartition(".")[0]
-        return [find_class(f"{function.__module__}:{around}")]
+        class_name = function.__qualname__.rpartition(".")[0]
+        return [find_class(f"{function.__module__}:{class_name}")]
     return [hint]
 
 
-def _resolve_hints(thing: Any) -> dict[str, Any]:
+def _resolve_hints(target: Any) -> dict[str, Any]:
     """Return resolved annotations, leaving those that do not resolve as text."""
     try:
-        return get_type_hints(thing)
+        return get_type_hints(target)
     except Exception as error:  # Annotations can run any code.
-        if not is_reproducible(error, get_type_hints, thing):
+        if not is_reproducible(error, get_type_hints, target):
             raise
-        module = sys.modules.get(thing.__module__)
-        scope = getattr(thing, "__globals__", None) or vars(module)
+        module = sys.modules.get(target.__module__)
+        scope = getattr(target, "__globals__", None) or vars(module)
     return {
         name: _resolve_hint(hint, scope)
-        for name, hint in read_annotations(thing).items()
+        for name, hint in read_annotations(target).items()
     }
 
 
-def _resolve_hint(written: object, scope: dict[str, Any]) -> object:
-    alone = SimpleNamespace(__annotations__={"it": written})
+def _resolve_hint(annotation: object, scope: dict[str, Any]) -> object:
+    holder = SimpleNamespace(__annotations__={"it": annotation})
     try:
-        return get_type_hints(alone, scope)["it"]
+        return get_type_hints(holder, scope)["it"]
     except Exception as error:  # as above
-        if not is_reproducible(error, get_type_hints, alone, scope):
+        if not is_reproducible(error, get_type_hints, holder, scope):
             raise
-        return written
+        return annotation
 
 
 def _collect_classes(hints: Iterable[object]) -> dict[str, type[Any]]:

@@ -29,7 +29,7 @@ import pytest
 
 from meshcache.codec.values import JsonCodec, MsgpackCodec
 from meshcache.errors import SerializationError
-from meshcache.memoized.returned import codec_for
+from meshcache.memoized.return_types import codec_for
 
 if TYPE_CHECKING:
     from shop.orders import Order  # Nobody has it: it is for type checkers.

@@ -112,13 +112,16 @@ def _check_one_list(function: Callable[..., Any]) -> None:
             f"{function!r} is not a function; pass options as keywords, as "
             "in @cache.memoize_many(ttl=60)"
         )
-    known = list(signature_of(function).parameters.values())
-    needed = [p for p in known if p.default is Parameter.empty]
-    if len(needed) != 1 or needed[0] is not known[0] or known[0].kind not in POSITIONAL:
+    parameters = list(signature_of(function).parameters.values())
+    required = [p for p in parameters if p.default is Parameter.empty]
+    if (
+        len(required) != 1
+        or required[0] is not parameters[0]
+        or parameters[0].kind not in POSITIONAL
+    ):
         raise ConfigError(
             f"{function!r} must take one list of keys as its only required "
-            "argument; memoize_many passes the missing keys and expects a "
-            "dict"
+            "argument; memoize_many passes the missing keys and expects a dict"
         )
 
 
