@@ -61,6 +61,8 @@ _CLOCKS: Final = {"time", "time_ns", "monotonic", "perf_counter", "now", "utcnow
 _ARGUMENT_PARSERS: Final = {"parse_args", "parse_known_args", "docopt"}
 _DYNAMIC_GLOBALS: Final = {"globals", "eval", "exec"}
 _DYNAMIC_IMPORTS: Final = {"import_module", "__import__", "import_string"}
+_MODULE_ATTRIBUTES: Final = {"__name__", "__file__", "__annotations__"}
+"""Globals that differ between a script and the same file when it is imported."""
 _SEQUENCES: Final = tuple, list, set, frozenset
 
 _log = logging.getLogger("meshcache.fingerprint")
@@ -311,7 +313,7 @@ class _Walk:
                 if isinstance(setting, str) and setting.isupper():
                     current = inspection.read_django_setting(value, setting)
                     self._add_value(f"settings.{setting}", current)
-        elif name in {"__name__", "__file__"} or not self._is_new(module, name, steps):
+        elif name in _MODULE_ATTRIBUTES or not self._is_new(module, name, steps):
             return
         elif value is UNKNOWN:
             self._add_missing(module, name)
