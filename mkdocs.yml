@@ -40,17 +40,17 @@ nav:
       - how-to/serve-redis-clients.md
   - Caching:
       - how-to/replace-lru-cache.md
-      - how-to/keep-it-fresh.md
-      - how-to/follow-your-data.md
-      - how-to/count-and-lock.md
-      - how-to/test-your-app.md
+      - how-to/ttls-and-tags.md
+      - how-to/orm-invalidation.md
+      - how-to/counters-and-locks.md
+      - how-to/testing.md
   - Operations:
       - how-to/deploy.md
-      - how-to/size-it.md
+      - how-to/memory.md
       - how-to/run-a-server.md
       - how-to/observe-it.md
       - how-to/dashboard.md
-      - how-to/trace-it.md
+      - how-to/tracing.md
       - how-to/debug-a-split.md
       - how-to/test-your-cluster.md
   - Reference:

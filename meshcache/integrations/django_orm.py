@@ -52,7 +52,7 @@ def depends_on(*models: type | str, arguments: ArgumentsOf = None) -> Callable[[
         def price(name: str) -> float: ...
 
     It sees the writes of every process that has imported the function, and invalidates
-    after the commit. See docs/how-to/follow-your-data.md for the limits.
+    after the commit. See docs/how-to/orm-invalidation.md for the limits.
 
     Args:
         *models: model classes or "app.Model" labels. Their proxies, parents, children

@@ -65,7 +65,7 @@ def depends_on(
 
     It sees the writes of sessions and connections, sync and async, in every process
     that has imported the function, and invalidates when the transaction has ended. See
-    docs/how-to/follow-your-data.md for the limits.
+    docs/how-to/orm-invalidation.md for the limits.
 
     Args:
         *models: mapped classes, their bases, or tables. Subclasses and many-to-many

@@ -1,7 +1,8 @@
-"""Each framework's page of the documentation is followed word for word.
+"""The README, the tutorial and the framework guides work word for word, twice.
 
-Its files are written, its servers started, its requests made, and what they answer is
-what the page says. Only installing is left out, and ports are free ones.
+A page's files are written, its servers started and its commands run in order, with
+default settings. Each command must succeed and print what the page shows. Only
+`pip install` is skipped, and ports are replaced by free ones.
 """
 
 from __future__ import annotations
@@ -11,47 +12,50 @@ import re
 import socket
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
-PAGES = Path(__file__).parents[2] / "docs" / "how-to"
+ROOT = Path(__file__).parents[2]
 BLOCK = re.compile(r"^```(python|console)[^\n]*\n(.*?)^```", re.MULTILINE | re.DOTALL)
-PORTS = "8000", "6379"
-SERVER = re.compile(r"\b(gunicorn -|uvicorn -|redis-server|rq worker)")
+PORT = re.compile(r"\b(8000|6379)\b")
+SERVER = re.compile(r"\b(gunicorn -|uvicorn -|redis-server|rq worker|celery -)")
+COMMAND_TIMEOUT = 120
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 class Shell:
-    """A terminal in a folder of its own."""
+    """A terminal whose only meshcache setting is a private runtime directory."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder / "meshcache"
+    def __init__(self, folder: Path, free_port: Callable[[], int]) -> None:
+        self.folder = folder / "checkout"
         self.folder.mkdir()
-        self.ended = folder / "ended"
-        self.ports = {port: free_port() for port in PORTS}
-        # As a person has it, and not a test.
-        plain = {k: v for k, v in os.environ.items() if "MESHCACHE" not in k}
-        self.env = plain | {
+        self.cwd_file = folder / "cwd"
+        self.server_log = folder / "servers.log"
+        self.ports = {port: str(free_port()) for port in ("8000", "6379")}
+        self.env = {k: v for k, v in os.environ.items() if "MESHCACHE" not in k} | {
             "MESHCACHE_RUNTIME_DIR": str(folder),
             "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
             "PYTHONUNBUFFERED": "1",
         }
         self.servers: list[subprocess.Popen[bytes]] = []
 
-    def moved(self, text: str) -> str:
-        """Return *text* with ports that are free here."""
-        for port, free in self.ports.items():
-            text = text.replace(port, free)
-        return text
+    def replace_ports(self, text: str) -> str:
+        return PORT.sub(lambda match: self.ports[match[0]], text)
 
-    def start(self, command: str) -> None:
-        """Run a command that goes on until it is stopped."""
-        with (self.folder / "server.log").open("ab") as log:
+    def write_file(self, text: str) -> None:
+        """Write a block to the file that its first line names."""
+        title = text.partition("\n")[0].removeprefix("# ")
+        name = title.removeprefix("at the end of ")
+        with (self.folder / name).open("w" if name == title else "a") as file:
+            file.write(self.replace_ports(text))
+
+    def start_server(self, command: str) -> None:
+        with self.server_log.open("ab") as log:
             server = subprocess.Popen(
-                f"exec env {self.moved(command)}",
+                f"exec env {self.replace_ports(command)}",
                 shell=True,
                 cwd=self.folder,
                 env=self.env,
@@ -60,96 +64,56 @@ class Shell:
             )
         self.servers.append(server)
 
-    def serves(self, command: str) -> bool:
-        """Whether a server that was started listens where its command says."""
-        bound = re.search(r"--(?:port |bind 127.0.0.1:)(\d+)", self.moved(command))
-        if bound is None:
-            return True
+    def is_listening(self, command: str) -> bool:
+        """Return whether the last server listens on the port in *command*, if any."""
+        assert self.servers[-1].poll() is None, self.server_log.read_text()
+        pattern = r"--(?:port |bind 127.0.0.1:)(\d+)"
+        port = re.search(pattern, self.replace_ports(command))
         with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", int(bound[1]))) == 0
+            return not port or probe.connect_ex(("127.0.0.1", int(port[1]))) == 0
 
     def run(self, command: str) -> str:
-        """Run a command to its end; return what it says.
-
-        The next one begins in the folder where this one has ended.
-        """
-        done = subprocess.run(
-            f"{self.moved(command)}\npwd > {self.ended}",
+        """Run a command, keep its working directory, and return all its output."""
+        result = subprocess.run(
+            f"{self.replace_ports(command)} && pwd > {self.cwd_file}",
             shell=True,
             cwd=self.folder,
             env=self.env,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
+            timeout=COMMAND_TIMEOUT,
             check=False,
         )
-        self.folder = Path(self.ended.read_text().strip())
-        return done.stdout.strip()
+        assert 0 == result.returncode, f"{command}\n{result.stdout}"
+        self.folder = Path(self.cwd_file.read_text().strip())
+        return result.stdout.strip()
 
-    def close(self) -> None:
-        # The latest first: a worker does not end while it looks for its lost Redis.
+    def stop_servers(self) -> None:
+        # In reverse order: a worker does not exit while it reconnects to its broker.
         for server in reversed(self.servers):
             server.terminate()
             try:
-                server.wait(10)
+                server.wait(20)
             except subprocess.TimeoutExpired:
-                server.kill()  # An idle worker of RQ may go on for minutes.
+                server.kill()  # An idle RQ worker can take minutes to exit.
                 server.wait()
         self.servers.clear()
 
 
-def free_port() -> str:
-    with socket.create_server(("127.0.0.1", 0)) as listening:
-        return str(listening.getsockname()[1])
-
-
 @pytest.fixture
-def shell(tmp_path) -> Iterator[Shell]:
-    shell = Shell(tmp_path)
+def shell(tmp_path, free_port) -> Iterator[Shell]:
+    shell = Shell(tmp_path, free_port)
     yield shell
-    shell.close()
+    shell.stop_servers()
 
 
-def write(shell: Shell, text: str) -> None:
-    """Write a file as its first line says."""
-    name = text.partition("\n")[0].removeprefix("# ")
-    more = name.startswith("at the end of ")
-    path = shell.folder / name.removeprefix("at the end of ")
-    with path.open("a" if more else "w") as file:
-        file.write(shell.moved(text))
-
-
-@pytest.mark.parametrize(
-    ("page", "needs"),
-    [
-        ("django", "django"),
-        ("dogpile", "dogpile"),
-        ("fastapi", "fastapi"),
-        ("flask", "flask_caching"),
-        ("follow-your-data", "sqlalchemy"),
-        ("litestar", "litestar"),
-        ("trace-it", "opentelemetry.sdk"),
-        ("workers", "rq"),
-    ],
-)
-def test_a_guide_works_word_for_word_twice(page, needs, shell, until):
-    pytest.importorskip(needs)
-    for _ in range(2):
-        follow(PAGES / f"{page}.md", shell, until)
-        shell.close()
-
-
-def test_the_tutorial_prints_what_it_says_twice(shell, until):
-    for _ in range(2):
-        follow(PAGES.parent / "tutorial.md", shell, until)
-
-
-def follow(page: Path, shell: Shell, until) -> None:
+def follow_page(page: Path, shell: Shell, until) -> None:
     """Write a page's files, run its commands in order, and compare their output."""
     compared = 0
     for language, text in BLOCK.findall(page.read_text()):
         if language == "python":
-            write(shell, text)
+            shell.write_file(text)
         elif text.startswith("$ "):
             for dialogue in text.removeprefix("$ ").split("\n$ "):
                 command, _, output = dialogue.partition("\n")
@@ -158,9 +122,43 @@ def follow(page: Path, shell: Shell, until) -> None:
         else:
             for command in text.splitlines():
                 if SERVER.search(command):
-                    shell.start(command)
-                    until(lambda c=command: shell.serves(c), 60)
+                    shell.start_server(command)
+                    until(lambda c=command: shell.is_listening(c), 60)
                 elif not command.startswith("pip install "):
-                    assert not shell.run(command)
+                    assert "" == shell.run(command), command
 
     assert compared
+
+
+@pytest.mark.parametrize(
+    ("page", "needs"),
+    [
+        ("tutorial", ""),
+        ("how-to/django", "django gunicorn"),
+        ("how-to/dogpile", "dogpile sqlalchemy"),
+        ("how-to/fastapi", "fastapi uvicorn"),
+        ("how-to/flask", "flask_caching gunicorn"),
+        ("how-to/litestar", "litestar uvicorn"),
+        ("how-to/orm-invalidation", "sqlalchemy"),
+        ("how-to/tracing", "opentelemetry.sdk"),
+        ("how-to/workers", "celery rq"),
+    ],
+)
+def test_a_page_works_word_for_word_twice(page, needs, shell, until):
+    for module in needs.split():
+        pytest.importorskip(module)
+    for _ in range(2):
+        follow_page(ROOT / "docs" / f"{page}.md", shell, until)
+        shell.stop_servers()
+
+
+def test_the_readme_example_loads_once_in_each_of_two_runs(shell):
+    (example,) = (
+        text
+        for language, text in BLOCK.findall((ROOT / "README.md").read_text())
+        if language == "python"
+    )
+    # One hit and one miss: the second run misses too, since the first invalidated.
+    shell.write_file(f"# example.py\n{example}print(*load_user.cache_info()[:2])")
+
+    assert ["1 1", "1 1"] == [shell.run("python example.py") for _ in range(2)]
