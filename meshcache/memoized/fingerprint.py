@@ -13,7 +13,7 @@ is the same in every process:
    random, so the process shares no results.
 
 Counting too much costs loads. It never loses an invalidation, which removes a key's
-results for all fingerprints. See docs/explanation/code-identity.md for the limits.
+results for all fingerprints. See docs/explanation/memoize.md for the limits.
 """
 
 from __future__ import annotations

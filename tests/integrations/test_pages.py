@@ -94,9 +94,10 @@ class Shell:
         for server in reversed(self.servers):
             server.terminate()
             try:
-                server.wait(20)
+                # An idle RQ worker has no children, and can take a minute to exit.
+                server.wait(1 if "rq worker" in str(server.args) else 60)
             except subprocess.TimeoutExpired:
-                server.kill()  # An idle RQ worker can take minutes to exit.
+                server.kill()
                 server.wait()
         self.servers.clear()
 
