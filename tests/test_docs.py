@@ -1,7 +1,8 @@
-"""What the documents show works: their code runs, their links resolve.
+"""The documents' code runs, and their links and file names resolve.
 
-A block marked `python no-run` shows code for which a framework or a database is
-needed; it must still compile. Every other `python` block is a program of its own.
+A block marked `python no-run` needs a framework or a database. It must still compile,
+and tests/integrations/test_pages.py runs those of the guides. Every other `python`
+block is a complete program.
 """
 
 from __future__ import annotations
@@ -99,3 +100,12 @@ def test_the_architecture_page_names_only_files_that_exist():
 
     assert names
     assert [] == [n for n in names if not any((base / n).exists() for base in bases)]
+
+
+def test_source_files_name_only_pages_that_exist():
+    sources = [*(ROOT / "meshcache").rglob("*.py"), *(ROOT / "demos").rglob("*.py")]
+    text = "\n".join(path.read_text() for path in sources)
+    pages = set(re.findall(r"docs/[\w/-]+\.md", text))
+
+    assert pages
+    assert set() == {page for page in pages if not (ROOT / page).exists()}
