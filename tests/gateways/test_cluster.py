@@ -90,6 +90,18 @@ def test_a_newcomer_is_told_of_once_and_only_to_clients_of_a_cluster(
 
 @pytest.mark.slow
 @pytest.mark.processes
+def test_looking_for_other_gateways_counts_no_reads(make_node, wire, port_of, until):
+    make_node(host_lane=False)
+    nodes = [make_node(redis="127.0.0.1:0", host_lane=False) for _ in range(2)]
+    for node in nodes:
+        client = wire(port_of(node))
+        until(lambda client=client: 2 == len(slots(client)))
+
+        assert {0} == set(node.stats()["reads"].values())
+
+
+@pytest.mark.slow
+@pytest.mark.processes
 def test_who_leaves_is_out_of_the_table(make_node, wire, port_of, until):
     here = {"redis": "127.0.0.1:0", "host_lane": False}
     first, second = make_node(**here), make_node(**here)

@@ -11,11 +11,16 @@ from contextlib import suppress
 from typing import Final, final
 
 from meshcache.cache import Cache
+from meshcache.clock import monotonic
+from meshcache.codec.envelope import unwrap
 from meshcache.config.address import Address, parse
 from meshcache.errors import MeshCacheError
 from meshcache.gateways.redis.slots import Shard, assign_slots
-from meshcache.model import State
+from meshcache.model import NodeId, State
 from meshcache.nodes import Node
+from meshcache.operations.remote import read_remote
+from meshcache.operations.steps import Steps, arun
+from meshcache.runtime.runtime import Runtime
 
 __all__ = ["Topology"]
 
@@ -94,9 +99,37 @@ class Topology:
         addresses[me.node_id] = Address(host, listener.port)
         await self._cache.aset(me.node_id, str(addresses[me.node_id]))
         live = {m.node_id for m in self._node.members() if m.state <= State.SUSPECT}
-        advertised = await self._cache.aget_many(live - addresses.keys())
-        for node_id, text in advertised.items():
-            addresses[node_id] = parse(text)
+        if (runtime := self._cache.region.attached()) is not None:
+            steps = self._read_addresses(runtime, live - addresses.keys())
+            addresses.update(await arun(runtime, steps))
         for node_id in addresses.keys() - live:
             del addresses[node_id]
         self.get_shards()
+
+    def _read_addresses(
+        self, runtime: Runtime, node_ids: set[NodeId]
+    ) -> Steps[dict[bytes, Address]]:
+        """Return the advertised addresses of those nodes that run a gateway.
+
+        Most workers run none, so `Cache.get_many` would count a miss for each and
+        lower the hit ratio that operators see.
+        """
+        region = self._cache.region
+        bodies: dict[bytes, bytes] = {}
+        remote: dict[bytes, tuple[bytes, int]] = {}
+        for node_id in node_ids:
+            key, hashed = region.full(runtime, node_id)
+            if not runtime.store.holds(hashed):
+                remote[node_id] = key, hashed
+            elif (entry := runtime.store.get(key, hashed, monotonic())) is not None:
+                bodies[node_id] = entry.value
+        if remote:
+            results = yield from read_remote(
+                runtime, [*remote.values()], ask_owner=True
+            )
+            pairs = zip(remote, results, strict=True)
+            bodies |= {node_id: got.value for node_id, got in pairs if got is not None}
+        return {
+            node_id: parse(region.codec.decode(unwrap(body).opened().body))
+            for node_id, body in bodies.items()
+        }
