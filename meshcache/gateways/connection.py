@@ -13,12 +13,14 @@ from abc import abstractmethod
 from collections import deque
 from contextlib import suppress
 from socket import SO_RCVBUF, SOL_SOCKET
+from ssl import SSLContext
 from typing import Final, TypeAlias, final
 
 from meshcache.atomic.record import CommandError
 from meshcache.errors import MeshCacheError
 from meshcache.gateways.keyspace import Keyspace
 from meshcache.gateways.parsing import Parser, ProtocolError, Request
+from meshcache.gateways.tls import TlsSession
 from meshcache.operations.steps import Step, Steps, arun
 from meshcache.runtime.gateways import ClientCounters
 
@@ -49,12 +51,13 @@ _log = logging.getLogger("meshcache.gateways")
 
 @final
 class Clients:
-    """The connections of one gateway, and their counters.
+    """The connections of one gateway, their counters and their TLS settings.
 
     A closed connection stays in `connections` until its backlog has been executed.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, tls: SSLContext | None = None) -> None:
+        self.tls: Final = tls
         self.connections: Final[set[Connection]] = set()
         self.counters: Final = ClientCounters()
         self._logged: set[str] = set()
@@ -88,6 +91,7 @@ class Connection(asyncio.Protocol):
         self.parser, self.keyspace = parser, keyspace
         self.quitting = False
         self.task: asyncio.Task[None] | None = None
+        self._tls = None if clients.tls is None else TlsSession(clients.tls)
         self._requests: deque[Request] = deque()
         self._replies: list[bytes] = []
         self._reply_bytes = 0
@@ -124,7 +128,7 @@ class Connection(asyncio.Protocol):
         if len(self.clients.connections) > MAX_CLIENTS:
             self.counters.refused += 1
             self.quitting = True
-            self.transport.write(self.TOO_MANY_CLIENTS)
+            self._send(self.TOO_MANY_CLIENTS)
             self.transport.close()
         elif self.parser.authenticated:
             self.mark_authenticated()
@@ -133,8 +137,7 @@ class Connection(asyncio.Protocol):
         """Execute new requests, or queue them behind the backlog."""
         if self.quitting:
             return
-        self.parser.buffer += data
-        self._needs_input = False
+        self._buffer_input(data)
         if self.task is None:
             self._start_execution()
         else:
@@ -143,7 +146,7 @@ class Connection(asyncio.Protocol):
     def eof_received(self) -> bool:
         """Keep a half-closed connection open for the remaining replies."""
         self._input_ended = True
-        return self.task is not None and self.transport.can_write_eof()
+        return self.task is not None
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Execute the remaining requests, and discard their replies."""
@@ -157,7 +160,7 @@ class Connection(asyncio.Protocol):
         self._writable.clear()
 
     def resume_writing(self) -> None:
-        """Continue executing."""
+        """Continue executing, because the client has read its replies."""
         self._writable.set()
 
     # --- used by protocols and the server ----------------------------------------
@@ -203,11 +206,20 @@ class Connection(asyncio.Protocol):
 
     def _read_remaining_input(self) -> None:
         """Empty the kernel's buffer, which asyncio abandons after a failed send."""
-        if not self.transport.can_write_eof():  # With TLS it holds ciphertext.
-            return
         with suppress(OSError), self.transport.get_extra_info("socket").dup() as sock:
-            self.parser.buffer += sock.recv(sock.getsockopt(SOL_SOCKET, SO_RCVBUF))
-            self._needs_input = False
+            self._buffer_input(sock.recv(sock.getsockopt(SOL_SOCKET, SO_RCVBUF)))
+
+    def _buffer_input(self, data: bytes) -> None:
+        if self._tls is not None:
+            data = self._tls.decrypt(data)
+            self._input_ended |= self._tls.ended
+            self._send(b"")  # The handshake may need a reply.
+        self.parser.buffer += data
+        self._needs_input = False
+
+    def _send(self, data: bytes) -> None:
+        if not self.transport.is_closing():
+            self.transport.write(data if self._tls is None else self._tls.encrypt(data))
 
     def _has_backlog(self) -> bool:
         return not self.quitting and (bool(self._requests) or not self._needs_input)
@@ -288,11 +300,13 @@ class Connection(asyncio.Protocol):
         if self._disconnected:
             self.release()
         elif (self.quitting or self._input_ended) and not self.transport.is_closing():
+            if self._tls is not None:
+                self.transport.write(self._tls.close())
             self.transport.close()
 
     def _flush(self) -> None:
-        if self._replies and not self.transport.is_closing():
-            self.transport.write(b"".join(self._replies))
+        if self._replies:
+            self._send(b"".join(self._replies))
         self._replies.clear()
         self._reply_bytes = 0
 

@@ -5,19 +5,18 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import ssl
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from socket import socket
 from time import sleep
 from typing import Final, Protocol, TypeAlias, final
 
-from meshcache.config import Config
 from meshcache.config.address import Address, parse
 from meshcache.config.runtime_dir import directory_path, secure
 from meshcache.errors import ConfigError
 from meshcache.gateways.connection import Clients, Connection
 from meshcache.gateways.port import BACKLOG, Port
+from meshcache.gateways.tls import create_context
 from meshcache.nodes import Node
 from meshcache.runtime.fork import close_inherited
 from meshcache.runtime.gateways import ClientCounters
@@ -35,7 +34,7 @@ _log = logging.getLogger("meshcache.gateways")
 Listen: TypeAlias = Callable[
     [Callable[[], Connection], socket], Awaitable[asyncio.Server]
 ]
-"""Serves a listening socket with the gateway's TLS settings."""
+"""Starts serving a listening socket, given a factory for its connections."""
 
 
 class Service(Protocol):
@@ -69,10 +68,9 @@ class Server:
         secure(folder)
         self.setting: Final = setting
         self.address: Address | None = None
-        self._clients: Final = Clients()
+        self._clients: Final = Clients(create_context(config))
         self._listening_ports: set[int] = set()
         self._port = Port(setting, address, folder)
-        self._tls = _create_tls_context(config)
         self._service = service(node, self._clients)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._stopping = asyncio.Event()
@@ -102,13 +100,18 @@ class Server:
         return listener
 
     async def _wait_for_port(self) -> socket | None:
+        warned = False
         while not self._stopping.is_set():
             try:
                 if (listener := self._acquire_port()) is not None:
                     _log.info("took over the %s port %s", self.setting, self.address)
                     return listener
             except ConfigError as error:
-                _log.warning("%s", error)
+                if not warned:
+                    _log.warning(
+                        "cannot take over the gateway, and will keep trying: %s", error
+                    )
+                warned = True
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._stopping.wait(), _TAKEOVER_INTERVAL)
         return None
@@ -145,7 +148,7 @@ class Server:
     ) -> asyncio.Server:
         self._listening_ports.add(listener.getsockname()[1])
         return await asyncio.get_running_loop().create_server(
-            factory, sock=listener, ssl=self._tls, backlog=BACKLOG
+            factory, sock=listener, backlog=BACKLOG
         )
 
     def stop(self, timeout: float) -> bool:
@@ -172,17 +175,3 @@ class Server:
 
 
 _inherited: Final[list[Server]] = []
-
-
-def _create_tls_context(config: Config) -> ssl.SSLContext | None:
-    if config.gateway_cert is None:
-        return None
-    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-    try:
-        context.load_cert_chain(config.gateway_cert, config.gateway_key)
-    except OSError as error:  # Includes SSLError.
-        raise ConfigError(
-            f"gateway_cert={config.gateway_cert!r}: {error.strerror or error}; set it "
-            "to a PEM certificate file, and gateway_key to the file with its key"
-        ) from None
-    return context

@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import socket
 import ssl
+import struct
 import subprocess
 import sys
 from pathlib import Path
+from threading import Event
 
 import pytest
 
 import meshcache
 from meshcache.config import Config
 from meshcache.errors import ConfigError
+from meshcache.gateways.port import open_listener
+from meshcache.gateways.redis.commands import COMMANDS
 from meshcache.testing import isolated
 
 PASSWORD = "open-sesame"
@@ -60,8 +65,9 @@ def test_a_client_of_memcached_says_the_password_in_a_set(make_node, wire, port_
     client.ask(b"get a\r\n", b"END\r\n")
 
 
-@pytest.mark.slow
-def test_with_a_certificate_clients_use_tls(make_node, port_of, tmp_path):
+@pytest.fixture
+def pem(tmp_path):
+    """A file with a key and its self-signed certificate."""
     pem = tmp_path / "cache.pem"
     made = subprocess.run(
         [
@@ -75,15 +81,66 @@ def test_with_a_certificate_clients_use_tls(make_node, port_of, tmp_path):
     if made.returncode:
         pytest.skip("there is no openssl here")
     pem.write_text(pem.read_text() + (tmp_path / "cert.pem").read_text())
-    node = make_node(redis="127.0.0.1:0", gateway_cert=pem)
-    trust = ssl.create_default_context(cafile=str(tmp_path / "cert.pem"))
+    return pem
 
-    with (
-        socket.create_connection(("127.0.0.1", port_of(node)), timeout=10) as plain,
-        trust.wrap_socket(plain, server_hostname="127.0.0.1") as client,
-    ):
+
+def connect_tls(port, pem):
+    trust = ssl.create_default_context(cafile=str(pem))
+    with socket.create_connection(("127.0.0.1", port), timeout=60) as plain:
+        return trust.wrap_socket(plain, server_hostname="127.0.0.1")
+
+
+@pytest.mark.slow
+def test_with_a_certificate_clients_use_tls(make_node, port_of, pem):
+    node = make_node(redis="127.0.0.1:0", gateway_cert=pem)
+
+    with connect_tls(port_of(node), pem) as client:
         client.sendall(b"PING\r\n")
         assert b"+PONG\r\n" == client.recv(100)
+        value = b"$900000\r\n" + os.urandom(900_000) + b"\r\n"
+        client.sendall(b"*2\r\n$4\r\nECHO\r\n" + value)
+        with client.makefile("rb") as reader:
+            assert value == reader.read(len(value))
+        client.unwrap().close()  # Waits until the gateway closes the session too.
+
+
+@pytest.mark.slow
+def test_with_a_certificate_a_plain_client_is_disconnected(
+    make_node, port_of, pem, wire
+):
+    node = make_node(redis="127.0.0.1:0", gateway_cert=pem)
+    client = wire(port_of(node))
+    client.say(b"SET key value\r\n")
+
+    assert b"OK" not in client.over()
+    assert 0 == node.stats()["gateways"]["requests"]
+
+
+@pytest.mark.slow
+def test_requests_survive_the_reset_of_a_tls_connection(
+    make_node, port_of, pem, until, monkeypatch
+):
+    """The reply to PING cannot be sent, while further requests are still unread."""
+    running, reset = Event(), Event()
+
+    def ping_until_reset(session, request):
+        running.set()
+        reset.wait(60)
+        return b"+PONG\r\n"
+
+    node = make_node(redis="127.0.0.1:0", gateway_cert=pem)
+    monkeypatch.setitem(
+        COMMANDS, b"ping", COMMANDS[b"ping"]._replace(run=ping_until_reset)
+    )
+    with connect_tls(port_of(node), pem) as client:
+        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        client.sendall(b"PING\r\n")
+        assert running.wait(60)
+        client.sendall(100 * b"INCR n\r\n")
+    reset.set()
+
+    until(lambda: 100 == node.cache("redis:0", near_ttl=0).get("n"))
 
 
 def test_a_certificate_that_is_none_is_named(make_node, tmp_path):
@@ -134,6 +191,23 @@ def test_one_process_of_a_host_has_the_port_and_the_next_takes_it_over(
 
     until(lambda: node.stats()["gateways"] and answers(port))
     assert b"kept" == wire(port).call("GET", "k")
+
+
+@pytest.mark.slow
+def test_a_failing_takeover_is_logged_once(make_node, monkeypatch, caplog, until):
+    port, failures = free_port(), iter(range(4))
+
+    def open_after_failures(address):
+        if next(failures, None) is not None:
+            raise OSError(errno.EADDRNOTAVAIL, "Cannot assign requested address")
+        return open_listener(address)
+
+    first, second = make_node(redis=port), make_node(redis=port)
+    monkeypatch.setattr("meshcache.gateways.port.open_listener", open_after_failures)
+    first.stop()
+    until(lambda: second._gateways.address_of("redis"))
+
+    assert 1 == caplog.text.count("Cannot assign requested address")
 
 
 def answers(port: int) -> bool:
