@@ -152,7 +152,12 @@ def real_redis(free_port) -> Iterator[int]:
 
 @pytest.fixture(scope="module")
 def real_memcached(free_port) -> Iterator[int]:
-    """The port of a memcached."""
+    """The port of a memcached that has one worker and no background threads.
+
+    While another thread holds an item, memcached's `ma` copies it and ignores `T`.
+    """
     yield from run_server(
-        free_port(), "memcached", "-l", "127.0.0.1", "-u", getpass.getuser()
+        free_port(),
+        *("memcached", "-l", "127.0.0.1", "-u", getpass.getuser()),
+        *("-t", "1", "-o", "no_lru_maintainer,no_lru_crawler"),
     )
