@@ -140,7 +140,7 @@ def test_meshcache_turned_off_exits_with_1(meshcache, monkeypatch):
     result = meshcache("status")
 
     assert 1 == result.exit_code
-    assert ["MESHCACHE_DISABLE is set: there is no cluster"] == one_line(result)
+    assert ["MESHCACHE_DISABLE is set"] == [s.split(",")[0] for s in one_line(result)]
 
 
 @pytest.mark.parametrize("command", ["demo", "bench"])

@@ -50,7 +50,7 @@ class Problem(NamedTuple):
 
 
 def _probe_port(addresses: Iterable[str], check: str) -> str | Problem:
-    """Return the first address that accepts a connection."""
+    """Return the first address that accepts a connection, or else the problem."""
     errors = []
     for address in dict.fromkeys(addresses):
         try:
@@ -94,7 +94,7 @@ def check_host(
 def check_seed(
     address: str, data_port: int, keys: Sequence[bytes | None]
 ) -> Iterator[Problem]:
-    """Find out why a seed is not a member."""
+    """Yield the reason why a seed is not a member of the cluster."""
     if isinstance(control := _probe_port([address], "control port"), Problem):
         yield control
         return
@@ -120,7 +120,9 @@ def check_reports(
         clock = facts.get("time", started)
         skew = clock - min(max(clock, started), ended)
         if abs(skew) > _MAX_SKEW_SECONDS:
-            yield Problem("clock", f"{address} is {skew:+.1f} s from this machine")
+            yield Problem(
+                "clock", f"the clock of {address} is {skew:+.1f} s from this machine's"
+            )
         if report["stats"].get("native") is False:
             yield Problem("extension", f"{address} runs in pure Python, which is slow")
         yield from _check_memory(address, facts, report["stats"]["store"]["max_bytes"])

@@ -94,7 +94,7 @@ _CACHE_COLUMNS: Final = {
 }
 
 
-@click.command()
+@click.command(short_help="Show hits, loads and memory by cache and function.")
 @join_options
 @json_option
 @click.option(
@@ -115,7 +115,9 @@ def caches(*, as_json: bool, sort: str, **options: Any) -> None:
             "older release.",
             err=True,
         )
-    figures = compute_figures(merge_counts(hosts.values()))
+    # A name without counts is not in use; a mistyped command leaves one behind.
+    counts = {name: each for name, each in merge_counts(hosts.values()).items() if each}
+    figures = compute_figures(counts)
     rows = dict(sorted(figures.items(), key=lambda item: -item[1][sort]))
     if as_json:
         click.echo(json.dumps(rows, indent=2))

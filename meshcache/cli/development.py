@@ -29,14 +29,15 @@ def demo(arguments: tuple[str, ...]) -> None:
     launcher = next(filter(Path.is_file, launchers), None)
     if launcher is None:
         raise click.ClickException(
-            "this install has no demos; they come with the wheel and the checkout"
+            "this installation has no demos; reinstall meshcache from a wheel, or run "
+            "this command in a source checkout"
         )
     sys.exit(run_path(str(launcher))["main"](list(arguments)))
 
 
-@click.command()
+@click.command(short_help="Run the benchmarks of a source checkout.")
 @click.argument("names", nargs=-1)
-@click.option("--quick", is_flag=True, help="Run each for only a few seconds.")
+@click.option("--quick", is_flag=True, help="Run each benchmark for a few seconds.")
 @json_option
 def bench(*, names: tuple[str, ...], quick: bool, as_json: bool) -> None:
     """Run all benchmarks of a source checkout, or only NAMES, as in `bench reads`."""
@@ -45,8 +46,8 @@ def bench(*, names: tuple[str, ...], quick: bool, as_json: bool) -> None:
     known = {file.stem.removeprefix("bench_"): file for file in files}
     if not known:
         raise click.ClickException(
-            "the benchmarks are in the source checkout, not in the package; get it, "
-            "install it with its [bench] extra and run this command there"
+            "the benchmarks are in the source checkout, not in the package; clone the "
+            "repository, install it with its [bench] extra and run this command there"
         )
     if unknown := sorted(set(names) - set(known)):
         raise click.UsageError(
@@ -63,7 +64,10 @@ def bench(*, names: tuple[str, ...], quick: bool, as_json: bool) -> None:
             check=False,
         )
         if done.returncode:
-            raise click.ClickException(f"{name} exited with code {done.returncode}")
+            raise click.ClickException(
+                f"the benchmark {name!r} exited with code {done.returncode}; "
+                "see its output above"
+            )
 
 
 COMMANDS: Final = demo, bench

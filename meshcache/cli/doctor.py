@@ -33,7 +33,7 @@ __all__ = ["COMMANDS"]
 _PARALLEL_PROBES: Final = 32
 
 
-@click.command()
+@click.command(short_help="Check a running cluster for common faults.")
 @join_options
 @json_option
 def doctor(*, as_json: bool, timeout: float, **settings: Any) -> None:
@@ -71,7 +71,9 @@ def doctor(*, as_json: bool, timeout: float, **settings: Any) -> None:
 
 def _check_nodes(node: Node, hosts: list[list[Member]]) -> Iterator[Problem]:
     if not hosts:
-        yield Problem("cluster", f"no node of {node.config.cluster!r} was found")
+        yield Problem(
+            "cluster", f"no node of cluster {node.config.cluster!r} was found"
+        )
         return
     # The first round opens connections, so the second bounds the clocks more tightly.
     node.reports()
@@ -83,7 +85,9 @@ def _check_nodes(node: Node, hosts: list[list[Member]]) -> Iterator[Problem]:
         }
         by_address.update(received)
         if not received:
-            yield Problem("cluster", f"{members[0].address} did not send its report")
+            yield Problem(
+                "cluster", f"{members[0].address} did not answer a status request"
+            )
     yield from check_reports(by_address, started, ended)
 
 

@@ -1,6 +1,7 @@
 """Commands that inspect and repair entries.
 
 A CACHE argument is a cache's name, or `cache|function|version` for a memoized function.
+The version can be left out, as `meshcache caches` does.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 import ast
 import json
 import os
+import re
 from collections.abc import Iterator
 from fnmatch import fnmatchcase
 from itertools import islice
@@ -58,7 +60,7 @@ _codec_option = click.option(
     type=click.Choice(["msgpack", "json", "bytes"]),
     default="msgpack",
     show_default=True,
-    help="The codec that the application uses for this cache.",
+    help="The application's codec for this cache; entries do not record it.",
 )
 _key_arguments = combine_options(
     click.argument("cache"), click.argument("key"), _literal_option, join_options
@@ -70,7 +72,8 @@ def _parse_argument(text: str, *, literal: bool) -> Any:
         return ast.literal_eval(text) if literal else text
     except (ValueError, TypeError, SyntaxError, MemoryError, RecursionError) as error:
         raise click.UsageError(
-            f"--literal: {text!r} is not a Python literal"
+            f"--literal: {text!r} is not a Python literal; put quotes around text, "
+            "or omit --literal"
         ) from error
 
 
@@ -109,6 +112,19 @@ def _scan(node: Node, cache: str | None) -> Iterator[tuple[str, bytes]]:
                 yield name.decode(errors="replace"), key
 
 
+def _add_version(node: Node, cache: str) -> str:
+    """Complete `cache|function` with its stored version; leave other names alone."""
+    if cache.count("|") != 1:
+        return cache
+    names = sorted({name for name, _ in _scan(node, cache)})
+    if len(names) > 1:
+        raise click.ClickException(
+            f"several versions of {cache!r} are stored; name one of "
+            + ", ".join(map(repr, names))
+        )
+    return names[0] if names else cache
+
+
 def _require_full_scan(node: Node) -> None:
     if any(member.routable and not member.revision for member in node.members()):
         raise click.ClickException(
@@ -124,9 +140,22 @@ def _format_key(encoded: bytes) -> str:
         return f"<encoded {encoded!r}>"
 
 
-@click.command()
+def _matches_key(shown: str, pattern: str) -> bool:
+    """Whether a glob matches a printed key, with or without the quotes of text."""
+    is_text = shown.startswith(("'", '"'))
+    return fnmatchcase(shown, pattern) or (
+        is_text and fnmatchcase(shown[1:-1], pattern)
+    )
+
+
+@click.command(short_help="List the stored keys.")
 @click.argument("cache", required=False)
-@click.option("--match", default="*", metavar="GLOB", help="Filter by the printed key.")
+@click.option(
+    "--match",
+    default="*",
+    metavar="GLOB",
+    help="List only the keys that match, as in 'user:*'.",
+)
 @click.option("--limit", type=click.IntRange(1), help="Stop after this many keys.")
 @join_options
 @json_option
@@ -140,7 +169,7 @@ def keys(
     """
     with open_data(**options) as node:
         found = ((name, _format_key(key)) for name, key in _scan(node, cache))
-        rows = islice((row for row in found if fnmatchcase(row[1], match)), limit)
+        rows = islice((row for row in found if _matches_key(row[1], match)), limit)
         if as_json:
             click.echo(json.dumps([{"cache": name, "key": key} for name, key in rows]))
         else:
@@ -149,11 +178,18 @@ def keys(
         _require_full_scan(node)
 
 
-@click.command()
+@click.command(short_help="Invalidate a cache, tag or function, or everything.")
 @click.argument("cache", required=False)
-@click.option("--tag", "tags", multiple=True, help="Only this tag; can be repeated.")
 @click.option(
-    "--function", metavar="[MODULE:]NAME", help="Only this memoized function."
+    "--tag",
+    "tags",
+    multiple=True,
+    help="Invalidate only the entries of CACHE with this tag; can be repeated.",
+)
+@click.option(
+    "--function",
+    metavar="[MODULE:]NAME",
+    help="Invalidate only the results of this memoized function.",
 )
 @click.option("--all", "everything", is_flag=True, help="Clear every cache.")
 @join_options
@@ -173,7 +209,8 @@ def clear(
         or (not function and everything == bool(cache))
     ):
         raise click.UsageError(
-            "give one of: CACHE, CACHE --tag TAG, [CACHE] --function NAME, or --all"
+            "choose what to clear with exactly one of: CACHE, "
+            "CACHE --tag TAG, [CACHE] --function NAME, or --all"
         )
     with open_data(**options) as node:
         if cache and tags:
@@ -191,18 +228,17 @@ def clear(
             _require_full_scan(node)
     if not names and not everything:
         raise click.ClickException(
-            f"no call of {function or cache!r} is stored; see `meshcache keys`"
+            f"nothing was cleared: no result of {function or cache!r} is stored; "
+            "`meshcache caches` lists the names of memoized functions"
         )
 
 
 def _find_names(node: Node, cache: str | None, function: str | None) -> set[str]:
     names = {name for name, _ in _scan(node, cache)}
     if function:
-        return {
-            n
-            for n in names
-            if f"|{function}|" in n or f":{function}|" in n.partition("|")[2]
-        }
+        # The module, and the class of a method, are optional.
+        pattern = re.compile(rf"\|([^|]*[:.])?{re.escape(function)}\|")
+        return set(filter(pattern.search, names))
     return names if cache else {name.partition("|")[0] for name in names}
 
 
@@ -218,6 +254,7 @@ def explain(
     """
     parsed = _parse_argument(key, literal=literal)
     with open_data(**options) as node:
+        cache = _add_version(node, cache)
         found = node.explain(cache, parsed)
         if not found.bytes:
             _confirm_miss(node, cache)
@@ -228,14 +265,34 @@ def explain(
     fields["replicas"] = [describe_member(replica) for replica in found.replicas]
     if as_json:
         click.echo(json.dumps(fields))
+        return
+    fields["replicas"] = "; ".join(fields["replicas"]) or None
+    for name in ("age", "ttl"):
+        fields[name] = None if fields[name] is None else f"{fields[name]:.1f} s"
+    print_table(Table(show_header=False), fields.items())
+
+
+def _describe_missing(cache: str, key: object) -> str:
+    """Return the error for a key that is not stored, with the likely reason."""
+    if "|" in cache:
+        advice = "a call's key is the tuple of all its arguments, with --literal"
+    elif isinstance(key, str):
+        advice = "if the key is not text, pass --literal"
     else:
-        print_table(Table(show_header=False), fields.items())
+        advice = "it may have expired"
+    return (
+        f"nothing is stored under key {key!r} in {cache!r}; {advice}. "
+        "`meshcache keys` lists the stored keys"
+    )
 
 
 def _confirm_miss(node: Node, cache: str) -> None:
     """Fail unless a miss really means that nothing is stored: reads fail open."""
     if node.stats()["engine"]["timeouts"]:
-        raise click.ClickException("a host did not respond; run `meshcache doctor`")
+        raise click.ClickException(
+            "cannot tell whether the key is stored, because a host did not respond; "
+            "run `meshcache doctor`"
+        )
     if "|" in cache:
         _require_full_scan(node)
 
@@ -249,22 +306,32 @@ def get(*, cache: str, key: str, literal: bool, codec: str, **options: Any) -> N
     A value that cannot be decoded, such as a pickle, is printed as its stored bytes.
     """
     parsed = _parse_argument(key, literal=literal)
-    where = f"under {parsed!r} of {cache!r}"
+    where = f"under key {parsed!r} in {cache!r}"
     with open_data(**options) as node:
+        cache = _add_version(node, cache)
         region, runtime = _open_region(node, cache, codec)
         got = run(runtime, find_stored(runtime, cache, parsed))
         if got is None:
             _confirm_miss(node, cache)
-            raise click.ClickException(f"nothing is stored {where}")
+            raise click.ClickException(_describe_missing(cache, parsed))
     envelope = unwrap(got.value).decompress()
     if envelope.kind is Kind.ERROR:
-        raise click.ClickException(f"an exception is cached {where}")
+        raise click.ClickException(
+            f"a loader's exception is cached {where}; `meshcache delete` removes it"
+        )
     if envelope.fresh_until(got.expires) <= monotonic():
-        raise click.ClickException(f"the value {where} is past its TTL")
+        raise click.ClickException(
+            f"the value {where} has expired, and is kept only to be served as stale; "
+            "`meshcache delete` removes it"
+        )
     try:
         value = region.codec.decode(envelope.body)
     except SerializationError:
-        click.echo(f"The {codec} codec cannot decode this value. Its bytes:", err=True)
+        click.echo(
+            f"The {codec} codec cannot decode this value, so its bytes are shown. "
+            "If the cache uses another codec, pass --codec.",
+            err=True,
+        )
         value = envelope.body
     text = value if isinstance(value, str) and not literal else repr(value)
     click.echo(escape(text, keep="\n\t"))
@@ -277,7 +344,7 @@ def get(*, cache: str, key: str, literal: bool, codec: str, **options: Any) -> N
     "--ttl",
     callback=_parse_ttl,
     metavar="DURATION",
-    help="Such as 30s or 5m, or none for no expiry.  [default: 5m]",
+    help="Time to live, such as 30s, or none for no expiry.  [default: 5m]",
 )
 @_codec_option
 def set_(
@@ -291,6 +358,11 @@ def set_(
     **options: Any,
 ) -> None:
     """Store VALUE under KEY in CACHE."""
+    if "|" in cache:
+        raise click.UsageError(
+            f"cannot set a result of the memoized function {cache!r}; delete it, and "
+            "the next call will load it again"
+        )
     pair = (
         _parse_argument(key, literal=literal),
         _parse_argument(value, literal=literal),
@@ -305,6 +377,7 @@ def delete(*, cache: str, key: str, literal: bool, **options: Any) -> None:
     """Delete KEY from CACHE; exit with 1 if it was not stored."""
     parsed = _parse_argument(key, literal=literal)
     with open_data(**options) as node:
+        cache = _add_version(node, cache)
         region, runtime = _open_region(node, cache)
         stored = run(runtime, find_stored(runtime, cache, parsed))
         full_keys = [region.full(runtime, parsed)[0]]
@@ -313,9 +386,7 @@ def delete(*, cache: str, key: str, literal: bool, **options: Any) -> None:
         deleted = run(runtime, writes.delete_many(region, runtime, full_keys))
         if not deleted and stored is None:
             _confirm_miss(node, cache)
-            raise click.ClickException(
-                f"nothing was stored under {parsed!r} of {cache!r}"
-            )
+            raise click.ClickException(_describe_missing(cache, parsed))
 
 
 @click.command("clean")
@@ -334,7 +405,7 @@ def clean_stores() -> None:
             "s; `meshcache clear --all` empties it"
         )
     elif not removed:
-        click.echo("nothing was left behind")
+        click.echo("no abandoned stores were found")
 
 
 COMMANDS: Final = keys, clear, explain, get, set_, delete, clean_stores

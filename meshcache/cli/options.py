@@ -69,7 +69,11 @@ def combine_options(
 
 
 cluster_options = combine_options(
-    click.option("--cluster", help="Name of the cluster.  [env: MESHCACHE_CLUSTER]"),
+    click.option(
+        "--cluster",
+        metavar="NAME",
+        help="Name of the cluster.  [env: MESHCACHE_CLUSTER]",
+    ),
     click.option(
         "--seed",
         "seeds",
@@ -84,8 +88,9 @@ join_options = combine_options(
         "--timeout",
         default=5.0,
         show_default=True,
+        metavar="SECONDS",
         type=click.FloatRange(0.1, 3600),
-        help="Seconds to wait for the cluster.",
+        help="How long to wait for the cluster.",
     ),
 )
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON.")

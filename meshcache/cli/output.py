@@ -1,4 +1,4 @@
-"""Terminal output in which keys, values and names have no effect but to be shown."""
+"""Terminal output that prints keys, values and names literally."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from meshcache.model import Member
 __all__ = ["describe_member", "escape", "print_table"]
 
 _MAX_TABLE_WIDTH: Final = 10_000
-"""A line that wraps is better than a truncated name or number."""
+"""Wider than any table, so that no name or number is truncated."""
 
 
 def escape(text: str, keep: str = "") -> str:

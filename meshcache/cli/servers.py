@@ -25,13 +25,27 @@ _POLL_INTERVAL: Final = 0.2
 
 @click.command()
 @cluster_options
-@click.option("--bind", metavar="HOST:PORT", help="Address to listen on.")
-@click.option("--advertise", metavar="HOST[:PORT]", help="Address that peers use.")
+@click.option("--bind", metavar="HOST:PORT", help="Address to listen on for peers.")
+@click.option(
+    "--advertise",
+    metavar="HOST[:PORT]",
+    help="Address at which peers reach this node, if it differs from --bind.",
+)
 @click.option("--max-bytes", metavar="SIZE", help="Memory for entries, as in 64MB.")
-@click.option("--preset", metavar="NAME", help="A set of settings: host or lan.")
+@click.option(
+    "--preset",
+    metavar="NAME",
+    help="Defaults for one machine (host) or for several (lan).",
+)
 @click.option("--insecure", is_flag=True, help="Accept peers without a secret.")
-@click.option("--redis", metavar="[HOST:]PORT", help="Serve Redis clients.")
-@click.option("--memcached", metavar="[HOST:]PORT", help="Serve Memcached clients.")
+@click.option(
+    "--redis", metavar="[HOST:]PORT", help="Serve Redis clients on this address."
+)
+@click.option(
+    "--memcached",
+    metavar="[HOST:]PORT",
+    help="Serve Memcached clients on this address.",
+)
 @click.option(
     "--role",
     type=click.Choice(["member", "client"]),
@@ -85,7 +99,7 @@ def _print_changes(running: Node, stop: Event) -> None:
     default="127.0.0.1:7950",
     show_default=True,
     metavar="[HOST:]PORT",
-    help="Address to listen on.",
+    help="Address on which to serve the dashboard.",
 )
 @click.option("--insecure", is_flag=True, help="Allow access from other machines.")
 @click.option("--names", is_flag=True, help="Show the hottest keys, not their hashes.")
@@ -101,10 +115,10 @@ def dashboard(*, bind: str, insecure: bool, names: bool, **options: Any) -> None
 
     at = _parse_bind(bind, insecure=insecure)
     with open_observer(**options) as observer:
-        watch = Watch(lambda: observer, guest=True)
+        watch = Watch(lambda: observer, hide_self=True)
         with Server(at, Pages(watch, names=names, public=insecure)) as server:
             click.echo(
-                f"cluster {observer.config.cluster!r}: {server.url}  Ctrl-C ends it"
+                f"cluster {observer.config.cluster!r}: {server.url}  Ctrl-C quits"
             )
             for signum in (signal.SIGINT, signal.SIGTERM):
                 # `shutdown` waits for the loop that the signal interrupted.

@@ -46,7 +46,9 @@ def create_node(settings: dict[str, Any], **overrides: Any) -> Node:
     merged: Any = settings | ports | overrides
     node = Node(**merged, near_entries=0)
     if node.state is NodeState.DISABLED:
-        raise click.ClickException("MESHCACHE_DISABLE is set: there is no cluster")
+        raise click.ClickException(
+            "MESHCACHE_DISABLE is set, so this command cannot join a cluster; unset it"
+        )
     return node
 
 

@@ -44,7 +44,7 @@ Reports: TypeAlias = Mapping[NodeId, Mapping[str, Any]]
 
 
 class _Count(NamedTuple):
-    """A member's counters, with the time on its own clock."""
+    """A member's counters, and when it read them by its own clock."""
 
     at: float
     numbers: tuple[int, ...]
@@ -91,7 +91,7 @@ class _MemberHistory:
         self.moving = {name: report[name] for name in ("arriving", "leaving")}
 
     def mark_departed(self) -> None:
-        """Reset the rates."""
+        """Zero the rates of a member that has left or died."""
         self.count, self.rates = None, _ZEROS
         self.moving = {}
 
@@ -113,7 +113,7 @@ class History:
     def add(
         self, now: float, members: Sequence[Member], table: Table, reports: Reports
     ) -> None:
-        """Add a sample.
+        """Record the result of one poll of the cluster.
 
         Args:
             now: later than the previous sample.
@@ -209,13 +209,14 @@ class History:
             hot["reads"] = round(hot["reads"], 1)
             if not names:
                 del hot["key"]
+        counts = merge_counts(self._caches.values())
         return {
             "counted": COUNTED,
             "keep": RETENTION,
             "members": members,
             "moments": [moment for moment in self._moments if moment[0] > after],
             "hottest": hottest,
-            "caches": compute_figures(merge_counts(self._caches.values())),
+            "caches": compute_figures({k: used for k, used in counts.items() if used}),
             "moved": self._moved,
             "table": _encode_owners(table, epoch),
         }

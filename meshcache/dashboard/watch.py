@@ -29,12 +29,12 @@ class Watch:
 
     Args:
         of: returns the node; not called before the first request.
-        guest: hide that node, because it has joined only for the dashboard.
+        hide_self: hide that node, because it has joined only for the dashboard.
     """
 
-    def __init__(self, of: Callable[[], Node], *, guest: bool = False) -> None:
+    def __init__(self, of: Callable[[], Node], *, hide_self: bool = False) -> None:
         self._node = of
-        self._guest = guest
+        self._hide_self = hide_self
         self._lock = Lock()
         self._running = False
         self._last_request = 0.0
@@ -68,13 +68,17 @@ class Watch:
                         self._poll(node)
                 self._stop.wait(max(0.0, began + POLL_INTERVAL - monotonic()))
         except Exception:  # noqa: BLE001 - logged, and the next request tries again
-            _log.exception("The dashboard cannot poll the cluster")
+            _log.exception(
+                "the dashboard cannot poll the cluster; the next request will retry"
+            )
             with self._lock:
                 self._running = False
 
     def _poll(self, node: Node) -> None:
         reports, me = node.reports(), node.me.node_id
-        members = [m for m in node.members() if not (self._guest and m.node_id == me)]
+        members = [
+            m for m in node.members() if not (self._hide_self and m.node_id == me)
+        ]
         table, now = node.table(), time_ns() / 1e9
         with self._lock:
             self._history.add(now, members, table, reports)

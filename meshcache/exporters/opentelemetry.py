@@ -4,7 +4,7 @@
     observe()
     trace()
 
-Counters cover the whole host, so do not sum them over its processes.
+By default each process exports its own counters, for the backend to sum.
 """
 
 from __future__ import annotations
@@ -119,14 +119,17 @@ class _ReadSpan:
 
 @final
 class _SpanFactory:
-    """Creates the spans; see `meshcache.runtime.tracing.Tracer`."""
+    """Creates OpenTelemetry spans for reads and loads.
+
+    It implements `meshcache.runtime.tracing.Tracer`.
+    """
 
     def __init__(self, tracer: Tracer) -> None:
         self._tracer = tracer
 
     @contextmanager
     def _start_span(self, name: str, **options: Any) -> Iterator[Span]:
-        """Record only the type of an exception, whose text often quotes the key."""
+        """Start a span that omits exception messages, which often quote the key."""
         shown = are_keys_shown()
         with self._tracer.start_as_current_span(
             name, record_exception=shown, set_status_on_exception=shown, **options

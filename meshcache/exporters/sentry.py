@@ -40,10 +40,10 @@ def trace() -> None:
     Keys are sent as a keyed hash, unless `meshcache.show_keys()` was called.
     """
     trace_with(_SpanFactory())
-    for name, around in _AROUND.items():
+    for name, wrap in _WRAPPERS.items():
         method = getattr(Cache, name)
         if not hasattr(method, "__wrapped__"):
-            setattr(Cache, name, wraps(method)(around(method)))
+            setattr(Cache, name, wraps(method)(wrap(method)))
 
 
 # --- reads of a cache ------------------------------------------------------------
@@ -57,9 +57,11 @@ def _trace_read(cache: Cache, *keys: object) -> Iterator[Callable[[bool], None]]
         yield lambda _found: None
         return
     show = str if are_keys_shown() else redact_key
-    written = [f"{cache.name}:{show(key)}" for key in keys]
-    attributes = _READ | {"cache.key": written}
-    with sentry_sdk.start_span(name=", ".join(written), attributes=attributes) as span:
+    key_names = [f"{cache.name}:{show(key)}" for key in keys]
+    attributes = _READ | {"cache.key": key_names}
+    with sentry_sdk.start_span(
+        name=", ".join(key_names), attributes=attributes
+    ) as span:
         yield lambda found: span.set_attribute("cache.hit", found)
 
 
@@ -129,7 +131,7 @@ def _wrap_aget_or_load(method: Callable[..., Any]) -> Callable[..., Any]:
     return aget_or_load
 
 
-_AROUND: Final = {
+_WRAPPERS: Final = {
     "get": _wrap_get,
     "aget": _wrap_aget,
     "get_many": _wrap_get_many,
@@ -165,7 +167,10 @@ class _ReadSpan:
 
 @final
 class _SpanFactory:
-    """Creates the spans; see `meshcache.runtime.tracing.Tracer`."""
+    """Creates Sentry spans for reads and loads.
+
+    It implements `meshcache.runtime.tracing.Tracer`.
+    """
 
     @contextmanager
     def read(self, region: str) -> Iterator[_ReadSpan]:

@@ -20,9 +20,9 @@ pytestmark = pytest.mark.slow  # The clients are of the extra `dev`.
 
 @pytest.fixture(autouse=True)
 def no_tracer_afterwards(monkeypatch):
-    from meshcache.exporters.sentry import _AROUND
+    from meshcache.exporters.sentry import _WRAPPERS
 
-    for name in _AROUND:  # Put back at the end.
+    for name in _WRAPPERS:  # Put back at the end.
         monkeypatch.setattr(Cache, name, vars(Cache)[name])
     yield
     trace_with(None)

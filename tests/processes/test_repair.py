@@ -20,7 +20,7 @@ def invoke(node, *words, code=0):
     }
     result = CliRunner().invoke(main, words, env=environ, catch_exceptions=False)
     assert code == result.exit_code, result.output
-    return result.stdout
+    return result.stderr if code else result.stdout
 
 
 def double(number):
@@ -38,6 +38,46 @@ def test_a_memoized_call_is_listed_read_explained_and_deleted(pair):
     assert "peer" == json.loads(invoke(node, "explain", "--json", *call))["tier"]
     invoke(node, "delete", *call)
     assert (2, False) == (function.peek(1), bool(function.peek(2)))
+
+
+def test_a_function_can_be_named_as_the_caches_command_prints_it(solo):
+    cache = solo.cache("calls")
+    first, second = (
+        cache.memoize(name="shop:Prices.load", version=n)(double) for n in (1, 2)
+    )
+    first(1), first(2)
+    name = "calls|shop:Prices.load"
+    assert name in json.loads(invoke(solo, "caches", "--json"))
+
+    assert "2\n" == invoke(solo, "get", "--literal", name, "(1,)")
+    assert json.loads(invoke(solo, "explain", "--json", "--literal", name, "(1,)"))[
+        "bytes"
+    ]
+    invoke(solo, "delete", "--literal", name, "(1,)")
+    assert not first.peek(1)
+
+    second(2)
+    assert f"'{name}|2'" in invoke(solo, "delete", "--literal", name, "(2,)", code=1)
+    invoke(solo, "clear", "--function", "oad", code=1)
+    assert (4, 4) == (first.peek(2), second.peek(2))
+    invoke(solo, "clear", "--function", "load")
+    assert not first.peek(2)
+    assert not second.peek(2)
+
+
+def test_a_pattern_matches_text_keys_without_their_quotes(solo):
+    solo.cache("c").set_many(dict.fromkeys(["user:1", "order:1", ("user:", 1)], 1))
+
+    for pattern in ("user:*", "'user:*"):
+        assert "c\t'user:1'\n" == invoke(solo, "keys", "c", "--match", pattern)
+
+
+def test_a_mistyped_name_is_not_listed_as_a_cache(solo):
+    solo.cache("users").set(1, 1)
+    invoke(solo, "clear", "usres")
+
+    listed = json.loads(invoke(solo, "caches", "--json"))
+    assert ("users" in listed, "usres" in listed) == (True, False)
 
 
 def test_clear_removes_exactly_what_is_named(pair):
