@@ -34,7 +34,7 @@ JOINING = (
 
 @pytest.fixture
 def meshcache(tmp_path, monkeypatch):
-    """Run a command line in this process, in a cluster where nobody is."""
+    """Run a command line in this process, in an empty cluster."""
     for name in [name for name in os.environ if name.startswith("MESHCACHE_")]:
         monkeypatch.delenv(name)
     monkeypatch.setenv("MESHCACHE_RUNTIME_DIR", str(tmp_path))
@@ -64,7 +64,7 @@ def test_help_names_every_command(meshcache):
 
 
 @pytest.mark.parametrize("command", JOINING)
-def test_help_of_what_joins_names_the_options_to_find_a_cluster(meshcache, command):
+def test_help_names_the_options_that_find_a_cluster(meshcache, command):
     result = meshcache(command, "-h")
 
     assert 0 == result.exit_code
@@ -95,14 +95,14 @@ def test_help_of_what_joins_names_the_options_to_find_a_cluster(meshcache, comma
     ],
     ids=" ".join,
 )
-def test_what_is_asked_for_in_the_wrong_way_exits_with_2(meshcache, line):
+def test_a_usage_error_exits_with_2(meshcache, line):
     result = meshcache(*line)
 
     assert 2 == result.exit_code, result.output
     assert "Error: " in result.output
 
 
-def test_a_dashboard_for_others_has_to_be_asked_for(meshcache):
+def test_a_public_dashboard_requires_insecure(meshcache):
     result = meshcache("dashboard", "--bind", "0.0.0.0:7950")
 
     assert 2 == result.exit_code
@@ -125,7 +125,7 @@ def test_bad_setting_of_the_environment_exits_with_2(meshcache, monkeypatch):
     [("status",), ("get", "users", "7"), ("set", "users", "7", "x")],
     ids=" ".join,
 )
-def test_cluster_where_nobody_is_exits_with_1_and_says_where_it_looked(meshcache, line):
+def test_an_empty_cluster_exits_with_1_and_is_named(meshcache, line):
     result = meshcache(*line, "--timeout", "0.1")
 
     assert 1 == result.exit_code

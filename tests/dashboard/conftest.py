@@ -1,4 +1,4 @@
-"""A cluster with something to see, and its dashboard."""
+"""Fixtures that serve the dashboard of a cluster."""
 
 from __future__ import annotations
 

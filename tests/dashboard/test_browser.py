@@ -1,4 +1,4 @@
-"""The page in a real browser: it draws, takes keys, fits a phone and says no error."""
+"""The page in a real browser: rendering, keyboard use and small screens."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ pytestmark = pytest.mark.slow
 
 CHROMIUM = shutil.which("chromium") or shutil.which("google-chrome")
 
-NOTE_WHAT_IS_SAID = """
+RECORD_STATUS_LINES = """
     window.said = new Set();
     const note = () => said.add(document.querySelector("#news")?.textContent);
     new MutationObserver(note).observe(document, { subtree: true, childList: true });
@@ -51,7 +51,7 @@ def open_page(browser, pair, serve):
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
-def test_it_shows_the_members_in_the_colours_of_the_system(open_page, pair, scheme):
+def test_the_page_shows_the_members_in_the_system_theme(open_page, pair, scheme):
     page = open_page(color_scheme=scheme)
 
     rows = page.locator("#members button").all()
@@ -62,9 +62,9 @@ def test_it_shows_the_members_in_the_colours_of_the_system(open_page, pair, sche
     assert scheme == page.evaluate("document.documentElement.dataset.theme")
 
 
-def test_it_says_nothing_of_the_cluster_before_it_has_looked(browser, solo, serve):
+def test_the_page_shows_no_status_before_the_first_poll(browser, solo, serve):
     page = browser.new_page()
-    page.add_init_script(NOTE_WHAT_IS_SAID)
+    page.add_init_script(RECORD_STATUS_LINES)
     with serve(solo) as url:
         page.goto(url)
         page.wait_for_selector("#members tr")
@@ -74,7 +74,7 @@ def test_it_says_nothing_of_the_cluster_before_it_has_looked(browser, solo, serv
     assert ["Looking for the cluster", "1 member on 1 host"] == said
 
 
-def test_all_can_be_done_by_keys(open_page, until):
+def test_the_page_works_with_the_keyboard(open_page, until):
     page = open_page()
     until(lambda: page.evaluate("state.moments.length") > 2)
 
@@ -95,7 +95,7 @@ def test_all_can_be_done_by_keys(open_page, until):
     assert page.evaluate("document.activeElement.closest('#hosts') !== null")
 
 
-def test_it_fits_a_phone(open_page):
+def test_the_page_fits_a_phone(open_page):
     page = open_page(viewport={"width": 360, "height": 740})
 
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")

@@ -1,4 +1,4 @@
-"""What the dashboard remembers of a cluster."""
+"""The dashboard's history of a cluster."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def table():
     return Placement().update([ANN, BOB])
 
 
-def test_rates_are_what_was_counted_between_two_reports_by_the_members_clock(table):
+def test_rates_come_from_two_reports_and_the_members_clock(table):
     history = History()
     history.add(100.0, [ANN], table, told(ANN, 7.0, reads=500, loads=7))
     history.add(102.0, [ANN], table, told(ANN, 9.0, reads=700, loads=8))
@@ -56,7 +56,7 @@ def test_rates_are_what_was_counted_between_two_reports_by_the_members_clock(tab
     assert [(100.0, 0.5)] * 2 == [(each["near"], each["loads"]) for each in moments]
 
 
-def test_one_who_is_too_busy_to_report_goes_on_as_it_was(table):
+def test_a_member_that_misses_a_report_keeps_its_rates(table):
     history = History()
     history.add(100.0, [ANN], table, told(ANN))
     history.add(101.0, [ANN], table, told(ANN, 1.0, reads=50))
@@ -66,7 +66,7 @@ def test_one_who_is_too_busy_to_report_goes_on_as_it_was(table):
     assert [50, 50, 50] == [moment[1] for moment in all_of(history)["moments"]]
 
 
-def test_a_page_gets_what_it_does_not_have(table):
+def test_a_page_receives_only_new_data(table):
     history = History()
     for second in range(5):
         history.add(100.0 + second, [ANN], table, told(ANN))
@@ -96,7 +96,7 @@ def test_states_are_remembered_for_as_long_as_they_are_shown(table):
     assert 1 == len(all_of(history)["members"])
 
 
-def test_one_that_was_forgotten_alive_is_shown_as_dead(table):
+def test_a_member_that_vanishes_is_shown_as_dead(table):
     history = History()
     history.add(100.0, [ANN, BOB], table, told(BOB))
     history.add(101.0, [ANN], table, {})

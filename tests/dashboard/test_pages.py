@@ -1,4 +1,4 @@
-"""Whom the dashboard answers, and with what."""
+"""The dashboard's access rules and HTTP responses."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_a_request_of_this_machine_is_local(client, host):
         ("127.0.0.1", HERE | {"x-forwarded-for": "10.0.0.7"}),
     ],
 )
-def test_any_other_is_refused_with_what_to_do(pages, client, headers):
+def test_a_remote_request_is_refused_with_a_remedy(pages, client, headers):
     assert not is_local(client, headers)
     answer = ask(pages, headers=headers, client=client)
 
@@ -55,11 +55,11 @@ def test_any_other_is_refused_with_what_to_do(pages, client, headers):
 
 
 @pytest.mark.parametrize("method", ["POST", "PUT", "DELETE"])
-def test_it_only_looks(pages, method):
+def test_the_dashboard_is_read_only(pages, method):
     assert 405 == ask(pages, method=method).status
 
 
-def test_what_is_not_there_is_not_found(pages):
+def test_an_unknown_path_is_not_found(pages):
     assert 404 == ask(pages, "/favicon.ico").status
     assert 400 == ask(pages, "/data?after=soon").status
 
@@ -169,7 +169,7 @@ def contrast(one, other):
 
 
 @pytest.mark.parametrize("theme", THEMES)
-def test_text_and_marks_have_the_contrast_that_people_need(theme):
+def test_colours_have_enough_contrast(theme):
     colours = dict(re.findall(r"--(\w+): (#\w{6});", THEMES[theme]))
     papers = colours.pop("paper"), colours.pop("card")
     del colours["line"]  # It only decorates.

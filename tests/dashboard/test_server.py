@@ -1,4 +1,4 @@
-"""The dashboard of two hosts that are at work, over HTTP."""
+"""The dashboard of two busy hosts, over HTTP."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def near_reads(seen, node):
     return row["rates"][seen["counted"].index("near")]
 
 
-def test_it_shows_every_member_with_what_it_does(pair, name, serve, until):
+def test_the_data_has_every_member_and_its_rates(pair, name, serve, until):
     here, there = pair
     with serve(here, names=True) as url, reading(there.cache(name)):
         # Of a member that is not the one that serves the page.
@@ -58,7 +58,7 @@ def test_it_shows_every_member_with_what_it_does(pair, name, serve, until):
     assert here.config.cluster == seen["cluster"]
 
 
-def test_a_place_that_is_taken_is_an_error_with_what_to_do(serve, solo):
+def test_an_address_in_use_is_an_error_with_a_remedy(serve, solo):
     with serve(solo) as url:
         taken = parse(url.removeprefix("http://").rstrip("/"))
         with pytest.raises(ConfigError, match="choose another address with --bind"):

@@ -1,4 +1,4 @@
-"""What watches a node gets every number that it counts, with its meaning."""
+"""The exporters publish every metric with its description."""
 
 from __future__ import annotations
 

@@ -37,7 +37,7 @@ def remote(pair, name):
 
     made, _ = (node.cache(name).memoize(name=name, fill="owner")(load) for node in pair)
     for node in pair:
-        node._runtime.ask(GetTables())  # It is told one thing after the other.
+        node._runtime.ask(GetTables())  # Waits for the earlier requests.
     table, there = pair[0].table(), pair[1].me.node_id
     theirs = next(
         n
@@ -52,7 +52,7 @@ def remote(pair, name):
 
 @pytest.fixture
 def spans():
-    """What OpenTelemetry has been told, oldest first."""
+    """The spans exported to OpenTelemetry, oldest first."""
     from opentelemetry.sdk.trace.export import SimpleSpanProcessor
     from opentelemetry.sdk.trace.export.in_memory_span_exporter import (
         InMemorySpanExporter,
@@ -80,7 +80,7 @@ def test_a_load_that_another_node_runs_is_in_the_trace_of_its_caller(
     assert "fill" == ours.attributes["meshcache.tier"]
 
 
-def test_what_memory_answers_makes_no_span(remote, spans):
+def test_a_local_hit_creates_no_span(remote, spans):
     remote()
     before = len(spans())
     remote()
@@ -111,7 +111,7 @@ def test_a_load_that_fails_is_an_error_of_its_span(solo, spans, name):
 
 
 class Kept(sentry_sdk.transport.Transport):
-    """Keeps what would be sent."""
+    """A transport that records events instead of sending them."""
 
     def __init__(self, options=None):
         super().__init__(options)
@@ -147,7 +147,7 @@ def told():
 
 
 def facts(span):
-    """Return what Sentry's view of caches looks at."""
+    """Return the attributes that Sentry's cache view uses."""
     values = {name: each["value"] for name, each in span["attributes"].items()}
     return values["sentry.op"], values.get("cache.key"), values.get("cache.hit")
 
@@ -188,7 +188,7 @@ def test_sentry_has_a_load_that_another_node_runs_in_the_trace_of_its_caller(
     assert page["span_id"] == ours["parent_span_id"]
 
 
-def test_a_read_that_sentry_sees_through_django_is_told_once(solo, told, name):
+def test_a_read_through_django_is_traced_once(solo, told, name):
     seen = {"sentry.op": "cache.get", "sentry.origin": "auto.http.django"}
     with sentry_sdk.start_span(name="k", attributes=seen):
         solo.cache(name).get("k")
@@ -206,7 +206,7 @@ def test_sentry_gets_keys_only_on_request(solo, told, name, shown, request):
     assert shown == ("session-77" in repr(told()))
 
 
-def test_outside_of_a_transaction_sentry_is_told_nothing(solo, told, name):
+def test_sentry_gets_no_span_outside_a_transaction(solo, told, name):
     solo.cache(name).get("k")
     solo.cache(name).get_or_load("k", lambda: 1)
 

@@ -1,4 +1,4 @@
-"""Clients of a cluster: where they are sent, and what they are shown."""
+"""The slot map and redirections for Redis Cluster clients."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_a_key_has_the_slot_that_redis_gives_it(key, slot):
 
 
 @given(st.sets(st.integers(0, 999), min_size=1, max_size=50))
-def test_each_slot_is_dealt_to_one_member_whoever_deals(ports):
+def test_slots_are_divided_evenly_in_any_member_order(ports):
     shards = [Shard(str(port), "h", port) for port in ports]
     dealt = assign_slots(shards)
 
@@ -49,7 +49,7 @@ def slots(client):
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_members_are_in_the_table_and_each_shows_its_own_keys(
+def test_members_are_in_the_slot_map_and_list_their_own_keys(
     hosts, wire, port_of, until
 ):
     plain = wire(port_of(hosts[0]))
@@ -67,7 +67,7 @@ def test_members_are_in_the_table_and_each_shows_its_own_keys(
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_a_newcomer_is_told_of_once_and_only_to_clients_of_a_cluster(
+def test_a_new_member_causes_one_redirection_for_cluster_clients_only(
     make_node, wire, port_of, until
 ):
     here = {"redis": "127.0.0.1:0", "host_lane": False}
@@ -102,7 +102,9 @@ def test_looking_for_other_gateways_counts_no_reads(make_node, wire, port_of, un
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_who_leaves_is_out_of_the_table(make_node, wire, port_of, until):
+def test_a_member_that_leaves_is_removed_from_the_slot_map(
+    make_node, wire, port_of, until
+):
     here = {"redis": "127.0.0.1:0", "host_lane": False}
     first, second = make_node(**here), make_node(**here)
     plain = wire(port_of(first))

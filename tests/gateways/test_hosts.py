@@ -1,4 +1,4 @@
-"""Any member answers for all: two hosts, a client at each."""
+"""Every gateway serves all keys: two hosts, with a client on each."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def clients(hosts, wire, port_of):
     return one, two
 
 
-def test_what_is_written_at_one_is_read_at_the_other(clients):
+def test_a_write_on_one_host_is_read_on_the_other(clients):
     one, two = clients
     for key in KEYS:
         assert "OK" == one.call("SET", key, key)
@@ -30,7 +30,7 @@ def test_what_is_written_at_one_is_read_at_the_other(clients):
     assert [None] * len(KEYS) == one.call("MGET", *KEYS)
 
 
-def test_what_depends_on_what_is_there_is_exact_from_both(clients):
+def test_conditional_commands_are_exact_from_both_hosts(clients):
     one, two = clients
     for key in KEYS:
         assert "OK" == one.call("SET", key, 1, "NX", "EX", 50)
@@ -57,7 +57,7 @@ def test_counting_from_two_hosts_at_once_loses_nothing(clients):
     assert [b"200"] * 4 == clients[0].call("MGET", *KEYS[:4])
 
 
-def test_all_keys_are_listed_and_forgotten_from_either(clients):
+def test_either_host_lists_and_flushes_all_keys(clients):
     one, two = clients
     one.call("MSET", *(part for key in KEYS for part in (key, 1)))
     assert len(KEYS) == two.call("DBSIZE")
@@ -71,7 +71,7 @@ def test_all_keys_are_listed_and_forgotten_from_either(clients):
     assert 0 == one.call("DBSIZE")
 
 
-def test_what_is_said_at_one_is_heard_at_the_other(clients):
+def test_a_message_reaches_subscribers_on_the_other_host(clients):
     one, two = clients
     two.call("SUBSCRIBE", "celery")
     one.call("PUBLISH", "celery", "done")
@@ -87,7 +87,7 @@ def test_a_pipeline_over_both_hosts_is_answered_in_order(clients):
         assert ["OK", key] == [one.reply(), one.reply()]
 
 
-def test_memcached_answers_for_all_too(hosts, wire, port_of):
+def test_memcached_serves_the_keys_of_both_hosts(hosts, wire, port_of):
     one, two = (wire(port_of(node, "memcached")) for node in hosts)
     python = meshcache.Cache("memcached", node=hosts[0])
     for key in KEYS:
@@ -98,7 +98,7 @@ def test_memcached_answers_for_all_too(hosts, wire, port_of):
         assert b"70" == python.get(key.decode())
 
 
-def test_a_client_hears_of_writes_at_the_other_host(clients):
+def test_tracking_covers_writes_on_the_other_host(clients):
     one, two = clients
     one.call("HELLO", 3)
     one.call("CLIENT", "TRACKING", "ON")

@@ -16,11 +16,11 @@ from meshcache.errors import ConfigError
 @example(b"\xc7\x00")
 @example(bytes(255))
 @example(bytes(256))
-def test_bytes_are_written_as_the_codec_writes_them(value):
+def test_bytes_are_encoded_as_by_the_default_codec(value):
     assert codec("msgpack").encode(value) == encode_value(value)
 
 
 @pytest.mark.parametrize("name", ["memcached", "redis:0", "redis:15"])
-def test_what_clients_write_is_never_unpickled(name):
+def test_client_values_are_never_unpickled(name):
     with pytest.raises(ConfigError, match="runs code"):
         meshcache.Cache(name, codec="pickle")

@@ -1,4 +1,4 @@
-"""What clients of Memcached rely on: the traps that were found by recording them."""
+"""Memcached behaviour that client libraries rely on."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def python(member):
     return meshcache.Cache("memcached", node=member, near_ttl=0)
 
 
-def test_flags_are_kept_with_the_value_whatever_happens_to_it(memcached, python):
+def test_updates_keep_the_flags(memcached, python):
     memcached.ask(b"set k 4294967295 0 1\r\n5\r\n", b"STORED\r\n")
     memcached.ask(b"incr k 2\r\n", b"7\r\n")
     memcached.ask(b"append k 0 0 1\r\n0\r\n", b"STORED\r\n")
@@ -31,7 +31,7 @@ def test_flags_are_kept_with_the_value_whatever_happens_to_it(memcached, python)
     assert b"70" == python.get("k")
 
 
-def test_python_reads_what_clients_write_and_the_other_way_round(memcached, python):
+def test_python_and_memcached_clients_share_values(memcached, python):
     python.set("text", "ü")
     python.set("number", 7)
     python.set("other", {"a": 1})
@@ -42,7 +42,7 @@ def test_python_reads_what_clients_write_and_the_other_way_round(memcached, pyth
     )
 
 
-def test_a_time_is_for_ever_over_already_a_life_or_a_date(memcached, python):
+def test_exptime_is_never_past_relative_or_absolute(memcached, python):
     def ttl(time: int) -> float | None:
         memcached.ask(b"set k 0 %d 1\r\nv\r\n" % time, b"STORED\r\n")
         entry = python.get_entry("k")
@@ -56,13 +56,13 @@ def test_a_time_is_for_ever_over_already_a_life_or_a_date(memcached, python):
     assert python.get("k") is None
 
 
-def test_an_append_of_nothing_asks_whether_a_key_is_there(memcached):
+def test_an_empty_append_reports_whether_the_key_exists(memcached):
     memcached.ask(b"append k 0 0 0\r\n\r\n", b"NOT_STORED\r\n")
     memcached.ask(b"set k 0 0 1\r\nv\r\n", b"STORED\r\n")
     memcached.ask(b"append k 0 0 0\r\n\r\n", b"STORED\r\n")
 
 
-def test_a_value_that_is_too_large_is_read_and_refused_and_the_old_one_gone(memcached):
+def test_an_oversized_set_is_refused_and_deletes_the_old_value(memcached):
     size = MAX_VALUE_BYTES + 1
     memcached.ask(b"set k 0 0 1\r\nv\r\n", b"STORED\r\n")
     memcached.say(b"set k 0 0 %d\r\n" % size)
@@ -72,7 +72,7 @@ def test_a_value_that_is_too_large_is_read_and_refused_and_the_old_one_gone(memc
     memcached.ask(b"get k\r\n", b"END\r\n")
 
 
-def test_numbers_wrap_at_64_bits_and_end_at_0(memcached):
+def test_counters_wrap_at_64_bits_and_stop_at_0(memcached):
     memcached.ask(b"set n 0 0 20\r\n18446744073709551615\r\n", b"STORED\r\n")
     memcached.ask(b"incr n 2\r\n", b"1\r\n")
     memcached.ask(b"decr n 5\r\n", b"0\r\n")
@@ -84,7 +84,7 @@ def test_numbers_wrap_at_64_bits_and_end_at_0(memcached):
     )
 
 
-def test_cas_stores_only_over_what_was_read(memcached):
+def test_cas_stores_only_with_the_current_token(memcached):
     memcached.ask(b"set k 0 0 1\r\na\r\n", b"STORED\r\n")
     memcached.say(b"gets k\r\n")
     line = b""
@@ -97,14 +97,14 @@ def test_cas_stores_only_over_what_was_read(memcached):
     memcached.ask(b"get k\r\n", b"VALUE k 0 1\r\nb\r\nEND\r\n")
 
 
-def test_who_wants_no_reply_gets_none(memcached):
+def test_noreply_suppresses_the_reply(memcached):
     memcached.ask(
         b"set k 0 0 1 noreply\r\n1\r\nincr k 1 noreply\r\nget k\r\n",
         b"VALUE k 0 1\r\n2\r\nEND\r\n",
     )
 
 
-def test_a_request_in_two_parts_is_not_held_up(memcached):
+def test_a_request_in_two_packets_is_not_delayed(memcached):
     """Its second half waits for the first to be acknowledged, which takes 40 ms."""
     began = monotonic()
     for _ in range(25):
@@ -126,12 +126,14 @@ def test_a_request_in_two_parts_is_not_held_up(memcached):
         (b"touch k soon\r\n", b"CLIENT_ERROR invalid exptime argument\r\n"),
     ],
 )
-def test_what_is_wrong_is_said_and_the_connection_goes_on(memcached, said, answer):
+def test_an_invalid_command_gets_an_error_and_keeps_the_connection(
+    memcached, said, answer
+):
     memcached.ask(said, answer)
     memcached.ask(b"version\r\n", b"VERSION 1.6.18\r\n")
 
 
-def test_a_browser_is_cut_off(memcached):
+def test_an_http_request_closes_the_connection(memcached):
     memcached.say(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")
 
     assert b"CLIENT_ERROR this is not an HTTP server\r\n" == memcached.over()
@@ -153,7 +155,7 @@ def test_meta_commands_answer_with_the_flags_that_were_asked_for(memcached):
     memcached.ask(b"md k q\r\nmd k\r\nmg k q v\r\nmn\r\n", b"NF\r\nMN\r\n")
 
 
-def test_meta_numbers_begin_where_they_are_told_to(memcached):
+def test_meta_counters_start_at_the_initial_value(memcached):
     memcached.ask(b"ma n\r\n", b"NF\r\n")
     memcached.ask(b"ma n N90 J13 v\r\n", b"VA 2\r\n13\r\n")
     memcached.ask(b"ma n D7 v\r\n", b"VA 2\r\n20\r\n")
@@ -169,7 +171,7 @@ def test_one_client_wins_the_right_to_load(memcached):
     memcached.ask(b"mg k v R30\r\n", b"VA 1 Z\r\nv\r\n")
 
 
-def test_a_number_of_thousands_of_digits_is_none(memcached):
+def test_a_number_of_thousands_of_digits_is_invalid(memcached):
     digits = 5000 * b"1"
     for line in (b"incr k %b", b"touch k %b", b"set k 0 0 %b", b"set k 0 %b 1\r\nv"):
         memcached.say(line % digits + b"\r\n")

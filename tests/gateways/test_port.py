@@ -1,4 +1,4 @@
-"""Who may connect, and which process of a host answers."""
+"""Authentication, TLS, and the takeover of a gateway's port."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def free_port() -> int:
         return taken.getsockname()[1]
 
 
-# --- who may connect -----------------------------------------------------------------
+# --- authentication and TLS ----------------------------------------------------------
 
 
 @pytest.mark.parametrize("setting", ["redis", "memcached"])
@@ -56,7 +56,7 @@ def test_without_the_password_a_client_of_redis_can_do_nothing(
     assert b"-ERR Protocol error: invalid bulk length\r\n" == stranger.over()
 
 
-def test_a_client_of_memcached_says_the_password_in_a_set(make_node, wire, port_of):
+def test_a_memcached_client_authenticates_with_a_set(make_node, wire, port_of):
     node = make_node(memcached="127.0.0.1:0", gateway_password=PASSWORD)
     client = wire(port_of(node, "memcached"))
     client.ask(b"get k\r\n", b"CLIENT_ERROR unauthenticated\r\n")
@@ -143,17 +143,17 @@ def test_requests_survive_the_reset_of_a_tls_connection(
     until(lambda: 100 == node.cache("redis:0", near_ttl=0).get("n"))
 
 
-def test_a_certificate_that_is_none_is_named(make_node, tmp_path):
+def test_an_invalid_certificate_is_named_in_the_error(make_node, tmp_path):
     (tmp_path / "x.pem").write_text("nothing")
     with pytest.raises(ConfigError, match=r"x\.pem"):
         make_node(redis="127.0.0.1:0", gateway_cert=tmp_path / "x.pem")
 
 
-# --- which process answers -----------------------------------------------------------
+# --- port takeover -------------------------------------------------------------------
 
 
 @pytest.mark.slow
-def test_a_port_that_another_program_has_is_named(make_node):
+def test_a_port_in_use_is_reported(make_node):
     with (
         socket.create_server(("127.0.0.1", 0)) as other,
         pytest.raises(ConfigError, match="another program listens there"),
@@ -221,7 +221,7 @@ def answers(port: int) -> bool:
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.filterwarnings("ignore:.*multi-threaded.*:DeprecationWarning")
-def test_a_forked_child_lets_go_of_the_port(make_node, wire, port_of):
+def test_a_forked_child_closes_the_port(make_node, wire, port_of):
     node = make_node(redis="127.0.0.1:0")
     port = port_of(node)
     client = wire(port)
@@ -230,7 +230,7 @@ def test_a_forked_child_lets_go_of_the_port(make_node, wire, port_of):
     child = os.fork()
     if not child:
         os.close(write)
-        os.read(read, 1)  # Until the parent has seen what it wants to see.
+        os.read(read, 1)  # Until the parent has finished its checks.
         os._exit(0)
     os.close(read)
     node.stop()
@@ -241,7 +241,7 @@ def test_a_forked_child_lets_go_of_the_port(make_node, wire, port_of):
     os.waitpid(child, 0)
 
 
-def test_a_test_of_its_own_serves_nobody(monkeypatch):
+def test_an_isolated_node_opens_no_gateway(monkeypatch):
     monkeypatch.setenv("MESHCACHE_REDIS", "127.0.0.1:0")
     with isolated() as node:
         node.start()

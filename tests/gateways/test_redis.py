@@ -1,4 +1,4 @@
-"""What clients of Redis rely on: the traps that were found by recording them."""
+"""Redis behaviour that client libraries rely on."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ def python(member):
 # --- connecting ------------------------------------------------------------------
 
 
-def test_hello_tells_what_clients_want_to_know(redis):
+def test_hello_describes_the_server(redis):
     about = redis.call("HELLO", 3)
 
     assert (b"redis", 3) == (about[b"server"], about[b"proto"])
     assert (7, 4) <= tuple(map(int, about[b"version"].split(b".")[:2]))
 
 
-def test_a_client_may_say_its_name_and_what_it_is(redis):
+def test_a_client_can_set_its_name_and_library(redis):
     assert "OK" == redis.call("CLIENT", "SETNAME", "cashews")
     assert b"cashews" == redis.call("CLIENT", "GETNAME")
     assert "OK" == redis.call("CLIENT", "SETINFO", "LIB-NAME", "redis-py")
@@ -48,14 +48,14 @@ def test_quit_closes_the_connection(redis):
     assert b"+OK\r\n" == redis.over()
 
 
-def test_a_browser_is_cut_off_before_it_can_write(redis, python):
+def test_an_http_request_is_disconnected_before_it_can_write(redis, python):
     redis.say(b"POST / HTTP/1.1\r\nHost: localhost\r\n\r\nSET k evil\r\n")
 
     assert b"" == redis.over()
     assert python.get("k") is None
 
 
-def test_garbage_is_named_and_ends_the_connection(redis, member):
+def test_a_protocol_error_is_reported_and_closes_the_connection(redis, member):
     before = member.stats()["gateways"]["garbage"]
     redis.say(b"*10000000000\r\n")
 
@@ -63,9 +63,7 @@ def test_garbage_is_named_and_ends_the_connection(redis, member):
     assert before + 1 == member.stats()["gateways"]["garbage"]
 
 
-def test_a_request_that_fails_in_an_unforeseen_way_ends_its_connection(
-    redis, monkeypatch
-):
+def test_an_unexpected_error_closes_only_its_connection(redis, monkeypatch):
     def fail(_session, _request):
         yield 0.0
         raise ZeroDivisionError
@@ -77,7 +75,7 @@ def test_a_request_that_fails_in_an_unforeseen_way_ends_its_connection(
     assert b"" == redis.over()
 
 
-def test_what_is_not_there_is_named(redis):
+def test_an_unsupported_command_is_named_in_the_error(redis):
     assert "unknown command 'LPUSH'" in redis.call("LPUSH", "k", 1)
     assert "wrong number of arguments for 'get'" in redis.call("GET")
 
@@ -91,15 +89,13 @@ def test_a_pipeline_is_answered_in_order_by_one_write(redis):
     )
 
 
-# --- one data with Python --------------------------------------------------------
+# --- data shared with Python -----------------------------------------------------
 
 
 @pytest.mark.parametrize(
     ("key", "name"), [(b"k", "k"), ("ü".encode(), "ü"), (b"\xff", b"\xff")]
 )
-def test_what_a_client_writes_python_reads_and_the_other_way_round(
-    redis, python, key, name
-):
+def test_python_and_redis_clients_share_values(redis, python, key, name):
     redis.call("SET", key, b"\0value")
     assert b"\0value" == python.get(name)
 
@@ -108,14 +104,14 @@ def test_what_a_client_writes_python_reads_and_the_other_way_round(
         assert read == redis.call("GET", key)
 
 
-def test_a_counter_is_one_for_both(redis, python):
+def test_python_and_redis_clients_share_counters(redis, python):
     redis.call("SET", "n", "41")
     assert 42 == redis.call("INCR", "n")
     assert 43 == python.incr("n")
     assert b"43" == redis.call("GET", "n")
 
 
-def test_what_clients_cannot_read_is_refused_and_not_overwritten_by_half(redis, python):
+def test_a_python_only_value_is_a_wrong_type_and_is_not_modified(redis, python):
     python.set("k", {"a": 1})
 
     assert redis.call("GET", "k").startswith("-WRONGTYPE")
@@ -154,7 +150,7 @@ def test_set_takes_its_options_in_any_order(redis):
     assert "syntax error" in redis.call("SET", "k", 1, "EX", 1, "PX", 1)
 
 
-def test_a_life_of_nothing_is_an_error_in_set_and_a_deletion_in_expire(redis):
+def test_a_zero_ttl_is_an_error_in_set_and_a_deletion_in_expire(redis):
     assert "invalid expire time in 'set'" in redis.call("SET", "k", 1, "EX", 0)
     assert "invalid expire time in 'setex'" in redis.call("SETEX", "k", -1, 1)
     redis.call("SET", "k", 1)
@@ -164,7 +160,7 @@ def test_a_life_of_nothing_is_an_error_in_set_and_a_deletion_in_expire(redis):
     assert -2 == redis.call("TTL", "k")
 
 
-def test_a_life_can_be_taken_given_and_compared(redis):
+def test_a_ttl_can_be_removed_set_and_compared(redis):
     redis.call("SET", "k", 1)
     assert -1 == redis.call("PTTL", "k")
     assert 0 == redis.call("PERSIST", "k")
@@ -217,14 +213,14 @@ def test_scan_ends_with_the_cursor_0_and_finds_each_key_once(redis):
 # --- batches and scripts ---------------------------------------------------------
 
 
-def test_a_batch_is_answered_as_one(redis):
+def test_exec_returns_all_replies(redis):
     assert "OK" == redis.call("MULTI")
     assert "QUEUED" == redis.call("SET", "k", 1)
     assert "QUEUED" == redis.call("TTL", "k")
     assert ["OK", -1] == redis.call("EXEC")
 
 
-def test_a_batch_with_a_command_that_was_refused_is_not_done(redis):
+def test_a_rejected_command_aborts_the_transaction(redis):
     redis.call("MULTI")
     assert redis.call("SADDD", "k").startswith("-ERR unknown")
     redis.call("SET", "k", 1)
@@ -233,7 +229,7 @@ def test_a_batch_with_a_command_that_was_refused_is_not_done(redis):
     assert redis.call("GET", "k") is None
 
 
-def test_a_watched_key_that_was_written_ends_the_batch(redis, python):
+def test_a_write_to_a_watched_key_aborts_the_transaction(redis, python):
     redis.call("WATCH", "k")
     python.set("k", 1)
     redis.call("MULTI")
@@ -251,7 +247,7 @@ def test_a_lock_is_released_by_its_holder_alone(redis):
     assert redis.call("GET", "lock") is None
 
 
-def test_a_script_that_is_not_known_says_so(redis):
+def test_an_unknown_script_is_refused(redis):
     text = "return redis.call('GET', KEYS[1])"
 
     assert redis.call("EVALSHA", 40 * "0", 1, "k").startswith("-NOSCRIPT")
@@ -259,7 +255,7 @@ def test_a_script_that_is_not_known_says_so(redis):
     assert [1, 0] == redis.call("SCRIPT", "EXISTS", RELEASE, 40 * "0")
 
 
-def test_what_fastapi_cache_sends_clears_a_namespace(redis):
+def test_the_fastapi_cache_script_clears_a_namespace(redis):
     redis.call("MSET", "ns:a", 1, "ns:b", 2, "other", 3)
     lua = (
         "for i, name in ipairs(redis.call('KEYS', 'ns:*')) "
@@ -273,7 +269,7 @@ def test_what_fastapi_cache_sends_clears_a_namespace(redis):
 # --- channels --------------------------------------------------------------------
 
 
-def test_what_is_published_reaches_who_listens(redis, member, wire, port_of):
+def test_published_messages_reach_subscribers(redis, member, wire, port_of):
     ear = wire(port_of(member))
     assert [b"subscribe", b"c", 1] == ear.call("SUBSCRIBE", "c")
     assert [b"psubscribe", b"c*", 2] == ear.call("PSUBSCRIBE", "c*")
@@ -298,7 +294,7 @@ def test_sets_are_kept_for_tags_and_are_sets_to_python(redis, python):
 # --- near caches of clients --------------------------------------------------------
 
 
-def test_a_client_hears_when_what_it_has_read_is_written_by_anybody(redis, python):
+def test_tracking_invalidates_a_key_that_is_written(redis, python):
     assert "RESP 3" in redis.call("CLIENT", "TRACKING", "ON")
     redis.call("HELLO", 3)
     assert "OK" == redis.call("CLIENT", "TRACKING", "ON")
@@ -308,7 +304,7 @@ def test_a_client_hears_when_what_it_has_read_is_written_by_anybody(redis, pytho
         assert [b"invalidate", [b"k"]] == redis.reply()
 
 
-def test_a_client_hears_when_what_it_has_read_expires(redis, python):
+def test_tracking_invalidates_a_key_that_expires(redis, python):
     redis.call("HELLO", 3)
     redis.call("CLIENT", "TRACKING", "ON")
     python.set("k", 1, 0.2)

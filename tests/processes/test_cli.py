@@ -100,7 +100,7 @@ def test_status_shows_each_node_and_its_share(meshcache):
         assert member["address"] in table.stdout
 
 
-def test_the_dashboard_shows_the_others_until_it_is_told_to_end(
+def test_the_dashboard_shows_the_members_until_it_is_stopped(
     nodes, cluster, environment, until
 ):
     line = "dashboard", "--cluster", cluster, "--bind", "127.0.0.1:0"
@@ -145,7 +145,7 @@ def test_literals_keep_their_types(meshcache):
     assert 1 == meshcache("get", "users", "(1, 'x')").returncode
 
 
-def test_value_that_would_not_come_back_the_same_is_one_line_and_exits_with_1(
+def test_an_unserializable_value_is_one_error_line_and_exits_with_1(
     meshcache,
 ):
     result = meshcache("set", "--literal", "users", "7", "...")
@@ -163,7 +163,7 @@ def test_key_of_another_codec_is_read_with_it(meshcache):
 
 
 @pytest.mark.parametrize("ending", [signal.SIGINT, signal.SIGTERM])
-def test_node_says_who_comes_and_goes_and_leaves_when_told(
+def test_node_prints_membership_changes_and_leaves_on_a_signal(
     nodes, cluster, environment, ending
 ):
     third = start(cluster, environment)
