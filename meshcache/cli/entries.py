@@ -258,7 +258,7 @@ def explain(
         found = node.explain(cache, parsed)
         if not found.bytes:
             _confirm_miss(node, cache)
-    fields = found._asdict() | {
+    fields: dict[str, Any] = found._asdict() | {
         "key": repr(parsed),
         "owner": describe_member(found.owner),
     }

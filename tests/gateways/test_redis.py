@@ -82,9 +82,7 @@ def test_an_unsupported_command_is_named_in_the_error(redis):
 
 def test_a_pipeline_is_answered_in_order_by_one_write(redis):
     redis.ask(
-        b"SET k 1\r\nGET k\r\nINCR k\r\nNONE\r\nget k\r\nPING\r\n".replace(
-            b"NONE\r\n", b""
-        ),
+        b"SET k 1\r\nGET k\r\nINCR k\r\nget k\r\nPING\r\n",
         b"+OK\r\n$1\r\n1\r\n:2\r\n$1\r\n2\r\n+PONG\r\n",
     )
 

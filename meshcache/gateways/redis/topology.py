@@ -130,6 +130,6 @@ class Topology:
             pairs = zip(remote, results, strict=True)
             bodies |= {node_id: got.value for node_id, got in pairs if got is not None}
         return {
-            node_id: parse(region.codec.decode(unwrap(body).decompress().body))
+            node_id: parse(str(region.codec.decode(unwrap(body).decompress().body)))
             for node_id, body in bodies.items()
         }
