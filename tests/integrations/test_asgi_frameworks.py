@@ -88,6 +88,43 @@ def test_a_route_that_is_not_cached_says_why_once(app, get, caplog):
     assert 1 == caplog.text.count("pass public=True")
 
 
+def read_browser(request):
+    return request.headers["user-agent"]
+
+
+async def passes_request(request: Request):
+    return Response(read_browser(request))
+
+
+async def captures_request(request: Request):
+    return Response("".join(read_browser(request) for _ in "a"))
+
+
+async def computes_header_name(request: Request):
+    return Response(request.headers["-".join(request.query_params)])
+
+
+async def names_header(request: Request):
+    return Response(request.headers.get("User-Agent"))
+
+
+@pytest.mark.parametrize("framework", [FastAPI, Starlette])
+@pytest.mark.parametrize(
+    "endpoint", [passes_request, captures_request, computes_header_name, names_header]
+)
+def test_a_page_is_cached_only_if_its_use_of_the_request_is_known(
+    get, framework, endpoint
+):
+    app = framework(middleware=[Middleware(ResponseCache)])
+    add_route = getattr(app, "add_api_route", app.add_route)
+    add_route("/", cached(60)(endpoint))
+
+    answers = [get(app, "/?user&agent", **{"user-agent": name}) for name in "aba"]
+
+    assert ["a", "b", "a"] == [answer.text for answer in answers]
+    assert (endpoint is names_header) == ("age" in answers[-1].headers)
+
+
 def test_a_middleware_that_cannot_be_moved_disables_caching(get, caplog):
     @dataclass(frozen=True)
     class Frozen:

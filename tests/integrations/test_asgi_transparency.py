@@ -43,6 +43,8 @@ CACHE_HEADERS = {"age", "etag", "cache-control"}
 class Shop:
     """An application that invalidates what it changes, so no page may be stale."""
 
+    scope_names = ("client",)
+
     def __init__(self, seed, *, with_cache):
         self.with_cache = with_cache
         self.members = {"ada", "bob"}
@@ -60,7 +62,9 @@ class Shop:
         self.add_writes()
         self.add_guarded_routes()
         self.add_personal_routes()
+        self.add_routes_that_read_the_request()
         self.add_unusual_routes()
+        self.add_mounted_routes()
 
     def get(self, path, **options):
         self.paths.append(path)
@@ -168,13 +172,34 @@ class Shop:
             return self.render(user)
 
         for path, read in {
-            "/home": lambda request: request.session.get("name"),
-            "/state": lambda request: request.state.visitor,
-            "/badge": lambda request: request.headers.get("x-badge"),
+            "/helper": lambda request: request.client.host,
+            "/helper-browser": lambda request: request.headers["user-agent"],
             "/key": lambda request: self.check(request.headers.get("x-key")),
-            "/form": lambda request: request.session.setdefault("csrf", self.stock),
         }.items():
             self.get(path)(self.build_reader(read))
+
+    def add_routes_that_read_the_request(self):
+        @self.get("/home")
+        @cached(600)
+        async def own_session(request: Request):
+            return self.render(request.session.get("name"))
+
+        @self.get("/state")
+        @cached(600)
+        async def own_state(request: Request):
+            return self.render(request.state.visitor)
+
+        @self.get("/badge")
+        @cached(600)
+        async def own_headers(request: Request):
+            return self.render(
+                request.headers.get("x-badge"), request.headers.get("x-key")
+            )
+
+        @self.get("/form")
+        @cached(600)
+        async def own_form(request: Request):
+            return self.render(request.session.setdefault("csrf", self.stock))
 
         @self.get("/stock")
         @cached(600, public=True)
@@ -217,6 +242,25 @@ class Shop:
         async def browser(request: Request):
             return self.render(request.headers["User-Agent"])
 
+        @self.get("/scope")
+        @cached(600)
+        async def scope(request: Request):
+            return self.render(*map(request.scope.get, self.scope_names))
+
+        async def anonymous():
+            return None
+
+        async def visitor(request: Request):
+            return request.client.host
+
+        @self.get("/overridden")
+        @cached(600)
+        async def overridden(user: Annotated[str, Depends(anonymous)]):
+            return self.render(user)
+
+        self.app.dependency_overrides[anonymous] = visitor
+
+    def add_mounted_routes(self):
         mounted = FastAPI()
         self.add_pages(mounted, "/mounted")
         self.app.mount("/", mounted)
@@ -262,7 +306,7 @@ async def visit(shop, seed):
         for user in USERS
     }
 
-    async def ask(user, method, url, headers):
+    async def fetch(user, method, url, headers):
         answer = await clients[user].request(method, url, headers=headers)
         kept = {k: v for k, v in answer.headers.items() if k not in CACHE_HEADERS}
         # The signature of a session has a timestamp.
@@ -273,7 +317,7 @@ async def visit(shop, seed):
         return user, url, headers, answer.status_code, answer.text, kept
 
     return [
-        await asyncio.gather(*(ask(*request) for request in step))
+        await asyncio.gather(*(fetch(*request) for request in step))
         for step in generate_steps(seed, shop.paths)
     ]
 

@@ -6,8 +6,11 @@ imported. Code that is not recognised counts as a guard, so it causes a cache mi
 
 from __future__ import annotations
 
+import dis
 import inspect
+import re
 from collections.abc import Iterator
+from types import CodeType
 from typing import Any, Final, NamedTuple, final
 
 from meshcache.integrations.responses.rules import App, Scope, is_incidental
@@ -23,6 +26,18 @@ _STACK_ENDS: Final = frozenset({"ExceptionMiddleware", "ExceptionHandlerMiddlewa
 """The layer that Starlette and Litestar put below an application's middleware."""
 _PER_USER_MODULES: Final = (".base", ".authentication", ".sessions")
 _LITESTAR_INPUTS: Final = frozenset({"request", "scope", "headers", "cookies"})
+_KEYED_ATTRIBUTES: Final = frozenset(
+    {
+        *("app", "base_url", "method", "path_params", "query_params", "url", "url_for"),
+        *("auth", "cookies", "session", "state", "user"),
+    }
+)
+"""Request attributes that are part of the key, or that make the request bypass it."""
+_NAMED_HEADER: Final = re.compile(
+    r"headers (LOAD_CONST BINARY_|get(list)? (LOAD_CONST ){1,2}(PRE)?CALL)"
+)
+"""The bytecode of `headers["name"]` and of `headers.get("name", "default")`."""
+_VARIABLE_OPCODES: Final = frozenset({*dis.haslocal, *dis.hasfree})
 
 
 class Route(NamedTuple):
@@ -34,6 +49,7 @@ class Route(NamedTuple):
         guard: why its responses may depend on the caller.
         has_dependencies: whether the framework runs other code before the endpoint.
         sees_request: whether the endpoint receives the request object.
+        request_names: the endpoint's parameters that receive the request.
         vary: request headers that the endpoint is known to read.
     """
 
@@ -42,6 +58,7 @@ class Route(NamedTuple):
     guard: str = ""
     has_dependencies: bool = False
     sees_request: bool = True
+    request_names: frozenset[str] = frozenset()
     vary: frozenset[bytes] = frozenset()
 
 
@@ -133,7 +150,9 @@ class Routes:
                 wraps_app and handler.resolve_middleware()
             )
         elif endpoint is not None:
-            found = _inspect_starlette(endpoint, getattr(route, "dependant", None))
+            overrides = getattr(framework, "dependency_overrides", {})
+            dependant = getattr(route, "dependant", None)
+            found = _inspect_starlette(endpoint, dependant, overrides)
             direct = set(_trace_paths(self._app, endpoint, ())) == {True}
         else:
             found = Route(_unwrap_endpoint(self._app))
@@ -173,6 +192,11 @@ def _inspect_code(route: Route) -> Route:
         return route
     if "client" in (*code.co_names, *code.co_consts):
         route = route._replace(guard="it may read the client's address")
+    elif wrappers and not route.guard and _leaks_request(code, route.request_names):
+        route = route._replace(
+            guard="it passes the request to other code, or reads headers by a "
+            "computed name"
+        )
     names = {
         (text.encode(errors="replace") if isinstance(text, str) else text).lower()
         for text in code.co_consts
@@ -186,9 +210,36 @@ def _inspect_code(route: Route) -> Route:
     return route._replace(vary=route.vary | read)
 
 
-def _inspect_starlette(endpoint: Any, dependant: Any) -> Route:
+def _leaks_request(code: CodeType, names: frozenset[str]) -> bool:
+    """Whether *code* uses a request in a way that may read more than the cache key."""
+    ops = [op for op in dis.get_instructions(code) if op.opname != "EXTENDED_ARG"]
+    for index, op in enumerate(ops):
+        if op.opcode in _VARIABLE_OPCODES and "LOAD" in op.opname:
+            # Since Python 3.13, one instruction can load two variables.
+            *first, last = op.argval if isinstance(op.argval, tuple) else [op.argval]
+            if names.intersection(first) or (
+                last in names and not _is_keyed_read(ops[index + 1 : index + 6])
+            ):
+                return True
+    return False
+
+
+def _is_keyed_read(ops: list[dis.Instruction]) -> bool:
+    """Whether the instructions after a request read a keyed part or a named header."""
+    steps = [
+        op.argval if op.opname in {"LOAD_ATTR", "LOAD_METHOD"} else op.opname
+        for op in ops
+    ]
+    return steps[0] in _KEYED_ATTRIBUTES or bool(_NAMED_HEADER.match(" ".join(steps)))
+
+
+def _inspect_starlette(endpoint: Any, dependant: Any, overrides: Any) -> Route:
     route = Route(_unwrap_endpoint(endpoint))
     if dependant is None:
+        if code := getattr(route.functions[-1], "__code__", None):
+            # Starlette passes the request first, after `self` in a method.
+            parameters = code.co_varnames[: code.co_argcount]
+            route = route._replace(request_names=frozenset(parameters) - {"self"})
         dispatch = getattr(endpoint, "dispatch", None)
         if dispatch is not None and not _is_transparent(dispatch):
             return route._replace(guard="it overrides dispatch()")
@@ -200,6 +251,8 @@ def _inspect_starlette(endpoint: Any, dependant: Any) -> Route:
         route = route._replace(
             guard="a dependency reads headers, cookies or the request"
         )
+    elif overrides and any(each.call in overrides for each in dependencies):
+        route = route._replace(guard="a dependency is overridden")
     if any(dependency.response_param_name for dependency in dependencies):
         route = route._replace(
             obstacle="a dependency takes the Response and may set headers for one "
@@ -211,6 +264,10 @@ def _inspect_starlette(endpoint: Any, dependant: Any) -> Route:
     return route._replace(
         has_dependencies=bool(dependencies),
         sees_request=_takes_request(dependant),
+        request_names=frozenset(
+            {dependant.request_param_name, dependant.http_connection_param_name}
+            - {None}
+        ),
         vary=frozenset(vary),
     )
 
@@ -252,5 +309,6 @@ def _inspect_litestar(handler: Any) -> Route:
         _unwrap_endpoint(handler.fn),
         guard="it has guards, dependencies or a before_request hook" if guarded else "",
         sees_request=not _LITESTAR_INPUTS.isdisjoint(parameters),
+        request_names=_LITESTAR_INPUTS.intersection(parameters) - {"cookies"},
         vary=frozenset(vary),
     )
