@@ -117,6 +117,8 @@ def _load_array(cls: type[Any], parts: Any) -> object:
 
 
 def _dump_number(value: Any) -> object:
+    if isinstance(value, str | bytes) and value[-1:] in {"\0", b"\0"}:
+        raise ValueError("numpy drops trailing NUL characters; use str or bytes")
     return [_describe_dtype(value.dtype), value.tobytes()]
 
 

@@ -106,7 +106,7 @@ def test_numpy_scalars_and_frozen_models_are_keys():
     kinds = int, float, numpy.int32, numpy.int64, numpy.float64, numpy.bool_, numpy.str_
     models = Query(), Query(page=1), Query(page=2), Query(size=2)
     assert_distinct_keys([*(kind(1) for kind in kinds), *models])
-    for value in Mutable(), numpy.arange(2):
+    for value in Mutable(), numpy.arange(2), numpy.bytes_(b"a\0"), numpy.str_("a\0"):
         with pytest.raises(KeyRefused):
             encode_key(value)
 
