@@ -7,7 +7,7 @@ and that TTLs are exact. A failed write is logged and does not fail the request.
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pickle import PicklingError
 from types import TracebackType
 from typing import Any, Final, final
@@ -78,23 +78,23 @@ def store(cache: Cache, key: str, value: object, ttl: Any) -> bool:
     """
     with suppress_write_errors:
         try:
-            cache.set(key, value, ttl)
+            return cache.set(key, value, ttl)
         except ValueTooLarge:
             cache.delete(key)
             raise
-        return True
     return False
 
 
-async def astore(cache: Cache, key: str, value: object, ttl: Any) -> bool:
+async def astore(
+    cache: Cache, key: object, value: object, ttl: Any, *, tags: Sequence[str] = ()
+) -> bool:
     """Store *value* and return whether it was stored; the async form of `store`."""
     with suppress_write_errors:
         try:
-            await cache.aset(key, value, ttl)
+            return await cache.aset(key, value, ttl, tags=tags)
         except ValueTooLarge:
             await cache.adelete(key)
             raise
-        return True
     return False
 
 

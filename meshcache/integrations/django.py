@@ -14,12 +14,14 @@ from datetime import datetime, timedelta
 from functools import partial
 from hashlib import sha256
 from itertools import islice
+from pickle import PicklingError
 from typing import Any, Final, TypeAlias
 
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
+from django.utils.module_loading import import_string
 
 from meshcache.cache import Cache
-from meshcache.errors import KeyMissing, LoadError, PeerUnavailable
+from meshcache.errors import KeyMissing, LoadError, PeerUnavailable, SerializationError
 from meshcache.integrations.backends import (
     astore,
     astore_many,
@@ -61,6 +63,7 @@ class MeshCache(BaseCache):
         super().__init__(params)
         self._cache, self._direct = open_caches(location, params.get("OPTIONS", {}))
         self._session_failures = 0
+        self._reverse_key = params.get("REVERSE_KEY_FUNCTION")
 
     def make_and_validate_key(self, key: Any, version: int | None = None) -> str:
         """Return the stored form of *key*. Any length and character is allowed."""
@@ -140,8 +143,9 @@ class MeshCache(BaseCache):
         full, ttl = self.make_and_validate_key(key, version), self._ttl(timeout)
         load = default if callable(default) else lambda: default
         try:
-            with suppress_write_errors:
-                return self._cache.get_or_load(full, load, ttl=ttl)
+            return self._cache.get_or_load(full, load, ttl=ttl)
+        except SerializationError as error:
+            raise PicklingError(str(error)) from error
         except LoadError:
             # Another caller's load failed or timed out. Run the loader here, so that
             # this caller gets its own result or exception.
@@ -166,8 +170,9 @@ class MeshCache(BaseCache):
             return await value if inspect.isawaitable(value) else value
 
         try:
-            with suppress_write_errors:
-                return await self._cache.aget_or_load(full, load, ttl=ttl)
+            return await self._cache.aget_or_load(full, load, ttl=ttl)
+        except SerializationError as error:
+            raise PicklingError(str(error)) from error
         except LoadError:
             return await load()
 
@@ -288,7 +293,8 @@ class MeshCache(BaseCache):
         """Add *delta* to the integer under *key*, atomically; return the sum.
 
         Raises:
-            ValueError: the key is missing. With *ignore_key_check* it starts at 0.
+            ValueError: the key is missing, or its host is unreachable. With
+                *ignore_key_check* a missing key starts at 0.
             TypeError: the stored value is not an integer.
         """
         full = self.make_and_validate_key(key, version)
@@ -445,9 +451,10 @@ class MeshCache(BaseCache):
         Raises:
             PeerUnavailable: a host did not respond.
         """
-        start = self.make_key("", version)
+        start, reverse = self.make_key("", version), self._reverse_key
+        reverse = import_string(reverse) if isinstance(reverse, str) else reverse
         for full in find_keys(self._cache, self._make_pattern(search, version)):
-            yield full.removeprefix(start)
+            yield reverse(full) if reverse else full.removeprefix(start)
 
     def delete_pattern(
         self,

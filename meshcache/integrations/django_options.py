@@ -81,4 +81,4 @@ def _open(
         # Names that start with "redis:" belong to the gateway and cannot hold pickles.
         url = urlsplit(name)
         name = f"{_DEFAULT_NAME}:{url.netloc.rpartition('@')[2]}{url.path}"
-    return create_cache(name, chosen), create_cache(name, {"near_ttl": 0, **chosen})
+    return create_cache(name, chosen), create_cache(name, chosen | {"near_ttl": 0})

@@ -12,7 +12,7 @@ from typing import Any, final
 from litestar.stores.base import NamespacedStore
 
 from meshcache.cache import Cache
-from meshcache.integrations.backends import suppress_write_errors
+from meshcache.integrations.backends import astore, suppress_write_errors
 
 __all__ = ["MeshCache"]
 
@@ -46,10 +46,8 @@ class MeshCache(NamespacedStore):
     ) -> None:
         """Store *value* under *key*. Without *expires_in*, it never expires."""
         data = value.encode() if isinstance(value, str) else value
-        with suppress_write_errors:
-            await self._cache.aset(
-                self._key(key), data, expires_in or None, tags=self._tags
-            )
+        ttl = expires_in or None
+        await astore(self._cache, self._key(key), data, ttl, tags=self._tags)
 
     async def get(
         self, key: str, renew_for: int | timedelta | None = None

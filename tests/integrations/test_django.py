@@ -198,6 +198,23 @@ def test_a_process_that_has_no_settings_refreshes_behind_its_readers(node, monke
         assert load() == 1
 
 
+def test_a_cache_error_raised_by_a_default_reaches_the_caller(cache):
+    def default():
+        raise meshcache.PeerUnavailable("from another cache")
+
+    with pytest.raises(meshcache.PeerUnavailable):
+        cache.get_or_set("k", default)
+    with pytest.raises(meshcache.PeerUnavailable):
+        asyncio.run(cache.aget_or_set("k", default))
+
+
+def test_an_ignored_failure_is_not_reported_as_success(node):
+    cache = MeshCache("", {"OPTIONS": {"on_unreachable": "ignore"}})
+    node.stop()
+
+    assert not any([cache.set("k", 1), cache.set("k", 1, nx=True), cache.add("k", 1)])
+
+
 def test_session_creation_gives_up_early_when_no_host_can_store_it(node, cache):
     node.stop()
     keys = (f"django.contrib.sessions.cache{number}" for number in range(20))
@@ -206,11 +223,17 @@ def test_session_creation_gives_up_early_when_no_host_can_store_it(node, cache):
         any(cache.add(key, {}) for key in keys)
 
 
-@pytest.mark.parametrize("replicas", [0, 1])
-def test_sessions_read_their_own_writes_across_hosts(make_pair, until, replicas):
+@pytest.mark.parametrize(
+    ("replicas", "options"), [(0, {}), (1, {}), (0, {"near_ttl": 60})]
+)
+def test_sessions_read_their_own_writes_across_hosts(
+    make_pair, until, replicas, options
+):
     nodes = make_pair(host_lane=False, replicas=replicas)
     until(lambda: all(node.settled for node in nodes), 30)
-    writer, reader = (MeshCache("", {"OPTIONS": {"node": node}}) for node in nodes)
+    writer, reader = (
+        MeshCache("", {"OPTIONS": {"node": node, **options}}) for node in nodes
+    )
 
     for value in range(10):
         for number in range(20):

@@ -6,10 +6,11 @@ import random
 import shutil
 import subprocess
 from datetime import UTC, datetime, timedelta
+from socket import create_server
 
 import pytest
 
-from meshcache import ConfigError
+from meshcache import ConfigError, PeerUnavailable
 
 pytest.importorskip("django_redis")
 
@@ -104,6 +105,27 @@ def test_long_keys_stay_distinct_and_match_patterns(backend):
     assert backend.lock(first).acquire()
     backend.delete_pattern("p:*:1")
     assert {other: 3} == backend.get_many([first, other])
+
+
+def test_keys_are_listed_through_the_reverse_key_function(pair, name):
+    params = {
+        "KEY_FUNCTION": lambda key, prefix, version: f"{key}|{version}",
+        "REVERSE_KEY_FUNCTION": lambda full: full.rpartition("|")[0],
+    }
+    backend = MeshCache(name, params | {"OPTIONS": {"node": pair[0]}})
+    backend.set("user:1", 1)
+
+    assert ["user:1"] == backend.keys("user:*")
+
+
+def test_a_pattern_is_not_deleted_before_a_seed_has_answered(make_node):
+    with create_server(("127.0.0.1", 0)) as silent:
+        seed = f"127.0.0.1:{silent.getsockname()[1]}"
+        node = make_node(seeds=[seed], secret="s" * 32, request_timeout=0.2)
+        backend = MeshCache("", {"OPTIONS": {"node": node}})
+
+        with pytest.raises(PeerUnavailable, match="has not reached"):
+            backend.delete_pattern("*")
 
 
 def test_leftover_settings_are_explained_once_without_their_secrets(caplog):

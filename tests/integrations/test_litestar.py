@@ -37,6 +37,15 @@ def test_what_is_stored_expires_or_not(store, meshcache_time, runner):
     assert [10, -1, None, None, b"x", b"x"] == runner.run(use())
 
 
+def test_a_value_over_the_limit_removes_the_old_one(runner):
+    with isolated(max_value_bytes=4096):
+        store = MeshCache()
+        runner.run(store.set("session", b"old"))
+        runner.run(store.set("session", bytes(5000)))
+
+        assert runner.run(store.get("session")) is None
+
+
 def test_a_store_is_emptied_with_those_within_it(store, runner):
     async def use() -> list:
         inner, other = store.with_namespace("a"), store.with_namespace("b")

@@ -1,0 +1,131 @@
+"""The backends and ORM hooks while another host is paused, and after it resumes."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import signal
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import meshcache
+
+pytest.importorskip("cachelib")
+pytest.importorskip("django")
+pytest.importorskip("dogpile.cache")
+pytest.importorskip("litestar")
+pytest.importorskip("sqlalchemy")
+
+import sqlalchemy as sa
+from dogpile.cache.api import NO_VALUE
+from sqlalchemy import orm
+
+from meshcache.integrations import cachelib, django, dogpile, litestar
+from meshcache.integrations.sqlalchemy import depends_on
+
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
+
+KEYS = [str(number) for number in range(24)]
+HOST = """
+import json, sys, meshcache
+with meshcache.Node(**json.loads(sys.argv[1])):
+    sys.stdin.read()
+"""
+
+
+class Base(orm.DeclarativeBase):
+    pass
+
+
+class Price(Base):
+    __tablename__ = "outage_price"
+    name = sa.Column(sa.String, primary_key=True)
+    cents = sa.Column(sa.Integer)
+
+
+Session = orm.sessionmaker()
+
+
+@depends_on(Price, arguments=lambda row: (row.name,))
+@meshcache.memoize
+def read_price(name: str) -> int:
+    with Session() as session:
+        return session.get(Price, name).cents
+
+
+@pytest.fixture
+def other_host(tmp_path, cluster, until):
+    settings = {
+        "cluster": cluster,
+        "runtime_dir": str(tmp_path),
+        "host_lane": False,
+        "request_timeout": 0.3,
+    }
+    command = [sys.executable, "-c", HOST, json.dumps(settings)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE) as process:
+        try:
+            node = meshcache.start(**settings).wait_ready(peers=1)
+            until(lambda: node.settled, 30)
+            yield process
+        finally:
+            meshcache.stop()
+            process.kill()
+
+
+@pytest.fixture
+def database(tmp_path):
+    engine = sa.create_engine(f"sqlite:///{tmp_path}/shop.db")
+    Session.configure(bind=engine)
+    Base.metadata.create_all(engine)
+    with Session.begin() as session:
+        session.add_all(Price(name=key, cents=1) for key in KEYS)
+    yield
+    engine.dispose()
+
+
+def test_no_add_succeeds_and_no_invalidation_is_lost(other_host, database, until):
+    web, flask = django.MeshCache("web", {}), cachelib.MeshCache()
+    region, store = dogpile.MeshCache({}), litestar.MeshCache()
+    for key in KEYS:
+        assert web.add(f"lock{key}", 1)
+        assert flask.add(f"lock{key}", 1)
+        web.set(key, "old"), flask.set(key, "old"), region.set_serialized(key, b"old")
+        asyncio.run(store.set(key, "old"))
+        assert 1 == read_price(key)
+
+    def change_prices(_):
+        with Session.begin() as session:
+            for row in session.scalars(sa.select(Price)):
+                row.cents = 2
+
+    def read_all(key):
+        cached = web.get(key), flask.get(key), asyncio.run(store.get(key))
+        return *cached, region.get_serialized(key), read_price(key)
+
+    writes = [
+        lambda key: web.add(f"lock{key}", 2),
+        lambda key: web.set(f"lock{key}", 2, nx=True),
+        lambda key: flask.add(f"lock{key}", 2),
+        web.delete,
+        flask.delete,
+        region.delete,
+        lambda key: asyncio.run(store.delete(key)),
+    ]
+    other_host.send_signal(signal.SIGSTOP)
+    try:
+        with ThreadPoolExecutor(64) as pool:
+            commit = pool.submit(change_prices, None)
+            results = [pool.map(write, KEYS) for write in writes]
+            granted = [sum(map(bool, each)) for each in results][:3]
+            pending = meshcache.node().stats()["engine"]["outbox_pending"]
+        commit.result()
+    finally:
+        other_host.send_signal(signal.SIGCONT)
+
+    assert [0, 0, 0] == granted
+    assert pending > 0
+    until(lambda: not meshcache.node().stats()["engine"]["outbox_pending"], 30)
+    assert {(None, None, None, NO_VALUE, 2)} == set(map(read_all, KEYS))
