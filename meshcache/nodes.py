@@ -22,7 +22,14 @@ from meshcache.codec.envelope import unwrap
 from meshcache.codec.keys import full_key
 from meshcache.config.keywords import Keywords
 from meshcache.engine.effects import Changed
-from meshcache.engine.ops import GetReports, GetTables, Got, Reports, Tables, Tier
+from meshcache.engine.ops import (
+    GetReports,
+    GetTables,
+    ReadResult,
+    Reports,
+    Tables,
+    Tier,
+)
 from meshcache.errors import NodeClosed, NotReady, SerializationError
 from meshcache.hashing import partition_of
 from meshcache.model import Member, NodeId, State
@@ -251,7 +258,7 @@ def _agreed(runtime: Runtime) -> bool:
     return isinstance(outcome, Tables) and len(set(outcome.epochs)) == 1
 
 
-def _fresh_until(got: Got) -> float:
+def _fresh_until(got: ReadResult) -> float:
     try:
         return unwrap(got.value).fresh_until(got.expires)
     except SerializationError:
@@ -259,7 +266,7 @@ def _fresh_until(got: Got) -> float:
 
 
 def _explain(
-    cache: str, key: object, owner: Member | None, hashed: int, got: Got | None
+    cache: str, key: object, owner: Member | None, hashed: int, got: ReadResult | None
 ) -> Explanation:
     partition = partition_of(hashed)
     if got is None:

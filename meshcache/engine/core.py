@@ -13,9 +13,9 @@ from meshcache.counters import Counters, counter, gauge
 from meshcache.engine.effects import Complete, Effect
 from meshcache.engine.ops import Outcome, Ticket
 from meshcache.engine.partitions.peers import Peer, Peers
-from meshcache.engine.partitions.publisher import GATHER, Readers
+from meshcache.engine.partitions.publisher import BATCH_WINDOW, InvalidationPublisher
 from meshcache.engine.partitions.routes import Routes
-from meshcache.engine.partitions.transitions import Holding
+from meshcache.engine.partitions.transitions import PartitionManager
 from meshcache.engine.timers import Timers
 from meshcache.hashing import partition_of
 from meshcache.model import Member, home_of
@@ -105,12 +105,13 @@ class EngineCounters(Counters):
 class Core:
     """The state that the engine's parts work on. Confined to the driver thread.
 
-    `now` is the time of the current input, and `born` that of the first. `out` collects
-    the effects. `founder` is true in the first process to open the store. `table` has
-    each partition's owner, and `routes` the host that currently serves it. `retabling`
-    is true while the table is being recomputed. `contacts` has the time of the last
-    message from each host, by store id. `snapshots_resume_at` and `incoming_bytes` are
-    the bandwidth limit and the backlog that all replication streams share.
+    `now` is the time of the current input, and `started_at` that of the first. `out`
+    collects the effects. `founder` is true in the first process to open the store.
+    `table` has each partition's owner, and `routes` the host that currently serves it.
+    `recomputing` is true while the table is being recomputed. `contacts` has the time
+    of the last message from each host, by store id. `snapshots_resume_at` and
+    `incoming_bytes` are the bandwidth limit and the backlog that all replication
+    streams share.
     """
 
     me: Member
@@ -118,20 +119,20 @@ class Core:
     rng: random.Random
     store: Store
     recovery: RecoveryState
-    holding: Holding
+    ownership: PartitionManager
     peers: Peers
-    readers: Readers
+    publisher: InvalidationPublisher
     wall_offset_ns: int
     table: Table
     routes: Routes
-    retabling: bool = False
-    born: float = 0.0
+    recomputing: bool = False
+    started_at: float = 0.0
     founder: bool = True
     timers: Timers = field(default_factory=Timers)
     counters: EngineCounters = field(default_factory=EngineCounters)
     now: float = 0.0
     leaving: bool = False
-    telling: bool = False
+    batching_invalidations: bool = False
     out: list[Effect] = field(default_factory=list)
     contacts: dict[int, float] = field(default_factory=dict)
     snapshots_resume_at: float = -NEVER
@@ -167,16 +168,16 @@ class Core:
 
     def send_invalidations(self) -> bool:
         """Send subscribers the new invalidations; return whether there were any."""
-        told = list(self.readers.look())
+        told = list(self.publisher.collect_invalidations())
         self.counters.invalidations_sent += len(told)
         self.out.extend(told)
         return bool(told)
 
     def follow_writes(self, now: float) -> None:
         """Send invalidations now, and in batches for as long as writes continue."""
-        self.telling = self.send_invalidations()
-        if self.telling:
-            self.timers.at(now + GATHER, self.follow_writes)
+        self.batching_invalidations = self.send_invalidations()
+        if self.batching_invalidations:
+            self.timers.at(now + BATCH_WINDOW, self.follow_writes)
 
     def complete(self, ticket: Ticket, outcome: Outcome) -> None:
         """Deliver an operation's outcome to its caller."""
@@ -213,7 +214,7 @@ class Core:
     def find_role_holder(self, role: int) -> Peer | None:
         """Return the live sibling that has a role, given the role's store word."""
         named = self.store.shared.words[role].to_bytes(8, "big")
-        mates = self.peers.of(self.me.home)
+        mates = self.peers.list_on_host(self.me.home)
         return next((p for p in mates if p.member.node_id.startswith(named)), None)
 
     def has_role(self, role: int) -> bool:
@@ -224,14 +225,14 @@ class Core:
         """Take a role unless a live sibling has it; return whether this node has it."""
         words, me = self.store.shared.words, int.from_bytes(self.me.node_id[:8], "big")
         # Processes that start together do not know each other yet.
-        knows = self.founder or self.now >= self.born + FOUNDER_HEAD_START
+        knows = self.founder or self.now >= self.started_at + FOUNDER_HEAD_START
         if words[role] != me and knows and self.find_role_holder(role) is None:
             words[role] = me
         return words[role] == me
 
     # --- routes ------------------------------------------------------------------
 
-    def peer_of(self, hashed: int, but: Any = None) -> Peer | None:
+    def find_owner_peer(self, hashed: int, but: Any = None) -> Peer | None:
         """Return a node of the host that owns a key; None if it is local or unowned.
 
         The table spreads keys over a host's nodes. If its choice is unresponsive or is
@@ -248,7 +249,7 @@ class Core:
             first = self.peers.get(owner.node_id)
         if first is not None and first.usable and first is not but:
             return first
-        for peer in self.peers.of(home):
+        for peer in self.peers.list_on_host(home):
             if peer.usable and peer is not but:
                 return peer
         return None if first is but else first
@@ -261,10 +262,10 @@ class Core:
         """
         peer.avoided = True
         home = peer.member.home
-        if not any(mate.usable for mate in self.peers.of(home)):
-            self.renew(self.routes.left(home))
+        if not any(mate.usable for mate in self.peers.list_on_host(home)):
+            self.invalidate_near(self.routes.reroute_from(home))
 
-    def moved(self, hashed: int, home: bytes, holder: int = 0) -> bool:
+    def follow_redirect(self, hashed: int, home: bytes, holder: int = 0) -> bool:
         """Record that a host does not own a key. Thread-safe.
 
         Args:
@@ -280,12 +281,12 @@ class Core:
             state = state_of(self.store.shared.floors[partition])
             if state in {State.LEAVING, State.AWAY, State.BACKUP}:
                 named = NOBODY  # It does not know that this host has released it.
-        partitions = self.routes.moved(partition, home, named)
+        partitions = self.routes.follow_redirect(partition, home, named)
         # The old owner no longer sends invalidations for these.
-        self.renew(partitions)
+        self.invalidate_near(partitions)
         return self.routes.homes[partition] != home
 
-    def renew(self, partitions: Iterable[int]) -> None:
+    def invalidate_near(self, partitions: Iterable[int]) -> None:
         """Invalidate the near entries of those *partitions* that other hosts own.
 
         Own partitions are skipped: their invalidation would echo between hosts.

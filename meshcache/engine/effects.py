@@ -21,9 +21,9 @@ __all__ = [
     "Outbid",
     "Reply",
     "Respond",
-    "Retabled",
     "RunLoader",
     "Send",
+    "TableChanged",
     "Unreached",
 ]
 
@@ -54,7 +54,7 @@ class RunLoader(NamedTuple):
     chain: tuple[int, ...]
 
 
-class Retabled(NamedTuple):
+class TableChanged(NamedTuple):
     """The partition table, or the set of partitions on this host, has changed."""
 
     table: Table
@@ -71,7 +71,7 @@ Effect: TypeAlias = (
     | Complete
     | RunLoader
     | Changed
-    | Retabled
+    | TableChanged
     | MakeReport
     | Outbid
     | Unreached

@@ -35,13 +35,17 @@ from meshcache.engine.handover.merging import contact_after_reunion
 from meshcache.engine.handover.probation import Probation
 from meshcache.engine.legacy.requests import LegacyClient, LegacyServer
 from meshcache.engine.loads.server import LoadServer
-from meshcache.engine.ops import Asked, Closed, Done, Note, Operation, Ticket
+from meshcache.engine.ops import Awaited, Closed, Done, Notification, Operation, Ticket
 from meshcache.engine.outbox.deletes import Deletes
 from meshcache.engine.outbox.invalidations import InvalidationRequest, Invalidations
 from meshcache.engine.partitions.peers import Peer, Peers
-from meshcache.engine.partitions.publisher import BEAT, LOOK, Readers
+from meshcache.engine.partitions.publisher import (
+    HEARTBEAT_INTERVAL,
+    POLL_INTERVAL,
+    InvalidationPublisher,
+)
 from meshcache.engine.partitions.routes import Routes
-from meshcache.engine.partitions.transitions import Holding
+from meshcache.engine.partitions.transitions import PartitionManager
 from meshcache.engine.replication.progress import update_progress
 from meshcache.engine.requests.calls import Answer, Calls
 from meshcache.engine.requests.listings import request_listing, serve_listing
@@ -94,8 +98,9 @@ __all__ = ["Engine"]
 class Engine:
     """The state machine of one node. Confined to the driver thread.
 
-    Any thread may use `table`, `routes`, `moved`, `stats` and the public attributes of
-    `upstreams`. `answers` is for the threads that receive direct requests.
+    Any thread may use `table`, `routes`, `follow_redirect`, `stats` and the public
+    attributes of `upstreams`. `request_handler` is for the threads that receive direct
+    requests.
 
     Args:
         me: this node's member record; its addresses are already bound.
@@ -137,19 +142,19 @@ class Engine:
             rng=rng,
             store=store,
             recovery=self.recovery,
-            holding=Holding(store, placement, self.recovery, lingered),
+            ownership=PartitionManager(store, placement, self.recovery, lingered),
             peers=Peers(),
-            readers=Readers(me, store.shared),
+            publisher=InvalidationPublisher(me, store.shared),
             wall_offset_ns=wall_offset_ns,
             table=table,
             routes=Routes(table.homes, table.homes, set(), me.home),
             now=now,
-            born=now,
+            started_at=now,
             founder=founder,
         )
         self._core = core
         self._calls = Calls(core, self._suspect)
-        self.answers: Final = RequestHandler(core)
+        self.request_handler: Final = RequestHandler(core)
         self.upstreams: Final = Upstreams(core, self._calls)
         waiting = WaitingRequests(core, self._fetch_arriving)
         self._loads = LoadServer(core, self._fetch_arriving)
@@ -166,14 +171,14 @@ class Engine:
         self._backup_receiver = BackupReceiver(core)
         self.swim = Swim(me, Settings.of(config), rng)
         self.probation: Final = Probation(core, withheld, self._announce)
-        wake = self._invalidations.courier.wake
+        wake = self._invalidations.replayer.wake
         self._hosts = Hosts(core, self.swim, self._arrivals, wake, self.probation)
         parts = self.swim, self.upstreams, self._hosts
         self._routing = Routing(core, placement, *parts)
         if not expecting:
             self._hosts.joining.expect(set())
-        core.timers.at(now + BEAT, self._run_heartbeat)
-        core.timers.at(now + LOOK, self._poll_store)
+        core.timers.at(now + HEARTBEAT_INTERVAL, self._run_heartbeat)
+        core.timers.at(now + POLL_INTERVAL, self._poll_store)
 
     # --- state ---------------------------------------------------------------------
 
@@ -192,28 +197,28 @@ class Engine:
         """The host to ask for each partition; the old owner during a handover."""
         return self._core.routes.homes
 
-    def moved(self, hashed: int, home: bytes, holder: int = 0) -> bool:
-        """Record that a host does not own a key; see `Core.moved`."""
+    def follow_redirect(self, hashed: int, home: bytes, holder: int = 0) -> bool:
+        """Record that a host does not own a key; see `Core.follow_redirect`."""
         self._core.counters.not_owner_received += 1
-        return self._core.moved(hashed, home, holder)
+        return self._core.follow_redirect(hashed, home, holder)
 
-    def place_of(self, address: str) -> str:
+    def find_control_address(self, address: str) -> str:
         """Return the control address of the member that listens at *address*."""
-        peer = self._core.peers.at(address)
+        peer = self._core.peers.find_by_address(address)
         return address if peer is None else peer.member.address
 
     @property
     def settled(self) -> bool:
         """Whether it is known which partitions this host owns."""
-        return self._core.holding.opened
+        return self._core.ownership.opened
 
     @property
     def searching(self) -> bool:
         """Whether the seeds have been silent for longer than a request may take."""
         return self._hosts.joining.searching
 
-    def listen(self, port: int) -> None:
-        """Set the UDP port at which the store wakes this node; see `woken`."""
+    def set_wakeup_port(self, port: int) -> None:
+        """Set the UDP port at which the store notifies this node of changes."""
         self._loads.port = port
 
     # --- inputs ------------------------------------------------------------------
@@ -224,7 +229,7 @@ class Engine:
         self._apply_membership(self.swim.join(seeds, now))
         return self._pop_effects()
 
-    def seeds(
+    def update_seeds(
         self,
         addresses: Iterable[str],
         now: float,
@@ -241,7 +246,7 @@ class Engine:
         self._core.now = now
         self._hosts.joining.expect(set(known) - set(siblings), resolved=resolved)
         self._apply_membership(self.swim.seeds(known, now))
-        self._hosts.look()
+        self._hosts.reconcile()
         return self._pop_effects()
 
     def receive(self, message: Message, route: Route, now: float) -> list[Effect]:
@@ -256,8 +261,8 @@ class Engine:
     def request(self, ticket: Ticket, op: Operation, now: float) -> list[Effect]:
         """Start an operation of this process; `ops` lists the outcomes."""
         self._core.now = now
-        if self._core.leaving and isinstance(op, Asked):
-            self._core.complete(ticket, Closed(taken=False))
+        if self._core.leaving and isinstance(op, Awaited):
+            self._core.complete(ticket, Closed(accepted=False))
         else:
             self._start_operation(ticket, op)
         return self._pop_effects()
@@ -268,11 +273,11 @@ class Engine:
         self._dispatcher.serve(route, request)
         return self._pop_effects()
 
-    def woken(self, now: float) -> list[Effect]:
+    def on_store_changed(self, now: float) -> list[Effect]:
         """Handle a write, or the end of a load, in the store."""
         self._core.now = now
         self._loads.check_waiters()
-        if not self._core.telling:
+        if not self._core.batching_invalidations:
             self._core.follow_writes(now)
         self._backup_sender.on_write()
         return self._pop_effects()
@@ -281,7 +286,7 @@ class Engine:
         """Run the timers that are due."""
         core = self._core
         core.now = now
-        for action in core.timers.due(now):
+        for action in core.timers.pop_due(now):
             action(now)
         due = self.swim.deadline()
         if due is not None and due <= now:
@@ -290,7 +295,7 @@ class Engine:
 
     def deadline(self) -> float | None:
         """Return the monotonic time of the next `tick`."""
-        dues = (self._core.timers.next(), self.swim.deadline())
+        dues = (self._core.timers.next_deadline(), self.swim.deadline())
         return min((due for due in dues if due is not None), default=None)
 
     def retire(self, now: float) -> list[Effect]:
@@ -314,13 +319,13 @@ class Engine:
     @property
     def remaining(self) -> int:
         """The number of partitions left to hand over; 0 if there is no other host."""
-        return self._core.holding.remaining
+        return self._core.ownership.remaining
 
     @property
     def complete(self) -> bool:
         """Whether no partition is moving, and this host's backups are complete."""
         core = self._core
-        return core.holding.is_complete(self._hosts.weights(), core.config.replicas)
+        return core.ownership.is_complete(self._hosts.weights(), core.config.replicas)
 
     def leave(self, now: float) -> list[Effect]:
         """Announce the leave, and fail all outstanding requests."""
@@ -330,7 +335,7 @@ class Engine:
             core.leaving = True
             self.upstreams.subscriptions.release_all()
             for peer in core.peers:
-                self._calls.lose(peer)
+                self._calls.fail_all(peer)
             self._apply_membership(self.swim.leave(now))
         return self._pop_effects()
 
@@ -348,7 +353,7 @@ class Engine:
         core = self._core
         core.now = now
         self._hosts.joining.connection_lost(address)
-        peer = core.peers.at(address)
+        peer = core.peers.find_by_address(address)
         if peer is not None:
             core.avoid(peer)
             self._drop_peer(peer)
@@ -367,13 +372,13 @@ class Engine:
 
     def route_lost(self, route: Route) -> None:
         """Drop the subscription of a closed connection."""
-        self._core.readers.drop(route)
+        self._core.publisher.drop(route)
 
-    def silent(self, upstream: Upstream, now: float) -> list[Effect]:
+    def on_request_timeout(self, upstream: Upstream, now: float) -> list[Effect]:
         """Handle the timeout of a direct request."""
         self._core.now = now
         if not upstream.gone:
-            self._calls.silent(upstream.peer)
+            self._calls.record_timeout(upstream.peer)
         return self._pop_effects()
 
     def proof_of_death(self, node_id: Any, epoch: int, now: float) -> list[Effect]:
@@ -390,16 +395,16 @@ class Engine:
             peer = self._core.peers.get(message.sender.node_id)
             if peer is not None and peer.avoided:
                 # That was the control plane. Test the data plane before a caller does.
-                self._tables.try_again(peer)
+                self._tables.probe_avoided(peer)
         self._apply_membership(self.swim.receive(message, route, self._core.now))
 
     def _receive_data(self, message: Data, route: Route) -> None:
         if isinstance(message, Answer):
-            self._calls.answer(message, route)
+            self._calls.on_reply(message, route)
             return
         match message:
             case Pending():
-                self._calls.pending(message)
+                self._calls.on_keepalive(message)
             case Cancel():
                 self._loads.cancel(route, message.rid)
             case Invalidate() | Unfollow() | SubscriptionNews():
@@ -461,17 +466,17 @@ class Engine:
             case ops.LegacyRequest():
                 self._legacy_client.send(ticket, op)
             case _ if isinstance(op, ops.OutboxOperation):
-                self._invalidations.ask(ticket, op)
+                self._invalidations.start_operation(ticket, op)
             case ops.FindKeys():
                 request_listing(self._core, self._calls, ticket, op)
             case ops.GetTables():
-                self._tables.ask(ticket, op.nodes)
+                self._tables.collect_epochs(ticket, op.nodes)
             case ops.GetReports():
-                self._reports.ask(ticket)
+                self._reports.collect(ticket)
             case _:
                 self._handle_note(op)
 
-    def _handle_note(self, op: Note) -> None:
+    def _handle_note(self, op: Notification) -> None:
         match op:
             case ops.EndLoad():
                 self._loads.leases.end(op)
@@ -482,7 +487,7 @@ class Engine:
             case ops.Register():
                 self._loads.register(op)
             case ops.ReportMade(body):
-                self._reports.made(body)
+                self._reports.on_report_made(body)
 
     # --- membership --------------------------------------------------------------
 
@@ -497,14 +502,14 @@ class Engine:
             if isinstance(effect, Changed):
                 self._update_peer(effect.member)
         if changed:
-            self._routing.changed()
+            self._routing.on_members_changed()
 
     def _update_peer(self, member: Member) -> None:
         core = self._core
         if member.home == core.me.home and not member.weight:
             # Tell subscribers directly: the handover may finish before gossip does.
             news = messages.Gossip(self.me, (member,))
-            core.out.extend(Reply(route, news) for route in core.readers)
+            core.out.extend(Reply(route, news) for route in core.publisher)
         elif not member.weight and member.state is State.ALIVE:
             self.upstreams.subscriptions.forward_retirement(member)
         if member.node_id == core.me.node_id:
@@ -512,7 +517,7 @@ class Engine:
             return
         known = core.peers.get(member.node_id)
         if member.state <= State.SUSPECT:
-            peer = core.peers.learn(member)
+            peer = core.peers.update(member)
             if known is not None and known is not peer:
                 self._drop_peer(known)  # A newer process has replaced it.
         elif known is not None and known.member.epoch <= member.epoch:
@@ -522,12 +527,12 @@ class Engine:
     def _drop_peer(self, peer: Peer, *, left: bool = False) -> None:
         """Drop a peer's outstanding requests, leases and subscription."""
         self.upstreams.lose_peer(peer, left=left)
-        self._calls.lose(peer, left=left)
+        self._calls.fail_all(peer, left=left)
         self._loads.drop_member(peer.member.node_id)
 
     def _suspect(self, peer: Peer) -> None:
         """Stop reading from an unresponsive peer, and probe it."""
-        self.upstreams.give_up(peer)
+        self.upstreams.drop_peer(peer)
         self._apply_membership(self.swim.suspect(peer.member.address, self._core.now))
 
     # --- periodic work -----------------------------------------------------------
@@ -535,22 +540,24 @@ class Engine:
     def _run_heartbeat(self, now: float) -> None:
         core = self._core
         core.store.shared.heal(core.wall_ns)
-        core.out.extend(core.readers.beat(now))
+        core.out.extend(core.publisher.collect_heartbeats(now))
         for peer in core.peers:
             if peer.avoided and peer.member.state is State.ALIVE:
                 # Only a few peers ping this node, so do not wait for a ping.
-                self._tables.try_again(peer)
+                self._tables.probe_avoided(peer)
         self.upstreams.subscriptions.check(now)
         contact_after_reunion(core, self._calls)
-        self._hosts.look()
-        core.timers.at(now + BEAT, self._run_heartbeat)
+        self._hosts.reconcile()
+        core.timers.at(now + HEARTBEAT_INTERVAL, self._run_heartbeat)
 
     def _poll_store(self, now: float) -> None:
         core = self._core
         core.send_invalidations()
         self._backup_sender.poll()
-        often = len(core.readers) or self._backup_sender.is_incomplete
-        core.timers.at(now + (LOOK if often else BEAT), self._poll_store)
+        often = len(core.publisher) or self._backup_sender.is_incomplete
+        core.timers.at(
+            now + (POLL_INTERVAL if often else HEARTBEAT_INTERVAL), self._poll_store
+        )
 
     # --- outputs -----------------------------------------------------------------
 
@@ -564,9 +571,9 @@ class Engine:
         return self.swim.members()
 
     @property
-    def watching(self) -> bool:
+    def awaits_writes(self) -> bool:
         """Whether the next write must wake this node, for subscribers or backups."""
-        told = bool(len(self._core.readers)) and not self._core.telling
+        told = bool(len(self._core.publisher)) and not self._core.batching_invalidations
         return told or self._backup_sender.awaits_writes
 
     def stats(self) -> dict[str, Any]:
@@ -576,7 +583,7 @@ class Engine:
         update_progress(core)
         counters.calls_open = len(self._calls)
         counters.waiting = self._loads.waiting
-        counters.readers = len(core.readers)
+        counters.readers = len(core.publisher)
         counters.running = self._loads.running
         return {
             "membership": self.swim.counters.as_dict(),

@@ -1,8 +1,8 @@
 """The operations that a process submits to its engine, and their outcomes.
 
 An operation comes with a *ticket*, any hashable token, and its outcome returns in one
-`Complete` effect for that ticket. A `Note` has no outcome. The results of reads and
-loads are defined here too.
+`Complete` effect for that ticket. A `Notification` has no outcome. The results of reads
+and loads are defined here too.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from meshcache.wire.recovery import Invalidation
 from meshcache.wire.requests import Item
 
 __all__ = [
-    "ALONE",
-    "Asked",
+    "UNSHARED_LOAD",
+    "Awaited",
     "Backups",
     "Broadcast",
     "Busy",
@@ -36,20 +36,20 @@ __all__ = [
     "FindKeys",
     "GetReports",
     "GetTables",
-    "Got",
     "Granted",
     "HandOverOutbox",
-    "Here",
     "InvalidateReplicas",
     "LegacyReply",
     "LegacyRequest",
     "Listing",
+    "LoadFailed",
     "LoadKey",
-    "Note",
+    "Notification",
     "Operation",
     "OutboxOperation",
     "Outcome",
-    "Raised",
+    "OwnerChanged",
+    "ReadResult",
     "Register",
     "ReportMade",
     "Reports",
@@ -224,7 +224,7 @@ class ReportMade(NamedTuple):
     body: bytes
 
 
-Asked: TypeAlias = (
+Awaited: TypeAlias = (
     SelectUpstreams
     | SelectLoader
     | FetchArriving
@@ -237,18 +237,18 @@ Asked: TypeAlias = (
     | GetTables
     | GetReports
 )
-Note: TypeAlias = EndLoad | CancelRequest | Register | RunEnded | ReportMade
+Notification: TypeAlias = EndLoad | CancelRequest | Register | RunEnded | ReportMade
 OutboxOperation: TypeAlias = (
     Broadcast | InvalidateReplicas | HandOverOutbox | DeliverOutbox
 )
-Operation: TypeAlias = Asked | Note | DeliverOutbox
+Operation: TypeAlias = Awaited | Notification | DeliverOutbox
 
 
 # --- outcomes --------------------------------------------------------------------
 
 
 @dataclass(slots=True)
-class Got:
+class ReadResult:
     """An encoded value and its metadata. Without a stamp it must not be cached near."""
 
     value: bytes
@@ -303,17 +303,17 @@ class Granted:
     stamp: Stamp | None
 
 
-ALONE: Final = Granted(None, 0, Tier.LOCAL, None)
+UNSHARED_LOAD: Final = Granted(None, 0, Tier.LOCAL, None)
 """A load whose result is neither stored nor shared."""
 
 
-class Raised(NamedTuple):
+class LoadFailed(NamedTuple):
     """The load failed elsewhere."""
 
     failure: Failure
 
 
-class Here(NamedTuple):
+class OwnerChanged(NamedTuple):
     """The key's partition has moved to or from this host."""
 
 
@@ -365,9 +365,9 @@ class Listing(NamedTuple):
 
 
 class Closed(NamedTuple):
-    """The node stopped or is overloaded. Unless `taken`, nothing was started."""
+    """The node stopped or is overloaded. Unless `accepted`, nothing was started."""
 
-    taken: bool = True
+    accepted: bool = True
 
 
 Outcome: TypeAlias = (
@@ -376,11 +376,11 @@ Outcome: TypeAlias = (
     | Backups
     | LegacyReply
     | Done
-    | Got
+    | ReadResult
     | Granted
-    | Raised
+    | LoadFailed
     | TimedOut
-    | Here
+    | OwnerChanged
     | WriteResults
     | Tables
     | Reports

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final, final
 
 from meshcache.engine.core import Core
-from meshcache.engine.effects import Retabled
+from meshcache.engine.effects import TableChanged
 from meshcache.engine.handover.hosts import Hosts
 from meshcache.engine.partitions.routes import Routes
 from meshcache.engine.requests.upstreams import Upstreams
@@ -51,13 +51,13 @@ class Routing:
         self._hosts = hosts
         self._stale = False
 
-    def changed(self) -> None:
+    def on_members_changed(self) -> None:
         """Recompute the table over several turns; the old one applies until then."""
         core = self._core
         self._stale = True
-        if not core.retabling:
-            core.retabling = True
-            core.run(self._recompute(), lambda _none: self._hosts.look())
+        if not core.recomputing:
+            core.recomputing = True
+            core.run(self._recompute(), lambda _none: self._hosts.reconcile())
 
     def _recompute(self) -> Pauses[None]:
         core, placement = self._core, self._placement
@@ -72,21 +72,21 @@ class Routing:
                 yield core.rng.uniform(*STEP_PAUSE)
             self._switch_table(table)
             if table is not old:
-                core.out.append(Retabled(table))
+                core.out.append(TableChanged(table))
             if moves:
                 yield core.rng.uniform(*STEP_PAUSE)
-        core.retabling = False
+        core.recomputing = False
 
     def _switch_table(self, table: Table) -> None:
         """Switch to *table*. A moving partition stays routed to its old owner."""
         core, there, routes = self._core, self._find_usable_hosts(), self._core.routes
         old, core.table = core.table, table
-        if table.homes is not old.homes or routes.there - there:
+        if table.homes is not old.homes or routes.reachable - there:
             before = self._list_current_routes()
             core.routes = Routes(table.homes, before, there, core.me.home, routes.lost)
             # Their old owners no longer send invalidations.
-            core.renew(core.routes.changed)
-            self._upstreams.expect(there - routes.there)
+            core.invalidate_near(core.routes.changed)
+            self._upstreams.connect_early(there - routes.reachable)
 
     def _find_usable_hosts(self) -> set[bytes]:
         """Return the other hosts that answer."""
@@ -101,10 +101,12 @@ class Routing:
         core = self._core
         members = core.table.members
         others = tuple(member for member in members if member.home != core.me.home)
-        if not core.holding.opened and others:
+        if not core.ownership.opened and others:
             return self._placement.table_of(others).homes
         homes, mine = core.routes.homes.copy(), core.me.home
         known = sets.held_by(homes, {mine})
-        for partition in sets.members(sets.without(core.holding.answering(), known)):
+        for partition in sets.members(
+            sets.without(core.ownership.find_served(), known)
+        ):
             homes[partition] = mine
         return homes

@@ -33,11 +33,11 @@ class Timers:
         self._sequence += 1
         heappush(self._heap, (when, self._sequence, action))
 
-    def next(self) -> float | None:
+    def next_deadline(self) -> float | None:
         """Return when the next action is due."""
         return self._heap[0][0] if self._heap else None
 
-    def due(self, now: float) -> Iterator[Action]:
+    def pop_due(self, now: float) -> Iterator[Action]:
         """Remove and yield the actions that are due by *now*."""
         while self._heap and self._heap[0][0] <= now:
             yield heappop(self._heap)[2]

@@ -18,7 +18,7 @@ from typing import Any, Final
 from meshcache.clock import monotonic, time_ns, time_of
 from meshcache.codec.comparison import have_same_content
 from meshcache.codec.envelope import Kind, unwrap
-from meshcache.engine.ops import Got, LoadKey
+from meshcache.engine.ops import LoadKey, ReadResult
 from meshcache.operations.hooks import around
 from meshcache.operations.lease import Absent
 from meshcache.operations.loads import LoadRequest
@@ -84,7 +84,7 @@ def start_audit(region: Region, runtime: Runtime, request: LoadRequest) -> Steps
         yield Refresh(slot, partial(_audit, region, runtime, *loads), 0.0)
 
 
-def _read(runtime: Runtime, op: LoadKey) -> Steps[Entry | Got | None]:
+def _read(runtime: Runtime, op: LoadKey) -> Steps[Entry | ReadResult | None]:
     """Return the owner's entry, without counting a read."""
     if runtime.store.holds(op.hashed):
         return runtime.store.get(op.key, op.hashed, monotonic())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from meshcache.clock import monotonic
 from meshcache.codec.keys import full_key
-from meshcache.engine.ops import Got, Tier
+from meshcache.engine.ops import ReadResult, Tier
 from meshcache.hashing import bare
 from meshcache.operations.listing import scan_keys
 from meshcache.operations.remote import read_one
@@ -16,7 +16,7 @@ __all__ = ["find_stored"]
 
 def find_stored(
     runtime: Runtime, name: str, key: object, *, ask_owner: bool = True
-) -> Steps[Got | None]:
+) -> Steps[ReadResult | None]:
     """Return the undecoded entry of *key* in the cache or memoized function *name*.
 
     A memoized call is stored under a variant that depends on the function's code, so
@@ -31,7 +31,7 @@ def find_stored(
     for each in candidates:
         if (entry := runtime.store.get(each, hashed, monotonic())) is not None:
             found.append(
-                Got(entry.value, entry.expires, entry.version, Tier.HOST, None)
+                ReadResult(entry.value, entry.expires, entry.version, Tier.HOST, None)
             )
         elif not runtime.store.holds(hashed):
             got = yield from read_one(runtime, each, hashed, ask_owner=ask_owner)

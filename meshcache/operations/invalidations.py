@@ -5,7 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from meshcache.clock import monotonic, time_ns
-from meshcache.engine.ops import DeliverOutbox, Got, InvalidateReplicas, Unreached
+from meshcache.engine.ops import (
+    DeliverOutbox,
+    InvalidateReplicas,
+    ReadResult,
+    Unreached,
+)
 from meshcache.hashing import key_hash, partition_of
 from meshcache.operations.steps import Steps
 from meshcache.runtime.runtime import Runtime
@@ -27,7 +32,7 @@ __all__ = [
 def is_invalidated(runtime: Runtime, key: bytes, hashed: int, found: object) -> bool:
     """Return whether *found* is a value that a pending invalidation covers."""
     pending = runtime.recovery.pending
-    if not pending or not isinstance(found, Got):
+    if not pending or not isinstance(found, ReadResult):
         return False
     return pending.covers(key, found.value, runtime.routes[partition_of(hashed)])
 

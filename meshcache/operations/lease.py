@@ -13,15 +13,15 @@ from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.codec.envelope import MARK, unwrap
 from meshcache.codec.failure import Failure, decode_failure, encode_failure
 from meshcache.engine.ops import (
-    ALONE,
+    UNSHARED_LOAD,
     Closed,
     EndLoad,
-    Got,
     Granted,
-    Here,
+    LoadFailed,
     LoadKey,
     Outcome,
-    Raised,
+    OwnerChanged,
+    ReadResult,
     Tier,
     TimedOut,
 )
@@ -71,7 +71,7 @@ def acquire(region: Region, runtime: Runtime, op: LoadKey) -> Steps[Outcome]:
                 found = yield from _wait_here(region, runtime, op, until, found)
         else:
             found = yield from acquire_remote(runtime, op, until)
-        if type(found) is not Here:
+        if type(found) is not OwnerChanged:
             return found
         # The partition has moved to or from this host.
         here = not here
@@ -101,13 +101,13 @@ def _wait_here(
             host = runtime.store.shared.host
             runtime.finish(EndLoad(host, waited, op.key, op.hashed), None)
         found = yield from take_here(runtime, op, port)
-        if isinstance(found, Got):
+        if isinstance(found, ReadResult):
             return replace(found, tier=Tier.FILL)
-        if isinstance(found, Here):
+        if isinstance(found, OwnerChanged):
             return found
         lease = found.lease if isinstance(found, Granted) else found
         if lease is None:
-            return ALONE
+            return UNSHARED_LOAD
         parcel = _collect_parcel(runtime, op, waited, lease)
         if parcel is not None:
             return parcel
@@ -136,11 +136,11 @@ def _defer_to_newer_waiters(
 
 def take_here(
     runtime: Runtime, op: LoadKey, port: int = 0
-) -> Steps[Got | Granted | Lease | Here]:
+) -> Steps[ReadResult | Granted | Lease | OwnerChanged]:
     """Return a key's value from this host's store, or a lease for `op.timeout`.
 
-    A bare `Lease` belongs to another caller. `Here` means that the key has moved to
-    another host, and `ALONE` that the store is blocked.
+    A bare `Lease` belongs to another caller. `OwnerChanged` means that the key has
+    moved to another host, and `UNSHARED_LOAD` that the store is blocked.
     """
     store, hashed, now = runtime.store, op.hashed, monotonic()
     stamp = store.stamp(hashed)
@@ -150,11 +150,11 @@ def take_here(
             op.key, hashed, now, time_ns(), until, me, newer_than, op.tags, port
         )
     except Stuck:
-        return ALONE
+        return UNSHARED_LOAD
     if isinstance(found, Entry):
-        return Got(found.value, found.expires, found.version, Tier.HOST, stamp)
+        return ReadResult(found.value, found.expires, found.version, Tier.HOST, stamp)
     if isinstance(found, int):
-        return Here()
+        return OwnerChanged()
     return Granted(found, store.shared.host, Tier.FILL, stamp) if found.born else found
 
 
@@ -176,8 +176,12 @@ def _collect_parcel(
         given_back = EndLoad(host, found, op.key, op.hashed)
         runtime.finish(given_back, None)
     if left.kind == VALUE:
-        return Got(left.content, NEVER, 0, Tier.FILL, None)
-    return Raised(decode_failure(left.content)) if left.kind == FAILED else ALONE
+        return ReadResult(left.content, NEVER, 0, Tier.FILL, None)
+    return (
+        LoadFailed(decode_failure(left.content))
+        if left.kind == FAILED
+        else UNSHARED_LOAD
+    )
 
 
 @dataclass(slots=True)
@@ -249,7 +253,7 @@ class PendingLoad:
             seconds = max(0.0, expires - now)
             if not (yield from fill_remote(runtime, granted, key, stored, seconds)):
                 self._end(stored, ttl_ms, None)
-        got = Got(stored, expires, 0, granted.tier, stamp)
+        got = ReadResult(stored, expires, 0, granted.tier, stamp)
         if stamp is not None and region.near_seconds:
             if self.copy_result:
                 classify(region, runtime, self.near_key, got)  # Keeps a decoded copy.

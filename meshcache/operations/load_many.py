@@ -20,7 +20,14 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from xxhash import xxh3_128_digest
 
 from meshcache.clock import monotonic
-from meshcache.engine.ops import ALONE, Busy, Got, Granted, Here, LoadKey
+from meshcache.engine.ops import (
+    UNSHARED_LOAD,
+    Busy,
+    Granted,
+    LoadKey,
+    OwnerChanged,
+    ReadResult,
+)
 from meshcache.errors import RecursiveLoad
 from meshcache.operations.audit import MAX_AUDITS, start_audit
 from meshcache.operations.freshness import Age, StorePolicy
@@ -237,7 +244,7 @@ class _BatchLoad:
         undecodable: list[_Key] = []
         for key, outcome in zip(keys, outcomes, strict=True):
             match outcome:
-                case Got():
+                case ReadResult():
                     cached = classify(region, runtime, key.near_key, outcome)
                     if cached is None and key.old is None:
                         gone = CachedValue(None, Age.GONE, outcome)
@@ -362,16 +369,16 @@ class _BatchRefresh:
 
 def _acquire_all(
     runtime: Runtime, batch: Batch, keys: list[_Key]
-) -> Steps[list[Got | Granted | Busy]]:
+) -> Steps[list[ReadResult | Granted | Busy]]:
     """Return each key's value if it is newer than the old one, its lease, or `Busy`."""
-    outcomes: list[Got | Granted | Busy] = [ALONE] * len(keys)
+    outcomes: list[ReadResult | Granted | Busy] = [UNSHARED_LOAD] * len(keys)
     remote: list[int] = []
     versions = [key.old.got.version if key.old else 0 for key in keys]
     for index, key in enumerate(keys):
         if runtime.store.holds(key.op.hashed):
             op = key.op._replace(newer_than=versions[index])
             found = yield from take_here(runtime, op)
-            if not isinstance(found, Here):
+            if not isinstance(found, OwnerChanged):
                 outcomes[index] = Busy() if isinstance(found, StoreLease) else found
                 continue
         remote.append(index)

@@ -16,7 +16,7 @@ from typing import Any, Final
 from meshcache.clock import monotonic
 from meshcache.codec.envelope import tags_of
 from meshcache.codec.failure import Failure
-from meshcache.engine.ops import Got, Granted, LoadKey, Raised, TimedOut
+from meshcache.engine.ops import Granted, LoadFailed, LoadKey, ReadResult, TimedOut
 from meshcache.errors import LoadError, LoadTimeout, MeshCacheError, RecursiveLoad
 from meshcache.operations.freshness import Age, StorePolicy
 from meshcache.operations.hooks import around
@@ -229,7 +229,7 @@ def load_newer(
     return found
 
 
-def _newer_than(request: LoadRequest, got: Got) -> LoadRequest:
+def _newer_than(request: LoadRequest, got: ReadResult) -> LoadRequest:
     return replace(request, op=request.op._replace(newer_than=got.version))
 
 
@@ -269,7 +269,7 @@ def _fetch_or_load(
     match (yield from acquire(region, runtime, op)):
         case Granted() as granted:
             return (yield from load_with_lease(region, runtime, request, granted))
-        case Got() as got:
+        case ReadResult() as got:
             held = classify(region, runtime, request.near_key, got)
             if held is not None and (held.age is not Age.GONE or not op.newer_than):
                 return held
@@ -280,7 +280,7 @@ def _fetch_or_load(
                         region, runtime, _newer_than(request, got)
                     )
                 )
-        case Raised(failure):
+        case LoadFailed(failure):
             return CachedValue(None, Age.FRESH, UNSTORED, failure)
         case TimedOut():
             raise LoadTimeout(

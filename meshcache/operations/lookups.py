@@ -128,7 +128,7 @@ def share(
         indexes: the positions to group.
         routes: the host for each partition.
         generations: those of this host's store.
-        heard: `Upstreams.heard`.
+        heard: `Upstreams.owner_generations`.
 
     Returns:
         the groups; the generation of every key's partition, 8 bytes each; and whether
@@ -163,7 +163,7 @@ def take(  # noqa: PLR0917 - as the compiled one
         keys: the full keys for the whole batch.
         indexes: the positions that were requested.
         items: the reply, which may end early.
-        heard: `Upstreams.heard`. Items of another generation are skipped.
+        heard: `Upstreams.owner_generations`. Items of another generation are skipped.
         decode: the codec's function.
 
     Returns:

@@ -14,7 +14,7 @@ from meshcache.clock import NEVER, monotonic
 from meshcache.codec.envelope import MARK, Envelope, Kind, unwrap
 from meshcache.codec.failure import Failure, decode_failure
 from meshcache.codec.keys import encode_key
-from meshcache.engine.ops import Got, Tier
+from meshcache.engine.ops import ReadResult, Tier
 from meshcache.errors import KeyRefused, SerializationError
 from meshcache.hashing import PARTITION_SHIFT
 from meshcache.model import MISSING
@@ -56,7 +56,7 @@ ABSENT: Final[Any] = object()
 
 _WITHIN_TTL: Final = Age.FRESH, Age.REFRESH_AHEAD
 
-UNSTORED: Final = Got(b"", NEVER, 0, Tier.LOCAL, None)
+UNSTORED: Final = ReadResult(b"", NEVER, 0, Tier.LOCAL, None)
 """The origin of a value that a caller loaded only for itself."""
 
 
@@ -73,7 +73,7 @@ class CachedValue:
 
     value: Any
     age: Age
-    got: Got
+    got: ReadResult
     failure: Failure | None = None
 
     @property
@@ -161,7 +161,7 @@ def _decode_and_cache(
         hashed,
     )
     if encoded[:1] == MARK:
-        got = Got(encoded, expires, entry.version, Tier.HOST, stamp)
+        got = ReadResult(encoded, expires, entry.version, Tier.HOST, stamp)
         cached = classify(
             region, runtime, near_key, got, chance=EARLIEST, hashed=hashed
         )
@@ -196,7 +196,7 @@ def host_value(
     if found is None:
         return None
     encoded, version, expires = found
-    got = Got(encoded, expires, version, Tier.HOST, stamp)
+    got = ReadResult(encoded, expires, version, Tier.HOST, stamp)
     return classify(region, runtime, near_key, got, hashed=hashed)
 
 
@@ -204,7 +204,7 @@ def classify(
     region: Region,
     runtime: Runtime,
     near_key: object,
-    got: Got,
+    got: ReadResult,
     *,
     chance: float | None = None,
     hashed: int | None = None,
@@ -256,7 +256,7 @@ def keep_near(
     runtime: Runtime,
     near_key: object,
     value: object,
-    got: Got,
+    got: ReadResult,
     *,
     envelope: Envelope | None,
 ) -> None:
@@ -412,7 +412,7 @@ def _consume_plain(  # noqa: PLR0917 - bound once for many
     items: Sequence[Item],
 ) -> list[IndexedItem]:
     """Decode the plain values of a reply, and return the other items."""
-    heard, decode = runtime.upstreams.heard, region.codec.decode
+    heard, decode = runtime.upstreams.owner_generations, region.codec.decode
     rest = take(values, names, located, at, items, heard, decode)
     region.counters.add("peer", len(items) - len(rest))
     now = monotonic()

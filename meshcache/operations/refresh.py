@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from meshcache.clock import monotonic
-from meshcache.engine.ops import ALONE, EndLoad, Got, Granted, LoadKey
+from meshcache.engine.ops import UNSHARED_LOAD, EndLoad, Granted, LoadKey, ReadResult
 from meshcache.hashing import partition_of
 from meshcache.operations.lease import acquire
 from meshcache.operations.loads import LoadRequest, load_alone, load_with_lease
@@ -45,7 +45,7 @@ def refresh(
         return (yield from load_alone(region, request)).value
     previous = yield from _override_earlier_loads(region, runtime, op)
     found = yield from acquire(region, runtime, op._replace(newer_than=U64_MAX))
-    granted = found if isinstance(found, Granted) else ALONE
+    granted = found if isinstance(found, Granted) else UNSHARED_LOAD
     loaded = yield from load_with_lease(region, runtime, request, granted)
     outdated = None if previous == loaded.got.value else previous
     if not (yield from _await_replacement(region, runtime, op, outdated)):
@@ -60,7 +60,7 @@ def _override_earlier_loads(
     region: Region, runtime: Runtime, op: LoadKey
 ) -> Steps[bytes | None]:
     """Write the entry back unchanged, or delete an absent one; return its bytes."""
-    entry: Entry | Got | None
+    entry: Entry | ReadResult | None
     for _ in range(MAX_ATTEMPTS):
         if runtime.store.holds(op.hashed):
             entry = runtime.store.get(op.key, op.hashed, monotonic())
@@ -85,7 +85,7 @@ def _await_replacement(
         if isinstance(found, Granted) and found.lease is not None:
             unused = EndLoad(found.store, found.lease, op.key, op.hashed)
             runtime.finish(unused, None)
-        if not isinstance(found, Got) or not found.version:
+        if not isinstance(found, ReadResult) or not found.version:
             break
         if found.value != outdated:
             return True

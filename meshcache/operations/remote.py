@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import TypeAlias, TypeVar, final
 
 from meshcache.clock import monotonic
-from meshcache.engine.ops import Backups, FindBackups, Got, Tier
+from meshcache.engine.ops import Backups, FindBackups, ReadResult, Tier
 from meshcache.engine.requests.reads import read_backup
 from meshcache.hashing import PARTITION_SHIFT
 from meshcache.operations.invalidations import is_invalidated
@@ -50,7 +50,7 @@ items, which may be fewer than the positions."""
 
 def read_one(
     runtime: Runtime, key: bytes, hashed: int, *, ask_owner: bool = False
-) -> Steps[Got | None]:
+) -> Steps[ReadResult | None]:
     """Read one key of another host; None for a miss or a failure.
 
     With *ask_owner*, skip this host's replica, which lags behind the owner.
@@ -78,23 +78,25 @@ def read_remote(
     consume: Consumer | None = None,
     *,
     ask_owner: bool = False,
-) -> Steps[list[Got | None]]:
+) -> Steps[list[ReadResult | None]]:
     """Read keys of other hosts; None for misses, failures and consumed items."""
     call = _Read(runtime, keys, None if runtime.recovery.pending else consume)
     return call.look_up(list(range(len(keys))) if ask_owner else call.read_replicas())
 
 
-def read_replica(runtime: Runtime, key: bytes, hashed: int) -> Got | None:
+def read_replica(runtime: Runtime, key: bytes, hashed: int) -> ReadResult | None:
     """Return this host's replica of a key, if it has every write announced so far."""
     partition = hashed >> PARTITION_SHIFT
-    if not runtime.upstreams.heard[partition] or not find_upstream(runtime, hashed):
+    if not runtime.upstreams.owner_generations[partition] or not find_upstream(
+        runtime, hashed
+    ):
         return None
     stamp = runtime.store.stamp(hashed)
     found = _from_entry(runtime.store.get_copy(key, hashed, monotonic()), stamp)
     return None if is_invalidated(runtime, key, hashed, found) else found
 
 
-def read_backups(runtime: Runtime, keys: Keys) -> Steps[list[Got | None]]:
+def read_backups(runtime: Runtime, keys: Keys) -> Steps[list[ReadResult | None]]:
     """Read keys whose owner does not reply from the first candidate host that does."""
     outcome = yield FindBackups(tuple(hashed for _, hashed in keys))
     call = _BackupRead(runtime, keys)
@@ -106,7 +108,7 @@ def read_backups(runtime: Runtime, keys: Keys) -> Steps[list[Got | None]]:
 def take_stamp(runtime: Runtime, hashed: int) -> Stamp:
     """Return the stamp for a remote key that is about to be requested."""
     partition = hashed >> PARTITION_SHIFT
-    if not runtime.upstreams.heard[partition]:
+    if not runtime.upstreams.owner_generations[partition]:
         # Other processes may hold near entries that are older than the reply.
         runtime.store.renew((partition,))
     return runtime.store.stamp(hashed)
@@ -114,7 +116,7 @@ def take_stamp(runtime: Runtime, hashed: int) -> Stamp:
 
 def check_generation(runtime: Runtime, stamp: Stamp, generation: int) -> Stamp | None:
     """Record a reply's generation; return *stamp* if its value may be cached near."""
-    heard, partition = runtime.upstreams.heard, stamp.partition
+    heard, partition = runtime.upstreams.owner_generations, stamp.partition
     if heard[partition] == generation:
         return stamp
     if not stamp.stands:
@@ -126,20 +128,20 @@ def check_generation(runtime: Runtime, stamp: Stamp, generation: int) -> Stamp |
     return None
 
 
-def _decode(item: Item, stamp: Stamp | None) -> Got | None:
+def _decode(item: Item, stamp: Stamp | None) -> ReadResult | None:
     status, value, version, _, seconds = item
     if status != HIT:
         return None
-    return Got(value, monotonic() + seconds, version, Tier.PEER, stamp)
+    return ReadResult(value, monotonic() + seconds, version, Tier.PEER, stamp)
 
 
-def _from_entry(entry: Entry | None, stamp: Stamp | None) -> Got | None:
+def _from_entry(entry: Entry | None, stamp: Stamp | None) -> ReadResult | None:
     if entry is None:
         return None
-    return Got(entry.value, entry.expires, entry.version, Tier.HOST, stamp)
+    return ReadResult(entry.value, entry.expires, entry.version, Tier.HOST, stamp)
 
 
-class Lookup(RemoteCall[Got | Other]):
+class Lookup(RemoteCall[ReadResult | Other]):
     """A call that returns values: it adds replicas, backups and near-cache stamps.
 
     Attributes:
@@ -157,7 +159,7 @@ class Lookup(RemoteCall[Got | Other]):
 
     def look_up(
         self, indexes: list[int], first: Attempt | None = None
-    ) -> Steps[list[Got | Other]]:
+    ) -> Steps[list[ReadResult | Other]]:
         """Run the call, fall back on the backups, and return the results."""
         runtime, keys, results = self.runtime, self.keys, self.results
         yield from self.run(indexes, first)
@@ -179,7 +181,9 @@ class Lookup(RemoteCall[Got | Other]):
         found = [read_replica(runtime, *key) for key in self.keys]
         return self._use_replicas(indexes, found)
 
-    def _use_replicas(self, indexes: list[int], found: list[Got | None]) -> list[int]:
+    def _use_replicas(
+        self, indexes: list[int], found: list[ReadResult | None]
+    ) -> list[int]:
         remaining = []
         for index, got in zip(indexes, found, strict=True):
             if got and got.version > (self.newer_than[index] if self.newer_than else 0):
@@ -190,7 +194,11 @@ class Lookup(RemoteCall[Got | Other]):
 
     def group_by_host(self, indexes: list[int]) -> KeysByHost:
         """Group the keys, and do for all of them what `take_stamp` does for one."""
-        runtime, keys, heard = self.runtime, self.keys, self.runtime.upstreams.heard
+        runtime, keys, heard = (
+            self.runtime,
+            self.keys,
+            self.runtime.upstreams.owner_generations,
+        )
         self._tag_changes = runtime.tags.moves
         tables = runtime.routes, runtime.generations, heard
         by_host, generations, all_heard = share(keys, indexes, *tables)
@@ -244,7 +252,7 @@ class _Read(Lookup[None]):
 
 
 @final
-class _BackupRead(RemoteCall[Got | None]):
+class _BackupRead(RemoteCall[ReadResult | None]):
     MIN_TIMEOUT_SHARE = 1.0
 
     def __init__(self, runtime: Runtime, keys: Keys) -> None:

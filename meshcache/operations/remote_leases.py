@@ -1,6 +1,6 @@
 """Acquire and complete the leases of keys that other hosts own.
 
-If no owner replies, the caller gets `ALONE` and loads the value for itself.
+If no owner replies, the caller gets `UNSHARED_LOAD` and loads the value for itself.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from typing import Final, TypeAlias, TypeVar, final
 from meshcache.clock import monotonic
 from meshcache.codec.failure import Failure, decode_failure, encode_failure
 from meshcache.engine.ops import (
-    ALONE,
+    UNSHARED_LOAD,
     Busy,
     EndLoad,
-    Got,
     Granted,
-    Here,
+    LoadFailed,
     LoadKey,
-    Raised,
+    OwnerChanged,
+    ReadResult,
     Selected,
     SelectLoader,
     Tier,
@@ -73,7 +73,7 @@ __all__ = [
 ]
 
 Other = TypeVar("Other")
-Acquired: TypeAlias = Got | Granted | Raised | TimedOut | Here
+Acquired: TypeAlias = ReadResult | Granted | LoadFailed | TimedOut | OwnerChanged
 
 _GRANTS: Final = frozenset({HIT, LEASED})
 
@@ -81,7 +81,7 @@ _GRANTS: Final = frozenset({HIT, LEASED})
 def acquire_remote(runtime: Runtime, op: LoadKey, until: float) -> Steps[Acquired]:
     """Return a key's value or its lease, waiting for a load in progress *until* then.
 
-    `Here` means that the key has moved to this host.
+    `OwnerChanged` means that the key has moved to this host.
     """
     if runtime.config.replicas:
         replica = read_replica(runtime, op.key, op.hashed)
@@ -108,7 +108,7 @@ def take_remote(
     seconds: float,
     tags: tuple[int, ...],
     newer_than: Sequence[int],
-) -> Steps[list[Got | Granted | Busy]]:
+) -> Steps[list[ReadResult | Granted | Busy]]:
     """Return each key's value, a lease for *seconds*, or `Busy` instead of waiting."""
     call = _Take(runtime, keys, terms(runtime.me.node_id, seconds, tags), newer_than)
     try:
@@ -158,18 +158,18 @@ def fail_remote(
     return {key for keys, items in pairs for key in [*keys][: len(items or ())]}
 
 
-def _decode_grant(runtime: Runtime, stamp: Stamp, item: Item) -> Got | Granted:
+def _decode_grant(runtime: Runtime, stamp: Stamp, item: Item) -> ReadResult | Granted:
     """Decode a `HIT` or `LEASED` item of an immediate reply."""
     status, value, version, generation, seconds = item
     checked = check_generation(runtime, stamp, generation)
     if status == HIT:
-        return Got(value, monotonic() + seconds, version, Tier.PEER, checked)
+        return ReadResult(value, monotonic() + seconds, version, Tier.PEER, checked)
     return _decode_lease(stamp, item)
 
 
 def _decode_lease(stamp: Stamp, item: Item) -> Granted:
     lease = lease_of(item[1])
-    return ALONE if lease is None else Granted(lease, item[2], Tier.FILL, stamp)
+    return UNSHARED_LOAD if lease is None else Granted(lease, item[2], Tier.FILL, stamp)
 
 
 def _decode_load(stamp: Stamp, item: Item) -> Acquired:
@@ -178,13 +178,13 @@ def _decode_load(stamp: Stamp, item: Item) -> Acquired:
     if status in {HIT, LOADED}:
         tier = Tier.PEER if status == HIT else Tier.FILL
         expires = monotonic() + seconds
-        return Got(value, expires, version, tier, stamp if version else None)
+        return ReadResult(value, expires, version, tier, stamp if version else None)
     if status == LEASED:
         return _decode_lease(stamp, item)
     if status == FAILED:
         with suppress(SerializationError):
-            return Raised(decode_failure(value))
-    return TimedOut() if status == TIMED_OUT else ALONE
+            return LoadFailed(decode_failure(value))
+    return TimedOut() if status == TIMED_OUT else UNSHARED_LOAD
 
 
 class _LeaseCall(Lookup[Granted | Other]):
@@ -210,7 +210,7 @@ class _Take(_LeaseCall[Busy]):
     def __init__(
         self, runtime: Runtime, keys: Keys, header: bytes, newer_than: Sequence[int]
     ) -> None:
-        super().__init__(runtime, TAKE, keys, ALONE)
+        super().__init__(runtime, TAKE, keys, UNSHARED_LOAD)
         self.newer_than = newer_than
         self._header = header
 
@@ -236,7 +236,7 @@ class _Take(_LeaseCall[Busy]):
 
 
 @final
-class _Load(_LeaseCall[Raised | TimedOut | Here]):
+class _Load(_LeaseCall[LoadFailed | TimedOut | OwnerChanged]):
     """One key, which waits at its owner while another caller loads it."""
 
     MIN_TIMEOUT_SHARE = 1.0
@@ -246,7 +246,7 @@ class _Load(_LeaseCall[Raised | TimedOut | Here]):
         # keys could fill the pools of two nodes, and deadlock them.
         self._op = op = op._replace(loader="", args=b"") if op.chain else op
         kind = TAKE if not op.loader else LOAD if op.newer_than else READ
-        super().__init__(runtime, kind, ((op.key, op.hashed),), ALONE)
+        super().__init__(runtime, kind, ((op.key, op.hashed),), UNSHARED_LOAD)
         self.newer_than = (op.newer_than,)
         self._until = until
         self._sent_at = 0.0
@@ -311,5 +311,5 @@ class _Load(_LeaseCall[Raised | TimedOut | Here]):
         self.retry([index])
 
     def serve_locally(self, index: int) -> Steps[None]:
-        self.results[index] = Here()
+        self.results[index] = OwnerChanged()
         yield from ()

@@ -61,7 +61,7 @@ def write_remote(
         if reply and (result := _RESULTS.get(reply[0][0])):
             _, number, _, generation, _ = reply[0]
             runtime.store.renew_keys([hashed])
-            runtime.upstreams.wrote(hashed, generation)
+            runtime.upstreams.record_write(hashed, generation)
             return [WriteResult(result.status, number) if number else result]
         first = Attempt(part, deadline, reply)
     call = _Write(runtime, verb, items, keys, patient=patient)
@@ -97,7 +97,11 @@ class _Write(RemoteCall[WriteResult | Unreached]):
     def accept(
         self, part: PeerRequest, indexes: list[int], items: Sequence[requests.Item]
     ) -> Iterable[IndexedItem]:
-        keys, results, wrote = self.keys, self.results, self.runtime.upstreams.wrote
+        keys, results, wrote = (
+            self.keys,
+            self.results,
+            self.runtime.upstreams.record_write,
+        )
         self.runtime.store.renew_keys([keys[index][1] for index in indexes])
         for index, item in zip(indexes, items, strict=False):
             status, number, _, generation, _ = item

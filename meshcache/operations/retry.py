@@ -120,7 +120,7 @@ class RemoteCall(ABC, Generic[Result]):
     def group_by_host(self, indexes: list[int]) -> KeysByHost:
         """Group keys by the host to send them to. Called just before sending."""
         runtime = self.runtime
-        words = runtime.generations, runtime.upstreams.heard
+        words = runtime.generations, runtime.upstreams.owner_generations
         return share(self.keys, indexes, runtime.routes, *words)[0]
 
     def needs_stored_value(self, index: int) -> bool:
@@ -216,7 +216,7 @@ class RemoteCall(ABC, Generic[Result]):
         seconds = max(0.0, part.wait_until - monotonic())
         outcome = yield LegacyRequest(peer.node_id, part.kind, part.strings, seconds)
         if not isinstance(outcome, LegacyReply):
-            outcome = LegacyReply(None if outcome.taken else [])
+            outcome = LegacyReply(None if outcome.accepted else [])
         self.handle_reply(Attempt(part, deadline, outcome.items), indexes)
 
     def handle_reply(self, attempt: Attempt, indexes: list[int]) -> None:

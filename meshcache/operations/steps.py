@@ -16,7 +16,7 @@ from inspect import isawaitable, iscoroutine, iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from meshcache.clock import monotonic
-from meshcache.engine.ops import Asked
+from meshcache.engine.ops import Awaited
 from meshcache.errors import LoadTimeout
 from meshcache.redaction import describe_callable
 from meshcache.runtime.chain import loading
@@ -103,7 +103,7 @@ PENDING: Final = object()
 Replies: TypeAlias = "Iterable[Sequence[Item] | None]"
 """The result of `SendRequests`. A thread blocks for each reply as it iterates."""
 
-Step: TypeAlias = Asked | SendRequests | CallLoader | Refresh | WaitForLease | float
+Step: TypeAlias = Awaited | SendRequests | CallLoader | Refresh | WaitForLease | float
 """A number is a delay in seconds."""
 
 Steps: TypeAlias = Generator[Step, Any, Result]

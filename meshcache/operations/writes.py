@@ -239,8 +239,8 @@ def _submit_broadcast(runtime: Runtime, operation: Broadcast) -> Steps[list[Unre
         result: WriteResults | Closed = yield operation
         if isinstance(result, WriteResults):
             return [each for each in result.results if isinstance(each, Unreached)]
-        if result.taken or runtime.closed or monotonic() > deadline:
-            return [Unreached("", unknown=result.taken)]
+        if result.accepted or runtime.closed or monotonic() > deadline:
+            return [Unreached("", unknown=result.accepted)]
         yield MAILBOX_RETRY_DELAY
 
 

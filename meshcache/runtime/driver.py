@@ -29,9 +29,9 @@ from meshcache.engine.effects import (
     Outbid,
     Reply,
     Respond,
-    Retabled,
     RunLoader,
     Send,
+    TableChanged,
     Unreached,
 )
 from meshcache.engine.engine import Engine
@@ -60,7 +60,7 @@ LONG_TURN: Final = 0.02
 """After a turn of this many seconds, replies are read before timeouts fire."""
 _CONTROL: Final = frozenset(CONTROL.values())
 
-Told: TypeAlias = Changed | Retabled | Publish | MakeReport | Outbid
+Told: TypeAlias = Changed | TableChanged | Publish | MakeReport | Outbid
 Post: TypeAlias = Callable[[Engine, float], list[Effect]]
 
 _log = logging.getLogger("meshcache.driver")
@@ -106,7 +106,7 @@ class Driver:
         self._slot = place.store.me % WATCHERS
         self._port = Port()
         transport.watch(self._port.socket.fileno())
-        engine.listen(self._port.number)
+        engine.set_wakeup_port(self._port.number)
         self._wakeups = Wakeups()
         self._sleeping = False
         self._awake_since = NEVER
@@ -209,7 +209,7 @@ class Driver:
             self._handle_frame(arrival)
         if transport.woken:
             self._port.drain()
-            self._do(engine.woken(monotonic()))
+            self._do(engine.on_store_changed(monotonic()))
         for address in transport.lost():
             self._do(engine.connection_lost(address, monotonic()))
         for address in transport.made():
@@ -223,7 +223,7 @@ class Driver:
             self._do(engine.request(ticket, operation, monotonic()))
         now = monotonic()
         self._tick(began, now)
-        if engine.watching:
+        if engine.awaits_writes:
             self._store.watch(self._slot, self._port.number)
         self._close_links(now)
         transport.sweep(now)
@@ -286,7 +286,7 @@ class Driver:
                         self._wakeups.add(ticket, outcome)
                 case RunLoader():
                     self._run_loader(effect)
-                case Changed() | Retabled() | MakeReport() | Outbid() | Unreached():
+                case Changed() | TableChanged() | MakeReport() | Outbid() | Unreached():
                     self._report_event(effect)
 
     def _send(self, address: str, message: Message) -> None:
@@ -352,7 +352,7 @@ class Driver:
         while self._mailbox:
             ticket, _ = self._mailbox.popleft()
             if isinstance(ticket, SyncTicket):
-                ticket.resolve(Closed(taken=False))
+                ticket.resolve(Closed(accepted=False))
             elif isinstance(ticket, AsyncTicket):
-                self._wakeups.add(ticket, Closed(taken=False))
+                self._wakeups.add(ticket, Closed(accepted=False))
         self._wakeups.flush()

@@ -19,8 +19,8 @@ from meshcache.engine.effects import (
     Complete,
     Effect,
     MakeReport,
-    Retabled,
     RunLoader,
+    TableChanged,
 )
 from meshcache.engine.engine import Engine
 from meshcache.engine.ops import Operation
@@ -138,7 +138,7 @@ class _InlineDriver:
                 ticket.loop.call_soon_threadsafe(ticket.settle)
             case RunLoader():
                 self._run_loader(effect)
-            case Changed() | Retabled() | MakeReport():
+            case Changed() | TableChanged() | MakeReport():
                 self._told(effect)
             case _:
                 pass  # There is no peer to send a message to.

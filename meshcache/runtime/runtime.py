@@ -22,7 +22,7 @@ from meshcache.discovery.directory import Directory, Record
 from meshcache.engine.effects import Changed, Complete, Effect, Outbid, Send
 from meshcache.engine.engine import Engine
 from meshcache.engine.ops import (
-    Asked,
+    Awaited,
     CancelRequest,
     Closed,
     EndLoad,
@@ -220,14 +220,14 @@ class Runtime:
             place=self.place,
             loops=self.loops,
         )
-        self._transport.place_of = self._engine.place_of
+        self._transport.place_of = self._engine.find_control_address
         self.upstreams = self._engine.upstreams
         self.upstreams.prepare = self._connect
         self.upstreams.find_port_holder = self._transport.find_port_holder
         self._transport.can_relay = lambda address: all(
             m.revision for m in self._members if m.address == address and m.routable
         )
-        answers = self._engine.answers
+        answers = self._engine.request_handler
         self._transport.answer(
             lambda by, frame: answers.answer(by, frame, monotonic()), answers
         )
@@ -250,7 +250,7 @@ class Runtime:
     ) -> None:
         known, sharing = tuple(addresses), tuple(siblings)
         self.news.tell()
-        seeds = partial(Engine.seeds, resolved=self._discovery.resolved)
+        seeds = partial(Engine.update_seeds, resolved=self._discovery.resolved)
         self._driver.post(lambda engine, now: seeds(engine, known, now, sharing))
 
     def _report_death(self, record: Record) -> None:
@@ -338,11 +338,11 @@ class Runtime:
 
     def moved(self, hashed: int, home: bytes, holder: int = 0) -> bool:
         """Record that a host does not own a key; return whether the route changed."""
-        return self._engine.moved(hashed, home, holder)
+        return self._engine.follow_redirect(hashed, home, holder)
 
     def silent(self, upstream: Upstream) -> None:
         """Report that a request to a node has timed out."""
-        self._driver.post(lambda engine, now: engine.silent(upstream, now))
+        self._driver.post(lambda engine, now: engine.on_request_timeout(upstream, now))
 
     @property
     def searching(self) -> bool:
@@ -425,15 +425,15 @@ class Runtime:
 
     # --- calls into the engine ---------------------------------------------------
 
-    def _timeout_of(self, operation: Asked) -> float:
+    def _timeout_of(self, operation: Awaited) -> float:
         extra = operation.timeout if isinstance(operation, LegacyRequest) else 0.0
         return self.config.request_timeout + extra + GRACE
 
-    def ask(self, operation: Asked) -> Outcome:
+    def ask(self, operation: Awaited) -> Outcome:
         """Submit *operation* to the engine, and wait for its outcome."""
         ticket = SyncTicket(green=self._greenlets)
         if not self._driver.submit(ticket, operation):
-            return Closed(taken=False)
+            return Closed(accepted=False)
         outcome: Outcome = Closed()
         try:
             outcome = ticket.wait(self._timeout_of(operation))
@@ -443,13 +443,13 @@ class Runtime:
                 self.tell(CancelRequest(ticket))
         return outcome
 
-    async def aask(self, operation: Asked) -> Outcome:
+    async def aask(self, operation: Awaited) -> Outcome:
         """Submit *operation* to the engine, and await its outcome."""
         import asyncio  # noqa: PLC0415 - only tasks need it
 
         ticket = AsyncTicket(asyncio.get_running_loop())
         if not self._driver.submit(ticket, operation):
-            return Closed(taken=False)
+            return Closed(accepted=False)
         try:
             async with asyncio.timeout(self._timeout_of(operation)):
                 return await ticket.future

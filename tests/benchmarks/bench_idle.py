@@ -21,12 +21,12 @@ from statistics import median
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from meshcache.engine.partitions.publisher import READER_IDLE
-from meshcache.engine.requests.upstreams import RENEW
+from meshcache.engine.partitions.publisher import IDLE_TIMEOUT
+from meshcache.engine.requests.upstreams import VERIFY_INTERVAL
 from tests.hosts.lab import Lab
 from tests.processes.namespaces import why_not
 
-SETTLING = RENEW + READER_IDLE + 45.0
+SETTLING = VERIFY_INTERVAL + IDLE_TIMEOUT + 45.0
 """Seconds until the connections of the start are closed. A new member expects to read,
 and is told of writes until it has not for long; then comes `link_idle`, and some."""
 

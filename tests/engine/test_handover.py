@@ -7,7 +7,7 @@ import pytest
 from meshcache.engine.handover.departures import Departures
 from meshcache.engine.handover.promotion import Promotions
 from meshcache.engine.handover.source import StreamSource
-from meshcache.engine.partitions.transitions import Holding
+from meshcache.engine.partitions.transitions import PartitionManager
 from meshcache.engine.replication.flow import FlowControl
 from meshcache.hashing import PARTITIONS
 from meshcache.host.recovery import map_recovery
@@ -87,7 +87,7 @@ def test_a_node_that_has_not_met_the_others_takes_nothing_for_lost(world):
     hosts = {mesh.places[f"host-{n}"].store.shared.host: 1 for n in range(2)}
     (seat,) = mesh.simulator.start(1, seeds=(), hosts=5)
     core = seat.machine._core
-    core.run(core.holding.change(hosts, ()), lambda _none: None)
+    core.run(core.ownership.update_hosts(hosts, ()), lambda _none: None)
     mesh.simulator.advance(3.0)
     mesh.find_each_other()
     mesh.simulator.advance_until(
@@ -163,7 +163,7 @@ def test_who_does_not_hold_a_partition_says_who_does(world, slow_handover):
     def holder(index, key):
         engine = mesh.simulator.seats[index].machine
         asked = request(READ, 1, engine.me.epoch, [key])
-        (item,) = answer_of(engine.answers.answer(b"", asked, 0)).items
+        (item,) = answer_of(engine.request_handler.answer(b"", asked, 0)).items
         hosts = {p.store.shared.host: host for host, p in mesh.places.items()}
         return hosts.get(item[2]) if item[0] == AWAY else "itself"
 
@@ -293,7 +293,7 @@ def test_what_is_given_while_a_part_is_on_its_way_comes_too(
     world, taken_first, monkeypatch
 ):
     """The answer to the part knew nothing of it, and was taken for the end of all."""
-    give, walk, owners = Departures._release, StreamSource.read, Holding.homes
+    give, walk, owners = Departures._release, StreamSource.read, PartitionManager.homes
     half, asked = PARTITIONS // 2, []
 
     def give_half(self, message):
@@ -309,7 +309,7 @@ def test_what_is_given_while_a_part_is_on_its_way_comes_too(
         self._core.timers.at(when, lambda _now: walk(self, route, message))
 
     monkeypatch.setattr(Departures, "_release", give_half)
-    monkeypatch.setattr(Holding, "homes", half_known)
+    monkeypatch.setattr(PartitionManager, "homes", half_known)
     monkeypatch.setattr(StreamSource, "read", walk_late)
     mesh = world()
     filled(mesh, 1, hosts=1)
@@ -339,16 +339,16 @@ def test_what_one_process_copies_another_one_of_its_host_leaves_alone():
     store, gone = enter_private(2_000_000).store, 7
     me = store.shared.host
     recovery = RecoveryState(store, map_recovery(store, None), 0.0)
-    first, second = (Holding(store, Placement(), recovery) for _ in range(2))
+    first, second = (PartitionManager(store, Placement(), recovery) for _ in range(2))
     for one in (first, second):
-        list(one.change({me: 1, gone: 1}, ()))
+        list(one.update_hosts({me: 1, gone: 1}, ()))
         one.homes()
     store._guard.take()
-    late = second.change({me: 1}, {gone})
+    late = second.update_hosts({me: 1}, {gone})
     next(late)
     store._guard.free()
-    list(first.change({me: 1}, {gone}))
-    list(first.prepare(range(PARTITIONS)))
+    list(first.update_hosts({me: 1}, {gone}))
+    list(first.start_precopies(range(PARTITIONS)))
     list(late)
 
     assert {State.PRECOPY} == {state_of(word) for word in store.shared.floors}
@@ -465,7 +465,7 @@ def test_who_passes_on_what_has_not_arrived_says_that_anything_may_be_removed(wo
     mesh = world()
     mesh.start(1, hosts=1)
     core, wall = mesh.simulator.seats[0].machine._core, 1_800_000_000 * 10**9
-    holding = core.holding
+    holding = core.ownership
 
     def done(steps):
         while True:
@@ -474,12 +474,12 @@ def test_who_passes_on_what_has_not_arrived_says_that_anything_may_be_removed(wo
             except StopIteration as end:
                 return end.value
 
-    done(holding.give([5], wall))
-    done(holding.forget([5]))
+    done(holding.release([5], wall))
+    done(holding.drop([5]))
     removed = core.store.new_version(wall)
     done(holding.receive([5], removed + 2))
 
-    assert [5] == done(holding.give([5], wall))
+    assert [5] == done(holding.release([5], wall))
     assert removed < core.recovery.lineage.get(5).horizon
 
 

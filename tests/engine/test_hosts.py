@@ -139,7 +139,7 @@ def test_a_host_to_which_nobody_can_connect_holds_nothing_and_uses_the_others(wo
     mesh.start(2, hosts=2)
     [hidden] = mesh.simulator.start(1, hosts=3)
     now = mesh.simulator.now + hidden.clock
-    mesh._apply(hidden, hidden.machine.seeds(["sim://0/control"], now))
+    mesh._apply(hidden, hidden.machine.update_seeds(["sim://0/control"], now))
     mesh.simulator.advance(15.0)
 
     owners = {seat.machine.table.epoch for seat in mesh.simulator.running()}
@@ -159,7 +159,7 @@ def test_a_host_that_is_left_alone_holds_everything_though_nobody_connects(world
     mesh.start(1, hosts=1)
     [hidden] = mesh.simulator.start(1, hosts=2)
     now = mesh.simulator.now + hidden.clock
-    mesh._apply(hidden, hidden.machine.seeds(["sim://0/control"], now))
+    mesh._apply(hidden, hidden.machine.update_seeds(["sim://0/control"], now))
     mesh.simulator.advance(5.0)
     assert 0 == mesh.held("host-1")
     mesh.stop_host("host-0")
@@ -321,7 +321,7 @@ def test_who_is_to_be_read_from_and_dies_is_replaced_by_another_node_of_its_host
     mesh.do(writer.index, mesh.write, key, b"value")
     upstreams = reader.machine.upstreams
     for known in list(upstreams.by_host.values()):
-        upstreams.give_up(known.peer)
+        upstreams.drop_peer(known.peer)
     found = mesh.begin(reader.index, mesh.read, key)
     mesh.simulator.advance(0.0)
     (call,) = reader.machine._calls._by_rid.values()
@@ -349,8 +349,8 @@ def test_a_host_that_a_sibling_saw_go_is_not_entered_again_before_gossip_had_tim
     mesh = world()
     mesh.start(2, hosts=2)
     mine, other = (seat.machine for seat in mesh.simulator.seats)
-    holding = mine._core.holding
-    assert [] == list(holding.change({}, {other.me.store}))
+    holding = mine._core.ownership
+    assert [] == list(holding.update_hosts({}, {other.me.store}))
     mesh.simulator.advance(1.5)
     assert other.me.store not in holding.hosts()
 

@@ -9,7 +9,7 @@ from meshcache.engine.backups.sender import BackupSender
 from meshcache.engine.handover.joining import FOUNDING_TIMEOUT
 from meshcache.engine.handover.probation import PROBATION_SECONDS
 from meshcache.engine.ops import Done, HandOverOutbox
-from meshcache.engine.outbox.replay import Courier
+from meshcache.engine.outbox.replay import Replayer
 from meshcache.errors import PeerUnavailable
 from meshcache.hashing import PARTITIONS
 
@@ -106,7 +106,7 @@ def test_the_outbox_survives_the_issuing_worker(world, kind):
 def test_a_host_reads_its_pending_invalidations_as_misses(world, monkeypatch, kind):
     mesh = fill(world(), nodes=3)
     assert count_old(mesh, 2) == len(KEYS)
-    monkeypatch.setattr(Courier, "wake", lambda *_: None)
+    monkeypatch.setattr(Replayer, "wake", lambda *_: None)
     mesh.simulator.partition([0], [1])
     call(mesh, 0, *INVALIDATIONS[kind])
     key = key_on(mesh, "host-1")
@@ -124,7 +124,7 @@ def test_a_confirmed_write_cancels_the_queued_delete(world, monkeypatch):
     key = key_on(mesh, "host-1")
     mesh.simulator.partition([0], [1])
     with monkeypatch.context() as patch:
-        patch.setattr(Courier, "wake", lambda *_: None)
+        patch.setattr(Replayer, "wake", lambda *_: None)
         call(mesh, 0, "aset", key, "lost")
         call(mesh, 2, "aset", key, "retried")
     recover(mesh)
@@ -325,7 +325,9 @@ def test_the_first_host_starts_a_cluster(world, seeds, resolved, seconds):
     mesh = world()
     mesh.simulator.network._dark["sim://silent/control"] = "nobody"
     (seat,) = mesh.simulator.start(seeds=())
-    mesh._apply(seat, seat.machine.seeds(seeds, mesh._now(seat), resolved=resolved))
+    mesh._apply(
+        seat, seat.machine.update_seeds(seeds, mesh._now(seat), resolved=resolved)
+    )
 
     waited = mesh.simulator.advance_until(lambda: seat.machine.complete, within=20.0)
 

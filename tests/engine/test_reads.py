@@ -44,14 +44,18 @@ class Host:
         self.runtime = self.cache.region.bind()
         self.engine = self.runtime._engine
         self.number = 0
-        self.office = Office(self.engine.answers.get_context()) if compiled else None
+        self.office = (
+            Office(self.engine.request_handler.get_context()) if compiled else None
+        )
 
     def ask(self, kind, *strings, by=b"one", epoch=None):
         self.number += 1
         meant = self.runtime.me.epoch if epoch is None else epoch
         frame = request(kind, self.number, meant, strings)
         came = self.office and self.office.ask(frame, by)
-        found = answer_of(came or self.engine.answers.answer(by, frame, monotonic()))
+        found = answer_of(
+            came or self.engine.request_handler.answer(by, frame, monotonic())
+        )
         assert (self.number, self.runtime.me.epoch) == found[:2]
         return found.items
 
@@ -237,7 +241,7 @@ def test_what_was_meant_for_another_process_is_not_answered(host):
 def test_garbage_changes_nothing(host, strings):
     for kind in (TAKE, FILL, WRITE):
         frame = request(kind, 1, host.runtime.me.epoch, strings)
-        found = host.engine.answers.answer(b"one", frame, monotonic())
+        found = host.engine.request_handler.answer(b"one", frame, monotonic())
         assert found is None or not len(answer_of(found).items)
 
     assert (MISS, b"") == host.read()

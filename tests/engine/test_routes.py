@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from meshcache.engine.partitions.routes import TOGETHER, Routes
+from meshcache.engine.partitions.routes import GROUP_SIZE, Routes
 from meshcache.hashing import PARTITIONS, partition_of
 from meshcache.placement.table import rehomed
 from meshcache.store.partitions import STATE_BITS, State
@@ -27,14 +27,16 @@ def test_a_partition_is_asked_for_where_it_was_until_that_host_says_that_it_move
     assert before == routes.homes
 
     # What has moved with it is asked for there at once, all else when that has moved.
-    assert [*range(quarter, quarter + TOGETHER)] == routes.moved(quarter + 5, ANN)
-    for partition in range(quarter, 2 * quarter, TOGETHER):
-        routes.moved(partition, ANN)
+    assert [*range(quarter, quarter + GROUP_SIZE)] == routes.follow_redirect(
+        quarter + 5, ANN
+    )
+    for partition in range(quarter, 2 * quarter, GROUP_SIZE):
+        routes.follow_redirect(partition, ANN)
     assert held(ANN, CLEO, BOB, BOB) == routes.homes
     # The new holder has not taken over yet: there is nobody else to ask.
-    assert [] == routes.moved(quarter + 5, CLEO)
-    for partition in range(2 * quarter, 3 * quarter, TOGETHER):
-        routes.moved(partition, BOB)
+    assert [] == routes.follow_redirect(quarter + 5, CLEO)
+    for partition in range(2 * quarter, 3 * quarter, GROUP_SIZE):
+        routes.follow_redirect(partition, BOB)
 
     assert owners == routes.homes
 
@@ -43,10 +45,10 @@ def test_a_host_that_has_heard_of_a_change_first_tells_who_holds_a_partition_now
     everything = held(ANN)
     routes = Routes(everything, everything, {ANN, BOB}, ME)
 
-    assert [] == routes.moved(5, ANN)
-    assert [] == routes.moved(5, ANN, CLEO)  # Of whom nobody here knows.
-    assert [] == routes.moved(5, ANN, ANN)
-    assert [5] == routes.moved(5, ANN, BOB)
+    assert [] == routes.follow_redirect(5, ANN)
+    assert [] == routes.follow_redirect(5, ANN, CLEO)  # Of whom nobody here knows.
+    assert [] == routes.follow_redirect(5, ANN, ANN)
+    assert [5] == routes.follow_redirect(5, ANN, BOB)
     assert [ANN, BOB, ANN] == routes.homes[4:7]
 
 
@@ -67,7 +69,7 @@ def test_who_does_not_answer_is_not_asked_for_what_was_there(
 
 
 def left(routes: Routes) -> Routes:
-    assert [*range(PARTITIONS // 2, PARTITIONS)] == routes.left(BOB)
+    assert [*range(PARTITIONS // 2, PARTITIONS)] == routes.reroute_from(BOB)
     return routes
 
 
@@ -99,7 +101,7 @@ def test_readers_are_told_but_once_that_partitions_have_moved(world):
     mesh.simulator.advance(1.0)
 
     # Each part goes to two hosts; its old and its new holder tell two readers each.
-    assert sent(mesh) - before <= 2 * 2 * 2 * PARTITIONS // TOGETHER
+    assert sent(mesh) - before <= 2 * 2 * 2 * PARTITIONS // GROUP_SIZE
 
 
 def sent(mesh) -> int:
@@ -109,8 +111,8 @@ def sent(mesh) -> int:
 
 def test_a_host_that_tells_of_partitions_is_asked_for_those_that_it_is_to_hold():
     routes = Routes(held(BOB, CLEO), held(ANN), {ANN, BOB, CLEO}, ME)
-    routes.told([0, PARTITIONS - 1], BOB)
-    routes.told([0], ANN)  # Late: it has given it up.
+    routes.record_owner([0, PARTITIONS - 1], BOB)
+    routes.record_owner([0], ANN)  # Late: it has given it up.
 
     assert (BOB, ANN, ANN) == (*routes.homes[:2], routes.homes[-1])
 
@@ -131,11 +133,11 @@ def test_a_host_that_names_this_one_is_believed_if_the_store_says_so_too(world):
     mesh.start(2, hosts=2)
     mine, other = (seat.machine for seat in mesh.simulator.seats)
     hashed = mesh.hash(mesh.key_on("host-1"))
-    assert not mine.moved(hashed, other.me.home, mine.me.store)
+    assert not mine.follow_redirect(hashed, other.me.home, mine.me.store)
     # As another process of this host would, which has heard of a change first.
     mine._core.store.shared.floors[partition_of(hashed)] = STATE_BITS[State.PRECOPY]
 
-    assert mine.moved(hashed, other.me.home, mine.me.store)
+    assert mine.follow_redirect(hashed, other.me.home, mine.me.store)
 
 
 def test_all_who_read_at_a_host_hear_at_once_that_it_retires(world):
@@ -155,5 +157,5 @@ def test_a_reader_that_asks_the_wrong_host_goes_to_who_still_answers(owner):
     """A new process has met one host first, and then another one retires."""
     routes = Routes(held(owner), held(ANN), {ANN, BOB, CLEO}, ME)
 
-    assert [5] == routes.moved(5, ANN, BOB)
+    assert [5] == routes.follow_redirect(5, ANN, BOB)
     assert BOB == routes.homes[5]

@@ -6,7 +6,7 @@ from array import array
 
 import pytest
 
-from meshcache.engine.partitions.publisher import READER_IDLE, SILENCE
+from meshcache.engine.partitions.publisher import IDLE_TIMEOUT, SILENCE_TIMEOUT
 from meshcache.engine.partitions.subscribers import Subscriber, SubscriberTable
 
 KEYS = range(12)
@@ -67,7 +67,7 @@ def test_one_subscription_invalidates_every_worker(hosts):
     assert {"new"} == hosts.read()
     assert 1 == hosts.count_subscribers()
     requests = hosts.world.requests.total()
-    hosts.simulator.advance(2 * SILENCE)
+    hosts.simulator.advance(2 * SILENCE_TIMEOUT)
     assert {"new"} == hosts.read()
     assert requests == hosts.world.requests.total(), "these are near hits"
 
@@ -83,9 +83,9 @@ def test_sibling_replaces_a_subscriber_that_exits(hosts, ending):
 
 def test_sibling_replaces_a_paused_subscriber(world):
     hosts = TwoHosts(world(probe_interval=30))  # Membership does not notice the pause.
-    hosts.simulator.pause(hosts.pop_subscriber(), SILENCE + 1)
+    hosts.simulator.pause(hosts.pop_subscriber(), SILENCE_TIMEOUT + 1)
     hosts.write("new")
-    hosts.simulator.advance(SILENCE)
+    hosts.simulator.advance(SILENCE_TIMEOUT)
     assert {"new"} == hosts.read()
 
     hosts.simulator.advance(5)
@@ -104,7 +104,7 @@ def test_subscription_moves_when_its_source_dies(hosts):
 
 @pytest.mark.slow
 def test_unused_subscription_ends_with_its_near_entries(hosts):
-    hosts.simulator.advance(READER_IDLE + 40)
+    hosts.simulator.advance(IDLE_TIMEOUT + 40)
     assert 0 == hosts.count_subscribers()
 
     hosts.write("new")

@@ -79,7 +79,7 @@ def test_reads_and_counters_wait_for_an_arriving_entry(mesh, monkeypatch):
         engine._core.run(write, lambda _: then())
 
     monkeypatch.setattr(engine._dispatcher._waiting, "_fetch", fetch)
-    monkeypatch.setattr(type(engine._hosts), "look", lambda _: None)
+    monkeypatch.setattr(type(engine._hosts), "reconcile", lambda _: None)
     store.shared.floors[partition_of(hashed)] |= ARRIVING_BIT
 
     assert mesh.do(0, mesh.read, key) == b"\7"

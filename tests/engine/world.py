@@ -253,7 +253,7 @@ class World:
             others = {other.address for other in running}
             near = {other.address for other in running if other.host == seat.host}
             now = self.simulator.now + seat.clock
-            self._apply(seat, seat.machine.seeds(sorted(others), now, near))
+            self._apply(seat, seat.machine.update_seeds(sorted(others), now, near))
 
     def settled(self) -> bool:
         """Whether all agree, and each partition is held by the host that is to."""
@@ -431,8 +431,8 @@ class World:
             return
         words[Shared.WATCHED] = 1
         for seat in self.simulator.running():
-            if seat.host == host and seat.machine.watching:
-                self.runtime(seat)._driver.post(Engine.woken)
+            if seat.host == host and seat.machine.awaits_writes:
+                self.runtime(seat)._driver.post(Engine.on_store_changed)
 
     # --- direct requests ----------------------------------------------------------
 
@@ -506,7 +506,7 @@ class World:
 
     def _serve(self, seat: Seat, frame: bytes, route: Any) -> None:
         engine, now, simulator = seat.machine, self._now(seat), self.simulator
-        reply = engine.answers.answer(route, frame, now)
+        reply = engine.request_handler.answer(route, frame, now)
         if reply is None:
             self._apply(seat, engine.serve(request_of(frame), route, now))
         else:

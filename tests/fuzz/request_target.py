@@ -20,7 +20,7 @@ from meshcache.codec.failure import Failure, encode_failure
 from meshcache.config import Config
 from meshcache.engine.effects import Respond
 from meshcache.engine.engine import Engine
-from meshcache.engine.requests.reads import read
+from meshcache.engine.requests.reads import serve_read
 from meshcache.errors import RemoteProtocolError
 from meshcache.hashing import PARTITIONS
 from meshcache.host.recovery import map_recovery
@@ -50,11 +50,11 @@ def start_server():
     memory = {"store": place.store, "recovery": map_recovery(place.store, None)}
     offset = time_ns() - int(now * 1e9)
     engine = Engine(me, config, random.Random(0), now, offset, **memory)
-    engine.seeds((), now)
+    engine.update_seeds((), now)
     assert place.store.holds(0)
     office = None
     if hasattr(native._compiled, "Desk"):
-        office = Office(engine.answers.get_context())
+        office = Office(engine.request_handler.get_context())
         atexit.register(office.close)
     return engine, place, office
 
@@ -68,11 +68,13 @@ def compare_twins(function, *args):
 
 def serve_request(frame, *, compiled):
     (engine, place, office), now = start_server(), monotonic()
-    compare_twins(read, place.store.segments, place.store.shared, frame, EPOCH, now, 99)
+    compare_twins(
+        serve_read, place.store.segments, place.store.shared, frame, EPOCH, now, 99
+    )
     request = r.request_of(frame)
     reply = office.ask(frame, b"route") if compiled and office else None
     assert reply is None or request is not None
-    replies = [reply or engine.answers.answer(b"route", frame, now)]
+    replies = [reply or engine.request_handler.answer(b"route", frame, now)]
     if replies == [None] and request and request.kind in r.WAITING_KINDS:
         effects = engine.serve(request, b"route", now)
         replies = [effect.frame for effect in effects if isinstance(effect, Respond)]

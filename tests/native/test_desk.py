@@ -7,7 +7,7 @@ from array import array
 import pytest
 
 from meshcache.clock import NEVER, monotonic, time_ns
-from meshcache.engine.requests.reads import read
+from meshcache.engine.requests.reads import serve_read
 from meshcache.hashing import PARTITION_SHIFT, PARTITIONS, key_hash
 from meshcache.host.stores import enter_private
 from meshcache.store.layout import (
@@ -77,7 +77,7 @@ def test_reads_are_answered_as_python_does(office, store):
     answers = [office.caller.take(1), *(office.caller.next() for _ in frames[1:])]
     for frame, answered in zip(frames, answers, strict=True):
         given = store.segments, store.shared, frame, EPOCH, monotonic(), MOST
-        expected, *counted = read.__wrapped__(*given)
+        expected, *counted = serve_read.__wrapped__(*given)
         counts = [a + b for a, b in zip(counts, counted, strict=True)]
         items, same = answer_of(answered).items, answer_of(expected).items
 

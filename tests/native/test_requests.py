@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.codec.envelope import MARK
-from meshcache.engine.requests.reads import read
+from meshcache.engine.requests.reads import serve_read
 from meshcache.errors import KeyRefused, SerializationError, ValueTooLarge
 from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.host.stores import enter_private
@@ -60,7 +60,7 @@ def test_an_answer_is_the_same(store, keys, most, noise):
     for frame in (asked, asked + noise, asked[:-1], noise, late, b"\2" + asked[1:]):
         given = store.segments, store.shared, frame, 8, NOW, most
 
-        assert read.__wrapped__(*given) == read(*given)
+        assert serve_read.__wrapped__(*given) == serve_read(*given)
 
 
 @given(
@@ -82,14 +82,14 @@ def test_what_takes_no_lease_is_answered_the_same(store, wants, most, noise):
     for frame in (asked, asked + noise, asked[:-1], request(TAKE, 7, 8, [noise])):
         given = store.segments, store.shared, frame, 8, NOW, most
 
-        assert read.__wrapped__(*given) == read(*given)
+        assert serve_read.__wrapped__(*given) == serve_read(*given)
 
 
 def test_a_value_that_is_stored_takes_no_lease(store):
     def answered(newer_than):
         asked = [terms(b"caller", 9.0, ()), want(KEYS[6], newer_than)]
         frame = request(TAKE, 7, 8, asked)
-        return read(store.segments, store.shared, frame, 8, NOW, 10**6)
+        return serve_read(store.segments, store.shared, frame, 8, NOW, 10**6)
 
     frame, *counts = answered(0)
     (item,) = answer_of(frame).items
@@ -99,7 +99,7 @@ def test_a_value_that_is_stored_takes_no_lease(store):
 
 def test_what_is_stored_is_in_the_answer(store):
     asked = request(READ, 7, 8, KEYS)
-    answered, hits, misses, away = read(
+    answered, hits, misses, away = serve_read(
         store.segments, store.shared, asked, 8, NOW, 10**6
     )
 
@@ -118,7 +118,7 @@ def test_nothing_leaks(store, check_leaks):
     asked = request(READ, 7, 8, KEYS)
     given = store.segments, store.shared, asked, 8, NOW, 10**6
 
-    check_leaks(lambda: read(*given))
+    check_leaks(lambda: serve_read(*given))
 
 
 # --- for this host's own readers -------------------------------------------------

@@ -12,8 +12,8 @@ from meshcache.codec.envelope import MARK, Envelope, Kind, unwrap
 from meshcache.codec.failure import Failure, encode_failure
 from meshcache.codec.values import codec
 from meshcache.engine.ops import (
-    Got,
     LoadKey,
+    ReadResult,
     Tier,
 )
 from meshcache.errors import LoadError, RecursiveLoad
@@ -49,7 +49,7 @@ def region():
 def found(stored, late=-100.0, version=7):
     """What an owner has: over its ttl for some seconds, and kept for 300."""
     expires = monotonic() - late + 300.0
-    return Got(stored, expires, version, Tier.PEER, None)
+    return ReadResult(stored, expires, version, Tier.PEER, None)
 
 
 def kept(value):
@@ -80,7 +80,7 @@ def go_on(steps, answer=None):
 
     Every `TAKE` finds a load in progress.
     """
-    if isinstance(answer, Got):
+    if isinstance(answer, ReadResult):
         answer = [
             [(HIT, answer.value, answer.version, 0, answer.expires - monotonic())]
         ]

@@ -7,10 +7,10 @@ import pytest
 import meshcache
 from meshcache.clock import NEVER
 from meshcache.engine.ops import (
-    ALONE,
+    UNSHARED_LOAD,
     Granted,
-    Here,
     LoadKey,
+    OwnerChanged,
     SelectUpstreams,
     Unresponsive,
 )
@@ -130,7 +130,7 @@ def test_a_host_that_is_silent_is_no_more_asked(runtime):
     ("ask", "lost"),
     [
         (read_one, None),
-        (acquire, ALONE),
+        (acquire, UNSHARED_LOAD),
     ],
 )
 def test_a_silent_host_costs_who_wants_one_key_one_time_out(runtime, ask, lost):
@@ -166,7 +166,7 @@ def test_a_load_waits_for_a_new_owner_but_not_for_a_silent_one(runtime, is_silen
     with pytest.raises(StopIteration) as done:
         steps.send(answer)
 
-    assert type(done.value.value) is (Granted if is_silent else Here)
+    assert type(done.value.value) is (Granted if is_silent else OwnerChanged)
 
 
 # --- answers that come before their invalidation ------------------------------------
@@ -210,9 +210,9 @@ def test_an_answer_that_is_older_than_an_invalidation_is_not_kept(runtime):
     stamps(runtime, 1)
     steps, _ = reading(runtime, KEYS[0])
     runtime.store.renew((5,))
-    runtime.upstreams.heard[5] = 3
+    runtime.upstreams.owner_generations[5] = 3
     with pytest.raises(StopIteration) as done:
         steps.send([[hit(b"old", 2)]])
 
     assert None is done.value.value[0].stamp
-    assert 3 == runtime.upstreams.heard[5]
+    assert 3 == runtime.upstreams.owner_generations[5]

@@ -80,7 +80,7 @@ def test_what_the_node_had_no_room_for_is_offered_again(monkeypatch):
         steps = changes.clear(region, region.bind())
 
         asked = next(steps)
-        assert changes.MAILBOX_RETRY_DELAY == steps.send(Closed(taken=False))
+        assert changes.MAILBOX_RETRY_DELAY == steps.send(Closed(accepted=False))
         assert asked == next(steps)
         with pytest.raises(StopIteration):
             steps.send(WriteResults((DONE,)))
@@ -96,7 +96,7 @@ def test_what_a_stopped_node_has_not_taken_was_not_done(monkeypatch):
         runtime.stop(0)
 
         with pytest.raises(PeerUnavailable) as raised:
-            steps.send(Closed(taken=False))
+            steps.send(Closed(accepted=False))
 
         assert not isinstance(raised.value, PeerTimeout)
 
@@ -183,7 +183,7 @@ def test_what_is_read_after_a_write_stays_near_until_somebody_else_writes(writin
 
     def hear(generation):
         words = generation, pack_digests(bytes([digest_of(hashed)]))
-        runtime.upstreams.written((hashed >> PARTITION_SHIFT,), words)
+        runtime.upstreams.invalidate_written((hashed >> PARTITION_SHIFT,), words)
 
     hear(9)
     assert after.stands

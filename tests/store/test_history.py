@@ -8,7 +8,10 @@ import pytest
 
 from meshcache import native
 from meshcache.clock import NEVER, time_ns
-from meshcache.engine.partitions.publisher import MANY, Readers
+from meshcache.engine.partitions.publisher import (
+    MAX_MESSAGE_PARTITIONS,
+    InvalidationPublisher,
+)
 from meshcache.hashing import PARTITION_SHIFT
 from meshcache.host.stores import enter_private
 from meshcache.store.history import DEPTH, History, unpack_hashes
@@ -107,11 +110,13 @@ def test_a_value_cached_or_read_halfway_through_a_write_is_dropped(store, step, 
 
 
 def test_invalidations_name_their_keys_unless_too_many_were_written(store):
-    readers = Readers(SimpleNamespace(node_id=b"id", epoch=1), store.shared)
+    readers = InvalidationPublisher(
+        SimpleNamespace(node_id=b"id", epoch=1), store.shared
+    )
     readers.add(b"route", 0.0)
 
     def sent_keys():
-        ((_, message),) = readers.look()
+        ((_, message),) = readers.collect_invalidations()
         assert (PARTITION,) == message.partitions
         assert store.shared.generations[PARTITION] == message.generations[0]
         return sorted(unpack_hashes(PARTITION, message.generations[1]))
@@ -122,6 +127,11 @@ def test_invalidations_name_their_keys_unless_too_many_were_written(store):
     assert [] == sent_keys()
     write(store, OTHER)
     assert [OTHER] == sent_keys()
-    store.renew_keys(partition << PARTITION_SHIFT for partition in range(MANY + 1))
-    sent = [(message.number, len(message.partitions)) for _, message in readers.look()]
-    assert [(4, MANY), (5, 1)] == sent
+    store.renew_keys(
+        partition << PARTITION_SHIFT for partition in range(MAX_MESSAGE_PARTITIONS + 1)
+    )
+    sent = [
+        (message.number, len(message.partitions))
+        for _, message in readers.collect_invalidations()
+    ]
+    assert [(4, MAX_MESSAGE_PARTITIONS), (5, 1)] == sent

@@ -78,17 +78,17 @@ class BackupReceiver:
             reply = yield from self._apply(request)
         else:
             reply = downgrade_applied((yield from self._apply(upgrade_push(request))))
-        if request.store not in self._core.holding.hosts():
+        if request.store not in self._core.ownership.hosts():
             # A draining owner must not conclude that its backups are lost: they are
             # about to be promoted.
             return Refused(request.rid, Reason.LEAVING)
         return reply
 
     def _assign(self, request: KeepCopies) -> Pauses[CopiesKept]:
-        holding, home = self._core.holding, home_of(request.store)
+        holding, home = self._core.ownership, home_of(request.store)
         wanted, fresh = {*unpack(request.partitions)}, {*unpack(request.fresh)}
         owned = {*members(held_by(holding.homes(), {home}))}
-        yield from holding.forget(owned - wanted, State.BACKUP)
+        yield from holding.drop(owned - wanted, State.BACKUP)
         if empty := owned & wanted & fresh:
             yield from holding.start_backups(empty, home)
         return CopiesKept(request.rid, self._find_kept(home).bits)
@@ -98,7 +98,7 @@ class BackupReceiver:
         checkpoint, is_current = self._checkpoints.get(home), False
         yield from store_blocks(core, request.blocks, State.BACKUP)
         if checkpoint is not None and checkpoint.rid == request.after:
-            is_current = yield from core.holding.mark_current(
+            is_current = yield from core.ownership.mark_current(
                 self._find_kept(home).partitions, checkpoint.generations
             )
         kept = self._find_kept(home)
@@ -110,9 +110,9 @@ class BackupReceiver:
 
     def _find_kept(self, home: bytes) -> _Kept:
         core, floors = self._core, self._core.store.shared.floors
-        state = floors.tobytes(), core.holding.hosts()
+        state = floors.tobytes(), core.ownership.hosts()
         if state != self._seen:
-            owners, by_owner = core.holding.homes(), dict[bytes, list[int]]()
+            owners, by_owner = core.ownership.homes(), dict[bytes, list[int]]()
             for partition in members(States(floors).backups):
                 by_owner.setdefault(owners[partition], []).append(partition)
             self._kept = {owner: _Kept(ps, pack(ps)) for owner, ps in by_owner.items()}

@@ -110,7 +110,7 @@ class BackupSender:
             self._backups.clear()
             self._seen = ()
             return
-        state = core.store.shared.floors.tobytes(), core.holding.hosts()
+        state = core.store.shared.floors.tobytes(), core.ownership.hosts()
         if state != self._seen:
             self._choose_hosts(resume=not self._seen)
             self._seen = state
@@ -120,7 +120,10 @@ class BackupSender:
 
     def _choose_hosts(self, *, resume: bool) -> None:
         core, ledger = self._core, self._core.recovery.ledger
-        heirs, wanted = core.holding.heirs(core.me.home), dict[bytes, dict[int, int]]()
+        heirs, wanted = (
+            core.ownership.find_successors(core.me.home),
+            dict[bytes, dict[int, int]](),
+        )
         for partition in members(States(core.store.shared.floors).held):
             if heir := heirs[partition]:
                 wanted.setdefault(heir, {})[partition] = ledger.read_stamp(partition)
@@ -178,7 +181,7 @@ class BackupSender:
         if (has_data or not backup.agreed) and backup.behind_since == NEVER:
             backup.behind_since = core.now
             self._record_lag()
-        peer = next((p for p in core.peers.of(backup.home) if p.usable), None)
+        peer = next((p for p in core.peers.list_on_host(backup.home) if p.usable), None)
         if peer is None:
             return
         backup.busy, was_idle, backup.idle = True, backup.idle, False
@@ -289,7 +292,7 @@ class BackupSender:
             backup.agreed &= reply.digest == crc32(backup.kept_bits)
             self._acknowledge(backup, push)
 
-        self._calls.ask(peer, build, on_reply)
+        self._calls.request(peer, build, on_reply)
 
     def _acknowledge(self, backup: Backup, push: _Push) -> None:
         backup.acknowledge(push.cursors)

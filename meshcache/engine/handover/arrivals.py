@@ -19,7 +19,7 @@ from functools import partial
 from typing import Final, final
 
 from meshcache.engine.core import Core
-from meshcache.engine.effects import Retabled
+from meshcache.engine.effects import TableChanged
 from meshcache.engine.handover.backfill import Backfill, fetch_missing
 from meshcache.engine.handover.merging import Release, can_merge, has_reunited
 from meshcache.engine.handover.promotion import Promotions
@@ -80,13 +80,15 @@ class Arrivals:
     def reconcile(self) -> None:
         """Fetch missing partitions, and offer misplaced ones to their owners."""
         core = self._core
-        review = core.holding.review()
+        review = core.ownership.review()
         self._silent_since = {
-            home: at for home, at in self._silent_since.items() if core.peers.of(home)
+            home: at
+            for home, at in self._silent_since.items()
+            if core.peers.list_on_host(home)
         }
         self._offer()
-        if not review.missing and not core.holding.opened:
-            core.holding.settle()  # An observer's host has none, and waits for none.
+        if not review.missing and not core.ownership.opened:
+            core.ownership.mark_opened()  # An observer's host owns no partitions.
         known = {
             p for backfill in self._backfills.values() for p in backfill.merge.histories
         }
@@ -123,12 +125,12 @@ class Arrivals:
         homes = {peer.member.home for peer in self._core.peers}
         known = {int.from_bytes(home[:8], "big") for home in homes}
         mine = self._core.store.shared.host
-        return self._core.holding.hosts().keys() <= known | {mine}
+        return self._core.ownership.hosts().keys() <= known | {mine}
 
     def _remove_leftovers(self, missing: list[int]) -> Pauses[None]:
         """Remove the old entries of partitions that return to this host."""
         core = self._core
-        yield from core.holding.forget(missing, State.LEAVING, State.PRECOPY)
+        yield from core.ownership.drop(missing, State.LEAVING, State.PRECOPY)
         floors = core.store.shared.floors
         if self._list_hosts() and any(
             floors[partition] == CLOSED for partition in missing
@@ -172,7 +174,9 @@ class Arrivals:
         if not peers:
             gather.put(0, set())
         ours = (
-            {*core.holding.ours()} - self._promotions.in_progress if merging else asked
+            {*core.ownership.list_assigned()} - self._promotions.in_progress
+            if merging
+            else asked
         )
         for index, peer in enumerate(peers):
             wanted = ours if peer.member.home in merging else asked
@@ -232,7 +236,7 @@ class Arrivals:
 
         def received(opened: list[int]) -> None:
             core.counters.partitions_moved += len(opened)
-            core.routes.told(opened, core.me.home)
+            core.routes.record_owner(opened, core.me.home)
             self._backfills[home] = (
                 backfill  # Its earlier lanes may have ended meanwhile.
             )
@@ -259,27 +263,27 @@ class Arrivals:
             p for backfill in self._backfills.values() for p in backfill.merge.histories
         }
         refused = set[int]().union(*refusals) & asked
-        free, review = asked - given - refused, core.holding.review()
+        free, review = asked - given - refused, core.ownership.review()
         lost = [p for p in review.arriving if p in free]
         empty = [p for p in review.missing if p in free]
 
         def opened(moved: list[int]) -> None:
             core.counters.partitions_moved += len(moved)
             if not refused or core.now > self._settle_by:
-                core.holding.settle()
+                core.ownership.mark_opened()
             if refused:
                 self._retry_later()
             else:
                 self._claiming, self._retry_delay = False, RETRY_DELAY
                 self._merging -= self._backfills.keys()
                 self._release_role()
-            core.out.append(Retabled(core.table))
+            core.out.append(TableChanged(core.table))
 
         def steps() -> Pauses[list[int]]:
             # The host that had the rest of these is gone, and so is their history.
             unknown = WriteHistory(core.store.new_version(core.wall_ns))
-            yield from core.holding.arrived(dict.fromkeys(lost, unknown))
-            return (yield from core.holding.open(empty))
+            yield from core.ownership.finish_arrival(dict.fromkeys(lost, unknown))
+            return (yield from core.ownership.open(empty))
 
         core.run(steps(), opened, self._retry_later)
 
@@ -305,18 +309,18 @@ class Arrivals:
 
     def _offer(self) -> None:
         """Tell owners that this host still has entries of their partitions."""
-        core, review = self._core, self._core.holding.review()
-        if not review.strays and not review.leaving:
+        core, review = self._core, self._core.ownership.review()
+        if not review.misplaced and not review.leaving:
             self._offer_at = core.now + OFFER_DELAY
             return
-        urgent = bool(review.strays) and has_reunited(core)
+        urgent = bool(review.misplaced) and has_reunited(core)
         if urgent and not self._offer_due:
             self._offer_due = True
             core.timers.at(core.now + OFFER_INTERVAL, self._offer_again)
         if not (urgent or core.now >= self._offer_at) or not can_merge(core):
             return
-        owners = core.holding.homes()
-        homes = {owners[p] for p in review.strays}
+        owners = core.ownership.homes()
+        homes = {owners[p] for p in review.misplaced}
         # An owner that had its own copy does not notice if a release was lost.
         released = {owners[p] for p in review.leaving}
         for peer in self._list_hosts():
@@ -334,7 +338,7 @@ class Arrivals:
         The host repeats its offer.
         """
         core = self._core
-        if core.holding.review().missing or core.outbox.must_discard:
+        if core.ownership.review().missing or core.outbox.must_discard:
             return
         mover = self._core.find_role_holder(Part.MOVER)
         if mover is not None:
@@ -368,9 +372,9 @@ class Arrivals:
             taken = pack(histories.keys() - backfill.failed)
             backfill.send(PartitionsTaken(core.store.shared.host, taken))
             self._release_role()
-            core.out.append(Retabled(core.table))
+            core.out.append(TableChanged(core.table))
 
-        steps = core.holding.arrived(
+        steps = core.ownership.finish_arrival(
             histories, backfill.merge.gaps, unfinished=unfinished
         )
         core.run(steps, done, self._retry_later)

@@ -85,7 +85,9 @@ class Backfill(Follower):
         yield from self.store(data.blocks)
         if data.cursor.scan == SNAPSHOT_DONE:
             core = self.core
-            if not any(peer.member.revision for peer in core.peers.of(self.home)):
+            if not any(
+                peer.member.revision for peer in core.peers.list_on_host(self.home)
+            ):
                 # Revision 0 ends its shutdown unless it sees partitions finish.
                 self.send(
                     PartitionsTaken(core.store.shared.host, pack(lane.partitions))
@@ -150,7 +152,7 @@ def fetch_missing(
         then()
         return
     if (mover := core.find_role_holder(Part.MOVER)) is not None:
-        calls.ask(mover, partial(FetchKeys, keys=missing), lambda _reply: then())
+        calls.request(mover, partial(FetchKeys, keys=missing), lambda _reply: then())
         return
 
     def on_reply(home: bytes, done: Callable[[], None], reply: Answer | None) -> None:
@@ -167,7 +169,7 @@ def fetch_missing(
         done = partial(gather.put, index, None)
         if peer is not None and wanted:
             request = partial(FetchLeft, keys=wanted)
-            calls.ask(peer, request, partial(on_reply, home, done))
+            calls.request(peer, request, partial(on_reply, home, done))
         else:
             done()
     gather.put(0, None)

@@ -77,12 +77,12 @@ class Departures:
     def _release(self, request: ClaimPartitions) -> Pauses[Data]:
         """Release the partitions that this host, too, assigns to the caller."""
         core, asked = self._core, unpack(request.partitions)
-        owners, home = core.holding.homes(), home_of(request.store)
-        if not core.peers.of(home):
+        owners, home = core.ownership.homes(), home_of(request.store)
+        if not core.peers.list_on_host(home):
             home = b"unknown"  # The reply depends on its revision. It will ask again.
         refused = pack(p for p in asked if owners[p] != home)
         theirs = [p for p in asked if owners[p] == home]
-        given = yield from core.holding.give(theirs, core.wall_ns)
+        given = yield from core.ownership.release(theirs, core.wall_ns)
         # The new owner does not know this host's subscribers.
         core.send_invalidations()
         core.counters.partitions_moved += len(given)
@@ -103,7 +103,7 @@ class Departures:
 
     def on_taken(self, message: PartitionsTaken) -> None:
         """Drop the partitions that have arrived at their new owner."""
-        core, owners = self._core, self._core.holding.homes()
+        core, owners = self._core, self._core.ownership.homes()
         home = home_of(message.store)
         theirs = [p for p in unpack(message.partitions) if owners[p] == home]
-        core.run(core.holding.forget(theirs), lambda _done: None)
+        core.run(core.ownership.drop(theirs), lambda _done: None)

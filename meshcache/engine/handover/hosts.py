@@ -12,12 +12,12 @@ from typing import Final, final
 
 from meshcache.clock import version_at
 from meshcache.engine.core import Core
-from meshcache.engine.effects import Retabled
+from meshcache.engine.effects import TableChanged
 from meshcache.engine.handover.arrivals import Arrivals
 from meshcache.engine.handover.joining import Joining
 from meshcache.engine.handover.merging import find_unmerged
 from meshcache.engine.handover.probation import Probation
-from meshcache.engine.partitions.publisher import BEAT
+from meshcache.engine.partitions.publisher import HEARTBEAT_INTERVAL
 from meshcache.membership.machine import Swim
 from meshcache.store.store import Pauses
 
@@ -25,7 +25,7 @@ __all__ = ["Hosts"]
 
 DISCOVERY_POLL_INTERVAL: Final = 0.02
 
-UNHEARD_TIMEOUT: Final = 10.0
+UNSEEN_HOST_TIMEOUT: Final = 10.0
 """Seconds after which a new node drops a listed host that it has never met."""
 
 SIBLING_LAG: Final = 2.0
@@ -57,10 +57,10 @@ class Hosts:
     ) -> None:
         self._core = core
         self._arrivals = arrivals
-        self._wake_courier = wake_courier
+        self._wake_replayer = wake_courier
         self.joining: Final = Joining(core, swim)
         self._probation = probation
-        self._heard: set[int] = set()
+        self._seen: set[int] = set()
         self._dropped: dict[int, float] = {}
         self._changing = False
         core.timers.at(core.now, self._poll_discovery)
@@ -74,64 +74,65 @@ class Hosts:
         return hosts
 
     def _poll_discovery(self, now: float) -> None:
-        self.look()
-        if self._core.holding.opened:
+        self.reconcile()
+        if self._core.ownership.opened:
             # A sibling may have opened the store, and that notifies nobody here.
-            self._core.out.append(Retabled(self._core.table))
+            self._core.out.append(TableChanged(self._core.table))
         else:
             self._core.timers.at(now + DISCOVERY_POLL_INTERVAL, self._poll_discovery)
 
-    def look(self) -> None:
+    def reconcile(self) -> None:
         """Record which hosts have come and gone, and start the work that follows."""
         core = self._core
-        self._wake_courier()
-        busy = self._changing or core.leaving or core.retabling
+        self._wake_replayer()
+        busy = self._changing or core.leaving or core.recomputing
         if busy or not self.joining.is_finished() or self._probation.end_if_due():
             return
-        hosts, known = self.weights(), core.holding.hosts()
-        gone = {store for store in self._heard if store not in hosts}
-        if core.now - core.born > UNHEARD_TIMEOUT:
+        hosts, known = self.weights(), core.ownership.hosts()
+        gone = {store for store in self._seen if store not in hosts}
+        if core.now - core.started_at > UNSEEN_HOST_TIMEOUT:
             # A sibling may have listed a host that this node is about to meet.
             cursors = core.outbox.cursors.read()
             gone |= {
                 s
                 for s in known.keys() - hosts.keys()
-                if s not in cursors or core.now > cursors[s].met_at + UNHEARD_TIMEOUT
+                if s not in cursors
+                or core.now > cursors[s].met_at + UNSEEN_HOST_TIMEOUT
             }
         # Listing a host again that a sibling has dropped would abort its handover.
-        dropped = (self._heard & hosts.keys()) - known.keys()
+        dropped = (self._seen & hosts.keys()) - known.keys()
         self._dropped = {store: self._dropped.get(store, core.now) for store in dropped}
-        self._heard = set(hosts)
+        self._seen = set(hosts)
         for store, since in self._dropped.items():
             if core.now < since + SIBLING_LAG:
                 del hosts[store]
-        for store in core.contacts.keys() - known.keys() - self._heard:
+        for store in core.contacts.keys() - known.keys() - self._seen:
             del core.contacts[store]
         come = {store: w for store, w in hosts.items() if known.get(store, 0) < w}
-        if core.holding.opened and not come and not gone & set(known):
+        if core.ownership.opened and not come and not gone & set(known):
             self._arrivals.reconcile()
             return
         self._changing = True
 
         def done(_none: None) -> None:
             self._changing = False
-            self._wake_courier()
+            self._wake_replayer()
             self._arrivals.reconcile()
-            core.out.append(Retabled(core.table))
+            core.out.append(TableChanged(core.table))
 
         def stuck() -> None:
             self._changing = False
-            self._heard = (self._heard | gone) - come.keys()
-            core.timers.at(core.now + BEAT, lambda _now: self.look())
+            self._seen = (self._seen | gone) - come.keys()
+            core.timers.at(core.now + HEARTBEAT_INTERVAL, lambda _now: self.reconcile())
 
         core.run(self._change(hosts, gone), done, stuck)
 
     def _change(self, hosts: dict[int, int], gone: set[int]) -> Pauses[None]:
         core = self._core
-        lost = gone & core.holding.hosts().keys() - {core.store.shared.host}
+        lost = gone & core.ownership.hosts().keys() - {core.store.shared.host}
         for store in lost:
             self._record_loss(store)
-        yield from core.holding.change(
+        yield from core.ownership.update_hosts(
             hosts,
             gone,
             lambda present: core.outbox.track_hosts(
@@ -139,17 +140,17 @@ class Hosts:
             ),
         )
         if lost:
-            yield from core.holding.restart_histories(core.wall_ns)
+            yield from core.ownership.restart_histories(core.wall_ns)
 
     def _record_loss(self, store: int) -> None:
         core, last_contact = self._core, self._last_contact(store)
         version = version_at(int(last_contact * 1e9) + core.wall_offset_ns)
-        core.recovery.lineage.add_gap(core.holding.list_owned(store), version, store)
+        core.recovery.lineage.add_gap(core.ownership.list_owned(store), version, store)
         unmerged = find_unmerged(core, store, last_contact)
 
         def invalidate(_now: float) -> None:
             steps = core.outbox.queue_partitions(unmerged, core.clock)
-            core.run(steps, lambda _: self._wake_courier())
+            core.run(steps, lambda _: self._wake_replayer())
 
         if unmerged:
             invalidate(core.now)

@@ -15,7 +15,7 @@ from typing import Final, final
 
 from meshcache.clock import NEVER
 from meshcache.engine.core import FOUNDER_HEAD_START, Core
-from meshcache.engine.effects import Retabled
+from meshcache.engine.effects import TableChanged
 from meshcache.membership.machine import Swim
 
 __all__ = ["FOUNDING_TIMEOUT", "Joining"]
@@ -44,9 +44,9 @@ class Joining:
     def searching(self) -> bool:
         """Whether no owner has been found within a request timeout. Thread-safe."""
         core = self._core
-        if not core.holding.opened:
+        if not core.ownership.opened:
             return self._overdue
-        return not core.holding.has_cluster and not core.peers  # A lone observer.
+        return not core.ownership.has_cluster and not core.peers  # A lone observer.
 
     def expect(self, addresses: set[str], *, resolved: bool = True) -> None:
         """Take the addresses of other hosts, and whether every lookup has answered."""
@@ -63,23 +63,27 @@ class Joining:
     def is_finished(self) -> bool:
         """Return whether this node may decide which partitions its host holds."""
         core = self._core
-        finished = core.holding.opened or self._knows_cluster()
-        late = core.now - core.born >= max(
+        finished = core.ownership.opened or self._knows_cluster()
+        late = core.now - core.started_at >= max(
             core.config.request_timeout, FOUNDER_HEAD_START
         )
         if late and not finished and not self._overdue:
-            core.out.append(Retabled(core.table))  # Wakes the thread that is starting.
+            core.out.append(
+                TableChanged(core.table)
+            )  # Wakes the thread that is starting.
         self._overdue = late and not finished
         return finished
 
     def _knows_cluster(self) -> bool:
         core = self._core
-        age, timeout = core.now - core.born, core.config.request_timeout
+        age, timeout = core.now - core.started_at, core.config.request_timeout
         others = (
             peer.member for peer in core.peers if peer.member.home != core.me.home
         )
         if any(other.weight or other.address in self._dialled_at for other in others):
-            self._met_at = min(self._met_at, core.born if age < timeout else core.now)
+            self._met_at = min(
+                self._met_at, core.started_at if age < timeout else core.now
+            )
         if not core.founder and age < FOUNDER_HEAD_START:
             return False
         silent = self._dialled_at.keys() - self._swim.reached_addresses()

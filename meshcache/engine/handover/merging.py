@@ -39,7 +39,7 @@ __all__ = [
 REUNION_TIMEOUT: Final = 3.0
 """Seconds that a merge waits for backlogs, and for the other hosts of a split."""
 
-SAME_SPLIT: Final = 30.0
+SAME_SPLIT_WINDOW: Final = 30.0
 """Hosts that disappeared within these seconds may have been lost in the same split."""
 
 CONTACT_MARGIN: Final = 1.5
@@ -95,7 +95,7 @@ def encode_release(
     gaps = lineage.list_gaps(partitions, partial(_was_missed, core, receiver))
     version = core.store.new_version(core.wall_ns)
     head = rid, version, pack(partitions), refused
-    peers = core.peers.of(home_of(receiver))
+    peers = core.peers.list_on_host(home_of(receiver))
     if not peers or not all(peer.member.revision for peer in peers):
         widened = widen_by_gaps(histories, gaps).values()
         removed = [min(max(h.horizon, h.last_write), version) for h in widened]
@@ -108,7 +108,7 @@ def encode_release(
 
 def _was_missed(core: Core, other: int, version: int, lost_owner: int) -> bool:
     """Return whether a lost owner was still running while *other* was out of reach."""
-    if lost_owner == other or lost_owner in core.holding.hosts():
+    if lost_owner == other or lost_owner in core.ownership.hosts():
         return False
     cursor = core.outbox.cursors.read().get(other)
     if cursor is None:
@@ -139,7 +139,7 @@ def can_merge(core: Core) -> bool:
     return not core.outbox.must_discard and all(
         cursor.synced
         and not cursor.behind
-        and not any(abs(cursor.lost_at - at) < SAME_SPLIT for at in lost)
+        and not any(abs(cursor.lost_at - at) < SAME_SPLIT_WINDOW for at in lost)
         for cursor in _list_newly_met(core)
     )
 
@@ -153,9 +153,13 @@ def contact_after_reunion(core: Core, calls: Calls) -> None:
     for cursor in (
         present if merged_at <= core.now < merged_at + REUNION_TIMEOUT else ()
     ):
-        peers = [peer for peer in core.peers.of(home_of(cursor.store)) if peer.usable]
+        peers = [
+            peer
+            for peer in core.peers.list_on_host(home_of(cursor.store))
+            if peer.usable
+        ]
         if peers and core.contacts.get(cursor.store, 0.0) < merged_at:
-            calls.ask(peers[0], GetTableEpoch, lambda _answer: None)
+            calls.request(peers[0], GetTableEpoch, lambda _answer: None)
 
 
 def find_unmerged(core: Core, lost: int, last_contact: float) -> list[int]:
@@ -166,7 +170,7 @@ def find_unmerged(core: Core, lost: int, last_contact: float) -> list[int]:
     """
     cursors = core.outbox.cursors.read()
     dead = cursors.get(lost)
-    if dead is None or core.peers.of(home_of(lost)):
+    if dead is None or core.peers.list_on_host(home_of(lost)):
         return []
     # A host may be returning in the same change that drops the dead one.
     owners = {member.store for member in core.table.members}
@@ -185,7 +189,7 @@ def find_unmerged(core: Core, lost: int, last_contact: float) -> list[int]:
         if c.met_at > last_contact
         or core.contacts.get(c.store, 0.0) > last_contact + CONTACT_MARGIN
     ]
-    return core.holding.list_owned(lost, excluding=returned) if returned else []
+    return core.ownership.list_owned(lost, excluding=returned) if returned else []
 
 
 @final
@@ -214,7 +218,9 @@ class Merge:
         """Own the released partitions, and discard what the sender may have written."""
         core, floors = self._core, self._core.store.shared.floors
         held = [p for p in release.histories if floors[p] < LEAVING_BIT]
-        alive = core.holding.hosts()  # The sender may not have met them all again yet.
+        alive = (
+            core.ownership.hosts()
+        )  # The sender may not have met them all again yet.
         unknown = [gap for gap in release.gaps if gap.store not in alive]
         theirs = widen_by_gaps(release.histories, unknown)
         self._their_writes |= theirs
@@ -232,11 +238,11 @@ class Merge:
                 self._discarded.add(hashed)
             return suspect
 
-        opened = yield from core.holding.receive(release.histories, release.version)
+        opened = yield from core.ownership.receive(release.histories, release.version)
         written = [
             partition for partition in held if theirs[partition] is not NO_WRITES
         ]
-        yield from core.holding.discard(written, is_suspect, lambda: core.clock)
+        yield from core.ownership.discard(written, is_suspect, lambda: core.clock)
         self.histories.update(release.histories)
         self.gaps.update(release.gaps)
         return opened

@@ -41,7 +41,7 @@ class Probation:
             return False
         core = self._core
         owners = {member.home for member in core.table.members}
-        lasted = core.now >= core.born + PROBATION_SECONDS
+        lasted = core.now >= core.started_at + PROBATION_SECONDS
         if lasted or not owners or core.me.home in owners:
             self.end()
         return not self.weight

@@ -19,11 +19,11 @@ from itertools import chain, takewhile
 from typing import Final, final
 
 from meshcache.engine.core import Core
-from meshcache.engine.effects import Retabled
+from meshcache.engine.effects import TableChanged
 from meshcache.engine.handover.merging import Release
 from meshcache.engine.legacy.handover import downgrade_open, upgrade_reply
 from meshcache.engine.partitions.peers import Peer
-from meshcache.engine.partitions.routes import together
+from meshcache.engine.partitions.routes import group_of
 from meshcache.engine.replication.follower import (
     RETRY_DELAY,
     Follower,
@@ -78,7 +78,7 @@ class Promotions:
         """Start the streams for those partitions that have one holder; call *then*."""
         core, wanted = self._core, partitions - self._failed
         self._failed.clear()
-        if {peer.member.store for peer in peers} <= core.holding.hosts().keys():
+        if {peer.member.store for peer in peers} <= core.ownership.hosts().keys():
             # No host is draining, so the owners of backups are dead.
             wanted = {p for p in wanted if core.store.shared.floors[p] == CLOSED}
         if not wanted or not peers:
@@ -88,7 +88,7 @@ class Promotions:
         def on_replies(replies: tuple[StreamOpened | None, ...]) -> None:
             held = [paired(r.partitions, r.stamps) if r else {} for r in replies]
             holders = Counter(filter(wanted.__contains__, chain(*held)))
-            known_at = core.born + GOSSIP_ROUNDS * core.config.gossip_interval
+            known_at = core.started_at + GOSSIP_ROUNDS * core.config.gossip_interval
             for peer, reply, stamps in zip(peers, replies, held, strict=True):
                 sole = {p: stamp for p, stamp in stamps.items() if holders[p] == 1}
                 if reply and sole and peer.member.revision:
@@ -126,7 +126,7 @@ class Promotions:
 
         build = OpenStream if peer.member.revision else downgrade_open
         request = partial(build, store=core.store.shared.host, partitions=bits)
-        self._calls.ask(peer, request, on_reply, avoided_too=is_draining)
+        self._calls.request(peer, request, on_reply, avoided_too=is_draining)
 
     def abandon(self, partitions: Iterable[int]) -> None:
         """Leave *partitions* to be claimed without a replica."""
@@ -163,7 +163,7 @@ class _Replica(Follower):
         core, cursors = self.core, opened.cursors
         backups = self._stamps.keys() & unpack(opened.backed_up)
         backups -= self._find_dropped(backups, State.BACKUP)
-        empty = yield from core.holding.prepare(self._stamps.keys() - backups)
+        empty = yield from core.ownership.start_precopies(self._stamps.keys() - backups)
         for segment, partitions in split_by_segment(backups, len(cursors)).items():
             self.lanes.append(Lane(partitions, State.BACKUP, cursors[segment]))
         for partitions in split_by_segment(empty, len(cursors)).values():
@@ -172,7 +172,7 @@ class _Replica(Follower):
 
     def _find_dropped(self, partitions: Iterable[int], state: State) -> set[int]:
         """Return the partitions whose replica is gone, or no longer needed."""
-        core, owners = self.core, self.core.holding.homes()
+        core, owners = self.core, self.core.ownership.homes()
         floors, home = core.store.shared.floors, core.me.home
         return {
             p
@@ -199,16 +199,16 @@ class _Replica(Follower):
         core = self.core
         histories, gaps, version = Release.decode(released, core.wall_ns)
         histories = {p: histories[p] for p in lane.release if p in histories}
-        taken = yield from core.holding.promote(histories, gaps, version, lane.state)
+        taken = yield from core.ownership.promote(histories, gaps, version, lane.state)
         if taken:
-            core.routes.told(taken, core.me.home)
+            core.routes.record_owner(taken, core.me.home)
             core.store.tell_watchers()  # Subscribers learn the new owner from this.
             core.counters.partitions_moved += len(taken)
             core.counters.backups_promoted += len(taken) * (lane.state is State.BACKUP)
             self._promotions.in_progress.difference_update(taken)
             lane.remove(taken)
             self.send(PartitionsTaken(core.store.shared.host, pack(taken)))
-            core.out.append(Retabled(core.table))
+            core.out.append(TableChanged(core.table))
         failed = lane.release.keys() - set(taken)
         if refused := unpack(released.refused):
             self._refused_at = self._refused_at or core.now
@@ -228,5 +228,5 @@ class _Replica(Follower):
 
 def _find_first_group(partitions: list[int]) -> list[int]:
     """Return the first of the sorted *partitions* that change owners together."""
-    first = together(partitions[0])
-    return list(takewhile(lambda partition: together(partition) == first, partitions))
+    first = group_of(partitions[0])
+    return list(takewhile(lambda partition: group_of(partition) == first, partitions))

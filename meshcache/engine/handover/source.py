@@ -122,12 +122,12 @@ class StreamSource:
 
     def _release(self, request: ReadStream) -> Pauses[PartitionsReleased]:
         """Stop serving partitions, so that the rest of the log is their final state."""
-        core, owners = self._core, self._core.holding.homes()
+        core, owners = self._core, self._core.ownership.homes()
         asked, home = paired(request.release, request.stamps), home_of(request.store)
-        if not core.peers.of(home):
+        if not core.peers.list_on_host(home):
             raise Stuck  # A sibling has met the follower. It will ask again.
         stamps = {p: stamp for p, stamp in asked.items() if owners[p] == home}
-        given = yield from core.holding.release_replicated(stamps)
+        given = yield from core.ownership.release_replicated(stamps)
         # The new owner does not know this host's subscribers.
         core.send_invalidations()
         core.counters.partitions_moved += len(given)

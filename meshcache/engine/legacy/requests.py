@@ -113,7 +113,7 @@ class LegacyClient:
         """Withdraw a load whose caller has stopped waiting, with any lease for it."""
         if ticket in self._loads:
             peer, rid = self._loads.pop(ticket)
-            self._calls.forget(rid)
+            self._calls.cancel(rid)
             self._core.send(peer, Cancel(rid))
 
     def _encode_request(self, op: LegacyRequest, epoch: int, rid: int) -> Data:
@@ -190,7 +190,7 @@ class LegacyServer:
         if isinstance(message, FetchKeys):
             self._waiting.read(message.keys, partial(self._reply_keys, route, message))
             return
-        self._core.readers.add(route, self._core.now)  # A `Load` also subscribes.
+        self._core.publisher.add(route, self._core.now)  # A `Load` also subscribes.
         terms = Terms(message.caller, message.budget_ms / 1000, message.tags)
         name = "" if message.chain else message.loader
         loader = LoaderName(name, message.loader_version)

@@ -67,7 +67,7 @@ class Leases:
 
     def _notify_owner(self, load: EndLoad) -> None:
         core, lease = self._core, (load.store, load.lease, load.key)
-        peers = core.peers.of(home_of(load.store))
+        peers = core.peers.list_on_host(home_of(load.store))
         if not peers:
             return
         peer = next((peer for peer in peers if peer.usable), peers[0])

@@ -67,7 +67,11 @@ class Backlogs:
         for store in self._created_at.keys() - {cursor.store for cursor in cursors}:
             del self._created_at[store]
         for cursor in cursors:
-            peers = [p for p in self._core.peers.of(home_of(cursor.store)) if p.usable]
+            peers = [
+                p
+                for p in self._core.peers.list_on_host(home_of(cursor.store))
+                if p.usable
+            ]
             if peers and cursor.store not in self._sending:
                 self._sending.add(cursor.store)
                 self._send_next(cursor, self._core.rng.choice(peers))
@@ -159,7 +163,7 @@ class Backlogs:
             done(isinstance(answer, InvalidationsApplied))
 
         body = core.store.shared.host, delivery, 0, tuple(records)
-        self._calls.ask(
+        self._calls.request(
             peer, lambda rid, epoch: ApplyInvalidations(rid, epoch, *body), answered
         )
 
@@ -176,4 +180,4 @@ class Backlogs:
         )
         for index, record in enumerate(records):
             message = partial(make_legacy_message, record)
-            self._calls.ask(peer, message, partial(gather.put, index))
+            self._calls.request(peer, message, partial(gather.put, index))

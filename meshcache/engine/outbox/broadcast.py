@@ -30,7 +30,7 @@ from meshcache.wire.recovery import (
     Scope,
 )
 
-__all__ = ["Broadcasting", "make_legacy_message"]
+__all__ = ["BroadcastCall", "make_legacy_message"]
 
 RETRY_DELAY: Final = 0.02
 
@@ -44,7 +44,7 @@ def make_legacy_message(record: Invalidation, rid: int, epoch: int) -> Data:
 
 
 @final
-class Broadcasting:
+class BroadcastCall:
     """One broadcast in progress. Confined to the driver thread."""
 
     def __init__(self, core: Core, calls: Calls, ticket: Ticket, op: Broadcast) -> None:
@@ -60,7 +60,7 @@ class Broadcasting:
 
     def start(self) -> None:
         """Run both rounds, and complete the ticket with the hosts that were missed."""
-        if self._core.holding.has_cluster:
+        if self._core.ownership.has_cluster:
             self._run_round(self._start_second_round)
         else:
             unknown = Unreached("the cluster (no seed has answered)", unknown=False)
@@ -82,14 +82,14 @@ class Broadcasting:
 
     def _is_owner(self, home: bytes) -> bool:
         """Return whether a host must confirm. One that has gone gets a backlog."""
-        if any(peer.member.weight for peer in self._core.peers.of(home)):
+        if any(peer.member.weight for peer in self._core.peers.list_on_host(home)):
             return True
-        return int.from_bytes(home[:8]) in self._core.holding.hosts()
+        return int.from_bytes(home[:8]) in self._core.ownership.hosts()
 
     def _run_round(self, done: Callable[[], None]) -> None:
         core = self._core
         # The store may list hosts that this process has not met yet.
-        homes = {*map(home_of, core.holding.hosts())}
+        homes = {*map(home_of, core.ownership.hosts())}
         homes |= {peer.member.home for peer in core.peers}
         homes -= {core.me.home, *self._missed}
         if not homes:
@@ -103,7 +103,9 @@ class Broadcasting:
     def _send(self, home: bytes, done: Callable[[], None], *, unsure: bool) -> None:
         """Send to one node of a host, and retry with any of them until the deadline."""
         core = self._core
-        peer = max(core.peers.of(home), key=lambda peer: peer.usable, default=None)
+        peer = max(
+            core.peers.list_on_host(home), key=lambda peer: peer.usable, default=None
+        )
 
         def answered(answer: Answer) -> None:
             if isinstance(answer, InvalidationsApplied):
@@ -114,7 +116,10 @@ class Broadcasting:
                 lost(Loss.AVOIDED)
 
         def lost(why: Loss) -> None:
-            unknown, peers = unsure or why is not Loss.AVOIDED, core.peers.of(home)
+            unknown, peers = (
+                unsure or why is not Loss.AVOIDED,
+                core.peers.list_on_host(home),
+            )
             waits = self._patient or not peers or not all(p.avoided for p in peers)
             if (
                 waits

@@ -38,7 +38,7 @@ class Deletes:
         by_owner: dict[Peer | None, list[Item]] = {None: []}  # None is this host.
         for key in keys:
             hashed = key_hash(key)
-            peer = None if core.store.takes(hashed) else core.peer_of(hashed)
+            peer = None if core.store.takes(hashed) else core.find_owner_peer(hashed)
             if peer is not None or core.store.takes(hashed):
                 by_owner.setdefault(peer, []).append(Item(key, b"", 0))
         gather = Gather[None](len(by_owner), None, lambda _: done(deleted))
@@ -50,7 +50,7 @@ class Deletes:
                     deleted.add(item.key)
                     core.store.renew_keys([key_hash(item.key)])
                 elif result.status is Status.NOT_OWNER and peer is not None:
-                    core.moved(key_hash(item.key), peer.member.home)
+                    core.follow_redirect(key_hash(item.key), peer.member.home)
             gather.put(index, None)
 
         budget_ms = int(core.config.request_timeout * 1000)
@@ -61,7 +61,7 @@ class Deletes:
             if peer is None:
                 self._execute(write(0, 0), partial(record, index, None))
             else:
-                self._calls.ask(peer, write, partial(record, index, peer))
+                self._calls.request(peer, write, partial(record, index, peer))
 
     def serve(self, route: Route, message: Write) -> None:
         """Execute another host's deletes, or any write of a peer of revision 0."""

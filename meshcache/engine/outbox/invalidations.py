@@ -12,10 +12,10 @@ from meshcache.engine.ops import (
     OutboxOperation,
     Ticket,
 )
-from meshcache.engine.outbox.broadcast import Broadcasting
+from meshcache.engine.outbox.broadcast import BroadcastCall
 from meshcache.engine.outbox.deletes import Deletes
 from meshcache.engine.outbox.receiver import serve_invalidations, serve_legacy
-from meshcache.engine.outbox.replay import Courier
+from meshcache.engine.outbox.replay import Replayer
 from meshcache.engine.outbox.replicas import delete_replicas, serve_delete
 from meshcache.engine.requests.calls import Calls
 from meshcache.store.recovery.outbox import Word
@@ -37,19 +37,19 @@ class Invalidations:
     def __init__(self, core: Core, calls: Calls, deletes: Deletes) -> None:
         self._core = core
         self._calls = calls
-        self.courier: Final = Courier(core, calls, deletes)
+        self.replayer: Final = Replayer(core, calls, deletes)
 
-    def ask(self, ticket: Ticket, op: OutboxOperation) -> None:
+    def start_operation(self, ticket: Ticket, op: OutboxOperation) -> None:
         """Start an operation of this process."""
         match op:
             case Broadcast():
-                Broadcasting(self._core, self._calls, ticket, op).start()
+                BroadcastCall(self._core, self._calls, ticket, op).start()
             case InvalidateReplicas():
                 delete_replicas(self._core, self._calls, ticket, op)
             case HandOverOutbox():
-                self.courier.hand_over(ticket)
+                self.replayer.hand_over(ticket)
             case _:
-                self.courier.wake()
+                self.replayer.wake()
 
     def serve(self, route: Route, message: InvalidationRequest) -> None:
         """Serve a request of another host."""
@@ -58,7 +58,7 @@ class Invalidations:
                 serve_invalidations(self._core, route, message)
                 outbox = self._core.outbox
                 if outbox.words[Word.PENDING] or outbox.must_discard:
-                    self.courier.wake()
+                    self.replayer.wake()
             case DeleteReplicas():
                 serve_delete(self._core, route, message)
             case _:
@@ -68,5 +68,5 @@ class Invalidations:
         """Copy the state of the outbox into the engine's counters. Thread-safe."""
         core, counters = self._core, self._core.counters
         counters.outbox_pending = core.recovery.pending.count()
-        counters.outbox_hosts_behind = len(self.courier.list_behind())
+        counters.outbox_hosts_behind = len(self.replayer.list_behind())
         counters.outbox_overflows = core.outbox.words[Word.OVERFLOWS]

@@ -28,7 +28,7 @@ from meshcache.store.recovery.outbox import Word
 from meshcache.store.store import Pauses
 from meshcache.wire.recovery import Delivery, Scope
 
-__all__ = ["Courier"]
+__all__ = ["Replayer"]
 
 RETRY_INTERVAL: Final = 0.05
 """Seconds between attempts while records cannot be delivered."""
@@ -42,7 +42,7 @@ ABANDONED_TIMEOUTS: Final = 2.5
 
 
 @final
-class Courier:
+class Replayer:
     """One node's part in delivering the outbox. Confined to the driver thread."""
 
     def __init__(self, core: Core, calls: Calls, deletes: Deletes) -> None:
@@ -86,7 +86,7 @@ class Courier:
             self._maintaining = True
             steps = self._maintain() if leads else core.outbox.flush()
             core.run(steps, self._end_maintenance, self._end_maintenance)
-        if leads and core.holding.has_cluster:
+        if leads and core.ownership.has_cluster:
             self._delete_keys()
             self._backlogs.send_all(self.list_behind())
         self.wake(RETRY_INTERVAL)
@@ -107,7 +107,7 @@ class Courier:
         core, outbox = self._core, self._core.outbox
         yield from outbox.flush()
         yield from self._adopt_abandoned()
-        if outbox.words[Word.PENDING] and core.holding.has_cluster:
+        if outbox.words[Word.PENDING] and core.ownership.has_cluster:
             yield from self._release_broadcasts()
         if outbox.must_discard:
             yield from self._discard_entries()
@@ -167,8 +167,8 @@ class Courier:
 
         everything = range(PARTITIONS)
         copies = State.BACKUP, State.PRECOPY, State.LEAVING
-        yield from core.holding.forget(everything, *copies)
-        yield from core.holding.discard(everything, is_suspect, lambda: core.clock)
+        yield from core.ownership.drop(everything, *copies)
+        yield from core.ownership.discard(everything, is_suspect, lambda: core.clock)
         core.store.renew(everything)
         core.counters.outbox_overruns += 1
         if (tagged, any_entry) == (words[Word.DISCARD_TAGGED], words[Word.DISCARD_ALL]):

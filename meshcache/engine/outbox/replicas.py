@@ -31,12 +31,16 @@ def delete_replicas(
 ) -> None:
     """Ask the reachable backups to delete keys, and wait one timeout at most."""
     by_backup: dict[bytes, list[bytes]] = {}
-    backups = core.holding.find_backups([partition_of(hashed) for _, hashed in op.keys])
+    backups = core.ownership.find_backups(
+        [partition_of(hashed) for _, hashed in op.keys]
+    )
     for (key, _), backup in zip(op.keys, backups, strict=True):
         by_backup.setdefault(backup, []).append(key)
     local, requests = by_backup.pop(core.me.home, []), []
     for home, keys in by_backup.items():
-        peers = [p for p in core.peers.of(home) if p.usable and p.member.revision]
+        peers = [
+            p for p in core.peers.list_on_host(home) if p.usable and p.member.revision
+        ]
         step = MESSAGE_BYTES // max(map(len, keys)) + 1
         starts = range(0, len(keys), step) if peers else ()
         requests += [(peers[0], tuple(keys[at : at + step])) for at in starts]
@@ -44,7 +48,9 @@ def delete_replicas(
         len(requests) + 1, None, lambda _: core.complete(ticket, Done())
     )
     for index, (peer, batch) in enumerate(requests, 1):
-        calls.ask(peer, partial(DeleteReplicas, keys=batch), partial(gather.put, index))
+        calls.request(
+            peer, partial(DeleteReplicas, keys=batch), partial(gather.put, index)
+        )
     core.run(_delete(core, local), partial(gather.put, 0), partial(gather.put, 0, None))
 
 

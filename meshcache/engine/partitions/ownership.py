@@ -23,7 +23,7 @@ from meshcache.store.store import Store
 
 __all__ = ["Ownership", "Review"]
 
-MAX_CACHED_HEIRS: Final = 8
+MAX_CACHED_SUCCESSORS: Final = 8
 """The most hosts whose heirs are cached."""
 
 
@@ -33,13 +33,13 @@ class Review(NamedTuple):
     Attributes:
         missing: assigned to this host, but not served here.
         arriving: served here, but incomplete.
-        strays: served here, but assigned to another host.
+        misplaced: served here, but assigned to another host.
         leaving: released, and kept until their new owner has the entries.
     """
 
     missing: list[int]
     arriving: list[int]
-    strays: list[int]
+    misplaced: list[int]
     leaving: list[int]
 
 
@@ -66,7 +66,7 @@ class Ownership:
         self._me = home_of(store.shared.host)
         self._backups: list[bytes | None] = []
         self._placement = placement
-        self._heirs: dict[bytes, tuple[dict[int, int], list[bytes]]] = {}
+        self._successors: dict[bytes, tuple[dict[int, int], list[bytes]]] = {}
         self._assignment: _Assignment = _Assignment(
             {}, [NOBODY] * PARTITIONS, NONE, NONE
         )
@@ -123,11 +123,11 @@ class Ownership:
         """The last result of `homes`. Thread-safe."""
         return self._assignment.homes
 
-    def ours(self) -> list[int]:
+    def list_assigned(self) -> list[int]:
         """Return the partitions that are assigned to this host."""
         return members(self._read_assignment().ours)
 
-    def answering(self) -> bytes:
+    def find_served(self) -> bytes:
         """Return the set of partitions that this host serves."""
         return without(ALL, States(self._store.shared.floors).closed)
 
@@ -145,14 +145,14 @@ class Ownership:
         names = {NodeId(home_of(store)): w for store, w in hosts.items() if w}
         return self._placement.place(names)
 
-    def heirs(self, gone: bytes) -> list[bytes]:
+    def find_successors(self, gone: bytes) -> list[bytes]:
         """Return each partition's owner without the host *gone*: its backup's place."""
         rest = {s: w for s, w in self.hosts().items() if home_of(s) != gone}
-        known = self._heirs.get(gone)
+        known = self._successors.get(gone)
         if known is None or known[0] != rest:
-            if len(self._heirs) >= MAX_CACHED_HEIRS:
-                self._heirs.clear()
-            self._heirs[gone] = known = rest, self._place(rest)
+            if len(self._successors) >= MAX_CACHED_SUCCESSORS:
+                self._successors.clear()
+            self._successors[gone] = known = rest, self._place(rest)
         return known[1]
 
     def list_owned(self, store: int, *, excluding: Collection[int] = ()) -> list[int]:
@@ -166,7 +166,7 @@ class Ownership:
         self._backups = backups = self._backups or [None] * PARTITIONS
         for partition in partitions:
             if backups[partition] is None:
-                heirs = self.heirs(homes[partition])
+                heirs = self.find_successors(homes[partition])
                 for sibling in members(held_by(homes, {homes[partition]})):
                     backups[sibling] = heirs[sibling]
             found.append(backups[partition] or NOBODY)
@@ -182,7 +182,7 @@ class Ownership:
         self._review = found = Review(
             missing=members(both(owned.ours, states.closed)),
             arriving=members(states.arriving),
-            strays=members(without(owned.others, states.closed)),
+            misplaced=members(without(owned.others, states.closed)),
             leaving=members(states.leaving),
         )
         self._reviewed = seen

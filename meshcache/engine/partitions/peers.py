@@ -23,17 +23,17 @@ class Peer:
     """One other node.
 
     Attributes:
-        number, heard: the number and the time of its last invalidation.
+        number, heard_at: the number and the time of its last invalidation.
         followed: whether near entries depend on its invalidations.
-        tried: whether a retry of this avoided peer is in flight.
+        is_probed: whether a retry of this avoided peer is in flight.
     """
 
     member: Member
     number: int = 0
-    heard: float = 0.0
+    heard_at: float = 0.0
     followed: bool = False
     avoided: bool = False
-    tried: bool = False
+    is_probed: bool = False
 
     @property
     def usable(self) -> bool:
@@ -44,14 +44,14 @@ class Peer:
         """Record that near entries depend on this peer's invalidations."""
         if not self.followed:
             self.followed = True
-            self.heard = now
+            self.heard_at = now
 
     def has_missed(self, message: Invalidate, now: float) -> bool:
         """Record an invalidation, and return whether earlier ones were lost."""
         expected = self.number + (bool(message.partitions) or message.everything)
         gap = message.number != expected
         self.number = message.number
-        self.heard = now
+        self.heard_at = now
         return gap
 
 
@@ -76,7 +76,7 @@ class Peers:
         """Return the peer of that id."""
         return self._by_id.get(node_id)
 
-    def at(self, address: str) -> Peer | None:
+    def find_by_address(self, address: str) -> Peer | None:
         """Return the peer that listens at *address*, on either plane.
 
         Ports are reused, so a process that has exited may share it. The newest wins.
@@ -87,14 +87,14 @@ class Peers:
                 self._by_address[peer.member.data_address] = peer
         return self._by_address.get(address)
 
-    def of(self, home: bytes) -> list[Peer]:
+    def list_on_host(self, home: bytes) -> list[Peer]:
         """Return the peers that share one store."""
         if not self._by_home:
             for peer in self._by_id.values():
                 self._by_home.setdefault(peer.member.home, []).append(peer)
         return [*self._by_home.get(home, ())]
 
-    def learn(self, member: Member) -> Peer:
+    def update(self, member: Member) -> Peer:
         """Record a member's latest state, and return its peer."""
         peer = self._by_id.get(member.node_id)
         if peer is None or peer.member.epoch != member.epoch:

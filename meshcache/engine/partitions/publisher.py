@@ -5,7 +5,8 @@ generations with a snapshot. It asks to be notified of the next write (`Store.wa
 and also polls.
 
 Invalidations are numbered for each reader, and an empty one is sent as a heartbeat, so
-a reader detects a lost one within `BEAT` seconds (like Hazelcast's near-cache repair).
+a reader detects a lost one within `HEARTBEAT_INTERVAL` seconds (like Hazelcast's
+near-cache repair).
 """
 
 from __future__ import annotations
@@ -21,33 +22,40 @@ from meshcache.store.shared import Shared
 from meshcache.wire.messages import Invalidate
 from meshcache.wire.outgoing import Reply, Route
 
-__all__ = ["BEAT", "GATHER", "LOOK", "READER_IDLE", "SILENCE", "Readers"]
+__all__ = [
+    "BATCH_WINDOW",
+    "HEARTBEAT_INTERVAL",
+    "IDLE_TIMEOUT",
+    "POLL_INTERVAL",
+    "SILENCE_TIMEOUT",
+    "InvalidationPublisher",
+]
 
-BEAT: Final = 1.0
+HEARTBEAT_INTERVAL: Final = 1.0
 """Seconds between two heartbeats to a reader."""
 
-SILENCE: Final = 3 * BEAT
+SILENCE_TIMEOUT: Final = 3 * HEARTBEAT_INTERVAL
 """Seconds without an invalidation after which a reader trusts nothing that it holds of
 an owner's: the longest that a near entry can outlive one that was lost."""
 
-GATHER: Final = 0.005
+BATCH_WINDOW: Final = 0.005
 """Seconds between two messages to a reader during continuous writes, which do not
 wake the node meanwhile."""
 
-LOOK: Final = 0.05
+POLL_INTERVAL: Final = 0.05
 """Seconds between two polls for writes, while there are readers."""
 
-READER_IDLE: Final = 120.0
+IDLE_TIMEOUT: Final = 120.0
 """Seconds after which an idle reader is unsubscribed."""
 
-MAX_READERS: Final = 65_536
-MANY: Final = 4096
+MAX_SUBSCRIBERS: Final = 65_536
+MAX_MESSAGE_PARTITIONS: Final = 4096
 """The most partitions in one message. If more than these were invalidated as a whole,
 readers are told to drop everything."""
 
 
 @final
-class Readers:
+class InvalidationPublisher:
     """The connections that subscribe to this host's invalidations.
 
     Args:
@@ -55,39 +63,39 @@ class Readers:
         store: the shared part of this host's.
     """
 
-    __slots__ = ("_history", "_me", "_readers", "_seen", "_store")
+    __slots__ = ("_history", "_me", "_seen", "_store", "_subscribers")
 
     def __init__(self, me: Member, store: Shared) -> None:
         self._me = me
         self._store = store
         self._seen = b""
         self._history: History | None = None
-        self._readers: dict[Route, list[float]] = {}
+        self._subscribers: dict[Route, list[float]] = {}
 
     def __len__(self) -> int:
-        return len(self._readers)
+        return len(self._subscribers)
 
     def __iter__(self) -> Iterator[Route]:
-        return iter(self._readers)
+        return iter(self._subscribers)
 
     def add(self, route: Route, now: float) -> None:
         """Note that *route* reads.
 
         One beyond the limit is not told, hears no beat, and so keeps nothing for longer
-        than `SILENCE`.
+        than `SILENCE_TIMEOUT`.
         """
-        if not self._readers:
+        if not self._subscribers:
             self._seen = self._store.generations.tobytes()
             self._history = self._store.history.copy()
-        reader = self._readers.get(route)
+        reader = self._subscribers.get(route)
         if reader is not None:
             reader[1] = now
-        elif len(self._readers) < MAX_READERS:
-            self._readers[route] = [0, now]
+        elif len(self._subscribers) < MAX_SUBSCRIBERS:
+            self._subscribers[route] = [0, now]
 
     def drop(self, route: Route) -> None:
         """Forget a reader whose connection is gone."""
-        self._readers.pop(route, None)
+        self._subscribers.pop(route, None)
 
     def _find_changes(self, history: History) -> list[tuple[int, int, int]]:
         """Return each changed partition of this host, its generation and its keys.
@@ -103,32 +111,37 @@ class Readers:
             if store.floors[p] < COPY
         ]
 
-    def look(self) -> Iterator[Reply]:
+    def collect_invalidations(self) -> Iterator[Reply]:
         """Yield the invalidations that are due, if anything was written."""
-        if not self._readers or self._history is None:
+        if not self._subscribers or self._history is None:
             return
         changes = self._find_changes(self._history)
-        if sum(not keys for _, _, keys in changes) > MANY:
+        if sum(not keys for _, _, keys in changes) > MAX_MESSAGE_PARTITIONS:
             messages = [self._build(0, everything=True)]
         else:
-            starts = range(0, len(changes), MANY)
-            messages = [self._build(0, changes[at : at + MANY]) for at in starts]
+            starts = range(0, len(changes), MAX_MESSAGE_PARTITIONS)
+            messages = [
+                self._build(0, changes[at : at + MAX_MESSAGE_PARTITIONS])
+                for at in starts
+            ]
         for message in messages:
-            for route, reader in self._readers.items():
+            for route, reader in self._subscribers.items():
                 reader[0] += 1
                 yield Reply(route, message._replace(number=int(reader[0])))
 
-    def beat(self, now: float) -> Iterator[Reply]:
+    def collect_heartbeats(self, now: float) -> Iterator[Reply]:
         """Yield a heartbeat for every reader, and drop the idle ones.
 
         Those are told to drop everything. Otherwise one that subscribed again soon
         could miss writes without seeing a gap in the numbers.
         """
-        idle = [r for r, (_, used) in self._readers.items() if now - used > READER_IDLE]
+        idle = [
+            r for r, (_, used) in self._subscribers.items() if now - used > IDLE_TIMEOUT
+        ]
         for route in idle:
-            number, _ = self._readers.pop(route)
+            number, _ = self._subscribers.pop(route)
             yield Reply(route, self._build(int(number) + 1, everything=True))
-        for route, (number, _) in self._readers.items():
+        for route, (number, _) in self._subscribers.items():
             yield Reply(route, self._build(int(number)))
 
     def _build(

@@ -15,15 +15,15 @@ from typing import Final, final
 from meshcache.placement.sets import both, differing, held_by, members, without
 from meshcache.placement.table import NOBODY
 
-__all__ = ["TOGETHER", "Routes", "together"]
+__all__ = ["GROUP_SIZE", "Routes", "group_of"]
 
-TOGETHER: Final = 1024
+GROUP_SIZE: Final = 1024
 """Neighbouring partitions that move together from one host to another."""
 
 
-def together(partition: int) -> int:
+def group_of(partition: int) -> int:
     """Return the number of the group with which a partition changes owners."""
-    return partition // TOGETHER
+    return partition // GROUP_SIZE
 
 
 @final
@@ -43,7 +43,7 @@ class Routes:
         lost: partitions of a dead host, unavailable until their new owner opens them.
     """
 
-    __slots__ = ("_mine", "_owners", "changed", "homes", "lost", "there")
+    __slots__ = ("_mine", "_owners", "changed", "homes", "lost", "reachable")
 
     def __init__(
         self,
@@ -55,7 +55,7 @@ class Routes:
     ) -> None:
         self._owners: Final = owners
         self._mine: Final = mine
-        self.there: Final = there
+        self.reachable: Final = there
         self.homes: Final = before.copy()
         moving = differing(before, owners)
         self.changed: Final = members(without(moving, held_by(before, there)))
@@ -64,7 +64,9 @@ class Routes:
         now = members(without(moving, held_by(before, {*there, mine, NOBODY})))
         self.lost: Final = frozenset([p for p in lost if not moving[p]] + now)
 
-    def moved(self, partition: int, home: bytes, holder: bytes = NOBODY) -> list[int]:
+    def follow_redirect(
+        self, partition: int, home: bytes, holder: bytes = NOBODY
+    ) -> list[int]:
         """Follow a redirect.
 
         Args:
@@ -75,25 +77,25 @@ class Routes:
         Returns:
             the rerouted partitions; none if *home* is about to take over.
         """
-        first, owner = together(partition) * TOGETHER, self._owners[partition]
-        known = holder in self.there or holder == self._mine
+        first, owner = group_of(partition) * GROUP_SIZE, self._owners[partition]
+        known = holder in self.reachable or holder == self._mine
         if known and holder not in {home, owner} and self.homes[partition] == home:
             self.homes[partition] = holder
             return [partition]
         if owner == self._mine:  # Callers check the local store first anyway.
             return self._route_to_owners((partition,), home)
-        near = range(first, first + TOGETHER)
-        theirs = held_by(self._owners[first : first + TOGETHER], {owner})
+        near = range(first, first + GROUP_SIZE)
+        theirs = held_by(self._owners[first : first + GROUP_SIZE], {owner})
         return self._route_to_owners(compress(near, theirs), home)
 
-    def told(self, partitions: Iterable[int], home: bytes) -> None:
+    def record_owner(self, partitions: Iterable[int], home: bytes) -> None:
         """Route announced partitions to *home*, if they are assigned to it."""
         owners, homes = self._owners, self.homes
         for partition in partitions:
             if owners[partition] == home:
                 homes[partition] = home
 
-    def left(self, home: bytes) -> list[int]:
+    def reroute_from(self, home: bytes) -> list[int]:
         """Reroute the moving partitions of an unreachable host, and return them."""
         moving = differing(self.homes, self._owners)
         return self._route_to_owners(

@@ -47,7 +47,7 @@ from meshcache.store.recovery.state import RecoveryState
 from meshcache.store.store import Pauses, Store
 from meshcache.wire.recovery import HistoryGap
 
-__all__ = ["Holding"]
+__all__ = ["PartitionManager"]
 
 GAP_LIFETIME: Final = version_at(3600 * 10**9)
 """How long a lost owner is expected back, so that its partitions keep their filters."""
@@ -57,7 +57,7 @@ Change = Callable[[int, int], int]
 
 
 @final
-class Holding(Ownership):
+class PartitionManager(Ownership):
     """Changes the list of hosts and the states of partitions.
 
     Operations that take locks are generators, like those of the store. Each may raise
@@ -82,7 +82,7 @@ class Holding(Ownership):
         self._lineage = recovery.lineage
         self._ledger = recovery.ledger
 
-    def change(
+    def update_hosts(
         self,
         here: Mapping[int, int],
         gone: Collection[int],
@@ -112,10 +112,10 @@ class Holding(Ownership):
         known = members(kept)
         before, after = self._place(old) if known else [], self.homes()
         moving = [p for p in known if before[p] != after[p]]
-        yield from self.forget(moving, State.LEAVING, State.PRECOPY)
+        yield from self.drop(moving, State.LEAVING, State.PRECOPY)
         # A backup is valid only for the owner that sent it.
         others = (p for p in moving if after[p] != self._me)
-        yield from self.forget(others, State.BACKUP)
+        yield from self.drop(others, State.BACKUP)
 
     def _transition(
         self, partitions: Iterable[int], change: Change
@@ -167,7 +167,7 @@ class Holding(Ownership):
         ):
             # A floor would hide leftovers too, but it would also reject the entries
             # that a later merge brings.
-            yield from self.forget(partitions, State.LEAVING, State.PRECOPY)
+            yield from self.drop(partitions, State.LEAVING, State.PRECOPY)
             yield from store.sweep()
         yield from self._detach_loads(partitions)
         empty = moved(CLOSED, Event.OPEN, 0)
@@ -225,7 +225,7 @@ class Holding(Ownership):
             if wanted and any(rows[Row.TOKEN :: ROW_WORDS]):
                 yield from self._store.locked(number, partial(detach, number))
 
-    def settle(self) -> None:
+    def mark_opened(self) -> None:
         """Record that this host knows which partitions it owns."""
         self._store.shared.words[Part.OPENED] |= 1  # Another bit records readiness.
 
@@ -235,7 +235,7 @@ class Holding(Ownership):
         *version* is the greatest that the other host has used.
         """
         # A replica may lack the last writes.
-        if (yield from self.forget(given, State.BACKUP, State.PRECOPY)):
+        if (yield from self.drop(given, State.BACKUP, State.PRECOPY)):
             yield from self._store.sweep()
         yield from self._raise_versions(given, version)
         yield from self._prepare_arrival(given)
@@ -265,7 +265,7 @@ class Holding(Ownership):
 
             yield from self._store.locked(number, raise_stamp)
 
-    def arrived(
+    def finish_arrival(
         self,
         histories: Mapping[int, WriteHistory],
         gaps: Iterable[HistoryGap] = (),
@@ -287,7 +287,7 @@ class Holding(Ownership):
 
         return self._transition(histories, change)
 
-    def give(self, partitions: Collection[int], wall_ns: int) -> Pauses[list[int]]:
+    def release(self, partitions: Collection[int], wall_ns: int) -> Pauses[list[int]]:
         """Release partitions to their new owner; return those that are leaving."""
         floors = self._store.shared.floors
         unknown = WriteHistory(self._store.new_version(wall_ns))
@@ -318,15 +318,15 @@ class Holding(Ownership):
         yield from self._transition(stamps, change)
         return released
 
-    def prepare(self, partitions: Collection[int]) -> Pauses[list[int]]:
+    def start_precopies(self, partitions: Collection[int]) -> Pauses[list[int]]:
         """Start empty replicas of partitions that this host will take over."""
-        if (yield from self.forget(partitions, State.BACKUP)):
+        if (yield from self.drop(partitions, State.BACKUP)):
             yield from self._store.sweep()
         return (yield from self._start_replicas(partitions, self._me, Event.PRECOPY))
 
     def start_backups(self, partitions: Collection[int], owner: bytes) -> Pauses[None]:
         """Start empty backups, except of partitions that are served here or leaving."""
-        yield from self.forget(partitions, State.BACKUP)
+        yield from self.drop(partitions, State.BACKUP)
         yield from self._store.sweep()
         yield from self._start_replicas(partitions, owner, Event.COPY)
 
@@ -362,7 +362,7 @@ class Holding(Ownership):
 
         return (yield from self._transition(histories, change))
 
-    def forget(self, partitions: Iterable[int], *states: State) -> Pauses[list[int]]:
+    def drop(self, partitions: Iterable[int], *states: State) -> Pauses[list[int]]:
         """Drop those of *partitions* that are in *states*; by default, leaving."""
         ended, floors = states or (State.LEAVING,), self._store.shared.floors
         known = [partition for partition in partitions if floors[partition] != CLOSED]

@@ -49,7 +49,7 @@ FAILURE_TIMEOUT: Final = 10.0
 
 def choose_peer(core: Core, home: bytes, avoid: Peer | None = None) -> Peer | None:
     """Return a node of a host, preferably a responsive one other than *avoid*."""
-    peers = core.peers.of(home)
+    peers = core.peers.list_on_host(home)
     return min(peers, key=lambda p: (p is avoid, not p.usable), default=None)
 
 
@@ -131,7 +131,7 @@ class Follower(ABC):
     def advance(self) -> None:
         """Send the requests that are due."""
         core, lanes = self.core, sorted(self.lanes, key=lambda lane: lane.priority)
-        peers = core.peers.of(self.home)
+        peers = core.peers.list_on_host(self.home)
         if self._peer not in peers:
             self._peer = choose_peer(core, self.home)
         is_draining = not any(peer.member.weight for peer in peers)
@@ -205,7 +205,7 @@ class Follower(ABC):
             self._flow.charge(received * is_limited)
             self._receive(lane, data)
 
-        self._calls.ask(peer, lambda rid, _: build(rid), on_reply, avoided_too=True)
+        self._calls.request(peer, lambda rid, _: build(rid), on_reply, avoided_too=True)
 
     def _receive(self, lane: Lane, data: StreamData) -> None:
         if not data.cursor.log_id or not self.is_mover():

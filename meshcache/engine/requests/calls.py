@@ -146,7 +146,7 @@ class Calls:
         core.send(peer, message(rid))
         return rid
 
-    def ask(
+    def request(
         self,
         peer: Peer,
         question: Callable[[int, int], Data],
@@ -172,7 +172,7 @@ class Calls:
         if started is None:
             done(None)
 
-    def answer(self, message: Answer, route: Route) -> None:
+    def on_reply(self, message: Answer, route: Route) -> None:
         """End the call that *message* answers."""
         call = self._by_rid.pop(message.rid, None)
         if call is None:
@@ -185,7 +185,7 @@ class Calls:
         self._core.record_contact(call.peer.member.store)
         call.answered(message)
 
-    def pending(self, message: Pending) -> None:
+    def on_keepalive(self, message: Pending) -> None:
         """Extend the deadlines of calls that wait for a load."""
         for rid in message.rids:
             call = self._by_rid.get(rid)
@@ -194,11 +194,11 @@ class Calls:
                 timeout = self._core.config.request_timeout
                 call.deadline = min(self._core.now + timeout, call.until)
 
-    def forget(self, rid: int) -> None:
+    def cancel(self, rid: int) -> None:
         """Drop a call without running its callbacks."""
         self._by_rid.pop(rid, None)
 
-    def lose(self, peer: Peer, *, left: bool = False) -> None:
+    def fail_all(self, peer: Peer, *, left: bool = False) -> None:
         """End every call to a peer that has failed, or has *left* gracefully."""
         for call in [c for c in self._by_rid.values() if c.peer is peer]:
             if left and call.listens:
@@ -213,7 +213,7 @@ class Calls:
             self._core.counters.lost += 1
             call.lost(Loss.GONE)
 
-    def silent(self, peer: Peer) -> None:
+    def record_timeout(self, peer: Peer) -> None:
         """Avoid a peer that did not answer in time, and have it probed."""
         self._core.counters.timeouts += 1
         self._core.avoid(peer)
@@ -234,5 +234,5 @@ class Calls:
         if now >= call.until:
             call.lost(Loss.LATE)
             return
-        self.silent(call.peer)
+        self.record_timeout(call.peer)
         call.lost(Loss.SILENT)

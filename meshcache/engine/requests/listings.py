@@ -23,12 +23,14 @@ def request_listing(core: Core, calls: Calls, ticket: Ticket, op: FindKeys) -> N
         else:
             core.complete(ticket, Closed())
 
-    peer = next((peer for peer in core.peers.of(op.home) if peer.usable), None)
+    peer = next(
+        (peer for peer in core.peers.list_on_host(op.home) if peer.usable), None
+    )
     if peer is None:
         done(None)
     else:
         where = op.prefix, op.cursor
-        calls.ask(peer, lambda rid, epoch: ListKeys(rid, epoch, *where), done)
+        calls.request(peer, lambda rid, epoch: ListKeys(rid, epoch, *where), done)
 
 
 def serve_listing(core: Core, route: Route, message: ListKeys) -> None:

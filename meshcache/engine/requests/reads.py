@@ -70,9 +70,9 @@ __all__ = [
     "ServingContext",
     "encode_entry",
     "limit_reply",
-    "read",
     "read_backup",
     "redirect",
+    "serve_read",
 ]
 
 MAX_LOCK_ATTEMPTS: Final = 200
@@ -88,7 +88,7 @@ ServingContext: TypeAlias = tuple[tuple[Segment, ...], int, int, int]
 
 
 @native.answer
-def read(  # noqa: PLR0917 - as the compiled one
+def serve_read(  # noqa: PLR0917 - as the compiled one
     segments: tuple[Segment, ...],
     shared: Shared,
     frame: bytes,
@@ -162,7 +162,7 @@ def redirect(core: Core, hashed: int) -> Item:
     partition = hashed >> PARTITION_SHIFT
     home = core.routes.homes[partition]
     if home == core.me.home:  # No longer, or not yet.
-        home = core.holding.known_homes[partition]
+        home = core.ownership.known_homes[partition]
     return AWAY, b"", int.from_bytes(home), 0, 0.0
 
 
@@ -186,7 +186,7 @@ class RequestHandler:
         """Return the reply to a request; None if the frame is for the engine."""
         core = self._core
         store, epoch, max_bytes = core.store, core.me.epoch, core.config.max_batch_bytes
-        served = read(store.segments, store.shared, frame, epoch, now, max_bytes)
+        served = serve_read(store.segments, store.shared, frame, epoch, now, max_bytes)
         if served is not None:
             reply, hits, misses, away = served
             self.record_served(hits, misses, 0, 0, 0)

@@ -40,7 +40,7 @@ class Reports:
         self._waiters: list[Callable[[bytes], None]] = []
         self._deadline = 0.0
 
-    def ask(self, ticket: Ticket) -> None:
+    def collect(self, ticket: Ticket) -> None:
         """Request a report from every live node. Silent nodes are left out."""
         core, peers = self._core, list(self._core.peers)
 
@@ -52,7 +52,7 @@ class Reports:
         until = core.now + core.config.request_timeout
         for index, peer in enumerate(peers, 1):
             record = partial(_record_reply, gather, index, peer)
-            self._calls.ask(peer, GetReport, record, until=until)
+            self._calls.request(peer, GetReport, record, until=until)
         me = core.me.node_id
         if not self._add_waiter(lambda body: gather.put(0, (me, body))):
             gather.put(0, None)
@@ -65,7 +65,7 @@ class Reports:
         ):
             core.reply(route, Refused(message.rid, Reason.OVERLOADED))
 
-    def made(self, body: bytes) -> None:
+    def on_report_made(self, body: bytes) -> None:
         """Pass a finished report to all waiting requests."""
         waiters, self._waiters = self._waiters, []
         for callback in waiters:

@@ -22,7 +22,11 @@ from xxhash import xxh3_64_intdigest
 
 from meshcache.engine.core import Core
 from meshcache.engine.partitions.peers import Peer
-from meshcache.engine.partitions.publisher import BEAT, READER_IDLE, SILENCE
+from meshcache.engine.partitions.publisher import (
+    HEARTBEAT_INTERVAL,
+    IDLE_TIMEOUT,
+    SILENCE_TIMEOUT,
+)
 from meshcache.engine.partitions.subscribers import SubscriberTable, short_id
 from meshcache.engine.requests.calls import Answer, Calls
 from meshcache.hashing import PARTITIONS
@@ -34,10 +38,10 @@ from meshcache.wire.subscriptions import SubscriptionNews, Unfollow
 
 __all__ = ["Subscriptions"]
 
-RENEW_INTERVAL: Final = READER_IDLE / 4
+RENEW_INTERVAL: Final = IDLE_TIMEOUT / 4
 """Seconds between renewals of a subscription."""
 
-MAX_HEARTBEAT_AGE: Final = SILENCE - BEAT
+MAX_HEARTBEAT_AGE: Final = SILENCE_TIMEOUT - HEARTBEAT_INTERVAL
 """Seconds after which a subscription has lapsed. The next check is a beat away."""
 
 
@@ -66,7 +70,7 @@ class Subscriptions:
         self._on_lapse = on_lapse
         self._me = short_id(core.me.node_id)
         self._table = SubscriberTable(core.store.shared.subscriptions)
-        self.heard: Final = core.store.shared.heard
+        self.owner_generations: Final = core.store.shared.heard
         self._own: dict[bytes, _Subscription] = {}
         # The hosts from which this process may hold near entries.
         self._last_needed: dict[bytes, float] = {}
@@ -76,7 +80,7 @@ class Subscriptions:
         host = peer.member.home
         if self._is_covered(host):
             self._last_needed[host] = self._core.now
-            self._calls.ask(peer, GetTableEpoch, done)
+            self._calls.request(peer, GetTableEpoch, done)
         else:
             self._subscribe(peer, done)
 
@@ -94,7 +98,7 @@ class Subscriptions:
             done(answer)
 
         peer.follow(self._core.now)
-        self._calls.ask(peer, Follow, on_answer)
+        self._calls.request(peer, Follow, on_answer)
 
     def _confirm(self, peer: Peer) -> None:
         now, host = self._core.now, peer.member.home
@@ -104,7 +108,7 @@ class Subscriptions:
         if self._is_covered(host):  # Another subscription was confirmed first.
             self._unfollow(peer)
             return
-        peer.followed, peer.heard = True, now
+        peer.followed, peer.heard_at = True, now
         self._own[host] = _Subscription(peer, now + RENEW_INTERVAL)
         self._table.put(host, self._me, now)
         self._invalidate_for_all(host)
@@ -128,7 +132,7 @@ class Subscriptions:
             and abs(core.now - subscriber.heard) <= MAX_HEARTBEAT_AGE
             and any(
                 sibling.usable and short_id(sibling.member.node_id) == subscriber.node
-                for sibling in core.peers.of(core.me.home)
+                for sibling in core.peers.list_on_host(core.me.home)
             )
         )
 
@@ -146,8 +150,8 @@ class Subscriptions:
         core.counters.invalidation_gaps += has_gap
         homes = core.routes.homes
         if arrived := tuple(p for p in message.partitions if homes[p] != host):
-            core.routes.told(arrived, host)
-            self._tell_siblings(SubscriptionNews(host, 0, arrived))
+            core.routes.record_owner(arrived, host)
+            self._notify_siblings(SubscriptionNews(host, 0, arrived))
         if has_gap or message.everything:
             self._invalidate_for_all(host)
             return False
@@ -163,9 +167,9 @@ class Subscriptions:
         else:
             self._table.put(host, self._me, self._core.now)
 
-    def apply_news(self, news: SubscriptionNews) -> None:
+    def apply_update(self, news: SubscriptionNews) -> None:
         """Apply what the subscriber among this node's siblings has learned."""
-        self._core.routes.told(news.arrived, news.host)
+        self._core.routes.record_owner(news.arrived, news.host)
         if news.invalidated and news.host in self._last_needed:
             # While partitions move, the subscriber's routes may differ from ours.
             partitions = self._partitions_of(news.host)
@@ -176,11 +180,11 @@ class Subscriptions:
     def forward_retirement(self, member: Member) -> None:
         """Tell the siblings that *member* drains: a handover can outrun gossip."""
         if member.home in self._own:
-            self._tell_siblings(Gossip(self._core.me, (member,)))
+            self._notify_siblings(Gossip(self._core.me, (member,)))
 
-    def _tell_siblings(self, message: SubscriptionNews | Gossip) -> None:
+    def _notify_siblings(self, message: SubscriptionNews | Gossip) -> None:
         core = self._core
-        for sibling in core.peers.of(core.me.home):
+        for sibling in core.peers.list_on_host(core.me.home):
             if isinstance(message, Gossip):
                 core.out.append(Send(sibling.member.address, message))
             elif sibling.member.revision:
@@ -191,14 +195,14 @@ class Subscriptions:
     def check(self, now: float) -> None:
         """Renew subscriptions, and end silent or unused ones. Due at every beat."""
         for host, own in list(self._own.items()):
-            is_unused = now - self._last_needed[host] > READER_IDLE
-            if is_unused or now - own.peer.heard > MAX_HEARTBEAT_AGE:
+            is_unused = now - self._last_needed[host] > IDLE_TIMEOUT
+            if is_unused or now - own.peer.heard_at > MAX_HEARTBEAT_AGE:
                 self._unfollow(own.peer)
                 self._release(host)
             elif now >= own.renew_at:
                 own.renew_at = now + RENEW_INTERVAL
                 # If this fails, the heartbeats stop as well.
-                self._calls.ask(own.peer, Follow, lambda _answer: None)
+                self._calls.request(own.peer, Follow, lambda _answer: None)
         for host in list(self._last_needed):
             self._check_host(host)
 
@@ -240,11 +244,11 @@ class Subscriptions:
     def _invalidate_for_all(self, host: bytes) -> None:
         partitions = self._partitions_of(host)
         self._invalidate(partitions)
-        self._tell_siblings(SubscriptionNews(host, xxh3_64_intdigest(partitions), ()))
+        self._notify_siblings(SubscriptionNews(host, xxh3_64_intdigest(partitions), ()))
 
     def _invalidate(self, partitions: bytes) -> None:
-        numbers, heard = members(partitions), self.heard
-        self._core.renew(numbers)
+        numbers, heard = members(partitions), self.owner_generations
+        self._core.invalidate_near(numbers)
         # Local backups of these partitions may lack the missed writes as well.
         for partition in numbers:
             heard[partition] = 0

@@ -28,7 +28,7 @@ class Tables:
         self._core = core
         self._calls = calls
 
-    def ask(self, ticket: Ticket, nodes: tuple[NodeId, ...] = ()) -> None:
+    def collect_epochs(self, ticket: Ticket, nodes: tuple[NodeId, ...] = ()) -> None:
         """Ask *nodes*, by default all live owners, for their table's epoch."""
         core = self._core
         owners = (peer for peer in core.peers if peer.member.routable)
@@ -40,14 +40,14 @@ class Tables:
             if peer is None:
                 gather.put(index, None)
             else:
-                self._calls.ask(
+                self._calls.request(
                     peer, GetTableEpoch, partial(_record_reply, gather, index)
                 )
         gather.put(0, core.table.epoch)
 
-    def try_again(self, peer: Peer) -> None:
+    def probe_avoided(self, peer: Peer) -> None:
         """Probe an avoided peer. Any reply makes it usable again."""
-        if peer.tried:
+        if peer.is_probed:
             return
         deadline = self._core.now + self._core.config.request_timeout
         started = self._calls.start(
@@ -58,7 +58,7 @@ class Tables:
             lambda _why: _end_probe(peer),
             avoided_too=True,
         )
-        peer.tried = started is not None
+        peer.is_probed = started is not None
 
     def serve(self, route: Route, message: GetTableEpoch) -> None:
         """Reply with the epoch of this node's table."""
@@ -73,4 +73,4 @@ def _record_reply(
 
 
 def _end_probe(peer: Peer) -> None:
-    peer.tried = False
+    peer.is_probed = False

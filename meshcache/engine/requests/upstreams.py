@@ -47,7 +47,7 @@ from meshcache.wire.subscriptions import Subscribing, Unfollow
 
 __all__ = ["Upstream", "Upstreams"]
 
-RENEW: Final = 25.0
+VERIFY_INTERVAL: Final = 25.0
 """Seconds between checks that an upstream still answers; an unused one is dropped.
 
 It is below the default `link_idle`, so the link that reports an exit stays open.
@@ -92,22 +92,22 @@ class Upstreams:
         prepare: called to connect to an upstream before a caller needs it.
         find_port_holder: see `ZmqTransport.find_port_holder`.
         subscriptions: keeps the invalidations of those hosts coming.
-        heard: for each remote partition, the last generation that this host has seen in
-            a reply or an invalidation.
+        owner_generations: for each remote partition, the last generation that this host
+            has seen in a reply or an invalidation.
     """
 
     def __init__(self, core: Core, calls: Calls) -> None:
         self._core = core
         self._calls = calls
         self._waiters: dict[bytes, list[Callable[[], None]]] = {}
-        self._wrote: dict[int, tuple[int, int]] = {}
+        self._own_writes: dict[int, tuple[int, int]] = {}
         self.by_host: Final[dict[bytes, Upstream]] = {}
         self.by_node: Final[dict[NodeId, Upstream]] = {}
         self.prepare: Callable[[Upstream], None] = lambda _upstream: None
         self.find_port_holder: Callable[[str], tuple[str, str] | None] = lambda _: None
         self.subscriptions: Final = Subscriptions(core, calls, self._verify)
-        self.heard: Final = self.subscriptions.heard
-        core.timers.at(core.now + RENEW, self._renew)
+        self.owner_generations: Final = self.subscriptions.owner_generations
+        core.timers.at(core.now + VERIFY_INTERVAL, self._verify_all)
 
     def start(
         self, ticket: Ticket, op: SelectUpstreams | SelectLoader | FindBackups
@@ -127,7 +127,7 @@ class Upstreams:
 
     def _select_loader(self, ticket: Ticket, op: SelectLoader) -> None:
         """Select a key's owner in the table, unless a firewall hides its port."""
-        core, peer = self._core, self._core.peer_of(op.hashed)
+        core, peer = self._core, self._core.find_owner_peer(op.hashed)
         if peer is None:
             core.complete(ticket, Selected(None))
             return
@@ -143,7 +143,7 @@ class Upstreams:
         if node in self.by_node or self.find_port_holder(address):
             on_answer(None)
         else:
-            self._calls.ask(peer, GetTableEpoch, on_answer)
+            self._calls.request(peer, GetTableEpoch, on_answer)
 
     def _drop_loader(self, peer: Peer) -> None:
         if upstream := self.by_node.pop(peer.member.node_id, None):
@@ -154,7 +154,9 @@ class Upstreams:
         core = self._core
 
         def finish(_: object) -> None:
-            peers = (peer for host in op.hosts for peer in core.peers.of(host))
+            peers = (
+                peer for host in op.hosts for peer in core.peers.list_on_host(host)
+            )
             silent = (peer.member for peer in peers if not peer.usable)
             core.complete(
                 ticket, Unresponsive({m.home: m.data_address for m in silent})
@@ -179,7 +181,10 @@ class Upstreams:
         """
         core, partitions = self._core, [*map(partition_of, op.hashes)]
         owners = [core.table.homes[partition] for partition in partitions]
-        heirs = {owner: core.holding.heirs(owner) for owner in dict.fromkeys(owners)}
+        heirs = {
+            owner: core.ownership.find_successors(owner)
+            for owner in dict.fromkeys(owners)
+        }
         successors = [heirs[core.table.homes[p]][p] for p in partitions]
         core.complete(ticket, Backups((owners, successors)))
 
@@ -191,7 +196,7 @@ class Upstreams:
         """Count keys that no owner or backup could serve. Thread-safe."""
         self._core.counters.local += keys
 
-    def expect(self, hosts: AbstractSet[bytes]) -> None:
+    def connect_early(self, hosts: AbstractSet[bytes]) -> None:
         """Connect to new hosts ahead of time, so that the first read does not wait."""
 
         def connect(host: bytes) -> None:
@@ -211,7 +216,7 @@ class Upstreams:
         self._drop_loader(peer)
         upstream = self.by_host.get(host)
         if not left:
-            self.give_up(peer)
+            self.drop_peer(peer)
         elif upstream and upstream.peer is peer and host not in self._waiters:
             self._waiters[host] = [partial(self._retire, upstream)]
             self._select(host, but=peer)
@@ -220,14 +225,14 @@ class Upstreams:
         host = upstream.peer.member.home
         upstream.gone = True
         if self.by_host.get(host, upstream) is upstream:  # There is no replacement.
-            self.give_up(upstream.peer)
+            self.drop_peer(upstream.peer)
             self.subscriptions.invalidate_host(host)
 
     def _select(self, host: bytes, but: Peer | None = None, until: float = 0.0) -> None:
         """Try the nodes of *host* in random order, for one request timeout."""
         core = self._core
         until = until or core.now + core.config.request_timeout
-        peers = [p for p in core.peers.of(host) if p.usable and p is not but]
+        peers = [p for p in core.peers.list_on_host(host) if p.usable and p is not but]
         if peers and core.now < until:
             self._try_peer(core.rng.choice(peers), until, may_retry=but is None)
         else:
@@ -245,7 +250,7 @@ class Upstreams:
                 return
             direct = member.address, member.data_address
             control, data = self.find_port_holder(member.data_address) or direct
-            holder = core.peers.at(control)
+            holder = core.peers.find_by_address(control)
             if control == member.address:
                 self._adopt(Upstream(peer, data, member.epoch))
             elif holder and holder.member.home == member.home and core.now < until:
@@ -273,7 +278,7 @@ class Upstreams:
             core.timers.at(core.now + SWITCH_DELAY, switch)
 
     def _fail(self, host: bytes) -> None:
-        self._core.renew(self._core.routes.left(host))
+        self._core.invalidate_near(self._core.routes.reroute_from(host))
         self._wake_waiters(host)
 
     def _wake_waiters(self, host: bytes) -> None:
@@ -283,7 +288,7 @@ class Upstreams:
     def serve(self, route: Route, message: Follow) -> None:
         """Add a subscriber on another host."""
         core = self._core
-        core.readers.add(route, core.now)
+        core.publisher.add(route, core.now)
         core.reply(route, Followed(message.rid))
         if not core.me.weight:  # Earlier subscribers were told when this node retired.
             core.out.append(Reply(route, Gossip(core.me, ())))
@@ -291,21 +296,23 @@ class Upstreams:
     def receive(self, message: Invalidate | Subscribing, route: Route) -> None:
         """Handle an invalidation, or a change of a subscription."""
         if isinstance(message, Invalidate):
-            self.hear(message)
+            self._on_invalidate(message)
         elif isinstance(message, Unfollow):
-            self._core.readers.drop(route)
+            self._core.publisher.drop(route)
         else:
-            self.subscriptions.apply_news(message)
+            self.subscriptions.apply_update(message)
 
-    def hear(self, message: Invalidate) -> None:
+    def _on_invalidate(self, message: Invalidate) -> None:
         """Apply the writes of another host to this host's near caches."""
         peer = self._core.peers.get(message.sender)  # type: ignore[arg-type]
         if peer is None or peer.member.epoch != message.sender_epoch:
             return
         if self.subscriptions.accept(peer, message) and message.partitions:
-            self.written(message.partitions, message.generations)
+            self.invalidate_written(message.partitions, message.generations)
 
-    def written(self, partitions: Sequence[int], words: Sequence[int]) -> None:
+    def invalidate_written(
+        self, partitions: Sequence[int], words: Sequence[int]
+    ) -> None:
         """Invalidate the near entries of the keys that another host has written.
 
         *words* has each partition's generation, and then its keys if they are known.
@@ -319,25 +326,25 @@ class Upstreams:
             some = unpack_hashes(partition, keys.get(partition, 0))
             if not some:
                 whole.append(partition)
-            elif self._wrote.get(partition) != (told[partition], keys[partition]):
+            elif self._own_writes.get(partition) != (told[partition], keys[partition]):
                 hashes += some
         store.renew(whole)
         store.renew_keys(hashes)
         for partition, generation in told.items():
-            self.heard[partition] = generation
+            self.owner_generations[partition] = generation
 
-    def wrote(self, hashed: int, generation: int) -> None:
+    def record_write(self, hashed: int, generation: int) -> None:
         """Record the generation after this process wrote a remote key. Thread-safe.
 
         The writer has invalidated that key already, so its invalidation is skipped.
         Until that arrives, other keys of the partition may have changed unnoticed.
         """
         partition, key = partition_of(hashed), bytes([digest_of(hashed)])
-        self._wrote[partition] = generation, pack_digests(key)
-        if self.heard[partition] != generation:
-            self.heard[partition] = 0
+        self._own_writes[partition] = generation, pack_digests(key)
+        if self.owner_generations[partition] != generation:
+            self.owner_generations[partition] = 0
 
-    def give_up(self, peer: Peer) -> None:
+    def drop_peer(self, peer: Peer) -> None:
         """Stop sending requests to *peer*."""
         self._drop_loader(peer)
         for host, upstream in list(self.by_host.items()):
@@ -345,11 +352,11 @@ class Upstreams:
                 upstream.gone = True
                 del self.by_host[host]
 
-    def _renew(self, now: float) -> None:
+    def _verify_all(self, now: float) -> None:
         for upstream in list(self.by_node.values()):
             if upstream.used and not upstream.gone:
                 upstream.used = False
-                self._calls.ask(upstream.peer, GetTableEpoch, lambda _answer: None)
+                self._calls.request(upstream.peer, GetTableEpoch, lambda _answer: None)
             else:
                 self._drop_loader(upstream.peer)
         for host, upstream in list(self.by_host.items()):
@@ -357,8 +364,8 @@ class Upstreams:
                 upstream.used = False
                 self._verify(host)
             else:
-                self.give_up(upstream.peer)
-        self._core.timers.at(now + RENEW, self._renew)
+                self.drop_peer(upstream.peer)
+        self._core.timers.at(now + VERIFY_INTERVAL, self._verify_all)
 
     def _verify(self, host: bytes) -> None:
         """Keep the upstream on *host* only if it answers and invalidations arrive."""
@@ -370,6 +377,6 @@ class Upstreams:
             if isinstance(answer, Refused) and answer.reason is Reason.LEAVING:
                 self.lose_peer(upstream.peer, left=True)
             elif answer is None or isinstance(answer, Refused):
-                self.give_up(upstream.peer)
+                self.drop_peer(upstream.peer)
 
         self.subscriptions.contact(upstream.peer, on_answer)
