@@ -33,21 +33,21 @@ from meshcache.memoized.function import memoized
 from meshcache.memoized.handles import AsyncMemoized, Memoized
 from meshcache.model import MISSING, UNSET, Unset
 from meshcache.operations.audit import add_audit
-from meshcache.operations.entry import CacheEntry, entry
+from meshcache.operations.entry import CacheEntry, read_entry
 from meshcache.operations.freshness import StorePolicy, TtlOf
 from meshcache.operations.load_many import Batch, load_many
-from meshcache.operations.loads import LoadRequest, load, patience
+from meshcache.operations.loads import LoadRequest, load, resolve_load_timeout
 from meshcache.operations.options import (
     ManyOptions,
     MemoizeOptions,
     Options,
     Tags,
-    checked_known,
+    check_option_names,
     freshness_of,
     settings_of,
 )
 from meshcache.operations.reads import ABSENT, contains, read, read_local, read_many
-from meshcache.operations.region import Home, Region
+from meshcache.operations.region import NodeSource, Region
 from meshcache.operations.steps import arun, run
 from meshcache.operations.ttl import Seconds, checked_timeout, checked_ttl
 from meshcache.runtime.chain import current
@@ -138,9 +138,9 @@ class Cache(Writing):
     """
 
     def __init__(
-        self, name: str, *, node: Home = None, **options: Unpack[Options]
+        self, name: str, *, node: NodeSource = None, **options: Unpack[Options]
     ) -> None:
-        checked_known(dict(options), Options, "a cache")
+        check_option_names(dict(options), Options, "a cache")
         none_ttl = options.get("none_ttl", UNSET)
         if not isinstance(none_ttl, Unset):
             none_ttl = checked_ttl(none_ttl, "none_ttl")
@@ -257,12 +257,12 @@ class Cache(Writing):
         Unlike `get`, this also returns a stale entry, marked as stale.
         """
         runtime = self.region.bind()
-        return run(runtime, entry(self.region, runtime, key))
+        return run(runtime, read_entry(self.region, runtime, key))
 
     async def aget_entry(self, key: object) -> CacheEntry | None:
         """Return the value of *key* with its metadata; see `get_entry`."""
         runtime = self.region.bind()
-        return await arun(runtime, entry(self.region, runtime, key))
+        return await arun(runtime, read_entry(self.region, runtime, key))
 
     # --- loading -----------------------------------------------------------------
 
@@ -360,9 +360,12 @@ class Cache(Writing):
         tags: Tags = (),
         load_timeout: Seconds | None = None,
     ) -> LoadRequest:
-        region, timeout = self.region, patience(runtime, checked_timeout(load_timeout))
+        region, timeout = (
+            self.region,
+            resolve_load_timeout(runtime, checked_timeout(load_timeout)),
+        )
         policy = self._make_policy(ttl, tags)
-        full, hashed = region.full(runtime, key)
+        full, hashed = region.locate_key(runtime, key)
         op = LoadKey(full, hashed, "", 0, b"", current(), timeout, 0, policy.tags)
         return LoadRequest(region.near_key(key), op, loader, policy, BUILTIN)
 
@@ -522,7 +525,9 @@ class Cache(Writing):
         Raises:
             ConfigError: the function's signature or an option is invalid.
         """
-        checked_known(dict(options), ManyOptions, "a memoized function of many keys")
+        check_option_names(
+            dict(options), ManyOptions, "a memoized function of many keys"
+        )
         region = self.region
         chosen = cast("MemoizeOptions", options)
         settings = settings_of(chosen, region.freshness, self._none_ttl)

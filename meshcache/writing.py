@@ -23,7 +23,7 @@ from meshcache.operations.ttl import Seconds, Ttl
 from meshcache.operations.writes import (
     clear,
     delete_many,
-    untag,
+    invalidate_tags,
     write_many,
     write_one,
 )
@@ -137,7 +137,7 @@ class Writing:
         region = self.region
         hashes = region.tag_hashes(tags) if tags else ()
         stored, ttl_ms = region.encode_value(region.codec.encode(value), ttl, hashes)
-        return region.item(runtime, key, stored, ttl_ms)._replace(when=when)
+        return region.make_item(runtime, key, stored, ttl_ms)._replace(when=when)
 
     def _write(self, runtime: Runtime | None, verb: Verb, item: Item) -> Steps[bool]:
         result = yield from write_one(self.region, runtime, verb, item)
@@ -185,7 +185,7 @@ class Writing:
         self, runtime: Runtime | None, verb: Verb, key: object, ttl: Ttl, same: Any
     ) -> Steps[bool]:
         region = self.region
-        item = region.item(runtime, key, b"", region.ttl_ms(ttl))
+        item = region.make_item(runtime, key, b"", region.ttl_ms(ttl))
         if same is not UNSET:
             item = item._replace(value=region.codec.encode(same), when=When.SAME)
         return self._write(runtime, verb, item)
@@ -266,7 +266,7 @@ class Writing:
             raise ValueTooLarge(f"delta={delta} is not within 64 bits; add it in parts")
         number = 0 if initial is None else _checked_number(initial, "initial")
         first = encode_counter(region.codec, number)
-        item = region.item(runtime, key, first, region.ttl_ms(ttl))
+        item = region.make_item(runtime, key, first, region.ttl_ms(ttl))
         when = When.SOMETHING if initial is None else When.ANYTHING
         item = item._replace(delta=delta, when=when)
         result = yield from write_one(region, runtime, Verb.INCR, item)
@@ -343,13 +343,13 @@ class Writing:
             PeerTimeout: an owner timed out. The other keys were deleted.
         """
         runtime = self.region.attached()
-        names = self.region.names(runtime, keys)
+        names = self.region.encode_keys(runtime, keys)
         return run(runtime, delete_many(self.region, runtime, names))
 
     async def adelete_many(self, keys: Iterable[object]) -> int:
         """Delete *keys*; see `delete_many`."""
         runtime = self.region.attached()
-        names = self.region.names(runtime, keys)
+        names = self.region.encode_keys(runtime, keys)
         return await arun(runtime, delete_many(self.region, runtime, names))
 
     def clear(self) -> None:
@@ -378,12 +378,12 @@ class Writing:
             PeerTimeout: a host timed out. The other hosts applied it.
         """
         runtime = self.region.attached()
-        run(runtime, untag(self.region, runtime, tags))
+        run(runtime, invalidate_tags(self.region, runtime, tags))
 
     async def ainvalidate_tags(self, *tags: str) -> None:
         """Invalidate the entries that have any of *tags*; see `invalidate_tags`."""
         runtime = self.region.attached()
-        await arun(runtime, untag(self.region, runtime, tags))
+        await arun(runtime, invalidate_tags(self.region, runtime, tags))
 
 
 def _checked_number(number: object, what: str) -> int:

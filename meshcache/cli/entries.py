@@ -92,7 +92,7 @@ def _open_region(
     cache, _, function = name.partition("|")
     region = Cache(cache, node=node, codec=codec).region
     if function:
-        region = region.part(function)
+        region = region.create_subregion(function)
     runtime = region.attached()
     assert runtime is not None
     return region, runtime
@@ -380,7 +380,7 @@ def delete(*, cache: str, key: str, literal: bool, **options: Any) -> None:
         cache = _add_version(node, cache)
         region, runtime = _open_region(node, cache)
         stored = run(runtime, find_stored(runtime, cache, parsed))
-        full_keys = [region.full(runtime, parsed)[0]]
+        full_keys = [region.locate_key(runtime, parsed)[0]]
         if "|" in cache:  # Deleting any variant of a call deletes all of them.
             full_keys.append(VARIANT.ljust(VARIANT_BYTES, b"\0") + full_keys[0])
         deleted = run(runtime, writes.delete_many(region, runtime, full_keys))

@@ -169,7 +169,7 @@ class Keyspace:
             self._region, self.runtime, Verb.SET, keys, bodies, [NEVER] * len(keys)
         )
         for _, item, result in results:
-            writes.checked(item, result)
+            writes.check_result(item, result)
 
     def delete(self, keys: list[bytes]) -> Steps[int]:
         """Delete keys, and return how many existed."""

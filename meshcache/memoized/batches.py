@@ -52,13 +52,13 @@ class _BatchFunction(RegionHandles, Generic[K]):
     def invalidate(self, *keys: K) -> int:
         """Invalidate the results for *keys*; return how many were cached."""
         runtime = self._region.attached()
-        names = self._region.names(runtime, keys)
+        names = self._region.encode_keys(runtime, keys)
         return run(runtime, delete_many(self._region, runtime, names))
 
     async def ainvalidate(self, *keys: K) -> int:
         """Invalidate the results for *keys*; see `invalidate`."""
         runtime = self._region.attached()
-        names = self._region.names(runtime, keys)
+        names = self._region.encode_keys(runtime, keys)
         return await arun(runtime, delete_many(self._region, runtime, names))
 
 

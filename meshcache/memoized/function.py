@@ -79,7 +79,7 @@ def region_of(
     name = loader_name(function, settings.name)
     variant = partial(variant_of, function, settings)
     part, codec = f"{name}|{settings.version}", codec_for(function, cache.codec)
-    return cache.part(part, settings.freshness, variant, codec)
+    return cache.create_subregion(part, settings.freshness, variant, codec)
 
 
 def memoized(

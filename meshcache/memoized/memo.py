@@ -21,8 +21,13 @@ from meshcache.memoized.contents import is_mutable
 from meshcache.memoized.names import get_call_target
 from meshcache.model import MISSING
 from meshcache.operations.freshness import StorePolicy
-from meshcache.operations.hooks import around
-from meshcache.operations.loads import ALONE_TIMEOUT, LoadRequest, load, patience
+from meshcache.operations.hooks import wrap_in_hooks
+from meshcache.operations.loads import (
+    NO_NODE_TIMEOUT,
+    LoadRequest,
+    load,
+    resolve_load_timeout,
+)
 from meshcache.operations.options import Settings
 from meshcache.operations.reads import ABSENT, look_up, near_value, read_host
 from meshcache.operations.refresh import refresh
@@ -138,7 +143,7 @@ class Memo:
         full, hashed = self._locate(runtime, call)
         name, packed = self._pack_for_owner(call)
         policy, settings = self._policy_for(call), self._settings
-        timeout = patience(runtime, settings.load_timeout)
+        timeout = resolve_load_timeout(runtime, settings.load_timeout)
         op = LoadKey(
             full,
             hashed,
@@ -228,15 +233,15 @@ class Memo:
             raise CannotRun(str(error)) from error
         region, policy, started = self.region, self._policy_for(call), monotonic()
         region.counters.loads()
-        loader = partial(around(self.function), *call.args, **call.kwargs)
+        loader = partial(wrap_in_hooks(self.function), *call.args, **call.kwargs)
         chain = current() or (key_hash(key),)
         scope = loading(chain, cache=region.name, declared=policy.tags, key=key)
         try:
             with continued(region.name, headers):
-                value = yield CallLoader(loader, scope, ALONE_TIMEOUT)
+                value = yield CallLoader(loader, scope, NO_NODE_TIMEOUT)
         except Exception as error:
             policy = _shareable_policy(policy, scope)
-            if not policy.remembers(error):
+            if not policy.caches_error(error):
                 raise
             return region.encode_error(failure_of(error), policy)
         finally:

@@ -99,10 +99,10 @@ parse: Final = _twin("parse")
 """Parses the answer of another host: `wire.requests.parse`."""
 
 take: Final = _twin("take")
-"""Decodes the values in such an answer: `operations.lookups.take`."""
+"""Decodes the values in such an answer: `operations.lookups.decode_plain_items`."""
 
 share: Final = _twin("share")
-"""Sorts keys by the hosts that are asked for them: `operations.lookups.share`."""
+"""Sorts keys by the hosts that are asked for them: `operations.lookups.group_keys`."""
 
 contest: Final = _twin("contest")
 """Assigns a node the partitions that it wins: `placement.choices.contest`."""

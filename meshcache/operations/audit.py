@@ -19,7 +19,7 @@ from meshcache.clock import monotonic, time_ns, time_of
 from meshcache.codec.comparison import have_same_content
 from meshcache.codec.envelope import Kind, unwrap
 from meshcache.engine.ops import LoadKey, ReadResult
-from meshcache.operations.hooks import around
+from meshcache.operations.hooks import wrap_in_hooks
 from meshcache.operations.lease import Absent
 from meshcache.operations.loads import LoadRequest
 from meshcache.operations.region import Region
@@ -123,9 +123,9 @@ def _loads_other_value(
     envelope = unwrap(stored).decompress()
     scope = loading((op.hashed,), cache=region.name, key=op.key)
     try:
-        value = yield CallLoader(around(request.loader), scope, op.timeout)
+        value = yield CallLoader(wrap_in_hooks(request.loader), scope, op.timeout)
     except Exception as error:
-        if not isinstance(error, Absent) and not policy.remembers(error):
+        if not isinstance(error, Absent) and not policy.caches_error(error):
             raise
         differs = envelope.kind is Kind.VALUE
     else:

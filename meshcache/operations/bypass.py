@@ -16,7 +16,7 @@ from weakref import WeakSet
 from meshcache.runtime.attached import Attached
 from meshcache.runtime.fork import watch
 
-__all__ = ["bypass", "bypassed", "bypassing"]
+__all__ = ["bypass", "is_bypassed", "must_unbind"]
 
 
 @final
@@ -62,12 +62,12 @@ def bypass() -> Iterator[None]:
             _state.depth -= 1
 
 
-def bypassed() -> bool:
+def is_bypassed() -> bool:
     """Whether the caches are off for the caller."""
     return _is_bypassed.get()
 
 
-def bypassing(bound: Attached) -> bool:
+def must_unbind(bound: Attached) -> bool:
     """Register *bound*, and return whether a bypass requires unbinding it.
 
     Call this after binding: `bypass` counts itself first, and unbinds afterwards.

@@ -12,7 +12,7 @@ from meshcache.operations.region import Region
 from meshcache.operations.steps import Steps
 from meshcache.runtime.runtime import Runtime
 
-__all__ = ["CacheEntry", "entry"]
+__all__ = ["CacheEntry", "read_entry"]
 
 
 class CacheEntry(NamedTuple):
@@ -38,11 +38,11 @@ class CacheEntry(NamedTuple):
     owner: Member | None
 
 
-def entry(
+def read_entry(
     region: Region, runtime: Runtime | None, key: object
 ) -> Steps[CacheEntry | None]:
     """Return the entry of *key*, fresh or stale."""
-    full, hashed = region.full(runtime, key)
+    full, hashed = region.locate_key(runtime, key)
     near_key = region.near_key(key)
     near_entry = region.entries.get(near_key)
     near = near_entry is not None and near_entry.lives(monotonic())

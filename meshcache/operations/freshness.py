@@ -23,7 +23,7 @@ from meshcache.model import UNSET, Unset
 from meshcache.operations.ttl import Ttl, checked_ttl
 
 __all__ = [
-    "EARLIEST",
+    "EARLIEST_DRAW",
     "PLAIN",
     "Age",
     "Freshness",
@@ -39,7 +39,7 @@ TtlOf: TypeAlias = Ttl | Callable[[Any], Ttl]
 MAX_EARLY: Final = 1000.0
 MAX_LEAD_FACTOR: Final = 8.0
 """The longest lead of an early refresh, in mean leads. It cuts off 0.03 %."""
-EARLIEST: Final = exp(-MAX_LEAD_FACTOR)
+EARLIEST_DRAW: Final = exp(-MAX_LEAD_FACTOR)
 """The random draw that gives the longest lead."""
 
 
@@ -92,7 +92,7 @@ class Freshness(NamedTuple):
         late = now - found.fresh_until(expires)
         if late < 0:
             mean = self._mean_lead(found)
-            early = mean and late >= mean * log(max(chance, EARLIEST))
+            early = mean and late >= mean * log(max(chance, EARLIEST_DRAW))
             return Age.REFRESH_AHEAD if early else Age.FRESH
         if late < self.stale:
             return Age.STALE
@@ -146,7 +146,7 @@ class StorePolicy(NamedTuple):
             return self.none_ttl
         return self.ttl(value) if callable(self.ttl) else self.ttl
 
-    def remembers(self, error: BaseException) -> bool:
+    def caches_error(self, error: BaseException) -> bool:
         """Return whether *error* is cached."""
         return self.error_ttl != 0 and isinstance(error, self.errors)
 

@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager, ExitStack
 from inspect import isawaitable, iscoroutinefunction
 from typing import Any, TypeAlias, TypeVar
 
-__all__ = ["around", "around_loads"]
+__all__ = ["around_loads", "wrap_in_hooks"]
 
 Hook: TypeAlias = Callable[[], AbstractContextManager[Any]]
 H = TypeVar("H", bound=Hook)
@@ -44,7 +44,7 @@ def around_loads(hook: H) -> H:
     return hook
 
 
-def around(loader: Callable[..., Any]) -> Callable[..., Any]:
+def wrap_in_hooks(loader: Callable[..., Any]) -> Callable[..., Any]:
     """Return *loader* wrapped in all hooks."""
     hooks = _hooks
     if not hooks:

@@ -27,7 +27,7 @@ from meshcache.engine.ops import (
 )
 from meshcache.errors import LoadTimeout, SerializationError, ValueTooLarge
 from meshcache.operations.freshness import Age, StorePolicy
-from meshcache.operations.reads import UNSTORED, CachedValue, classify, keep_near
+from meshcache.operations.reads import UNSTORED, CachedValue, cache_near, classify
 from meshcache.operations.region import Region
 from meshcache.operations.remote_leases import acquire_remote, fail_remote, fill_remote
 from meshcache.operations.steps import Steps, WaitForLease
@@ -42,7 +42,7 @@ from meshcache.store.store import Stuck
 from meshcache.wire.fields import expiry_of
 from meshcache.wire.messages import Lease
 
-__all__ = ["Absent", "PendingLoad", "acquire", "fail_loads", "take_here"]
+__all__ = ["Absent", "PendingLoad", "acquire", "acquire_local", "fail_loads"]
 
 MIN_POLL_INTERVAL: Final = 0.02
 MAX_POLL_INTERVAL: Final = 0.5
@@ -66,9 +66,9 @@ def acquire(region: Region, runtime: Runtime, op: LoadKey) -> Steps[Outcome]:
     found: Outcome | Lease
     while not runtime.closed:
         if here:
-            found = yield from take_here(runtime, op)
+            found = yield from acquire_local(runtime, op)
             if isinstance(found, Lease):
-                found = yield from _wait_here(region, runtime, op, until, found)
+                found = yield from _wait_locally(region, runtime, op, until, found)
         else:
             found = yield from acquire_remote(runtime, op, until)
         if type(found) is not OwnerChanged:
@@ -78,7 +78,7 @@ def acquire(region: Region, runtime: Runtime, op: LoadKey) -> Steps[Outcome]:
     return Closed()
 
 
-def _wait_here(
+def _wait_locally(
     region: Region, runtime: Runtime, op: LoadKey, until: float, waited: Lease
 ) -> Steps[Outcome]:
     """Wait for the lease holder's outcome, or for the next lease."""
@@ -100,7 +100,7 @@ def _wait_here(
         ):
             host = runtime.store.shared.host
             runtime.finish(EndLoad(host, waited, op.key, op.hashed), None)
-        found = yield from take_here(runtime, op, port)
+        found = yield from acquire_local(runtime, op, port)
         if isinstance(found, ReadResult):
             return replace(found, tier=Tier.FILL)
         if isinstance(found, OwnerChanged):
@@ -134,7 +134,7 @@ def _defer_to_newer_waiters(
         yield min(MAX_TAKEOVER_DELAY * age / (age + 1), (until - now) / 2)
 
 
-def take_here(
+def acquire_local(
     runtime: Runtime, op: LoadKey, port: int = 0
 ) -> Steps[ReadResult | Granted | Lease | OwnerChanged]:
     """Return a key's value from this host's store, or a lease for `op.timeout`.
@@ -259,7 +259,9 @@ class PendingLoad:
                 classify(region, runtime, self.near_key, got)  # Keeps a decoded copy.
             else:
                 envelope = unwrap(stored) if stored[:1] == MARK else None
-                keep_near(region, runtime, self.near_key, value, got, envelope=envelope)
+                cache_near(
+                    region, runtime, self.near_key, value, got, envelope=envelope
+                )
         return CachedValue(value, Age.FRESH, got)
 
     def fail(self, error: BaseException, scope: loading) -> None:
@@ -271,7 +273,7 @@ class PendingLoad:
             self._end(None, 0, None)
         elif scope.private:
             self._end(None, 0, UNSHARED)
-        elif self.policy.remembers(error) and not scope.has_too_many_tags:
+        elif self.policy.caches_error(error) and not scope.has_too_many_tags:
             policy = self._policy_for(scope)
             stored, ttl_ms = self.region.encode_error(failure_of(error), policy)
             self._end(stored, ttl_ms, pack(VALUE, self.op.key, stored))
@@ -290,10 +292,10 @@ class PendingLoad:
             and isinstance(error, Exception)
             and not isinstance(error, LoadTimeout | Absent)
             and not scope.private
-            and (scope.has_too_many_tags or not self.policy.remembers(error))
+            and (scope.has_too_many_tags or not self.policy.caches_error(error))
         )
 
-    def give_up(self) -> bool:
+    def release_if_awaited(self) -> bool:
         """Release the lease of a stalled caller if others wait; return whether done."""
         if self.granted.lease is not None and not self._may_have_waiters():
             return False

@@ -31,16 +31,16 @@ from meshcache.engine.ops import (
 from meshcache.errors import RecursiveLoad
 from meshcache.operations.audit import MAX_AUDITS, start_audit
 from meshcache.operations.freshness import Age, StorePolicy
-from meshcache.operations.hooks import around
-from meshcache.operations.lease import Absent, PendingLoad, fail_loads, take_here
+from meshcache.operations.hooks import wrap_in_hooks
+from meshcache.operations.lease import Absent, PendingLoad, acquire_local, fail_loads
 from meshcache.operations.loads import (
     LoadRequest,
     RefreshDiscarded,
     check_recursion,
     load,
     load_newer,
-    patience,
     record_read,
+    resolve_load_timeout,
 )
 from meshcache.operations.reads import (
     UNSTORED,
@@ -51,7 +51,7 @@ from meshcache.operations.reads import (
     read_local_many,
 )
 from meshcache.operations.region import Region
-from meshcache.operations.remote_leases import release_leases, take_remote
+from meshcache.operations.remote_leases import release_leases, try_acquire_remote
 from meshcache.operations.steps import PENDING, CallLoader, Refresh, Steps
 from meshcache.redaction import describe_callable
 from meshcache.runtime.chain import MAX_DEPTH, current, loading
@@ -108,7 +108,7 @@ def load_many(
         LoadError, LoadTimeout, RecursiveLoad: see `Cache.get_or_load`.
     """
     check_distinct(region, batch.keys)
-    batch = batch._replace(timeout=patience(runtime, batch.timeout))
+    batch = batch._replace(timeout=resolve_load_timeout(runtime, batch.timeout))
     try:
         return (yield from _BatchLoad(region, batch, read=True).execute(runtime))
     except Exception:
@@ -163,7 +163,7 @@ class _BatchLoad:
 
     def _describe_key(self, runtime: Runtime | None, key: Any) -> _Key:
         region, batch = self.region, self.batch
-        located, tags = region.full(runtime, key), batch.policy.tags
+        located, tags = region.locate_key(runtime, key), batch.policy.tags
         op = LoadKey(*located, "", 0, b"", self.chain, batch.timeout, tags=tags)
         return _Key(key, region.near_key(key), op)
 
@@ -270,7 +270,7 @@ class _BatchLoad:
         # Half the depth is left for nested loads. Recursion into a key that is cut off
         # here is not detected, and ends in a timeout.
         chain = (*self.chain, *(key.op.hashed for key in keys))[: MAX_DEPTH // 2]
-        run = batch.loader if self.read else around(batch.loader)
+        run = batch.loader if self.read else wrap_in_hooks(batch.loader)
         loader = partial(run, [key.key for key in keys])
         scope = loading(chain, cache=self.region.name, declared=batch.policy.tags)
         started = monotonic()
@@ -377,7 +377,7 @@ def _acquire_all(
     for index, key in enumerate(keys):
         if runtime.store.holds(key.op.hashed):
             op = key.op._replace(newer_than=versions[index])
-            found = yield from take_here(runtime, op)
+            found = yield from acquire_local(runtime, op)
             if not isinstance(found, OwnerChanged):
                 outcomes[index] = Busy() if isinstance(found, StoreLease) else found
                 continue
@@ -388,7 +388,7 @@ def _acquire_all(
         newer = [versions[index] for index in remote]
         terms = batch.timeout, batch.policy.tags, newer
         try:
-            replies = yield from take_remote(runtime, requested, *terms)
+            replies = yield from try_acquire_remote(runtime, requested, *terms)
         except BaseException:
             release_leases(runtime, located, outcomes)
             raise

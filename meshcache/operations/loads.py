@@ -19,7 +19,7 @@ from meshcache.codec.failure import Failure
 from meshcache.engine.ops import Granted, LoadFailed, LoadKey, ReadResult, TimedOut
 from meshcache.errors import LoadError, LoadTimeout, MeshCacheError, RecursiveLoad
 from meshcache.operations.freshness import Age, StorePolicy
-from meshcache.operations.hooks import around
+from meshcache.operations.hooks import wrap_in_hooks
 from meshcache.operations.lease import Absent, PendingLoad, acquire, fail_loads
 from meshcache.operations.reads import UNSTORED, CachedValue, classify
 from meshcache.operations.region import Region
@@ -36,19 +36,19 @@ from meshcache.runtime.failures import error_of, tags_of_failure
 from meshcache.runtime.runtime import Runtime
 
 __all__ = [
-    "ALONE_TIMEOUT",
+    "NO_NODE_TIMEOUT",
     "LoadRequest",
     "RefreshDiscarded",
     "check_recursion",
     "load",
-    "load_alone",
     "load_newer",
+    "load_unshared",
     "load_with_lease",
-    "patience",
     "record_read",
+    "resolve_load_timeout",
 ]
 
-ALONE_TIMEOUT: Final = 3600.0
+NO_NODE_TIMEOUT: Final = 3600.0
 """Seconds that an async loader may take when there is no node, and so no setting."""
 
 
@@ -88,9 +88,9 @@ class LoadRequest:
     strict: bool = False
 
 
-def patience(runtime: Runtime | None, timeout: float) -> float:
+def resolve_load_timeout(runtime: Runtime | None, timeout: float) -> float:
     """Return the load timeout in seconds; a *timeout* of 0 means the node's setting."""
-    default = ALONE_TIMEOUT if runtime is None else runtime.config.load_timeout
+    default = NO_NODE_TIMEOUT if runtime is None else runtime.config.load_timeout
     return timeout or default
 
 
@@ -132,7 +132,7 @@ def _read(
         check_recursion(region, op)
     try:
         if runtime is None:
-            held = record_read(region, (yield from load_alone(region, request)))
+            held = record_read(region, (yield from load_unshared(region, request)))
         else:
             held = yield from _fetch_or_load(region, runtime, request)
             if held.age is Age.FRESH and held.failure is None:
@@ -222,7 +222,9 @@ def load_newer(
     """Load a value newer than *held*, as a background refresh."""
     # No enclosing loader waits indefinitely for this one, so it starts a new chain.
     op = request.op._replace(newer_than=held.got.version, chain=())
-    request = replace(request, op=op, loader=around(request.loader), in_background=True)
+    request = replace(
+        request, op=op, loader=wrap_in_hooks(request.loader), in_background=True
+    )
     found = yield from _fetch_or_load(region, runtime, request)
     if found.failure is not None:
         raise error_of(found.failure, request.errors)
@@ -288,7 +290,7 @@ def _fetch_or_load(
                 f"no value for {redact_key(op.key)} within {op.timeout} s; the loader "
                 "may still be running; raise load_timeout= if it needs more time",
             )
-    return (yield from load_alone(region, request))
+    return (yield from load_unshared(region, request))
 
 
 def _raise_or_load(
@@ -297,7 +299,7 @@ def _raise_or_load(
     """Raise a copy of another caller's exception; without a copy, run the loader."""
     error = error_of(failure, request.errors)
     if type(error) is LoadError:
-        return (yield from load_alone(region, request))
+        return (yield from load_unshared(region, request))
     inherit_tags(tags_of_failure(failure))
     raise error
 
@@ -316,7 +318,9 @@ def load_with_lease(
         _check_arguments(request, scope)  # They may have changed during the wait.
         region.counters.loads()
         try:
-            value = yield CallLoader(request.loader, scope, op.timeout, pending.give_up)
+            value = yield CallLoader(
+                request.loader, scope, op.timeout, pending.release_if_awaited
+            )
         finally:
             region.counters.record_load_time(started)
             if request.in_background:
@@ -327,7 +331,7 @@ def load_with_lease(
         raise
 
 
-def load_alone(region: Region, request: LoadRequest) -> Steps[CachedValue]:
+def load_unshared(region: Region, request: LoadRequest) -> Steps[CachedValue]:
     """Run the loader for this caller only, without a lease."""
     region.counters.loads()
     scope, started = _create_scope(region, request.op), monotonic()

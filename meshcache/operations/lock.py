@@ -24,7 +24,7 @@ from meshcache.errors import (
     PeerUnavailable,
 )
 from meshcache.model import UNSET, Unset
-from meshcache.operations.entry import CacheEntry, entry
+from meshcache.operations.entry import CacheEntry, read_entry
 from meshcache.operations.region import Region
 from meshcache.operations.steps import Steps, arun, run
 from meshcache.operations.ttl import Seconds, Ttl, checked_ttl
@@ -74,7 +74,7 @@ class Lock:
     def __init__(
         self, region: Region, key: object, ttl: Seconds | None, timeout: Seconds | None
     ) -> None:
-        region.full(None, key)  # Reject an unusable name now.
+        region.locate_key(None, key)  # Reject an unusable name now.
         self._region = region
         self._key = key
         self._ttl = _check_ttl(ttl)
@@ -280,7 +280,7 @@ class Lock:
             )
 
     def _read(self, runtime: Runtime | None) -> Steps[CacheEntry | None]:
-        return entry(self._region, runtime, self._key)
+        return read_entry(self._region, runtime, self._key)
 
     def _write(
         self,
@@ -292,7 +292,7 @@ class Lock:
     ) -> Steps[bool]:
         region = self._region
         value = region.codec.encode(holder)
-        item = region.item(runtime, self._key, value, region.ttl_ms(ttl))
+        item = region.make_item(runtime, self._key, value, region.ttl_ms(ttl))
         result = yield from write_one(region, runtime, verb, item._replace(when=when))
         return result.status is Status.HIT
 

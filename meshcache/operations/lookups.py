@@ -11,7 +11,7 @@ from meshcache.codec.envelope import MARK
 from meshcache.codec.keys import encode_key, full_key
 from meshcache.errors import SerializationError
 from meshcache.hashing import PARTITION_SHIFT, key_hash
-from meshcache.operations.region import too_long
+from meshcache.operations.region import key_too_long
 from meshcache.store.layout import INCOMPLETE
 from meshcache.store.near import admits
 from meshcache.store.record import Entry
@@ -19,7 +19,15 @@ from meshcache.store.segment import Segment
 from meshcache.store.shared import Shared
 from meshcache.wire.requests import HIT, Item
 
-__all__ = ["Keys", "KeysByHost", "Stamped", "find", "find_one", "share", "take"]
+__all__ = [
+    "Keys",
+    "KeysByHost",
+    "Stamped",
+    "decode_plain_items",
+    "find_many",
+    "find_one",
+    "group_keys",
+]
 
 Keys: TypeAlias = Sequence[tuple[bytes, int]]
 """Full keys with their hashes."""
@@ -62,7 +70,7 @@ def find_one(  # noqa: PLR0917 - as the compiled one
     """
     full, hashed = (prefix, key_hash(prefix)) if key is None else full_key(prefix, key)
     if len(full) > max_key_bytes:
-        raise too_long(full, max_key_bytes)
+        raise key_too_long(full, max_key_bytes)
     partition = hashed >> PARTITION_SHIFT
     generation, moves = shared.generations[partition], shared.tags.moves
     entry = segments[hashed * len(segments) >> 64].get(full, hashed, now)
@@ -75,7 +83,7 @@ def find_one(  # noqa: PLR0917 - as the compiled one
 
 
 @native.find
-def find(  # noqa: PLR0913, PLR0917 - as the compiled one
+def find_many(  # noqa: PLR0913, PLR0917 - as the compiled one
     values: dict[Any, Any],
     segments: tuple[Segment, ...],
     shared: Shared,
@@ -114,7 +122,7 @@ def find(  # noqa: PLR0913, PLR0917 - as the compiled one
 
 
 @native.share
-def share(
+def group_keys(
     keys: Keys,
     indexes: list[int],
     routes: list[bytes],
@@ -146,7 +154,7 @@ def share(
 
 
 @native.take
-def take(  # noqa: PLR0917 - as the compiled one
+def decode_plain_items(  # noqa: PLR0917 - as the compiled one
     values: dict[Any, Any],
     names: list[object],
     keys: Keys,

@@ -26,7 +26,7 @@ __all__ = [
     "Settings",
     "Tags",
     "TagsOf",
-    "checked_known",
+    "check_option_names",
     "freshness_of",
     "settings_of",
 ]
@@ -115,7 +115,7 @@ def settings_of(
     Raises:
         ConfigError: an option is unknown or out of range.
     """
-    checked_known(dict(options), MemoizeOptions, "a memoized function")
+    check_option_names(dict(options), MemoizeOptions, "a memoized function")
     fill = options.get("fill", "caller")
     ignore = options.get("ignore", ())
     if fill not in {"owner", "caller"}:
@@ -195,7 +195,7 @@ def _checked_ttl(ttl: Ttl, what: str) -> Ttl:
     return ttl if isinstance(ttl, Unset) else checked_ttl(ttl, what)
 
 
-def checked_known(options: dict[str, Any], known: type, whose: str) -> None:
+def check_option_names(options: dict[str, Any], known: type, whose: str) -> None:
     """Raise if one of *options* is not among the fields of *known*."""
     names = known.__annotations__
     if unknown := ", ".join(sorted(set(options) - set(names))):

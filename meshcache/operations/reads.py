@@ -18,8 +18,13 @@ from meshcache.engine.ops import ReadResult, Tier
 from meshcache.errors import KeyRefused, SerializationError
 from meshcache.hashing import PARTITION_SHIFT
 from meshcache.model import MISSING
-from meshcache.operations.freshness import EARLIEST, Age
-from meshcache.operations.lookups import Stamped, find, find_one, take
+from meshcache.operations.freshness import EARLIEST_DRAW, Age
+from meshcache.operations.lookups import (
+    Stamped,
+    decode_plain_items,
+    find_many,
+    find_one,
+)
 from meshcache.operations.region import Region
 from meshcache.operations.remote import read_one, read_remote
 from meshcache.operations.retry import IndexedItem
@@ -37,11 +42,11 @@ __all__ = [
     "ABSENT",
     "UNSTORED",
     "CachedValue",
+    "cache_near",
     "check_distinct",
     "classify",
     "contains",
     "host_value",
-    "keep_near",
     "look_up",
     "near_value",
     "read",
@@ -163,7 +168,7 @@ def _decode_and_cache(
     if encoded[:1] == MARK:
         got = ReadResult(encoded, expires, entry.version, Tier.HOST, stamp)
         cached = classify(
-            region, runtime, near_key, got, chance=EARLIEST, hashed=hashed
+            region, runtime, near_key, got, chance=EARLIEST_DRAW, hashed=hashed
         )
         if cached is None or cached.failure is not None or cached.age is not Age.FRESH:
             return MISSING
@@ -247,11 +252,11 @@ def classify(
             or admits(runtime.near.door, hashed, got.stamp.generation, len(body))
         )
     ):
-        keep_near(region, runtime, near_key, value, got, envelope=envelope)
+        cache_near(region, runtime, near_key, value, got, envelope=envelope)
     return CachedValue(value, age, got)
 
 
-def keep_near(
+def cache_near(
     region: Region,
     runtime: Runtime,
     near_key: object,
@@ -277,7 +282,7 @@ def read(
     region: Region, runtime: Runtime | None, key: object
 ) -> Steps[CachedValue | None]:
     """Return the entry of *key*, and count the read."""
-    full, hashed = region.full(runtime, key)
+    full, hashed = region.locate_key(runtime, key)
     return look_up(region, runtime, region.near_key(key), full, hashed)
 
 
@@ -312,11 +317,11 @@ def read_many(
     check_distinct(region, keys)
     values: dict[Any, Any] = {}
     if runtime is None:
-        region.names(None, keys)  # Invalid keys raise even without a node.
+        region.encode_keys(None, keys)  # Invalid keys raise even without a node.
     else:
         names, located, old = read_local_many(region, runtime, keys, values)
         for key in old:
-            full, hashed = region.full(runtime, key)
+            full, hashed = region.locate_key(runtime, key)
             cached = host_value(region, runtime, region.near_key(key), full, hashed)
             if cached is None:
                 names.append(key)
@@ -368,7 +373,7 @@ def read_local_many(
     where = runtime.store.segments, runtime.store.shared, region.prefix
     door = runtime.near.door if region.near_seconds else None
     now, max_key_bytes, decode = monotonic(), runtime.max_key_bytes, region.codec.decode
-    found = find(values, *where, left, now, max_key_bytes, door, decode)
+    found = find_many(values, *where, left, now, max_key_bytes, door, decode)
     names, elsewhere, rest, count = found
     region.counters.add("host", count)
     old: list[object] = []
@@ -413,7 +418,7 @@ def _consume_plain(  # noqa: PLR0917 - bound once for many
 ) -> list[IndexedItem]:
     """Decode the plain values of a reply, and return the other items."""
     heard, decode = runtime.upstreams.owner_generations, region.codec.decode
-    rest = take(values, names, located, at, items, heard, decode)
+    rest = decode_plain_items(values, names, located, at, items, heard, decode)
     region.counters.add("peer", len(items) - len(rest))
     now = monotonic()
     until = now + region.near_seconds
@@ -445,7 +450,7 @@ def check_distinct(region: Region, keys: Sequence[object]) -> None:
 
 def contains(region: Region, runtime: Runtime | None, key: object) -> Steps[bool]:
     """Return whether *key* has a fresh value."""
-    full, hashed = region.full(runtime, key)
+    full, hashed = region.locate_key(runtime, key)
     if runtime is None:
         return False
     found = runtime.store.get(full, hashed, monotonic())

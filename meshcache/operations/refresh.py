@@ -14,7 +14,7 @@ from meshcache.clock import monotonic
 from meshcache.engine.ops import UNSHARED_LOAD, EndLoad, Granted, LoadKey, ReadResult
 from meshcache.hashing import partition_of
 from meshcache.operations.lease import acquire
-from meshcache.operations.loads import LoadRequest, load_alone, load_with_lease
+from meshcache.operations.loads import LoadRequest, load_unshared, load_with_lease
 from meshcache.operations.region import Region
 from meshcache.operations.remote import read_one
 from meshcache.operations.steps import Steps
@@ -42,7 +42,7 @@ def refresh(
     request = replace(request, op=op, strict=True)
     if runtime is None:
         yield from delete_many(region, None, [op.key])  # Raises if the node stopped.
-        return (yield from load_alone(region, request)).value
+        return (yield from load_unshared(region, request)).value
     previous = yield from _override_earlier_loads(region, runtime, op)
     found = yield from acquire(region, runtime, op._replace(newer_than=U64_MAX))
     granted = found if isinstance(found, Granted) else UNSHARED_LOAD

@@ -36,9 +36,9 @@ from meshcache.hashing import (
     key_hash,
 )
 from meshcache.model import UNSET
-from meshcache.operations.bypass import bypassed, bypassing
+from meshcache.operations.bypass import is_bypassed, must_unbind
 from meshcache.operations.freshness import PLAIN, Freshness, StorePolicy
-from meshcache.operations.ttl import Ttl, remaining
+from meshcache.operations.ttl import Ttl, checked_entry_ttl
 from meshcache.redaction import redact_key
 from meshcache.runtime import default
 from meshcache.runtime.counters import ReadCounters
@@ -49,9 +49,9 @@ from meshcache.store.near import NearEntry, NearShelf
 from meshcache.wire.fields import MAX_TAGS, NO_EXPIRY, expiry_of
 from meshcache.wire.messages import Item
 
-__all__ = ["MAX_KEY", "Home", "Region", "too_long"]
+__all__ = ["MAX_KEY", "NodeSource", "Region", "key_too_long"]
 
-Home: TypeAlias = Node | Callable[[], Node] | None
+NodeSource: TypeAlias = Node | Callable[[], Node] | None
 """The node of a region: itself, a callable that returns it, or None, the default."""
 
 WARNING_INTERVAL: Final = 60.0
@@ -81,7 +81,7 @@ class Region:
         near_ttl: float | None,
         jitter: float,
         copy: bool,
-        home: Home,
+        home: NodeSource,
         freshness: Freshness = PLAIN,
         variant: Callable[[], bytes] | None = None,
         lenient: bool = False,
@@ -106,7 +106,7 @@ class Region:
         self.entries: dict[Hashable, NearEntry] = {}
         # Never none: a put that outlives the node must not lose its region's name.
         self.shelf = NearShelf(self.id)
-        self._home = home
+        self._node_source = home
         self.near_seconds = 0.0
         self.random = random.Random()
         self._loader: Loader | None = None
@@ -114,7 +114,7 @@ class Region:
         self.lenient: Final = lenient
         self._next_warning_at = 0.0
 
-    def part(
+    def create_subregion(
         self,
         name: str,
         freshness: Freshness = PLAIN,
@@ -145,7 +145,7 @@ class Region:
             jitter=self.jitter,
             copy=self.copy,
             compression=self.compression,
-            home=self._home,
+            home=self._node_source,
             freshness=freshness,
             variant=variant,
             lenient=self.lenient,
@@ -156,7 +156,7 @@ class Region:
     @property
     def node(self) -> Node:
         """The node that this region is on."""
-        home = self._home
+        home = self._node_source
         if isinstance(home, Node):
             return home
         return default.node() if home is None else home()
@@ -178,7 +178,7 @@ class Region:
         runtime = self.runtime
         if runtime is None:
             self.resolve_variant()
-            runtime = None if bypassed() else self.attached()
+            runtime = None if is_bypassed() else self.attached()
         return runtime
 
     def attached(self) -> Runtime | None:
@@ -192,7 +192,7 @@ class Region:
             self.resolve_variant()
             node = self.node
             if isinstance(self.codec, PickleCodec) and not node.config.trusted:
-                raise ConfigError(_OPEN_TO_PICKLES.format(name=self.name))
+                raise ConfigError(_UNSAFE_PICKLE_MESSAGE.format(name=self.name))
             if self._loader is not None:
                 node.register(self._loader)
             runtime = node.attach(self)
@@ -207,7 +207,7 @@ class Region:
         self.shelf = runtime.near.shelf(self.id)
         self.entries = self.shelf.entries
         self.near_seconds = self._compute_near_ttl(runtime.config)
-        if bypassing(self):
+        if must_unbind(self):
             # Force the slow path, which checks for a bypass.
             self.runtime, self.entries = None, {}
 
@@ -223,10 +223,10 @@ class Region:
 
         Where the node comes from a callable, that is from the region's first use on.
         """
-        if self._home is None:
+        if self._node_source is None:
             default.register(loader)
-        elif isinstance(self._home, Node):
-            self._home.register(loader)
+        elif isinstance(self._node_source, Node):
+            self._node_source.register(loader)
         else:
             self._loader = loader
 
@@ -236,7 +236,7 @@ class Region:
 
     # --- keys, values, times -----------------------------------------------------
 
-    def full(self, runtime: Runtime | None, key: object) -> tuple[bytes, int]:
+    def locate_key(self, runtime: Runtime | None, key: object) -> tuple[bytes, int]:
         """Return the full key, with the region's prefix, and its hash.
 
         Raises:
@@ -248,8 +248,10 @@ class Region:
             return located
         return self.checked_key(runtime, full)
 
-    def names(self, runtime: Runtime | None, keys: Iterable[object]) -> list[bytes]:
-        """Return the full key of each of *keys*; see `full`."""
+    def encode_keys(
+        self, runtime: Runtime | None, keys: Iterable[object]
+    ) -> list[bytes]:
+        """Return the full key of each of *keys*; see `locate_key`."""
         prefix = self.prefix
         limit = MAX_KEY if runtime is None else runtime.config.max_key_bytes
         names = [prefix + encode_key(key) for key in keys]
@@ -261,14 +263,14 @@ class Region:
         """Return *full* and its hash, unless it is over the limit."""
         limit = MAX_KEY if runtime is None else runtime.config.max_key_bytes
         if len(full) > limit:
-            raise too_long(full, limit)
+            raise key_too_long(full, limit)
         return full, key_hash(full)
 
-    def item(
+    def make_item(
         self, runtime: Runtime | None, key: object, value: bytes, ttl_ms: int
     ) -> Item:
         """Return the write item for *key*, after checking the size limits."""
-        full, _ = self.full(runtime, key)
+        full, _ = self.locate_key(runtime, key)
         self.check_size(runtime, full, value)
         return Item(full, value, ttl_ms, 0)
 
@@ -320,7 +322,7 @@ class Region:
         """
         encode, now, stored, expires = self.codec.encode, monotonic(), [], []
         limit = NEVER if runtime is None else runtime.config.max_value_bytes
-        keys = self.names(runtime, mapping)
+        keys = self.encode_keys(runtime, mapping)
         for full, value in zip(keys, mapping.values(), strict=True):
             body, ttl_ms = self.encode_value(encode(value), ttl, tags)
             if len(body) > limit:
@@ -352,7 +354,7 @@ class Region:
                 error,
             )
 
-    def give_up(self, error: MeshCacheError) -> None:
+    def report_failed_write(self, error: MeshCacheError) -> None:
         """Raise a write's *error*, or log it if the cache ignores failed writes."""
         if not self.lenient:
             raise error
@@ -388,7 +390,7 @@ class Region:
         Raises:
             ConfigError: the TTL is not valid.
         """
-        seconds = self.ttl if ttl is UNSET else remaining(ttl)
+        seconds = self.ttl if ttl is UNSET else checked_entry_ttl(ttl)
         if seconds is None:
             return NO_EXPIRY
         if seconds == 0:
@@ -397,7 +399,7 @@ class Region:
         return int(seconds * (1 - reduction) * 1000) or 1
 
 
-def too_long(full: bytes, limit: int) -> ValueTooLarge:
+def key_too_long(full: bytes, limit: int) -> ValueTooLarge:
     """Return the error of a full key that is over `max_key_bytes`."""
     return ValueTooLarge(
         f"a key of {len(full)} bytes, {redact_key(full)}, is over "
@@ -405,7 +407,7 @@ def too_long(full: bytes, limit: int) -> ValueTooLarge:
     )
 
 
-_OPEN_TO_PICKLES: Final = (
+_UNSAFE_PICKLE_MESSAGE: Final = (
     'cache {name!r} has codec="pickle", and the cluster has no secret: all who can '
     "connect could run code in this process. Set secret= (or MESHCACHE_SECRET), the "
     "same on every node, or give the cache another codec."

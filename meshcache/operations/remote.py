@@ -18,7 +18,7 @@ from meshcache.engine.ops import Backups, FindBackups, ReadResult, Tier
 from meshcache.engine.requests.reads import read_backup
 from meshcache.hashing import PARTITION_SHIFT
 from meshcache.operations.invalidations import is_invalidated
-from meshcache.operations.lookups import Keys, KeysByHost, share
+from meshcache.operations.lookups import Keys, KeysByHost, group_keys
 from meshcache.operations.retry import Attempt, IndexedItem, RemoteCall, find_upstream
 from meshcache.operations.steps import SendRequests, Steps
 from meshcache.runtime.runtime import Runtime
@@ -30,11 +30,11 @@ from meshcache.wire.requests import HIT, MISS, READ, READ_BACKUP, Item
 __all__ = [
     "Lookup",
     "check_generation",
+    "make_stamp",
     "read_backups",
     "read_one",
     "read_remote",
     "read_replica",
-    "take_stamp",
 ]
 
 Other = TypeVar("Other")
@@ -62,7 +62,7 @@ def read_one(
     upstream, first = find_upstream(runtime, hashed), None
     if upstream is not None and not runtime.recovery.pending:
         # The first attempt nearly always succeeds, and needs none of a batch's lists.
-        stamp, part = take_stamp(runtime, hashed), PeerRequest(upstream, READ, (key,))
+        stamp, part = make_stamp(runtime, hashed), PeerRequest(upstream, READ, (key,))
         deadline = monotonic() + runtime.config.request_timeout
         (items,) = yield SendRequests([part], deadline)
         if items and items[0][0] <= HIT:
@@ -105,7 +105,7 @@ def read_backups(runtime: Runtime, keys: Keys) -> Steps[list[ReadResult | None]]
     return call.results
 
 
-def take_stamp(runtime: Runtime, hashed: int) -> Stamp:
+def make_stamp(runtime: Runtime, hashed: int) -> Stamp:
     """Return the stamp for a remote key that is about to be requested."""
     partition = hashed >> PARTITION_SHIFT
     if not runtime.upstreams.owner_generations[partition]:
@@ -193,7 +193,7 @@ class Lookup(RemoteCall[ReadResult | Other]):
         return remaining
 
     def group_by_host(self, indexes: list[int]) -> KeysByHost:
-        """Group the keys, and do for all of them what `take_stamp` does for one."""
+        """Group the keys, and do for all of them what `make_stamp` does for one."""
         runtime, keys, heard = (
             self.runtime,
             self.keys,
@@ -201,7 +201,7 @@ class Lookup(RemoteCall[ReadResult | Other]):
         )
         self._tag_changes = runtime.tags.moves
         tables = runtime.routes, runtime.generations, heard
-        by_host, generations, all_heard = share(keys, indexes, *tables)
+        by_host, generations, all_heard = group_keys(keys, indexes, *tables)
         if not all_heard:
             remote = {
                 keys[index][1] >> PARTITION_SHIFT
@@ -210,7 +210,7 @@ class Lookup(RemoteCall[ReadResult | Other]):
                 for index in positions
             }
             runtime.store.renew({p for p in remote if not heard[p]})
-            by_host, generations, _ = share(keys, indexes, *tables)
+            by_host, generations, _ = group_keys(keys, indexes, *tables)
         self.generations = memoryview(generations).cast("Q")
         return by_host
 

@@ -32,8 +32,8 @@ from meshcache.operations.lookups import Keys
 from meshcache.operations.remote import (
     Lookup,
     check_generation,
+    make_stamp,
     read_replica,
-    take_stamp,
 )
 from meshcache.operations.retry import Attempt, IndexedItem, find_upstream
 from meshcache.operations.steps import SendRequests, Steps
@@ -69,7 +69,7 @@ __all__ = [
     "fail_remote",
     "fill_remote",
     "release_leases",
-    "take_remote",
+    "try_acquire_remote",
 ]
 
 Other = TypeVar("Other")
@@ -92,7 +92,7 @@ def acquire_remote(runtime: Runtime, op: LoadKey, until: float) -> Steps[Acquire
         # The first attempt nearly always succeeds, and needs none of a batch's lists.
         header = terms(runtime.me.node_id, op.timeout, op.tags)
         part = PeerRequest(upstream, TAKE, (header, want(op.key, op.newer_than)))
-        stamp = take_stamp(runtime, op.hashed)
+        stamp = make_stamp(runtime, op.hashed)
         deadline = monotonic() + runtime.config.request_timeout
         (items,) = yield SendRequests([part], deadline)
         if items and items[0][0] in _GRANTS:
@@ -102,7 +102,7 @@ def acquire_remote(runtime: Runtime, op: LoadKey, until: float) -> Steps[Acquire
     return found
 
 
-def take_remote(
+def try_acquire_remote(
     runtime: Runtime,
     keys: Keys,
     seconds: float,

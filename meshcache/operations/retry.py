@@ -31,7 +31,7 @@ from meshcache.engine.ops import (
 )
 from meshcache.engine.requests.upstreams import Upstream
 from meshcache.hashing import PARTITION_SHIFT
-from meshcache.operations.lookups import Keys, KeysByHost, share
+from meshcache.operations.lookups import Keys, KeysByHost, group_keys
 from meshcache.operations.steps import Replies, SendRequests, Steps
 from meshcache.runtime.runtime import Runtime
 from meshcache.transport.streams import PeerRequest
@@ -121,7 +121,7 @@ class RemoteCall(ABC, Generic[Result]):
         """Group keys by the host to send them to. Called just before sending."""
         runtime = self.runtime
         words = runtime.generations, runtime.upstreams.owner_generations
-        return share(self.keys, indexes, runtime.routes, *words)[0]
+        return group_keys(self.keys, indexes, runtime.routes, *words)[0]
 
     def needs_stored_value(self, index: int) -> bool:
         """Return whether the result for a key depends on its current value."""

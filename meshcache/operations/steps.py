@@ -94,7 +94,7 @@ class Refresh(NamedTuple):
 
     key: bytes
     steps: Callable[[], Generator[Any, Any, Any]]
-    patience: float
+    timeout: float
 
 
 PENDING: Final = object()
@@ -171,10 +171,10 @@ def _call_loader(step: CallLoader) -> Any:
 
 def _refresh(runtime: Runtime, step: Refresh) -> Any:
     future = runtime.background.start(step.key, lambda: run(runtime, step.steps()))
-    if future is None or not step.patience:
+    if future is None or not step.timeout:
         return PENDING
     try:
-        return future.result(step.patience)
+        return future.result(step.timeout)
     except TimeoutError:
         if future.done():
             raise
@@ -223,12 +223,12 @@ async def _arefresh(runtime: Runtime, step: Refresh) -> Any:
 
     background = runtime.background
     future = background.start_task(step.key, lambda: arun(runtime, step.steps()))
-    if future is None or not step.patience:
+    if future is None or not step.timeout:
         return PENDING
     # `wait_for` would cancel the refresh, which other callers still need.
     waiting = asyncio.wrap_future(future)
     waiting.add_done_callback(_retrieve_exception)
-    done, _ = await asyncio.wait([waiting], timeout=step.patience)
+    done, _ = await asyncio.wait([waiting], timeout=step.timeout)
     return done.pop().result() if done else PENDING
 
 

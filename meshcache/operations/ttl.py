@@ -13,9 +13,9 @@ __all__ = [
     "MAX_TTL",
     "Seconds",
     "Ttl",
+    "checked_entry_ttl",
     "checked_timeout",
     "checked_ttl",
-    "remaining",
 ]
 
 Seconds: TypeAlias = float | timedelta
@@ -48,7 +48,7 @@ def checked_ttl(ttl: object, what: str) -> float | None:
     return seconds
 
 
-def remaining(ttl: object) -> float | None:
+def checked_entry_ttl(ttl: object) -> float | None:
     """Return a value's TTL in seconds, or None if it never expires.
 
     Unlike a setting, it may be negative, as a difference of two times can be. That

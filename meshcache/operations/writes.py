@@ -59,17 +59,17 @@ from meshcache.wire.messages import Item, Status, Verb, When
 from meshcache.wire.recovery import Invalidation, Scope
 
 __all__ = [
-    "checked",
+    "check_result",
     "clear",
     "delete_many",
-    "outcome",
-    "untag",
+    "invalidate_tags",
+    "resolve_result",
     "write",
     "write_many",
     "write_one",
 ]
 
-MAILBOX_RETRY_DELAY: Final = 0.01
+QUEUE_RETRY_DELAY: Final = 0.01
 """Seconds before an operation is submitted again when the engine's mailbox is full."""
 
 IndexedResult: TypeAlias = tuple[int, Item, WriteResult | Unreached]
@@ -130,7 +130,7 @@ def write_one(
 ) -> Steps[WriteResult]:
     """Execute one item, and raise if it fails."""
     results = yield from write(region, runtime, verb, [item])
-    return outcome(region, verb, item, results[0])
+    return resolve_result(region, verb, item, results[0])
 
 
 def write_many(  # noqa: PLR0917 - columns of one table
@@ -170,7 +170,9 @@ def delete_many(
     """Delete many keys, and return how many existed."""
     columns = keys, [None] * len(keys), [0.0] * len(keys)
     count, checks = yield from write_many(region, runtime, Verb.DELETE, *columns)
-    results = [outcome(region, Verb.DELETE, item, one) for _, item, one in checks]
+    results = [
+        resolve_result(region, Verb.DELETE, item, one) for _, item, one in checks
+    ]
     return count + sum(result.status is Status.HIT for result in results)
 
 
@@ -187,10 +189,14 @@ def clear(region: Region, runtime: Runtime | None) -> Steps[None]:
     yield from runtime.store.clear(cache, time_ns())
     record = Invalidation(0, Scope.CACHE, cache)
     if missed := (yield from _broadcast(region, runtime, record)):
-        region.give_up(_broadcast_error(f"clear of {region.name!r}", missed))
+        region.report_failed_write(
+            _broadcast_error(f"clear of {region.name!r}", missed)
+        )
 
 
-def untag(region: Region, runtime: Runtime | None, tags: Iterable[str]) -> Steps[None]:
+def invalidate_tags(
+    region: Region, runtime: Runtime | None, tags: Iterable[str]
+) -> Steps[None]:
     """Invalidate the cache's entries that have one of *tags*, on every host.
 
     Raises:
@@ -211,7 +217,7 @@ def untag(region: Region, runtime: Runtime | None, tags: Iterable[str]) -> Steps
     record = Invalidation(0, Scope.TAGS, numbers=hashes)
     if missed := (yield from _broadcast(region, runtime, record)):
         what = f"invalidate_tags of {redact_key(names)} in {region.name!r}"
-        region.give_up(_broadcast_error(what, missed))
+        region.report_failed_write(_broadcast_error(what, missed))
 
 
 def _broadcast(
@@ -241,7 +247,7 @@ def _submit_broadcast(runtime: Runtime, operation: Broadcast) -> Steps[list[Unre
             return [each for each in result.results if isinstance(each, Unreached)]
         if result.accepted or runtime.closed or monotonic() > deadline:
             return [Unreached("", unknown=result.accepted)]
-        yield MAILBOX_RETRY_DELAY
+        yield QUEUE_RETRY_DELAY
 
 
 def _is_only_host(runtime: Runtime) -> bool:
@@ -265,21 +271,21 @@ def _check_disabled(region: Region, what: str) -> bool:
     if region.node.state is NodeState.DISABLED:
         return True
     error = f"{what} in {region.name!r}: {region.node!r} does not run"
-    region.give_up(NodeClosed(error))
+    region.report_failed_write(NodeClosed(error))
     return False
 
 
-def outcome(
+def resolve_result(
     region: Region, verb: Verb, item: Item, result: WriteResult | Unreached
 ) -> WriteResult:
     """Return *result*, or raise its error unless the cache ignores failed writes."""
     if region.lenient and isinstance(result, Unreached):
-        region.give_up(_unreachable_error(item, result))
+        region.report_failed_write(_unreachable_error(item, result))
         return _result_when_ignored(verb, item)
-    return checked(item, result)
+    return check_result(item, result)
 
 
-def checked(item: Item, result: WriteResult | Unreached) -> WriteResult:
+def check_result(item: Item, result: WriteResult | Unreached) -> WriteResult:
     """Return *result*, or raise its error."""
     if isinstance(result, Unreached):
         raise _unreachable_error(item, result)

@@ -90,14 +90,16 @@ def host(request):
 
 def test_what_is_stored_is_read_and_what_is_not_is_a_miss(host):
     host.cache.set("k", 1)
-    stored, missing = host.ask(READ, host.cache.region.full(None, "k")[0], b"c\0none")
+    stored, missing = host.ask(
+        READ, host.cache.region.locate_key(None, "k")[0], b"c\0none"
+    )
 
     assert (HIT, b"\x01", NEVER) == (*stored[:2], stored[4])
     assert (MISS, b"") == missing[:2]
 
 
 def test_a_write_shows_by_another_generation(host):
-    keys = [host.cache.region.full(None, key)[0] for key in ("k", "other")]
+    keys = [host.cache.region.locate_key(None, key)[0] for key in ("k", "other")]
     before = [item[3] for item in host.ask(READ, *keys)]
     host.cache.set("k", 1)
     after = [item[3] for item in host.ask(READ, *keys)]
@@ -225,7 +227,7 @@ def test_an_answer_ends_when_it_has_grown_to_a_batch():
         host = Host(node)
         for key in "abcdef":
             host.cache.set(key, bytes(30_000))
-        keys = [host.cache.region.full(None, key)[0] for key in "abcdef"]
+        keys = [host.cache.region.locate_key(None, key)[0] for key in "abcdef"]
 
         assert 3 == len(host.ask(READ, *keys))
 

@@ -25,7 +25,7 @@ from meshcache.errors import RemoteProtocolError
 from meshcache.hashing import PARTITIONS
 from meshcache.host.recovery import map_recovery
 from meshcache.host.stores import enter_private
-from meshcache.operations.lookups import take
+from meshcache.operations.lookups import decode_plain_items
 from meshcache.operations.remote_leases import _decode_load
 from meshcache.runtime.runtime import member_of
 from meshcache.transport.channel import Channel, channel
@@ -93,7 +93,14 @@ def parse_reply(frame):
         items, indexes = reply[2], [*range(len(reply[2]))]
         keys = [(b"key", 0)] * len(items)
         compare_twins(
-            take, {}, indexes, keys, indexes, items, GENERATIONS, NUMBERS.decode
+            decode_plain_items,
+            {},
+            indexes,
+            keys,
+            indexes,
+            items,
+            GENERATIONS,
+            NUMBERS.decode,
         )
         for item in items:
             _decode_load(None, item)

@@ -105,7 +105,7 @@ def test_a_thread_that_answers_other_hosts_is_waited_for(tmp_path):
 def test_a_load_that_could_not_be_handed_in_is_once_the_lock_is_free(make_node):
     node = make_node(load_timeout=10)
     users = node.cache("users")
-    hashed = key_hash(users.region.full(None, "k")[0])
+    hashed = key_hash(users.region.locate_key(None, "k")[0])
     segment = node._runtime.store.segments[hashed >> SEGMENT_SHIFT]
 
     def load():

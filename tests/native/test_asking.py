@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from meshcache.errors import SerializationError
 from meshcache.hashing import PARTITION_SHIFT, PARTITIONS
-from meshcache.operations.lookups import share, take
+from meshcache.operations.lookups import decode_plain_items, group_keys
 from meshcache.wire.requests import (
     HIT,
     MISS,
@@ -111,9 +111,9 @@ def test_what_is_taken_out_of_an_answer_is_the_same(came, data):
     found, expected = {}, {}
     given = names, keys_of(range(9)), indexes
 
-    assert take.__wrapped__(expected, *given, items, HEARD, decode) == take(
-        found, *given, compiled, HEARD, decode
-    )
+    assert decode_plain_items.__wrapped__(
+        expected, *given, items, HEARD, decode
+    ) == decode_plain_items(found, *given, compiled, HEARD, decode)
     assert expected == found
     assert [*expected] == [*found]
 
@@ -128,9 +128,9 @@ def test_keys_are_sorted_by_hosts_the_same(partitions, data):
     index = st.integers(0, len(partitions) - 1)
     indexes = data.draw(st.lists(index, unique=True))
     given = keys_of(partitions), indexes, ROUTES, HEARD_OF, HEARD_OF
-    by_host, before, known = share(*given)
+    by_host, before, known = group_keys(*given)
 
-    assert (by_host, before, known) == share.__wrapped__(*given)
+    assert (by_host, before, known) == group_keys.__wrapped__(*given)
     assert partitions == memoryview(before).cast("Q").tolist()
     assert known is (0 not in [partitions[index] for index in indexes])
 
@@ -138,7 +138,7 @@ def test_keys_are_sorted_by_hosts_the_same(partitions, data):
 @pytest.mark.parametrize("indexes", [[1], [-2], ["0"]])
 def test_who_sorts_what_is_not_there_hears_of_it(indexes):
     with pytest.raises((IndexError, TypeError)):
-        share(keys_of([3]), indexes, ROUTES, HEARD_OF, HEARD_OF)
+        group_keys(keys_of([3]), indexes, ROUTES, HEARD_OF, HEARD_OF)
 
 
 def test_what_ends_a_program_ends_the_taking():
@@ -147,7 +147,7 @@ def test_what_ends_a_program_ends_the_taking():
 
     _, _, items = parse(answer(1, 2, [(HIT, b"", 1, 0, 2.5)]))
     with pytest.raises(KeyboardInterrupt):
-        take({}, ["a"], keys_of([0]), [0], items, HEARD, interrupted)
+        decode_plain_items({}, ["a"], keys_of([0]), [0], items, HEARD, interrupted)
 
 
 def test_asking_leaks_nothing(check_leaks):
@@ -157,8 +157,8 @@ def test_asking_leaks_nothing(check_leaks):
 
     def work():
         _, _, found = parse(frame)
-        take({}, numbers, keys, numbers, found, HEARD, decode)
-        share(keys, numbers, ROUTES, HEARD_OF, HEARD_OF)
+        decode_plain_items({}, numbers, keys, numbers, found, HEARD, decode)
+        group_keys(keys, numbers, ROUTES, HEARD_OF, HEARD_OF)
         request(READ, 1, 2, [b"key"] * 99)
         parse(frame[:-1])
         return [*found]

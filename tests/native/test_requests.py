@@ -14,7 +14,7 @@ from meshcache.engine.requests.reads import serve_read
 from meshcache.errors import KeyRefused, SerializationError, ValueTooLarge
 from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.host.stores import enter_private
-from meshcache.operations.lookups import find, find_one
+from meshcache.operations.lookups import find_many, find_one
 from meshcache.store.layout import ARRIVING_BIT, BACKUP_BIT, CLOSED, LEAVING_BIT
 from meshcache.wire.requests import HIT, READ, TAKE, answer_of, request, terms, want
 
@@ -150,15 +150,15 @@ PLAIN = st.sampled_from(NAMES) | st.text(max_size=9) | st.integers()
 @example([*NAMES, object()])
 @example(["x" * 600])
 def test_what_is_found_is_the_same(store, keys):
-    assert looked(find.__wrapped__, store, keys) == looked(find, store, keys)
+    assert looked(find_many.__wrapped__, store, keys) == looked(find_many, store, keys)
 
 
 @given(st.lists(st.sampled_from(NAMES), max_size=60), st.integers(0, 30))
 def test_what_is_kept_near_is_the_same(store, keys, size):
     one, other = array("Q", bytes(8 * size)), array("Q", bytes(8 * size))
 
-    assert looked(find.__wrapped__, store, keys, one) == looked(
-        find, store, keys, other
+    assert looked(find_many.__wrapped__, store, keys, one) == looked(
+        find_many, store, keys, other
     )
     assert one == other
 
@@ -185,7 +185,7 @@ def test_what_is_found_of_one_key_is_the_same(store, keys, size):
 
 
 def test_of_each_key_there_is_a_value_or_none_or_who_to_ask(store):
-    names, elsewhere, rest, count, values, _ = looked(find, store, NAMES)
+    names, elsewhere, rest, count, values, _ = looked(find_many, store, NAMES)
 
     assert KEYS[6].decode() * 3 == values["6"]
     assert not {"5", "7"} & {*names, *rest, *values}
@@ -197,13 +197,13 @@ def test_of_each_key_there_is_a_value_or_none_or_who_to_ask(store):
 def test_what_is_asked_for_again_is_worth_keeping_near(store):
     door = array("Q")
 
-    assert "6" in looked(find, store, NAMES, door)[2]
+    assert "6" in looked(find_many, store, NAMES, door)[2]
 
     door = array("Q", bytes(8000))
 
     # One key only: another could take its slot, depending on the random generations.
-    assert "6" in looked(find, store, ["6"], door)[4]
-    assert "6" in looked(find, store, ["6"], door)[2]
+    assert "6" in looked(find_many, store, ["6"], door)[4]
+    assert "6" in looked(find_many, store, ["6"], door)[2]
 
 
 def test_what_ends_a_program_ends_the_looking(store):
@@ -212,12 +212,12 @@ def test_what_ends_a_program_ends_the_looking(store):
 
     where = store.segments, store.shared, b"c\0"
     with pytest.raises(KeyboardInterrupt):
-        find({}, *where, ["6"], NOW, 1000, None, interrupted)
+        find_many({}, *where, ["6"], NOW, 1000, None, interrupted)
 
 
 def test_looking_leaks_nothing(store, check_leaks):
     door = array("Q")
-    check_leaks(lambda: looked(find, store, NAMES, door))
-    check_leaks(lambda: looked(find, store, [*NAMES, ("x" * 600, 1), 7]))
-    check_leaks(lambda: looked(find, store, [*NAMES, "x" * 2000]))
+    check_leaks(lambda: looked(find_many, store, NAMES, door))
+    check_leaks(lambda: looked(find_many, store, [*NAMES, ("x" * 600, 1), 7]))
+    check_leaks(lambda: looked(find_many, store, [*NAMES, "x" * 2000]))
     check_leaks(lambda: each_alone(find_one, store, [*NAMES, *KEYS], door))

@@ -12,7 +12,7 @@ from meshcache.codec.envelope import Envelope
 from meshcache.errors import ConfigError
 from meshcache.model import UNSET
 from meshcache.operations.freshness import (
-    EARLIEST,
+    EARLIEST_DRAW,
     PLAIN,
     Age,
     Freshness,
@@ -71,7 +71,7 @@ def test_a_reader_goes_by_windows_of_its_own():
 
 
 def test_what_never_expires_is_fresh_for_ever():
-    assert Age.FRESH is BOTH.age(Envelope(b""), inf, 1e12, EARLIEST)
+    assert Age.FRESH is BOTH.age(Envelope(b""), inf, 1e12, EARLIEST_DRAW)
 
 
 # --- early refreshes -------------------------------------------------------------
@@ -102,7 +102,7 @@ def test_without_beta_or_without_a_cost_nothing_is_early(chance, now):
 def test_nothing_is_early_that_the_earliest_chance_leaves_alone(chance, before):
     """So a reader that asks with it knows who need not draw."""
     eager = Freshness(early=1.0)
-    if age(eager, ENDS - before, EARLIEST, cost=2.0) is Age.FRESH:
+    if age(eager, ENDS - before, EARLIEST_DRAW, cost=2.0) is Age.FRESH:
         assert Age.FRESH is age(eager, ENDS - before, chance, cost=2.0)
 
 
@@ -148,9 +148,9 @@ def test_what_cache_if_refuses_is_not_stored():
 def test_errors_are_remembered_by_class_and_only_with_a_time_to_live():
     policy = StorePolicy(errors=(LookupError,), error_ttl=5.0)
 
-    assert policy.remembers(KeyError("k"))
-    assert not policy.remembers(ValueError("v"))
-    assert not policy._replace(error_ttl=0.0).remembers(KeyError("k"))
+    assert policy.caches_error(KeyError("k"))
+    assert not policy.caches_error(ValueError("v"))
+    assert not policy._replace(error_ttl=0.0).caches_error(KeyError("k"))
 
 
 @pytest.mark.parametrize("seconds", [None, -1, "5", True, inf])

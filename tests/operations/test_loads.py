@@ -20,7 +20,12 @@ from meshcache.errors import LoadError, RecursiveLoad
 from meshcache.memoized.memo import Memo
 from meshcache.operations.freshness import Freshness, StorePolicy
 from meshcache.operations.load_many import Batch, load_many
-from meshcache.operations.loads import ALONE_TIMEOUT, LoadRequest, load, patience
+from meshcache.operations.loads import (
+    NO_NODE_TIMEOUT,
+    LoadRequest,
+    load,
+    resolve_load_timeout,
+)
 from meshcache.operations.options import settings_of
 from meshcache.operations.reads import contains
 from meshcache.operations.steps import PENDING, CallLoader, Refresh, SendRequests
@@ -64,9 +69,11 @@ def error():
 
 def loading(region, *, timeout=TIMEOUT, chain=(), node=True):
     """The steps of a load of one key, of which nothing is here."""
-    full, hashed = region.full(None, "k")
+    full, hashed = region.locate_key(None, "k")
     runtime = away(region) if node else None
-    op = LoadKey(full, hashed, "", 0, b"", chain, patience(runtime, timeout))
+    op = LoadKey(
+        full, hashed, "", 0, b"", chain, resolve_load_timeout(runtime, timeout)
+    )
     return load(region, runtime, LoadRequest("k", op, lambda: "new", StorePolicy(), {}))
 
 
@@ -177,7 +184,7 @@ def test_a_load_waits_as_long_as_the_node_says_unless_it_says_itself():
         assert pytest.approx(TIMEOUT, abs=1) == go_on(loading(region)).terms.seconds
         default = go_on(loading(region, timeout=0)).terms.seconds
         assert pytest.approx(7, abs=1) == default
-        assert ALONE_TIMEOUT == next(loading(region, timeout=0, node=False)).timeout
+        assert NO_NODE_TIMEOUT == next(loading(region, timeout=0, node=False)).timeout
 
 
 @pytest.mark.parametrize("depth", [MAX_DEPTH - 1, MAX_DEPTH])
@@ -213,7 +220,7 @@ def test_the_wait_for_a_lease_is_not_taken_off_its_time():
 def test_a_load_whose_node_has_ended_does_not_wait_for_its_store():
     with isolated() as node:
         region = meshcache.Cache("c").region
-        runtime, (full, hashed) = region.bind(), region.full(None, "k")
+        runtime, (full, hashed) = region.bind(), region.locate_key(None, "k")
         node.stop()
         op = LoadKey(full, hashed, "", 0, b"", (), TIMEOUT)
         wanted = LoadRequest("k", op, lambda: "new", StorePolicy(), {})
@@ -226,7 +233,7 @@ def test_a_load_whose_node_has_ended_does_not_wait_for_its_store():
 def test_who_has_waited_for_a_silent_owner_for_one_time_out_loads():
     with time_travel() as time, isolated():
         region = meshcache.Cache("c").region
-        runtime, (full, hashed) = away(region), region.full(None, "k")
+        runtime, (full, hashed) = away(region), region.locate_key(None, "k")
         op = LoadKey(full, hashed, "a loader that may run there", 1, b"", (), TIMEOUT)
         wanted = LoadRequest("k", op, lambda: "new", StorePolicy(), {})
         steps = load(region, runtime, wanted)
@@ -297,7 +304,7 @@ def loaded_for_a_peer(request, runner):
             is_async = request.param == "async"
             settings = settings_of(options, Freshness(), meshcache.UNSET)
             whole = meshcache.Cache("c", ttl=60, jitter=0).region
-            region = whole.part("f", settings.freshness)
+            region = whole.create_subregion("f", settings.freshness)
             memo = Memo(aload if is_async else load, region, settings)
             key = memo.key_for(7)
             stored, ttl_ms = (

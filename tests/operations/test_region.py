@@ -54,7 +54,7 @@ def test_a_ttl_of_its_own_beats_the_region_s():
 
 def test_a_part_is_a_region_of_its_own_within_the_whole():
     whole = region(ttl=7.0, jitter=0.5)
-    part = whole.part("load|1")
+    part = whole.create_subregion("load|1")
 
     assert "users|load|1" == part.name
     assert (7.0, 0.5) == (part.ttl, part.jitter)
@@ -64,7 +64,7 @@ def test_a_part_is_a_region_of_its_own_within_the_whole():
 
 def test_a_part_s_name_is_bounded():
     with pytest.raises(ConfigError, match="pass a shorter name="):
-        region("a" * 500).part("é" * 300)
+        region("a" * 500).create_subregion("é" * 300)
 
 
 def test_only_regions_of_one_name_and_options_share_what_is_near():
@@ -91,11 +91,11 @@ def test_only_regions_of_one_name_and_options_share_what_is_near():
 
 
 def test_a_key_has_a_limit_without_a_node_too():
-    head = len(region().full(None, b"x" * 1000)[0]) - 1000
+    head = len(region().locate_key(None, b"x" * 1000)[0]) - 1000
 
-    assert region().full(None, b"x" * (MAX_KEY - head))
+    assert region().locate_key(None, b"x" * (MAX_KEY - head))
     with pytest.raises(ValueTooLarge):
-        region().full(None, b"x" * (MAX_KEY - head + 1))
+        region().locate_key(None, b"x" * (MAX_KEY - head + 1))
 
 
 @pytest.mark.parametrize("key", [1, "1", 2**70, ""])
@@ -150,7 +150,7 @@ def test_tags_count_once_in_any_order_and_are_those_of_the_whole_cache():
 
     assert 2 == len(tags)
     assert tags == region().tag_hashes(iter(("a", "b")))
-    assert tags == region().part("f|1").tag_hashes(["a", "b"])
+    assert tags == region().create_subregion("f|1").tag_hashes(["a", "b"])
     assert region().tag_hashes("ab") == region().tag_hashes(["ab"])
     assert MAX_TAGS == len(region().tag_hashes(map(str, range(MAX_TAGS))))
 

@@ -21,7 +21,7 @@ from meshcache import (
 )
 from meshcache.clock import monotonic, time_ns
 from meshcache.codec.envelope import MARK
-from meshcache.operations.entry import entry
+from meshcache.operations.entry import read_entry
 from meshcache.operations.reads import near_value, read_local
 from meshcache.operations.steps import run
 from meshcache.operations.writes import write_one
@@ -335,7 +335,7 @@ def test_what_another_codec_wrote_is_a_miss(time, origin):
 def test_what_nobody_can_make_out_is_not_there(time, origin):
     users = cache(stale=30)
     region, runtime = users.region, users.region.bind()
-    junk = region.item(runtime, "k", MARK + b"junk", 60_000)
+    junk = region.make_item(runtime, "k", MARK + b"junk", 60_000)
     run(runtime, write_one(region, runtime, Verb.SET, junk))
 
     assert None is users.get("k")
@@ -839,7 +839,7 @@ def test_an_entry_that_never_expires_says_so(time):
 def test_an_entry_of_a_clock_that_was_ahead_is_not_younger_than_now(time):
     users = cache()
     runtime, now = users.region.bind(), monotonic()
-    full, hashed = users.region.full(runtime, "k")
+    full, hashed = users.region.locate_key(runtime, "k")
     ahead = now, time_ns() + 30_000_000_000
     code = run(runtime, runtime.store.write(full, hashed, b"\x01", now + 9, *ahead))
     users.set("k", "v")
@@ -859,6 +859,6 @@ def test_there_is_no_entry_of_an_error(time, origin):
     with pytest.raises(KeyError):
         load(1)
 
-    region = users.region.part("f|1")
+    region = users.region.create_subregion("f|1")
     runtime = region.bind()
-    assert None is run(runtime, entry(region, runtime, (1,)))
+    assert None is run(runtime, read_entry(region, runtime, (1,)))

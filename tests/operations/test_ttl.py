@@ -12,9 +12,9 @@ from meshcache.errors import ConfigError
 from meshcache.operations.ttl import (
     MAX_LOAD_TIMEOUT,
     MAX_TTL,
+    checked_entry_ttl,
     checked_timeout,
     checked_ttl,
-    remaining,
 )
 
 anything = st.one_of(
@@ -48,17 +48,17 @@ def test_a_ttl_is_within_bounds_or_refused(ttl):
 @given(anything)
 def test_what_remains_may_be_over_already(ttl):
     if seconds(ttl) < 0:
-        assert 0 == remaining(ttl)
+        assert 0 == checked_entry_ttl(ttl)
     elif seconds(ttl) <= MAX_TTL:
-        assert seconds(ttl) == remaining(ttl)
+        assert seconds(ttl) == checked_entry_ttl(ttl)
     else:
         with pytest.raises(ConfigError, match="ttl="):
-            remaining(ttl)
+            checked_entry_ttl(ttl)
 
 
 def test_none_is_for_ever():
     assert None is checked_ttl(None, "ttl")
-    assert None is remaining(None)
+    assert None is checked_entry_ttl(None)
 
 
 @given(anything)

@@ -29,7 +29,10 @@ BOB = Unreached("bob:2", unknown=True)
 
 FORGET = pytest.mark.parametrize(
     "forget",
-    [changes.clear, lambda region, runtime: changes.untag(region, runtime, ["t"])],
+    [
+        changes.clear,
+        lambda region, runtime: changes.invalidate_tags(region, runtime, ["t"]),
+    ],
 )
 
 
@@ -80,7 +83,7 @@ def test_what_the_node_had_no_room_for_is_offered_again(monkeypatch):
         steps = changes.clear(region, region.bind())
 
         asked = next(steps)
-        assert changes.MAILBOX_RETRY_DELAY == steps.send(Closed(accepted=False))
+        assert changes.QUEUE_RETRY_DELAY == steps.send(Closed(accepted=False))
         assert asked == next(steps)
         with pytest.raises(StopIteration):
             steps.send(WriteResults((DONE,)))
@@ -106,9 +109,9 @@ def test_a_cache_that_ignores_it_goes_on_as_if_nothing_was_stored(lost):
     region = meshcache.Cache("c", on_unreachable="ignore").region
     item = Item(b"c\0n", b"\3", 1000, delta=2)
 
-    assert NOTHING == changes.outcome(region, Verb.SET, item, lost)
-    assert NOTHING == changes.outcome(region, Verb.DELETE, item, lost)
-    assert b"\5" == changes.outcome(region, Verb.INCR, item, lost).number
+    assert NOTHING == changes.resolve_result(region, Verb.SET, item, lost)
+    assert NOTHING == changes.resolve_result(region, Verb.DELETE, item, lost)
+    assert b"\5" == changes.resolve_result(region, Verb.INCR, item, lost).number
     assert 3 == region.counters.as_dict()["unwritten"]
 
 
@@ -116,7 +119,7 @@ def test_a_cache_that_does_not_raises():
     region = meshcache.Cache("c").region
 
     with pytest.raises(PeerTimeout, match="may or may not"):
-        changes.outcome(region, Verb.SET, Item(b"c\0n", b"\3", 1000), BOB)
+        changes.resolve_result(region, Verb.SET, Item(b"c\0n", b"\3", 1000), BOB)
 
 
 # --- keys of other hosts ------------------------------------------------------------
