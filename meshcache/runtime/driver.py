@@ -44,7 +44,7 @@ from meshcache.model import State
 from meshcache.runtime.loops import LOOK, Loops
 from meshcache.runtime.tickets import AsyncTicket, SyncTicket, Ticket, Wakeups
 from meshcache.store.layout import WATCHERS
-from meshcache.transport.traffic import Arrival, Garbage
+from meshcache.transport.traffic import Arrival, InvalidFrames
 from meshcache.transport.zeromq import ZmqTransport
 from meshcache.wire.frames import REFUSAL, FrameCodec
 from meshcache.wire.messages import CONTROL, Message, Publish, WrongCluster
@@ -116,7 +116,7 @@ class Driver:
         self._parted: deque[tuple[float, str]] = deque()
         self._is_behind = False
         self.closed = False
-        self.garbage = Garbage()
+        self.garbage = InvalidFrames()
         self.errors = 0
 
     # --- from any thread ---------------------------------------------------------
@@ -210,11 +210,11 @@ class Driver:
         if transport.woken:
             self._port.drain()
             self._do(engine.on_store_changed(monotonic()))
-        for address in transport.lost():
+        for address in transport.pop_lost():
             self._do(engine.connection_lost(address, monotonic()))
-        for address in transport.made():
+        for address in transport.pop_made():
             self._do(engine.connection_made(address, monotonic()))
-        for route in transport.dead_routes():
+        for route in transport.pop_dead_routes():
             engine.route_lost(route)
         while self._posts:
             self._do(self._posts.popleft()(engine, monotonic()))
@@ -226,7 +226,7 @@ class Driver:
         if engine.awaits_writes:
             self._store.watch(self._slot, self._port.number)
         self._close_links(now)
-        transport.sweep(now)
+        transport.close_idle_links(now)
         self._loops.look()
 
     def _tick(self, began: float, now: float) -> None:
@@ -315,7 +315,7 @@ class Driver:
             return
         if isinstance(news, Changed) and news.member.state >= State.DEAD:
             member, now = news.member, monotonic()
-            self._transport.forget(member.address)
+            self._transport.close_link(member.address)
             # A member that has left may still have replies in flight.
             when = now + 2 * LEAVE_GRACE if member.state is State.LEFT else now
             self._parted.append((when, member.data_address))
@@ -346,7 +346,7 @@ class Driver:
             if not any(
                 m.data_address == address and m.state <= State.SUSPECT for m in members
             ):
-                self._transport.forget(address)
+                self._transport.close_link(address)
 
     def _abandon_waiters(self) -> None:
         while self._mailbox:

@@ -33,7 +33,7 @@ from meshcache.runtime.tickets import AsyncTicket, SyncTicket, Ticket
 from meshcache.transport.connections import Connections
 from meshcache.transport.keyring import Keyring
 from meshcache.transport.threads import start_thread
-from meshcache.transport.traffic import Garbage, Traffic
+from meshcache.transport.traffic import InvalidFrames, Traffic
 
 __all__ = ["LocalRuntime"]
 
@@ -93,7 +93,7 @@ class _InlineDriver:
         self._told = told
         self._turn = Condition()
         self.closed = False
-        self.garbage = Garbage()
+        self.garbage = InvalidFrames()
         self.errors = 0
 
     def submit(self, ticket: Ticket | None, operation: Operation) -> bool:

@@ -13,7 +13,7 @@ from meshcache.runtime.events import EventCounters
 from meshcache.runtime.gateways import ClientCounters
 from meshcache.store.counters import SegmentCounters, StoreCounters
 from meshcache.store.near import NearCounters
-from meshcache.transport.traffic import Garbage, Traffic
+from meshcache.transport.traffic import InvalidFrames, Traffic
 
 __all__ = ["PROCESS_COUNTERS", "READS", "SECTIONS"]
 
@@ -31,7 +31,7 @@ SECTIONS: Final[dict[str, type[Counters]]] = {
     "engine": EngineCounters,
     "membership": MembershipCounters,
     "transport": Traffic,
-    "garbage": Garbage,
+    "garbage": InvalidFrames,
 }
 """The counters of each section of `node.stats()`; "" is the top level."""
 

@@ -220,7 +220,7 @@ class Runtime:
             place=self.place,
             loops=self.loops,
         )
-        self._transport.place_of = self._engine.find_control_address
+        self._transport.find_control_address = self._engine.find_control_address
         self.upstreams = self._engine.upstreams
         self.upstreams.prepare = self._connect
         self.upstreams.find_port_holder = self._transport.find_port_holder
@@ -228,7 +228,7 @@ class Runtime:
             m.revision for m in self._members if m.address == address and m.routable
         )
         answers = self._engine.request_handler
-        self._transport.answer(
+        self._transport.set_request_handler(
             lambda by, frame: answers.answer(by, frame, monotonic()), answers
         )
         self._driver.post(lambda engine, at: engine.join((), at))
@@ -281,7 +281,7 @@ class Runtime:
             self._request_restart(
                 f"{place.path} was removed; restarting with a new store"
             )
-        elif not self._transport.key.stands():
+        elif not self._transport.key.is_current():
             self._request_restart(
                 "the host's key has changed; restarting with the new key"
             )

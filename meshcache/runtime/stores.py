@@ -14,7 +14,7 @@ from meshcache.host.labels import find_store, label_store
 from meshcache.host.projects import register_project
 from meshcache.host.stores import NoStore, Place, clean, enter, enter_private
 from meshcache.store.layout import count_segments
-from meshcache.transport.keys import stretch
+from meshcache.transport.keys import derive_key
 from meshcache.transport.threads import is_patched
 
 __all__ = ["enter_host", "store_path"]
@@ -30,7 +30,7 @@ def _name_store(config: Config, secret: str) -> str:
     from hashlib import blake2b  # noqa: PLC0415 - see `stretch`
 
     # Paths appear in logs, so the name comes from the stretched key.
-    digest = blake2b(stretch(secret, config.cluster), digest_size=8).hexdigest()
+    digest = blake2b(derive_key(secret, config.cluster), digest_size=8).hexdigest()
     return directory_path(f"{config.cluster}@{digest}", "/", os.environ).name
 
 

@@ -17,9 +17,15 @@ import zmq
 
 from meshcache.errors import ConfigError
 
-__all__ = ["bind", "default_route", "listen", "look_up", "wildcard"]
+__all__ = [
+    "bind",
+    "choose_wildcard",
+    "find_default_address",
+    "listen",
+    "resolve_address",
+]
 
-Found: TypeAlias = tuple[int, int, int, str, Any]
+AddressInfo: TypeAlias = tuple[int, int, int, str, Any]
 """Family, type, protocol, canonical name, and the address."""
 
 
@@ -36,7 +42,7 @@ def listen(host: str, port: int) -> Socket | None:
     Raises:
         OSError: the address cannot be listened on for another reason.
     """
-    found = look_up(host, port)
+    found = resolve_address(host, port)
     listener = _Listener(*found[:3])
     try:
         listener.setblocking(False)
@@ -55,7 +61,7 @@ def bind(listener: zmq.Socket[bytes], host: str, port: int) -> bool:
     """Bind to an IP address or name; return False if that fails. Port 0 is any."""
     try:
         # ZeroMQ takes a name here for a network interface, so it is looked up first.
-        found = look_up(host, port)[4][0]
+        found = resolve_address(host, port)[4][0]
         bracketed = f"[{found}]" if ":" in str(found) else found
         listener.bind(f"tcp://{bracketed}:{port or '*'}")
     except (zmq.ZMQError, OSError):
@@ -63,7 +69,7 @@ def bind(listener: zmq.Socket[bytes], host: str, port: int) -> bool:
     return True
 
 
-def look_up(host: str, port: int) -> Found:
+def resolve_address(host: str, port: int) -> AddressInfo:
     """Return the first address of a host, by number or by name, as `getaddrinfo` does.
 
     Raises:
@@ -74,13 +80,13 @@ def look_up(host: str, port: int) -> Found:
     return getaddrinfo(host.encode(), port, type=socket.SOCK_STREAM)[0]
 
 
-def wildcard(host: str) -> str:
+def choose_wildcard(host: str) -> str:
     """Return the wildcard for *host*: that of IPv6 where IPv4 is absent."""
     only_6 = _own_address(socket.AF_INET) is None and _own_address(socket.AF_INET6)
     return "::" if only_6 else host
 
 
-def default_route() -> str:
+def find_default_address() -> str:
     """Return this machine's address on its default route, by IPv4 if it has one.
 
     Raises:

@@ -16,12 +16,12 @@ from struct import Struct
 from typing import TYPE_CHECKING, Final, final
 
 from meshcache import native
-from meshcache.transport.identity import compiled, contexts
+from meshcache.transport.identity import create_compiled_context, create_contexts
 
 if TYPE_CHECKING:
     import ssl
 
-__all__ = ["Channel", "channel", "is_key_mismatch", "report_handshake_failure"]
+__all__ = ["Channel", "create_channel", "is_key_mismatch", "report_handshake_failure"]
 
 RECEIVE_BYTES: Final = 1 << 16
 """Bytes per `recv`. A larger buffer would need a memory mapping each time."""
@@ -179,7 +179,7 @@ class Channel:
         """Do nothing: only the compiled channel has state to release."""
 
 
-def channel(
+def create_channel(
     socket: Socket, key: bytes | None, max_frame: int, *, server: bool
 ) -> Channel:
     """Return the end of a connection that *socket* is.
@@ -191,11 +191,11 @@ def channel(
         server: whether this end accepted the connection.
     """
     kind = native.channel()
-    sealed = None if kind is None or key is None else compiled(key)
+    sealed = None if kind is None or key is None else create_compiled_context(key)
     if kind is not None and (key is None or sealed is not None):
         made: Channel = kind(socket.fileno(), sealed, max_frame, server)
         return made
-    context = None if key is None else contexts(key)[not server]
+    context = None if key is None else create_contexts(key)[not server]
     return Channel(socket, context, max_frame, server=server)
 
 

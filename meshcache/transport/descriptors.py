@@ -19,10 +19,10 @@ except ImportError:  # pragma: no cover - Windows, which has no such limit
 else:
     LIMITED = True
 
-__all__ = ["EIGHTH", "Descriptors"]
+__all__ = ["HARD_RESERVE_DIVISOR", "Descriptors"]
 
-QUARTER: Final = 4
-EIGHTH: Final = 8
+RESERVE_DIVISOR: Final = 4
+HARD_RESERVE_DIVISOR: Final = 8
 
 MIN_LIMIT: Final = 128
 """The reserve is computed as if the limit were at least this."""
@@ -43,7 +43,7 @@ class Descriptors:
     def __init__(self) -> None:
         self._has_warned = False
 
-    def are_short(self, part: int = QUARTER) -> bool:
+    def are_scarce(self, part: int = RESERVE_DIVISOR) -> bool:
         """Return whether less than 1/*part* of the limit is free; warn once."""
         if not LIMITED:
             return False

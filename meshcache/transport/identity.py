@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from meshcache.transport.certificates import Identity
 
-__all__ = ["compiled", "contexts", "load_identity"]
+__all__ = ["create_compiled_context", "create_contexts", "load_identity"]
 
 # A child forked while another thread imports a module can never finish that import.
 _importing: Final = allocate_lock()
@@ -41,7 +41,7 @@ def load_identity(key: bytes) -> Identity:
 
 
 @lru_cache(maxsize=16)
-def compiled(key: bytes) -> object | None:
+def create_compiled_context(key: bytes) -> object | None:
     """Return the context for compiled connections.
 
     It is None if OpenSSL is linked statically into Python and cannot be looked up.
@@ -52,7 +52,7 @@ def compiled(key: bytes) -> object | None:
 
 
 @lru_cache(maxsize=16)
-def contexts(key: bytes) -> tuple[ssl.SSLContext, ssl.SSLContext]:
+def create_contexts(key: bytes) -> tuple[ssl.SSLContext, ssl.SSLContext]:
     """Return the server and client contexts for connections made in Python."""
     import ssl  # noqa: PLC0415
 

@@ -26,7 +26,7 @@ import zmq
 
 from meshcache.clock import monotonic
 from meshcache.transport import monitors
-from meshcache.transport.descriptors import EIGHTH, Descriptors
+from meshcache.transport.descriptors import HARD_RESERVE_DIVISOR, Descriptors
 from meshcache.transport.traffic import Traffic
 
 __all__ = ["CHECK_INTERVAL", "MAX_PARTIAL_MESSAGES", "Inflow"]
@@ -124,7 +124,7 @@ class Inflow:
 
         The authenticator cannot: it never sees clients without the secret.
         """
-        self._monitor = monitor = listener.get_monitor_socket(monitors.ARRIVALS)
+        self._monitor = monitor = listener.get_monitor_socket(monitors.LISTENER_EVENTS)
         return monitor
 
     def connected(self, descriptor: int, port: int) -> None:
@@ -164,10 +164,10 @@ class Inflow:
 
     def _read_monitor(self, monitor: Socket) -> None:
         while monitor.poll(0):
-            accepted = monitors.next_arrival(monitor)
+            accepted = monitors.next_accepted(monitor)
             if accepted is None:
                 self._traffic.refused_keys += 1
-            elif self._descriptors.are_short(EIGHTH):
+            elif self._descriptors.are_scarce(HARD_RESERVE_DIVISOR):
                 _shut_down(accepted, self.ports)
             else:
                 self._connections[accepted] = _Connection(self.ports, not self._guarded)

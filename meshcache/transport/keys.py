@@ -34,7 +34,7 @@ try:
 except ImportError:  # pragma: no cover - Windows, where nodes do not find each other
     fcntl = None  # type: ignore[assignment]
 
-__all__ = ["KEY_BYTES", "ClusterKey", "stretch"]
+__all__ = ["KEY_BYTES", "ClusterKey", "derive_key"]
 
 KEY_BYTES: Final = 32
 
@@ -42,7 +42,7 @@ _COST: Final = 2**14
 _BLOCK: Final = 8
 """scrypt takes 16 MB and some 50 ms with these, once in a process and its children."""
 
-_PATIENCE: Final = 1.0
+_LOCK_TIMEOUT: Final = 1.0
 """Seconds for which another process may take to write a key of 32 bytes."""
 
 _OPEN: Final = (
@@ -57,7 +57,7 @@ _log = logging.getLogger("meshcache.transport")
 
 
 @lru_cache(maxsize=16)
-def stretch(secret: str, cluster: str) -> bytes:
+def derive_key(secret: str, cluster: str) -> bytes:
     """Return the key of a cluster that has this secret."""
     # It loads OpenSSL: megabytes that a node without a secret has no use for.
     from hashlib import scrypt  # noqa: PLC0415
@@ -89,17 +89,19 @@ class ClusterKey:
         self._path: Path | None = None
         self.value: bytes | None = None
         if config.secret is not None:
-            self.value = stretch(config.secret, config.cluster)
+            self.value = derive_key(config.secret, config.cluster)
         elif not config.insecure:
             self.value = self._from_host(config)
-        accepted = (stretch(each, config.cluster) for each in config.accepted_secrets)
+        accepted = (
+            derive_key(each, config.cluster) for each in config.accepted_secrets
+        )
         self.keyring: Final = Keyring(self.value, accepted)
 
     def _from_host(self, config: Config) -> bytes:
         place = directory_path(config.cluster, config.runtime_dir, os.environ)
         made = os.urandom(KEY_BYTES)
         try:
-            found = _agree(place.parent / "key", made)
+            found = _read_or_create(place.parent / "key", made)
         except (OSError, ConfigError) as error:
             # Discovery needs the same folder, and says the same.
             level = logging.INFO if config.directory else logging.WARNING
@@ -108,7 +110,7 @@ class ClusterKey:
         self._path = place.parent / "key"
         return found
 
-    def stands(self) -> bool:
+    def is_current(self) -> bool:
         """Whether newcomers of this host will have this key, too.
 
         A file that is gone is put back.
@@ -116,12 +118,12 @@ class ClusterKey:
         if self._path is None or self.value is None:
             return True
         try:
-            return _agree(self._path, self.value) == self.value
+            return _read_or_create(self._path, self.value) == self.value
         except (OSError, ConfigError):
             return True  # Nobody can have another one from there either.
 
 
-def _agree(path: Path, key: bytes) -> bytes:
+def _read_or_create(path: Path, key: bytes) -> bytes:
     """Return the key in a file; that is *key* if there was none.
 
     Raises:
@@ -149,7 +151,7 @@ def _agree(path: Path, key: bytes) -> bytes:
 
 def _lock(fd: int) -> None:
     """Keep others from writing until the file is closed."""
-    end = monotonic() + _PATIENCE
+    end = monotonic() + _LOCK_TIMEOUT
     while fcntl is not None:
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -79,7 +79,7 @@ class Links:
         if address in self.by_address:
             return self.by_address[address]
         sockets = self._sockets
-        if sockets.descriptors.are_short() and self.by_address:
+        if sockets.descriptors.are_scarce() and self.by_address:
             self.close(min(self.by_address.values(), key=lambda x: x.used).address)
         keys = deque(sockets.keyring.list_keys(address))
         try:

@@ -9,7 +9,7 @@ from typing import Final
 
 import zmq
 
-__all__ = ["ALL", "ARRIVALS", "Event", "next_arrival", "next_event"]
+__all__ = ["ALL", "LISTENER_EVENTS", "Event", "next_accepted", "next_event"]
 
 _MADE: Final = zmq.EVENT_HANDSHAKE_SUCCEEDED
 _ABORTED: Final = zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
@@ -19,8 +19,8 @@ REFUSALS: Final = (
 )
 """The events of a handshake that fails."""
 
-ARRIVALS: Final = zmq.EVENT_ACCEPTED | REFUSALS
-"""The events that `next_arrival` understands."""
+LISTENER_EVENTS: Final = zmq.EVENT_ACCEPTED | REFUSALS
+"""The events that `next_accepted` understands."""
 
 ALL: Final = (
     zmq.EVENT_CONNECTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CLOSED | _MADE | REFUSALS
@@ -56,7 +56,7 @@ def next_event(monitor: zmq.Socket[bytes]) -> tuple[Event, int]:
     return Event.BROKEN, 0
 
 
-def next_arrival(monitor: zmq.Socket[bytes]) -> int | None:
+def next_accepted(monitor: zmq.Socket[bytes]) -> int | None:
     """Take the next event of a listener's *monitor*, which has one.
 
     Returns:

@@ -19,7 +19,13 @@ from meshcache.clock import NEVER
 from meshcache.config import Address, Config
 from meshcache.config.address import parse
 from meshcache.errors import ConfigError
-from meshcache.transport.binding import bind, default_route, listen, look_up, wildcard
+from meshcache.transport.binding import (
+    bind,
+    choose_wildcard,
+    find_default_address,
+    listen,
+    resolve_address,
+)
 from meshcache.transport.sockets import Socket
 from meshcache.transport.tcp_server import TcpServer
 
@@ -86,9 +92,9 @@ class Ports:
         wanted = config.bind_address
         self._fixed = wanted.port
         self.worker_range: Final = worker_ports(wanted.port)
-        host = wildcard(wanted.host) if wanted.wildcard else wanted.host
+        host = choose_wildcard(wanted.host) if wanted.wildcard else wanted.host
         try:
-            self._host = str(look_up(host, 0)[4][0])
+            self._host = str(resolve_address(host, 0)[4][0])
             control, data = self._bind_own_pair()
         except OSError as error:
             raise ConfigError(
@@ -96,7 +102,7 @@ class Ports:
                 "this machine, 127.0.0.1 for one host or 0.0.0.0 for a network"
             ) from None
         if config.advertise is None:
-            public = Address(default_route() if wanted.wildcard else host, 0)
+            public = Address(find_default_address() if wanted.wildcard else host, 0)
         else:
             public = parse(config.advertise, default_port=0)
         if public.port and self.holds_control_port:

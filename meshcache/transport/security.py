@@ -31,14 +31,14 @@ class Curve:
         self.secret: bytes = z85.encode(key)
         self.public: bytes = zmq.curve_public(self.secret)
 
-    def guard(self, listener: zmq.Socket[bytes]) -> None:
+    def configure_server(self, listener: zmq.Socket[bytes]) -> None:
         """Let only holders of the key connect to *listener*. Before it is bound."""
         listener.setsockopt(zmq.CURVE_SERVER, 1)
         listener.setsockopt(zmq.CURVE_SECRETKEY, self.secret)
         listener.setsockopt(zmq.ZAP_DOMAIN, ZAP_DOMAIN)
         listener.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
 
-    def unlock(self, link: zmq.Socket[bytes]) -> None:
+    def configure_client(self, link: zmq.Socket[bytes]) -> None:
         """Let *link* connect to guarded listeners. Before it is connected."""
         link.setsockopt(zmq.CURVE_SERVERKEY, self.public)
         link.setsockopt(zmq.CURVE_PUBLICKEY, self.public)
@@ -58,7 +58,7 @@ class ZapAuthenticator:
         self.socket.setsockopt(zmq.LINGER, 0)
         self.socket.bind(ZAP_ENDPOINT)
 
-    def answer(self) -> None:
+    def answer_requests(self) -> None:
         """Answer every question that waits."""
         while True:
             try:

@@ -20,7 +20,7 @@ import zmq
 
 from meshcache.config import Config
 from meshcache.transport import monitors
-from meshcache.transport.descriptors import EIGHTH, Descriptors
+from meshcache.transport.descriptors import HARD_RESERVE_DIVISOR, Descriptors
 from meshcache.transport.inflow import Inflow
 from meshcache.transport.keepalive import keep_alive
 from meshcache.transport.keyring import Keyring
@@ -103,7 +103,7 @@ class Sockets:
         listener.setsockopt(zmq.BACKLOG, 512)
         keep_alive(listener, LISTENER_KEEPALIVE, 2 * LISTENER_KEEPALIVE)
         if self.curve is not None:
-            self.curve.guard(listener)
+            self.curve.configure_server(listener)
         self.poller.register(self.inflow.watch(listener), zmq.POLLIN)
         self.poller.register(listener, zmq.POLLIN)
         return listener
@@ -117,14 +117,14 @@ class Sockets:
             ZMQError, ValueError: the address is invalid, or sockets or descriptors
                 have run out. Nothing is left open.
         """
-        if self.descriptors.are_short(EIGHTH):
+        if self.descriptors.are_scarce(HARD_RESERVE_DIVISOR):
             raise ValueError("the remaining descriptors are left to the application")
         dealer: Socket = self.context.socket(zmq.DEALER)
         monitor: Socket | None = None
         try:
             self._configure_dealer(dealer, plane)
             if key is not None:
-                self._curves[key].unlock(dealer)
+                self._curves[key].configure_client(dealer)
             monitor = dealer.get_monitor_socket(monitors.ALL)
             dealer.connect(f"tcp://{endpoint}")
         except (zmq.ZMQError, ValueError):

@@ -16,8 +16,8 @@ from typing import Final, Protocol, final
 from weakref import WeakSet
 
 from meshcache.config.address import parse
-from meshcache.transport.binding import look_up
-from meshcache.transport.channel import channel, report_handshake_failure
+from meshcache.transport.binding import resolve_address
+from meshcache.transport.channel import create_channel, report_handshake_failure
 from meshcache.transport.keyring import Keyring
 
 __all__ = [
@@ -63,7 +63,7 @@ class TcpSocket:
         self, socket: Socket, key: bytes | None, max_frame: int, *, server: bool
     ) -> None:
         self._socket = socket
-        self.channel: Final = channel(socket, key, max_frame, server=server)
+        self.channel: Final = create_channel(socket, key, max_frame, server=server)
         self.closed = False
         socket.setsockopt(network.IPPROTO_TCP, network.TCP_NODELAY, 1)
         close_in_child(self)
@@ -123,7 +123,7 @@ def connect(
     connection = None
     try:
         host, port = parse(address)
-        found = look_up(host, port)
+        found = resolve_address(host, port)
         socket = Socket(*found[:3])
         socket.settimeout(None)
         _set_timeout(socket, within, network.SO_SNDTIMEO, network.SO_RCVTIMEO)

@@ -21,12 +21,12 @@ from typing import Any, Final, NamedTuple, TypeAlias, final
 
 from meshcache import native
 from meshcache.engine.requests.reads import RequestHandler
-from meshcache.transport.descriptors import EIGHTH, Descriptors
+from meshcache.transport.descriptors import HARD_RESERVE_DIVISOR, Descriptors
 from meshcache.transport.inflow import MAX_PARTIAL_MESSAGES
 from meshcache.transport.tcp import TcpSocket, close_in_child
 from meshcache.transport.threads import new_poller, pause, start_thread
 from meshcache.transport.traffic import Traffic
-from meshcache.transport.waker import drain, wake, waker
+from meshcache.transport.waker import create_waker, drain, wake
 
 __all__ = ["FrameHandler", "TcpServer"]
 
@@ -95,7 +95,7 @@ class TcpServer:
         self._late_replies: deque[tuple[Hashable, _LateReply]] = deque()
         self._closing = False
         self._listeners: dict[int, Any] = {}
-        self._waker, self._wake_fd = waker()
+        self._waker, self._wake_fd = create_waker()
         self._poller = new_poller()
         self._poller.register(self._waker, _READABLE)
         self._compiled = native.desk(self._poller)
@@ -178,7 +178,7 @@ class TcpServer:
             pause(ACCEPT_RETRY_DELAY)
             return
         accepted = Socket(fileno=fd)
-        if self._descriptors.are_short(EIGHTH):
+        if self._descriptors.are_scarce(HARD_RESERVE_DIVISOR):
             accepted.close()
             return
         accepted.setblocking(False)

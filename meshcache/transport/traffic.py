@@ -8,7 +8,7 @@ from typing import NamedTuple, final
 from meshcache.counters import Counters, counter
 from meshcache.wire.outgoing import Route
 
-__all__ = ["Arrival", "Garbage", "Traffic"]
+__all__ = ["Arrival", "InvalidFrames", "Traffic"]
 
 
 class Arrival(NamedTuple):
@@ -49,7 +49,7 @@ class Traffic(Counters):
 
 
 @dataclass(slots=True)
-class Garbage(Counters):
+class InvalidFrames(Counters):
     """Frames that were dropped, by reason."""
 
     magic: int = counter("frames of another protocol")

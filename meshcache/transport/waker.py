@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import os
 
-__all__ = ["drain", "wake", "waker"]
+__all__ = ["create_waker", "drain", "wake"]
 
 
-def waker() -> tuple[int, int]:
+def create_waker() -> tuple[int, int]:
     """Return the descriptors to poll and to write to, in order to end a poll."""
     if hasattr(os, "eventfd"):
         fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)

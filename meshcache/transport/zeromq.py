@@ -30,7 +30,7 @@ from meshcache.transport.sockets import FRAMES_PER_TURN, NOBLOCK, Plane, Socket,
 from meshcache.transport.tcp_server import FrameHandler, TcpServer
 from meshcache.transport.traffic import Arrival, Traffic
 from meshcache.transport.tunnels import Tunnels
-from meshcache.transport.waker import drain, wake, waker
+from meshcache.transport.waker import create_waker, drain, wake
 from meshcache.wire import relay
 from meshcache.wire.frames import FrameCodec
 from meshcache.wire.messages import Cancel
@@ -47,7 +47,8 @@ class ZmqTransport:
     """The sockets of one node. Confined to the I/O thread, except `wake`.
 
     Attributes:
-        place_of: returns the control address of the node that has a given address.
+        find_control_address: returns the control address of the node that has a given
+            address.
         can_relay: returns whether the process at an address may be asked to relay.
     """
 
@@ -59,7 +60,7 @@ class ZmqTransport:
         self.data: Final = sockets.data
         self.max_frame: Final = sockets.max_frame
         self.traffic: Final = sockets.traffic
-        self.place_of: Callable[[str], str] = lambda address: address
+        self.find_control_address: Callable[[str], str] = lambda address: address
         self.can_relay: Callable[[str], bool] = lambda _address: True
         self._links = Links(sockets)
         self._pools = self._links, Links(sockets), Links(sockets)
@@ -77,9 +78,9 @@ class ZmqTransport:
             self.key.keyring,
             self.max_frame,
             self._encode_cancel,
-            sockets.descriptors.are_short,
+            sockets.descriptors.are_scarce,
         )
-        self._waker, self._wake_fd = waker()
+        self._waker, self._wake_fd = create_waker()
         self._wake_lock = RLock()  # Reentrant: a signal handler may stop the node.
         self._closed = False
         sockets.poller.register(self._waker, zmq.POLLIN)
@@ -117,7 +118,9 @@ class ZmqTransport:
     def _can_relay(self, address: str) -> bool:
         return self.can_relay(address)
 
-    def answer(self, answer: FrameHandler, reads: RequestHandler | None = None) -> None:
+    def set_request_handler(
+        self, answer: FrameHandler, reads: RequestHandler | None = None
+    ) -> None:
         """Set the handler for requests, which runs on the TCP server's thread.
 
         Compiled code may answer from *reads* without calling it.
@@ -224,7 +227,7 @@ class ZmqTransport:
         """Yield the frames that have arrived, a bounded number from each socket."""
         ready = self._ready
         if self._authenticator is not None and self._authenticator.socket in ready:
-            self._authenticator.answer()
+            self._authenticator.answer_requests()
         self._sockets.inflow.check_connections(ready)
         if self._listener is not None and self._listener in ready:
             yield from self._receive_inbound(self._listener)
@@ -256,7 +259,9 @@ class ZmqTransport:
             return
         link = self._links.by_address.get(address)
         if link is None:
-            link = self._links.connect(address, self.place_of(address), plane)
+            link = self._links.connect(
+                address, self.find_control_address(address), plane
+            )
             if link is None:
                 return
             self._tunnels.watch(link)
@@ -307,27 +312,27 @@ class ZmqTransport:
         link = self._links.by_address.get(address)
         return None if link is None else self._tunnels.find_port_holder(link)
 
-    def lost(self) -> list[str]:
+    def pop_lost(self) -> list[str]:
         """Return the addresses that were refused or broke since the last call."""
         return self._links.pop_lost()
 
-    def made(self) -> list[str]:
+    def pop_made(self) -> list[str]:
         """Return the addresses that connected since the last call, and still are.
 
-        Call `lost` first: a connection that broke and was restored is in both.
+        Call `pop_lost` first: a connection that broke and was restored is in both.
         """
         return self._links.pop_made()
 
-    def dead_routes(self) -> list[Route]:
+    def pop_dead_routes(self) -> list[Route]:
         """Return the routes that were found closed since the last call."""
         dead, self._dead_routes = self._dead_routes, []
         return dead
 
-    def forget(self, address: str) -> None:
+    def close_link(self, address: str) -> None:
         """Close the link to *address*."""
         self._links.close(address)
 
-    def sweep(self, now: float) -> None:
+    def close_idle_links(self, now: float) -> None:
         """Close idle links. Cheap enough to call at every turn."""
         idle = self._config.link_idle
         if now - self._swept >= idle / 4:

@@ -28,7 +28,7 @@ from meshcache.host.stores import enter_private
 from meshcache.operations.lookups import decode_plain_items
 from meshcache.operations.remote_leases import _decode_load
 from meshcache.runtime.runtime import member_of
-from meshcache.transport.channel import Channel, channel
+from meshcache.transport.channel import Channel, create_channel
 from meshcache.wire import messages as m
 from meshcache.wire import requests as r
 from meshcache.wire.frames import FrameCodec
@@ -124,7 +124,7 @@ def read_frames(open_channel, data, chunk_size):
 
 def split_frames(data):
     expected = read_frames(Channel, data, len(data) + 1)
-    assert read_frames(channel, data, len(data) // 5 + 1) == expected
+    assert read_frames(create_channel, data, len(data) // 5 + 1) == expected
 
 
 def serve_message(frame):

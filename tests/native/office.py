@@ -10,7 +10,7 @@ from contextlib import suppress
 
 from meshcache import native
 from meshcache.engine.requests.reads import ServingContext
-from meshcache.transport.channel import channel
+from meshcache.transport.channel import create_channel
 
 
 class Office:
@@ -21,7 +21,7 @@ class Office:
         self.sockets = [Socket(fileno=one.detach()) for one in socket.socketpair()]
         ends = zip(self.sockets, (False, True), strict=True)
         self.caller, self.end = (
-            channel(one, None, 10**6, server=server) for one, server in ends
+            create_channel(one, None, 10**6, server=server) for one, server in ends
         )
         self.poller = select.epoll()
         self.always = os.eventfd(1)

@@ -7,14 +7,14 @@ from _socket import socket as Socket  # noqa: N812 - as in tcp.py
 
 import pytest
 
-from meshcache.transport.channel import channel
+from meshcache.transport.channel import create_channel
 
 
 def test_nothing_leaks(compiled, check_leaks):
     def talk() -> None:
         here, there = (Socket(fileno=one.detach()) for one in socket.socketpair())
-        caller = channel(here, None, 9, server=False)
-        server = channel(there, None, 9, server=True)
+        caller = create_channel(here, None, 9, server=False)
+        server = create_channel(there, None, 9, server=True)
         for frame in (b"x", b"yz"):
             caller.send(frame, 1)
         assert (b"x", b"yz", None) == (server.take(1), server.next(), server.next())

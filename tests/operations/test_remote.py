@@ -203,7 +203,7 @@ def test_the_first_answer_ends_what_other_processes_may_keep_near(runtime):
     mine = stamps(runtime, 1)
 
     assert not theirs.stands
-    assert mine.stands
+    assert mine.is_current
 
 
 def test_an_answer_that_is_older_than_an_invalidation_is_not_kept(runtime):

@@ -12,7 +12,7 @@ import pytest
 import zmq
 
 from meshcache.model import Member, NodeId, State
-from meshcache.transport.keys import stretch
+from meshcache.transport.keys import derive_key
 from meshcache.transport.security import Curve
 from meshcache.wire.frames import FrameCodec
 from meshcache.wire.messages import Ack, Gossip, Ping
@@ -42,7 +42,7 @@ class Liar:
         self._socket = self._context.socket(zmq.DEALER)
         self._socket.setsockopt(zmq.SNDTIMEO, 10_000)
         self._socket.setsockopt(zmq.RCVTIMEO, 10_000)
-        Curve(stretch(SECRET, cluster)).unlock(self._socket)
+        Curve(derive_key(SECRET, cluster)).configure_client(self._socket)
         self._socket.connect(f"tcp://{address}")
 
     def say(self, *lies: Member, sender: Member = NOBODY) -> Member:

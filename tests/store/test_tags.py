@@ -347,5 +347,5 @@ def test_nothing_stands_that_was_invalidated_whenever_it_was_read(read, marked):
             ends.add((found is not None, race.looks > first))
             race.store(stores)
 
-            assert found is None or not found.stands, (first, one, second, two)
+            assert found is None or not found.is_current, (first, one, second, two)
     assert {(True, True), (False, True)} <= ends

@@ -16,8 +16,8 @@ import pytest
 
 from meshcache import native
 from meshcache.transport import channel as channels
-from meshcache.transport.channel import Channel, channel
-from meshcache.transport.identity import contexts
+from meshcache.transport.channel import Channel, create_channel
+from meshcache.transport.identity import create_contexts
 
 KEY = b"k" * 32
 
@@ -29,7 +29,7 @@ def make(request, monkeypatch) -> Callable[..., Channel]:
         monkeypatch.setattr(native, "channel", lambda: None)
     elif not native.built:
         pytest.skip("nothing was compiled")
-    return channel
+    return create_channel
 
 
 @pytest.fixture
@@ -41,9 +41,9 @@ def sockets() -> Any:
 
 
 def test_where_openssl_is_not_found_python_does_it(monkeypatch, sockets):
-    monkeypatch.setattr(channels, "compiled", lambda _key: None)
+    monkeypatch.setattr(channels, "create_compiled_context", lambda _key: None)
 
-    assert type(channel(sockets[0], KEY, 9, server=True)) is Channel
+    assert type(create_channel(sockets[0], KEY, 9, server=True)) is Channel
 
 
 def test_only_a_module_that_is_linked_with_openssl_leads_to_it():
@@ -88,7 +88,7 @@ def test_a_signal_that_only_looks_does_not(make, sockets):
 def test_two_threads_do_not_meet_in_compiled_code(sockets):
     if not native.built:
         pytest.skip("nothing was compiled")
-    end = channel(sockets[0], None, 9, server=False)
+    end = create_channel(sockets[0], None, 9, server=False)
     first: list[bytes | None] = []
     thread = threading.Thread(target=lambda: first.append(end.take(0)))
     thread.start()
@@ -121,7 +121,7 @@ def test_frames_are_taken_one_by_one_however_they_come(make, sockets):
 
 def test_a_member_that_ends_tls_and_talks_on_loses_its_connection(make, sockets):
     end = make(sockets[0], KEY, 9, server=True)
-    other = Channel(sockets[1], contexts(KEY)[1], 9, server=False)
+    other = Channel(sockets[1], create_contexts(KEY)[1], 9, server=False)
     shaking = threading.Thread(target=other.shake)
     shaking.start()
     while not end.open:
@@ -138,10 +138,10 @@ def test_a_member_that_ends_tls_and_talks_on_loses_its_connection(make, sockets)
 def test_an_error_left_in_openssls_queue_does_not_break_a_connection(sockets):
     import ctypes
 
-    end = channel(sockets[0], KEY, 9, server=True)
+    end = create_channel(sockets[0], KEY, 9, server=True)
     if isinstance(end, Channel):
         pytest.skip("needs compiled TLS")
-    other = Channel(sockets[1], contexts(KEY)[1], 9, server=False)
+    other = Channel(sockets[1], create_contexts(KEY)[1], 9, server=False)
     handshake = threading.Thread(target=other.shake)
     handshake.start()
     while not end.open:

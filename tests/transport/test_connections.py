@@ -41,7 +41,7 @@ class Node:
         self.handed_on: list[bytes] = []
         self.silent = False
         self.before: Callable[[], object] = lambda: None
-        self.transport.answer(self.answer)
+        self.transport.set_request_handler(self.answer)
         self.closing = threading.Event()
         self.turning = threading.Thread(target=self.turn)
         self.turning.start()

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from meshcache.config import Config
-from meshcache.transport.keys import KEY_BYTES, ClusterKey, stretch
+from meshcache.transport.keys import KEY_BYTES, ClusterKey, derive_key
 
 SECRET = "a secret of the cluster"
 
@@ -31,7 +31,7 @@ def test_a_secret_makes_one_key_for_each_cluster_and_keeps_it_off_the_disk(
     keys = {key(secret=SECRET).value, key("u", secret=SECRET).value}
 
     assert 2 == len(keys)
-    assert stretch(SECRET, "t") in keys
+    assert derive_key(SECRET, "t") in keys
     assert {KEY_BYTES} == {len(one) for one in keys}
     assert [] == list(tmp_path.iterdir())
 
@@ -76,7 +76,7 @@ def test_a_key_that_was_tidied_away_is_put_back(key, tmp_path):
     mine = key()
     file_in(tmp_path).unlink()
 
-    assert mine.stands()
+    assert mine.is_current()
     assert mine.value == key().value
 
 
@@ -85,7 +85,7 @@ def test_a_node_finds_out_that_its_host_has_another_key(key, tmp_path):
     file_in(tmp_path).unlink()
     key()
 
-    assert not mine.stands()
+    assert not mine.is_current()
 
 
 @pytest.mark.parametrize("level", ["folder", "file"])
@@ -104,5 +104,5 @@ def test_nothing_is_read_from_where_others_could_have_written(
 
     assert theirs != found.value
     assert KEY_BYTES == len(found.value)
-    assert found.stands()
+    assert found.is_current()
     assert "no other process can connect" in caplog.text

@@ -70,10 +70,10 @@ def test_an_idle_link_is_closed_and_opened_again_by_the_next_frame(make):
     address, _ = receiver.open()
     sender.send(address, b"one", sender.control)
     turn([sender, receiver], lambda frames: b"one" in frames)
-    sender.sweep(monotonic() + 0.9)
+    sender.close_idle_links(monotonic() + 0.9)
 
     assert {address} == sender.addresses()
-    sender.sweep(monotonic() + 2)
+    sender.close_idle_links(monotonic() + 2)
 
     assert set() == sender.addresses()
     sender.send(address, b"two", sender.control)
@@ -96,7 +96,7 @@ def test_an_answer_keeps_a_link_from_being_idle(make):
             sleep(0.6)
             receiver.reply(arrival.route, b"answer")
         came += _arrivals(sender)
-    sender.sweep(monotonic() + 0.7)
+    sender.close_idle_links(monotonic() + 0.7)
 
     assert {address} == sender.addresses()
 

@@ -160,7 +160,7 @@ def test_new_link_does_not_wait_for_the_backoff_of_an_outage(worker):
     caller.send(sibling.control, b"lost")
     until(lambda: caller.lost, caller)
     until(lambda: len(sibling.transport.ports) == 2, sibling)
-    caller.transport.forget(sibling.control)
+    caller.transport.close_link(sibling.control)
 
     assert b"reply" == exchange(caller, sibling).frame
 

@@ -37,7 +37,7 @@ def door(context):
     def ask(*question: bytes) -> list[bytes] | None:
         asker.send_multipart([b"", *question])
         assert authenticator.socket.poll(1000)
-        authenticator.answer()
+        authenticator.answer_requests()
         return asker.recv_multipart() if asker.poll(0) else None
 
     yield authenticator, curve, ask
@@ -109,7 +109,7 @@ def test_several_questions_are_answered_at_once(context):
     for number in (b"1", b"2", b"3"):
         asker.send_multipart([b"", *question(curve, request=number)])
     authenticator.socket.poll(1000)
-    authenticator.answer()
+    authenticator.answer_requests()
     answers = [asker.recv_multipart() for _ in range(3)]
     authenticator.socket.close(0)
     asker.close(0)
@@ -121,8 +121,8 @@ def test_where_nobody_looks_at_the_keys_nobody_gets_in(context):
     """libzmq lets everybody in where there is no handler, unless told not to."""
     curve = Curve(KEY)
     listener, link = context.socket(zmq.ROUTER), context.socket(zmq.DEALER)
-    curve.guard(listener)
-    curve.unlock(link)
+    curve.configure_server(listener)
+    curve.configure_client(link)
     watch = listener.get_monitor_socket(
         zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
     )

@@ -13,9 +13,9 @@ from cryptography import x509
 
 from meshcache.transport import tcp, tcp_server
 from meshcache.transport.binding import listen
-from meshcache.transport.channel import Channel, channel
+from meshcache.transport.channel import Channel, create_channel
 from meshcache.transport.descriptors import Descriptors
-from meshcache.transport.identity import contexts, load_identity
+from meshcache.transport.identity import create_contexts, load_identity
 from meshcache.transport.inflow import MAX_PARTIAL_MESSAGES
 from meshcache.transport.tcp import TcpSocket, connect, drop_inherited
 from meshcache.transport.tcp_server import TcpServer
@@ -64,11 +64,11 @@ def ends(request, monkeypatch) -> None:
 
     def end(socket: Any, key: bytes | None, most: int, *, server: bool) -> Channel:
         if request.param == ("python_answers" if server else "python_asks"):
-            context = None if key is None else contexts(key)[not server]
+            context = None if key is None else create_contexts(key)[not server]
             return Channel(socket, context, most, server=server)
-        return channel(socket, key, most, server=server)
+        return create_channel(socket, key, most, server=server)
 
-    monkeypatch.setattr(tcp, "channel", end)
+    monkeypatch.setattr(tcp, "create_channel", end)
 
 
 @pytest.fixture(params=[KEY, None], ids=["tls", "plain"])
@@ -172,7 +172,7 @@ def test_strangers_leave_room_for_members(guarded, monkeypatch):
 
 def test_where_descriptors_are_short_nobody_is_let_in(guarded, monkeypatch):
     member = guarded.caller()
-    monkeypatch.setattr(Descriptors, "are_short", lambda *_: True)
+    monkeypatch.setattr(Descriptors, "are_scarce", lambda *_: True)
     with pytest.raises(Lost):
         guarded.caller()
 
@@ -224,7 +224,7 @@ def shake(server: ssl.SSLContext, client: ssl.SSLContext) -> None:
 
 
 def test_members_know_each_other_by_the_key_alone():
-    ours, theirs = contexts(KEY), contexts(b"t" * 32)
+    ours, theirs = create_contexts(KEY), create_contexts(b"t" * 32)
 
     shake(*ours)
     for server, client in ((ours[0], theirs[1]), (theirs[0], ours[1])):

@@ -58,9 +58,9 @@ class Peer:
     def turn(self, seconds: float = 0.005) -> None:
         self.transport.poll(seconds)
         self.arrived += self.transport.receive()
-        self.lost += self.transport.lost()
-        self.made += self.transport.made()
-        self.dead += self.transport.dead_routes()
+        self.lost += self.transport.pop_lost()
+        self.made += self.transport.pop_made()
+        self.dead += self.transport.pop_dead_routes()
 
     def send(self, address: str, frame: bytes, plane: str = "control") -> None:
         self.transport.send(address, frame, getattr(self.transport, plane))
@@ -380,12 +380,12 @@ def test_more_connections_than_there_can_be_are_lost_and_not_an_error():
         addresses = [f"127.0.0.1:{port}" for port in range(1, 20)]
         for address in addresses:
             transport.send(address, b"x", transport.control)
-        open_, lost = transport.addresses(), transport.lost()
+        open_, lost = transport.addresses(), transport.pop_lost()
         assert 0 < len(open_) < 19
         assert sorted(addresses) == sorted([*open_, *lost])
 
         for address in open_:
-            transport.forget(address)
+            transport.close_link(address)
         end = monotonic() + PATIENCE
         while not transport.addresses():
             assert monotonic() < end
@@ -744,8 +744,8 @@ def test_a_forgotten_link_is_closed_and_made_anew_when_wanted(pair):
     ann, bob = pair
     ann.send(bob.control, b"1")
     until(lambda: bob.arrived, ann, bob)
-    ann.transport.forget(bob.control)
-    ann.transport.forget(bob.control)
+    ann.transport.close_link(bob.control)
+    ann.transport.close_link(bob.control)
     assert set() == ann.transport.addresses()
     ann.send(bob.control, b"2")
     until(lambda: len(bob.arrived) == 2, ann, bob)
@@ -768,7 +768,7 @@ def test_what_arrives_may_close_any_link_while_more_is_read(peer):
     for _ in ann.transport.receive():
         heard += 1
         for other in others:
-            ann.transport.forget(other.control)
+            ann.transport.close_link(other.control)
 
     assert 1 == heard
     assert set() == ann.transport.addresses()
@@ -787,7 +787,7 @@ def test_idle_links_are_closed_and_used_ones_are_kept(peer):
     later = monotonic() + 90
     for link in ann.transport._links.by_address.values():
         link.used = later - (101 if link.address == bob.control else 99)
-    ann.transport.sweep(later)
+    ann.transport.close_idle_links(later)
 
     assert {eve.control} == ann.transport.addresses()
     assert 1 == ann.count("links_idled")
@@ -827,7 +827,7 @@ def test_messages_and_requests_have_a_port_each(peer):
 
 def test_an_address_may_lead_to_a_node_that_listens_elsewhere(pair):
     ann, bob = pair
-    ann.transport.place_of = {bob.data: bob.control}.get
+    ann.transport.find_control_address = {bob.data: bob.control}.get
     ann.send(bob.data, b"ask", "data")
     until(lambda: bob.arrived, ann, bob)
     bob.transport.reply(bob.arrived[0].route, b"answer")
