@@ -225,7 +225,9 @@ class Node(Lifecycle):
         ask_owner = all(region.near_ttl == 0 for region in regions)
         got = run(runtime, find_stored(runtime, cache, key, ask_owner=ask_owner))
         near = (region.entries.get(region.near_key(key)) for region in regions)
-        is_near = any(entry is not None and entry.lives(monotonic()) for entry in near)
+        is_near = any(
+            entry is not None and entry.is_valid(monotonic()) for entry in near
+        )
         found = _explain(cache, key, self.table().owner_of(hashed), hashed, got)
         return found._replace(tier="near") if is_near and found.bytes else found
 

@@ -292,7 +292,7 @@ class Core:
         Own partitions are skipped: their invalidation would echo between hosts.
         """
         floors = self.store.shared.floors
-        self.store.renew([p for p in partitions if floors[p] >= LEAVING_BIT])
+        self.store.invalidate_near([p for p in partitions if floors[p] >= LEAVING_BIT])
 
     # --- times -------------------------------------------------------------------
 

@@ -539,7 +539,7 @@ class Engine:
 
     def _run_heartbeat(self, now: float) -> None:
         core = self._core
-        core.store.shared.heal(core.wall_ns)
+        core.store.shared.repair_marks(core.wall_ns)
         core.out.extend(core.publisher.collect_heartbeats(now))
         for peer in core.peers:
             if peer.avoided and peer.member.state is State.ALIVE:

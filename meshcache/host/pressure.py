@@ -58,7 +58,7 @@ def _lift_segment(place: Place, folder: Path, number: int, max_steps: int) -> in
         allocator.compact(target, RECORDS_PER_STEP, monotonic())
 
     for step in range(1, max_steps + 1):
-        for pause in store.locked(number, run_step):
+        for pause in store.with_segment_lock(number, run_step):
             time.sleep(pause)
         if header[MAIN + Ring.TAIL] >= target:
             return step

@@ -33,7 +33,7 @@ from meshcache.store.layout import (
     Words,
 )
 from meshcache.store.layout import Shared as Part
-from meshcache.store.ranking import keys
+from meshcache.store.ranking import rank_keys
 from meshcache.store.record import hash_of
 from meshcache.store.segment import Code, format_segment
 from meshcache.store.store import Stuck
@@ -68,7 +68,7 @@ def fit(place: Place) -> None:
         return
     try:
         # Another process may have done it just now, or some of it.
-        place.store.follow()
+        place.store.follow_resizes()
         if wanted != shared.words[Part.BYTES]:
             count = len(place.store.segments)
             layout = Layout.for_bytes(max(wanted, count * _SEGMENT_BYTES_MIN), count)
@@ -120,9 +120,9 @@ def _replace(place: Place, path: Path, number: int, layout: Layout) -> None:
         fresh.replace(path / str(number))
         old[Words.MOVED] = 1
 
-    for pause in store.locked(number, move):
+    for pause in store.with_segment_lock(number, move):
         time.sleep(pause)
-    store.follow()
+    store.follow_resizes()
 
 
 def _drop_replicas(place: Place, number: int) -> None:
@@ -144,7 +144,7 @@ def _copy(
     """Copy a segment's live entries, the most valuable first."""
     store, turns = place.store, place.store.headers[number]
     began, wall = monotonic(), time_ns()
-    for count, key in enumerate(keys(Entries(store.shared, memory))):
+    for count, key in enumerate(rank_keys(Entries(store.shared, memory))):
         if not count % _CLOCK_INTERVAL:
             # Show waiting writers that this process is not paused.
             turns[Words.TURNS] += 1

@@ -426,7 +426,7 @@ def _enter_gated(
         if found is None:
             _create_files(path, segments, max_bytes)
     shared = map_existing(path / "shared")
-    if not Shared.is_whole(shared, boot()):
+    if not Shared.is_valid(shared, boot()):
         raise ValueError("the store is damaged; stop its processes to replace it")
     numbers = range(Shared(shared).words[Part.SEGMENTS])
     memories = [map_existing(path / str(number)) for number in numbers]
@@ -459,7 +459,7 @@ def _revive(path: Path, max_bytes: int | None, segments: int) -> array[int] | No
         memory = map_existing(path / "shared")
     except (OSError, ValueError):
         return None
-    if not Shared.is_whole(memory, boot()):
+    if not Shared.is_valid(memory, boot()):
         return None
     shared = Shared(memory)
     words = shared.words

@@ -63,7 +63,7 @@ class RegionHandles:
             counts["near"] + counts["host"] + counts["peer"],
             counts["fill"] + counts["local"] + counts["raised"],
             None if runtime is None else runtime.config.near_entries,
-            sum(entry.lives(now) for entry in list(region.entries.values())),
+            sum(entry.is_valid(now) for entry in list(region.entries.values())),
         )
 
     def cache_clear(self) -> None:

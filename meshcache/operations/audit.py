@@ -77,7 +77,7 @@ def start_audit(region: Region, runtime: Runtime, request: LoadRequest) -> Steps
     if must_skip_store() or runtime.background.is_running(slot):
         return
     near = region.entries.get(request.near_key)
-    if (near and near.lives(monotonic())) or (yield from _read(runtime, request.op)):
+    if (near and near.is_valid(monotonic())) or (yield from _read(runtime, request.op)):
         # The caller and each of the two loads may change mutable arguments.
         copy = request.snapshot
         loads = (copy(request), copy(request)) if copy else (request, request)

@@ -45,7 +45,7 @@ def read_entry(
     full, hashed = region.locate_key(runtime, key)
     near_key = region.near_key(key)
     near_entry = region.entries.get(near_key)
-    near = near_entry is not None and near_entry.lives(monotonic())
+    near = near_entry is not None and near_entry.is_valid(monotonic())
     cached = yield from look_up(region, runtime, near_key, full, hashed)
     if runtime is None or cached is None or cached.failure is not None:
         return None

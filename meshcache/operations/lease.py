@@ -34,8 +34,8 @@ from meshcache.operations.steps import Steps, WaitForLease
 from meshcache.runtime.chain import loading
 from meshcache.runtime.failures import failure_of
 from meshcache.runtime.runtime import Runtime
-from meshcache.store.near import admits
-from meshcache.store.parcels import AGAIN, FAILED, VALUE, look, pack
+from meshcache.store.near import should_admit
+from meshcache.store.parcels import AGAIN, FAILED, VALUE, encode_parcel, find_parcel
 from meshcache.store.record import Entry
 from meshcache.store.segment import UNSHARED, Code
 from meshcache.store.store import Stuck
@@ -125,7 +125,9 @@ def _defer_to_newer_waiters(
     would be cancelled in mid-load, and pass the lease on to the next oldest.
     """
     store, now = runtime.store, monotonic()
-    parcel = None if runtime.closed else look(store, lease, op.key, op.hashed, now)
+    parcel = (
+        None if runtime.closed else find_parcel(store, lease, op.key, op.hashed, now)
+    )
     if parcel is None or parcel.kind != AGAIN or now >= until:
         return
     entry = store.get(op.key, op.hashed, now)
@@ -168,7 +170,7 @@ def _collect_parcel(
     if waited.token == found.token:
         return None
     store = runtime.store
-    left = look(store, waited, op.key, op.hashed, monotonic())
+    left = find_parcel(store, waited, op.key, op.hashed, monotonic())
     if left is None or left.kind == AGAIN:
         return None
     if found.born:
@@ -236,7 +238,7 @@ class PendingLoad:
         store, now = runtime.store, monotonic()
         expires, stamp = expiry_of(ttl_ms, now), granted.stamp if ttl_ms else None
         if lease is not None and granted.store == store.shared.host:
-            parcel = pack(VALUE, key, stored)
+            parcel = encode_parcel(VALUE, key, stored)
             try:
                 code = yield from store.finish(
                     lease, key, hashed, stored, expires, now, time_ns(), parcel
@@ -247,7 +249,9 @@ class PendingLoad:
             if code == Code.NOTHING:
                 stamp = None  # Another value may be there by now.
             elif code >= Code.VERSION and stamp and region.near_seconds:
-                worth = admits(runtime.near.door, hashed, stamp.generation, len(stored))
+                worth = should_admit(
+                    runtime.near.doorkeeper, hashed, stamp.generation, len(stored)
+                )
                 stamp = stamp if worth else None
         elif lease is not None:
             seconds = max(0.0, expires - now)
@@ -276,11 +280,14 @@ class PendingLoad:
         elif self.policy.caches_error(error) and not scope.has_too_many_tags:
             policy = self._policy_for(scope)
             stored, ttl_ms = self.region.encode_error(failure_of(error), policy)
-            self._end(stored, ttl_ms, pack(VALUE, self.op.key, stored))
+            self._end(stored, ttl_ms, encode_parcel(VALUE, self.op.key, stored))
         elif self._may_have_waiters():
             failure = failure_of(error, scope.tag_hashes)
             self._end(
-                None, 0, pack(FAILED, self.op.key, encode_failure(failure)), failure
+                None,
+                0,
+                encode_parcel(FAILED, self.op.key, encode_failure(failure)),
+                failure,
             )
         else:
             self._end(None, 0, None)  # A caller that joins just now loads next.

@@ -13,7 +13,7 @@ from meshcache.errors import SerializationError
 from meshcache.hashing import PARTITION_SHIFT, key_hash
 from meshcache.operations.region import key_too_long
 from meshcache.store.layout import INCOMPLETE
-from meshcache.store.near import admits
+from meshcache.store.near import should_admit
 from meshcache.store.record import Entry
 from meshcache.store.segment import Segment
 from meshcache.store.shared import Shared
@@ -77,7 +77,7 @@ def find_one(  # noqa: PLR0917 - as the compiled one
     if entry is None:
         return (full, hashed) if shared.floors[partition] & INCOMPLETE else None
     candidate = hashed, generation, len(entry.value)
-    if entry.value[:1] == MARK or (door is not None and admits(door, *candidate)):
+    if entry.value[:1] == MARK or (door is not None and should_admit(door, *candidate)):
         return entry, hashed, generation, moves
     return entry.value
 

@@ -32,9 +32,9 @@ from meshcache.operations.steps import Steps
 from meshcache.redaction import redact_key
 from meshcache.runtime.chain import inherit_tags
 from meshcache.runtime.runtime import Runtime
-from meshcache.store.changes import current
+from meshcache.store.changes import filter_fresh
 from meshcache.store.generations import Stamp
-from meshcache.store.near import VISITED_MAX, admits
+from meshcache.store.near import VISITED_MAX, should_admit
 from meshcache.store.record import Entry
 from meshcache.wire.requests import Item
 
@@ -130,7 +130,7 @@ def read_host(  # noqa: PLR0917 - the hot path
         prefix, key = full, None
     elif type(near_key) is bytes:
         prefix, key = prefix + near_key, None  # It is encoded already.
-    door = runtime.near.door if region.near_seconds else None
+    door = runtime.near.doorkeeper if region.near_seconds else None
     found = find_one(
         store.segments, store.shared, prefix, key, now, max_key_bytes, door
     )
@@ -182,7 +182,7 @@ def _decode_and_cache(
 def near_value(region: Region, near_key: object) -> Any:
     """Return the near cache's value for *near_key*, or MISSING."""
     entry = region.shelf.entries.get(near_key)
-    if entry is None or not entry.lives(monotonic()):
+    if entry is None or not entry.is_valid(monotonic()):
         return MISSING
     if entry.visited < VISITED_MAX:
         entry.visited += 1
@@ -249,7 +249,9 @@ def classify(
         and got.stamp is not None
         and (
             hashed is None
-            or admits(runtime.near.door, hashed, got.stamp.generation, len(body))
+            or should_admit(
+                runtime.near.doorkeeper, hashed, got.stamp.generation, len(body)
+            )
         )
     ):
         cache_near(region, runtime, near_key, value, got, envelope=envelope)
@@ -371,7 +373,7 @@ def read_local_many(
     """
     left = _read_near(region, runtime, keys, values)
     where = runtime.store.segments, runtime.store.shared, region.prefix
-    door = runtime.near.door if region.near_seconds else None
+    door = runtime.near.doorkeeper if region.near_seconds else None
     now, max_key_bytes, decode = monotonic(), runtime.max_key_bytes, region.codec.decode
     found = find_many(values, *where, left, now, max_key_bytes, door, decode)
     names, elsewhere, rest, count = found
@@ -457,4 +459,4 @@ def contains(region: Region, runtime: Runtime | None, key: object) -> Steps[bool
     if found is None and not runtime.store.holds(hashed):
         got = yield from read_one(runtime, full, hashed, ask_owner=region.near_ttl == 0)
         found = None if got is None else Entry(got.value, got.version, got.expires)
-    return current(found, monotonic()) is not None
+    return filter_fresh(found, monotonic()) is not None

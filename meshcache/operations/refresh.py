@@ -52,7 +52,7 @@ def refresh(
         yield from delete_many(region, runtime, [op.key])
     elif not runtime.store.holds(op.hashed):
         # This host's near caches must not wait for the owner's notification.
-        runtime.store.renew((partition_of(op.hashed),))
+        runtime.store.invalidate_near((partition_of(op.hashed),))
     return loaded.value
 
 

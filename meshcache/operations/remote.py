@@ -92,7 +92,7 @@ def read_replica(runtime: Runtime, key: bytes, hashed: int) -> ReadResult | None
     ):
         return None
     stamp = runtime.store.stamp(hashed)
-    found = _from_entry(runtime.store.get_copy(key, hashed, monotonic()), stamp)
+    found = _from_entry(runtime.store.get_replica(key, hashed, monotonic()), stamp)
     return None if is_invalidated(runtime, key, hashed, found) else found
 
 
@@ -110,7 +110,7 @@ def make_stamp(runtime: Runtime, hashed: int) -> Stamp:
     partition = hashed >> PARTITION_SHIFT
     if not runtime.upstreams.owner_generations[partition]:
         # Other processes may hold near entries that are older than the reply.
-        runtime.store.renew((partition,))
+        runtime.store.invalidate_near((partition,))
     return runtime.store.stamp(hashed)
 
 
@@ -119,12 +119,12 @@ def check_generation(runtime: Runtime, stamp: Stamp, generation: int) -> Stamp |
     heard, partition = runtime.upstreams.owner_generations, stamp.partition
     if heard[partition] == generation:
         return stamp
-    if not stamp.stands:
+    if not stamp.is_current:
         return None  # An invalidation has arrived meanwhile, and may be newer.
     known, heard[partition] = heard[partition], generation
     if not known:
         return stamp
-    runtime.store.renew((partition,))
+    runtime.store.invalidate_near((partition,))
     return None
 
 
@@ -209,7 +209,7 @@ class Lookup(RemoteCall[ReadResult | Other]):
                 if host != runtime.me.home
                 for index in positions
             }
-            runtime.store.renew({p for p in remote if not heard[p]})
+            runtime.store.invalidate_near({p for p in remote if not heard[p]})
             by_host, generations, _ = group_keys(keys, indexes, *tables)
         self.generations = memoryview(generations).cast("Q")
         return by_host

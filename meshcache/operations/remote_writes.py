@@ -26,7 +26,7 @@ from meshcache.store.changes import (
     TOO_LARGE,
     Clock,
     WriteResult,
-    change,
+    apply_write,
 )
 from meshcache.store.store import Stuck
 from meshcache.transport.streams import PeerRequest
@@ -60,13 +60,13 @@ def write_remote(
         (reply,) = yield SendRequests([part], deadline)
         if reply and (result := _RESULTS.get(reply[0][0])):
             _, number, _, generation, _ = reply[0]
-            runtime.store.renew_keys([hashed])
+            runtime.store.invalidate_near_keys([hashed])
             runtime.upstreams.record_write(hashed, generation)
             return [WriteResult(result.status, number) if number else result]
         first = Attempt(part, deadline, reply)
     call = _Write(runtime, verb, items, keys, patient=patient)
     yield from call.run(list(range(len(items))), first)
-    runtime.store.renew_keys([keys[index][1] for index in call.abandoned])
+    runtime.store.invalidate_near_keys([keys[index][1] for index in call.abandoned])
     return call.results
 
 
@@ -102,7 +102,7 @@ class _Write(RemoteCall[WriteResult | Unreached]):
             self.results,
             self.runtime.upstreams.record_write,
         )
-        self.runtime.store.renew_keys([keys[index][1] for index in indexes])
+        self.runtime.store.invalidate_near_keys([keys[index][1] for index in indexes])
         for index, item in zip(indexes, items, strict=False):
             status, number, _, generation, _ = item
             if result := _RESULTS.get(status):
@@ -120,7 +120,7 @@ class _Write(RemoteCall[WriteResult | Unreached]):
         )
         try:
             clock = Clock(monotonic(), time_ns())
-            result = yield from change(store, self._verb, item, hashed, clock)
+            result = yield from apply_write(store, self._verb, item, hashed, clock)
         except Stuck:
             self._fail([index], BLOCKED)
         else:

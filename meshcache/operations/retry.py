@@ -280,7 +280,7 @@ class RemoteCall(ABC, Generic[Result]):
 
     def _route_locally(self, indexes: list[int]) -> None:
         for index in indexes:
-            if self.runtime.store.takes(self.keys[index][1]):
+            if self.runtime.store.accepts_writes(self.keys[index][1]):
                 self.retry([index])
             else:
                 self.wait_for_owner([index])
@@ -290,7 +290,7 @@ class RemoteCall(ABC, Generic[Result]):
         store, keys, now = self.runtime.store, self.keys, monotonic()
         local, remote = list[int](), list[int]()
         for index in indexes:
-            (local if store.takes(keys[index][1]) else remote).append(index)
+            (local if store.accepts_writes(keys[index][1]) else remote).append(index)
         arriving = tuple(
             keys[index][0]
             for index in local

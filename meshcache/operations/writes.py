@@ -48,7 +48,7 @@ from meshcache.store.changes import (
     NOTHING,
     Clock,
     WriteResult,
-    change,
+    apply_write,
 )
 from meshcache.store.layout import Shared
 from meshcache.store.recovery.log import Progress
@@ -99,7 +99,7 @@ def write(
         if runtime.store.holds(hashed):
             clock = Clock(monotonic(), time_ns())
             try:
-                done = yield from change(
+                done = yield from apply_write(
                     runtime.store, verb, items[index], hashed, clock
                 )
             except Stuck:

@@ -263,7 +263,7 @@ class Runtime:
         place = self.place
         place.beat(self.config.linger)
         fit(place)
-        self.store.follow()
+        self.store.follow_resizes()
         self.on_housekeeping()
         self.connections.sweep(self.upstreams.list_addresses())
         self._transport.check_port_holder(has_siblings=bool(self.siblings))
@@ -408,7 +408,7 @@ class Runtime:
         code: int = write(key, hashed, value, expires, now, time_ns())
         if code < Code.VERSION:
             return False
-        self.store.tell_watchers()
+        self.store.notify_watchers()
         return True
 
     def finish(self, done: EndLoad, parcel: bytes | None) -> None:

@@ -57,7 +57,7 @@ class _Loop:
         """Resume the tasks whose lease has ended or whose timeout has passed."""
         now = monotonic()
         for future, (store, lease, hashed, until) in list(self._waiting.items()):
-            if store.is_over(lease, hashed) or now >= until:
+            if store.has_load_ended(lease, hashed) or now >= until:
                 del self._waiting[future]
                 if not future.done():
                     future.set_result(None)

@@ -29,10 +29,10 @@ __all__ = ["SPINS", "Parts", "Pauses", "Reserve", "SegmentAccess", "Stuck"]
 SPINS: Final = 20
 """Tries without a pause. A write takes less time than these."""
 
-PATIENCE: Final = 0.25
+PAUSED_HOLDER_TIMEOUT: Final = 0.25
 """Seconds for which a process may hold a lock before it counts as paused."""
 
-SLOWNESS: Final = 5.0
+SLOW_HOLDER_TIMEOUT: Final = 5.0
 """The same for a runnable process, which a busy machine may schedule late."""
 
 _PAUSES: Final = 0.0001, 0.001
@@ -103,7 +103,7 @@ class SegmentAccess:
         self._reserver = reserver
         self._stuck = [-1] * len(segments)
 
-    def follow(self) -> None:
+    def follow_resizes(self) -> None:
         """Switch to the replacements of resized segments, if they can be opened."""
         for number, header in enumerate(self.headers):
             if header[Words.MOVED]:
@@ -177,8 +177,13 @@ class SegmentAccess:
         while True:
             turn, now = self.headers[number][Words.TURNS], monotonic()
             if turn != seen:
-                seen, since, until, doubted = turn, now, now + SLOWNESS, False
-            elif now <= since + PATIENCE:
+                seen, since, until, doubted = (
+                    turn,
+                    now,
+                    now + SLOW_HOLDER_TIMEOUT,
+                    False,
+                )
+            elif now <= since + PAUSED_HOLDER_TIMEOUT:
                 pass
             elif now < until and self._locks[number].is_slow():
                 since, doubted = now, False
@@ -191,16 +196,16 @@ class SegmentAccess:
             yield pause
             pause = min(2 * pause, longest)
 
-    def alone(self, change: Callable[[], None]) -> Pauses[None]:
+    def with_shared_lock(self, change: Callable[[], None]) -> Pauses[None]:
         """Call *change* under the lock of the shared part.
 
         Raises:
             Stuck: it was not called.
         """
         since = monotonic()
-        until = since + SLOWNESS
+        until = since + SLOW_HOLDER_TIMEOUT
         while not self._guard.take():
-            if (now := monotonic()) > since + PATIENCE:
+            if (now := monotonic()) > since + PAUSED_HOLDER_TIMEOUT:
                 if now > until or not self._guard.is_slow():
                     raise Stuck
                 since = now
@@ -210,7 +215,9 @@ class SegmentAccess:
         finally:
             self._guard.free()
 
-    def locked(self, number: int, change: Callable[[], None]) -> Pauses[None]:
+    def with_segment_lock(
+        self, number: int, change: Callable[[], None]
+    ) -> Pauses[None]:
         """Call *change* under the lock of a segment.
 
         Raises:

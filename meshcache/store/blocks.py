@@ -118,7 +118,7 @@ class _BlockWriter:
         partition = hashed >> PARTITION_SHIFT
         if not (key and key[0] and partitions[partition >> 3] >> (partition & 7) & 1):
             return False
-        forgotten = entries.shared.tags.forgotten
+        forgotten = entries.shared.tags.exact_from
         slot = entries.slot_of(hashed, offset)
         entry, floor = entries.copy(offset, key), entries.floor(hashed)
         if entry is None:
@@ -137,7 +137,7 @@ class _BlockWriter:
             and not (slot < 0 and key[:1] == VARIANT)
             and not (
                 tags_of(value)
-                and (slot < 0 or forgotten != entries.shared.tags.forgotten)
+                and (slot < 0 or forgotten != entries.shared.tags.exact_from)
             )
         )
         if version < floor or not (is_live or self._flags):

@@ -29,9 +29,9 @@ __all__ = [
     "TOO_LARGE",
     "Clock",
     "WriteResult",
-    "change",
-    "change_many",
-    "current",
+    "apply_write",
+    "apply_writes",
+    "filter_fresh",
 ]
 
 
@@ -58,7 +58,7 @@ NOT_A_NUMBER: Final = WriteResult(Status.NOT_A_NUMBER, b"")
 _PLAIN: Final = frozenset({Verb.SET, Verb.DELETE})
 
 
-def change(
+def apply_write(
     store: Store, verb: Verb, item: Item, hashed: int, clock: Clock
 ) -> Pauses[WriteResult]:
     """Apply one write to a key that this host owns.
@@ -72,9 +72,9 @@ def change(
     blind = verb is Verb.SET and item.when == When.ANYTHING
     while True:
         entry = None if blind else read_for_write(store, item.key, hashed, clock.now)
-        if entry is None and not blind and not store.takes(hashed):
+        if entry is None and not blind and not store.accepts_writes(hashed):
             return NOT_OURS
-        found = current(entry, clock.now)
+        found = filter_fresh(entry, clock.now)
         if not _meets_condition(item, entry, found):
             return NOTHING
         wanted = _plan_write(verb, item, found, clock.now)
@@ -90,16 +90,16 @@ def change(
             if not blind and verb is not Verb.DELETE:
                 raise
             # The new value cannot be stored, but the old one must not be served.
-            store.drop((partition_of(hashed),), clock.wall_ns)
+            store.invalidate_partitions((partition_of(hashed),), clock.wall_ns)
             return result
         if code != Code.CHANGED:
             return {Code.AWAY: NOT_OURS, Code.TOO_LARGE: TOO_LARGE}.get(code, result)
 
 
-def change_many(
+def apply_writes(
     store: Store, verb: Verb, items: Sequence[Item], clock: Clock
 ) -> Pauses[list[WriteResult | None]]:
-    """Apply a batch of writes; None marks an item that needs `change`."""
+    """Apply a batch of writes; None marks an item that needs `apply_write`."""
     if verb not in _PLAIN or any(item.when != When.ANYTHING for item in items):
         return [None] * len(items)
     outcomes = yield from store.write_many(
@@ -168,7 +168,7 @@ def _plan_incr(
     return value if item.ttl_ms else None, expires, result
 
 
-def current(entry: Entry | None, now: float) -> Entry | None:
+def filter_fresh(entry: Entry | None, now: float) -> Entry | None:
     """Return *entry* unless it is stale, a cached error or unreadable."""
     if entry is None or not entry.value.startswith(MARK):
         return entry

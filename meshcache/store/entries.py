@@ -160,7 +160,7 @@ class Entries:
         """Return the floor of a key's partition, without its state bits."""
         return floor_of(self.shared.floors[hashed >> PARTITION_SHIFT])
 
-    def present(self, key: bytes, hashed: int, now: float) -> int:
+    def live_version(self, key: bytes, hashed: int, now: float) -> int:
         """Return the version of the live entry of *key*; 0 if there is none."""
         _, offset = self.find(key, hashed)
         if not offset or not self.is_live(offset, key, hashed, now):

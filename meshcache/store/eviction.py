@@ -100,7 +100,7 @@ class Allocator:
         if row == PINNED and not self._fits_pinned(offset, size, now, merged=merged):
             return TOO_LARGE
         ring = self._choose_ring(size, bulk=bulk)
-        if code := self._make_room(ring, size, now):
+        if code := self._free_space(ring, size, now):
             return code
         if not offset:
             entries.policy.age(size)
@@ -216,23 +216,23 @@ class Allocator:
             if slot >= 0:
                 self._relocate(main, slot, size)
 
-    def _make_room(self, ring: RingLog, size: int, now: float) -> int:
+    def _free_space(self, ring: RingLog, size: int, now: float) -> int:
         """Free memory until *size* bytes fit; return 0, or why they do not."""
         least = self._main.words[Ring.SIZE] // _SURVEY_PART // _SURVEY_WRITES
         self._entries.adjust(Words.SURVEY_CREDIT, max(size, least))
         self._budget = min(BUDGET_MIN + _BUDGET_PER_BYTE * size, _BUDGET_MAX)
         if ring is self._small:
-            return self._make_small_room(size, now)
-        return self._make_main_room(size, now)
+            return self._free_small_ring(size, now)
+        return self._free_main_ring(size, now)
 
-    def _make_small_room(self, wanted: int, now: float) -> int:
+    def _free_small_ring(self, wanted: int, now: float) -> int:
         small = self._small
-        while (code := small.check_room(wanted)) == FULL:
+        while (code := small.check_space(wanted)) == FULL:
             slot, size = self._inspect_tail(small, now)
             if slot < 0:
                 continue
             admitted = self._is_admitted(slot, size, now)
-            code = self._make_main_room(size, now) if admitted else TOO_LARGE
+            code = self._free_main_ring(size, now) if admitted else TOO_LARGE
             if code >= RESERVE:
                 return code
             if not self._entries.offsets[slot]:
@@ -255,10 +255,10 @@ class Allocator:
         # Ages are exact to one tick, and in doubt the newer entry stays.
         return not use & AGE_MAX or self._entries.policy.score(use - 1) <= threshold
 
-    def _make_main_room(self, wanted: int, now: float) -> int:
+    def _free_main_ring(self, wanted: int, now: float) -> int:
         entries, main = self._entries, self._main
         start, whole = main.words[Ring.TAIL], main.words[Ring.SIZE]
-        while (code := main.check_room(wanted)) == FULL:
+        while (code := main.check_space(wanted)) == FULL:
             passed = main.words[Ring.TAIL] - start
             if passed > 3 * whole:
                 return TOO_LARGE  # Only pinned entries are left.

@@ -47,7 +47,7 @@ class Stamp:
     tag_sum: int = 0
 
     @property
-    def stands(self) -> bool:
+    def is_current(self) -> bool:
         """Whether no write has come since."""
         return self.table[self.partition] == self.generation
 

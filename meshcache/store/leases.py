@@ -75,7 +75,7 @@ class Leases:
                 return row
         return -1
 
-    def stands(
+    def is_valid(
         self, row: int, key: bytes, hashed: int, now_ns: int, tags: tuple[int, ...]
     ) -> bool:
         """Return whether a load is still running and has not been invalidated.

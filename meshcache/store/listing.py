@@ -67,11 +67,11 @@ def list_keys(
         end = taken[ENTRIES_PER_STEP] if len(taken) > ENTRIES_PER_STEP else len(offsets)
         for at in taken[:ENTRIES_PER_STEP]:
             key = entries.key_at(offsets[at])
-            if _matches(key, prefix) and entries.present(key, key_hash(key), now):
+            if _matches(key, prefix) and entries.live_version(key, key_hash(key), now):
                 found.append(key)
         slot = slot + end if slot + end < entries.layout.slots else 0
 
-    yield from store.locked(number, scan)
+    yield from store.with_segment_lock(number, scan)
     if slot:
         return number << shift | slot, found
     return (number + 1 << shift if number + 1 < segments else 0), found

@@ -29,7 +29,14 @@ from meshcache.model import MISSING, Missing
 from meshcache.store.generations import Stamp
 from meshcache.store.history import digest_of, digests_between
 
-__all__ = ["VISITED_MAX", "Near", "NearCounters", "NearEntry", "NearShelf", "admits"]
+__all__ = [
+    "VISITED_MAX",
+    "Near",
+    "NearCounters",
+    "NearEntry",
+    "NearShelf",
+    "should_admit",
+]
 
 VISITED_MAX: Final = 3
 """The limit of `visited`. A higher one would keep once-popular entries too long."""
@@ -40,7 +47,7 @@ _CHANCES_MAX: Final = 1000
 """Entries that one insertion may spare. Without a limit it could traverse the main
 queue three times.
 """
-_DOOR_SLOTS_PER_ENTRY: Final = 2
+_DOORKEEPER_SLOTS_PER_ENTRY: Final = 2
 """Recently requested keys to remember, for each entry of capacity."""
 _SMALL_VALUE_BYTES, _WINDOW_DIVISOR = 256, 16
 """Values below this size decode quickly, so their window is this many times shorter."""
@@ -84,7 +91,7 @@ class NearEntry:
     tags: tuple[int, ...] = ()
     visited: int = 0
 
-    def lives(self, now: float) -> bool:
+    def is_valid(self, now: float) -> bool:
         """Return whether the entry is neither expired nor invalidated."""
         return self.expires > now and (
             self.table[self.partition] == self.generation or self.revalidate()
@@ -140,7 +147,8 @@ class Near:
     An entry's weight is the length of its encoded value.
 
     Attributes:
-        door: the hashes of recently requested keys; empty until the cache is full.
+        doorkeeper: the hashes of recently requested keys; empty until the cache is
+            full.
     """
 
     def __init__(self, max_entries: int, max_bytes: int) -> None:
@@ -161,7 +169,7 @@ class Near:
         for shelf in list(self._shelves.values()):
             shelf.entries.clear()
         self._small, self._main = _Queue(), _Queue()
-        self.door: array[int] = array("Q")
+        self.doorkeeper: array[int] = array("Q")
 
     def __len__(self) -> int:
         return len(self._small) + len(self._main)
@@ -183,7 +191,7 @@ class Near:
     def get(self, key: Hashable, now: float, shelf: NearShelf) -> Any | Missing:
         """Return the value of *key* on *shelf*, or `MISSING`."""
         entry = shelf.entries.get(key)
-        if entry is None or not entry.lives(now):
+        if entry is None or not entry.is_valid(now):
             return MISSING
         if entry.visited < VISITED_MAX:
             entry.visited += 1
@@ -237,15 +245,15 @@ class Near:
             del old.queue[old], old.shelf.entries[old.key]
             old.queue.weight -= old.weight
             entry.queue, entry.visited = old.queue, old.visited
-            self._counters.stale_dropped += not old.lives(now)
-        elif self.door:
+            self._counters.stale_dropped += not old.is_valid(now)
+        elif self.doorkeeper:
             ghost = hash((entry.shelf.name, entry.key))
             if self._ghosts[ghost % self._max_entries] == ghost:
                 entry.queue = self._main
         if entry.expires <= now or entry.weight > self._max_bytes:
             return
-        self._make_room(entry.weight, now)
-        if old is None and not self.door and self._small_is_full(entry.weight):
+        self._evict_to_fit(entry.weight, now)
+        if old is None and not self.doorkeeper and self._small_is_full(entry.weight):
             entry.queue = self._main
         entry.queue[entry] = None
         entry.queue.weight += entry.weight
@@ -259,21 +267,21 @@ class Near:
             or small.weight + weight > _SMALL_SHARE * self._max_bytes
         )
 
-    def _make_room(self, weight: int, now: float) -> None:
+    def _evict_to_fit(self, weight: int, now: float) -> None:
         """Evict until one more entry, of that weight, will fit."""
         small, main, chances = self._small, self._main, _CHANCES_MAX
         while (
             len(small) + len(main) >= self._max_entries
             or small.weight + main.weight + weight > self._max_bytes
         ):
-            self.door = self.door or array("Q", [0]) * (
-                _DOOR_SLOTS_PER_ENTRY * self._max_entries
+            self.doorkeeper = self.doorkeeper or array("Q", [0]) * (
+                _DOORKEEPER_SLOTS_PER_ENTRY * self._max_entries
             )
             is_next = not main or (small and self._small_is_full(weight))
             queue = small if is_next else main
             entry, _ = queue.popitem(last=False)
             queue.weight -= entry.weight
-            alive = entry.lives(now)
+            alive = entry.is_valid(now)
             if alive and entry.visited > 0 and chances:
                 chances -= 1
                 entry.visited = 0 if queue is small else entry.visited - 1
@@ -289,8 +297,8 @@ class Near:
                 self._ghosts[ghost % self._max_entries] = ghost
 
 
-def admits(door: array[int], hashed: int, generation: int, size: int) -> bool:
-    """Return whether a value from the host store is worth caching; see `Near.door`.
+def should_admit(door: array[int], hashed: int, generation: int, size: int) -> bool:
+    """Return whether a value from the host store is worth caching.
 
     Caching costs as much as several reads from the store. So a full cache admits a key
     only if it was requested recently under the same *generation* (TinyLFU's doorkeeper,

@@ -9,7 +9,7 @@ from meshcache.store.record import hash_of, parcel_key
 from meshcache.store.store import Store
 from meshcache.wire.messages import Lease
 
-__all__ = ["AGAIN", "FAILED", "VALUE", "Parcel", "look", "pack"]
+__all__ = ["AGAIN", "FAILED", "VALUE", "Parcel", "encode_parcel", "find_parcel"]
 
 VALUE: Final = b"="
 FAILED: Final = b"!"
@@ -24,7 +24,7 @@ class Parcel(NamedTuple):
     content: bytes
 
 
-def pack(kind: bytes, key: bytes, content: bytes) -> bytes:
+def encode_parcel(kind: bytes, key: bytes, content: bytes) -> bytes:
     """Encode the result of a load of *key* as a parcel."""
     return kind + _variant(key) + content
 
@@ -33,14 +33,14 @@ def _variant(key: bytes) -> bytes:
     return key[:VARIANT_BYTES] if key[:1] == VARIANT else b""
 
 
-def look(
+def find_parcel(
     store: Store, lease: Lease, key: bytes, hashed: int, now: float
 ) -> Parcel | None:
     """Return the result of another caller's load; None if it is still running.
 
     A result for another variant of the key becomes a request to retry.
     """
-    if not store.is_over(lease, hashed):
+    if not store.has_load_ended(lease, hashed):
         return None
     name = parcel_key(lease.token, hashed)
     found = store.get(name, hash_of(name), now)

@@ -30,17 +30,17 @@ __all__ = [
     "TRANSITIONS",
     "Event",
     "State",
+    "apply_event",
+    "decode_words",
+    "encode_words",
     "floor_of",
-    "moved",
     "pack",
-    "packed",
-    "paired",
-    "raised",
     "state_of",
     "unpack",
+    "with_floor",
 ]
 
-KNOWN: Final = 1024
+DECODE_CACHE_SIZE: Final = 1024
 """Decoded words to cache. Thousands of partitions usually share one."""
 
 _FLAGS: Final = LEAVING_BIT | BACKUP_BIT | ARRIVING_BIT
@@ -106,7 +106,7 @@ STATE_BITS: Final = {
 _STATES: Final = {bits: state for state, bits in STATE_BITS.items()}
 
 
-@lru_cache(KNOWN)
+@lru_cache(DECODE_CACHE_SIZE)
 def state_of(word: int) -> State:
     """Return the state in a partition's word."""
     if word == CLOSED:
@@ -119,8 +119,8 @@ def floor_of(word: int) -> int:
     return word & ~_FLAGS
 
 
-@lru_cache(KNOWN)
-def moved(word: int, event: Event, floor: int | None = None) -> int:
+@lru_cache(DECODE_CACHE_SIZE)
+def apply_event(word: int, event: Event, floor: int | None = None) -> int:
     """Return the word after *event*, with another *floor* if one is given.
 
     Raises:
@@ -132,7 +132,7 @@ def moved(word: int, event: Event, floor: int | None = None) -> int:
     return _rounded(floor_of(word) if floor is None else floor) | STATE_BITS[state]
 
 
-def raised(word: int, floor: int) -> int:
+def with_floor(word: int, floor: int) -> int:
     """Return the word with another *floor*, in the same state."""
     return word if word == CLOSED else word & _FLAGS | _rounded(floor)
 
@@ -160,12 +160,12 @@ def unpack(bits: bytes) -> list[int]:
     return list(compress(count(first), digits[first:].translate(_DIGIT_VALUES)))
 
 
-def packed(words: Collection[int]) -> bytes:
+def encode_words(words: Collection[int]) -> bytes:
     """Encode one word for each partition of a set, for the wire."""
     return pack_words(f">{len(words)}Q", *words)
 
 
-def paired(bits: bytes, words: bytes) -> dict[int, int]:
+def decode_words(bits: bytes, words: bytes) -> dict[int, int]:
     """Map each partition to its word; empty if their numbers differ."""
     partitions = unpack(bits)
     if len(words) != 8 * len(partitions):

@@ -30,7 +30,7 @@ def read_for_write(store: Store, key: bytes, hashed: int, now: float) -> Entry |
     """
     entry = store.get(key, hashed, now)
     if entry is None and store.headers[hashed >> store.shift][Words.MOVED]:
-        store.follow()
+        store.follow_resizes()
         return store.get(key, hashed, now)
     return entry
 
@@ -55,7 +55,7 @@ def run_program(
     now, wall_ns = clock
     while True:
         entry = read_for_write(store, key, hashed, now)
-        if not store.takes(hashed):
+        if not store.accepts_writes(hashed):
             return Status.NOT_OWNER
         record = Record(entry, now, program.context)
         revision = record.version

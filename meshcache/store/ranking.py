@@ -11,10 +11,10 @@ from meshcache.store.record import (
     account_of,
 )
 
-__all__ = ["keys"]
+__all__ = ["rank_keys"]
 
 
-def keys(entries: Entries) -> Iterator[bytes]:
+def rank_keys(entries: Entries) -> Iterator[bytes]:
     """Yield the keys of all entries, dead or live, the most valuable first."""
     offsets, uses = entries.offsets.tolist(), entries.uses.tolist()
     scores = [(entries.policy.score(use), -use) for use in range(256)]

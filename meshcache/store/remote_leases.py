@@ -13,12 +13,12 @@ from meshcache.store.layout import ROW_WORDS, Row
 from meshcache.store.store import Store
 from meshcache.wire.messages import Lease
 
-__all__ = ["lend", "lent_for", "lent_to"]
+__all__ = ["list_member_leases", "list_request_leases", "record_holder"]
 
 _U64: Final = 0xFFFF_FFFF_FFFF_FFFF
 
 
-def lend(  # noqa: PLR0917
+def record_holder(  # noqa: PLR0917
     store: Store, hashed: int, lease: Lease, caller: bytes, route: Hashable, number: int
 ) -> None:
     """Record which member holds a lease that this process granted.
@@ -37,14 +37,16 @@ def lend(  # noqa: PLR0917
         rows[at + Row.REQUEST] = _request(route, number)
 
 
-def lent_to(store: Store, caller: bytes) -> Iterator[tuple[Lease, int]]:
+def list_member_leases(store: Store, caller: bytes) -> Iterator[tuple[Lease, int]]:
     """Yield the leases of a member, each with a hash that selects its segment."""
     for lease, hashed, _ in _find(store, Row.CALLER, _member(caller)):
         yield lease, hashed
 
 
-def lent_for(store: Store, route: Hashable, number: int) -> Iterator[tuple[Lease, int]]:
-    """Yield the leases that this process has lent for one request, as `lent_to`."""
+def list_request_leases(
+    store: Store, route: Hashable, number: int
+) -> Iterator[tuple[Lease, int]]:
+    """Yield the leases granted for one request, each with a hash for its segment."""
     for lease, hashed, holder in _find(store, Row.REQUEST, _request(route, number)):
         if holder == store.me:
             yield lease, hashed

@@ -60,7 +60,7 @@ class RingLog:
         """Return whether the tail must advance before a new record fits."""
         return self.test_fit(size, self.words[Ring.SIZE] // _SLACK_PART) == FULL
 
-    def check_room(self, size: int) -> int:
+    def check_space(self, size: int) -> int:
         """Return 0 if a new record fits, else `FULL`, `TOO_LARGE` or `RESERVE`."""
         head, tail, whole, room = self.words.tolist()
         slack = whole // _SLACK_PART

@@ -207,7 +207,7 @@ class Segment:
         if self._shared.floors[hashed >> PARTITION_SHIFT] >= LEAVING_BIT:
             return Code.AWAY
         entries = self._entries
-        if expected != ANY and expected != entries.present(key, hashed, now):
+        if expected != ANY and expected != entries.live_version(key, hashed, now):
             return Code.CHANGED
         code = self._write(key, hashed, value, expires, now, wall_ns)
         if code >= Code.VERSION and expected != ANY and value is not None:
@@ -450,9 +450,9 @@ class Segment:
         leases, now_ns = self._leases, int(now * 1e9)
         row, born = leases.find(hashed), 0
         if row >= 0:
-            if leases.stands(row, key, hashed, now_ns, tags):
+            if leases.is_valid(row, key, hashed, now_ns, tags):
                 return leases.join(row, port)
-            if leases.stands(row, key, hashed, 0, tags):
+            if leases.is_valid(row, key, hashed, 0, tags):
                 born = leases.version_of(row)  # Only overdue: see `Leases.successor`.
             leases.end(row)
         born = born or self._stamp(partition, wall_ns)
@@ -524,7 +524,7 @@ class Segment:
             return Code.NOTHING
         if self._shared.covers_load(born, key, value):
             return Code.NOTHING
-        before = entries.present(key, hashed, now)
+        before = entries.live_version(key, hashed, now)
         # An error never takes the place of a value, however old.
         if before > born or (before and is_error(value)):
             return Code.NOTHING

@@ -32,7 +32,7 @@ from meshcache.store import layout as at
 from meshcache.store.history import History
 from meshcache.store.layout import CLOSED, MAGIC, SEGMENTS, SEGMENTS_MAX, Words
 from meshcache.store.layout import Shared as Part
-from meshcache.store.partitions import raised
+from meshcache.store.partitions import with_floor
 from meshcache.store.tags import Sketch, Tags
 
 __all__ = ["MAX_AHEAD", "Shared"]
@@ -117,7 +117,7 @@ class Shared:
         return made
 
     @staticmethod
-    def is_whole(memory: mmap, boot: int) -> bool:
+    def is_valid(memory: mmap, boot: int) -> bool:
         """Whether *memory* is a shared part of this layout and this boot."""
         if len(memory) <= at.RECENT_TAGS_AT:
             return False
@@ -176,7 +176,7 @@ class Shared:
         newest = max(words[Part.CLEARED], words[Part.TAGGED])
         words[Part.VOID] = max(words[Part.VOID], newest)
 
-    def heal(self, wall_ns: int) -> bool:
+    def repair_marks(self, wall_ns: int) -> bool:
         """Repair corrupt marks, and return whether there were any.
 
         The real marks are lost then, so every entry is invalidated.
@@ -185,13 +185,13 @@ class Shared:
         if max(words[Part.VOID], words[Part.CLEARED], words[Part.TAGGED]) < limit:
             return False
         version = version_at(wall_ns)
-        self.kill(version, version)
+        self.invalidate_all(version, version)
         words[Part.VOID] = words[Part.CLEARED] = words[Part.TAGGED] = version
         return True
 
-    def kill(self, version: int, number: int) -> None:
+    def invalidate_all(self, version: int, number: int) -> None:
         """Invalidate every entry up to *version*; *number* is an unused generation."""
-        self.floors[:] = array("Q", [raised(word, version) for word in self.floors])
+        self.floors[:] = array("Q", [with_floor(word, version) for word in self.floors])
         self.history.reset_all(number)
 
 

@@ -2,7 +2,7 @@
 
 Operations that take a lock are generators; see access.py. When a segment's lock is
 stuck, a key that must not be read any more is invalidated without the lock, together
-with the rest of its partition (`Store.drop`).
+with the rest of its partition (`Store.invalidate_partitions`).
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from meshcache.store.layout import (
 )
 from meshcache.store.layout import Shared as Part
 from meshcache.store.maintenance import TAG_BATCH, scrub_tags, sweep_closed
-from meshcache.store.partitions import raised
+from meshcache.store.partitions import with_floor
 from meshcache.store.record import Carried, Entry
 from meshcache.store.segment import ANY, Code, Lock
 from meshcache.store.shared import Shared
@@ -67,7 +67,7 @@ class Store(SegmentAccess):
         notify: tells event loops and nodes on other ports of a write.
     """
 
-    __slots__ = ("_notify", "_renewals", "me")
+    __slots__ = ("_invalidation_count", "_notify", "me")
 
     def __init__(
         self,
@@ -81,7 +81,7 @@ class Store(SegmentAccess):
         notify: Callable[[int], None],
     ) -> None:
         super().__init__(shared, segments, guard, reserver, reopen)
-        self._renewals = count(1)
+        self._invalidation_count = count(1)
         self.me: Final = me
         self._notify = notify
 
@@ -93,7 +93,7 @@ class Store(SegmentAccess):
         """Return whether this host has all of the key's partition."""
         return not self.shared.floors[hashed >> PARTITION_SHIFT] & INCOMPLETE
 
-    def takes(self, hashed: int) -> bool:
+    def accepts_writes(self, hashed: int) -> bool:
         """Whether the key is written here, though older values may still come."""
         return self.shared.floors[hashed >> PARTITION_SHIFT] < LEAVING_BIT
 
@@ -111,11 +111,11 @@ class Store(SegmentAccess):
             hashed,
         )
 
-    def renew(self, partitions: Iterable[int]) -> None:
+    def invalidate_near(self, partitions: Iterable[int]) -> None:
         """Invalidate *partitions* in every near cache of this host."""
         self.shared.history.reset(partitions, self._number())
 
-    def renew_keys(self, hashes: Iterable[int]) -> None:
+    def invalidate_near_keys(self, hashes: Iterable[int]) -> None:
         """Invalidate keys in every near cache of this host, without waiting.
 
         If a segment's lock is taken, their whole partitions are invalidated.
@@ -127,11 +127,17 @@ class Store(SegmentAccess):
         for number, pairs in by_segment.items():
             publish, packed = self.segments[number].publish, array("Q", pairs).tobytes()
             if all(publish(packed) == Code.BUSY for _ in range(SPINS)):
-                self.renew({hashed >> PARTITION_SHIFT for hashed in pairs[::2]})
+                self.invalidate_near(
+                    {hashed >> PARTITION_SHIFT for hashed in pairs[::2]}
+                )
 
     def _number(self) -> int:
         """Return a generation that no write and no other process ever uses."""
-        return 1 << 63 | (self.me & 0x7FFF_FFFF) << 32 | next(self._renewals) & _U31
+        return (
+            1 << 63
+            | (self.me & 0x7FFF_FFFF) << 32
+            | next(self._invalidation_count) & _U31
+        )
 
     # --- changing ----------------------------------------------------------------
 
@@ -152,7 +158,7 @@ class Store(SegmentAccess):
         """
         arguments = key, hashed, value, expires, now, wall_ns, expected
         code: int = yield from self.call(hashed >> self.shift, "write", arguments)
-        self.tell_watchers()
+        self.notify_watchers()
         return code
 
     def write_many(
@@ -184,7 +190,7 @@ class Store(SegmentAccess):
         except Stuck:
             pass
         finally:  # Also if the caller gives up half-way.
-            self.tell_watchers()
+            self.notify_watchers()
         return outcomes
 
     def take(self, key: bytes, hashed: int, *terms: Any) -> Pauses[Entry | Lease | int]:
@@ -213,7 +219,7 @@ class Store(SegmentAccess):
         # A new key is in no near cache, but its backup needs it.
         moved = self.shared.generations[partition] != generation
         if moved or self.shared.words[Part.COPIER]:
-            self.tell_watchers()
+            self.notify_watchers()
         return code
 
     # --- between hosts -----------------------------------------------------------
@@ -234,7 +240,7 @@ class Store(SegmentAccess):
         hashed = key_hash(key)
         return self.segments[hashed >> self.shift].get_left(key, hashed, now)
 
-    def get_copy(self, key: bytes, hashed: int, now: float) -> Entry | None:
+    def get_replica(self, key: bytes, hashed: int, now: float) -> Entry | None:
         """Return the live entry of *key* from the copy of another host's partition.
 
         None if there is none, or if this host has heard of a write since that the copy
@@ -316,17 +322,17 @@ class Store(SegmentAccess):
     def _mark(self, mark: Callable[[], None]) -> Pauses[None]:
         """Write a mark under the lock of the shared part."""
         try:
-            yield from self.alone(mark)
+            yield from self.with_shared_lock(mark)
         except Stuck:
             # The paused holder may overwrite the mark when it resumes. So invalidate
             # every entry, which needs no lock.
             version = self.new_version(time_ns())
-            self.shared.kill(version, self._number())
-        self.tell_watchers()
+            self.shared.invalidate_all(version, self._number())
+        self.notify_watchers()
 
     # --- other callers' loads --- ------------------------------------------------
 
-    def is_over(self, lease: Lease, hashed: int) -> bool:
+    def has_load_ended(self, lease: Lease, hashed: int) -> bool:
         """Return whether another caller's load has ended."""
         rows = self.rows[hashed >> self.shift]
         return rows[lease.row * ROW_WORDS + Row.TOKEN] != lease.token
@@ -343,14 +349,14 @@ class Store(SegmentAccess):
         stamped = (header[Words.STAMPED] for header in self.headers)
         return self.shared.mark_version(stamped, wall_ns)
 
-    def drop(self, partitions: Iterable[int], wall_ns: int) -> None:
+    def invalidate_partitions(self, partitions: Iterable[int], wall_ns: int) -> None:
         """Invalidate the entries of *partitions*, and their loads in progress."""
         floors, version = self.shared.floors, self.new_version(wall_ns)
         dropped = list(partitions)
         for partition in dropped:
-            floors[partition] = raised(floors[partition], version)
-        self.renew(dropped)
-        self.tell_watchers()
+            floors[partition] = with_floor(floors[partition], version)
+        self.invalidate_near(dropped)
+        self.notify_watchers()
 
     # --- nodes that have readers on other hosts ------------------------------------
 
@@ -359,7 +365,7 @@ class Store(SegmentAccess):
         self.shared.watchers[slot] = port
         self.shared.words[Part.WATCHED] = 1
 
-    def tell_watchers(self) -> None:
+    def notify_watchers(self) -> None:
         """Notify each registered node once."""
         shared = self.shared
         if not shared.words[Part.WATCHED]:

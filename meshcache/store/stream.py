@@ -120,7 +120,9 @@ class StreamReader:
         """Add changes to *batch*; return the next cursor, or None if some were lost."""
         store, heads = self._store, list[StreamCursor]()
         # Under the lock, every record below the head is in the index.
-        yield from store.locked(segment, lambda: heads.append(self._read_head(segment)))
+        yield from store.with_segment_lock(
+            segment, lambda: heads.append(self._read_head(segment))
+        )
         (head,) = heads
         if not cursor.log_id:
             return head
@@ -211,5 +213,5 @@ def apply_blocks(
                     refused |= 1 << code
             finished |= 1 << number
     if stored:
-        store.tell_watchers()  # This host's own backups must keep up with its rings.
+        store.notify_watchers()  # This host's own backups must keep up with its rings.
     return stored, skipped

@@ -17,7 +17,7 @@ stored entries if a half had to be reused unscrubbed.
 
 **Readers take no lock.** A reader copies the entry, then reads the newest mark, the
 sketch and the table; a writer updates them in the opposite order. A reader that sees
-`Tags.forgotten` change reads again, as its entry may have been retired meanwhile.
+`Tags.exact_from` change reads again, as its entry may have been retired meanwhile.
 
 **A near entry** with tags remembers the sum of its partition's generation and its tags'
 sketch slots (`Summed`). The value must still be valid when that sum is taken, so the
@@ -136,7 +136,7 @@ class Tags(Sketch):
         self.capacity: Final = self._rows // 2
 
     @property
-    def forgotten(self) -> int:
+    def exact_from(self) -> int:
         """The version from which `covers` is exact."""
         return self.state[State.FORGOTTEN]
 

@@ -274,7 +274,9 @@ class History:
 
     def held_by(self, host: str) -> list[Key]:
         store = self.mesh.places[host].store
-        return [key for key in self.keys if store.takes(self.mesh.hash(key.full))]
+        return [
+            key for key in self.keys if store.accepts_writes(self.mesh.hash(key.full))
+        ]
 
     def cut_off(self, size: int) -> tuple[list[str], list[str]]:
         some = self.rng.sample(self.hosts(), size)

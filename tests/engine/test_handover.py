@@ -209,7 +209,7 @@ def some_copied(mesh, host="host-1"):
     store = mesh.places[host].store
 
     def copied():
-        ahead = [key for key in KEYS if not store.takes(mesh.hash(key))]
+        ahead = [key for key in KEYS if not store.accepts_writes(mesh.hash(key))]
         return [key for key in ahead if store.get_left(key, mesh.simulator.now)]
 
     mesh.simulator.advance_until(lambda: len(copied()) > 3, within=9.0, every=0.001)
@@ -259,7 +259,11 @@ def test_what_is_changed_while_it_comes_stays_changed(world, taken_first):
     filled(mesh, 1, hosts=1, value=b"\x05")
     join(mesh, hosts=2)
     mesh.simulator.advance_until(lambda: arriving(mesh, "host-1") > 0, within=5.0)
-    theirs = [key for key in KEYS if mesh.places["host-1"].store.takes(mesh.hash(key))]
+    theirs = [
+        key
+        for key in KEYS
+        if mesh.places["host-1"].store.accepts_writes(mesh.hash(key))
+    ]
     changed, deleted, counted, added = theirs[-4:]
     mesh.do(0, mesh.write, changed, b"new")
     assert Status.HIT is mesh.do(1, mesh.write, deleted, b"", Verb.DELETE).status

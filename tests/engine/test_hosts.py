@@ -201,11 +201,11 @@ def test_a_write_soon_ends_what_is_near_on_another_host(world):
     mesh.do(1, mesh.read, key)
     stamp = mesh.places["host-1"].store.stamp(mesh.hash(key))
     mesh.simulator.advance(2.0)
-    assert stamp.stands
+    assert stamp.is_current
 
     mesh.do(0, mesh.write, key, b"new")
     mesh.simulator.advance(0.1)
-    assert not stamp.stands
+    assert not stamp.is_current
 
 
 def test_the_writer_s_host_forgets_what_is_near_before_the_write_returns(world):
@@ -215,7 +215,7 @@ def test_the_writer_s_host_forgets_what_is_near_before_the_write_returns(world):
     stamp = mesh.places["host-1"].store.stamp(mesh.hash(key))
     mesh.do(1, mesh.write, key, b"new")
 
-    assert not stamp.stands
+    assert not stamp.is_current
 
 
 def test_who_does_not_hear_of_an_owner_any_more_keeps_nothing_near_for_long(world):
@@ -229,7 +229,7 @@ def test_who_does_not_hear_of_an_owner_any_more_keeps_nothing_near_for_long(worl
     mesh.do(0, mesh.write, key, b"new")
     mesh.simulator.advance(4.5)
 
-    assert not stamp.stands
+    assert not stamp.is_current
 
 
 # --- loads ------------------------------------------------------------------------

@@ -82,7 +82,7 @@ def test_a_partition_that_is_invalidated_while_it_is_copied_stays_so(world):
     join(mesh, hosts=2)
     key = some_copied(mesh)[0]
     core = mesh.simulator.seats[0].machine._core
-    core.store.drop([partition_of(mesh.hash(key))], core.wall_ns)
+    core.store.invalidate_partitions([partition_of(mesh.hash(key))], core.wall_ns)
     mesh.simulator.advance_until(mesh.settled, within=20.0)
 
     assert mesh.do(1, mesh.read, key) is None

@@ -8,7 +8,7 @@ from array import array
 from meshcache.engine.partitions.sets import States
 from meshcache.hashing import PARTITIONS
 from meshcache.placement.sets import NONE, both, members, without
-from meshcache.store.partitions import Event, State, moved, state_of
+from meshcache.store.partitions import Event, State, apply_event, state_of
 
 WAYS = {
     State.AWAY: (),
@@ -23,7 +23,7 @@ WAYS = {
 def word_of(state: State, floor: int) -> int:
     word = 2**64 - 1
     for event in WAYS[state]:
-        word = moved(word, event, floor)
+        word = apply_event(word, event, floor)
     assert state is state_of(word)
     return word
 

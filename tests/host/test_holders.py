@@ -14,7 +14,7 @@ import pytest
 import meshcache
 from meshcache.hashing import key_hash
 from meshcache.host.stores import enter, enter_private
-from meshcache.store.access import PATIENCE, Stuck
+from meshcache.store.access import PAUSED_HOLDER_TIMEOUT, Stuck
 from meshcache.store.layout import SEGMENT_SHIFT
 from meshcache.store.segment import Code
 from tests.host.test_stores import SIZE, another, done, opened, read, write
@@ -28,7 +28,7 @@ segment = place.store.segments[{SEGMENT}]
 assert segment.enter()
 
 def compute():
-    end = time.monotonic() + {3 * PATIENCE}
+    end = time.monotonic() + {3 * PAUSED_HOLDER_TIMEOUT}
     while time.monotonic() < end:
         pass
     segment.leave()
@@ -69,10 +69,10 @@ def test_a_thread_of_this_process_is_waited_for():
 
     def change():
         inside.set()
-        threading.Event().wait(3 * PATIENCE)
+        threading.Event().wait(3 * PAUSED_HOLDER_TIMEOUT)
 
     with ThreadPoolExecutor(1) as pool:
-        changed = pool.submit(done, place.store.locked(SEGMENT, change))
+        changed = pool.submit(done, place.store.with_segment_lock(SEGMENT, change))
         inside.wait(10)
 
         assert write(place, KEY, b"new") >= Code.VERSION
@@ -89,7 +89,7 @@ def test_a_thread_that_answers_other_hosts_is_waited_for(tmp_path):
     def answer():
         assert segment.enter()
         inside.set()
-        threading.Event().wait(3 * PATIENCE)
+        threading.Event().wait(3 * PAUSED_HOLDER_TIMEOUT)
         segment.leave()
 
     with ThreadPoolExecutor(1) as pool:
@@ -113,7 +113,7 @@ def test_a_load_that_could_not_be_handed_in_is_once_the_lock_is_free(make_node):
         return "Ada"
 
     assert "Ada" == users.get_or_load("k", load)
-    threading.Event().wait(2 * PATIENCE)  # The I/O thread tries it, too.
+    threading.Event().wait(2 * PAUSED_HOLDER_TIMEOUT)  # The I/O thread tries it, too.
     segment.leave()
 
     # Else its lease would stand for as long as a load may take.

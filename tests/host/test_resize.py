@@ -10,9 +10,9 @@ from meshcache.clock import time_ns
 from meshcache.hashing import key_hash
 from meshcache.host.resize import fit
 from meshcache.host.stores import enter
-from meshcache.store.changes import DONE, Clock, change
+from meshcache.store.changes import DONE, Clock, apply_write
 from meshcache.store.layout import CLOSED, Shared
-from meshcache.store.partitions import Event, State, moved, state_of
+from meshcache.store.partitions import Event, State, apply_event, state_of
 from meshcache.store.segment import Code
 from meshcache.wire.messages import Item, Verb, When
 from tests.host.test_stores import SIZE, another, opened, read, write
@@ -46,7 +46,7 @@ def test_the_greatest_of_the_living_processes_counts_and_nothing_is_lost(path):
         assert 4 * SIZE == size_of(place)
         assert [None] * 300 == [read(place, key) for key in KEYS]
         assert Code.VERSION < write(place, b"c\0mine", b"ours")
-        place.store.follow()
+        place.store.follow_resizes()
         assert [b"value of " + key for key in KEYS] == [
             read(place, key) for key in KEYS
         ]
@@ -85,7 +85,7 @@ def test_a_conditional_write_finds_its_entry_after_a_sibling_has_resized(path):
 
     with another(path, "fit(place)", size=2 * SIZE):
         clock = Clock(1.0, time_ns())
-        steps = change(place.store, Verb.DELETE, release, key_hash(key), clock)
+        steps = apply_write(place.store, Verb.DELETE, release, key_hash(key), clock)
         with pytest.raises(StopIteration) as end:
             [next(steps) for _ in range(1000)]
 
@@ -96,8 +96,8 @@ def test_a_conditional_write_finds_its_entry_after_a_sibling_has_resized(path):
 def test_replicas_that_a_resize_drops_do_not_count_as_complete(path):
     place = opened(enter(path, SIZE))
     floors = place.store.shared.floors
-    floors[0] = moved(CLOSED, Event.COPY, 0)
-    floors[-1] = moved(CLOSED, Event.PRECOPY, 0)
+    floors[0] = apply_event(CLOSED, Event.COPY, 0)
+    floors[-1] = apply_event(CLOSED, Event.PRECOPY, 0)
     place.store.shared.processes[1] = 2 * SIZE
     fit(place)
 

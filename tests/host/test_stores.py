@@ -279,7 +279,7 @@ def test_many_writes_leave_to_be_done_alone_what_a_stopped_process_keeps_locked(
     place = opened(enter(path, SIZE))
     steps, outcomes = write_many(place), bytearray()
     # Who has the lock is this thread itself, so it will not go on.
-    done(place.store.locked(2, lambda: outcomes.extend(done(steps))))
+    done(place.store.with_segment_lock(2, lambda: outcomes.extend(done(steps))))
 
     wrote = [outcome == DONE for outcome in outcomes]
     assert wrote == [read(place, key) == b"new" for key in KEYS]

@@ -20,7 +20,7 @@ from meshcache.store.layout import (
     Row,
     Words,
 )
-from meshcache.store.remote_leases import lent_for, lent_to
+from meshcache.store.remote_leases import list_member_leases, list_request_leases
 from meshcache.transport.channel import Channel
 from meshcache.wire.messages import Item, Lease, Verb, When
 from meshcache.wire.requests import (
@@ -189,8 +189,12 @@ def test_a_lease_is_lent_and_what_it_brings_is_stored(office, store):
 
     assert LEASED == status
     assert lease.token == begin(store).token
-    assert [lease._replace(born=0)] == [one for one, _ in lent_to(store, b"a" * 16)]
-    assert [lease._replace(born=0)] == [one for one, _ in lent_for(store, b"one", 7)]
+    assert [lease._replace(born=0)] == [
+        one for one, _ in list_member_leases(store, b"a" * 16)
+    ]
+    assert [lease._replace(born=0)] == [
+        one for one, _ in list_request_leases(store, b"one", 7)
+    ]
     assert (
         3 + 4 == store.rows[hashed >> SEGMENT_SHIFT][lease.row * ROW_WORDS + Row.TAGS]
     )
@@ -202,7 +206,7 @@ def test_what_is_brought_and_what_is_set_is_stored(office, store):
 
     assert (HIT, b"", 0, 0, NEVER) == brought
     assert b"v" == held(store)
-    assert store.is_over(lease_of(lent), key_hash(MISSING))
+    assert store.has_load_ended(lease_of(lent), key_hash(MISSING))
 
     (written,) = answer_of(put(office)).items
     generation = store.shared.generations[key_hash(MISSING) >> PARTITION_SHIFT]
@@ -231,7 +235,7 @@ def test_what_is_not_wholly_here_is_left_to_python(office, store, bits):
     store.shared.floors[:] = array("Q", [bits]) * PARTITIONS
 
     assert take(office, OTHER) is bring(office, lease_of(lent)) is put(office) is None
-    assert not store.is_over(lease_of(lent), key_hash(MISSING))
+    assert not store.has_load_ended(lease_of(lent), key_hash(MISSING))
 
 
 @pytest.mark.parametrize("port", [0, 5])
@@ -241,7 +245,7 @@ def test_who_waits_is_woken_by_python(office, store, port):
 
     assert bring(office, lease_of(lent)) is put(office) is None
     assert held(store) is None
-    assert not store.is_over(lease_of(lent), key_hash(MISSING))
+    assert not store.has_load_ended(lease_of(lent), key_hash(MISSING))
 
 
 def test_a_load_is_not_stored_after_a_write(office, store):

@@ -184,32 +184,32 @@ def stamps(runtime, generation):
 def test_what_is_read_may_stay_near_while_nothing_is_written(runtime):
     first, second = stamps(runtime, 1), stamps(runtime, 1)
 
-    assert first.stands
-    assert second.stands
+    assert first.is_current
+    assert second.is_current
 
 
 def test_an_answer_that_is_newer_than_what_is_near_ends_that(runtime):
     before = stamps(runtime, 1)
     after = stamps(runtime, 2)
 
-    assert not before.stands
+    assert not before.is_current
     # Its own invalidation is still to come.
     assert None is after
-    assert stamps(runtime, 2).stands
+    assert stamps(runtime, 2).is_current
 
 
 def test_the_first_answer_ends_what_other_processes_may_keep_near(runtime):
     theirs = runtime.store.stamp(hashed(KEYS[0]))
     mine = stamps(runtime, 1)
 
-    assert not theirs.stands
+    assert not theirs.is_current
     assert mine.is_current
 
 
 def test_an_answer_that_is_older_than_an_invalidation_is_not_kept(runtime):
     stamps(runtime, 1)
     steps, _ = reading(runtime, KEYS[0])
-    runtime.store.renew((5,))
+    runtime.store.invalidate_near((5,))
     runtime.upstreams.owner_generations[5] = 3
     with pytest.raises(StopIteration) as done:
         steps.send([[hit(b"old", 2)]])

@@ -175,7 +175,7 @@ def test_after_a_write_nothing_older_is_near(writing):
     before = store.stamp(key_hash(ITEMS[0].key))
     end(steps, [[went(HIT)]])
 
-    assert not before.stands
+    assert not before.is_current
 
 
 def test_what_is_read_after_a_write_stays_near_until_somebody_else_writes(writing):
@@ -189,9 +189,9 @@ def test_what_is_read_after_a_write_stays_near_until_somebody_else_writes(writin
         runtime.upstreams.invalidate_written((hashed >> PARTITION_SHIFT,), words)
 
     hear(9)
-    assert after.stands
+    assert after.is_current
     hear(10)
-    assert not after.stands
+    assert not after.is_current
 
 
 @pytest.mark.parametrize(

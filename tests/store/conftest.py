@@ -16,7 +16,7 @@ from meshcache.clock import NEVER
 from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.store.generations import Stamp
 from meshcache.store.layout import Layout, shared_bytes
-from meshcache.store.near import admits
+from meshcache.store.near import should_admit
 from meshcache.store.record import Entry
 from meshcache.store.segment import ANY, Segment, format_segment
 from meshcache.store.shared import Shared
@@ -57,7 +57,7 @@ class OneShelf:
         return len(self.cache)
 
     def admits(self, hashed: int, generation: int = 0, size: int = 1000) -> bool:
-        return admits(self.cache.door, hashed, generation, size)
+        return should_admit(self.cache.doorkeeper, hashed, generation, size)
 
     def get(self, key: Any, now: float, shelf: Any = None) -> Any:
         return self.cache.get(key, now, shelf or self.only)

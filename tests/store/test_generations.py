@@ -18,5 +18,5 @@ def test_a_write_makes_the_stamps_of_its_partition_fall_and_no_others(stamped, w
 
     generations.bump(written)
 
-    assert (stamped != written) is stamp.stands
-    assert generations.stamp(written).stands
+    assert (stamped != written) is stamp.is_current
+    assert generations.stamp(written).is_current

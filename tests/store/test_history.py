@@ -46,10 +46,10 @@ def keep(stamp):
 INVALIDATIONS = {
     "set": lambda store: write(store, OWN),
     "delete": lambda store: write(store, OWN, value=None),
-    "remote": lambda store: store.renew_keys([OWN]),
+    "remote": lambda store: store.invalidate_near_keys([OWN]),
     "forgotten": lambda store: write(store, OWN, *[OTHER] * DEPTH),
-    "partition": lambda store: store.renew([PARTITION]),
-    "drop": lambda store: store.drop([PARTITION], time_ns()),
+    "partition": lambda store: store.invalidate_near([PARTITION]),
+    "drop": lambda store: store.invalidate_partitions([PARTITION], time_ns()),
     "clear": lambda store: done(store.clear(b"c", time_ns())),
     "tag": lambda store: done(store.invalidate_tags([TAG], time_ns())),
 }
@@ -61,7 +61,7 @@ def test_only_its_own_invalidation_removes_a_near_entry(store, how):
     is_served = keep(stamp.tagged((TAG,)) if how == "tag" else stamp)
     for _ in range(3):
         write(store, *[OTHER] * (DEPTH - 1))
-        store.renew_keys([OTHER])
+        store.invalidate_near_keys([OTHER])
         assert is_served()
 
     INVALIDATIONS[how](store)
@@ -74,7 +74,7 @@ def test_only_its_own_invalidation_removes_a_near_entry(store, how):
 def test_a_remote_invalidation_does_not_need_the_lock(store):
     is_served = keep(store.stamp(OWN))
     with held(store.segments[0]):
-        store.renew_keys([OWN])
+        store.invalidate_near_keys([OWN])
 
     assert not is_served()
 
@@ -127,7 +127,7 @@ def test_invalidations_name_their_keys_unless_too_many_were_written(store):
     assert [] == sent_keys()
     write(store, OTHER)
     assert [OTHER] == sent_keys()
-    store.renew_keys(
+    store.invalidate_near_keys(
         partition << PARTITION_SHIFT for partition in range(MAX_MESSAGE_PARTITIONS + 1)
     )
     sent = [

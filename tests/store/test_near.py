@@ -142,7 +142,7 @@ def test_when_it_is_full_a_key_is_admitted_that_was_asked_for_lately(near, gener
         keep(near, key, key, generations.stamp(3))
 
     assert [False, True, True] == [near.admits(7) for _ in range(3)]
-    assert not near.admits(7 + len(near.door))
+    assert not near.admits(7 + len(near.doorkeeper))
     assert not near.admits(7)
 
 
@@ -319,7 +319,7 @@ class NearMachine(RuleBasedStateMachine):
         self.made += 1
         value, expires, now = self.made, self.now + ttl, self.now
         keep(self.near, key, value, stamp, expires=expires, weight=weight, now=now)
-        if stamp.stands:
+        if stamp.is_current:
             self.truth[key] = (value, expires)
 
     @rule(key=keys)

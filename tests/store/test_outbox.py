@@ -65,7 +65,7 @@ def test_a_key_is_queued_later_if_a_paused_process_holds_the_lock(monkeypatch):
 
     state = open_state()
     with monkeypatch.context() as patch:
-        patch.setattr(store_module.Store, "alone", refuse)
+        patch.setattr(store_module.Store, "with_shared_lock", refuse)
         list(state.outbox.queue_keys([b"c\0key"], CLOCK))
     list(state.outbox.flush())
 

@@ -12,12 +12,12 @@ from meshcache.store.partitions import (
     TRANSITIONS,
     Event,
     State,
+    apply_event,
     floor_of,
-    moved,
     pack,
-    raised,
     state_of,
     unpack,
+    with_floor,
 )
 
 VERSION = 1_700_000_000_000 << 16
@@ -28,14 +28,14 @@ def word_in(state: State, floor: int = VERSION) -> int:
     if state is State.AWAY:
         return CLOSED
     if state is State.LEAVING:
-        return moved(word_in(State.HELD, floor), Event.GIVE)
+        return apply_event(word_in(State.HELD, floor), Event.GIVE)
     events = {
         State.HELD: Event.OPEN,
         State.ARRIVING: Event.RECEIVE,
         State.BACKUP: Event.COPY,
         State.PRECOPY: Event.PRECOPY,
     }
-    return moved(CLOSED, events[state], floor)
+    return apply_event(CLOSED, events[state], floor)
 
 
 @pytest.mark.parametrize("state", State)
@@ -43,15 +43,15 @@ def word_in(state: State, floor: int = VERSION) -> int:
 def test_a_word_goes_through_the_table_and_nothing_else(state, event):
     word = word_in(state)
     if (state, event) in TRANSITIONS:
-        assert TRANSITIONS[state, event] == state_of(moved(word, event, VERSION))
+        assert TRANSITIONS[state, event] == state_of(apply_event(word, event, VERSION))
     else:
         with pytest.raises(KeyError):
-            moved(word, event)
+            apply_event(word, event)
 
 
 @pytest.mark.parametrize("state", State)
 def test_another_floor_leaves_the_state_as_it_is(state):
-    assert state is state_of(raised(word_in(state), VERSION + 100))
+    assert state is state_of(with_floor(word_in(state), VERSION + 100))
 
 
 @pytest.mark.parametrize("state", set(State) - {State.AWAY})

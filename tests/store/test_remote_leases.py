@@ -10,7 +10,11 @@ from meshcache.clock import monotonic, time_ns
 from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.host.stores import enter_private
 from meshcache.store.layout import ROW_WORDS, SEGMENT_SHIFT, Row
-from meshcache.store.remote_leases import lend, lent_for, lent_to
+from meshcache.store.remote_leases import (
+    list_member_leases,
+    list_request_leases,
+    record_holder,
+)
 
 ONE, OTHER = b"a" * 16, b"b" * 16
 KEYS = [b"c\0%d" % number for number in range(20)]
@@ -41,31 +45,33 @@ def tokens(found):
 def test_what_a_member_or_a_request_has_is_found(store):
     lent = [take(store, key) for key in KEYS]
     for number, (hashed, lease) in enumerate(lent[:15]):
-        lend(store, hashed, lease, (ONE, OTHER)[number % 2], b"route", number // 2)
+        record_holder(
+            store, hashed, lease, (ONE, OTHER)[number % 2], b"route", number // 2
+        )
     both = [tokens([(lease, hashed)]) for hashed, lease in lent]
 
-    assert set().union(*both[:15:2]) == tokens(lent_to(store, ONE))
-    assert set().union(*both[1:15:2]) == tokens(lent_to(store, OTHER))
-    assert both[4] | both[5] == tokens(lent_for(store, b"route", 2))
-    assert set() == tokens(lent_for(store, b"else", 2))
+    assert set().union(*both[:15:2]) == tokens(list_member_leases(store, ONE))
+    assert set().union(*both[1:15:2]) == tokens(list_member_leases(store, OTHER))
+    assert both[4] | both[5] == tokens(list_request_leases(store, b"route", 2))
+    assert set() == tokens(list_request_leases(store, b"else", 2))
 
 
 def test_what_is_over_is_lent_to_nobody(store):
     hashed, lease = take(store, KEYS[0])
-    lend(store, hashed, lease, ONE, b"route", 1)
+    record_holder(store, hashed, lease, ONE, b"route", 1)
     ended = lease, KEYS[0], hashed, None, 0.0, monotonic(), time_ns(), None
     assert [] == list(store.finish(*ended))
 
-    assert set() == tokens(lent_to(store, ONE))
+    assert set() == tokens(list_member_leases(store, ONE))
     take(store, KEYS[0])
-    assert set() == tokens(lent_to(store, ONE))
+    assert set() == tokens(list_member_leases(store, ONE))
 
 
 def test_another_process_has_requests_of_its_own_but_knows_the_same_members(store):
     hashed, lease = take(store, KEYS[0])
-    lend(store, hashed, lease, ONE, b"route", 1)
+    record_holder(store, hashed, lease, ONE, b"route", 1)
     at = lease.row * ROW_WORDS
     store.rows[hashed >> SEGMENT_SHIFT][at + Row.HOLDER] += 1
 
-    assert set() == tokens(lent_for(store, b"route", 1))
-    assert 1 == len(tokens(lent_to(store, ONE)))
+    assert set() == tokens(list_request_leases(store, b"route", 1))
+    assert 1 == len(tokens(list_member_leases(store, ONE)))

@@ -106,7 +106,7 @@ def test_old_unrelated_invalidations_do_not_block_a_handover(place):
 
 
 def test_a_segment_that_cannot_be_scrubbed_serves_no_stale_value(place, monkeypatch):
-    monkeypatch.setattr(access, "PATIENCE", 0.001)
+    monkeypatch.setattr(access, "PAUSED_HOLDER_TIMEOUT", 0.001)
     with held(place.store.segments[key_hash(KEY) >> place.store.shift]):
         invalidate(place, [KEY])
         invalidate_others(place)

@@ -35,7 +35,7 @@ from meshcache.store.layout import (
     Words,
 )
 from meshcache.store.layout import Shared as Part
-from meshcache.store.partitions import Event, moved, pack
+from meshcache.store.partitions import Event, apply_event, pack
 from meshcache.store.record import hash_of, parcel_key
 from meshcache.store.segment import (
     DONE,
@@ -451,7 +451,9 @@ def test_who_was_too_slow_to_read_a_ring_is_told_so(bench):
 def test_a_copy_follows_what_it_is_a_copy_of(make):
     origin, copy = make(), make()
     follower = Follower(origin)
-    copy.shared.floors[:] = array("Q", [moved(CLOSED, Event.COPY, 0)]) * PARTITIONS
+    copy.shared.floors[:] = (
+        array("Q", [apply_event(CLOSED, Event.COPY, 0)]) * PARTITIONS
+    )
     rng = random.Random(1)
     for _ in range(30):
         for _ in range(rng.randrange(20)):
@@ -490,7 +492,9 @@ def test_a_copy_hears_of_a_value_that_was_evicted_before_it_was_read(bench):
 def test_a_copy_forgets_what_was_replaced_by_something_invalidated(make):
     origin, copy = make(), make()
     follower = Follower(origin)
-    copy.shared.floors[:] = array("Q", [moved(CLOSED, Event.COPY, 0)]) * PARTITIONS
+    copy.shared.floors[:] = (
+        array("Q", [apply_event(CLOSED, Event.COPY, 0)]) * PARTITIONS
+    )
 
     def follow() -> None:
         for key, *rest in follower.news():
@@ -510,7 +514,9 @@ def test_a_copy_forgets_what_was_replaced_by_something_invalidated(make):
 
 def test_what_had_no_room_here_keeps_nothing_older_from_being_copied(bench):
     """A store is mostly full, and what comes drives out what has come before."""
-    bench.shared.floors[:] = array("Q", [moved(CLOSED, Event.PRECOPY, 0)]) * PARTITIONS
+    bench.shared.floors[:] = (
+        array("Q", [apply_event(CLOSED, Event.PRECOPY, 0)]) * PARTITIONS
+    )
     version = bench.wall // 10**6 << 16
     bench.shared.removed[partition(b"c\0k")] = version
     at = b"c\0k", key_hash(b"c\0k"), b"value", version - 9, NEVER
@@ -519,7 +525,9 @@ def test_what_had_no_room_here_keeps_nothing_older_from_being_copied(bench):
 
 
 def test_a_copy_takes_nothing_older_whatever_the_order(bench):
-    bench.shared.floors[:] = array("Q", [moved(CLOSED, Event.COPY, 0)]) * PARTITIONS
+    bench.shared.floors[:] = (
+        array("Q", [apply_event(CLOSED, Event.COPY, 0)]) * PARTITIONS
+    )
     now = bench.wall // 10**6 << 16
 
     def merge(value: bytes, age: int, expires: float) -> None:

@@ -167,7 +167,7 @@ class Kept:
 
 
 def test_a_near_entry_falls_with_any_of_its_tags_and_with_its_key():
-    assert Kept(RED, BLUE).stamp.stands
+    assert Kept(RED, BLUE).stamp.is_current
 
     for fall in (
         lambda kept: kept.marks.mark((RED,), 5),
@@ -177,7 +177,7 @@ def test_a_near_entry_falls_with_any_of_its_tags_and_with_its_key():
         kept = Kept(RED, BLUE)
         fall(kept)
 
-        assert not kept.stamp.stands
+        assert not kept.stamp.is_current
 
 
 def test_a_near_entry_stands_while_others_are_invalidated():
@@ -185,7 +185,7 @@ def test_a_near_entry_stands_while_others_are_invalidated():
     kept.marks.mark((GREEN,), 5)
     kept.generations.bump(8)
 
-    assert kept.stamp.stands
+    assert kept.stamp.is_current
 
 
 def test_what_fell_stays_down_whatever_moves_after():
@@ -195,7 +195,7 @@ def test_what_fell_stays_down_whatever_moves_after():
         kept.marks.mark((RED,), number)
         kept.generations.bump(7)
 
-        assert not kept.stamp.stands
+        assert not kept.stamp.is_current
 
 
 def test_what_was_read_while_a_tag_was_invalidated_is_not_kept():
@@ -204,7 +204,7 @@ def test_what_was_read_while_a_tag_was_invalidated_is_not_kept():
     kept.marks.mark((GREEN,), 5)
 
     assert early.tagged((RED,)) is None
-    assert kept.generations.stamp(7).tagged((RED,)).stands
+    assert kept.generations.stamp(7).tagged((RED,)).is_current
 
 
 def test_what_is_read_in_the_middle_of_an_invalidation_is_not_kept():
@@ -234,7 +234,7 @@ def test_a_stamp_that_fell_before_is_of_no_use():
     stamp = kept.generations.stamp(7)
     kept.generations.bump(7)
 
-    assert not stamp.tagged((RED,)).stands
+    assert not stamp.tagged((RED,)).is_current
 
 
 def test_near_serves_what_bears_a_tag_until_that_is_invalidated():
@@ -254,11 +254,11 @@ def test_counters_at_their_end_do_not_disturb_the_sum():
     stamp = kept.generations.stamp(7).tagged((RED,))
     kept.marks.mark((RED,), U64)
 
-    assert not stamp.stands
+    assert not stamp.is_current
 
     kept.generations.bump(7)
 
-    assert not stamp.stands
+    assert not stamp.is_current
 
 
 TAG, SHARER = 1 | 2 << 32, 2 | 3 << 32

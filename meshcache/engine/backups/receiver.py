@@ -1,7 +1,7 @@
 """Keep backups of other hosts' partitions. Any node of the host can serve any step.
 
 A backup serves this host's reads like a near cache, and the same invalidations disable
-it (`Store.get_copy`). An invalidation may arrive before or after its write. So each
+it (`Store.get_replica`). An invalidation may arrive before or after its write. So each
 reply records the generations. Once the owner confirms that it has sent everything from
 before that reply (`PushBackup.after`), the backup is current for those generations.
 """

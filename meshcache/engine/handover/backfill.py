@@ -127,7 +127,7 @@ class Backfill(Follower):
             merges = (backfill.merge for backfill in self._backfills)
             if flags & OVERSIZED:
                 core.counters.entries_skipped += 1
-            elif core.store.takes(key_hash(key)) and self.merge.accepts(
+            elif core.store.accepts_writes(key_hash(key)) and self.merge.accepts(
                 key, value, version, merges
             ):
                 entry = key, value, version, received_at + ttl
@@ -177,5 +177,5 @@ def fetch_missing(
 
 def _may_arrive(core: Core, key: bytes) -> bool:
     store, hashed = core.store, key_hash(key)
-    is_arriving = store.takes(hashed) and not store.holds(hashed)
+    is_arriving = store.accepts_writes(hashed) and not store.holds(hashed)
     return is_arriving and store.get(key, hashed, core.now) is None

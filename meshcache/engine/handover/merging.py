@@ -17,7 +17,7 @@ from meshcache.engine.requests.calls import Calls
 from meshcache.hashing import key_hash, partition_of
 from meshcache.model import home_of
 from meshcache.store.layout import LEAVING_BIT
-from meshcache.store.partitions import pack, packed, paired
+from meshcache.store.partitions import decode_words, encode_words, pack
 from meshcache.store.record import Carried
 from meshcache.store.recovery.cursors import Cursor
 from meshcache.store.recovery.lineage import NO_WRITES, WriteHistory, widen_by_gaps
@@ -66,11 +66,13 @@ class Release(NamedTuple):
         limit = version_at(wall_ns) + MAX_AHEAD
         version = min(answer.version, limit)
         if isinstance(answer, PartitionsGiven):
-            removed = paired(answer.given, answer.removed).items()
+            removed = decode_words(answer.given, answer.removed).items()
             return cls(
                 {p: WriteHistory(min(v, limit)) for p, v in removed}, (), version
             )
-        horizons, last_writes, filters = (paired(answer.given, c) for c in answer[4:7])
+        horizons, last_writes, filters = (
+            decode_words(answer.given, c) for c in answer[4:7]
+        )
         rows = zip(
             horizons.items(), last_writes.values(), filters.values(), strict=False
         )
@@ -99,9 +101,10 @@ def encode_release(
     if not peers or not all(peer.member.revision for peer in peers):
         widened = widen_by_gaps(histories, gaps).values()
         removed = [min(max(h.horizon, h.last_write), version) for h in widened]
-        return PartitionsGiven(*head, packed(removed))
+        return PartitionsGiven(*head, encode_words(removed))
     horizons, last_writes, filters = (
-        packed([history[field] for history in histories.values()]) for field in range(3)
+        encode_words([history[field] for history in histories.values()])
+        for field in range(3)
     )
     return PartitionsReleased(*head, horizons, last_writes, filters, gaps)
 

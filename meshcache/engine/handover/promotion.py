@@ -35,7 +35,7 @@ from meshcache.engine.replication.sink import store_blocks
 from meshcache.engine.requests.calls import Answer, Calls
 from meshcache.engine.requests.gather import Gather
 from meshcache.store.layout import CLOSED
-from meshcache.store.partitions import State, pack, paired, state_of, unpack
+from meshcache.store.partitions import State, decode_words, pack, state_of, unpack
 from meshcache.store.store import Pauses
 from meshcache.wire.messages import PartitionsTaken
 from meshcache.wire.recovery import PartitionsReleased
@@ -86,7 +86,7 @@ class Promotions:
             return
 
         def on_replies(replies: tuple[StreamOpened | None, ...]) -> None:
-            held = [paired(r.partitions, r.stamps) if r else {} for r in replies]
+            held = [decode_words(r.partitions, r.stamps) if r else {} for r in replies]
             holders = Counter(filter(wanted.__contains__, chain(*held)))
             known_at = core.started_at + GOSSIP_ROUNDS * core.config.gossip_interval
             for peer, reply, stamps in zip(peers, replies, held, strict=True):
@@ -202,7 +202,7 @@ class _Replica(Follower):
         taken = yield from core.ownership.promote(histories, gaps, version, lane.state)
         if taken:
             core.routes.record_owner(taken, core.me.home)
-            core.store.tell_watchers()  # Subscribers learn the new owner from this.
+            core.store.notify_watchers()  # Subscribers learn the new owner from this.
             core.counters.partitions_moved += len(taken)
             core.counters.backups_promoted += len(taken) * (lane.state is State.BACKUP)
             self._promotions.in_progress.difference_update(taken)

@@ -16,7 +16,7 @@ from meshcache.model import home_of
 from meshcache.store.counters import Counted
 from meshcache.store.layout import INCOMPLETE, Words
 from meshcache.store.layout import Shared as Part
-from meshcache.store.partitions import pack, packed, paired, unpack
+from meshcache.store.partitions import decode_words, encode_words, pack, unpack
 from meshcache.store.recovery.ledger import LedgerWord
 from meshcache.store.store import Pauses, Stuck
 from meshcache.store.stream import Batch, Ranking
@@ -52,7 +52,7 @@ class StreamSource:
         asked = unpack(request.partitions) if has_entries else []
         stamps = {p: ledger.read_stamp(p) for p in asked if not floors[p] & INCOMPLETE}
         backed_up, cursors = ledger.find_backups(request.store, stamps)
-        held = pack(stamps), packed(stamps.values())
+        held = pack(stamps), encode_words(stamps.values())
         if stamps:
             core.record_handover(0)
         core.reply(
@@ -103,7 +103,7 @@ class StreamSource:
         core, words, cursor = self._core, self._core.store.shared.words, request.cursor
         words[Part.FOLLOWED_AT] = max(int(core.now), 0)
         if not request.follow:
-            core.store.follow()
+            core.store.follow_resizes()
             log_id = core.stream.identify_log(segment)
             return cursor if cursor.log_id == log_id else StreamCursor(log_id)
         if not words[Part.COPIER]:
@@ -123,7 +123,10 @@ class StreamSource:
     def _release(self, request: ReadStream) -> Pauses[PartitionsReleased]:
         """Stop serving partitions, so that the rest of the log is their final state."""
         core, owners = self._core, self._core.ownership.homes()
-        asked, home = paired(request.release, request.stamps), home_of(request.store)
+        asked, home = (
+            decode_words(request.release, request.stamps),
+            home_of(request.store),
+        )
         if not core.peers.list_on_host(home):
             raise Stuck  # A sibling has met the follower. It will ask again.
         stamps = {p: stamp for p, stamp in asked.items() if owners[p] == home}

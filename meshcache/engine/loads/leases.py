@@ -16,7 +16,7 @@ from meshcache.engine.ops import EndLoad
 from meshcache.hashing import key_hash
 from meshcache.model import home_of
 from meshcache.store.layout import ROWS
-from meshcache.store.parcels import FAILED, VALUE, pack
+from meshcache.store.parcels import FAILED, VALUE, encode_parcel
 from meshcache.store.segment import UNSHARED
 from meshcache.wire.messages import Lease, LeaseRelease, LeaseSet
 
@@ -42,12 +42,13 @@ class Leases:
         elif load.value is None:
             failure = load.failure
             self._finish(
-                load, failure and pack(FAILED, load.key, encode_failure(failure))
+                load,
+                failure and encode_parcel(FAILED, load.key, encode_failure(failure)),
             )
         elif len(load.value) > core.config.max_value_bytes:
             self._finish(load._replace(value=None, ttl_ms=0), UNSHARED)
         else:
-            self._finish(load, pack(VALUE, load.key, load.value))
+            self._finish(load, encode_parcel(VALUE, load.key, load.value))
 
     def receive(self, message: LeaseSet | LeaseRelease) -> None:
         """End the lease of a caller on another host."""

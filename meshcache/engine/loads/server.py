@@ -25,7 +25,11 @@ from meshcache.hashing import key_hash
 from meshcache.model import NodeId
 from meshcache.store import parcels
 from meshcache.store.record import Entry
-from meshcache.store.remote_leases import lend, lent_for, lent_to
+from meshcache.store.remote_leases import (
+    list_member_leases,
+    list_request_leases,
+    record_holder,
+)
 from meshcache.wire.messages import Lease, LoaderName
 from meshcache.wire.outgoing import Route
 from meshcache.wire.requests import (
@@ -134,13 +138,13 @@ class LoadServer:
         """Drop a request whose caller has stopped waiting, and release its leases."""
         request = self._open.pop((route, number), None)
         if request is None:
-            self.leases.release(lent_for(self._core.store, route, number))
+            self.leases.release(list_request_leases(self._core.store, route, number))
         else:
             self._waiting.pop(request, None)
 
     def drop_member(self, node_id: NodeId) -> None:
         """Release the leases of a member that is gone."""
-        self.leases.release(lent_to(self._core.store, node_id))
+        self.leases.release(list_member_leases(self._core.store, node_id))
 
     def _reply(self, request: _Request, item: Item) -> None:
         if self._open.pop((request.route, request.number), None):
@@ -181,7 +185,9 @@ class LoadServer:
             return
         core.counters.served_misses += 1
         core.counters.leases += 1
-        lend(core.store, request.hashed, lease, request.spec.terms.caller, *source)
+        record_holder(
+            core.store, request.hashed, lease, request.spec.terms.caller, *source
+        )
         self._reply(request, (LEASED, lease_bytes(lease), core.me.store, 0, 0.0))
 
     # --- waiting -----------------------------------------------------------------
@@ -195,7 +201,9 @@ class LoadServer:
                 self._reply(request, status_item(TIMED_OUT))
                 continue
             lease, key = waiting[request], request.spec.key
-            parcel = parcels.look(core.store, lease, key, request.hashed, core.now)
+            parcel = parcels.find_parcel(
+                core.store, lease, key, request.hashed, core.now
+            )
             if parcel is None:
                 self._waiting[request] = lease
             elif parcel.kind == parcels.VALUE:

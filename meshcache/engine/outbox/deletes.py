@@ -38,8 +38,12 @@ class Deletes:
         by_owner: dict[Peer | None, list[Item]] = {None: []}  # None is this host.
         for key in keys:
             hashed = key_hash(key)
-            peer = None if core.store.takes(hashed) else core.find_owner_peer(hashed)
-            if peer is not None or core.store.takes(hashed):
+            peer = (
+                None
+                if core.store.accepts_writes(hashed)
+                else core.find_owner_peer(hashed)
+            )
+            if peer is not None or core.store.accepts_writes(hashed):
                 by_owner.setdefault(peer, []).append(Item(key, b"", 0))
         gather = Gather[None](len(by_owner), None, lambda _: done(deleted))
 
@@ -48,7 +52,7 @@ class Deletes:
             for item, result in zip(by_owner[peer], results, strict=False):
                 if result.status in {Status.HIT, Status.MISS}:
                     deleted.add(item.key)
-                    core.store.renew_keys([key_hash(item.key)])
+                    core.store.invalidate_near_keys([key_hash(item.key)])
                 elif result.status is Status.NOT_OWNER and peer is not None:
                     core.follow_redirect(key_hash(item.key), peer.member.home)
             gather.put(index, None)

@@ -35,7 +35,9 @@ def apply_record(core: Core, record: Invalidation, version: int = 0) -> Pauses[N
         case Scope.CACHE:
             yield from store.clear(record.name, wall_ns)
         case Scope.PARTITIONS:
-            store.drop([p for p in record.numbers if p < PARTITIONS], wall_ns)
+            store.invalidate_partitions(
+                [p for p in record.numbers if p < PARTITIONS], wall_ns
+            )
         case Scope.ALL_TAGS:
             outbox.words[Word.DISCARD_TAGGED] = store.new_version(wall_ns)
         case Scope.EVERYTHING:
@@ -65,7 +67,7 @@ def _apply_all(core: Core, message: ApplyInvalidations) -> Pauses[None]:
             yield from outbox.forward_backlog(message.store, position)
     if late and records:
         # Other hosts may have cached the stale values after their own invalidation.
-        core.store.renew(range(PARTITIONS))
+        core.store.invalidate_near(range(PARTITIONS))
         core.send_invalidations()
     if message.delivery is Delivery.BACKLOG_END:
         yield from outbox.mark_synced(message.store)

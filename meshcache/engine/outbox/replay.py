@@ -131,7 +131,7 @@ class Replayer:
         }
         if tags:
             yield from core.store.invalidate_tags(sorted(tags), core.wall_ns)
-            core.store.renew(range(PARTITIONS))
+            core.store.invalidate_near(range(PARTITIONS))
             core.send_invalidations()
 
     def _end_maintenance(self, _none: None = None) -> None:
@@ -169,7 +169,7 @@ class Replayer:
         copies = State.BACKUP, State.PRECOPY, State.LEAVING
         yield from core.ownership.drop(everything, *copies)
         yield from core.ownership.discard(everything, is_suspect, lambda: core.clock)
-        core.store.renew(everything)
+        core.store.invalidate_near(everything)
         core.counters.outbox_overruns += 1
         if (tagged, any_entry) == (words[Word.DISCARD_TAGGED], words[Word.DISCARD_ALL]):
             words[Word.DISCARD_TAGGED] = words[Word.DISCARD_ALL] = 0

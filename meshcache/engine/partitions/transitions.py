@@ -34,11 +34,11 @@ from meshcache.store.layout import Shared as Part
 from meshcache.store.partitions import (
     Event,
     State,
+    apply_event,
     floor_of,
-    moved,
-    raised,
     state_of,
     unpack,
+    with_floor,
 )
 from meshcache.store.record import Carried
 from meshcache.store.recovery.lineage import WriteHistory
@@ -108,7 +108,7 @@ class PartitionManager(Ownership):
             shared.hosts[: len(words)] = words
             shared.words[Part.HOSTS] = len(rows)
 
-        yield from self._store.alone(rewrite)
+        yield from self._store.with_shared_lock(rewrite)
         known = members(kept)
         before, after = self._place(old) if known else [], self.homes()
         moving = [p for p in known if before[p] != after[p]]
@@ -134,8 +134,8 @@ class PartitionManager(Ownership):
                     done.append(partition)
 
         for number, share in self._group_by_segment(partitions):
-            yield from self._store.locked(number, partial(apply, share))
-        self._store.renew(done)
+            yield from self._store.with_segment_lock(number, partial(apply, share))
+        self._store.invalidate_near(done)
         return done
 
     def _group_by_segment(
@@ -170,7 +170,7 @@ class PartitionManager(Ownership):
             yield from self.drop(partitions, State.LEAVING, State.PRECOPY)
             yield from store.sweep()
         yield from self._detach_loads(partitions)
-        empty = moved(CLOSED, Event.OPEN, 0)
+        empty = apply_event(CLOSED, Event.OPEN, 0)
 
         def change(partition: int, word: int) -> int:
             if word < LEAVING_BIT:
@@ -208,7 +208,7 @@ class PartitionManager(Ownership):
         changed = yield from purge(self._store, owned, is_suspect, read_clock)
         # Any change of a floor makes the partition's backup start again.
         yield from self._transition(
-            changed, lambda _, word: raised(word, floor_of(word) + 1)
+            changed, lambda _, word: with_floor(word, floor_of(word) + 1)
         )
 
     def _detach_loads(self, partitions: Iterable[int]) -> Pauses[None]:
@@ -223,7 +223,9 @@ class PartitionManager(Ownership):
 
         for number, rows in enumerate(self._store.rows):
             if wanted and any(rows[Row.TOKEN :: ROW_WORDS]):
-                yield from self._store.locked(number, partial(detach, number))
+                yield from self._store.with_segment_lock(
+                    number, partial(detach, number)
+                )
 
     def mark_opened(self) -> None:
         """Record that this host knows which partitions it owns."""
@@ -239,13 +241,13 @@ class PartitionManager(Ownership):
             yield from self._store.sweep()
         yield from self._raise_versions(given, version)
         yield from self._prepare_arrival(given)
-        empty = moved(CLOSED, Event.RECEIVE, 0)
+        empty = apply_event(CLOSED, Event.RECEIVE, 0)
 
         def change(partition: int, word: int) -> int:
             if word == CLOSED:
                 self._lineage.reset(partition)
                 return empty
-            return word if word & LEAVING_BIT else moved(word, Event.RECEIVE)
+            return word if word & LEAVING_BIT else apply_event(word, Event.RECEIVE)
 
         return (yield from self._transition(given, change))
 
@@ -263,7 +265,7 @@ class PartitionManager(Ownership):
                 words = self._store.headers[number]  # It may have moved meanwhile.
                 words[Words.STAMPED] = max(words[Words.STAMPED], version)
 
-            yield from self._store.locked(number, raise_stamp)
+            yield from self._store.with_segment_lock(number, raise_stamp)
 
     def finish_arrival(
         self,
@@ -283,7 +285,7 @@ class PartitionManager(Ownership):
             if state_of(word) is not State.ARRIVING:
                 return word
             self._lineage.add(partition, histories[partition])
-            return word if partition in unfinished else moved(word, Event.ARRIVED)
+            return word if partition in unfinished else apply_event(word, Event.ARRIVED)
 
         return self._transition(histories, change)
 
@@ -298,7 +300,7 @@ class PartitionManager(Ownership):
             if word & ARRIVING_BIT:
                 # Only the mover knows the history of the previous owner.
                 self._lineage.add(partition, unknown)
-            return moved(word, Event.GIVE)
+            return apply_event(word, Event.GIVE)
 
         here = [partition for partition in partitions if floors[partition] != CLOSED]
         yield from self._transition(here, change)
@@ -310,7 +312,7 @@ class PartitionManager(Ownership):
 
         def change(partition: int, word: int) -> int:
             if read_stamp(partition) == stamps[partition]:
-                word = word if word & INCOMPLETE else moved(word, Event.GIVE)
+                word = word if word & INCOMPLETE else apply_event(word, Event.GIVE)
                 if state_of(word) is State.LEAVING:
                     released.append(partition)
             return word
@@ -333,7 +335,7 @@ class PartitionManager(Ownership):
     def _start_replicas(
         self, partitions: Iterable[int], owner: bytes, event: Event
     ) -> Pauses[list[int]]:
-        owners, empty = self.homes(), moved(CLOSED, event, 0)
+        owners, empty = self.homes(), apply_event(CLOSED, event, 0)
         wanted = (partition for partition in partitions if owners[partition] == owner)
         return self._transition(
             wanted, lambda _, word: empty if word == CLOSED else word
@@ -358,7 +360,7 @@ class PartitionManager(Ownership):
                 return word
             lineage.reset(partition)
             lineage.add(partition, histories[partition])
-            return moved(word, Event.ARRIVED)
+            return apply_event(word, Event.ARRIVED)
 
         return (yield from self._transition(histories, change))
 
@@ -368,7 +370,7 @@ class PartitionManager(Ownership):
         known = [partition for partition in partitions if floors[partition] != CLOSED]
 
         def change(_partition: int, word: int) -> int:
-            return moved(word, Event.FORGET) if state_of(word) in ended else word
+            return apply_event(word, Event.FORGET) if state_of(word) in ended else word
 
         return (yield from self._transition(known, change))
 

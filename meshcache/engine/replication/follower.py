@@ -21,7 +21,7 @@ from meshcache.engine.replication.flow import FlowControl
 from meshcache.engine.requests.calls import Answer, Calls
 from meshcache.hashing import PARTITIONS
 from meshcache.store.layout import Shared as Part
-from meshcache.store.partitions import State, pack, packed
+from meshcache.store.partitions import State, encode_words, pack
 from meshcache.store.recovery.ledger import LedgerWord
 from meshcache.store.store import Pauses
 from meshcache.store.stream import PASS_SHIFT
@@ -189,7 +189,7 @@ class Follower(ABC):
                 snapshot_bytes=size,
                 max_value=core.config.max_value_bytes,
                 release=pack(lane.release) if lane.release else b"",
-                stamps=packed(lane.release.values()),
+                stamps=encode_words(lane.release.values()),
             )
             return request if peer.member.revision else downgrade_read(request)
 

@@ -23,14 +23,14 @@ from meshcache.store.changes import (
     TOO_LARGE,
     Clock,
     WriteResult,
-    change,
-    change_many,
+    apply_write,
+    apply_writes,
 )
 from meshcache.store.layout import INCOMPLETE, ROWS
-from meshcache.store.parcels import FAILED, VALUE, pack
+from meshcache.store.parcels import FAILED, VALUE, encode_parcel
 from meshcache.store.partitions import State, state_of
 from meshcache.store.record import MAX_KEY_BYTES, Entry
-from meshcache.store.remote_leases import lend
+from meshcache.store.remote_leases import record_holder
 from meshcache.store.segment import Segment
 from meshcache.store.shared import Shared
 from meshcache.store.store import Pauses, Store, Stuck
@@ -157,7 +157,7 @@ def limit_reply(core: Core, items: Iterable[Item]) -> Iterator[Item]:
 def redirect(core: Core, hashed: int) -> Item:
     """Return the item for a key that this host cannot serve now. Thread-safe."""
     core.counters.not_owner_sent += 1
-    if core.store.takes(hashed):
+    if core.store.accepts_writes(hashed):
         return status_item(AWAY)  # Its entry is arriving; the waiting form fetches it.
     partition = hashed >> PARTITION_SHIFT
     home = core.routes.homes[partition]
@@ -220,7 +220,7 @@ class RequestHandler:
         counters.not_owner_sent += away
         counters.leases += leases
         if watched_writes:
-            self._core.store.tell_watchers()
+            self._core.store.notify_watchers()
 
     def _add_redirects(self, frame: bytes, encoded: bytes) -> bytes:
         """Add the owners to the `AWAY` items of the reply to a `READ`."""
@@ -261,7 +261,7 @@ class RequestHandler:
             elif isinstance(found, Lease) and found.born:
                 core.counters.served_misses += 1
                 core.counters.leases += 1
-                lend(store, hashed, found, caller, route, request.number)
+                record_holder(store, hashed, found, caller, route, request.number)
                 yield LEASED, lease_bytes(found), store.shared.host, generation, 0.0
             else:
                 yield BUSY, b"", 0, generation, 0.0
@@ -273,7 +273,7 @@ class RequestHandler:
         if not -1 <= lease.row < ROWS or len(value) > core.config.max_value_bytes:
             return
         times = now + seconds if seconds else 0.0, *self._clock(now)
-        parcel = pack(VALUE, key, value)
+        parcel = encode_parcel(VALUE, key, value)
         steps = core.store.finish(lease, key, hashed, value, *times, parcel)
         if _try_now(steps) is not None:
             yield HIT, b"", 0, 0, NEVER
@@ -288,7 +288,7 @@ class RequestHandler:
         for lease, key in map(decode_leased_key, leased):
             if not -1 <= lease.row < ROWS:
                 return
-            parcel = pack(FAILED, key, failure)
+            parcel = encode_parcel(FAILED, key, failure)
             steps = store.finish(lease, key, key_hash(key), None, 0.0, *clock, parcel)
             if _try_now(steps) is None:
                 return
@@ -300,7 +300,7 @@ class RequestHandler:
         max_bytes = core.config.max_value_bytes
         done: list[WriteResult | None] | None = None
         if len(items) > 1 and all(len(item.value) <= max_bytes for item in items):
-            done = _try_now(change_many(core.store, verb, items, clock), partial=True)
+            done = _try_now(apply_writes(core.store, verb, items, clock), partial=True)
         for item, result in zip(items, done or repeat(None), strict=False):
             hashed = key_hash(item.key)
             status, number = result or self._write_one(verb, item, hashed, clock)
@@ -318,7 +318,10 @@ class RequestHandler:
             return NOT_OURS
         if len(item.value) > core.config.max_value_bytes:
             return TOO_LARGE
-        return _try_now(change(core.store, verb, item, hashed, clock)) or (BUSY, b"")
+        return _try_now(apply_write(core.store, verb, item, hashed, clock)) or (
+            BUSY,
+            b"",
+        )
 
     def _clock(self, now: float) -> Clock:
         return Clock(now, int(now * 1e9) + self._core.wall_offset_ns)

@@ -328,8 +328,8 @@ class Upstreams:
                 whole.append(partition)
             elif self._own_writes.get(partition) != (told[partition], keys[partition]):
                 hashes += some
-        store.renew(whole)
-        store.renew_keys(hashes)
+        store.invalidate_near(whole)
+        store.invalidate_near_keys(hashes)
         for partition, generation in told.items():
             self.owner_generations[partition] = generation
 

@@ -10,7 +10,7 @@ from meshcache.engine.core import Core
 from meshcache.engine.requests.gather import Gather
 from meshcache.engine.requests.reads import encode_entry, limit_reply, redirect
 from meshcache.hashing import key_hash
-from meshcache.store.changes import TOO_LARGE, change
+from meshcache.store.changes import TOO_LARGE, apply_write
 from meshcache.store.store import Pauses, Stuck
 from meshcache.wire.messages import Item as Change
 from meshcache.wire.messages import Verb, When
@@ -45,7 +45,7 @@ class WaitingRequests:
     def _read_key(self, key: bytes) -> Item:
         core, hashed = self._core, key_hash(key)
         entry = core.store.get(key, hashed, core.now)
-        if entry is None and not core.store.takes(hashed):
+        if entry is None and not core.store.accepts_writes(hashed):
             return redirect(core, hashed)
         return encode_entry(entry, core.now)
 
@@ -70,12 +70,12 @@ class WaitingRequests:
 
     def _write_key(self, verb: Verb, item: Change) -> Pauses[Item]:
         core, hashed = self._core, key_hash(item.key)
-        if not core.store.takes(hashed):
+        if not core.store.accepts_writes(hashed):
             return redirect(core, hashed)
         if len(item.value) > core.config.max_value_bytes:
             return status_item(*TOO_LARGE)
         try:
-            result = yield from change(core.store, verb, item, hashed, core.clock)
+            result = yield from apply_write(core.store, verb, item, hashed, core.clock)
         except Stuck:
             return status_item(BUSY)
         return redirect(core, hashed) if result.status == AWAY else status_item(*result)

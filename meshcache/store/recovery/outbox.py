@@ -117,7 +117,7 @@ class Outbox:
             cache = bare(key).partition(b"\0")[0]
             overflow.setdefault(cache, set()).add(partition_of(key_hash(key)))
             self.words[Word.OVERFLOWS] += 1
-        self._store.renew({partition_of(key_hash(key)) for key in keys})
+        self._store.invalidate_near({partition_of(key_hash(key)) for key in keys})
         for cache, partitions in overflow.items():
             self._queue_partitions(partitions, cache, clock)
 
@@ -131,7 +131,7 @@ class Outbox:
         self, partitions: Collection[int], cache: bytes, clock: Clock
     ) -> None:
         """Nodes of revision 0 cannot invalidate partitions, and clear *cache*."""
-        self._store.drop(partitions, clock.wall_ns)
+        self._store.invalidate_partitions(partitions, clock.wall_ns)
         ordered = tuple(sorted(partitions))
         for first in range(0, len(ordered), MAX_UNTAGGED):
             numbers = ordered[first : first + MAX_UNTAGGED]
@@ -297,7 +297,7 @@ class Outbox:
 
     def _change(self, change: Callable[[], None]) -> Pauses[None]:
         try:
-            yield from self._store.alone(change)
+            yield from self._store.with_shared_lock(change)
         except Stuck:
             self._defer(change)
 
@@ -316,7 +316,7 @@ class Outbox:
 
         if self.deferred:
             with suppress(Stuck):
-                yield from self._store.alone(apply)
+                yield from self._store.with_shared_lock(apply)
 
 
 def _rewind(cursor: Cursor, position: int, since: float) -> Cursor:

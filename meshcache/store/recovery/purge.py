@@ -41,9 +41,9 @@ def purge(
             partition = partition_of(key_hash(key))
             changed.add(partition)
             if code == Code.TOO_LARGE:
-                store.drop((partition,), wall_ns)
+                store.invalidate_partitions((partition,), wall_ns)
         if not cursor:
             break
         yield STEP_PAUSE
-    store.tell_watchers()
+    store.notify_watchers()
     return changed
