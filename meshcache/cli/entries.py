@@ -34,7 +34,7 @@ from meshcache.config.units import seconds
 from meshcache.errors import KeyRefused, SerializationError
 from meshcache.hashing import VARIANT, VARIANT_BYTES, bare
 from meshcache.host.lingering import find_lingering
-from meshcache.host.stores import clean
+from meshcache.host.stores import remove_idle_stores
 from meshcache.model import UNSET
 from meshcache.nodes import Node
 from meshcache.operations import writes
@@ -396,7 +396,7 @@ def clean_stores() -> None:
     Stores that are in use or lingering are kept. To empty one, use `clear --all`.
     """
     path = store_path(Config.load(os.environ))
-    removed = clean(path.parent)
+    removed = remove_idle_stores(path.parent)
     for each in removed:
         click.echo(escape(f"removed {each}"))
     if store := find_lingering(path):

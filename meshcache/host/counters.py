@@ -13,14 +13,14 @@ from pathlib import Path
 from typing import Final, final
 
 from meshcache.host.files import create_once, map_existing
-from meshcache.host.locks import LIVES_AT
-from meshcache.host.memory import private
+from meshcache.host.locks import PROCESSES_AT
+from meshcache.host.memory import allocate_private
 from meshcache.store.accounts import OTHER_NAME
 from meshcache.store.layout import PROCESSES
 
 __all__ = ["LOCK_BYTE", "MAX_NAMES", "NAME_BYTES", "CounterFile", "CounterTable"]
 
-LOCK_BYTE: Final = LIVES_AT + PROCESSES
+LOCK_BYTE: Final = PROCESSES_AT + PROCESSES
 """The first byte of the store's lock file after those of the processes."""
 
 MAX_NAMES: Final = 512
@@ -90,7 +90,7 @@ class CounterFile:
     """
 
     def __init__(self, memory: mmap | None = None) -> None:
-        words = memoryview(memory or private(_SIZE)).cast("Q")
+        words = memoryview(memory or allocate_private(_SIZE)).cast("Q")
         self.metrics: Final = CounterTable(words[:_METRIC_WORDS], 1)
         self.caches: Final = CounterTable(words[_METRIC_WORDS:], _CACHE_COLUMNS)
 

@@ -16,17 +16,17 @@ from typing import Final
 
 from meshcache.config.runtime_dir import is_secure
 from meshcache.host.locks import GATE, Locks
-from meshcache.host.memory import boot, map_file, reserve, room
+from meshcache.host.memory import map_file, read_boot_id, read_free_memory, reserve
 from meshcache.store.layout import PAGE, Shared
 
 __all__ = [
     "GATE_TIMEOUT",
+    "acquire_gate",
     "create",
     "create_once",
     "is_same_file",
     "map_existing",
     "open_locks",
-    "pass_gate",
     "remove_if_unused",
     "remove_other_layouts",
     "remove_store",
@@ -50,7 +50,7 @@ def create(path: Path, size: int, reserved: int) -> mmap:
     fd = os.open(path, _OPEN | os.O_CREAT | os.O_EXCL, _MODE)
     try:
         os.fchmod(fd, _MODE)  # The umask may have removed bits.
-        reserve(fd, 0, reserved, room())
+        reserve(fd, 0, reserved, read_free_memory())
         os.ftruncate(fd, size)
         return map_file(fd, size)
     finally:
@@ -83,7 +83,7 @@ def map_existing(path: Path, size: int | None = None) -> mmap:
         os.close(fd)
 
 
-def pass_gate(locks: Locks) -> bool:
+def acquire_gate(locks: Locks) -> bool:
     """Acquire the lock for entering and leaving a store; False on timeout."""
     end = time.monotonic() + GATE_TIMEOUT
     while not locks.take(GATE):
@@ -120,14 +120,14 @@ def remove_if_unused(path: Path, now: float) -> bool:
     """
     locks = open_locks(path)
     try:
-        if not locks.take(GATE) or locks.anybody():
+        if not locks.take(GATE) or locks.has_users():
             return False
         if not is_same_file(path / "locks", locks.fd):
             return False  # Already removed, and another process is creating the next.
         with suppress(OSError, ValueError, TypeError, IndexError):
             words = memoryview(map_existing(path / "shared"))[:PAGE].cast("Q")
             expiry = words[Shared.LIVED] + words[Shared.LINGER]
-            if words[Shared.BOOT] == boot() and now <= expiry:
+            if words[Shared.BOOT] == read_boot_id() and now <= expiry:
                 return False
         remove_store(path)
         return True

@@ -25,7 +25,7 @@ _PADDING: Final = "+"
 def find_store(parent: Path, names: Sequence[str]) -> Path:
     """Return the most recently used store with one of *names*, or a path for a new one.
 
-    The path lacks the layout number, as `stores.enter` expects.
+    The path lacks the layout number, as `stores.open_store` expects.
     """
     labels = _list_labels(parent)
     if matches := [folder for folder, label in labels.items() if label in names]:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from meshcache.config.runtime_dir import is_secure
-from meshcache.host.memory import boot
+from meshcache.host.memory import read_boot_id
 from meshcache.store.layout import LAYOUT, PAGE, Shared
 
 __all__ = ["LingeringStore", "find_lingering"]
@@ -36,7 +36,7 @@ def find_lingering(path: Path) -> LingeringStore | None:
                 words = memoryview(file.read(PAGE)).cast("Q")
             left = words[Shared.LIVED] + words[Shared.LINGER] - int(time.time())
             was_alone = words[Shared.OPENED] and words[Shared.HOSTS] <= 1
-            if left > 0 and was_alone and words[Shared.BOOT] == boot():
+            if left > 0 and was_alone and words[Shared.BOOT] == read_boot_id():
                 segments = words[Shared.SEGMENTS] if layout == LAYOUT else 0
                 return LingeringStore(words[Shared.BYTES], segments, left)
     return None

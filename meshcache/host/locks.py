@@ -32,7 +32,7 @@ else:
 
 __all__ = [
     "GATE",
-    "LIVES_AT",
+    "PROCESSES_AT",
     "SEGMENTS_AT",
     "SHARED",
     "SUPPORTED",
@@ -43,7 +43,7 @@ __all__ = [
 SHARED: Final = 4
 GATE: Final = 5
 SEGMENTS_AT: Final = 64
-LIVES_AT: Final = 4096
+PROCESSES_AT: Final = 4096
 
 _STATE_CACHE_SECONDS: Final = 0.1
 _FLOCK: Final = Struct("hhqqi0q")
@@ -116,10 +116,10 @@ class Locks:
                 return None if kind == fcntl.F_UNLCK else int(pid)
         return 0
 
-    def anybody(self) -> bool:
+    def has_users(self) -> bool:
         """Return whether any process uses the store. The caller must not be one."""
-        if self.take(LIVES_AT, PROCESSES):
-            self.free(LIVES_AT, PROCESSES)
+        if self.take(PROCESSES_AT, PROCESSES):
+            self.free(PROCESSES_AT, PROCESSES)
             return False
         return True
 

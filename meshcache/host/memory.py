@@ -20,7 +20,14 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
-__all__ = ["boot", "map_file", "private", "reserve", "reserver", "room"]
+__all__ = [
+    "allocate_private",
+    "make_reserver",
+    "map_file",
+    "read_boot_id",
+    "read_free_memory",
+    "reserve",
+]
 
 _KEPT_FREE: Final = 10
 """The store leaves this fraction, 1/N, of a container's memory to the application."""
@@ -37,7 +44,7 @@ _POPULATE: Final = 23
 _log = logging.getLogger("meshcache.store")
 
 
-def boot() -> int:
+def read_boot_id() -> int:
     """Return a number for this boot of this host and its clock; 0 if there is none.
 
     Two processes of the same number can compare `monotonic` times. The clock belongs to
@@ -65,7 +72,7 @@ def _darwin_boot() -> bytes:  # pragma: no cover - macOS
     return b"" if failed else value.value
 
 
-def private(size: int) -> mmap.mmap:
+def allocate_private(size: int) -> mmap.mmap:
     """Return zeroed memory of this process alone."""
     if not hasattr(mmap, "MAP_PRIVATE"):  # Windows
         return mmap.mmap(-1, size)
@@ -84,7 +91,7 @@ def map_file(fd: int, size: int) -> mmap.mmap:
 
 
 def reserve(fd: int, start: int, end: int, left: int) -> None:
-    """Allocate an unused range of a file, if it fits in *left* bytes; see `room`.
+    """Allocate an unused range of a file, if it fits in *left* bytes.
 
     Raises:
         OSError: the container or the file system is full.
@@ -97,14 +104,14 @@ def reserve(fd: int, start: int, end: int, left: int) -> None:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
-def reserver(
+def make_reserver(
     memory: mmap.mmap, path: Path, *, warn: bool = True
 ) -> Callable[[int, int], bool]:
     """Return a function that allocates a range of a mapped file, or returns False.
 
     The function runs under a lock, so the container's limit is read beforehand.
     """
-    left = room()
+    left = read_free_memory()
 
     def take(start: int, end: int) -> bool:
         try:
@@ -163,7 +170,7 @@ def _populate(memory: mmap.mmap, start: int, end: int) -> bool:
     return True
 
 
-def room() -> int:
+def read_free_memory() -> int:
     """Return how many bytes this process's container may still use."""
     least = _UNLIMITED
     for folder, most, used in _limits():

@@ -20,15 +20,15 @@ from typing import Final
 
 from meshcache.config.runtime_dir import is_secure
 from meshcache.host.files import (
+    acquire_gate,
     create,
     is_same_file,
     map_existing,
     open_locks,
-    pass_gate,
     remove_store,
 )
 from meshcache.host.locks import SEGMENTS_AT
-from meshcache.host.memory import boot, reserver
+from meshcache.host.memory import make_reserver, read_boot_id
 from meshcache.store import layout as at
 from meshcache.store.layout import MAGIC, MAIN, PAGE, SMALL, Layout, Ring, Words
 from meshcache.store.layout import Shared as Part
@@ -65,7 +65,7 @@ def migrate(path: Path, open_segment: Callable[[mmap, mmap], Segment]) -> bool:
     try:
         locks = open_locks(old)
         try:
-            idle = pass_gate(locks) and not locks.anybody()
+            idle = acquire_gate(locks) and not locks.has_users()
             if not idle or not is_same_file(old / "locks", locks.fd):
                 return False
             return _convert(old, path, open_segment)
@@ -85,7 +85,10 @@ def _convert(
         before = map_existing(old / "shared", _OLD_SHARED_BYTES)[:]
         words = memoryview(before).cast("Q")
         expired = time.time() > words[Part.LIVED] + words[Part.LINGER]
-        if expired or (words[Part.MAGIC], words[Part.BOOT]) != (_OLD_MAGIC, boot()):
+        if expired or (words[Part.MAGIC], words[Part.BOOT]) != (
+            _OLD_MAGIC,
+            read_boot_id(),
+        ):
             return False
         if not words[Part.OPENED] or words[Part.HOSTS] > 1:
             return False  # Other hosts may have changed its keys since.
@@ -132,7 +135,7 @@ def _convert_segment(path: Path) -> mmap:
         raise ValueError(f"segment {path.name} is damaged")
     os.truncate(path, layout.total)
     memory = map_existing(path)
-    reserve = reserver(memory, path)
+    reserve = make_reserver(memory, path)
     for ring, skipped in ((MAIN, layout.small_bytes), (SMALL, 0)):
         start, size = layout.tagged_at + skipped, words[ring + Ring.ROOM]
         if not reserve(start + size, start + size + shift):

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Final
 
 from meshcache.clock import monotonic
-from meshcache.host.memory import reserver
-from meshcache.host.stores import Place
+from meshcache.host.memory import make_reserver
+from meshcache.host.stores import StoreHandle
 from meshcache.store.entries import Entries
 from meshcache.store.eviction import Allocator
 from meshcache.store.layout import MAIN, SMALL, Ring
@@ -26,7 +26,7 @@ STEP_PAUSE: Final = 0.001
 """Seconds between steps, in which writers can take the lock."""
 
 
-def lift_caps(place: Place) -> None:
+def lift_caps(place: StoreHandle) -> None:
     """Lift the caps of all rings for which there is memory now. Call it regularly."""
     steps = MAX_STEPS
     for number, header in enumerate(place.store.headers):
@@ -36,7 +36,7 @@ def lift_caps(place: Place) -> None:
                 steps -= _lift_segment(place, place.path, number, steps)
 
 
-def _lift_segment(place: Place, folder: Path, number: int, max_steps: int) -> int:
+def _lift_segment(place: StoreHandle, folder: Path, number: int, max_steps: int) -> int:
     """Lift a segment's caps, and compact the main ring up to its new part.
 
     Writers would reach that part too, but would evict entries on their way.
@@ -44,7 +44,7 @@ def _lift_segment(place: Place, folder: Path, number: int, max_steps: int) -> in
     """
     store, header = place.store, place.store.headers[number]
     memory = place.memory(number)
-    reserve = reserver(memory, folder / str(number), warn=False)
+    reserve = make_reserver(memory, folder / str(number), warn=False)
     allocator = Allocator(Entries(store.shared, memory))
     target = 0
 

@@ -7,7 +7,7 @@ from mmap import mmap
 from pathlib import Path
 
 from meshcache.host.files import create_once, map_existing
-from meshcache.host.memory import private
+from meshcache.host.memory import allocate_private
 from meshcache.store.layout import Shared
 from meshcache.store.recovery.state import recovery_bytes
 from meshcache.store.store import Store
@@ -21,7 +21,7 @@ def map_recovery(store: Store, directory: Path | None) -> mmap:
     """Return the recovery memory of a store; private if it has no *directory*."""
     size = recovery_bytes(store.shared.words[Shared.BYTES])
     if directory is None:
-        return private(size)
+        return allocate_private(size)
     path = directory / f"recovery-{store.shared.host:016x}"
     try:
         if not path.exists():
@@ -39,7 +39,7 @@ def map_recovery(store: Store, directory: Path | None) -> mmap:
         problem,
         size,
     )
-    return private(size)
+    return allocate_private(size)
 
 
 def _create(path: Path, size: int) -> None:

@@ -15,10 +15,10 @@ from pathlib import Path
 from typing import Final
 
 from meshcache.clock import monotonic, time_ns
-from meshcache.host.files import create, pass_gate
-from meshcache.host.locks import GATE, LIVES_AT, SEGMENTS_AT
+from meshcache.host.files import acquire_gate, create
+from meshcache.host.locks import GATE, PROCESSES_AT, SEGMENTS_AT
 from meshcache.host.pressure import lift_caps
-from meshcache.host.stores import Place
+from meshcache.host.stores import StoreHandle
 from meshcache.store.entries import Entries
 from meshcache.store.layout import (
     CLOSED,
@@ -38,7 +38,7 @@ from meshcache.store.record import hash_of
 from meshcache.store.segment import Code, format_segment
 from meshcache.store.store import Stuck
 
-__all__ = ["fit"]
+__all__ = ["resize_if_needed"]
 
 COPY_SECONDS: Final = 0.2
 """Seconds for copying one segment. Entries that are not copied by then are lost."""
@@ -55,7 +55,7 @@ _CLOCK_INTERVAL: Final = 256
 _log = logging.getLogger("meshcache.store")
 
 
-def fit(place: Place) -> None:
+def resize_if_needed(place: StoreHandle) -> None:
     """Resize the store if its processes ask for another size."""
     lift_caps(place)
     shared = place.store.shared
@@ -64,7 +64,7 @@ def fit(place: Place) -> None:
         return
     if not shared.words[Part.OPENED] and min(shared.floors) == CLOSED:
         return  # The entries of a lingering store cannot be read until it is reopened.
-    if not pass_gate(place.locks):
+    if not acquire_gate(place.locks):
         return
     try:
         # Another process may have done it just now, or some of it.
@@ -82,7 +82,7 @@ def fit(place: Place) -> None:
         place.locks.free(GATE)
 
 
-def _replace(place: Place, path: Path, number: int, layout: Layout) -> None:
+def _replace(place: StoreHandle, path: Path, number: int, layout: Layout) -> None:
     """Replace one segment with a new one of that layout."""
     store, fresh = place.store, path / f"{number}.new"
     fresh.unlink(missing_ok=True)
@@ -91,7 +91,7 @@ def _replace(place: Place, path: Path, number: int, layout: Layout) -> None:
     reserved = min(layout.total, layout.logs_at + rooms)
     memory = create(fresh, layout.total, reserved)
     byte = old[Words.LOCK] + SEGMENTS_MAX
-    byte = byte if byte < LIVES_AT else SEGMENTS_AT + number
+    byte = byte if byte < PROCESSES_AT else SEGMENTS_AT + number
     format_segment(memory, layout, reserved=False, lock=byte)
     words = memoryview(memory)[:PAGE].cast("Q")
     room = reserved - layout.logs_at
@@ -125,7 +125,7 @@ def _replace(place: Place, path: Path, number: int, layout: Layout) -> None:
     store.follow_resizes()
 
 
-def _drop_replicas(place: Place, number: int) -> None:
+def _drop_replicas(place: StoreHandle, number: int) -> None:
     """Close a segment's replicas, which are not copied. Their owners resend them."""
     floors = place.store.shared.floors
     count = len(floors) // len(place.store.segments)
@@ -135,7 +135,7 @@ def _drop_replicas(place: Place, number: int) -> None:
 
 
 def _copy(
-    place: Place,
+    place: StoreHandle,
     number: int,
     memory: mmap,
     write: Callable[..., int],

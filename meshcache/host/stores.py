@@ -8,10 +8,10 @@
 These operations hold one lock, the *gate*. A process counts as a user of the store
 while it holds its own byte of the lock file. The last process to leave removes the
 store, unless it is set to linger. A store that killed processes left behind is removed
-when any cluster of this user next starts, or by `clean`.
+when any cluster of this user next starts, or by `remove_idle_stores`.
 
 A process that cannot use shared memory gets a private store, and counts as a separate
-host. All nodes of a cluster in one process share one `Place`.
+host. All nodes of a cluster in one process share one `StoreHandle`.
 """
 
 from __future__ import annotations
@@ -35,25 +35,25 @@ from meshcache.errors import ConfigError
 from meshcache.hashing import PARTITIONS
 from meshcache.host.files import (
     GATE_TIMEOUT,
+    acquire_gate,
     create,
     is_same_file,
     map_existing,
     open_locks,
-    pass_gate,
     remove_if_unused,
     remove_other_layouts,
     remove_store,
 )
 from meshcache.host.locks import (
     GATE,
-    LIVES_AT,
+    PROCESSES_AT,
     SEGMENTS_AT,
     SHARED,
     SUPPORTED,
     ByteLock,
     Locks,
 )
-from meshcache.host.memory import boot, private, reserver
+from meshcache.host.memory import allocate_private, make_reserver, read_boot_id
 from meshcache.host.migration import migrate
 from meshcache.host.wakeups import Sleepers, Waker
 from meshcache.store.layout import (
@@ -84,11 +84,11 @@ from meshcache.store.store import Parts, Reserve, Store
 from meshcache.wire.messages import Lease
 
 __all__ = [
-    "NoStore",
-    "Place",
-    "clean",
-    "enter",
-    "enter_private",
+    "StoreHandle",
+    "StoreUnavailable",
+    "open_private_store",
+    "open_store",
+    "remove_idle_stores",
 ]
 
 WEIGHT_BYTES: Final = 16_000_000
@@ -97,10 +97,10 @@ WEIGHT_BYTES: Final = 16_000_000
 _RETIRED: Final = 2
 """The word in a process's row that is set when it begins to shut down."""
 
-_NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.ENOMEM})
+_NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.ENOMEM})
 
 _log = logging.getLogger("meshcache.store")
-_places: dict[Path, Place] = {}
+_handles: dict[Path, StoreHandle] = {}
 _guard = RLock()
 
 
@@ -108,21 +108,21 @@ def _close_after_fork() -> None:
     """Close the parent's stores after a fork, because locks are not inherited."""
     global _guard  # noqa: PLW0603 - a thread of the parent may have it
     _guard = RLock()
-    for place in list(_places.values()):
+    for place in list(_handles.values()):
         place.close()
-    _places.clear()
+    _handles.clear()
 
 
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_close_after_fork)
 
 
-class NoStore(Exception):
+class StoreUnavailable(Exception):
     """A shared store cannot be used. The message gives the reason and the remedy."""
 
 
 @final
-class Place:
+class StoreHandle:
     """This process's handle on a store. Thread-safe.
 
     Attributes:
@@ -213,13 +213,13 @@ class Place:
         if holder == self._me or self.locks is None or slot >= PROCESSES:
             return holder == self._me
         known = self.store.shared.processes[4 * slot] == holder
-        return known and self.locks.is_taken(LIVES_AT + slot)
+        return known and self.locks.is_taken(PROCESSES_AT + slot)
 
     def _reserver(self, number: int) -> Reserve:
         """Return the function that reserves memory in a segment's file."""
         if self.path is None:
             return lambda _start, _end: True
-        return reserver(self._memories[number], self.path / str(number))
+        return make_reserver(self._memories[number], self.path / str(number))
 
     def sleep(self, lease: Lease, hashed: int, seconds: float) -> None:
         """Sleep until another caller's lease ends, for at most *seconds*."""
@@ -230,7 +230,7 @@ class Place:
         """Whether the process that has a lease was stopped, as by SIGSTOP."""
         rows = self.store.rows[hashed >> self.store.shift]
         slot = rows[lease.row * ROW_WORDS + Row.HOLDER] & 0xFFFF
-        return self.locks is not None and self.locks.is_stopped(LIVES_AT + slot)
+        return self.locks is not None and self.locks.is_stopped(PROCESSES_AT + slot)
 
     @property
     def weight(self) -> int:
@@ -249,7 +249,7 @@ class Place:
         """Mark this process as shutting down; return whether it is the last one."""
         if self.locks is None:
             return True
-        gated = pass_gate(self.locks)
+        gated = acquire_gate(self.locks)
         try:
             rows = self.store.shared.processes
             rows[4 * (self._me & 0xFFFF) + _RETIRED] = 1
@@ -261,7 +261,7 @@ class Place:
             if gated:
                 self.locks.free(GATE)
 
-    def beat(self, linger: float) -> None:
+    def record_heartbeat(self, linger: float) -> None:
         """Record that this store is in use, and supersedes those of other layouts."""
         words = self.store.shared.words
         words[Part.LIVED] = int(time.time())
@@ -277,20 +277,20 @@ class Place:
             self.users -= 1
             if self.users > 0:
                 return
-            if self.path is not None and _places.get(self.path) is self:
-                del _places[self.path]
+            if self.path is not None and _handles.get(self.path) is self:
+                del _handles[self.path]
         locks, path = self.locks, self.path
         if locks is None or path is None:
             self.close()
             return
         slot = self._me & 0xFFFF
-        gated = pass_gate(locks)
+        gated = acquire_gate(locks)
         try:
             self.store.shared.processes[4 * slot] = 0
-            locks.free(LIVES_AT + slot)
+            locks.free(PROCESSES_AT + slot)
             words = self.store.shared.words
             words[Part.LIVED] = int(time.time())
-            last = gated and not words[Part.LINGER] and not locks.anybody()
+            last = gated and not words[Part.LINGER] and not locks.has_users()
             if last and is_same_file(path / "locks", locks.fd):
                 remove_store(path)
         finally:
@@ -306,7 +306,7 @@ class Place:
             self.locks.close()
 
     @property
-    def stands(self) -> bool:
+    def is_current(self) -> bool:
         """Whether the path still names this store, so that new processes share it.
 
         A process that has changed its user cannot check that. It keeps the store unless
@@ -323,9 +323,9 @@ class Place:
         return is_same_file(self.path / "locks", self.locks.fd)
 
 
-def enter_private(
+def open_private_store(
     max_bytes: int, *, greenlets: bool = False, host: int | None = None
-) -> Place:
+) -> StoreHandle:
     """Create a store in this process's private memory.
 
     Args:
@@ -334,17 +334,17 @@ def enter_private(
         host: the store's id in the cluster; random by default.
     """
     layout = Layout.for_bytes(max_bytes)
-    shared = private(shared_bytes(max_bytes))
+    shared = allocate_private(shared_bytes(max_bytes))
     Shared.format(shared, host=host or _new_id(), boot=1, max_bytes=max_bytes)
-    memories = [private(layout.total) for _ in range(SEGMENTS)]
+    memories = [allocate_private(layout.total) for _ in range(SEGMENTS)]
     for memory in memories:
         format_segment(memory, layout, reserved=True)
-    place = Place(shared, memories, greenlets=greenlets)
+    place = StoreHandle(shared, memories, greenlets=greenlets)
     place.users = 1
     return place
 
 
-def enter(
+def open_store(
     path: Path,
     max_bytes: int,
     *,
@@ -352,7 +352,7 @@ def enter(
     greenlets: bool = False,
     make: bool = True,
     segments: int = SEGMENTS,
-) -> Place:
+) -> StoreHandle:
     """Open the store at *path*, creating it if necessary.
 
     Args:
@@ -369,20 +369,22 @@ def enter(
     path = path.with_name(f"{path.name}.{LAYOUT}")
     Layout.for_bytes(max_bytes, segments)  # Raises ConfigError for an impossible size.
     if not SUPPORTED:
-        raise NoStore("this system does not support fcntl record locks")
-    if not boot():
-        raise NoStore("this system provides no boot id, which expiry times need")
+        raise StoreUnavailable("this system does not support fcntl record locks")
+    if not read_boot_id():
+        raise StoreUnavailable(
+            "this system provides no boot id, which expiry times need"
+        )
     with _guard:
-        place = _places.get(path)
-        if place is None or not place.stands:
+        place = _handles.get(path)
+        if place is None or not place.is_current:
             try:
                 place = _enter(path, segments if make else None, max_bytes, greenlets)
             except ConfigError as error:
-                raise NoStore(str(error)) from error
+                raise StoreUnavailable(str(error)) from error
             except (OSError, ValueError, OverflowError) as error:
-                raise NoStore(f"{path}: {_describe_error(error)}") from error
-            _places[path] = place
-            place.beat(linger)
+                raise StoreUnavailable(f"{path}: {_describe_error(error)}") from error
+            _handles[path] = place
+            place.record_heartbeat(linger)
         place.users += 1
         return place
 
@@ -392,7 +394,7 @@ def _enter(
     segments: int | None,
     max_bytes: int,
     greenlets: bool,  # noqa: FBT001 - passed on
-) -> Place:
+) -> StoreHandle:
     end = time.monotonic() + GATE_TIMEOUT
     while time.monotonic() < end:
         try:
@@ -401,7 +403,7 @@ def _enter(
         except FileNotFoundError:
             continue  # The last process has just removed the directory.
         try:
-            if pass_gate(locks) and is_same_file(path / "locks", locks.fd):
+            if acquire_gate(locks) and is_same_file(path / "locks", locks.fd):
                 return _enter_gated(path, locks, segments, max_bytes, greenlets)
         except BaseException:
             locks.close()
@@ -416,8 +418,8 @@ def _enter_gated(
     segments: int | None,
     max_bytes: int,
     greenlets: bool,  # noqa: FBT001 - passed on
-) -> Place:
-    founder, found = not locks.anybody(), None
+) -> StoreHandle:
+    founder, found = not locks.has_users(), None
     if founder and segments is None:
         raise ValueError("no process is using this store")
     if founder and segments is not None:
@@ -426,7 +428,7 @@ def _enter_gated(
         if found is None:
             _create_files(path, segments, max_bytes)
     shared = map_existing(path / "shared")
-    if not Shared.is_valid(shared, boot()):
+    if not Shared.is_valid(shared, read_boot_id()):
         raise ValueError("the store is damaged; stop its processes to replace it")
     numbers = range(Shared(shared).words[Part.SEGMENTS])
     memories = [map_existing(path / str(number)) for number in numbers]
@@ -434,7 +436,9 @@ def _enter_gated(
     me = random.SystemRandom().getrandbits(47) + 1 << 16 | slot
     row = array("Q", [me, max_bytes if segments else 0, 0, 0])
     Shared(shared).processes[4 * slot : 4 * slot + 4] = row
-    place = Place(shared, memories, path=path, locks=locks, me=me, greenlets=greenlets)
+    place = StoreHandle(
+        shared, memories, path=path, locks=locks, me=me, greenlets=greenlets
+    )
     place.founder, place.lingered = founder, found
     locks.free(GATE)
     return place
@@ -443,14 +447,14 @@ def _enter_gated(
 def _claim_slot(locks: Locks) -> int:
     """Lock a free process slot, and return its number."""
     for slot in range(PROCESSES):
-        if locks.take(LIVES_AT + slot):
+        if locks.take(PROCESSES_AT + slot):
             return slot
     raise ValueError(f"{PROCESSES} processes, the maximum, already use this store")
 
 
 def _open_unshared(shared: mmap, memory: mmap) -> Segment:
     """Open a segment that no other process can reach yet."""
-    return Place(shared, [memory]).store.segments[0]
+    return StoreHandle(shared, [memory]).store.segments[0]
 
 
 def _revive(path: Path, max_bytes: int | None, segments: int) -> array[int] | None:
@@ -459,7 +463,7 @@ def _revive(path: Path, max_bytes: int | None, segments: int) -> array[int] | No
         memory = map_existing(path / "shared")
     except (OSError, ValueError):
         return None
-    if not Shared.is_valid(memory, boot()):
+    if not Shared.is_valid(memory, read_boot_id()):
         return None
     shared = Shared(memory)
     words = shared.words
@@ -490,13 +494,17 @@ def _create_files(path: Path, segments: int, max_bytes: int) -> None:
         memory = create(path / str(number), layout.total, layout.logs_at)
         format_segment(memory, layout, reserved=False, lock=SEGMENTS_AT + number)
         words = memoryview(memory)[:PAGE].cast("Q")
-        take = reserver(memory, path / str(number))
+        take = make_reserver(memory, path / str(number))
         if any(grow(words, ring, take) for ring in (SMALL, MAIN)):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     size = shared_bytes(max_bytes)
     memory = create(path / "shared", size, size)
     Shared.format(
-        memory, host=_new_id(), boot=boot(), max_bytes=max_bytes, segments=segments
+        memory,
+        host=_new_id(),
+        boot=read_boot_id(),
+        max_bytes=max_bytes,
+        segments=segments,
     )
 
 
@@ -504,7 +512,7 @@ def _new_id() -> int:
     return random.SystemRandom().getrandbits(63) + 1
 
 
-def clean(user: Path, *, now: float | None = None) -> list[Path]:
+def remove_idle_stores(user: Path, *, now: float | None = None) -> list[Path]:
     """Remove this user's idle stores whose linger has ended; return their paths.
 
     Args:
@@ -518,7 +526,7 @@ def clean(user: Path, *, now: float | None = None) -> list[Path]:
         with _guard:
             # Opening and closing our own lock file would release our locks.
             ours = is_secure(path) and (path / "locks").is_file()
-            if path in _places or not ours:
+            if path in _handles or not ours:
                 continue
             with suppress(OSError, ValueError):
                 if remove_if_unused(path, time.time() if now is None else now):
@@ -529,7 +537,7 @@ def clean(user: Path, *, now: float | None = None) -> list[Path]:
 def _describe_error(error: Exception) -> str:
     number = getattr(error, "errno", None)
     text = getattr(error, "strerror", None) or str(error)
-    if number in _NO_ROOM:
+    if number in _NO_SPACE:
         return (
             f"not enough shared memory ({text}); add more, as with "
             "`docker run --shm-size`, lower max_bytes, or set arena_dir="

@@ -38,7 +38,7 @@ from meshcache.engine.engine import Engine
 from meshcache.engine.ops import CancelRequest, Closed, Operation
 from meshcache.engine.requests.calls import LEAVE_GRACE
 from meshcache.errors import LocalProtocolError, RemoteProtocolError
-from meshcache.host.stores import Place
+from meshcache.host.stores import StoreHandle
 from meshcache.host.wakeups import Port
 from meshcache.model import State
 from meshcache.runtime.loops import LOOK, Loops
@@ -90,7 +90,7 @@ class Driver:
         run_loader: Callable[[RunLoader], None],
         told: Callable[[Told], None],
         *,
-        place: Place,
+        place: StoreHandle,
         loops: Loops,
     ) -> None:
         self._loops = loops

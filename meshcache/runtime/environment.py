@@ -10,7 +10,7 @@ from typing import Any
 
 from meshcache.clock import time_ns
 from meshcache.config import Config
-from meshcache.host.memory import room
+from meshcache.host.memory import read_free_memory
 
 __all__ = ["describe_environment"]
 
@@ -25,7 +25,7 @@ def describe_environment(config: Config, store: Path | None) -> dict[str, Any]:
             allocated = sum(512 * file.stat().st_blocks for file in store.iterdir())
             capacity = {
                 "shared memory": allocated + shutil.disk_usage(store).free,
-                "container": allocated + room(),
+                "container": allocated + read_free_memory(),
             }
     wants_shared = config.host_lane and bool(config.directory or config.seeds)
     return {

@@ -25,7 +25,7 @@ from meshcache.engine.effects import (
 from meshcache.engine.engine import Engine
 from meshcache.engine.ops import Operation
 from meshcache.host.recovery import map_recovery
-from meshcache.host.stores import Place, enter_private
+from meshcache.host.stores import StoreHandle, open_private_store
 from meshcache.runtime.driver import Post
 from meshcache.runtime.loops import LOOK, Loops
 from meshcache.runtime.runtime import Runtime, member_of
@@ -46,8 +46,8 @@ _log = logging.getLogger("meshcache.driver")
 class LocalRuntime(Runtime):
     """A runtime that never joins a cluster. Thread-safe."""
 
-    def _enter(self) -> Place:
-        return enter_private(self.config.max_bytes, greenlets=self._greenlets)
+    def _enter(self) -> StoreHandle:
+        return open_private_store(self.config.max_bytes, greenlets=self._greenlets)
 
     def _spawn(self) -> Callable[[float], bool]:
         """Create the engine; return a function that waits for the timer thread."""

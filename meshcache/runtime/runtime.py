@@ -34,8 +34,8 @@ from meshcache.engine.ops import (
 from meshcache.engine.requests.upstreams import Upstream, Upstreams
 from meshcache.errors import ConfigError
 from meshcache.host.recovery import map_recovery
-from meshcache.host.resize import fit
-from meshcache.host.stores import Place
+from meshcache.host.resize import resize_if_needed
+from meshcache.host.stores import StoreHandle
 from meshcache.model import Member, State, make_node_id
 from meshcache.placement.table import Table
 from meshcache.runtime.background import Background
@@ -143,7 +143,7 @@ class Runtime:
             self.place.leave()
             raise
 
-    def _enter(self) -> Place:
+    def _enter(self) -> StoreHandle:
         return enter_host(self.config)
 
     # --- starting ----------------------------------------------------------------
@@ -261,8 +261,8 @@ class Runtime:
     def _maintain_store(self) -> None:
         """Maintain the store, and restart the node if it can no longer use it."""
         place = self.place
-        place.beat(self.config.linger)
-        fit(place)
+        place.record_heartbeat(self.config.linger)
+        resize_if_needed(place)
         self.store.follow_resizes()
         self.on_housekeeping()
         self.connections.sweep(self.upstreams.list_addresses())
@@ -277,7 +277,7 @@ class Runtime:
             self._request_restart(
                 f"{why}; restarting with a store of its own", alone=True
             )
-        elif not place.stands:
+        elif not place.is_current:
             self._request_restart(
                 f"{place.path} was removed; restarting with a new store"
             )
@@ -567,7 +567,9 @@ class Runtime:
         close_inherited(self._transport.ports, addresses)
 
 
-def member_of(config: Config, place: Place, address: str, data_address: str) -> Member:
+def member_of(
+    config: Config, place: StoreHandle, address: str, data_address: str
+) -> Member:
     """Return the member record of a new node."""
     return Member(
         make_node_id(uuid4().bytes),

@@ -12,7 +12,13 @@ from meshcache.config import Config
 from meshcache.config.runtime_dir import directory_path
 from meshcache.host.labels import find_store, label_store
 from meshcache.host.projects import register_project
-from meshcache.host.stores import NoStore, Place, clean, enter, enter_private
+from meshcache.host.stores import (
+    StoreHandle,
+    StoreUnavailable,
+    open_private_store,
+    open_store,
+    remove_idle_stores,
+)
 from meshcache.store.layout import count_segments
 from meshcache.transport.keys import derive_key
 from meshcache.transport.threads import is_patched
@@ -48,7 +54,7 @@ def _list_store_names(config: Config) -> list[str]:
     return [_name_store(config, secret) for secret in secrets]
 
 
-def _record_secret(config: Config, place: Place) -> None:
+def _record_secret(config: Config, place: StoreHandle) -> None:
     """Let processes find the store once they no longer accept its previous secret."""
     if config.secret is not None and place.path is not None and not config.observer:
         try:
@@ -67,17 +73,17 @@ def _shared_memory() -> str | None:
     return None
 
 
-def enter_host(config: Config) -> Place:
+def enter_host(config: Config) -> StoreHandle:
     """Attach to the host store, or fall back to a private one."""
     greenlets = is_patched("time")
     # Nodes that can never meet must not share a store either.
     meets = config.directory or bool(config.seeds)
     if config.host_lane and meets:
         path = store_path(config)
-        for left in clean(path.parent):
+        for left in remove_idle_stores(path.parent):
             _log.info("removed an unused store: %s", left)
         try:
-            place = enter(
+            place = open_store(
                 path,
                 config.max_bytes,
                 linger=config.linger,
@@ -85,7 +91,7 @@ def enter_host(config: Config) -> Place:
                 make=not config.observer,
                 segments=count_segments(config.max_bytes, config.max_value_bytes),
             )
-        except NoStore as error:
+        except StoreUnavailable as error:
             if str(error) not in _told and not config.observer:
                 _told.add(str(error))
                 _log.warning(
@@ -97,4 +103,4 @@ def enter_host(config: Config) -> Place:
                 register_project(place.path, place.store.shared.host)
             _record_secret(config, place)
             return place
-    return enter_private(config.max_bytes, greenlets=greenlets)
+    return open_private_store(config.max_bytes, greenlets=greenlets)

@@ -19,7 +19,7 @@ from meshcache.clock import monotonic
 from meshcache.config import Config
 from meshcache.host.counters import LOCK_BYTE, CounterFile
 from meshcache.host.locks import SUPPORTED, ByteLock
-from meshcache.host.stores import Place
+from meshcache.host.stores import StoreHandle
 from meshcache.runtime.figures import COLUMNS, Counts, merge_counts, shorten_name
 from meshcache.runtime.metrics import PROCESS_COUNTERS
 from meshcache.runtime.stores import store_path
@@ -73,7 +73,7 @@ class Publisher:
     perhaps in the parent of a forked process.
     """
 
-    def __init__(self, place: Place, take_sample: Callable[[], Sample]) -> None:
+    def __init__(self, place: StoreHandle, take_sample: Callable[[], Sample]) -> None:
         self.file: Final = _open_or_warn(place)
         self._lock = ByteLock(place.locks, LOCK_BYTE)
         self._take_sample: Callable[[], Sample] | None = take_sample
@@ -118,7 +118,7 @@ class Publisher:
             self._take_sample = None
 
 
-def _open_or_warn(place: Place) -> CounterFile:
+def _open_or_warn(place: StoreHandle) -> CounterFile:
     if place.path is not None:
         try:
             return CounterFile.open(place.path, create=True)

@@ -22,7 +22,7 @@ from typing import Any
 
 import meshcache
 from meshcache.hashing import PARTITIONS, key_hash
-from meshcache.host.stores import enter
+from meshcache.host.stores import open_store
 from meshcache.store.layout import Words
 from meshcache.testing import isolated
 
@@ -79,7 +79,7 @@ def measure_size(megabytes: int, calls: int) -> dict[str, float]:
 
 
 def run_writer(path: Path, calls: int, barrier: Any, results: Any) -> None:
-    place = enter(path, WRITERS_BYTES)
+    place = open_store(path, WRITERS_BYTES)
     store, rng, delayed = place.store, Random(), 0
     barrier.wait(60)
     for _ in range(calls):
@@ -97,7 +97,7 @@ def measure_writers(segments: int, calls: int) -> dict[str, float]:
     memory = "/dev/shm" if Path("/dev/shm").is_dir() else None
     with tempfile.TemporaryDirectory(dir=memory) as folder:
         path = Path(folder, "user", "cluster")
-        place = enter(path, WRITERS_BYTES, segments=segments)
+        place = open_store(path, WRITERS_BYTES, segments=segments)
         for partition in range(PARTITIONS):
             place.store.shared.floors[partition] = 0
         arguments = path, calls, barrier, results

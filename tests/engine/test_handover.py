@@ -11,7 +11,7 @@ from meshcache.engine.partitions.transitions import PartitionManager
 from meshcache.engine.replication.flow import FlowControl
 from meshcache.hashing import PARTITIONS
 from meshcache.host.recovery import map_recovery
-from meshcache.host.stores import enter_private
+from meshcache.host.stores import open_private_store
 from meshcache.placement.placement import Placement
 from meshcache.store.layout import LEAVING_BIT
 from meshcache.store.layout import Shared as Part
@@ -340,7 +340,7 @@ def test_of_processes_that_start_together_one_moves(world):
 
 def test_what_one_process_copies_another_one_of_its_host_leaves_alone():
     """Both hear that a host has gone, and one of them has to wait for a lock."""
-    store, gone = enter_private(2_000_000).store, 7
+    store, gone = open_private_store(2_000_000).store, 7
     me = store.shared.host
     recovery = RecoveryState(store, map_recovery(store, None), 0.0)
     first, second = (PartitionManager(store, Placement(), recovery) for _ in range(2))

@@ -28,7 +28,7 @@ from meshcache.engine.engine import Engine
 from meshcache.engine.ops import LoadKey
 from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.host.recovery import map_recovery
-from meshcache.host.stores import Place, enter_private
+from meshcache.host.stores import StoreHandle, open_private_store
 from meshcache.membership.settings import Settings
 from meshcache.model import Member, make_node_id
 from meshcache.operations import loads, steps, writes
@@ -180,7 +180,7 @@ class World:
         **settings: Any,
     ) -> None:
         self.config = Config(cluster="simulated", seeds="dns://peers:7946", **settings)
-        self.places: dict[str, Place] = {}
+        self.places: dict[str, StoreHandle] = {}
         self.skew = skew or {}
         self.hidden = hidden
         self.old_hosts: set[str] = set()
@@ -206,7 +206,7 @@ class World:
         founder = me.host not in self.places
         if founder:
             store = rng.getrandbits(63) + 1
-            self.places[me.host] = enter_private(MAX_BYTES, host=store)
+            self.places[me.host] = open_private_store(MAX_BYTES, host=store)
             self._recovery[me.host] = map_recovery(self.places[me.host].store, None)
         place = self.places[me.host]
         home = place.store.shared.host

@@ -24,7 +24,7 @@ from meshcache.engine.requests.reads import serve_read
 from meshcache.errors import RemoteProtocolError
 from meshcache.hashing import PARTITIONS
 from meshcache.host.recovery import map_recovery
-from meshcache.host.stores import enter_private
+from meshcache.host.stores import open_private_store
 from meshcache.operations.lookups import decode_plain_items
 from meshcache.operations.remote_leases import _decode_load
 from meshcache.runtime.runtime import member_of
@@ -45,7 +45,7 @@ SERVED = m.Load, m.Write, m.FetchKeys, m.LeaseSet, m.LeaseRelease, m.Cancel
 def start_server():
     """Return an engine that owns every key, its place, and the compiled server."""
     config, now = Config(cluster="fuzz", max_waiters=16), monotonic()
-    place = enter_private(2_000_000, host=STORE)
+    place = open_private_store(2_000_000, host=STORE)
     me = member_of(config, place, "sim://a", "sim://b")._replace(epoch=EPOCH)
     memory = {"store": place.store, "recovery": map_recovery(place.store, None)}
     offset = time_ns() - int(now * 1e9)

@@ -13,7 +13,7 @@ import pytest
 
 import meshcache
 from meshcache.hashing import key_hash
-from meshcache.host.stores import enter, enter_private
+from meshcache.host.stores import open_private_store, open_store
 from meshcache.store.access import PAUSED_HOLDER_TIMEOUT, Stuck
 from meshcache.store.layout import SEGMENT_SHIFT
 from meshcache.store.segment import Code
@@ -42,7 +42,7 @@ threading.Thread(target=compute).start()
 def test_a_process_that_wants_a_processor_is_waited_for(tmp_path):
     path = tmp_path / "user" / "cluster"
     with another(path, HOLDS):
-        place = opened(enter(path, SIZE))
+        place = opened(open_store(path, SIZE))
 
         assert write(place, KEY, b"new") >= Code.VERSION
         assert b"new" == read(place, KEY)
@@ -55,7 +55,7 @@ def test_a_process_that_was_stopped_is_not(tmp_path):
     path = tmp_path / "user" / "cluster"
     with another(path, HOLDS) as process:
         process.send_signal(signal.SIGSTOP)
-        place = opened(enter(path, SIZE))
+        place = opened(open_store(path, SIZE))
 
         with pytest.raises(Stuck):
             write(place, KEY, b"new")
@@ -65,7 +65,7 @@ def test_a_process_that_was_stopped_is_not(tmp_path):
 
 @pytest.mark.slow
 def test_a_thread_of_this_process_is_waited_for():
-    place, inside = opened(enter_private(SIZE)), threading.Event()
+    place, inside = opened(open_private_store(SIZE)), threading.Event()
 
     def change():
         inside.set()
@@ -83,7 +83,7 @@ def test_a_thread_of_this_process_is_waited_for():
 @pytest.mark.slow
 def test_a_thread_that_answers_other_hosts_is_waited_for(tmp_path):
     """It has the lock in C, where nobody notes which thread that is."""
-    place = opened(enter(tmp_path / "user" / "cluster", SIZE))
+    place = opened(open_store(tmp_path / "user" / "cluster", SIZE))
     segment, inside = place.store.segments[SEGMENT], threading.Event()
 
     def answer():

@@ -9,7 +9,7 @@ import pytest
 from meshcache import Node
 from meshcache.host import memory
 from meshcache.host.pressure import lift_caps
-from meshcache.host.stores import enter
+from meshcache.host.stores import open_store
 from meshcache.store.layout import MAIN, Ring
 from tests.host.test_stores import opened, read, write
 
@@ -37,7 +37,7 @@ def test_only_clean_page_cache_is_available(
     (tmp_path / "cgroup").write_text(line)
     monkeypatch.setattr(memory, "_GROUPS", tmp_path / "cgroup")
     monkeypatch.setattr(memory, "_CGROUP", tmp_path)
-    assert available == memory.room()
+    assert available == memory.read_free_memory()
 
 
 def fill(place, name, count):
@@ -52,11 +52,11 @@ def stored(place, keys):
 
 
 def test_a_cap_is_lifted_without_loss_each_time_pressure_ends(tmp_path, monkeypatch):
-    place = opened(enter(tmp_path / "user" / "cluster", 32_000_000))
+    place = opened(open_store(tmp_path / "user" / "cluster", 32_000_000))
     header = place.store.headers[0]
     for name, count in (b"a", 500), (b"b", 3000):
         with monkeypatch.context() as patch:
-            patch.setattr(memory, "room", lambda: 0)
+            patch.setattr(memory, "read_free_memory", lambda: 0)
             survivors = stored(place, fill(place, name, count))
             assert 0 < len(survivors) < count
             head, size = header[MAIN + Ring.HEAD], header[MAIN + Ring.SIZE]
@@ -81,7 +81,7 @@ def test_a_running_node_recovers_by_itself(tmp_path, monkeypatch, caplog):
             return len(cache.get_many(range(3000)))
 
         with monkeypatch.context() as patch:
-            patch.setattr(memory, "room", lambda: 0)
+            patch.setattr(memory, "read_free_memory", lambda: 0)
             assert count_kept() < 300
         deadline = time.monotonic() + 30
         while count_kept() < 3000:

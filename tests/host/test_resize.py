@@ -8,8 +8,8 @@ import pytest
 
 from meshcache.clock import time_ns
 from meshcache.hashing import key_hash
-from meshcache.host.resize import fit
-from meshcache.host.stores import enter
+from meshcache.host.resize import resize_if_needed
+from meshcache.host.stores import open_store
 from meshcache.store.changes import DONE, Clock, apply_write
 from meshcache.store.layout import CLOSED, Shared
 from meshcache.store.partitions import Event, State, apply_event, state_of
@@ -18,7 +18,7 @@ from meshcache.wire.messages import Item, Verb, When
 from tests.host.test_stores import SIZE, another, opened, read, write
 
 GROW = """
-fit(place)
+resize_if_needed(place)
 assert read(place, b'c\\x001') == b'value of c\\x001'
 write(place, b'c\\x00new', b'theirs')
 """
@@ -35,7 +35,7 @@ def size_of(place):
 
 
 def test_the_greatest_of_the_living_processes_counts_and_nothing_is_lost(path):
-    place = opened(enter(path, SIZE))
+    place = opened(open_store(path, SIZE))
     for key in KEYS:
         write(place, key, b"value of " + key)
     with another(
@@ -51,9 +51,9 @@ def test_the_greatest_of_the_living_processes_counts_and_nothing_is_lost(path):
             read(place, key) for key in KEYS
         ]
         assert (b"theirs", b"ours") == (read(place, b"c\0new"), read(place, b"c\0mine"))
-        fit(place)
+        resize_if_needed(place)
         assert 4 * SIZE == size_of(place)
-    fit(place)
+    resize_if_needed(place)
 
     assert SIZE == size_of(place)
     assert [b"value of " + key for key in KEYS] == [read(place, key) for key in KEYS]
@@ -61,14 +61,14 @@ def test_the_greatest_of_the_living_processes_counts_and_nothing_is_lost(path):
 
 
 def test_a_load_that_was_under_way_is_begun_again_and_its_value_not_stored(path):
-    place = opened(enter(path, SIZE))
+    place = opened(open_store(path, SIZE))
     store = place.store
     segment = store.segments[0]
     key, hashed = b"c\0k", 5
     asked = key, hashed, 1.0, time_ns(), 9.0, store.me
     lease = segment.take(*asked)
     store.shared.processes[1] = 2 * SIZE
-    fit(place)
+    resize_if_needed(place)
 
     again = store.segments[0].take(*asked)
     assert again.born > lease.born
@@ -79,11 +79,11 @@ def test_a_load_that_was_under_way_is_begun_again_and_its_value_not_stored(path)
 
 
 def test_a_conditional_write_finds_its_entry_after_a_sibling_has_resized(path):
-    place, key = opened(enter(path, SIZE)), KEYS[0]
+    place, key = opened(open_store(path, SIZE)), KEYS[0]
     write(place, key, b"holder")
     release = Item(key, b"holder", 0, when=When.SAME)
 
-    with another(path, "fit(place)", size=2 * SIZE):
+    with another(path, "resize_if_needed(place)", size=2 * SIZE):
         clock = Clock(1.0, time_ns())
         steps = apply_write(place.store, Verb.DELETE, release, key_hash(key), clock)
         with pytest.raises(StopIteration) as end:
@@ -94,12 +94,12 @@ def test_a_conditional_write_finds_its_entry_after_a_sibling_has_resized(path):
 
 
 def test_replicas_that_a_resize_drops_do_not_count_as_complete(path):
-    place = opened(enter(path, SIZE))
+    place = opened(open_store(path, SIZE))
     floors = place.store.shared.floors
     floors[0] = apply_event(CLOSED, Event.COPY, 0)
     floors[-1] = apply_event(CLOSED, Event.PRECOPY, 0)
     place.store.shared.processes[1] = 2 * SIZE
-    fit(place)
+    resize_if_needed(place)
 
     states = [state_of(floors[partition]) for partition in (0, 1, -1)]
     assert states == [State.AWAY, State.HELD, State.AWAY]
@@ -107,15 +107,15 @@ def test_replicas_that_a_resize_drops_do_not_count_as_complete(path):
 
 
 def test_a_lingering_store_is_not_resized_before_it_is_reopened(path):
-    place = opened(enter(path, SIZE, linger=60))
+    place = opened(open_store(path, SIZE, linger=60))
     write(place, KEYS[0], b"kept")
     place.store.shared.words[Shared.OPENED] = 1
     place.leave()
-    place = enter(path, SIZE)
+    place = open_store(path, SIZE)
     place.store.shared.processes[1] = 2 * SIZE
-    fit(place)
+    resize_if_needed(place)
     place.store.shared.floors[:] = array("Q", place.lingered)
-    fit(place)
+    resize_if_needed(place)
 
     assert (size_of(place), read(place, KEYS[0])) == (2 * SIZE, b"kept")
     place.leave()

@@ -6,8 +6,8 @@ import pytest
 
 import meshcache
 from meshcache.clock import monotonic, time_ns
-from meshcache.host.resize import fit
-from meshcache.host.stores import enter
+from meshcache.host.resize import resize_if_needed
+from meshcache.host.stores import open_store
 from meshcache.store.layout import Layout, Words, count_segments
 from meshcache.store.listing import list_keys
 from meshcache.store.maintenance import retire_dead
@@ -31,13 +31,13 @@ def test_segments_multiply_as_long_as_the_largest_value_fits(size, largest, coun
 
 
 def test_sixteen_segments_are_shared_listed_and_resized(path):
-    place = opened(enter(path, 12 * MB, segments=16))
+    place = opened(open_store(path, 12 * MB, segments=16))
     store = place.store
     done(write_many(place))
     with another(path, "write(place, b'd\\x00k', read(place, b'c\\x007'))"):
         assert b"new" == read(place, b"d\0k")
     store.shared.processes[1] = 2 * MB
-    fit(place)
+    resize_if_needed(place)
 
     cursor, listed = done(list_keys(store, b"c", 0, monotonic()))
     while cursor:
@@ -62,7 +62,7 @@ def test_a_node_sizes_its_segments_by_its_settings(tmp_path):
 
 
 def test_accounts_follow_a_clear_without_further_writes(path):
-    place = opened(enter(path, 2 * MB))
+    place = opened(open_store(path, 2 * MB))
     for number in range(1500):
         write(place, b"c\0%d" % number, b"v")
     write(place, b"kept\0k", b"v")
@@ -75,7 +75,7 @@ def test_accounts_follow_a_clear_without_further_writes(path):
 
 
 def test_a_large_store_reserves_memory_in_small_steps(path):
-    place = opened(enter(path, 512 * MB))
+    place = opened(open_store(path, 512 * MB))
 
     write(place, b"c\0large", bytes(3 * MB))
 
@@ -96,7 +96,7 @@ threading.Thread(target=churn).start()
 
 @pytest.mark.slow
 def test_a_reader_never_misses_an_entry_that_is_being_relocated(path):
-    place = opened(enter(path, 2 * MB))
+    place = opened(open_store(path, 2 * MB))
     for key in KEYS:
         write(place, key, key * 100)
     with another(path, CHURN):

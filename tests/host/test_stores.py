@@ -16,7 +16,12 @@ import pytest
 from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.host import files, memory
-from meshcache.host.stores import NoStore, clean, enter, enter_private
+from meshcache.host.stores import (
+    StoreUnavailable,
+    open_private_store,
+    open_store,
+    remove_idle_stores,
+)
 from meshcache.host.wakeups import Port
 from meshcache.store.layout import LAYOUT, SEGMENT_SHIFT, Shared
 from meshcache.store.segment import DONE, Code
@@ -82,9 +87,9 @@ import sys, time
 sys.path[:0] = {paths!r}
 from pathlib import Path
 from tests.host.test_stores import *
-from meshcache.host.resize import fit
+from meshcache.host.resize import resize_if_needed
 
-place = enter(Path({path!r}), {size}, linger={linger})
+place = open_store(Path({path!r}), {size}, linger={linger})
 {body}
 print("ready", flush=True)
 sys.stdin.read()
@@ -119,7 +124,7 @@ def another(path, body="", linger=0, size=SIZE):
 
 def test_the_processes_of_a_host_share_one_store(path):
     with another(path, "write(opened(place), b\"c\\0k\", b'theirs')"):
-        place = enter(path, SIZE)
+        place = open_store(path, SIZE)
         assert not place.founder
         assert b"theirs" == read(place, b"c\0k")
         assert 2 == len(place.processes())
@@ -127,10 +132,10 @@ def test_the_processes_of_a_host_share_one_store(path):
 
 
 def test_the_last_to_leave_removes_the_store(path):
-    place = enter(path, SIZE)
+    place = open_store(path, SIZE)
     with another(path):
         pass
-    assert place.stands
+    assert place.is_current
     place.leave()
 
     assert [] == list(path.parent.iterdir())
@@ -138,42 +143,42 @@ def test_the_last_to_leave_removes_the_store(path):
 
 def test_what_a_killed_process_leaves_is_removed_at_the_next_start(path):
     with another(path) as process:
-        assert [] == clean(path.parent)
+        assert [] == remove_idle_stores(path.parent)
         process.kill()
         process.wait(10)
 
-    assert [path.with_name(f"cluster.{LAYOUT}")] == clean(path.parent)
+    assert [path.with_name(f"cluster.{LAYOUT}")] == remove_idle_stores(path.parent)
     assert [] == list(path.parent.iterdir())
 
 
 def test_a_store_that_lingers_is_warm_for_the_next_process(path):
     with another(path, "write(opened(place), b\"c\\0k\", b'kept')", linger=60):
         pass
-    assert [] == clean(path.parent)
-    place = enter(path, SIZE, linger=60)
+    assert [] == remove_idle_stores(path.parent)
+    place = open_store(path, SIZE, linger=60)
 
     assert place.founder
     assert None is read(place, b"c\0k")  # Until it is known that nobody else has it.
     place.store.shared.floors[:] = place.lingered
     assert b"kept" == read(place, b"c\0k")
     place.leave()
-    assert [path.with_name(f"cluster.{LAYOUT}")] == clean(
+    assert [path.with_name(f"cluster.{LAYOUT}")] == remove_idle_stores(
         path.parent, now=time.time() + 61
     )
 
 
 def test_a_store_of_which_other_hosts_knew_does_not_linger(path):
-    place = opened(enter(path, SIZE, linger=60))
+    place = opened(open_store(path, SIZE, linger=60))
     place.store.shared.words[Shared.HOSTS] = 2
     place.leave()
-    place = enter(path, SIZE)
+    place = open_store(path, SIZE)
 
     assert None is place.lingered
     place.leave()
 
 
 def test_nodes_of_one_process_share_its_place(path):
-    first, second = enter(path, SIZE), enter(path, SIZE)
+    first, second = open_store(path, SIZE), open_store(path, SIZE)
     assert first is second
     first.leave()
     assert Code.VERSION < write(opened(second), b"c\0k", b"value")
@@ -181,11 +186,11 @@ def test_nodes_of_one_process_share_its_place(path):
 
 
 def test_a_forked_child_has_no_place_and_takes_no_lock_along(path):
-    place = opened(enter(path, SIZE))
+    place = opened(open_store(path, SIZE))
     pid = os.fork()
     if not pid:
         try:
-            ours = enter(path, SIZE)
+            ours = open_store(path, SIZE)
             ok = not ours.founder and write(ours, b"c\0k", b"child") > Code.VERSION
             ours.leave()
             os._exit(0 if ok and place.store.segments[0].enter() is False else 1)
@@ -200,24 +205,24 @@ def test_a_forked_child_has_no_place_and_takes_no_lock_along(path):
 
 
 def test_a_store_that_was_removed_is_not_entered_again(path):
-    place = enter(path, SIZE)
+    place = open_store(path, SIZE)
     for file in place.path.iterdir():
         file.unlink()
-    other = enter(path, SIZE)
+    other = open_store(path, SIZE)
 
     assert other is not place
-    assert not place.stands
-    assert other.stands
+    assert not place.is_current
+    assert other.is_current
     place.leave()
-    assert other.stands
+    assert other.is_current
     other.leave()
 
 
 def test_observers_enter_only_where_somebody_lives(path):
-    with pytest.raises(NoStore, match="no process is using"):
-        enter(path, SIZE, make=False)
+    with pytest.raises(StoreUnavailable, match="no process is using"):
+        open_store(path, SIZE, make=False)
     with another(path):
-        enter(path, SIZE, make=False).leave()
+        open_store(path, SIZE, make=False).leave()
 
 
 def test_without_room_there_is_no_store_and_nothing_is_left(path, monkeypatch):
@@ -225,16 +230,18 @@ def test_without_room_there_is_no_store_and_nothing_is_left(path, monkeypatch):
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(files, "reserve", full)
-    with pytest.raises(NoStore, match=r"not enough shared memory .*lower max_bytes"):
-        enter(path, SIZE)
+    with pytest.raises(
+        StoreUnavailable, match=r"not enough shared memory .*lower max_bytes"
+    ):
+        open_store(path, SIZE)
 
     monkeypatch.undo()
-    assert enter(path, SIZE).founder
+    assert open_store(path, SIZE).founder
 
 
 def test_a_store_that_can_grow_no_more_keeps_what_is_new(path, monkeypatch):
-    place = opened(enter(path, SIZE))
-    monkeypatch.setattr(memory, "room", lambda: 0)
+    place = opened(open_store(path, SIZE))
+    monkeypatch.setattr(memory, "read_free_memory", lambda: 0)
     keys = [b"c\0%d" % number for number in range(2000)]
 
     assert all(write(place, key, bytes(1000)) >= Code.VERSION for key in keys)
@@ -246,8 +253,8 @@ def test_a_store_that_can_grow_no_more_keeps_what_is_new(path, monkeypatch):
 def test_a_load_ends_though_there_is_no_memory_for_what_it_brings(
     path, monkeypatch, value
 ):
-    place = opened(enter(path, SIZE))
-    monkeypatch.setattr(memory, "room", lambda: 0)
+    place = opened(open_store(path, SIZE))
+    monkeypatch.setattr(memory, "read_free_memory", lambda: 0)
     key, now = b"c\0k", monotonic()
     hashed = key_hash(key)
 
@@ -265,7 +272,7 @@ def test_a_load_ends_though_there_is_no_memory_for_what_it_brings(
 
 
 def test_many_writes_wait_for_a_lock_and_then_go_on(path):
-    place = opened(enter(path, SIZE))
+    place = opened(open_store(path, SIZE))
     steps = write_many(place)
     with held(place.store.segments[2]):
         assert next(steps) > 0
@@ -276,7 +283,7 @@ def test_many_writes_wait_for_a_lock_and_then_go_on(path):
 
 
 def test_many_writes_leave_to_be_done_alone_what_a_stopped_process_keeps_locked(path):
-    place = opened(enter(path, SIZE))
+    place = opened(open_store(path, SIZE))
     steps, outcomes = write_many(place), bytearray()
     # Who has the lock is this thread itself, so it will not go on.
     done(place.store.with_segment_lock(2, lambda: outcomes.extend(done(steps))))
@@ -288,7 +295,7 @@ def test_many_writes_leave_to_be_done_alone_what_a_stopped_process_keeps_locked(
 
 
 def test_who_gives_up_many_writes_half_way_has_told_of_what_was_done(path):
-    place = opened(enter(path, SIZE))
+    place = opened(open_store(path, SIZE))
     steps = write_many(place)
     with closing(Port()) as port, held(place.store.segments[2]):
         place.store.watch(0, port.number)
@@ -304,7 +311,7 @@ def test_who_gives_up_many_writes_half_way_has_told_of_what_was_done(path):
 def test_a_load_wakes_nodes_with_readers_where_it_takes_the_place_of_a_value(
     before, told
 ):
-    place, key, hashed = opened(enter_private(SIZE)), b"c\0k", key_hash(b"c\0k")
+    place, key, hashed = opened(open_private_store(SIZE)), b"c\0k", key_hash(b"c\0k")
     version = 0 if before is None else write(place, key, before)
     with closing(Port()) as port:
         place.store.watch(0, port.number)
@@ -319,16 +326,16 @@ def test_a_load_wakes_nodes_with_readers_where_it_takes_the_place_of_a_value(
 
 
 def test_files_that_others_could_write_are_not_used(path):
-    enter(path, SIZE, linger=60).leave()
+    open_store(path, SIZE, linger=60).leave()
     (path.with_name(f"cluster.{LAYOUT}") / "2").chmod(0o666)
-    place = enter(path, SIZE)
+    place = open_store(path, SIZE)
 
     assert None is place.lingered
     place.leave()
 
 
 def test_a_private_store_has_no_file_and_is_the_whole_host():
-    place = opened(enter_private(SIZE))
+    place = opened(open_private_store(SIZE))
 
     assert Code.VERSION < write(place, b"c\0k", b"value")
     assert 1 == len(place.processes())
@@ -337,16 +344,16 @@ def test_a_private_store_has_no_file_and_is_the_whole_host():
 
 COME_AND_GO = """
 import time
-from meshcache.host.stores import clean
+from meshcache.host.stores import remove_idle_stores
 place.leave()
 end, parted = time.monotonic() + 2, 0
 while time.monotonic() < end:
-    clean(Path({path!r}).parent)
-    place = enter(Path({path!r}), SIZE)
-    parted += not place.stands
+    remove_idle_stores(Path({path!r}).parent)
+    place = open_store(Path({path!r}), SIZE)
+    parted += not place.is_current
     place.leave()
 assert not parted
-place = enter(Path({path!r}), SIZE)
+place = open_store(Path({path!r}), SIZE)
 """
 
 
@@ -359,18 +366,18 @@ def test_processes_that_come_and_go_all_the_time_never_part(path):
             list(pool.map(lambda other: other.__enter__(), others))
         for other in others:
             stack.push(other)
-        place = enter(path, SIZE)
+        place = open_store(path, SIZE)
         assert 5 == len(place.processes())
         place.leave()
 
 
 def test_a_start_removes_only_this_clusters_store_of_another_layout(path):
     for name in ("cluster", "neighbour"):
-        place = enter(path.with_name(name), SIZE, linger=600)
+        place = open_store(path.with_name(name), SIZE, linger=600)
         place.leave()
         other = place.path.rename(place.path.with_suffix(".99"))
         os.truncate(other / "shared", 8192)
 
-    assert [] == clean(path.parent)
-    enter(path, SIZE).leave()
+    assert [] == remove_idle_stores(path.parent)
+    open_store(path, SIZE).leave()
     assert ["neighbour.99"] == [each.name for each in path.parent.iterdir()]

@@ -9,7 +9,7 @@ import pytest
 from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.engine.requests.reads import serve_read
 from meshcache.hashing import PARTITION_SHIFT, PARTITIONS, key_hash
-from meshcache.host.stores import enter_private
+from meshcache.host.stores import open_private_store
 from meshcache.store.layout import (
     ARRIVING_BIT,
     CLOSED,
@@ -48,7 +48,7 @@ EPOCH, MOST = 8, 100_000
 @pytest.fixture
 def store():
     """Half of the keys."""
-    place = enter_private(2_000_000)
+    place = open_private_store(2_000_000)
     place.store.shared.floors[:] = array("Q", [0]) * PARTITIONS
     for number, key in enumerate(KEYS[::2]):
         stored = key, key_hash(key), key * number, NEVER, monotonic(), time_ns()

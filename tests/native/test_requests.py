@@ -13,7 +13,7 @@ from meshcache.codec.envelope import MARK
 from meshcache.engine.requests.reads import serve_read
 from meshcache.errors import KeyRefused, SerializationError, ValueTooLarge
 from meshcache.hashing import PARTITIONS, key_hash
-from meshcache.host.stores import enter_private
+from meshcache.host.stores import open_private_store
 from meshcache.operations.lookups import find_many, find_one
 from meshcache.store.layout import ARRIVING_BIT, BACKUP_BIT, CLOSED, LEAVING_BIT
 from meshcache.wire.requests import HIT, READ, TAKE, answer_of, request, terms, want
@@ -31,7 +31,7 @@ def built(compiled):
 @pytest.fixture(scope="module")
 def store():
     """Half of the keys, some of them dead, in partitions of every state."""
-    place = enter_private(2_000_000)
+    place = open_private_store(2_000_000)
     shared = place.store.shared
     shared.floors[:] = array("Q", [0]) * PARTITIONS
     for number, key in enumerate(KEYS[::2]):

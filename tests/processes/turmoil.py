@@ -133,15 +133,15 @@ def spawn(number: int, folder: Path) -> subprocess.Popen[bytes]:
 
 def resize(folder: Path, times: int) -> None:
     """Live in the store, and want it larger and smaller so many times."""
-    from meshcache.host.resize import fit
-    from meshcache.host.stores import enter
+    from meshcache.host.resize import resize_if_needed
+    from meshcache.host.stores import open_store
 
     path = next(folder.rglob("turmoil.*")).with_name("turmoil")
-    place = enter(path, 5_000_000)
+    place = open_store(path, 5_000_000)
     row = 4 * (place.store.me & 0xFFFF)
     for number in range(times):
         place.store.shared.processes[row + 1] = 5_000_000 + number % 3 * 2_000_000
-        fit(place)
+        resize_if_needed(place)
         time.sleep(0.02)
     place.leave()
 

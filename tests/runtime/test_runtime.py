@@ -99,7 +99,7 @@ def test_a_node_whose_store_was_removed_goes_on_with_a_new_one(
     until(lambda: node._runtime not in {first, None})
     users.set("k", "kept")
     assert "kept" == users.get("k")
-    assert node._runtime.place.stands
+    assert node._runtime.place.is_current
 
 
 def test_who_waits_for_peers_does_so_while_the_node_goes_on_with_another_store(

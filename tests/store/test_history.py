@@ -13,7 +13,7 @@ from meshcache.engine.partitions.publisher import (
     InvalidationPublisher,
 )
 from meshcache.hashing import PARTITION_SHIFT
-from meshcache.host.stores import enter_private
+from meshcache.host.stores import open_private_store
 from meshcache.store.history import DEPTH, History, unpack_hashes
 from meshcache.store.near import Near
 from tests.host.test_stores import done, held, opened
@@ -28,7 +28,7 @@ TAG = 5 | 6 << 32
 def store(request, monkeypatch):
     if request.param == "pure":
         monkeypatch.setattr(native, "segment", lambda: None)
-    return opened(enter_private(2_000_000)).store
+    return opened(open_private_store(2_000_000)).store
 
 
 def write(store, *hashes, value=b"v"):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 from meshcache.host.recovery import map_recovery
-from meshcache.host.stores import enter_private
+from meshcache.host.stores import open_private_store
 from meshcache.store import store as store_module
 from meshcache.store.changes import Clock
 from meshcache.store.recovery.cursors import Cursor
@@ -19,7 +19,7 @@ CLOCK = Clock(1.0, 10**18)
 
 
 def open_state(store=None, directory=None):
-    store = store or enter_private(2_000_000).store
+    store = store or open_private_store(2_000_000).store
     return RecoveryState(store, map_recovery(store, directory), CLOCK.now)
 
 
@@ -74,7 +74,7 @@ def test_a_key_is_queued_later_if_a_paused_process_holds_the_lock(monkeypatch):
 
 
 def test_processes_of_one_store_share_its_file_and_the_next_store_does_not(tmp_path):
-    store = enter_private(2_000_000).store
+    store = open_private_store(2_000_000).store
     list(open_state(store, tmp_path).outbox.queue_keys([b"c\0key"], CLOCK))
 
     assert open_state(store, tmp_path).pending.count() == 1

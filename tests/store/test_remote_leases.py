@@ -8,7 +8,7 @@ import pytest
 
 from meshcache.clock import monotonic, time_ns
 from meshcache.hashing import PARTITIONS, key_hash
-from meshcache.host.stores import enter_private
+from meshcache.host.stores import open_private_store
 from meshcache.store.layout import ROW_WORDS, SEGMENT_SHIFT, Row
 from meshcache.store.remote_leases import (
     list_member_leases,
@@ -22,7 +22,7 @@ KEYS = [b"c\0%d" % number for number in range(20)]
 
 @pytest.fixture
 def store():
-    place = enter_private(2_000_000)
+    place = open_private_store(2_000_000)
     place.store.shared.floors[:] = array("Q", [0]) * PARTITIONS
     yield place.store
     place.leave()

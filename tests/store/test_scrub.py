@@ -12,7 +12,7 @@ from meshcache import native
 from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.codec.envelope import Envelope
 from meshcache.hashing import PARTITIONS, key_hash
-from meshcache.host.stores import enter_private
+from meshcache.host.stores import open_private_store
 from meshcache.store import access
 from meshcache.store.entries import Entries
 from meshcache.store.partitions import pack
@@ -34,7 +34,7 @@ def value_of(key):
 def place(request, monkeypatch):
     if request.param == "pure":
         monkeypatch.setattr(native, "segment", lambda: None)
-    made = opened(enter_private(2_000_000))
+    made = opened(open_private_store(2_000_000))
     for key in KEYS:
         write(made, key, value_of(key))
     return made

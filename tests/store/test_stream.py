@@ -9,7 +9,7 @@ import pytest
 
 from meshcache.clock import NEVER
 from meshcache.hashing import PARTITIONS, VARIANT, VARIANT_BYTES, key_hash
-from meshcache.host.stores import enter_private
+from meshcache.host.stores import open_private_store
 from meshcache.store.changes import Clock
 from meshcache.store.layout import Shared
 from meshcache.store.partitions import STATE_BITS, State, pack
@@ -32,7 +32,7 @@ def finish(steps):
 
 
 def make_store(state):
-    store = enter_private(2_000_000).store
+    store = open_private_store(2_000_000).store
     store.shared.floors[:] = array("Q", [STATE_BITS[state]]) * PARTITIONS
     store.shared.words[Shared.COPIER] = 1
     return store
