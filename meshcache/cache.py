@@ -50,7 +50,7 @@ from meshcache.operations.reads import ABSENT, contains, read, read_local, read_
 from meshcache.operations.region import NodeSource, Region
 from meshcache.operations.steps import arun, run
 from meshcache.operations.ttl import Seconds, checked_timeout, checked_ttl
-from meshcache.runtime.chain import current
+from meshcache.runtime.chain import current_chain
 from meshcache.runtime.failures import BUILTIN
 from meshcache.runtime.lifecycle import Lifecycle as Node
 from meshcache.runtime.runtime import Runtime
@@ -366,7 +366,7 @@ class Cache(Writing):
         )
         policy = self._make_policy(ttl, tags)
         full, hashed = region.locate_key(runtime, key)
-        op = LoadKey(full, hashed, "", 0, b"", current(), timeout, 0, policy.tags)
+        op = LoadKey(full, hashed, "", 0, b"", current_chain(), timeout, 0, policy.tags)
         return LoadRequest(region.near_key(key), op, loader, policy, BUILTIN)
 
     def get_or_load_many(

@@ -39,7 +39,7 @@ from meshcache.operations.steps import run
 from meshcache.placement.table import Table
 from meshcache.runtime import default
 from meshcache.runtime.attached import Attached
-from meshcache.runtime.events import QUEUE, Callback
+from meshcache.runtime.events import MAX_QUEUED, Callback
 from meshcache.runtime.lifecycle import (
     STOP_TIMEOUT,
     Lifecycle,
@@ -165,7 +165,7 @@ class Node(Lifecycle):
             runtime = self._need()  # It may have moved to another store.
             # Poll as well, because arriving entries trigger no event.
             patience = min(left, AGREE_INTERVAL)
-            if runtime.news.wait_for(partial(has_joined, runtime, peers), patience):
+            if runtime.changes.wait_for(partial(has_joined, runtime, peers), patience):
                 if _agreed(runtime):
                     return self
                 time.sleep(min(pause, max(0.0, end - monotonic())))
@@ -195,7 +195,7 @@ class Node(Lifecycle):
         import asyncio  # noqa: PLC0415 - only tasks need it
 
         loop = asyncio.get_running_loop()
-        waiting: asyncio.Queue[Changed] = asyncio.Queue(QUEUE)
+        waiting: asyncio.Queue[Changed] = asyncio.Queue(MAX_QUEUED)
 
         def put(change: Changed) -> None:
             if waiting.full():
@@ -240,7 +240,7 @@ class Node(Lifecycle):
         runtime = self._running()
         if runtime is None:
             return {}
-        outcome = runtime.ask(GetReports())
+        outcome = runtime.call(GetReports())
         if not isinstance(outcome, Reports):
             return {}
         return {node_id: json.loads(body) for node_id, body in outcome.found}
@@ -256,7 +256,7 @@ def _located(cache: str, key: object) -> tuple[bytes, int]:
 
 
 def _agreed(runtime: Runtime) -> bool:
-    outcome = runtime.ask(GetTables())
+    outcome = runtime.call(GetTables())
     return isinstance(outcome, Tables) and len(set(outcome.epochs)) == 1
 
 
@@ -320,4 +320,4 @@ def _whole(found: Lifecycle) -> Node:
     return found
 
 
-default.made_by(Node)
+default.set_node_class(Node)

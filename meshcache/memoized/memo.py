@@ -34,8 +34,8 @@ from meshcache.operations.refresh import refresh
 from meshcache.operations.region import Region
 from meshcache.operations.steps import CallLoader, Steps, arun, run
 from meshcache.operations.writes import delete_many, write_one
-from meshcache.runtime.chain import current, loading
-from meshcache.runtime.failures import failure_of, known
+from meshcache.runtime.chain import current_chain, loading
+from meshcache.runtime.failures import failure_of, index_by_name
 from meshcache.runtime.loaders import CannotRun, Loaded
 from meshcache.runtime.runtime import Runtime
 from meshcache.runtime.tracing import continued, unpack
@@ -63,7 +63,7 @@ class Memo:
         self.is_async: Final = iscoroutinefunction(get_call_target(function))
         self.loop: asyncio.AbstractEventLoop | None = None
         self._settings = settings
-        self._errors = known(settings.policy.errors)
+        self._errors = index_by_name(settings.policy.errors)
         tags = () if callable(settings.tags) else settings.tags
         self._policy = settings.policy._replace(tags=region.tag_hashes(tags))
         self._runs_on_owner = settings.fill == "owner" and self.binder.is_reversible
@@ -150,7 +150,7 @@ class Memo:
             name,
             settings.version,
             packed,
-            current(),
+            current_chain(),
             timeout,
             0,
             policy.tags,
@@ -234,7 +234,7 @@ class Memo:
         region, policy, started = self.region, self._policy_for(call), monotonic()
         region.counters.loads()
         loader = partial(wrap_in_hooks(self.function), *call.args, **call.kwargs)
-        chain = current() or (key_hash(key),)
+        chain = current_chain() or (key_hash(key),)
         scope = loading(chain, cache=region.name, declared=policy.tags, key=key)
         try:
             with continued(region.name, headers):

@@ -110,9 +110,9 @@ def _audit(
             if deleted.status is Status.HIT:
                 _report_mismatch(region, item.key, age)
     except Exception as error:  # noqa: BLE001 - a database outage must not cost entries
-        region.counters.at("audit_errors")
+        region.counters.count("audit_errors")
         _log.debug("An audit of %s raised %s", title(region.name), type(error).__name__)
-    region.counters.at("audits")
+    region.counters.count("audits")
 
 
 def _loads_other_value(

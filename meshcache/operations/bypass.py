@@ -14,7 +14,7 @@ from typing import Final, final
 from weakref import WeakSet
 
 from meshcache.runtime.attached import Attached
-from meshcache.runtime.fork import watch
+from meshcache.runtime.fork import watch_forks
 
 __all__ = ["bypass", "is_bypassed", "must_unbind"]
 
@@ -27,7 +27,7 @@ class _State:
         self.lock = Lock()
         self.depth = 0
         self.bound: WeakSet[Attached] = WeakSet()
-        watch(self)
+        watch_forks(self)
 
     def after_fork_in_child(self) -> None:
         """Replace the lock, which a thread of the parent may have held."""

@@ -68,7 +68,7 @@ def record_writes(
                 stalled.append(Invalidation(0, Scope.KEY, item.key, (result.store,)))
     if failed:
         yield from outbox.queue_keys(failed, Clock(monotonic(), time_ns()))
-        runtime.tell(DeliverOutbox())
+        runtime.notify(DeliverOutbox())
     if stalled:
         yield from outbox.log(stalled, monotonic(), Progress.CONFIRMED)
     if (keys := failed + removed) and has_backups(runtime):
@@ -101,7 +101,7 @@ def abandon_writes(runtime: Runtime, verb: Verb, items: Sequence[Item]) -> None:
     """Queue deletes for the writes of a caller that was cancelled or interrupted."""
     if keys := [item.key for item in items if _supersedes(verb, item)]:
         runtime.recovery.outbox.defer_keys(keys, Clock(monotonic(), time_ns()))
-        runtime.tell(DeliverOutbox())
+        runtime.notify(DeliverOutbox())
 
 
 def has_backups(runtime: Runtime) -> bool:

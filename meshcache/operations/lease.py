@@ -95,11 +95,11 @@ def _wait_locally(
         yield from _defer_to_newer_waiters(runtime, op, waited, until)
         if runtime.closed or monotonic() >= until:
             return Closed() if runtime.closed else TimedOut()
-        if interval > STALL_CHECK_INTERVAL and runtime.place.is_stopped(
+        if interval > STALL_CHECK_INTERVAL and runtime.handle.is_stopped(
             waited, op.hashed
         ):
             host = runtime.store.shared.host
-            runtime.finish(EndLoad(host, waited, op.key, op.hashed), None)
+            runtime.end_load(EndLoad(host, waited, op.key, op.hashed), None)
         found = yield from acquire_local(runtime, op, port)
         if isinstance(found, ReadResult):
             return replace(found, tier=Tier.FILL)
@@ -176,7 +176,7 @@ def _collect_parcel(
     if found.born:
         host = store.shared.host
         given_back = EndLoad(host, found, op.key, op.hashed)
-        runtime.finish(given_back, None)
+        runtime.end_load(given_back, None)
     if left.kind == VALUE:
         return ReadResult(left.content, NEVER, 0, Tier.FILL, None)
     return (
@@ -328,7 +328,7 @@ class PendingLoad:
         if granted.lease is not None:
             lease = granted.store, granted.lease, op.key, op.hashed
             done = EndLoad(*lease, value, ttl_ms, failure)
-            self.runtime.finish(done, parcel)
+            self.runtime.end_load(done, parcel)
 
 
 def fail_loads(

@@ -54,7 +54,7 @@ from meshcache.operations.region import Region
 from meshcache.operations.remote_leases import release_leases, try_acquire_remote
 from meshcache.operations.steps import PENDING, CallLoader, Refresh, Steps
 from meshcache.redaction import describe_callable
-from meshcache.runtime.chain import MAX_DEPTH, current, loading
+from meshcache.runtime.chain import MAX_DEPTH, current_chain, loading
 from meshcache.runtime.failures import BUILTIN
 from meshcache.runtime.runtime import Runtime
 from meshcache.wire.messages import Lease as StoreLease
@@ -131,7 +131,7 @@ class _BatchLoad:
         self.found: dict[Any, CachedValue] = {}
         self.stale: list[_Key] = []
         # No caller waits for a refresh, so it cannot be part of a cycle.
-        self.chain = current() if read else ()
+        self.chain = current_chain() if read else ()
 
     def execute(self, runtime: Runtime | None) -> Steps[dict[Any, Any]]:
         """Find or load all keys, and count them."""
@@ -360,7 +360,7 @@ class _BatchRefresh:
                     newer.found[key.key] = cached
         except Exception:
             for key in self._keys:
-                runtime.background.failed(key.op.key)
+                runtime.background.record_failure(key.op.key)
             raise
         # The caller may only check after the refresh has finished.
         self.loaded, self._ended = newer.found, True

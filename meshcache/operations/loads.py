@@ -136,7 +136,7 @@ def _read(
         else:
             held = yield from _fetch_or_load(region, runtime, request)
             if held.age is Age.FRESH and held.failure is None:
-                region.counters.at(held.got.tier)
+                region.counters.count(held.got.tier)
             else:
                 held = yield from _apply_freshness(region, runtime, request, held)
     except Absent:
@@ -174,7 +174,7 @@ def record_read(region: Region, held: CachedValue) -> CachedValue:
     """Count a read, pass its tags to the enclosing load, and return *held*."""
     if not held.fresh:
         region.counters.stale()
-    region.counters.at(held.got.tier)
+    region.counters.count(held.got.tier)
     inherit_tags(tags_of(held.got.value))
     return held
 
@@ -256,7 +256,7 @@ def _load_or_serve_stale(
     except Exception:  # noqa: BLE001, S110 - counted below
         pass
     region.counters.raised()
-    background.failed(key)
+    background.record_failure(key)
     return record_read(region, held)
 
 

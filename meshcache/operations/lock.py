@@ -30,7 +30,7 @@ from meshcache.operations.steps import Steps, arun, run
 from meshcache.operations.ttl import Seconds, Ttl, checked_ttl
 from meshcache.operations.writes import write_one
 from meshcache.redaction import redact_key
-from meshcache.runtime.fork import watch
+from meshcache.runtime.fork import watch_forks
 from meshcache.runtime.runtime import Runtime
 from meshcache.wire.messages import Status, Verb, When
 
@@ -82,7 +82,7 @@ class Lock:
         self._in_use = threading.Lock()
         self._grant: _Grant | None = None
         self._unreleased: _Grant | None = None
-        watch(self)
+        watch_forks(self)
 
     def after_fork_in_child(self) -> None:
         """Leave the lock to the parent, so the child competes like any other caller."""

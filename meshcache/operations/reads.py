@@ -304,7 +304,7 @@ def look_up(
     if cached is None or not cached.fresh:
         region.counters.miss()
     else:
-        region.counters.at(cached.got.tier)
+        region.counters.count(cached.got.tier)
     return cached
 
 
@@ -405,7 +405,7 @@ def _read_remote_values(
             cached = classify(region, runtime, region.near_key(key), got)
             if cached is not None and cached.fresh:
                 values[key] = cached.value
-                region.counters.at(cached.got.tier)
+                region.counters.count(cached.got.tier)
 
 
 def _consume_plain(  # noqa: PLR0917 - bound once for many

@@ -84,7 +84,7 @@ def _await_replacement(
         found = yield from acquire(region, runtime, op)
         if isinstance(found, Granted) and found.lease is not None:
             unused = EndLoad(found.store, found.lease, op.key, op.hashed)
-            runtime.finish(unused, None)
+            runtime.end_load(unused, None)
         if not isinstance(found, ReadResult) or not found.version:
             break
         if found.value != outdated:

@@ -122,7 +122,7 @@ def release_leases(runtime: Runtime, keys: Keys, results: Sequence[object]) -> N
     """Release the leases among *results*, because this caller will not load."""
     for key, result in zip(keys, results, strict=False):
         if isinstance(result, Granted) and result.lease is not None:
-            runtime.finish(EndLoad(result.store, result.lease, *key), None)
+            runtime.end_load(EndLoad(result.store, result.lease, *key), None)
 
 
 def fill_remote(

@@ -146,7 +146,7 @@ class _Write(RemoteCall[WriteResult | Unreached]):
         upstream = attempt.part.upstream
         store = upstream.peer.member.store
         self._fail(indexes, Unreached(upstream.address, unknown=True, store=store))
-        self.runtime.silent(upstream)
+        self.runtime.report_timeout(upstream)
         is_idempotent = self._verb is not Verb.INCR and all(
             item.when == When.ANYTHING for item in self._items
         )

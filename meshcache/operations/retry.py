@@ -142,7 +142,7 @@ class RemoteCall(ABC, Generic[Result]):
         """Handle a request that may or may not have been executed."""
         upstream = attempt.part.upstream
         can_retry = upstream.gone and monotonic() < attempt.deadline
-        self.runtime.silent(upstream)
+        self.runtime.report_timeout(upstream)
         if can_retry:
             self.retry(indexes)
         else:
@@ -237,7 +237,7 @@ class RemoteCall(ABC, Generic[Result]):
 
     def _follow_redirect(self, part: PeerRequest, index: int, owner: int) -> None:
         runtime, home = self.runtime, part.upstream.peer.member.home
-        has_moved = runtime.moved(self.keys[index][1], home, owner)
+        has_moved = runtime.follow_redirect(self.keys[index][1], home, owner)
         elapsed = monotonic() + runtime.config.request_timeout - self.deadline
         is_overdue = self._is_retrying and elapsed > OWNER_SWITCH_TIME
         if part.kind in WAITING_FORM and (is_overdue or not (owner or has_moved)):

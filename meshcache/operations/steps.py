@@ -150,9 +150,9 @@ def _run_step(runtime: Runtime | None, step: Step) -> Any:
     if isinstance(step, Refresh):
         return _refresh(runtime, step)
     if isinstance(step, WaitForLease):
-        runtime.place.sleep(step.lease, step.hashed, step.seconds)
+        runtime.handle.sleep(step.lease, step.hashed, step.seconds)
         return 0
-    return runtime.ask(step)
+    return runtime.call(step)
 
 
 def _call_loader(step: CallLoader) -> Any:
@@ -215,7 +215,7 @@ def _arun_step(runtime: Runtime | None, step: Step) -> Awaitable[Any]:
         return _arefresh(runtime, step)
     if isinstance(step, WaitForLease):
         return runtime.waiters.wait(runtime.store, *step)
-    return runtime.aask(step)
+    return runtime.acall(step)
 
 
 async def _arefresh(runtime: Runtime, step: Refresh) -> Any:

@@ -234,7 +234,7 @@ def _broadcast(
     for _, position in logged:
         yield from outbox.finish_broadcast(position, confirmed=not missed)
     if missed:
-        runtime.tell(DeliverOutbox())
+        runtime.notify(DeliverOutbox())
     return missed
 
 

@@ -25,7 +25,7 @@ from meshcache.clock import monotonic
 from meshcache.config import Config
 from meshcache.counters import Counters, counter, gauge
 from meshcache.redaction import redact_key
-from meshcache.runtime.loops import Loops, Work, forget
+from meshcache.runtime.loops import Loops, Work, silence_destroy_warning
 from meshcache.transport.threads import (
     is_patched,
     new_queue,
@@ -89,8 +89,8 @@ class Background:
     def __init__(self, config: Config, loops: Loops) -> None:
         self._loops = loops
         self._lock = Lock()
-        self._flying: dict[bytes, Future[object]] = {}
-        self._resting: dict[bytes, float] = {}
+        self._in_flight: dict[bytes, Future[object]] = {}
+        self._backoffs: dict[bytes, float] = {}
         self._jobs: SimpleQueue[Job | None] = new_queue()
         # A loop keeps only weak references to its tasks.
         self._tasks: set[asyncio.Task[object]] = set()
@@ -106,7 +106,7 @@ class Background:
     def stats(self) -> dict[str, int]:
         """Return the counts of started, failed, dropped and running refreshes."""
         with self._lock:
-            self._counters.flying = len(self._flying)
+            self._counters.flying = len(self._in_flight)
             return self._counters.as_dict()
 
     def start(self, key: bytes, job: Job) -> Future[object] | None:
@@ -136,14 +136,14 @@ class Background:
 
     def is_running(self, key: bytes) -> bool:
         """Whether a refresh of *key* is in progress."""
-        return key in self._flying
+        return key in self._in_flight
 
     def is_backing_off(self, key: bytes) -> bool:
         """Return whether a load of *key* failed too recently to be retried."""
         with self._lock:
             return self._is_in_backoff(key)
 
-    def failed(self, key: bytes) -> None:
+    def record_failure(self, key: bytes) -> None:
         """Start the backoff of *key* after a failed load."""
         with self._lock:
             self._start_backoff(key)
@@ -161,35 +161,35 @@ class Background:
 
     def _begin_refresh(self, key: bytes) -> tuple[Future[object] | None, bool]:
         with self._lock:
-            ended = self._flying.get(key)
+            ended = self._in_flight.get(key)
             if ended is not None:
                 return ended, False
             if self._closed or self._is_in_backoff(key):
                 return None, False
-            if len(self._flying) >= self._most:
+            if len(self._in_flight) >= self._most:
                 self._counters.refused += 1
                 return None, False
             self._counters.started += 1
-            ended = self._flying[key] = Future()
+            ended = self._in_flight[key] = Future()
             return ended, True
 
     def _is_in_backoff(self, key: bytes) -> bool:
-        until = self._resting.get(key)
+        until = self._backoffs.get(key)
         if until is None:
             return False
         if monotonic() < until:
             return True
-        del self._resting[key]
+        del self._backoffs[key]
         return False
 
     def _start_backoff(self, key: bytes) -> None:
-        if len(self._resting) >= self._most:
-            self._resting.clear()
-        self._resting[key] = monotonic() + self._pause
+        if len(self._backoffs) >= self._most:
+            self._backoffs.clear()
+        self._backoffs[key] = monotonic() + self._pause
 
     def _end_refresh(self, key: bytes, error: BaseException | None) -> None:
         with self._lock:
-            self._flying.pop(key, None)
+            self._in_flight.pop(key, None)
             # A cancellation does not mean that the loader is failing.
             if not isinstance(error, Exception):
                 return
@@ -264,7 +264,7 @@ class Background:
             closed = self._closed
         if refresh.task is not None:
             self._tasks.discard(refresh.task)
-            forget(refresh.task)
+            silence_destroy_warning(refresh.task)
         key, ended, job = refresh.key, refresh.ended, refresh.job
         if closed:
             self._end_refresh(key, None)

@@ -22,7 +22,8 @@ from meshcache.wire.fields import MAX_TAGS
 
 __all__ = [
     "MAX_DEPTH",
-    "current",
+    "added_tags",
+    "current_chain",
     "inherit_tags",
     "is_loading_other_variant",
     "loading",
@@ -31,7 +32,6 @@ __all__ = [
     "skip_store_if",
     "skip_store_unless",
     "tag",
-    "told",
 ]
 
 MAX_DEPTH: Final = 1000
@@ -42,7 +42,7 @@ _chain: ContextVar[loading | None] = ContextVar("meshcache_chain", default=None)
 _skip_conditions: Final[list[Callable[[], bool]]] = []
 
 
-def current() -> tuple[int, ...]:
+def current_chain() -> tuple[int, ...]:
     """Return the hashes of the keys being loaded around the caller."""
     scope = _chain.get()
     return scope.hashes if scope is not None and scope.open else ()
@@ -78,7 +78,7 @@ def tag(*tags: str) -> None:
         inherit_tags(tag_hash(scope.cache, name) for name in tags)
 
 
-def told() -> tuple[str, ...]:
+def added_tags() -> tuple[str, ...]:
     """Return the names that the innermost loader has passed to `tag`."""
     scope = _chain.get()
     return () if scope is None else tuple(scope.tags)

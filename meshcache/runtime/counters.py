@@ -82,7 +82,7 @@ class ReadCounters:
         for name in self._start:
             setattr(self, name, self._counts[name].__next__)
 
-    def at(self, tier: str) -> None:
+    def count(self, tier: str) -> None:
         """Count a read that *tier* answered, or another event by its name."""
         next(self._counts[tier])
 
@@ -101,7 +101,7 @@ class ReadCounters:
         """Count an outdated entry that an audit found *age* seconds after its write."""
         micros = int(age * 1e6)
         self._sums["mismatch_age_micros"] += micros
-        self.at("audit_mismatches")
+        self.count("audit_mismatches")
 
     def as_dict(self) -> dict[str, int]:
         """Return the tiers and outcomes since the start or the last `reset`."""

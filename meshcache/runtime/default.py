@@ -14,14 +14,14 @@ from meshcache.config.config import preset_values
 from meshcache.config.setting import Setting
 from meshcache.errors import ConfigError
 from meshcache.runtime.attached import Attached
-from meshcache.runtime.fork import watch
+from meshcache.runtime.fork import watch_forks
 from meshcache.runtime.lifecycle import STOP_TIMEOUT
 from meshcache.runtime.lifecycle import Lifecycle as Node
 from meshcache.runtime.loaders import Loader
 from meshcache.runtime.standalone import STANDALONE, is_django_test_run
 from meshcache.wire.messages import LoaderName
 
-__all__ = ["node", "register", "stand_in", "start", "stop"]
+__all__ = ["node", "override", "register", "start", "stop"]
 
 
 @final
@@ -32,10 +32,10 @@ class _Default:
         self.lock = Lock()
         self.make: type[Node] = Node
         self.node: Node | None = None
-        self.stands_in = False
+        self.is_overridden = False
         self.overrides: Keywords = {}
         self.loaders: dict[LoaderName, Loader] = {}
-        watch(self)
+        watch_forks(self)
 
     def after_fork_in_child(self) -> None:
         """Replace the lock, which a thread of the parent may hold."""
@@ -48,7 +48,7 @@ class _Default:
                 self.node = self.make(**(settings | self.overrides))
                 for loader in self.loaders.values():
                     self.node.register(loader)
-            elif settings and not self.stands_in:
+            elif settings and not self.is_overridden:
                 _check_same(self.node.config, dict(settings | self.overrides))
             return self.node
 
@@ -56,7 +56,7 @@ class _Default:
 _default: Final = _Default()
 
 
-def made_by(kind: type[Node]) -> None:
+def set_node_class(kind: type[Node]) -> None:
     """Set the class of the default node."""
     _default.make = kind
 
@@ -78,7 +78,7 @@ def stop(timeout: float = STOP_TIMEOUT) -> int:
     Return the number of partitions that were not handed over; see `Node.stop`.
     """
     with _default.lock:
-        found, stands_in = _default.node, _default.stands_in
+        found, stands_in = _default.node, _default.is_overridden
         if not stands_in:
             _default.node = None
     if found is not None and stands_in:
@@ -98,7 +98,7 @@ def register(loader: Loader) -> None:
 
 
 @contextmanager
-def stand_in(stand: Node) -> Iterator[list[Attached]]:
+def override(stand: Node) -> Iterator[list[Attached]]:
     """Make *stand* the default node inside a `with` block.
 
     `start` returns it whatever the settings, and `stop` empties it. Caches switch to it
@@ -109,7 +109,7 @@ def stand_in(stand: Node) -> Iterator[list[Attached]]:
     """
     with _default.lock:
         before, _default.node = _default.node, stand
-        stood_in, _default.stands_in = _default.stands_in, True
+        stood_in, _default.is_overridden = _default.is_overridden, True
         known = dict(_default.loaders)
     for loader in known.values():
         stand.register(loader)
@@ -118,7 +118,7 @@ def stand_in(stand: Node) -> Iterator[list[Attached]]:
         yield released
     finally:
         with _default.lock:
-            _default.node, _default.stands_in = before, stood_in
+            _default.node, _default.is_overridden = before, stood_in
             new = [_default.loaders[n] for n in _default.loaders.keys() - known.keys()]
         stand.release()
         if before is not None:

@@ -23,7 +23,7 @@ from meshcache.transport.threads import allocate_lock, start_thread
 
 __all__ = ["DiscoveryThread"]
 
-LOOKUP_RETRY: Final = 1.0
+LOOKUP_RETRY_DELAY: Final = 1.0
 """Seconds before a seed is looked up again that has never had an answer."""
 
 _NO_SUCH_NAME: Final = {socket.EAI_NONAME, getattr(socket, "EAI_NODATA", None)}
@@ -57,9 +57,9 @@ class DiscoveryThread:
         looked: Callable[[], None],
     ) -> None:
         self._directory = directory
-        self._found = found
-        self._died = died
-        self._looked = looked
+        self._on_found = found
+        self._on_death = died
+        self._on_scan = looked
         self._interval = config.directory_interval
         self._seed_interval = config.seed_interval
         self._seeds = config.seeds
@@ -89,7 +89,7 @@ class DiscoveryThread:
         self._register()
         if self._directory is None and not self._seeds:
             self.siblings = frozenset()
-            self._found((), ())
+            self._on_found((), ())
         else:
             self._join = start_thread("discovery", self._run)
 
@@ -134,18 +134,18 @@ class DiscoveryThread:
     def _run(self) -> None:
         while not self._stopped:
             self._scan()
-            self._looked()
+            self._on_scan()
             self._stop.acquire(timeout=self._interval)
 
     def _scan(self) -> None:
         siblings = self._scan_directory()
         self.siblings = frozenset(siblings)
         if siblings and self._seeds and self._last is None:
-            self._found(sorted(siblings), self._sharing)  # A lookup may be slow.
+            self._on_found(sorted(siblings), self._sharing)  # A lookup may be slow.
         addresses = siblings | self._resolve_seeds()
         if (addresses, self.resolved) != self._last:
             self._last = addresses, self.resolved
-            self._found(sorted(addresses), self._sharing)
+            self._on_found(sorted(addresses), self._sharing)
 
     def _scan_directory(self) -> set[str]:
         if self._directory is None:
@@ -159,7 +159,7 @@ class DiscoveryThread:
         if self._registered:
             self._failing.discard("directory")
         for record in scan.died:
-            self._died(record)
+            self._on_death(record)
         self._warn_of_protocol_1(scan.alive)
         store = 0 if self._me is None else self._me.store
         self._sharing = {r.address for r in scan.alive if r.store == store}
@@ -184,7 +184,7 @@ class DiscoveryThread:
             for number, seed in enumerate(self._seeds):
                 self._resolve_seed(number, seed)
             if not self.resolved and now < self._began + FOUNDING_TIMEOUT:
-                self._next_lookup = min(self._next_lookup, now + LOOKUP_RETRY)
+                self._next_lookup = min(self._next_lookup, now + LOOKUP_RETRY_DELAY)
         return {address for known in self._known.values() for address in known}
 
     def _resolve_seed(self, number: int, seed: Seed) -> None:

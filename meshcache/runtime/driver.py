@@ -41,7 +41,7 @@ from meshcache.errors import LocalProtocolError, RemoteProtocolError
 from meshcache.host.stores import StoreHandle
 from meshcache.host.wakeups import Port
 from meshcache.model import State
-from meshcache.runtime.loops import LOOK, Loops
+from meshcache.runtime.loops import CHECK_INTERVAL, Loops
 from meshcache.runtime.tickets import AsyncTicket, SyncTicket, Ticket, Wakeups
 from meshcache.store.layout import WATCHERS
 from meshcache.transport.traffic import Arrival, InvalidFrames
@@ -51,16 +51,16 @@ from meshcache.wire.messages import CONTROL, Message, Publish, WrongCluster
 from meshcache.wire.outgoing import Route
 from meshcache.wire.requests import WAITING_KINDS, request_of
 
-__all__ = ["Driver", "Post", "Told"]
+__all__ = ["Driver", "EventCallback", "Post"]
 
 OPERATIONS_PER_TURN: Final = 256
-IDLE_POLL: Final = 1.0
-LEAVE_POLL: Final = 0.05
-LONG_TURN: Final = 0.02
+IDLE_POLL_TIMEOUT: Final = 1.0
+LEAVE_POLL_TIMEOUT: Final = 0.05
+LONG_TURN_SECONDS: Final = 0.02
 """After a turn of this many seconds, replies are read before timeouts fire."""
 _CONTROL: Final = frozenset(CONTROL.values())
 
-Told: TypeAlias = Changed | TableChanged | Publish | MakeReport | Outbid
+EventCallback: TypeAlias = Changed | TableChanged | Publish | MakeReport | Outbid
 Post: TypeAlias = Callable[[Engine, float], list[Effect]]
 
 _log = logging.getLogger("meshcache.driver")
@@ -88,7 +88,7 @@ class Driver:
         transport: ZmqTransport,
         config: Config,
         run_loader: Callable[[RunLoader], None],
-        told: Callable[[Told], None],
+        told: Callable[[EventCallback], None],
         *,
         place: StoreHandle,
         loops: Loops,
@@ -97,11 +97,11 @@ class Driver:
         self._engine = engine
         self._transport = transport
         self._frames = FrameCodec(config.cluster)
-        self._mailbox: deque[tuple[Ticket | None, Operation]] = deque()
+        self._operations: deque[tuple[Ticket | None, Operation]] = deque()
         self._posts: deque[Post] = deque()
         self._mailbox_max = config.mailbox
         self._run_loader = run_loader
-        self._told = told
+        self._on_event = told
         self._store = place.store
         self._slot = place.store.me % WATCHERS
         self._port = Port()
@@ -113,7 +113,7 @@ class Driver:
         self._turn_max = config.request_timeout
         self._stop_by: float | None = None
         self._warned: set[str] = set()
-        self._parted: deque[tuple[float, str]] = deque()
+        self._departed: deque[tuple[float, str]] = deque()
         self._is_behind = False
         self.closed = False
         self.garbage = InvalidFrames()
@@ -129,9 +129,9 @@ class Driver:
             exceeded the request timeout.
         """
         late = monotonic() - self._awake_since > self._turn_max
-        if self.closed or late or len(self._mailbox) >= self._mailbox_max:
+        if self.closed or late or len(self._operations) >= self._mailbox_max:
             return False
-        self._mailbox.append((ticket, operation))
+        self._operations.append((ticket, operation))
         self._wake()
         return True
 
@@ -170,7 +170,7 @@ class Driver:
         if self._stop_by is None:
             return False
         now = monotonic()
-        self._do(self._engine.leave(now))
+        self._apply_effects(self._engine.leave(now))
         return self._engine.left or now >= self._stop_by
 
     def _turn(self) -> None:
@@ -192,14 +192,14 @@ class Driver:
         while gone := self._wakeups.flush():
             for ticket in gone:
                 cancelled = CancelRequest(ticket)
-                self._do(self._engine.request(None, cancelled, monotonic()))
+                self._apply_effects(self._engine.request(None, cancelled, monotonic()))
 
     def _poll_timeout(self) -> float:
-        if self._mailbox or self._posts:
+        if self._operations or self._posts:
             return 0
-        longest = IDLE_POLL if self._stop_by is None else LEAVE_POLL
+        longest = IDLE_POLL_TIMEOUT if self._stop_by is None else LEAVE_POLL_TIMEOUT
         if self._loops.busy:
-            longest = min(longest, LOOK)
+            longest = min(longest, CHECK_INTERVAL)
         due = self._engine.deadline()
         return longest if due is None else min(longest, due - monotonic())
 
@@ -209,25 +209,25 @@ class Driver:
             self._handle_frame(arrival)
         if transport.woken:
             self._port.drain()
-            self._do(engine.on_store_changed(monotonic()))
+            self._apply_effects(engine.on_store_changed(monotonic()))
         for address in transport.pop_lost():
-            self._do(engine.connection_lost(address, monotonic()))
+            self._apply_effects(engine.connection_lost(address, monotonic()))
         for address in transport.pop_made():
-            self._do(engine.connection_made(address, monotonic()))
+            self._apply_effects(engine.connection_made(address, monotonic()))
         for route in transport.pop_dead_routes():
             engine.route_lost(route)
         while self._posts:
-            self._do(self._posts.popleft()(engine, monotonic()))
-        for _ in range(min(len(self._mailbox), OPERATIONS_PER_TURN)):
-            ticket, operation = self._mailbox.popleft()
-            self._do(engine.request(ticket, operation, monotonic()))
+            self._apply_effects(self._posts.popleft()(engine, monotonic()))
+        for _ in range(min(len(self._operations), OPERATIONS_PER_TURN)):
+            ticket, operation = self._operations.popleft()
+            self._apply_effects(engine.request(ticket, operation, monotonic()))
         now = monotonic()
         self._tick(began, now)
         if engine.awaits_writes:
             self._store.watch(self._slot, self._port.number)
         self._close_links(now)
         transport.close_idle_links(now)
-        self._loops.look()
+        self._loops.check_stalls()
 
     def _tick(self, began: float, now: float) -> None:
         """Run the due timers at the end of a turn that started at *began*.
@@ -237,14 +237,14 @@ class Driver:
         due = self._engine.deadline()
         if due is None or due > now:
             return
-        self._is_behind = now - began > LONG_TURN and not self._is_behind
+        self._is_behind = now - began > LONG_TURN_SECONDS and not self._is_behind
         if not self._is_behind:
-            self._do(self._engine.tick(now))
+            self._apply_effects(self._engine.tick(now))
 
     def _handle_frame(self, arrival: Arrival) -> None:
         frame = arrival.frame
         if frame and frame[0] in WAITING_KINDS and (request := request_of(frame)):
-            self._do(self._engine.serve(request, arrival.route, monotonic()))
+            self._apply_effects(self._engine.serve(request, arrival.route, monotonic()))
             return
         try:
             message = self._frames.decode(frame)
@@ -252,9 +252,9 @@ class Driver:
             self._reject_frame(arrival, error)
             return
         if type(message) is Publish:
-            self._told(message)
+            self._on_event(message)
             return
-        self._do(self._engine.receive(message, arrival.route, monotonic()))
+        self._apply_effects(self._engine.receive(message, arrival.route, monotonic()))
 
     def _reject_frame(self, arrival: Arrival, error: RemoteProtocolError) -> None:
         """Count an invalid frame, and log each reason once."""
@@ -270,7 +270,7 @@ class Driver:
 
     # --- effects -----------------------------------------------------------------
 
-    def _do(self, effects: Iterable[Effect]) -> None:
+    def _apply_effects(self, effects: Iterable[Effect]) -> None:
         for effect in effects:
             match effect:
                 case Send(address, message):
@@ -309,7 +309,7 @@ class Driver:
             _log.exception("a message could not be encoded and was not sent")
             return None
 
-    def _report_event(self, news: Told | Unreached) -> None:
+    def _report_event(self, news: EventCallback | Unreached) -> None:
         if isinstance(news, Unreached):
             self._warn_unreachable(news.address)
             return
@@ -318,9 +318,9 @@ class Driver:
             self._transport.close_link(member.address)
             # A member that has left may still have replies in flight.
             when = now + 2 * LEAVE_GRACE if member.state is State.LEFT else now
-            self._parted.append((when, member.data_address))
+            self._departed.append((when, member.data_address))
             self._close_links(now)
-        self._told(news)
+        self._on_event(news)
 
     def _warn_unreachable(self, address: str) -> None:
         if address == self._engine.me.address:
@@ -340,8 +340,8 @@ class Driver:
 
     def _close_links(self, now: float) -> None:
         """Close the data links of departed members, unless the address is reused."""
-        while self._parted and self._parted[0][0] <= now:
-            _, address = self._parted.popleft()
+        while self._departed and self._departed[0][0] <= now:
+            _, address = self._departed.popleft()
             members = self._engine.members()
             if not any(
                 m.data_address == address and m.state <= State.SUSPECT for m in members
@@ -349,8 +349,8 @@ class Driver:
                 self._transport.close_link(address)
 
     def _abandon_waiters(self) -> None:
-        while self._mailbox:
-            ticket, _ = self._mailbox.popleft()
+        while self._operations:
+            ticket, _ = self._operations.popleft()
             if isinstance(ticket, SyncTicket):
                 ticket.resolve(Closed(accepted=False))
             elif isinstance(ticket, AsyncTicket):

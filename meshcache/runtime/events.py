@@ -18,9 +18,9 @@ from meshcache.counters import Counters, counter, gauge
 from meshcache.membership.effects import Changed
 from meshcache.transport.threads import allocate_lock, start_thread
 
-__all__ = ["QUEUE", "Callback", "EventCounters", "Events"]
+__all__ = ["MAX_QUEUED", "Callback", "EventCounters", "Events"]
 
-QUEUE: Final = 1024
+MAX_QUEUED: Final = 1024
 """The maximum number of queued changes per subscriber."""
 
 Callback: TypeAlias = Callable[[Changed], object]
@@ -71,7 +71,7 @@ class Events:
             self._counted.dropped += dropped
             self._counted.failed += failed
 
-    def rest(self, until: float) -> None:
+    def wait_delivered(self, until: float) -> None:
         """Wait until all changes are delivered, or until the monotonic time *until*."""
         for subscriber in self._subscribers:
             subscriber.wait(until - monotonic())
@@ -99,7 +99,7 @@ class _Subscriber:
         self.reset()
 
     def reset(self) -> None:
-        self._queue: deque[Changed] = deque(maxlen=QUEUE)
+        self._queue: deque[Changed] = deque(maxlen=MAX_QUEUED)
         self._guard = allocate_lock()
         self._join: Callable[[float], bool] | None = None
 
@@ -107,7 +107,7 @@ class _Subscriber:
         with self._guard:
             if self._ended:
                 return
-            if len(self._queue) == QUEUE:
+            if len(self._queue) == MAX_QUEUED:
                 self._count(dropped=1)
             self._queue.append(change)
             if self._join is None:

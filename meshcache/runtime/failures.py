@@ -23,7 +23,7 @@ from meshcache.errors import LoadError, LoadTimeout, MeshCacheError, RecursiveLo
 from meshcache.runtime.exception_state import capture_state, class_name, restore_state
 from meshcache.wire.fields import MAX_TAGS
 
-__all__ = ["BUILTIN", "error_of", "failure_of", "known", "tags_of_failure"]
+__all__ = ["BUILTIN", "error_of", "failure_of", "index_by_name", "tags_of_failure"]
 
 MAX_MESSAGE: Final = 4_096
 MAX_TRACEBACK: Final = 16_384
@@ -36,13 +36,15 @@ _DETAILS_MARK: Final = "\nmeshcache-details: "
 _codec: Final = MsgpackCodec()
 
 
-def known(classes: Iterable[type[BaseException]]) -> Mapping[str, type[Exception]]:
+def index_by_name(
+    classes: Iterable[type[BaseException]],
+) -> Mapping[str, type[Exception]]:
     """Return *classes* by the names that other processes use for them."""
     return {class_name(cls): cls for cls in classes if issubclass(cls, Exception)}
 
 
 BUILTIN: Final[Mapping[str, type[Exception]]] = MappingProxyType(
-    known(value for value in vars(builtins).values() if isinstance(value, type))
+    index_by_name(value for value in vars(builtins).values() if isinstance(value, type))
 )
 
 

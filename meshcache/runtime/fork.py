@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final, Protocol
 from weakref import WeakSet
 
-__all__ = ["Forkable", "close_inherited", "watch"]
+__all__ = ["Forkable", "close_inherited", "watch_forks"]
 
 _DESCRIPTORS: Final = (Path("/proc/self/fd"), Path("/dev/fd"))
 
@@ -33,7 +33,7 @@ class Forkable(Protocol):
 _watched: WeakSet[Forkable] = WeakSet()
 
 
-def watch(thing: Forkable) -> None:
+def watch_forks(thing: Forkable) -> None:
     """Notify *thing* in forked children for as long as it exists."""
     _watched.add(thing)
 

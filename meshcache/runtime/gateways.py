@@ -89,7 +89,7 @@ class Gateways:
         ended = [gateway.stop(max(0.0, end - monotonic())) for gateway in closing]
         return all(ended)
 
-    def hear(self, channel: bytes, message: bytes) -> None:
+    def deliver(self, channel: bytes, message: bytes) -> None:
         """Deliver a message that another member has published."""
         for gateway in list(self._open):
             gateway.deliver(channel, message)

@@ -25,10 +25,10 @@ from meshcache.errors import ConfigError
 from meshcache.runtime.attached import Attached
 from meshcache.runtime.counters import OTHERS, TIERS
 from meshcache.runtime.deprecated_stats import add_deprecated_stats
-from meshcache.runtime.driver import Told
+from meshcache.runtime.driver import EventCallback
 from meshcache.runtime.events import Events
 from meshcache.runtime.figures import compute_figures
-from meshcache.runtime.fork import watch
+from meshcache.runtime.fork import watch_forks
 from meshcache.runtime.gateways import Gateways
 from meshcache.runtime.incidents import IncidentLog
 from meshcache.runtime.ledger import Ledger
@@ -36,7 +36,7 @@ from meshcache.runtime.loaders import Loader
 from meshcache.runtime.local import LocalRuntime
 from meshcache.runtime.platforms import create_runtime
 from meshcache.runtime.readiness import Readiness
-from meshcache.runtime.runtime import Moving, Runtime
+from meshcache.runtime.runtime import Runtime, StoreChanged
 from meshcache.runtime.totals import (
     Publisher,
     Sample,
@@ -98,7 +98,7 @@ class Lifecycle:
         self._gateways = Gateways()
         self._incidents = IncidentLog()
         self._readiness = Readiness()
-        watch(self)
+        watch_forks(self)
 
     def __repr__(self) -> str:
         runtime = self._runtime
@@ -149,7 +149,7 @@ class Lifecycle:
         runtime = self.make_runtime(config, self._handle_event, lazy=lazy)
         for loader in self._loaders.values():
             runtime.register(loader)
-        self._publisher = Publisher(runtime.place, self._take_sample)
+        self._publisher = Publisher(runtime.handle, self._take_sample)
         runtime.on_housekeeping = self._publisher.publish_if_due
         self._runtime = runtime
         try:
@@ -162,16 +162,16 @@ class Lifecycle:
         _running.add(self)
         _stop_before_exit()
 
-    def _handle_event(self, news: Told | Moving) -> None:
+    def _handle_event(self, news: EventCallback | StoreChanged) -> None:
         if isinstance(news, Changed):
             self._events.publish(news)
             own_home = None if (runtime := self._runtime) is None else runtime.me.home
             self._incidents.check_member(news.member, own_home)
         elif isinstance(news, Publish):
-            self._gateways.hear(*news)
+            self._gateways.deliver(*news)
         elif isinstance(news, MakeReport):
             start_thread("report", self._report)
-        elif isinstance(news, Moving):
+        elif isinstance(news, StoreChanged):
             self._alone = news.alone
             start_thread("move", self._restart)
 
@@ -246,17 +246,19 @@ class Lifecycle:
     def _report(self) -> None:
         """Build the report that a peer has requested, and pass it to the engine."""
         from meshcache.runtime.environment import describe_environment  # noqa: PLC0415
-        from meshcache.runtime.report import hottest, report  # noqa: PLC0415 - seldom
+        from meshcache.runtime.report import encode_report, sample_hot_keys  # noqa: PLC0415 - seldom
 
         runtime, publisher = self._runtime, self._publisher
         if runtime is not None and publisher is not None:
             publisher.publish()  # Before the pause, so that siblings report it too.
-            keys = hottest(list(self._attached))
+            keys = sample_hot_keys(list(self._attached))
             caches = add_usage(read_counts(publisher.file), runtime.store)
             stats = self._take_sample().stats
-            facts = describe_environment(self.config, runtime.place.path)
-            body = report(stats, keys, runtime.store.shared.floors, caches, facts)
-            runtime.tell(ReportMade(body))
+            facts = describe_environment(self.config, runtime.handle.path)
+            body = encode_report(
+                stats, keys, runtime.store.shared.floors, caches, facts
+            )
+            runtime.notify(ReportMade(body))
 
     def drain(self, timeout: float = STOP_TIMEOUT) -> int:
         """Hand this host's data over to other hosts, while the node keeps serving.
@@ -298,7 +300,7 @@ class Lifecycle:
             _running.discard(self)
         if runtime is not None and not (runtime.stop(end - monotonic()) and ended):
             _log.warning("%r: a thread did not end within %s s", self, timeout)
-        self._events.rest(until=end)
+        self._events.wait_delivered(until=end)
         return left
 
     def stop_at_exit(self) -> None:

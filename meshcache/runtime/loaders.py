@@ -17,7 +17,7 @@ from meshcache.engine.effects import RunLoader
 from meshcache.engine.ops import Register, RunEnded
 from meshcache.runtime.chain import loading
 from meshcache.runtime.failures import failure_of
-from meshcache.runtime.loops import Loops, Work, forget
+from meshcache.runtime.loops import Loops, Work, silence_destroy_warning
 from meshcache.transport.threads import new_queue, start_thread
 from meshcache.wire.messages import LoaderName
 
@@ -144,7 +144,7 @@ class Loaders:
 
         def give_up() -> bool:
             if loop.is_closed() and work in self._tasks:
-                forget(self._tasks.pop(work))
+                silence_destroy_warning(self._tasks.pop(work))
             self._ended(RunEnded(effect.run))
             return True
 

@@ -27,7 +27,7 @@ from meshcache.engine.ops import Operation
 from meshcache.host.recovery import map_recovery
 from meshcache.host.stores import StoreHandle, open_private_store
 from meshcache.runtime.driver import Post
-from meshcache.runtime.loops import LOOK, Loops
+from meshcache.runtime.loops import CHECK_INTERVAL, Loops
 from meshcache.runtime.runtime import Runtime, member_of
 from meshcache.runtime.tickets import AsyncTicket, SyncTicket, Ticket
 from meshcache.transport.connections import Connections
@@ -53,7 +53,7 @@ class LocalRuntime(Runtime):
         """Create the engine; return a function that waits for the timer thread."""
         now = monotonic()
         self._engine = engine = Engine(
-            member_of(self.config, self.place, _ADDRESS, _ADDRESS),
+            member_of(self.config, self.handle, _ADDRESS, _ADDRESS),
             self.config,
             random.Random(),
             now,
@@ -62,7 +62,7 @@ class LocalRuntime(Runtime):
             recovery=map_recovery(self.store, None),
         )
         self.upstreams = engine.upstreams
-        self._driver: Any = _InlineDriver(engine, self._loaders.run, self._tell)
+        self._driver: Any = _InlineDriver(engine, self._loaders.run, self._handle_event)
         self._transport: Any = _NoNetwork()
         self.connections = Connections(Keyring(None), 0, lambda _: b"", lambda: False)
         self._discovery: Any = _NoNetwork()
@@ -90,7 +90,7 @@ class _InlineDriver:
     ) -> None:
         self._engine = engine
         self._run_loader = run_loader
-        self._told = told
+        self._on_event = told
         self._turn = Condition()
         self.closed = False
         self.garbage = InvalidFrames()
@@ -107,7 +107,7 @@ class _InlineDriver:
         """Call *post* with the engine, and apply its effects."""
         with self._turn:
             for effect in post(self._engine, monotonic()):
-                self._do(effect)
+                self._apply_effects(effect)
             self._turn.notify()  # It may have set an earlier timer.
 
     def run_timers(self, loops: Loops) -> None:
@@ -116,12 +116,14 @@ class _InlineDriver:
             while not self.closed:
                 try:
                     self.post(Engine.tick)
-                    loops.look()
+                    loops.check_stalls()
                 except Exception:  # noqa: BLE001 - later timers must still run
                     self.errors += 1
                     _log.exception("A timer failed; continuing with the next")
                 delay = (self._engine.deadline() or NEVER) - monotonic()
-                self._turn.wait(min(delay, LOOK if loops.busy else _IDLE_INTERVAL))
+                self._turn.wait(
+                    min(delay, CHECK_INTERVAL if loops.busy else _IDLE_INTERVAL)
+                )
 
     def stop(self, timeout: float) -> None:
         """Refuse further operations, and end the timer thread."""
@@ -129,7 +131,7 @@ class _InlineDriver:
             self.closed = True
             self._turn.notify()
 
-    def _do(self, effect: Effect) -> None:
+    def _apply_effects(self, effect: Effect) -> None:
         match effect:
             case Complete(ticket, outcome) if isinstance(ticket, SyncTicket):
                 ticket.resolve(outcome)
@@ -139,7 +141,7 @@ class _InlineDriver:
             case RunLoader():
                 self._run_loader(effect)
             case Changed() | TableChanged() | MakeReport():
-                self._told(effect)
+                self._on_event(effect)
             case _:
                 pass  # There is no peer to send a message to.
 

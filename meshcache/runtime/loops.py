@@ -18,12 +18,12 @@ from meshcache.runtime.overruns import Overruns
 if TYPE_CHECKING:
     import asyncio
 
-__all__ = ["LOOK", "Loops", "Work", "forget"]
+__all__ = ["CHECK_INTERVAL", "Loops", "Work", "silence_destroy_warning"]
 
 PING_AFTER: Final = 0.25
 STALL_TIMEOUT: Final = 0.75
 
-LOOK: Final = 0.25
+CHECK_INTERVAL: Final = 0.25
 """Seconds between checks while any loop has work."""
 
 
@@ -45,7 +45,7 @@ class Work:
     given_up: bool = False
 
 
-def forget(task: asyncio.Task[Any]) -> None:
+def silence_destroy_warning(task: asyncio.Task[Any]) -> None:
     """Suppress asyncio's warning when this unfinished task is garbage collected."""
     setattr(task, "_log_destroy_pending", False)  # noqa: B010
 
@@ -54,7 +54,7 @@ def forget(task: asyncio.Task[Any]) -> None:
 class Loops:
     """The event loops of this process that work for others.
 
-    Thread-safe, but for `look`, which is for one thread.
+    Thread-safe, but for `check_stalls`, which is for one thread.
 
     Attributes:
         overruns: the time limits of slow loads on these loops.
@@ -94,7 +94,7 @@ class Loops:
             asked is not None and monotonic() > asked + STALL_TIMEOUT
         )
 
-    def look(self) -> None:
+    def check_stalls(self) -> None:
         """Ping the loops that have work, and abandon the work of stalled ones."""
         if not self._work:
             return

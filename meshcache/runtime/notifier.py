@@ -10,14 +10,14 @@ from typing import Final, final
 from meshcache.clock import monotonic
 from meshcache.transport.threads import is_patched
 
-__all__ = ["News"]
+__all__ = ["ChangeNotifier"]
 
 POLL_INTERVAL: Final = 0.002
 """Seconds between the checks of a greenlet, which other threads cannot wake."""
 
 
 @final
-class News:
+class ChangeNotifier:
     """A condition variable that also works for greenlets. Thread-safe."""
 
     __slots__ = ("_changed",)
@@ -25,7 +25,7 @@ class News:
     def __init__(self) -> None:
         self._changed = None if is_patched("threading") else Condition()
 
-    def tell(self) -> None:
+    def notify_all(self) -> None:
         """Wake all waiters."""
         if self._changed is not None:
             with self._changed:

@@ -11,9 +11,9 @@ from typing import Final
 from meshcache import native
 from meshcache.config import Config
 from meshcache.host.locks import SUPPORTED
-from meshcache.runtime.driver import Told
+from meshcache.runtime.driver import EventCallback
 from meshcache.runtime.local import LocalRuntime
-from meshcache.runtime.runtime import Moving, Runtime
+from meshcache.runtime.runtime import Runtime, StoreChanged
 
 __all__ = ["create_runtime", "describe_extension"]
 
@@ -32,7 +32,10 @@ _log = logging.getLogger("meshcache.node")
 
 
 def create_runtime(
-    config: Config, told: Callable[[Told | Moving], None], *, lazy: bool = False
+    config: Config,
+    told: Callable[[EventCallback | StoreChanged], None],
+    *,
+    lazy: bool = False,
 ) -> Runtime:
     """Start a cluster member, or a process-local runtime where there can be none."""
     if not SUPPORTED:

@@ -39,7 +39,7 @@ class Readiness:
             return not self._draining
         words = runtime.store.shared.words
         if words[Shared.OPENED] & READY_BIT:
-            runtime.news.wait_for(lambda: has_joined(runtime), JOIN_TIMEOUT)
+            runtime.changes.wait_for(lambda: has_joined(runtime), JOIN_TIMEOUT)
         elif is_settled(runtime):
             words[Shared.OPENED] |= READY_BIT
         else:

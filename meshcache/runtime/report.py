@@ -36,15 +36,22 @@ from meshcache.store.hottest import Read, count_reads
 from meshcache.store.partitions import State, pack, state_of
 from meshcache.transport.threads import allocate_lock
 
-__all__ = ["HOTTEST", "MOMENT", "hottest", "moving", "program", "report"]
+__all__ = [
+    "MAX_HOT_KEYS",
+    "SAMPLE_SECONDS",
+    "describe_moves",
+    "encode_report",
+    "find_program_name",
+    "sample_hot_keys",
+]
 
-MOMENT: Final = 0.1
+SAMPLE_SECONDS: Final = 0.1
 """Seconds for which reads are counted."""
-HOTTEST: Final = 20
+MAX_HOT_KEYS: Final = 20
 """The number of hot keys in a report."""
-PROGRAM: Final = 40
+MAX_PROGRAM_LENGTH: Final = 40
 """The maximum length of a program name in a report."""
-KEY: Final = 200
+MAX_KEY_LENGTH: Final = 200
 """The maximum length of a key in a report."""
 
 _MOVES: Final = {
@@ -54,7 +61,7 @@ _MOVES: Final = {
 }
 
 
-def hottest(regions: Sequence[Attached]) -> list[dict[str, Any]]:
+def sample_hot_keys(regions: Sequence[Attached]) -> list[dict[str, Any]]:
     """Sample this process's reads briefly, and return the most read keys."""
     shelves = {id(region.entries): region for region in regions}
     known = list(shelves.values())
@@ -62,15 +69,18 @@ def hottest(regions: Sequence[Attached]) -> list[dict[str, Any]]:
     found = count_reads((region.entries for region in known), _wait)
     seconds = monotonic() - began
     found.sort(key=lambda read: -read.reads)
-    return [_told(known[read.shelf].name, read, seconds) for read in found[:HOTTEST]]
+    return [
+        _describe_hot_key(known[read.shelf].name, read, seconds)
+        for read in found[:MAX_HOT_KEYS]
+    ]
 
 
-def _told(cache: str, read: Read, seconds: float) -> dict[str, Any]:
+def _describe_hot_key(cache: str, read: Read, seconds: float) -> dict[str, Any]:
     key = _readable(read.key)
     return {
         "cache": cache,
         "hash": xxh3_64_hexdigest(f"{cache}\0{key}".encode()),
-        "key": key[:KEY],
+        "key": key[:MAX_KEY_LENGTH],
         "partition": read.partition,
         "reads": round(read.reads / seconds, 1),
     }
@@ -80,7 +90,7 @@ def _wait() -> None:
     # Not `sleep`, which gevent may have replaced: this thread has no greenlets.
     gate = allocate_lock()
     gate.acquire()
-    gate.acquire(timeout=MOMENT)
+    gate.acquire(timeout=SAMPLE_SECONDS)
 
 
 def _readable(near_key: Hashable) -> str:
@@ -93,7 +103,7 @@ def _readable(near_key: Hashable) -> str:
     return repr(near_key)
 
 
-def moving(floors: Sequence[int]) -> dict[str, str]:
+def describe_moves(floors: Sequence[int]) -> dict[str, str]:
     """Return which partitions are on their way to this host, and which leave it."""
     found: dict[str, list[int]] = {"arriving": [], "leaving": []}
     for partition, word in enumerate(floors):
@@ -103,7 +113,7 @@ def moving(floors: Sequence[int]) -> dict[str, str]:
     return {name: pack(some).hex() if some else "" for name, some in found.items()}
 
 
-def report(
+def encode_report(
     stats: Mapping[str, Any],
     keys: list[dict[str, Any]],
     floors: Sequence[int],
@@ -112,20 +122,20 @@ def report(
 ) -> bytes:
     """Return the report as JSON."""
     told = {
-        "process": f"{program(sys.argv)} {os.getpid()}",
+        "process": f"{find_program_name(sys.argv)} {os.getpid()}",
         "at": monotonic(),
         "stats": stats,
         "caches": caches,
         "environment": environment or {},
         "hottest": keys,
-        **moving(floors),
+        **describe_moves(floors),
     }
     return json.dumps(told).encode()
 
 
-def program(arguments: Sequence[str]) -> str:
+def find_program_name(arguments: Sequence[str]) -> str:
     """Return the name of the program that was started with *arguments*."""
     ran = Path(arguments[0] if arguments else "")
     # `python -m uvicorn` runs uvicorn/__main__.py.
     name = ran.parent.name if ran.name == "__main__.py" else ran.name
-    return name[:PROGRAM] if name not in {"", "-", "-c", "-m"} else "python"
+    return name[:MAX_PROGRAM_LENGTH] if name not in {"", "-", "-c", "-m"} else "python"

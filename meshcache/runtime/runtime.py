@@ -41,13 +41,13 @@ from meshcache.placement.table import Table
 from meshcache.runtime.background import Background
 from meshcache.runtime.discovery import DiscoveryThread
 from meshcache.runtime.draining import Drain
-from meshcache.runtime.driver import Driver, Told
+from meshcache.runtime.driver import Driver, EventCallback
 from meshcache.runtime.fork import close_inherited
 from meshcache.runtime.loaders import Loader, Loaders
 from meshcache.runtime.loops import Loops
 from meshcache.runtime.member_log import log_change
-from meshcache.runtime.notifier import News
-from meshcache.runtime.stores import enter_host
+from meshcache.runtime.notifier import ChangeNotifier
+from meshcache.runtime.stores import open_host_store
 from meshcache.runtime.tickets import AsyncTicket, SyncTicket
 from meshcache.runtime.waiters import Waiters
 from meshcache.store.layout import Shared
@@ -61,19 +61,19 @@ from meshcache.transport.zeromq import ZmqTransport
 from meshcache.wire.fields import expiry_of
 from meshcache.wire.messages import Publish
 
-__all__ = ["Moving", "Runtime", "member_of"]
+__all__ = ["Runtime", "StoreChanged", "member_of"]
 
 START_TIMEOUT: Final = 10.0
 CLOSE_TIMEOUT: Final = 1.0
 """Seconds for closing the sockets after the leave has been announced."""
 
-GRACE: Final = 5.0
+DEADLINE_GRACE: Final = 5.0
 """Seconds past an operation's deadline after which the I/O thread is presumed dead."""
 
-LOOK_AGAIN: Final = 0.02
+DRAIN_POLL_INTERVAL: Final = 0.02
 """Seconds between two looks how much is left to hand over."""
 
-UNREACHABLE: Final = 15.0
+UNREACHABLE_TIMEOUT: Final = 15.0
 """Seconds after which a process leaves a store whose other processes are unreachable.
 
 A handshake can take several seconds on a busy machine.
@@ -82,7 +82,7 @@ A handshake can take several seconds on a busy machine.
 _log = logging.getLogger("meshcache.members")
 
 
-class Moving(NamedTuple):
+class StoreChanged(NamedTuple):
     """The node must restart in another store; a private one if `alone`."""
 
     alone: bool
@@ -102,7 +102,7 @@ class Runtime:
     def __init__(
         self,
         config: Config,
-        told: Callable[[Told | Moving], None],
+        told: Callable[[EventCallback | StoreChanged], None],
         *,
         lazy: bool = False,
     ) -> None:
@@ -112,10 +112,10 @@ class Runtime:
         self.loops = Loops()
         self.background = Background(config, self.loops)
         self.waiters = Waiters()
-        self.news = News()
+        self.changes = ChangeNotifier()
         self.max_key_bytes = config.max_key_bytes
         self.on_housekeeping: Callable[[], None] = lambda: None
-        self._told = told
+        self._on_event = told
         self._greenlets = is_patched("threading")
         self._startup: BaseException | None = None
         self._started = False
@@ -124,8 +124,8 @@ class Runtime:
         self._siblings_seen_at = monotonic()
         self._loaders = Loaders(config, self.loops, self._run_ended)
         self._members: tuple[Member, ...] = ()
-        self.place = self._enter()
-        self.store = self.place.store
+        self.handle = self._enter()
+        self.store = self.handle.store
         self.gets = self.store.gets
         self.generations = self.store.shared.generations
         self.tags = self.store.shared.tags
@@ -140,11 +140,11 @@ class Runtime:
             self._join = self._spawn()
             self._await_start()
         except BaseException:
-            self.place.leave()
+            self.handle.leave()
             raise
 
     def _enter(self) -> StoreHandle:
-        return enter_host(self.config)
+        return open_host_store(self.config)
 
     # --- starting ----------------------------------------------------------------
 
@@ -160,14 +160,14 @@ class Runtime:
         return start_thread("io", self._run_io_thread)
 
     def _await_start(self) -> None:
-        if not self.news.wait_for(lambda: self._started, START_TIMEOUT):
+        if not self.changes.wait_for(lambda: self._started, START_TIMEOUT):
             self._startup = ConfigError("the I/O thread did not start in time")
         if self._startup is not None:
             raise self._startup
         self._discovery.start(self.me)
         # Wait until it is known which partitions this host owns.
-        timeout = self.config.request_timeout + GRACE
-        self.news.wait_for(
+        timeout = self.config.request_timeout + DEADLINE_GRACE
+        self.changes.wait_for(
             lambda: self.settled or self._engine.searching or self.closed, timeout
         )
 
@@ -181,10 +181,10 @@ class Runtime:
                 transport.close()
             self._startup = error
             self._started = True
-            self.news.tell()
+            self.changes.notify_all()
             return
         self._started = self._startup is None
-        self.news.tell()
+        self.changes.notify_all()
         if self._started:
             self._driver.run()
         else:
@@ -197,27 +197,27 @@ class Runtime:
         address, data_address = self._transport.open()
         now = monotonic()
         self._engine = Engine(
-            member_of(config, self.place, address, data_address),
+            member_of(config, self.handle, address, data_address),
             config,
             random.Random(),
             now,
             time_ns() - int(now * 1e9),
             store=self.store,
-            recovery=map_recovery(self.store, self.place.path),
-            lingered=self.place.lingered,
-            founder=self.place.founder,
+            recovery=map_recovery(self.store, self.handle.path),
+            lingered=self.handle.lingered,
+            founder=self.handle.founder,
             probation=self._lazy and bool(config.seeds) and not self._owns_partitions(),
             expecting=config.directory or bool(config.seeds),
         )
-        self.place.lingered = None
+        self.handle.lingered = None
         self._members = self._engine.members()
         self._driver = Driver(
             self._engine,
             self._transport,
             config,
             self._loaders.run,
-            self._tell,
-            place=self.place,
+            self._handle_event,
+            place=self.handle,
             loops=self.loops,
         )
         self._transport.find_control_address = self._engine.find_control_address
@@ -241,7 +241,7 @@ class Runtime:
         """Make a lazily started node take partitions; see `engine.handover`."""
         if self._engine.probation.weight:
             self._driver.post(Engine.end_probation)
-            self._find_out(lambda _engine: 0)
+            self._query_engine(lambda _engine: 0)
 
     # --- callbacks from other threads --------------------------------------------
 
@@ -249,7 +249,7 @@ class Runtime:
         self, addresses: Iterable[str], siblings: Iterable[str]
     ) -> None:
         known, sharing = tuple(addresses), tuple(siblings)
-        self.news.tell()
+        self.changes.notify_all()
         seeds = partial(Engine.update_seeds, resolved=self._discovery.resolved)
         self._driver.post(lambda engine, now: seeds(engine, known, now, sharing))
 
@@ -260,7 +260,7 @@ class Runtime:
 
     def _maintain_store(self) -> None:
         """Maintain the store, and restart the node if it can no longer use it."""
-        place = self.place
+        place = self.handle
         place.record_heartbeat(self.config.linger)
         resize_if_needed(place)
         self.store.follow_resizes()
@@ -272,7 +272,7 @@ class Runtime:
         mates = [m for m in self._members if m.home == self.me.home]
         if place.founder or len(mates) > 1 or len(place.processes()) == 1:
             self._siblings_seen_at = monotonic()
-        if monotonic() > self._siblings_seen_at + UNREACHABLE:
+        if monotonic() > self._siblings_seen_at + UNREACHABLE_TIMEOUT:
             why = "the other processes that share the store of this host do not answer"
             self._request_restart(
                 f"{why}; restarting with a store of its own", alone=True
@@ -291,12 +291,12 @@ class Runtime:
         if not self._moving:
             _log.warning("%s", why)
             self._moving = True
-            self._told(Moving(alone))
+            self._on_event(StoreChanged(alone))
 
     def _run_ended(self, ended: Operation) -> None:
         self._driver.submit(None, ended)
 
-    def _tell(self, news: Told) -> None:
+    def _handle_event(self, news: EventCallback) -> None:
         # Publish a snapshot: other threads must not see the roster mid-update.
         self._members = self._engine.members()
         if isinstance(news, Changed):
@@ -306,8 +306,8 @@ class Runtime:
                 "another node uses this id; rejoining as a new member"
             )
             return
-        self.news.tell()
-        self._told(news)
+        self.changes.notify_all()
+        self._on_event(news)
 
     # --- state -------------------------------------------------------------------
 
@@ -336,11 +336,11 @@ class Runtime:
         """The host to ask for each partition; the old owner during a handover."""
         return self._engine.routes
 
-    def moved(self, hashed: int, home: bytes, holder: int = 0) -> bool:
+    def follow_redirect(self, hashed: int, home: bytes, holder: int = 0) -> bool:
         """Record that a host does not own a key; return whether the route changed."""
         return self._engine.follow_redirect(hashed, home, holder)
 
-    def silent(self, upstream: Upstream) -> None:
+    def report_timeout(self, upstream: Upstream) -> None:
         """Report that a request to a node has timed out."""
         self._driver.post(lambda engine, now: engine.on_request_timeout(upstream, now))
 
@@ -357,7 +357,7 @@ class Runtime:
     @property
     def complete(self) -> bool:
         """Whether no partition is moving, and this host's backups are complete."""
-        return bool(self._find_out(lambda engine: engine.complete))
+        return bool(self._query_engine(lambda engine: engine.complete))
 
     @property
     def closed(self) -> bool:
@@ -386,7 +386,7 @@ class Runtime:
         traffic.discovery_failures = self._discovery.failures
         return {
             **self._engine.stats(),
-            "store": self.store.stats(len(self.place.processes())),
+            "store": self.store.stats(len(self.handle.processes())),
             "near": self.near.stats(),
             "transport": traffic.as_dict(),
             "garbage": self._driver.garbage.as_dict(),
@@ -411,25 +411,25 @@ class Runtime:
         self.store.notify_watchers()
         return True
 
-    def finish(self, done: EndLoad, parcel: bytes | None) -> None:
+    def end_load(self, done: EndLoad, parcel: bytes | None) -> None:
         """End a load without waiting: at once if possible, else on the I/O thread."""
         if done.store != self.store.shared.host:
-            self.tell(done)
+            self.notify(done)
             return
         value, now = done.value if done.ttl_ms else None, monotonic()
         expires = expiry_of(done.ttl_ms, now)
         finish = self.store.segments[done.hashed >> self.store.shift].finish
         arguments = done.lease, done.key, done.hashed, value, expires, now, time_ns()
         if finish(*arguments, parcel) in {Code.BUSY, *range(Code.RESERVE, 64)}:
-            self.tell(done)
+            self.notify(done)
 
     # --- calls into the engine ---------------------------------------------------
 
     def _timeout_of(self, operation: Awaited) -> float:
         extra = operation.timeout if isinstance(operation, LegacyRequest) else 0.0
-        return self.config.request_timeout + extra + GRACE
+        return self.config.request_timeout + extra + DEADLINE_GRACE
 
-    def ask(self, operation: Awaited) -> Outcome:
+    def call(self, operation: Awaited) -> Outcome:
         """Submit *operation* to the engine, and wait for its outcome."""
         ticket = SyncTicket(green=self._greenlets)
         if not self._driver.submit(ticket, operation):
@@ -440,10 +440,10 @@ class Runtime:
         finally:
             # After an interrupt or a timeout, release any lease that is granted.
             if isinstance(outcome, Closed):
-                self.tell(CancelRequest(ticket))
+                self.notify(CancelRequest(ticket))
         return outcome
 
-    async def aask(self, operation: Awaited) -> Outcome:
+    async def acall(self, operation: Awaited) -> Outcome:
         """Submit *operation* to the engine, and await its outcome."""
         import asyncio  # noqa: PLC0415 - only tasks need it
 
@@ -454,13 +454,13 @@ class Runtime:
             async with asyncio.timeout(self._timeout_of(operation)):
                 return await ticket.future
         except TimeoutError:
-            self.tell(CancelRequest(ticket))
+            self.notify(CancelRequest(ticket))
             return Closed()
         except BaseException:
-            self.tell(CancelRequest(ticket))
+            self.notify(CancelRequest(ticket))
             raise
 
-    def tell(self, operation: Operation) -> None:
+    def notify(self, operation: Operation) -> None:
         """Submit an *operation* that has no outcome."""
         self._driver.submit(None, operation)
 
@@ -474,17 +474,17 @@ class Runtime:
 
     def register(self, loader: Loader) -> None:
         """Let other nodes run *loader* in this process."""
-        self.tell(self._loaders.register(loader))
+        self.notify(self._loaders.register(loader))
 
     def catch_up(self) -> None:
         """Run the timers that are due after a test has moved the clock."""
         self._driver.post(Engine.tick)
         self._driver.post(Engine.tick)  # For timers that the first tick has set.
-        self._find_out(lambda _engine: 0)
+        self._query_engine(lambda _engine: 0)
 
     # --- shutdown ----------------------------------------------------------------
 
-    def _find_out(self, read: Callable[[Engine], int]) -> int:
+    def _query_engine(self, read: Callable[[Engine], int]) -> int:
         """Call *read* with the engine on the I/O thread, and return its result."""
         done, found = SyncTicket(), [0]
 
@@ -494,7 +494,7 @@ class Runtime:
 
         self._driver.post(look)
         if not self.closed:
-            done.wait(GRACE)
+            done.wait(DEADLINE_GRACE)
         return found[0]
 
     def await_successor(self, timeout: float) -> None:
@@ -507,11 +507,11 @@ class Runtime:
         while me.weight and not self.alone and monotonic() < end:
             others = (m for m in self._members if m.node_id != me.node_id)
             mates = [m for m in others if m.home == me.home]
-            stays = not self.place.retire()
+            stays = not self.handle.retire()
             self._relieved = stays and any(mate.routable for mate in mates)
             if self._relieved or not mates:
                 return
-            self.news.wait(LOOK_AGAIN)
+            self.changes.wait(DRAIN_POLL_INTERVAL)
 
     def drain(self, timeout: float, *, stopping: bool = False) -> int:
         """Hand over what this host holds, if this is its last process.
@@ -520,25 +520,25 @@ class Runtime:
             how many partitions others have not taken over within *timeout* seconds, or
             since they stopped to take any.
         """
-        last = self.place.retire() and not self._relieved
+        last = self.handle.retire() and not self._relieved
         if self.alone:
             return 0
         self._driver.post(Engine.retire)
         if not last:
             return 0
         drain = Drain(self.store, self.recovery.ledger, timeout, stopping=stopping)
-        while left := self._find_out(lambda engine: engine.remaining):
-            if not self.place.retire():
+        while left := self._query_engine(lambda engine: engine.remaining):
+            if not self.handle.retire():
                 return drain.finish(0)  # A new process has come: the host stays.
             if not drain.should_wait(left):
                 break
-            self.news.wait(LOOK_AGAIN)
+            self.changes.wait(DRAIN_POLL_INTERVAL)
         return drain.finish(left)
 
     def stop(self, timeout: float) -> bool:
         """Announce the leave and stop the threads; return False on timeout."""
         end = monotonic() + timeout + CLOSE_TIMEOUT
-        if self.recovery.outbox.has_undelivered and self.place.retire():
+        if self.recovery.outbox.has_undelivered and self.handle.retire():
             self._hand_over_outbox(timeout)
         self._driver.stop(max(0.0, end - CLOSE_TIMEOUT - monotonic()))
         self._loaders.close()
@@ -547,7 +547,7 @@ class Runtime:
         self.connections.close()
         looking = self._discovery.stop(timeout)
         ended = self._join(max(0.0, end - monotonic()))
-        self.place.leave()
+        self.handle.leave()
         return ended and looking
 
     def _hand_over_outbox(self, timeout: float) -> None:

@@ -23,12 +23,12 @@ from meshcache.store.layout import count_segments
 from meshcache.transport.keys import derive_key
 from meshcache.transport.threads import is_patched
 
-__all__ = ["enter_host", "store_path"]
+__all__ = ["open_host_store", "store_path"]
 
 _SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - `secure` checks what is made there
 
 _log = logging.getLogger("meshcache.store")
-_told: set[str] = set()
+_logged_reasons: set[str] = set()
 
 
 def _name_store(config: Config, secret: str) -> str:
@@ -73,7 +73,7 @@ def _shared_memory() -> str | None:
     return None
 
 
-def enter_host(config: Config) -> StoreHandle:
+def open_host_store(config: Config) -> StoreHandle:
     """Attach to the host store, or fall back to a private one."""
     greenlets = is_patched("time")
     # Nodes that can never meet must not share a store either.
@@ -92,8 +92,8 @@ def enter_host(config: Config) -> StoreHandle:
                 segments=count_segments(config.max_bytes, config.max_value_bytes),
             )
         except StoreUnavailable as error:
-            if str(error) not in _told and not config.observer:
-                _told.add(str(error))
+            if str(error) not in _logged_reasons and not config.observer:
+                _logged_reasons.add(str(error))
                 _log.warning(
                     "no shared memory for this node, so it is a host of its own: %s",
                     error,

@@ -19,7 +19,7 @@ from weakref import WeakSet
 from meshcache.clock import monotonic
 from meshcache.config import Keywords
 from meshcache.nodes import Attached, Node
-from meshcache.runtime.default import stand_in
+from meshcache.runtime.default import override
 from meshcache.runtime.standalone import STANDALONE
 from meshcache.testing.isolated_runtime import Alone
 from meshcache.transport.threads import STACK_NAME
@@ -52,7 +52,7 @@ def isolated(**settings: Unpack[Keywords]) -> Iterator[Node]:
     node = Node(**wanted)
     node.make_runtime = Alone
     before = _threads()
-    with stand_in(node) as released:
+    with override(node) as released:
         _used.update(released)
         for region in _used:
             region.counters.reset()

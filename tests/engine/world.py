@@ -134,8 +134,8 @@ class _Runtime(Runtime):
         self.config = config = world.config
         self.near = Near(config.near_entries, config.near_bytes)
         self.max_key_bytes = config.max_key_bytes
-        self.place = world.places[seat.host]
-        self.store = store = self.place.store
+        self.handle = world.places[seat.host]
+        self.store = store = self.handle.store
         self.gets, self._writes = store.gets, store.writes
         self.generations, self.tags = store.shared.generations, store.shared.tags
         self.upstreams = seat.machine.upstreams

@@ -37,7 +37,7 @@ def remote(pair, name):
 
     made, _ = (node.cache(name).memoize(name=name, fill="owner")(load) for node in pair)
     for node in pair:
-        node._runtime.ask(GetTables())  # Waits for the earlier requests.
+        node._runtime.call(GetTables())  # Waits for the earlier requests.
     table, there = pair[0].table(), pair[1].me.node_id
     theirs = next(
         n

@@ -48,7 +48,7 @@ class Mesh:
             for node, function in zip(self.nodes, (one, two), strict=True)
         )
         for node in self.nodes:
-            node._runtime.ask(GetTables())  # It is told one thing after the other.
+            node._runtime.call(GetTables())  # It is told one thing after the other.
         return made
 
     def number_of(self, owner: int, function: Any, start: int = 0) -> int:
@@ -1134,7 +1134,7 @@ def test_a_function_on_a_node_that_a_callable_returns_is_shared(pair, name):
     caches = [meshcache.Cache(name, node=lambda n=n: n) for n in pair]
     made, far = (c.memoize(name=name, fill="owner")(where(c.node)[0]) for c in caches)
     far(mesh.number_of(1, far))
-    pair[1]._runtime.ask(GetTables())  # It is told one thing after the other.
+    pair[1]._runtime.call(GetTables())  # It is told one thing after the other.
 
     numbers = [mesh.number_of(1, made, 50 * start) for start in range(1, 11)]
     # The other node may be busy, and leave a load to its caller.

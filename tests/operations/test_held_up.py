@@ -20,7 +20,7 @@ def look_on(until):
             until(lambda: node.stats()["waited"])
             for _ in range(5):
                 time.advance(0.3)
-                node._runtime.loops.look()
+                node._runtime.loops.check_stalls()
 
         yield until_done
 

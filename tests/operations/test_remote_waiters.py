@@ -118,7 +118,7 @@ def test_a_waiter_reconnects_and_its_old_request_is_dropped(hosts, until):
 
 def test_a_retry_does_not_join_the_load_that_has_just_failed(hosts, monkeypatch):
     # The engine's one-way release never arrives, as if the retry always overtook it.
-    monkeypatch.setattr(hosts.caller._runtime, "finish", lambda *_: None)
+    monkeypatch.setattr(hosts.caller._runtime, "end_load", lambda *_: None)
     with pytest.raises(ZeroDivisionError):
         hosts.cache.get_or_load(hosts.key, lambda: 1 / 0)
 

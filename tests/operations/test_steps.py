@@ -11,7 +11,7 @@ import pytest
 
 from meshcache.errors import LoadTimeout
 from meshcache.operations.steps import CallLoader, arun, run
-from meshcache.runtime.chain import current, loading
+from meshcache.runtime.chain import current_chain, loading
 
 place = contextvars.ContextVar("place", default="outside")
 
@@ -64,8 +64,10 @@ def test_an_error_of_the_operation_itself_goes_to_its_caller(perform):
 def test_a_loader_knows_that_it_is_one_and_has_the_caller_s_context(perform):
     place.set("inside")
 
-    assert [((7,), "inside")] == perform(steps_of(lambda: (current(), place.get())))
-    assert () == current()
+    assert [((7,), "inside")] == perform(
+        steps_of(lambda: (current_chain(), place.get()))
+    )
+    assert () == current_chain()
 
 
 @pytest.mark.parametrize("chained", [StopIteration(3), StopIteration()])

@@ -162,7 +162,7 @@ def test_after_a_failure_its_key_rests_and_no_other(make, time):
 
 def test_a_key_whose_load_failed_elsewhere_rests_too(make):
     background = make()
-    background.failed(b"k")
+    background.record_failure(b"k")
 
     assert None is background.start(b"k", lambda: 1)
     assert 0 == background.stats()["failed"]
@@ -183,7 +183,7 @@ def test_what_rests_is_bounded(make):
     """With as many failures as there may be loads, all are tried again."""
     background = make(max_refreshes=2)
     for key in (b"a", b"b", b"c"):
-        background.failed(key)
+        background.record_failure(key)
 
     assert [False, False, True] == [
         background.is_backing_off(key) for key in (b"a", b"b", b"c")
@@ -260,10 +260,10 @@ def test_it_leaves_a_loop_that_was_stopped_and_never_cancelled_it(
     if closed:
         loop.close()
     for moment in (PING_AFTER, STALL_TIMEOUT):
-        loops.look()
+        loops.check_stalls()
         assert not refresh.done()
         time.advance(moment + 0.1)
-    loops.look()
+    loops.check_stalls()
 
     assert "fresh" == ended(refresh)
     assert 2 == len(seen)
@@ -281,7 +281,7 @@ def test_it_stays_with_a_loop_that_is_only_busy(make, time, loops, runner):
         refresh = background.start_task(b"k", lambda: asyncio.sleep(0, "fresh"))
         for _ in range(3):  # Something synchronous, while the I/O thread looks.
             time.advance(1)
-            loops.look()
+            loops.check_stalls()
         return await asyncio.wrap_future(refresh)
 
     assert "fresh" == runner.run(request())

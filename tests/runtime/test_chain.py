@@ -7,27 +7,27 @@ import contextvars
 
 import pytest
 
-from meshcache.runtime.chain import current, loading
+from meshcache.runtime.chain import current_chain, loading
 
 
 def test_nothing_is_loading_outside_of_loaders():
-    assert () == current()
+    assert () == current_chain()
 
 
 def test_a_loader_is_inside_of_those_around_it():
     with loading((1, 2)):
-        assert (1, 2) == current()
-        with loading((*current(), 3)):
-            assert (1, 2, 3) == current()
-        assert (1, 2) == current()
-    assert () == current()
+        assert (1, 2) == current_chain()
+        with loading((*current_chain(), 3)):
+            assert (1, 2, 3) == current_chain()
+        assert (1, 2) == current_chain()
+    assert () == current_chain()
 
 
 def test_an_error_ends_the_load_too():
     with pytest.raises(KeyError), loading((1,)):
         raise KeyError
 
-    assert () == current()
+    assert () == current_chain()
 
 
 def test_what_a_loader_leaves_behind_is_inside_of_it_only_while_it_runs():
@@ -35,18 +35,18 @@ def test_what_a_loader_leaves_behind_is_inside_of_it_only_while_it_runs():
         left = contextvars.copy_context()
         with loading((1, 2)):
             deeper = contextvars.copy_context()
-        assert (1,) == left.run(current)
+        assert (1,) == left.run(current_chain)
         # The link of 1 that the inner load made is closed with it.
-        assert () == deeper.run(current)
+        assert () == deeper.run(current_chain)
 
-    assert () == left.run(current)
+    assert () == left.run(current_chain)
 
 
 def test_the_chain_follows_tasks_and_threads():
     async def main():
         with loading((1,)):
-            task = asyncio.create_task(asyncio.to_thread(current))
+            task = asyncio.create_task(asyncio.to_thread(current_chain))
             return await task
 
     assert (1,) == asyncio.run(main())
-    assert () == current()
+    assert () == current_chain()

@@ -12,7 +12,7 @@ def test_each_counter_counts_for_itself():
     counters = ReadCounters()
     for times, tier in enumerate(TIERS, 1):
         for _ in range(times):
-            counters.at(tier)
+            counters.count(tier)
     counters.near()
     counters.loads()
     counters.raised()

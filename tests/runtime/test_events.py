@@ -10,7 +10,7 @@ import pytest
 
 from meshcache import Changed, Member, State
 from meshcache.model import NodeId
-from meshcache.runtime.events import QUEUE, Events
+from meshcache.runtime.events import MAX_QUEUED, Events
 
 
 def change(number: int) -> Changed:
@@ -23,7 +23,7 @@ def change(number: int) -> Changed:
 def events():
     made = Events()
     yield made
-    made.rest(until=monotonic() + 5)
+    made.wait_delivered(until=monotonic() + 5)
 
 
 def test_subscribers_are_told_in_order_on_a_thread_that_is_not_the_publishers(events):
@@ -31,7 +31,7 @@ def test_subscribers_are_told_in_order_on_a_thread_that_is_not_the_publishers(ev
     events.subscribe(lambda c: told.append((c, threading.get_ident())))
     for number in range(10):
         events.publish(change(number))
-    events.rest(until=monotonic() + 5)
+    events.wait_delivered(until=monotonic() + 5)
 
     assert [change(number) for number in range(10)] == [c for c, _ in told]
     assert threading.get_ident() not in {thread for _, thread in told}
@@ -50,16 +50,16 @@ def test_a_slow_subscriber_loses_the_oldest_and_delays_nobody(events, until):
     events.subscribe(quick.append)
     events.publish(change(0))
     assert entered.wait(10)
-    for number in range(1, QUEUE + 6):
+    for number in range(1, MAX_QUEUED + 6):
         events.publish(change(number))
         until(lambda n=number: len(quick) == n + 1)
 
     assert {"subscribers": 2, "dropped": 5, "failed": 0} == events.stats()
     gate.set()
-    until(lambda: len(slow) == QUEUE + 1)
+    until(lambda: len(slow) == MAX_QUEUED + 1)
 
     assert [change(0), change(6)] == slow[:2]
-    assert change(QUEUE + 5) == slow[-1]
+    assert change(MAX_QUEUED + 5) == slow[-1]
 
 
 def test_a_subscriber_that_raises_is_counted_and_told_the_next(events, caplog):
@@ -72,7 +72,7 @@ def test_a_subscriber_that_raises_is_counted_and_told_the_next(events, caplog):
     events.subscribe(fail)
     events.publish(change(1))
     events.publish(change(2))
-    events.rest(until=monotonic() + 5)
+    events.wait_delivered(until=monotonic() + 5)
 
     assert [change(1), change(2)] == told
     assert 2 == events.stats()["failed"]
@@ -84,7 +84,7 @@ def test_an_unsubscribed_callback_is_not_called_again_and_its_losses_stay_counte
 ):
     told, gate = [], threading.Event()
     unsubscribe = events.subscribe(lambda c: (told.append(c), gate.wait(10)))
-    for number in range(QUEUE + 3):
+    for number in range(MAX_QUEUED + 3):
         events.publish(change(number))
         if number == 0:
             until(lambda: told)
@@ -92,7 +92,7 @@ def test_an_unsubscribed_callback_is_not_called_again_and_its_losses_stay_counte
     unsubscribe()
     gate.set()
     events.publish(change(9))
-    events.rest(until=monotonic() + 5)
+    events.wait_delivered(until=monotonic() + 5)
 
     assert [change(0)] == told
     assert {"subscribers": 0, "dropped": 2, "failed": 0} == events.stats()

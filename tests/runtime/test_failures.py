@@ -17,7 +17,7 @@ from meshcache.runtime.failures import (
     MAX_TRACEBACK,
     error_of,
     failure_of,
-    known,
+    index_by_name,
 )
 from meshcache.wire.frames import FrameCodec
 from meshcache.wire.messages import Failed
@@ -60,8 +60,8 @@ def test_a_builtin_error_arrives_as_itself_with_its_arguments(kind, arguments):
 def test_a_failure_from_an_earlier_release_needs_a_listed_class():
     failure = sent(failure_of(raised(Mine("x", 7))))._replace(traceback="Traceback")
 
-    assert Mine is type(error_of(failure, known([Mine])))
-    other = error_of(failure, known([Unspeakable]))
+    assert Mine is type(error_of(failure, index_by_name([Mine])))
+    other = error_of(failure, index_by_name([Unspeakable]))
     assert LoadError is type(other)
     assert f"{__name__}:Mine" == other.type_name
     assert "('x', 7)" == other.remote_message
@@ -70,14 +70,14 @@ def test_a_failure_from_an_earlier_release_needs_a_listed_class():
 def test_what_is_listed_leaves_the_builtin_ones_known():
     failure = failure_of(raised(KeyError("k")))
 
-    assert KeyError is type(error_of(failure, known([Mine])))
+    assert KeyError is type(error_of(failure, index_by_name([Mine])))
     assert KeyError is type(error_of(failure, {}))
 
 
 @pytest.mark.parametrize("kind", [SystemExit, KeyboardInterrupt, GeneratorExit])
 def test_what_would_end_the_caller_s_thread_arrives_as_a_load_error(kind):
     assert LoadError is type(error_of(sent(failure_of(raised(kind(3))))))
-    assert {} == known([kind])
+    assert {} == index_by_name([kind])
 
 
 def test_an_error_with_arguments_that_cannot_travel_arrives_as_a_load_error():

@@ -10,7 +10,7 @@ import pytest
 
 from meshcache.config import Config
 from meshcache.engine.effects import RunLoader
-from meshcache.runtime.chain import current
+from meshcache.runtime.chain import current_chain
 from meshcache.runtime.loaders import CannotRun, Loaders
 from meshcache.runtime.loops import Loops
 from meshcache.testing import time_travel
@@ -57,7 +57,7 @@ def test_a_plain_loader_runs_on_a_thread_of_ours(make):
     loaders, ended = make()
 
     def work(key, args):
-        assert (b"key", b"args", (5, 7)) == (key, args, current())
+        assert (b"key", b"args", (5, 7)) == (key, args, current_chain())
         return threading.current_thread().name.encode()
 
     loaders.register(Fake(work))
@@ -151,7 +151,7 @@ def test_an_async_loader_runs_on_the_loop_it_belongs_to(make):
 
     async def work(key, args):
         await asyncio.sleep(0)
-        assert (b"key", b"args", (5, 7)) == (key, args, current())
+        assert (b"key", b"args", (5, 7)) == (key, args, current_chain())
         return b"value"
 
     async def main():
@@ -239,7 +239,7 @@ def test_a_loop_that_is_held_up_leaves_the_load_to_the_caller(make, begun):
             await started.wait()
         for _ in range(3):  # Something synchronous, while the I/O thread looks.
             time.advance(1)
-            loops.look()
+            loops.check_stalls()
         loaders.run(call(run=2))
         ends = ended(), ended()
         await asyncio.sleep(0.001)

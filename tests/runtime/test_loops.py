@@ -20,7 +20,7 @@ def look_for_long(loops, time):
     """Look as the I/O thread does, until every loop would have been given up."""
     for moment in (0, PING_AFTER, STALL_TIMEOUT):
         time.advance(moment + 0.01)
-        loops.look()
+        loops.check_stalls()
 
 
 def test_a_loop_that_turns_keeps_its_work(time, runner):
@@ -30,7 +30,7 @@ def test_a_loop_that_turns_keeps_its_work(time, runner):
         work = loops.begin(asyncio.get_running_loop(), lambda: given_up.append(1))
         for _ in range(20):
             time.advance(PING_AFTER + 0.01)
-            loops.look()
+            loops.check_stalls()
             await asyncio.sleep(0)
         return work.given_up
 
@@ -62,7 +62,7 @@ def test_work_that_nobody_wants_stays_until_somebody_does(time, runner):
         look_for_long(loops, time)
         before = work.given_up
         wanted.append(1)
-        loops.look()
+        loops.check_stalls()
         return before, work.given_up
 
     assert (False, True) == runner.run(main())
@@ -85,6 +85,6 @@ def test_a_loop_that_was_closed_is_known_at_once(time):
     work = loops.begin(loop, lambda: True)
     loop.close()
     time.advance(PING_AFTER + 0.01)
-    loops.look()
+    loops.check_stalls()
 
     assert work.given_up

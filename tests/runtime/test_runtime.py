@@ -99,7 +99,7 @@ def test_a_node_whose_store_was_removed_goes_on_with_a_new_one(
     until(lambda: node._runtime not in {first, None})
     users.set("k", "kept")
     assert "kept" == users.get("k")
-    assert node._runtime.place.is_current
+    assert node._runtime.handle.is_current
 
 
 def test_who_waits_for_peers_does_so_while_the_node_goes_on_with_another_store(
@@ -124,7 +124,7 @@ def test_a_node_that_is_outbid_goes_on_as_a_new_member(make_node, until):
     node = make_node()
     users = node.cache("c")
     first, member = node._runtime, node.me
-    first._tell(Outbid())
+    first._handle_event(Outbid())
 
     until(lambda: node._runtime not in {first, None})
     assert member.node_id != node.me.node_id

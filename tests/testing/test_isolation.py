@@ -11,7 +11,7 @@ import pytest
 import meshcache
 from meshcache import MISSING, Cache, LoadTimeout, NodeState, NotReady
 from meshcache.engine.ops import Closed, GetTables, Tables
-from meshcache.runtime.default import _default, stand_in
+from meshcache.runtime.default import _default, override
 from meshcache.testing import isolated
 
 users = Cache("isolated-users")
@@ -232,7 +232,7 @@ def test_a_task_that_waits_too_long_is_told(runner):
 
 def test_a_node_stands_in_for_the_default_one_for_a_while(make_node):
     real = make_node()
-    with stand_in(real):
+    with override(real):
         users.set("k", 1)
         assert real is meshcache.node()
 
@@ -298,6 +298,6 @@ def test_once_it_has_ended_it_answers_nothing():
     with isolated():
         users.set("k", 1)
         runtime = users.region.bind()
-        assert isinstance(runtime.ask(GetTables()), Tables)
+        assert isinstance(runtime.call(GetTables()), Tables)
 
-    assert isinstance(runtime.ask(GetTables()), Closed)
+    assert isinstance(runtime.call(GetTables()), Closed)

@@ -117,7 +117,7 @@ def test_without_being_asked_it_does_nothing(suite):
         def test_it(request):
             before = _default.node
             assert "meshcache_node" not in request._pyfuncitem.funcargs
-            assert not _default.stands_in
+            assert not _default.is_overridden
         """
     )
 

@@ -29,7 +29,7 @@ def moving(request):
     if request.param == "real":
         make_node = request.getfixturevalue("make_node")
         node = make_node()
-        with default.stand_in(node), time_travel() as moved:
+        with default.override(node), time_travel() as moved:
             yield moved
     else:
         with isolated(), time_travel() as moved:

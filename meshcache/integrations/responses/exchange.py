@@ -44,7 +44,12 @@ from meshcache.integrations.responses.rules import (
     list_values,
     normalize_headers,
 )
-from meshcache.runtime.chain import current, inherit_tags, loading, must_skip_store
+from meshcache.runtime.chain import (
+    current_chain,
+    inherit_tags,
+    loading,
+    must_skip_store,
+)
 
 __all__ = ["MAX_BODY", "Exchange", "Permit", "Site", "SkipEndpoint", "current_exchange"]
 
@@ -106,7 +111,7 @@ class Exchange:
         self._send = send
         self._unrouted_scope = _copy_scope(scope)
         self._began = _now()
-        self._load = loading(current(), cache=site.pages.name)
+        self._load = loading(current_chain(), cache=site.pages.name)
         self._permit: Permit | None = None
         self._is_replay = False
         self._session_was_read = False
