@@ -18,10 +18,10 @@ from meshcache.wire.requests import (
     READ_WAIT,
     Item,
     Request,
-    answer,
     check_key,
     decode_load,
     decode_write,
+    encode_reply,
 )
 
 __all__ = ["Dispatcher"]
@@ -61,7 +61,9 @@ class Dispatcher:
     def reply(self, route: Route, number: int, items: Sequence[Item]) -> None:
         """Send the reply to request *number*."""
         core = self._core
-        core.out.append(Respond(route, number, answer(number, core.me.epoch, items)))
+        core.out.append(
+            Respond(route, number, encode_reply(number, core.me.epoch, items))
+        )
 
     def keep_alive(self, route: Route, numbers: Sequence[int]) -> None:
         """Extend the deadlines of requests that wait for a load."""

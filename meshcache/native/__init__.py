@@ -93,10 +93,10 @@ answer: Final = _twin("answer")
 """Answers a read request from compiled segments."""
 
 request: Final = _twin("request")
-"""Makes a request to another host: `wire.requests.request`."""
+"""Makes a request to another host: `wire.requests.encode_request`."""
 
 parse: Final = _twin("parse")
-"""Parses the answer of another host: `wire.requests.parse`."""
+"""Parses the answer of another host: `wire.requests.parse_reply`."""
 
 take: Final = _twin("take")
 """Decodes the values in such an answer: `operations.lookups.decode_plain_items`."""

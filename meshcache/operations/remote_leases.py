@@ -56,12 +56,12 @@ from meshcache.wire.requests import (
     TAKE,
     TIMED_OUT,
     Item,
+    decode_lease,
+    encode_fill,
+    encode_lease,
     encode_loader,
-    fill,
-    lease_bytes,
-    lease_of,
-    terms,
-    want,
+    encode_terms,
+    encode_want,
 )
 
 __all__ = [
@@ -90,8 +90,8 @@ def acquire_remote(runtime: Runtime, op: LoadKey, until: float) -> Steps[Acquire
     upstream, first = find_upstream(runtime, op.hashed), None
     if upstream is not None and not op.loader and not runtime.recovery.pending:
         # The first attempt nearly always succeeds, and needs none of a batch's lists.
-        header = terms(runtime.me.node_id, op.timeout, op.tags)
-        part = PeerRequest(upstream, TAKE, (header, want(op.key, op.newer_than)))
+        header = encode_terms(runtime.me.node_id, op.timeout, op.tags)
+        part = PeerRequest(upstream, TAKE, (header, encode_want(op.key, op.newer_than)))
         stamp = make_stamp(runtime, op.hashed)
         deadline = monotonic() + runtime.config.request_timeout
         (items,) = yield SendRequests([part], deadline)
@@ -110,7 +110,9 @@ def try_acquire_remote(
     newer_than: Sequence[int],
 ) -> Steps[list[ReadResult | Granted | Busy]]:
     """Return each key's value, a lease for *seconds*, or `Busy` instead of waiting."""
-    call = _Take(runtime, keys, terms(runtime.me.node_id, seconds, tags), newer_than)
+    call = _Take(
+        runtime, keys, encode_terms(runtime.me.node_id, seconds, tags), newer_than
+    )
     try:
         return (yield from call.look_up(call.read_replicas()))
     except BaseException:
@@ -135,7 +137,9 @@ def fill_remote(
     upstream = runtime.upstreams.by_host.get(home_of(granted.store))
     if upstream is None or granted.lease is None:
         return False
-    part = PeerRequest(upstream, FILL, (fill(granted.lease, seconds), key, value))
+    part = PeerRequest(
+        upstream, FILL, (encode_fill(granted.lease, seconds), key, value)
+    )
     (items,) = yield SendRequests([part], monotonic() + runtime.config.request_timeout)
     return bool(items)
 
@@ -148,7 +152,9 @@ def fail_remote(
     for granted, key in leases[: MAX_STRINGS - 1]:
         upstream = runtime.upstreams.by_host.get(home_of(granted.store))
         if upstream and upstream.peer.member.revision and granted.lease:
-            by_upstream.setdefault(upstream, {})[key] = lease_bytes(granted.lease) + key
+            by_upstream.setdefault(upstream, {})[key] = (
+                encode_lease(granted.lease) + key
+            )
     parts = [
         PeerRequest(upstream, FAIL, [encode_failure(failure), *strings.values()])
         for upstream, strings in by_upstream.items()
@@ -168,7 +174,7 @@ def _decode_grant(runtime: Runtime, stamp: Stamp, item: Item) -> ReadResult | Gr
 
 
 def _decode_lease(stamp: Stamp, item: Item) -> Granted:
-    lease = lease_of(item[1])
+    lease = decode_lease(item[1])
     return UNSHARED_LOAD if lease is None else Granted(lease, item[2], Tier.FILL, stamp)
 
 
@@ -189,7 +195,7 @@ def _decode_load(stamp: Stamp, item: Item) -> Acquired:
 
 class _LeaseCall(Lookup[Granted | Other]):
     def encode(self, indexes: list[int], keys: list[bytes]) -> list[bytes]:
-        return [*map(want, keys, map(self.newer_than.__getitem__, indexes))]
+        return [*map(encode_want, keys, map(self.newer_than.__getitem__, indexes))]
 
     def can_wait_for_owner(self, index: int) -> bool:
         # Loading is quicker than waiting for the successor of a dead owner.
@@ -266,12 +272,12 @@ class _Load(_LeaseCall[LoadFailed | TimedOut | OwnerChanged]):
             return PeerRequest(upstream, READ, [op.key])
         if self.kind == TAKE:
             return PeerRequest(
-                upstream, TAKE, [terms(caller, op.timeout, op.tags), *strings]
+                upstream, TAKE, [encode_terms(caller, op.timeout, op.tags), *strings]
             )
         runner, home = self._runner, upstream.peer.member.home
         if runner is not None and not runner.gone and runner.peer.member.home == home:
             upstream, runner.used = runner, True
-        header = terms(caller, max(0.001, self._until - self._sent_at), op.tags)
+        header = encode_terms(caller, max(0.001, self._until - self._sent_at), op.tags)
         loader = encode_loader(op.loader, op.loader_version)
         return PeerRequest(
             upstream, LOAD, [header, *strings, loader, op.args], self._until

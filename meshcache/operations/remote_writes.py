@@ -55,7 +55,9 @@ def write_remote(
     first, hashed = None, keys[0][1]
     if len(items) == 1 and (upstream := find_upstream(runtime, hashed)):
         # The first attempt nearly always succeeds, and needs none of a batch's lists.
-        part = PeerRequest(upstream, WRITE, [_VERBS[verb], requests.change(items[0])])
+        part = PeerRequest(
+            upstream, WRITE, [_VERBS[verb], requests.encode_change(items[0])]
+        )
         deadline = monotonic() + runtime.config.request_timeout
         (reply,) = yield SendRequests([part], deadline)
         if reply and (result := _RESULTS.get(reply[0][0])):
@@ -89,7 +91,7 @@ class _Write(RemoteCall[WriteResult | Unreached]):
         self._patient = patient
 
     def encode(self, indexes: list[int], keys: list[bytes]) -> list[bytes]:
-        return [*map(requests.change, map(self._items.__getitem__, indexes))]
+        return [*map(requests.encode_change, map(self._items.__getitem__, indexes))]
 
     def build_request(self, upstream: Upstream, strings: list[bytes]) -> PeerRequest:
         return PeerRequest(upstream, self.kind, [_VERBS[self._verb], *strings])

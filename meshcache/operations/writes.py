@@ -54,7 +54,7 @@ from meshcache.store.layout import Shared
 from meshcache.store.recovery.log import Progress
 from meshcache.store.segment import LEFT, REMOVED
 from meshcache.store.store import Stuck
-from meshcache.wire.fields import MAX_UNTAGGED, ttl_of
+from meshcache.wire.fields import MAX_INVALIDATED_TAGS, ttl_of
 from meshcache.wire.messages import Item, Status, Verb, When
 from meshcache.wire.recovery import Invalidation, Scope
 
@@ -206,9 +206,10 @@ def invalidate_tags(
     if runtime is None:
         _check_disabled(region, "invalidate_tags")
         return
-    if len(names) > MAX_UNTAGGED:
+    if len(names) > MAX_INVALIDATED_TAGS:
         raise ConfigError(
-            f"{len(names)} tags are over the {MAX_UNTAGGED} of one call; make several"
+            f"{len(names)} tags are over the {MAX_INVALIDATED_TAGS} of one call; "
+            "make several"
         )
     if not names:
         return

@@ -49,7 +49,7 @@ from meshcache.transport.zeromq import ZmqTransport
 from meshcache.wire.frames import REFUSAL, FrameCodec
 from meshcache.wire.messages import CONTROL, Message, Publish, WrongCluster
 from meshcache.wire.outgoing import Route
-from meshcache.wire.requests import WAITING_KINDS, request_of
+from meshcache.wire.requests import WAITING_KINDS, decode_request
 
 __all__ = ["Driver", "EventCallback", "Post"]
 
@@ -243,7 +243,7 @@ class Driver:
 
     def _handle_frame(self, arrival: Arrival) -> None:
         frame = arrival.frame
-        if frame and frame[0] in WAITING_KINDS and (request := request_of(frame)):
+        if frame and frame[0] in WAITING_KINDS and (request := decode_request(frame)):
             self._apply_effects(self._engine.serve(request, arrival.route, monotonic()))
             return
         try:

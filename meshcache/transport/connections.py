@@ -42,8 +42,8 @@ from meshcache.wire.requests import (
     U32_MAX,
     WRITING_KINDS,
     Item,
-    parse,
-    request,
+    encode_request,
+    parse_reply,
     status_item,
 )
 
@@ -149,7 +149,7 @@ class Connections:
         self, part: PeerRequest, deadline: float
     ) -> tuple[PeerRequest, TcpSocket | None, int]:
         number, address = next(self._numbers) & U32_MAX, part.upstream.address
-        frame = request(part.kind, number, part.upstream.epoch, part.strings)
+        frame = encode_request(part.kind, number, part.upstream.epoch, part.strings)
         is_new = False
         while not is_new:
             is_new = not self._idle.get(address)
@@ -195,7 +195,7 @@ class Connections:
         upstream, pause = part.upstream, GREENLET_POLL_INTERVAL
         while True:
             try:
-                reply = parse(socket.recv(self._greenlets))
+                reply = parse_reply(socket.recv(self._greenlets))
             except BlockingIOError:
                 is_stopping = self._closed and part.kind == LOAD
                 if upstream.gone or is_stopping or monotonic() >= deadline:

@@ -24,8 +24,8 @@ from meshcache.wire.requests import (
     U32_MAX,
     WRITING_KINDS,
     Item,
-    parse,
-    request,
+    encode_request,
+    parse_reply,
 )
 
 if TYPE_CHECKING:
@@ -158,7 +158,7 @@ class Stream:
         number = next(self._numbers) & U32_MAX
         part, _, future = sent.waiters[0]
         strings = list(sent.keys) or part.strings
-        frame = request(part.kind, number, part.upstream.epoch, strings)
+        frame = encode_request(part.kind, number, part.upstream.epoch, strings)
         try:
             self._socket.channel.send(frame, 1)
         except OSError:  # The connection was already broken, so nothing was executed.
@@ -175,7 +175,7 @@ class Stream:
         more, woken = True, 0
         while more and not self.closed:
             try:
-                reply = parse(self._socket.recv(1))
+                reply = parse_reply(self._socket.recv(1))
             except BlockingIOError:
                 return
             except OSError:

@@ -35,7 +35,7 @@ from meshcache.wire import relay
 from meshcache.wire.frames import FrameCodec
 from meshcache.wire.messages import Cancel
 from meshcache.wire.outgoing import Route
-from meshcache.wire.requests import answer, head_of
+from meshcache.wire.requests import decode_head, encode_reply
 
 __all__ = ["Arrival", "Plane", "Traffic", "ZmqTransport"]
 
@@ -132,9 +132,9 @@ class ZmqTransport:
         reply = self._answer(connection, frame)
         if reply is not None:
             return reply
-        head = head_of(frame)
+        head = decode_head(frame)
         if head is not None and len(self._from_tcp) >= self.data.hwm:
-            return answer(*head[1:], ())  # The caller retries after a delay.
+            return encode_reply(*head[1:], ())  # The caller retries after a delay.
         self._queue_for_engine(connection, frame)
         return None
 

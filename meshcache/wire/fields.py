@@ -12,9 +12,9 @@ from meshcache.model import Member
 
 __all__ = [
     "I64",
+    "MAX_INVALIDATED_TAGS",
     "MAX_ITEMS",
     "MAX_TAGS",
-    "MAX_UNTAGGED",
     "MAX_UPDATES",
     "NO_EXPIRY",
     "U8",
@@ -42,7 +42,7 @@ MAX_UPDATES: Final = 1024
 MAX_ITEMS: Final = 100_000
 MAX_TAGS: Final = 16
 """The maximum number of tags on one value."""
-MAX_UNTAGGED: Final = 4096
+MAX_INVALIDATED_TAGS: Final = 4096
 """The maximum number of tags that one message invalidates."""
 
 

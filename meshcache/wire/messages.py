@@ -44,8 +44,8 @@ from meshcache.hashing import PARTITIONS
 from meshcache.model import Member
 from meshcache.wire.fields import (
     I64,
+    MAX_INVALIDATED_TAGS,
     MAX_ITEMS,
-    MAX_UNTAGGED,
     MAX_UPDATES,
     U32,
     U64,
@@ -368,7 +368,7 @@ class InvalidateTags(NamedTuple):
     rid: U64
     epoch: U64
     budget_ms: U32
-    tags: Annotated[tuple[U64, ...], Bound(1, MAX_UNTAGGED)]
+    tags: Annotated[tuple[U64, ...], Bound(1, MAX_INVALIDATED_TAGS)]
 
 
 class GetTableEpoch(NamedTuple):

@@ -10,7 +10,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Annotated, Any, Final, NamedTuple, TypeAlias
 
-from meshcache.wire.fields import MAX_ITEMS, MAX_UNTAGGED, U64, Blob, Bound, Key
+from meshcache.wire.fields import MAX_INVALIDATED_TAGS, MAX_ITEMS, U64, Blob, Bound, Key
 from meshcache.wire.handover import PartitionSet
 
 __all__ = [
@@ -71,7 +71,7 @@ class Invalidation(NamedTuple):
     id: U64
     scope: Scope
     name: Annotated[bytes, Bound(0, 65_536)] = b""
-    numbers: Annotated[tuple[U64, ...], Bound(0, MAX_UNTAGGED)] = ()
+    numbers: Annotated[tuple[U64, ...], Bound(0, MAX_INVALIDATED_TAGS)] = ()
 
 
 class ApplyInvalidations(NamedTuple):

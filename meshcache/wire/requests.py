@@ -77,28 +77,28 @@ __all__ = [
     "LoadSpec",
     "Request",
     "Terms",
-    "answer",
-    "answer_of",
-    "change",
-    "change_of",
     "check_key",
+    "decode_change",
+    "decode_fill",
+    "decode_head",
+    "decode_lease",
     "decode_leased_key",
     "decode_load",
+    "decode_reply",
+    "decode_request",
+    "decode_terms",
+    "decode_want",
     "decode_write",
+    "encode_change",
+    "encode_fill",
+    "encode_lease",
     "encode_loader",
-    "fill",
-    "fill_of",
-    "head_of",
-    "lease_bytes",
-    "lease_of",
-    "parse",
-    "request",
-    "request_of",
+    "encode_reply",
+    "encode_request",
+    "encode_terms",
+    "encode_want",
+    "parse_reply",
     "status_item",
-    "terms",
-    "terms_of",
-    "want",
-    "want_of",
 ]
 
 READ: Final = 1
@@ -147,7 +147,7 @@ MAX_SECONDS: Final = 86_400.0
 """The maximum duration of a lease."""
 
 WANT_BYTES: Final = 8
-"""The size of a `want` without its key."""
+"""The size of a want without its key."""
 
 _HEAD: Final = Struct("<BxHIQ")
 _LENGTH: Final = Struct("<I")
@@ -198,7 +198,9 @@ class LoadSpec(NamedTuple):
 
 
 @native.request
-def request(kind: int, number: int, epoch: int, strings: Sequence[bytes]) -> bytes:
+def encode_request(
+    kind: int, number: int, epoch: int, strings: Sequence[bytes]
+) -> bytes:
     """Return a request, of at most `MAX_STRINGS` strings."""
     parts = [_HEAD.pack(kind, len(strings), number, epoch)]
     for string in strings:
@@ -206,7 +208,7 @@ def request(kind: int, number: int, epoch: int, strings: Sequence[bytes]) -> byt
     return b"".join(parts)
 
 
-def head_of(frame: bytes) -> tuple[int, int, int] | None:
+def decode_head(frame: bytes) -> tuple[int, int, int] | None:
     """Return a request's kind, number and epoch; None if *frame* is malformed."""
     if len(frame) < _HEAD.size or not READ <= frame[0] <= FAIL:
         return None
@@ -214,7 +216,7 @@ def head_of(frame: bytes) -> tuple[int, int, int] | None:
     return kind, number, epoch
 
 
-def request_of(frame: bytes) -> Request | None:
+def decode_request(frame: bytes) -> Request | None:
     """Decode a request; return None if *frame* is malformed."""
     try:
         kind, count, number, epoch = _HEAD.unpack_from(frame)
@@ -230,7 +232,7 @@ def request_of(frame: bytes) -> Request | None:
     return Request(kind, number, epoch, strings)
 
 
-def answer(number: int, epoch: int, items: Iterable[Item]) -> bytes:
+def encode_reply(number: int, epoch: int, items: Iterable[Item]) -> bytes:
     """Return the answer to request *number*."""
     parts = [b""]
     for status, value, version, generation, seconds in items:
@@ -239,14 +241,14 @@ def answer(number: int, epoch: int, items: Iterable[Item]) -> bytes:
     return b"".join(parts)
 
 
-def answer_of(frame: bytes) -> Answer | None:
+def decode_reply(frame: bytes) -> Answer | None:
     """Decode a reply; return None if *frame* is malformed."""
-    found = parse(frame)
+    found = parse_reply(frame)
     return None if found is None else Answer(*found)
 
 
 @native.parse
-def parse(frame: bytes) -> tuple[int, int, Sequence[Item]] | None:
+def parse_reply(frame: bytes) -> tuple[int, int, Sequence[Item]] | None:
     """Return the fields of an `Answer`."""
     try:
         _, count, number, epoch = _HEAD.unpack_from(frame)
@@ -262,13 +264,13 @@ def parse(frame: bytes) -> tuple[int, int, Sequence[Item]] | None:
     return (number, epoch, items) if at == len(frame) else None
 
 
-def terms(caller: bytes, seconds: float, tags: Sequence[int]) -> bytes:
+def encode_terms(caller: bytes, seconds: float, tags: Sequence[int]) -> bytes:
     """Return the first string of a `TAKE`."""
     return _TERMS.pack(caller, seconds) + b"".join(map(_WORD.pack, tags))
 
 
-def terms_of(string: bytes) -> Terms:
-    """Decode the output of `terms`; raise struct.error or ValueError if malformed."""
+def decode_terms(string: bytes) -> Terms:
+    """Decode the terms of a lease; raise struct.error or ValueError if malformed."""
     caller, seconds = _TERMS.unpack_from(string)
     if not 0 <= seconds <= MAX_SECONDS:
         raise ValueError("a lease lasts at most a day")
@@ -276,47 +278,47 @@ def terms_of(string: bytes) -> Terms:
     return Terms(caller, seconds, tags)
 
 
-def want(key: bytes, newer_than: int) -> bytes:
+def encode_want(key: bytes, newer_than: int) -> bytes:
     """Encode one key of a `TAKE`."""
     return _WORD.pack(newer_than) + key
 
 
-def want_of(string: bytes) -> tuple[int, bytes]:
-    """Decode a `want` into the rejected version and the key; raises as `terms_of`."""
+def decode_want(string: bytes) -> tuple[int, bytes]:
+    """Decode a want into its version and its key; raises as `decode_terms`."""
     return _WORD.unpack_from(string)[0], string[_WORD.size :]
 
 
-def lease_bytes(lease: Lease) -> bytes:
+def encode_lease(lease: Lease) -> bytes:
     """Encode a lease for a `LEASED` item."""
     return _LEASE.pack(*lease)
 
 
-def lease_of(string: bytes) -> Lease | None:
+def decode_lease(string: bytes) -> Lease | None:
     """Decode a lease; return None if it is malformed."""
     return Lease(*_LEASE.unpack(string)) if len(string) == _LEASE.size else None
 
 
-def fill(lease: Lease, seconds: float) -> bytes:
+def encode_fill(lease: Lease, seconds: float) -> bytes:
     """Return the first string of a `FILL`; for 0 seconds the value is not kept."""
     return _FILL.pack(*lease, seconds)
 
 
-def fill_of(string: bytes) -> tuple[Lease, float]:
-    """Decode the output of `fill`; raises as `terms_of`."""
+def decode_fill(string: bytes) -> tuple[Lease, float]:
+    """Decode the output of `encode_fill`; raises as `decode_terms`."""
     *lease, seconds = _FILL.unpack(string)
     if not seconds >= 0:
         raise ValueError("invalid TTL")
     return Lease(*lease), seconds
 
 
-def change(item: Change) -> bytes:
+def encode_change(item: Change) -> bytes:
     """Encode one item of a `WRITE`."""
     key, value, ttl_ms, delta, when = item
     return _CHANGE.pack(ttl_ms, delta, when, len(key)) + key + value
 
 
-def change_of(string: bytes) -> Change:
-    """Decode the output of `change`; raises as `terms_of`."""
+def decode_change(string: bytes) -> Change:
+    """Decode the output of `encode_change`; raises as `decode_terms`."""
     ttl_ms, delta, when, length = _CHANGE.unpack_from(string)
     end = _CHANGE.size + length
     if not length or end > len(string):
@@ -337,9 +339,9 @@ def check_key(key: bytes) -> bytes:
 
 
 def decode_write(strings: Sequence[bytes]) -> tuple[Verb, list[Change]]:
-    """Decode the strings of a `WRITE`; raises as `terms_of`."""
+    """Decode the strings of a `WRITE`; raises as `decode_terms`."""
     (verb,), *changes = strings
-    return Verb(verb), [*map(change_of, changes)]
+    return Verb(verb), [*map(decode_change, changes)]
 
 
 def encode_loader(name: str, version: int) -> bytes:
@@ -348,13 +350,13 @@ def encode_loader(name: str, version: int) -> bytes:
 
 
 def decode_load(strings: Sequence[bytes]) -> LoadSpec:
-    """Decode the strings of a `LOAD`; raises as `terms_of`."""
+    """Decode the strings of a `LOAD`; raises as `decode_terms`."""
     header, wanted, loader, args = strings
-    newer_than, key = want_of(wanted)
+    newer_than, key = decode_want(wanted)
     name = LoaderName(loader[_LENGTH.size :].decode(), *_LENGTH.unpack_from(loader))
-    return LoadSpec(terms_of(header), newer_than, check_key(key), name, args)
+    return LoadSpec(decode_terms(header), newer_than, check_key(key), name, args)
 
 
 def decode_leased_key(string: bytes) -> tuple[Lease, bytes]:
-    """Decode a further string of a `FAIL`; raises as `terms_of`."""
+    """Decode a further string of a `FAIL`; raises as `decode_terms`."""
     return Lease(*_LEASE.unpack_from(string)), check_key(string[_LEASE.size :])

@@ -19,7 +19,7 @@ from meshcache.store.partitions import State, state_of, unpack
 from meshcache.store.recovery.state import RecoveryState
 from meshcache.wire.messages import Status, Verb, When
 from meshcache.wire.replication import OpenStream
-from meshcache.wire.requests import AWAY, READ, READ_WAIT, answer_of, request
+from meshcache.wire.requests import AWAY, READ, READ_WAIT, decode_reply, encode_request
 
 KEYS = [b"c\0%d" % number for number in range(300)]
 
@@ -162,8 +162,8 @@ def test_who_does_not_hold_a_partition_says_who_does(world, slow_handover):
 
     def holder(index, key):
         engine = mesh.simulator.seats[index].machine
-        asked = request(READ, 1, engine.me.epoch, [key])
-        (item,) = answer_of(engine.request_handler.answer(b"", asked, 0)).items
+        asked = encode_request(READ, 1, engine.me.epoch, [key])
+        (item,) = decode_reply(engine.request_handler.answer(b"", asked, 0)).items
         hosts = {p.store.shared.host: host for host, p in mesh.places.items()}
         return hosts.get(item[2]) if item[0] == AWAY else "itself"
 

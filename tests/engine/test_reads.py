@@ -22,13 +22,13 @@ from meshcache.wire.requests import (
     READ,
     TAKE,
     WRITE,
-    answer_of,
-    change,
-    fill,
-    lease_of,
-    request,
-    terms,
-    want,
+    decode_lease,
+    decode_reply,
+    encode_change,
+    encode_fill,
+    encode_request,
+    encode_terms,
+    encode_want,
 )
 from tests.native.office import Office
 
@@ -51,24 +51,24 @@ class Host:
     def ask(self, kind, *strings, by=b"one", epoch=None):
         self.number += 1
         meant = self.runtime.me.epoch if epoch is None else epoch
-        frame = request(kind, self.number, meant, strings)
+        frame = encode_request(kind, self.number, meant, strings)
         came = self.office and self.office.ask(frame, by)
-        found = answer_of(
+        found = decode_reply(
             came or self.engine.request_handler.answer(by, frame, monotonic())
         )
         assert (self.number, self.runtime.me.epoch) == found[:2]
         return found.items
 
     def take(self, caller=CALLER, key=KEY, newer_than=0, **how):
-        asked = terms(caller, 60.0, ()), want(key, newer_than)
+        asked = encode_terms(caller, 60.0, ()), encode_want(key, newer_than)
         (item,) = self.ask(TAKE, *asked, **how)
         return item[0], item[1]
 
     def fill(self, leased, value, seconds=60.0):
-        return self.ask(FILL, fill(lease_of(leased), seconds), KEY, value)
+        return self.ask(FILL, encode_fill(decode_lease(leased), seconds), KEY, value)
 
     def write(self, verb, *items):
-        asked = self.ask(WRITE, bytes((verb,)), *map(change, items))
+        asked = self.ask(WRITE, bytes((verb,)), *map(encode_change, items))
         return [(Status(status), number) for status, number, *_ in asked]
 
     def read(self, key=KEY):
@@ -238,12 +238,17 @@ def test_what_was_meant_for_another_process_is_not_answered(host):
 
 @pytest.mark.parametrize(
     "strings",
-    [(), (b"short",), (fill(Lease(2**40, 1, 1), 1.0), KEY, b"v"), (b"", b"", b"", b"")],
+    [
+        (),
+        (b"short",),
+        (encode_fill(Lease(2**40, 1, 1), 1.0), KEY, b"v"),
+        (b"", b"", b"", b""),
+    ],
 )
 def test_garbage_changes_nothing(host, strings):
     for kind in (TAKE, FILL, WRITE):
-        frame = request(kind, 1, host.runtime.me.epoch, strings)
+        frame = encode_request(kind, 1, host.runtime.me.epoch, strings)
         found = host.engine.request_handler.answer(b"one", frame, monotonic())
-        assert found is None or not len(answer_of(found).items)
+        assert found is None or not len(decode_reply(found).items)
 
     assert (MISS, b"") == host.read()

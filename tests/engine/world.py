@@ -49,9 +49,9 @@ from meshcache.wire.messages import Cancel, Item, Verb, When
 from meshcache.wire.requests import (
     LEASING_KINDS,
     PENDING,
-    answer_of,
-    request,
-    request_of,
+    decode_reply,
+    decode_request,
+    encode_request,
 )
 
 EPOCH_NS: Final = 1_700_000_000_000_000_000
@@ -484,7 +484,7 @@ class World:
 
         self.requests[part.kind] += 1
         self._waiting[number] = receive
-        frame = request(part.kind, number, upstream.epoch, part.strings)
+        frame = encode_request(part.kind, number, upstream.epoch, part.strings)
         network.send_direct(seat.name, server.name, frame, simulator.now)
         self._later(seat, POLL_INTERVAL, check_timeout)
 
@@ -498,7 +498,7 @@ class World:
         elif isinstance(effect, Arrival) and effect.message[0]:
             self._serve(seat, effect.message, effect.route)
         elif isinstance(effect, Arrival):
-            answer = answer_of(effect.message)
+            answer = decode_reply(effect.message)
             kept_alive = [item[2] for item in answer.items if item[0] == PENDING]
             for number in kept_alive or [answer.number]:
                 if number in self._waiting:
@@ -508,7 +508,7 @@ class World:
         engine, now, simulator = seat.machine, self._now(seat), self.simulator
         reply = engine.request_handler.answer(route, frame, now)
         if reply is None:
-            self._apply(seat, engine.serve(request_of(frame), route, now))
+            self._apply(seat, engine.serve(decode_request(frame), route, now))
         else:
             simulator.network.send_direct(seat.name, route.owner, reply, simulator.now)
 

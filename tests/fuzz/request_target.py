@@ -71,15 +71,15 @@ def serve_request(frame, *, compiled):
     compare_twins(
         serve_read, place.store.segments, place.store.shared, frame, EPOCH, now, 99
     )
-    request = r.request_of(frame)
+    request = r.decode_request(frame)
     reply = office.ask(frame, b"route") if compiled and office else None
     assert reply is None or request is not None
     replies = [reply or engine.request_handler.answer(b"route", frame, now)]
     if replies == [None] and request and request.kind in r.WAITING_KINDS:
         effects = engine.serve(request, b"route", now)
         replies = [effect.frame for effect in effects if isinstance(effect, Respond)]
-    for number, epoch, items in map(r.parse, filter(None, replies)):
-        assert (number, epoch) == (r.head_of(frame)[1], EPOCH)
+    for number, epoch, items in map(r.parse_reply, filter(None, replies)):
+        assert (number, epoch) == (r.decode_head(frame)[1], EPOCH)
         assert len(items) <= (len(request.strings) if request else 0)
     engine.tick(now)
     for waiter in [*engine._loads._open][:-4]:
@@ -87,7 +87,10 @@ def serve_request(frame, *, compiled):
 
 
 def parse_reply(frame):
-    reply, pure = r.parse(frame), getattr(r.parse, "__wrapped__", r.parse)(frame)
+    reply, pure = (
+        r.parse_reply(frame),
+        getattr(r.parse_reply, "__wrapped__", r.parse_reply)(frame),
+    )
     assert repr(reply and (*reply[:2], [*reply[2]])) == repr(pure)
     if reply is not None:
         items, indexes = reply[2], [*range(len(reply[2]))]
@@ -150,23 +153,23 @@ def run(data: bytes) -> None:
 def seeds() -> list[bytes]:
     """Return valid inputs of each kind."""
     key, cold, lease = b"c\0key", b"c\0cold", m.Lease(0, 1, 2**57)
-    terms, item = r.terms(b"caller", 0.05, (5,)), m.Item(key, b"\x7f", 9000, 1)
-    changes = [r.change(item), r.change(item._replace(when=m.When.SAME))]
+    terms, item = r.encode_terms(b"caller", 0.05, (5,)), m.Item(key, b"\x7f", 9000, 1)
+    changes = [r.encode_change(item), r.encode_change(item._replace(when=m.When.SAME))]
     failure = Failure("KeyError", "message", "traceback", b"")
     bodies = [
-        (r.FAIL, [encode_failure(failure), r.lease_bytes(lease) + cold]),
+        (r.FAIL, [encode_failure(failure), r.encode_lease(lease) + cold]),
         *((kind, [key, cold]) for kind in (r.READ, r.READ_WAIT, r.READ_BACKUP)),
         *((r.WRITE, [bytes([verb]), *changes]) for verb in m.Verb),
-        (r.WRITE, [b"\0", r.change(item._replace(when=m.When.PROGRAM))]),
+        (r.WRITE, [b"\0", r.encode_change(item._replace(when=m.When.PROGRAM))]),
         (r.WRITE_WAIT, [b"\0", *changes]),
-        (r.TAKE, [terms, r.want(key, 0), r.want(cold, 1)]),
-        (r.LOAD, [terms, r.want(cold, 0), r.encode_loader("f", 1), b""]),
-        (r.FILL, [r.fill(lease, 1.0), cold, b"value"]),
+        (r.TAKE, [terms, r.encode_want(key, 0), r.encode_want(cold, 1)]),
+        (r.LOAD, [terms, r.encode_want(cold, 0), r.encode_loader("f", 1), b""]),
+        (r.FILL, [r.encode_fill(lease, 1.0), cold, b"value"]),
     ]
-    frames = [r.request(kind, 1, EPOCH, strings) for kind, strings in bodies]
+    frames = [r.encode_request(kind, 1, EPOCH, strings) for kind, strings in bodies]
     items = [
         r.status_item(r.HIT, NUMBERS.encode({"a": [1, 2.5, "b"]})),
-        r.status_item(r.LEASED, r.lease_bytes(lease)),
+        r.status_item(r.LEASED, r.encode_lease(lease)),
         r.status_item(r.FAILED, encode_failure(failure)),
     ]
     messages = [
@@ -179,7 +182,7 @@ def seeds() -> list[bytes]:
     ]
     return [
         *(mode + frame for mode in (b"\0", b"\1") for frame in frames),
-        *(b"\2" + r.answer(1, EPOCH, [item, item]) for item in items),
+        *(b"\2" + r.encode_reply(1, EPOCH, [item, item]) for item in items),
         b"\3" + b"".join(struct.pack("<I", len(frame)) + frame for frame in frames[:3]),
         *(b"\4" + CODEC.encode(message) for message in messages),
     ]

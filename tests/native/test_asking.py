@@ -16,9 +16,9 @@ from meshcache.wire.requests import (
     MISS,
     READ,
     U32_MAX,
-    answer,
-    parse,
-    request,
+    encode_reply,
+    encode_request,
+    parse_reply,
 )
 
 WORDS = st.integers(0, 2**64 - 1)
@@ -58,7 +58,7 @@ def test_a_request_is_the_same(kind, number, epoch, strings):
     for each in (strings, tuple(strings)):
         given = kind, number, epoch, each
 
-        assert made(request.__wrapped__, *given) == made(request, *given)
+        assert made(encode_request.__wrapped__, *given) == made(encode_request, *given)
 
 
 def parsed(function, frame):
@@ -68,16 +68,16 @@ def parsed(function, frame):
 
 @given(st.integers(0, U32_MAX), WORDS, ITEMS, st.binary(max_size=60), st.data())
 def test_an_answer_is_parsed_the_same(number, epoch, items, noise, data):
-    whole = answer(number, epoch, items)
+    whole = encode_reply(number, epoch, items)
     cut = data.draw(st.integers(0, len(whole)))
     for frame in (whole, whole + noise, whole[:cut], whole[:cut] + noise, noise):
-        assert parsed(parse.__wrapped__, frame) == parsed(parse, frame)
+        assert parsed(parse_reply.__wrapped__, frame) == parsed(parse_reply, frame)
 
-    assert repr(items) == repr([*parse(whole)[2]])
+    assert repr(items) == repr([*parse_reply(whole)[2]])
 
 
 def test_an_answer_has_no_items_beyond_its_ends():
-    _, _, items = parse(answer(1, 2, [(HIT, b"x", 3, 4, 5.0)]))
+    _, _, items = parse_reply(encode_reply(1, 2, [(HIT, b"x", 3, 4, 5.0)]))
 
     assert (HIT, b"x", 3, 4, 5.0) == items[0] == items[-1]
     for index in (1, -2):
@@ -107,7 +107,7 @@ def test_what_is_taken_out_of_an_answer_is_the_same(came, data):
     size = len(came)
     indexes = data.draw(st.lists(st.integers(0, 8), min_size=size, max_size=size + 1))
     items = [(status, stored, 1, heard, 2.5) for status, stored, heard in came]
-    _, _, compiled = parse(answer(1, 2, items))
+    _, _, compiled = parse_reply(encode_reply(1, 2, items))
     found, expected = {}, {}
     given = names, keys_of(range(9)), indexes
 
@@ -145,7 +145,7 @@ def test_what_ends_a_program_ends_the_taking():
     def interrupted(stored):
         raise KeyboardInterrupt
 
-    _, _, items = parse(answer(1, 2, [(HIT, b"", 1, 0, 2.5)]))
+    _, _, items = parse_reply(encode_reply(1, 2, [(HIT, b"", 1, 0, 2.5)]))
     with pytest.raises(KeyboardInterrupt):
         decode_plain_items({}, ["a"], keys_of([0]), [0], items, HEARD, interrupted)
 
@@ -153,14 +153,14 @@ def test_what_ends_a_program_ends_the_taking():
 def test_asking_leaks_nothing(check_leaks):
     numbers = [*range(50)]
     items = [(HIT, b"%d" % number, 3, number % 6, 4.5) for number in numbers]
-    frame, keys = answer(1, 2, items), keys_of(numbers)
+    frame, keys = encode_reply(1, 2, items), keys_of(numbers)
 
     def work():
-        _, _, found = parse(frame)
+        _, _, found = parse_reply(frame)
         decode_plain_items({}, numbers, keys, numbers, found, HEARD, decode)
         group_keys(keys, numbers, ROUTES, HEARD_OF, HEARD_OF)
-        request(READ, 1, 2, [b"key"] * 99)
-        parse(frame[:-1])
+        encode_request(READ, 1, 2, [b"key"] * 99)
+        parse_reply(frame[:-1])
         return [*found]
 
     check_leaks(work)

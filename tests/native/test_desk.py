@@ -31,13 +31,13 @@ from meshcache.wire.requests import (
     READ,
     TAKE,
     WRITE,
-    answer_of,
-    change,
-    fill,
-    lease_of,
-    request,
-    terms,
-    want,
+    decode_lease,
+    decode_reply,
+    encode_change,
+    encode_fill,
+    encode_request,
+    encode_terms,
+    encode_want,
 )
 from tests.native.office import Office
 
@@ -67,7 +67,7 @@ def office(compiled, store):
 
 
 def test_reads_are_answered_as_python_does(office, store):
-    frames = [request(READ, number, EPOCH, KEYS[number:]) for number in range(9)]
+    frames = [encode_request(READ, number, EPOCH, KEYS[number:]) for number in range(9)]
     for frame in frames:
         office.caller.send(frame, 1)
 
@@ -79,9 +79,9 @@ def test_reads_are_answered_as_python_does(office, store):
         given = store.segments, store.shared, frame, EPOCH, monotonic(), MOST
         expected, *counted = serve_read.__wrapped__(*given)
         counts = [a + b for a, b in zip(counts, counted, strict=True)]
-        items, same = answer_of(answered).items, answer_of(expected).items
+        items, same = decode_reply(answered).items, decode_reply(expected).items
 
-        assert answer_of(answered)[:2] == answer_of(expected)[:2]
+        assert decode_reply(answered)[:2] == decode_reply(expected)[:2]
         assert [item[:4] for item in items] == [item[:4] for item in same]
         assert {HIT, MISS} == {item[0] for item in items}
     sizes = sum(map(len, frames)), sum(map(len, answers))
@@ -93,14 +93,14 @@ def test_reads_are_answered_as_python_does(office, store):
 @pytest.mark.parametrize(
     "frame",
     [
-        request(TAKE, 1, EPOCH, KEYS),
-        request(READ, 1, EPOCH + 1, KEYS),
-        request(READ, 1, EPOCH, KEYS)[:-1],
+        encode_request(TAKE, 1, EPOCH, KEYS),
+        encode_request(READ, 1, EPOCH + 1, KEYS),
+        encode_request(READ, 1, EPOCH, KEYS)[:-1],
         b"",
     ],
 )
 def test_all_else_is_left_to_python_and_what_follows_too(office, frame):
-    plain = request(READ, 2, EPOCH, KEYS)
+    plain = encode_request(READ, 2, EPOCH, KEYS)
     office.caller.send(frame, 1)
     office.caller.send(plain, 1)
 
@@ -110,7 +110,7 @@ def test_all_else_is_left_to_python_and_what_follows_too(office, frame):
 
 def test_who_takes_no_answers_is_left_to_python(office):
     office.desk.trust(office.fd, office.end, 0)
-    frame = request(READ, 1, EPOCH, KEYS * 50)
+    frame = encode_request(READ, 1, EPOCH, KEYS * 50)
     while not office.turn():
         office.caller.send(frame, 1)
 
@@ -126,7 +126,7 @@ def test_an_end_that_closes_is_left_to_python(office):
 
 
 def test_who_is_not_trusted_is_left_to_python(office):
-    frame = request(READ, 1, EPOCH, KEYS)
+    frame = encode_request(READ, 1, EPOCH, KEYS)
     office.desk.forget(office.fd)
     office.caller.send(frame, 1)
 
@@ -140,7 +140,7 @@ def test_who_is_not_trusted_is_left_to_python(office):
 
 
 def test_of_a_store_that_has_moved_nothing_is_answered(office, store):
-    frame = request(READ, 1, EPOCH, KEYS)
+    frame = encode_request(READ, 1, EPOCH, KEYS)
     store.headers[1][Words.MOVED] = 1
     office.caller.send(frame, 1)
 
@@ -151,22 +151,26 @@ def test_of_a_store_that_has_moved_nothing_is_answered(office, store):
 # --- what changes the store ------------------------------------------------------
 
 STORED, MISSING, OTHER = KEYS[2], KEYS[1], KEYS[3]
-TERMS = terms(b"a" * 16, 60.0, (3, 4))
+TERMS = encode_terms(b"a" * 16, 60.0, (3, 4))
 
 
 def take(office, *keys, newer_than=0, how=TERMS):
-    wants = [want(key, newer_than) for key in keys]
-    came = office.ask(request(TAKE, 7, EPOCH, [how, *wants]), b"one")
-    return came and [item[:2] for item in answer_of(came).items]
+    wants = [encode_want(key, newer_than) for key in keys]
+    came = office.ask(encode_request(TAKE, 7, EPOCH, [how, *wants]), b"one")
+    return came and [item[:2] for item in decode_reply(came).items]
 
 
 def bring(office, lease, key=MISSING, value=b"v", seconds=60.0):
-    return office.ask(request(FILL, 8, EPOCH, [fill(lease, seconds), key, value]))
+    return office.ask(
+        encode_request(FILL, 8, EPOCH, [encode_fill(lease, seconds), key, value])
+    )
 
 
 def put(office, key=MISSING, value=b"w", ttl=-1, **how):
     item = Item(key, value, ttl, **{"when": When.ANYTHING, **how})
-    return office.ask(request(WRITE, 9, EPOCH, [bytes((Verb.SET,)), change(item)]))
+    return office.ask(
+        encode_request(WRITE, 9, EPOCH, [bytes((Verb.SET,)), encode_change(item)])
+    )
 
 
 def held(store, key=MISSING):
@@ -185,7 +189,7 @@ def begin(store, key=MISSING, port=0):
 
 def test_a_lease_is_lent_and_what_it_brings_is_stored(office, store):
     ((status, lent),) = take(office, MISSING)
-    lease, hashed = lease_of(lent), key_hash(MISSING)
+    lease, hashed = decode_lease(lent), key_hash(MISSING)
 
     assert LEASED == status
     assert lease.token == begin(store).token
@@ -202,13 +206,13 @@ def test_a_lease_is_lent_and_what_it_brings_is_stored(office, store):
 
 def test_what_is_brought_and_what_is_set_is_stored(office, store):
     ((_, lent),) = take(office, MISSING)
-    (brought,) = answer_of(bring(office, lease_of(lent))).items
+    (brought,) = decode_reply(bring(office, decode_lease(lent))).items
 
     assert (HIT, b"", 0, 0, NEVER) == brought
     assert b"v" == held(store)
-    assert store.has_load_ended(lease_of(lent), key_hash(MISSING))
+    assert store.has_load_ended(decode_lease(lent), key_hash(MISSING))
 
-    (written,) = answer_of(put(office)).items
+    (written,) = decode_reply(put(office)).items
     generation = store.shared.generations[key_hash(MISSING) >> PARTITION_SHIFT]
 
     assert (HIT, b"", 0, generation, 0.0) == written
@@ -234,8 +238,10 @@ def test_what_is_not_wholly_here_is_left_to_python(office, store, bits):
     ((_, lent),) = take(office, MISSING)
     store.shared.floors[:] = array("Q", [bits]) * PARTITIONS
 
-    assert take(office, OTHER) is bring(office, lease_of(lent)) is put(office) is None
-    assert not store.has_load_ended(lease_of(lent), key_hash(MISSING))
+    assert (
+        take(office, OTHER) is bring(office, decode_lease(lent)) is put(office) is None
+    )
+    assert not store.has_load_ended(decode_lease(lent), key_hash(MISSING))
 
 
 @pytest.mark.parametrize("port", [0, 5])
@@ -243,30 +249,30 @@ def test_who_waits_is_woken_by_python(office, store, port):
     ((_, lent),) = take(office, MISSING)
     begin(store, port=port)
 
-    assert bring(office, lease_of(lent)) is put(office) is None
+    assert bring(office, decode_lease(lent)) is put(office) is None
     assert held(store) is None
-    assert not store.has_load_ended(lease_of(lent), key_hash(MISSING))
+    assert not store.has_load_ended(decode_lease(lent), key_hash(MISSING))
 
 
 def test_a_load_is_not_stored_after_a_write(office, store):
     ((_, lent),) = take(office, MISSING)
     assert put(office)
 
-    assert bring(office, lease_of(lent)) is None
+    assert bring(office, decode_lease(lent)) is None
     assert b"w" == held(store)
 
 
 def test_garbage_is_left_to_python(office, store):
     ((_, lent),) = take(office, MISSING)
-    lease = lease_of(lent)
+    lease = decode_lease(lent)
     refused = [
         take(office, OTHER, how=how)
         for how in (
             TERMS[:16],
             TERMS + b"1",
             TERMS + bytes(8 * 15),
-            terms(b"a" * 16, -1.0, ()),
-            terms(b"a" * 16, float("nan"), ()),
+            encode_terms(b"a" * 16, -1.0, ()),
+            encode_terms(b"a" * 16, float("nan"), ()),
         )
     ]
     refused += [
@@ -293,17 +299,17 @@ def test_garbage_is_left_to_python(office, store):
         put(office, when=When.NOTHING),
         put(office, b""),
     ]
-    whole = change(Item(MISSING, b"", -1))
+    whole = encode_change(Item(MISSING, b"", -1))
     for kind, strings in (
         (FILL, ()),
-        (FILL, (fill(lease, 1.0), MISSING)),
+        (FILL, (encode_fill(lease, 1.0), MISSING)),
         (WRITE, (b"\0",)),
         (WRITE, (b"\2", whole)),
         (WRITE, (b"\0", whole[:-1])),
         (WRITE, (b"\0", whole[:9])),
         (WRITE, (b"\0", whole, whole)),
     ):
-        frame = request(kind, 1, EPOCH, strings)
+        frame = encode_request(kind, 1, EPOCH, strings)
         refused += [office.ask(frame), office.ask(frame[:-1]), office.ask(frame + b"1")]
 
     assert {None} == set(refused)
@@ -312,7 +318,7 @@ def test_garbage_is_left_to_python(office, store):
 
 
 def test_nothing_leaks(office, check_leaks):
-    frame = request(READ, 1, EPOCH, KEYS)
+    frame = encode_request(READ, 1, EPOCH, KEYS)
 
     def talk():
         office.desk.trust(office.fd, office.end, 0)
@@ -320,7 +326,7 @@ def test_nothing_leaks(office, check_leaks):
         office.turn()
         office.caller.take(1)
         ((_, lent),) = take(office, MISSING)
-        bring(office, lease_of(lent), seconds=1e-9)
+        bring(office, decode_lease(lent), seconds=1e-9)
         office.desk.counted()
         office.desk.forget(office.fd)
 

@@ -16,7 +16,15 @@ from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.host.stores import open_private_store
 from meshcache.operations.lookups import find_many, find_one
 from meshcache.store.layout import ARRIVING_BIT, BACKUP_BIT, CLOSED, LEAVING_BIT
-from meshcache.wire.requests import HIT, READ, TAKE, answer_of, request, terms, want
+from meshcache.wire.requests import (
+    HIT,
+    READ,
+    TAKE,
+    decode_reply,
+    encode_request,
+    encode_terms,
+    encode_want,
+)
 
 NAMES = [str(number) for number in range(40)]
 KEYS = [b"c\0s%d" % number for number in range(40)]
@@ -56,7 +64,7 @@ def store():
 @example([b"c\0" + bytes(65_534)], 500, b"")
 @example([*KEYS], 10**6, b"")
 def test_an_answer_is_the_same(store, keys, most, noise):
-    asked, late = request(READ, 7, 8, keys), request(READ, 7, 9, keys)
+    asked, late = encode_request(READ, 7, 8, keys), encode_request(READ, 7, 9, keys)
     for frame in (asked, asked + noise, asked[:-1], noise, late, b"\2" + asked[1:]):
         given = store.segments, store.shared, frame, 8, NOW, most
 
@@ -77,9 +85,14 @@ def test_an_answer_is_the_same(store, keys, most, noise):
     st.binary(max_size=20),
 )
 def test_what_takes_no_lease_is_answered_the_same(store, wants, most, noise):
-    first = terms(b"caller", 9.0, (1, 2))
-    asked = request(TAKE, 7, 8, [first, *(want(*each) for each in wants)])
-    for frame in (asked, asked + noise, asked[:-1], request(TAKE, 7, 8, [noise])):
+    first = encode_terms(b"caller", 9.0, (1, 2))
+    asked = encode_request(TAKE, 7, 8, [first, *(encode_want(*each) for each in wants)])
+    for frame in (
+        asked,
+        asked + noise,
+        asked[:-1],
+        encode_request(TAKE, 7, 8, [noise]),
+    ):
         given = store.segments, store.shared, frame, 8, NOW, most
 
         assert serve_read.__wrapped__(*given) == serve_read(*given)
@@ -87,24 +100,24 @@ def test_what_takes_no_lease_is_answered_the_same(store, wants, most, noise):
 
 def test_a_value_that_is_stored_takes_no_lease(store):
     def answered(newer_than):
-        asked = [terms(b"caller", 9.0, ()), want(KEYS[6], newer_than)]
-        frame = request(TAKE, 7, 8, asked)
+        asked = [encode_terms(b"caller", 9.0, ()), encode_want(KEYS[6], newer_than)]
+        frame = encode_request(TAKE, 7, 8, asked)
         return serve_read(store.segments, store.shared, frame, 8, NOW, 10**6)
 
     frame, *counts = answered(0)
-    (item,) = answer_of(frame).items
+    (item,) = decode_reply(frame).items
     assert ([1, 0, 0], KEYS[6] * 3) == (counts, item[1])
     assert answered(item[2]) is None
 
 
 def test_what_is_stored_is_in_the_answer(store):
-    asked = request(READ, 7, 8, KEYS)
+    asked = encode_request(READ, 7, 8, KEYS)
     answered, hits, misses, away = serve_read(
         store.segments, store.shared, asked, 8, NOW, 10**6
     )
 
     assert KEYS[6] * 3 in [
-        item[1] for item in answer_of(answered).items if item[0] == HIT
+        item[1] for item in decode_reply(answered).items if item[0] == HIT
     ]
     assert (len(KEYS), True, True, True) == (
         hits + misses + away,
@@ -115,7 +128,7 @@ def test_what_is_stored_is_in_the_answer(store):
 
 
 def test_nothing_leaks(store, check_leaks):
-    asked = request(READ, 7, 8, KEYS)
+    asked = encode_request(READ, 7, 8, KEYS)
     given = store.segments, store.shared, asked, 8, NOW, 10**6
 
     check_leaks(lambda: serve_read(*given))

@@ -20,7 +20,7 @@ from meshcache.store.history import digest_of, pack_digests
 from meshcache.testing import isolated, time_travel
 from meshcache.testing.isolated_runtime import Alone
 from meshcache.wire.messages import Item, Status, Verb, When
-from meshcache.wire.requests import AWAY, BUSY, HIT, WRITE, WRITE_WAIT, change
+from meshcache.wire.requests import AWAY, BUSY, HIT, WRITE, WRITE_WAIT, encode_change
 from tests.operations.conftest import away
 
 DONE = WriteResult(Status.HIT, b"")
@@ -139,7 +139,7 @@ def writing():
             steps = changes.write(region, runtime, verb, items)
             (part,) = next(steps).parts
             assert (upstream, WRITE) == (part.upstream, part.kind)
-            assert [bytes((verb,)), *map(change, items)] == part.strings
+            assert [bytes((verb,)), *map(encode_change, items)] == part.strings
             return steps, upstream
 
         yield begin
@@ -165,7 +165,10 @@ def test_only_the_writes_that_were_not_executed_are_sent_again(writing):
     steps, _ = writing(Verb.INCR, *ITEMS)
     (part,) = steps.send([[went(AWAY), went(HIT), went(BUSY)]]).parts
 
-    assert (WRITE_WAIT, [*map(change, ITEMS[::2])]) == (part.kind, part.strings[1:])
+    assert (WRITE_WAIT, [*map(encode_change, ITEMS[::2])]) == (
+        part.kind,
+        part.strings[1:],
+    )
     assert [NOTHING, DONE, DONE] == end(steps, [[went(Status.MISS), went(HIT)]])
 
 

@@ -22,7 +22,7 @@ from meshcache.transport.streams import POLL_INTERVAL, PeerRequest
 from meshcache.transport.zeromq import ZmqTransport
 from meshcache.wire.frames import FrameCodec
 from meshcache.wire.messages import Cancel
-from meshcache.wire.requests import HIT, READ, TAKE, WRITE, answer, request_of
+from meshcache.wire.requests import HIT, READ, TAKE, WRITE, decode_request, encode_reply
 
 EPOCH = 7
 PATIENCE = 10.0
@@ -59,7 +59,7 @@ class Node:
         self.transport.close()
 
     def answer(self, _by: bytes, frame: bytes) -> bytes | None:
-        asked = request_of(frame)
+        asked = decode_request(frame)
         if asked is None:
             return None
         self.asked.append(asked.strings)
@@ -67,7 +67,7 @@ class Node:
         if self.silent:
             return None
         items = [(HIT, key, 1, 1, 1.0) for key in asked.strings]
-        return answer(asked.number, EPOCH, items)
+        return encode_reply(asked.number, EPOCH, items)
 
     @property
     def callers(self) -> int:
@@ -200,7 +200,7 @@ def test_who_stops_waiting_for_a_lease_says_so_on_the_same_connection(
     asked, cancelled = owner.handed_on[:2]
 
     codec = FrameCodec("t")
-    assert Cancel(request_of(asked).number) == codec.decode(cancelled)
+    assert Cancel(decode_request(asked).number) == codec.decode(cancelled)
 
 
 def test_a_task_that_was_cancelled_gives_its_lease_back(node, until):

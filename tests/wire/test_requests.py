@@ -19,18 +19,18 @@ from meshcache.wire.requests import (
     READ,
     TAKE,
     U32_MAX,
-    answer,
-    answer_of,
-    fill,
-    fill_of,
-    lease_bytes,
-    lease_of,
-    request,
-    request_of,
-    terms,
-    terms_of,
-    want,
-    want_of,
+    decode_fill,
+    decode_lease,
+    decode_reply,
+    decode_request,
+    decode_terms,
+    decode_want,
+    encode_fill,
+    encode_lease,
+    encode_reply,
+    encode_request,
+    encode_terms,
+    encode_want,
 )
 
 numbers = st.integers(0, U32_MAX)
@@ -55,12 +55,12 @@ kinds = st.sampled_from([READ, TAKE, FILL])
 def test_a_request_comes_back_the_same(kind, number, epoch, keys):
     asked = kind, number, epoch, keys
 
-    assert asked == request_of(request(*asked))
+    assert asked == decode_request(encode_request(*asked))
 
 
 @given(numbers, words, items)
 def test_an_answer_comes_back_the_same(number, epoch, items):
-    found = answer_of(answer(number, epoch, items))
+    found = decode_reply(encode_reply(number, epoch, items))
 
     assert found
     assert (number, epoch, items) == (*found[:2], [*found[2]])
@@ -68,7 +68,7 @@ def test_an_answer_comes_back_the_same(number, epoch, items):
 
 @given(st.binary(max_size=100), keys, items, st.data())
 def test_any_bytes_are_a_request_or_nothing(noise, keys, items, data):
-    for whole in (request(READ, 1, 2, keys), answer(1, 2, items)):
+    for whole in (encode_request(READ, 1, 2, keys), encode_reply(1, 2, items)):
         cut = data.draw(st.integers(0, len(whole)))
         for frame in (
             noise,
@@ -76,18 +76,18 @@ def test_any_bytes_are_a_request_or_nothing(noise, keys, items, data):
             whole[:cut] + noise,
             whole + b"\0",
         ):
-            for read in (request_of, answer_of):
+            for read in (decode_request, decode_reply):
                 found = read(frame)
                 assert found is None or len(found[-1]) <= len(frame)
 
 
 def test_what_is_declared_is_not_made():
     """A frame of a few bytes may say that 65,535 keys of 4 GiB follow."""
-    frame = request(READ, 1, 2, [])
+    frame = encode_request(READ, 1, 2, [])
     frame = frame[:2] + b"\xff\xff" + frame[4:] + b"\xff" * 4
 
-    assert None is request_of(frame)
-    assert None is answer_of(frame)
+    assert None is decode_request(frame)
+    assert None is decode_reply(frame)
 
 
 def test_no_message_begins_as_a_request_does():
@@ -95,13 +95,13 @@ def test_no_message_begins_as_a_request_does():
 
 
 def test_a_read_adds_little_to_key_and_value():
-    assert 20 == len(request(READ, 1, 2, [b""]))
-    assert 48 == len(answer(1, 2, [(HIT, b"", 3, 4, 5.0)]))
+    assert 20 == len(encode_request(READ, 1, 2, [b""]))
+    assert 48 == len(encode_reply(1, 2, [(HIT, b"", 3, 4, 5.0)]))
 
 
 def test_the_bytes_are_the_same_in_every_version():
-    asked = request(READ, 258, 3, [b"c\0k"])
-    found = answer(258, 3, [(HIT, b"v", 4, 5, 1.5)])
+    asked = encode_request(READ, 258, 3, [b"c\0k"])
+    found = encode_reply(258, 3, [(HIT, b"v", 4, 5, 1.5)])
 
     assert "01000100020100000300000000000000" + "0300000063006b" == asked.hex()
     assert (
@@ -113,12 +113,14 @@ def test_the_bytes_are_the_same_in_every_version():
 
 @given(st.binary(min_size=16, max_size=16), st.floats(0, 86_400), st.lists(words))
 def test_terms_come_back_the_same(caller, seconds, tags):
-    assert (caller, seconds, tuple(tags)) == terms_of(terms(caller, seconds, tags))
+    assert (caller, seconds, tuple(tags)) == decode_terms(
+        encode_terms(caller, seconds, tags)
+    )
 
 
 @given(words, st.binary())
 def test_a_want_comes_back_the_same(version, key):
-    assert (version, key) == want_of(want(key, version))
+    assert (version, key) == decode_want(encode_want(key, version))
 
 
 leases = st.builds(Lease, st.integers(-(2**63), 2**63 - 1), words, words)
@@ -126,24 +128,24 @@ leases = st.builds(Lease, st.integers(-(2**63), 2**63 - 1), words, words)
 
 @given(leases, st.floats(0, math.inf))
 def test_a_fill_comes_back_the_same(lease, seconds):
-    assert lease == lease_of(lease_bytes(lease))
-    assert (lease, seconds) == fill_of(fill(lease, seconds))
+    assert lease == decode_lease(encode_lease(lease))
+    assert (lease, seconds) == decode_fill(encode_fill(lease, seconds))
 
 
 @pytest.mark.parametrize("seconds", [math.nan, -1.0, math.inf])
 def test_a_lease_is_not_for_ever(seconds):
     with pytest.raises(ValueError, match="a day"):
-        terms_of(terms(bytes(16), seconds, ()))
+        decode_terms(encode_terms(bytes(16), seconds, ()))
 
 
 @pytest.mark.parametrize("seconds", [math.nan, -1.0])
 def test_a_value_is_good_for_a_time_or_not_at_all(seconds):
     with pytest.raises(ValueError, match="invalid TTL"):
-        fill_of(fill(Lease(1, 2, 3), seconds))
+        decode_fill(encode_fill(Lease(1, 2, 3), seconds))
 
 
 @given(st.binary(max_size=60))
 def test_what_is_no_lease_is_none(noise):
-    found = lease_of(noise)
+    found = decode_lease(noise)
 
     assert (found is None) == (len(noise) != 24)

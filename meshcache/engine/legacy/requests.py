@@ -62,10 +62,10 @@ from meshcache.wire.requests import (
     Item,
     LoadSpec,
     Terms,
+    decode_lease,
     decode_load,
     decode_write,
-    lease_bytes,
-    lease_of,
+    encode_lease,
     status_item,
 )
 
@@ -162,7 +162,7 @@ def _decode_load_reply(answer: Answer) -> Item:
         case Filled(_, value, ttl_ms, version, loaded):
             return LOADED if loaded else HIT, value, version, 0, expiry_of(ttl_ms, 0.0)
         case Leased(_, store, lease):
-            return LEASED, lease_bytes(lease), store, 0, 0.0
+            return LEASED, encode_lease(lease), store, 0, 0.0
         case Failed():
             return status_item(FAILED, encode_failure(Failure(*answer[1:])))
         case NotOwner():
@@ -214,7 +214,7 @@ class LegacyServer:
         if status in {HIT, LOADED}:
             ttl_ms = core.ttl_ms(core.now + seconds)
             message = Filled(number, value, ttl_ms, version, status == LOADED)
-        elif status == LEASED and (lease := lease_of(value)):
+        elif status == LEASED and (lease := decode_lease(value)):
             message = Leased(number, version, lease)
         elif status == FAILED:
             message = Failed(number, *decode_failure(value))

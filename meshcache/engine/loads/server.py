@@ -41,7 +41,7 @@ from meshcache.wire.requests import (
     TIMED_OUT,
     Item,
     LoadSpec,
-    lease_bytes,
+    encode_lease,
     status_item,
 )
 
@@ -188,7 +188,7 @@ class LoadServer:
         record_holder(
             core.store, request.hashed, lease, request.spec.terms.caller, *source
         )
-        self._reply(request, (LEASED, lease_bytes(lease), core.me.store, 0, 0.0))
+        self._reply(request, (LEASED, encode_lease(lease), core.me.store, 0, 0.0))
 
     # --- waiting -----------------------------------------------------------------
 

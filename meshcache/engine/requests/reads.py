@@ -51,18 +51,18 @@ from meshcache.wire.requests import (
     WRITE,
     Item,
     Request,
-    answer,
-    answer_of,
     check_key,
+    decode_fill,
+    decode_head,
     decode_leased_key,
+    decode_reply,
+    decode_request,
+    decode_terms,
+    decode_want,
     decode_write,
-    fill_of,
-    head_of,
-    lease_bytes,
-    request_of,
+    encode_lease,
+    encode_reply,
     status_item,
-    terms_of,
-    want_of,
 )
 
 __all__ = [
@@ -100,7 +100,7 @@ def serve_read(  # noqa: PLR0917 - as the compiled one
 
     The reply ends with the value that takes it past *max_bytes*.
     """
-    request = request_of(frame)
+    request = decode_request(frame)
     if request is None or request.kind > TAKE or request.epoch != epoch:
         return None
     is_take, strings = request.kind == TAKE, request.strings
@@ -118,7 +118,7 @@ def serve_read(  # noqa: PLR0917 - as the compiled one
         # Read before the value, so that a write in between changes the generation.
         generation = shared.generations[partition]
         entry = segments[hashed * len(segments) >> 64].get(key, hashed, now)
-        if is_take and (entry is None or entry.version <= want_of(string)[0]):
+        if is_take and (entry is None or entry.version <= decode_want(string)[0]):
             return None
         if entry is None and shared.floors[partition] & INCOMPLETE:
             items.append(status_item(AWAY))
@@ -128,7 +128,7 @@ def serve_read(  # noqa: PLR0917 - as the compiled one
             max_bytes -= len(items[-1][1])
             misses += entry is None
     hits = len(items) - misses - away
-    return answer(request.number, epoch, items), hits, misses, away
+    return encode_reply(request.number, epoch, items), hits, misses, away
 
 
 def read_backup(store: Store, key: bytes, now: float) -> Entry | None:
@@ -191,16 +191,18 @@ class RequestHandler:
             reply, hits, misses, away = served
             self.record_served(hits, misses, 0, 0, 0)
             return self._add_redirects(frame, reply) if away else reply
-        head = head_of(frame)
+        head = decode_head(frame)
         if head is None:
             return None
         kind, number, requested_epoch = head
         if requested_epoch != epoch:
-            return answer(number, epoch, ())
-        if kind not in self._handlers or (request := request_of(frame)) is None:
+            return encode_reply(number, epoch, ())
+        if kind not in self._handlers or (request := decode_request(frame)) is None:
             return None
         try:
-            return answer(number, epoch, self._handlers[kind](route, request, now))
+            return encode_reply(
+                number, epoch, self._handlers[kind](route, request, now)
+            )
         except (struct.error, ValueError, SerializationError):
             return None
 
@@ -224,14 +226,14 @@ class RequestHandler:
 
     def _add_redirects(self, frame: bytes, encoded: bytes) -> bytes:
         """Add the owners to the `AWAY` items of the reply to a `READ`."""
-        request, reply = request_of(frame), answer_of(encoded)
+        request, reply = decode_request(frame), decode_reply(encoded)
         assert request is not None
         assert reply is not None
         items = [
             redirect(self._core, key_hash(key)) if item[0] == AWAY else item
             for key, item in zip(request.strings, reply.items, strict=False)
         ]
-        return answer(reply.number, reply.epoch, items)
+        return encode_reply(reply.number, reply.epoch, items)
 
     def _read_backups(self, _: Route, request: Request, now: float) -> Iterator[Item]:
         store, keys = self._core.store, map(check_key, request.strings)
@@ -243,8 +245,8 @@ class RequestHandler:
 
     def _take_each(self, route: Route, request: Request, now: float) -> Iterator[Item]:
         core, store, (header, *wants) = self._core, self._core.store, request.strings
-        caller, seconds, tags = terms_of(header)
-        for newer_than, key in map(want_of, wants):
+        caller, seconds, tags = decode_terms(header)
+        for newer_than, key in map(decode_want, wants):
             hashed = key_hash(check_key(key))
             generation = store.shared.generations[hashed >> PARTITION_SHIFT]
             if store.holds(hashed):
@@ -262,13 +264,13 @@ class RequestHandler:
                 core.counters.served_misses += 1
                 core.counters.leases += 1
                 record_holder(store, hashed, found, caller, route, request.number)
-                yield LEASED, lease_bytes(found), store.shared.host, generation, 0.0
+                yield LEASED, encode_lease(found), store.shared.host, generation, 0.0
             else:
                 yield BUSY, b"", 0, generation, 0.0
 
     def _fill(self, _: Route, request: Request, now: float) -> Iterator[Item]:
         header, key, value = request.strings
-        lease, seconds = fill_of(header)
+        lease, seconds = decode_fill(header)
         core, hashed = self._core, key_hash(check_key(key))
         if not -1 <= lease.row < ROWS or len(value) > core.config.max_value_bytes:
             return

@@ -14,7 +14,7 @@ from enum import IntEnum
 from struct import Struct
 from typing import Final, NamedTuple, final
 
-from meshcache.wire.fields import MAX_UNTAGGED
+from meshcache.wire.fields import MAX_INVALIDATED_TAGS
 from meshcache.wire.recovery import Invalidation, Scope
 
 __all__ = ["Log", "Logged", "Progress", "record_size"]
@@ -107,7 +107,7 @@ class Log:
         number, at, name_bytes, count, scope, progress = header
         size = 8 * count + name_bytes
         valid = scope < len(_SCOPES) and progress < len(_PROGRESS)
-        if not valid or count > MAX_UNTAGGED or _HEADER.size + size > available:
+        if not valid or count > MAX_INVALIDATED_TAGS or _HEADER.size + size > available:
             return None
         body = self._copy(position + _HEADER.size, size)
         if position < self.tail:

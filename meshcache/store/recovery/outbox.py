@@ -29,7 +29,7 @@ from meshcache.store.changes import Clock
 from meshcache.store.recovery.cursors import CURSORS_BYTES, Cursor, Cursors
 from meshcache.store.recovery.log import Log, Progress
 from meshcache.store.store import Pauses, Store, Stuck
-from meshcache.wire.fields import MAX_UNTAGGED
+from meshcache.wire.fields import MAX_INVALIDATED_TAGS
 from meshcache.wire.recovery import Invalidation, Scope
 
 __all__ = ["OUTBOX_FIXED_BYTES", "Outbox", "Word"]
@@ -133,8 +133,8 @@ class Outbox:
         """Nodes of revision 0 cannot invalidate partitions, and clear *cache*."""
         self._store.invalidate_partitions(partitions, clock.wall_ns)
         ordered = tuple(sorted(partitions))
-        for first in range(0, len(ordered), MAX_UNTAGGED):
-            numbers = ordered[first : first + MAX_UNTAGGED]
+        for first in range(0, len(ordered), MAX_INVALIDATED_TAGS):
+            numbers = ordered[first : first + MAX_INVALIDATED_TAGS]
             record = Invalidation(0, Scope.PARTITIONS, cache, numbers)
             self._append(record, clock.now, Progress.PENDING)
 
