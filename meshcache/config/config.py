@@ -32,7 +32,7 @@ from meshcache.config.setting import (
     check_expanded,
     count,
     flag,
-    refuse,
+    make_error,
     setting,
     size,
 )
@@ -370,7 +370,7 @@ def _read_switch(environ: Mapping[str, str], name: str) -> bool:
     try:
         return units.flag(text or False)
     except ValueError as error:
-        raise refuse(variable, text, str(error)) from None
+        raise make_error(variable, text, str(error)) from None
 
 
 def preset_values(name: object) -> Mapping[str, Any]:
@@ -378,7 +378,9 @@ def preset_values(name: object) -> Mapping[str, Any]:
     check_expanded("preset", name)
     found = PRESETS.get(name.strip().lower()) if isinstance(name, str) else None
     if found is None:
-        raise refuse("preset", name, f"no such preset; choose {' or '.join(PRESETS)}")
+        raise make_error(
+            "preset", name, f"no such preset; choose {' or '.join(PRESETS)}"
+        )
     return found
 
 
@@ -386,7 +388,7 @@ def _check_orders(config: Config) -> None:
     for less, sign, more, why in ORDERS:
         left, right = getattr(config, less), getattr(config, more)
         if not _SIGNS[sign](left, right):
-            raise refuse(
+            raise make_error(
                 less,
                 left,
                 f"must be {sign} {more}={right!r}, as {why}; lower {less} or raise "
@@ -397,7 +399,7 @@ def _check_orders(config: Config) -> None:
 def _check_ports(config: Config) -> None:
     port = config.bind_address.port
     if port and port == config.data_port:
-        raise refuse(
+        raise make_error(
             "data_port",
             port,
             f"already taken by bind={config.bind!r}; choose another port, or "
@@ -408,7 +410,7 @@ def _check_ports(config: Config) -> None:
 def _check_exposure(config: Config) -> None:
     if config.bind_address.loopback or config.secret or config.insecure:
         return
-    raise refuse(
+    raise make_error(
         "bind",
         config.bind,
         "other machines can connect to this address, and without a secret "

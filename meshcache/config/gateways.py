@@ -8,7 +8,7 @@ from typing import Final
 
 from meshcache.config import address, units
 from meshcache.config.protocol import Transport
-from meshcache.config.setting import Unit, refuse, setting
+from meshcache.config.setting import Unit, make_error, setting
 
 __all__ = ["Gateways", "check_gateways", "is_for_clients", "read_secret"]
 
@@ -103,7 +103,7 @@ def check_gateways(config: Gateways, *, insecure: bool) -> None:
         where: str | None = getattr(config, name)
         open_to_all = where and not address.parse(where, any_port=True).loopback
         if open_to_all and not config.gateway_password and not insecure:
-            raise refuse(
+            raise make_error(
                 name,
                 where,
                 "other machines can connect there, and without a password they could "

@@ -14,7 +14,7 @@ from typing import Final
 
 from meshcache.errors import ConfigError
 
-__all__ = ["directory_path", "is_secure", "secure", "secure_one"]
+__all__ = ["directory_path", "ensure_private_dir", "ensure_private_path", "is_secure"]
 
 _SAFE_BYTES: Final = frozenset(b"abcdefghijklmnopqrstuvwxyz0123456789_-")
 _SHARED_MODE_BITS: Final = stat.S_IRWXG | stat.S_IRWXO
@@ -47,7 +47,7 @@ def _runtime_dir(environ: Mapping[str, str]) -> str:
     return gettempdir()
 
 
-def secure(path: Path, setting: str = "runtime_dir") -> None:
+def ensure_private_path(path: Path, setting: str = "runtime_dir") -> None:
     """Create a private directory and its parent, or verify the existing ones.
 
     Raises:
@@ -56,11 +56,11 @@ def secure(path: Path, setting: str = "runtime_dir") -> None:
         OSError: a directory cannot be created.
     """
     for each in (path.parent, path):
-        secure_one(each, setting)
+        ensure_private_dir(each, setting)
 
 
-def secure_one(path: Path, setting: str = "runtime_dir") -> None:
-    """Create or verify one private directory; see `secure`."""
+def ensure_private_dir(path: Path, setting: str = "runtime_dir") -> None:
+    """Create or verify one private directory; see `ensure_private_path`."""
     try:
         found = path.lstat()
     except FileNotFoundError:

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from meshcache.config.gateways import read_secret
-from meshcache.config.setting import check_expanded, refuse
+from meshcache.config.setting import check_expanded, make_error
 from meshcache.errors import ConfigError
 
 __all__ = [
@@ -63,7 +63,7 @@ def resolve_secrets(values: dict[str, Any]) -> None:
             problem = (
                 f"more than {MAX_ACCEPTED} additional secrets; remove the old ones"
             )
-            raise refuse("secret_file", path, problem)
+            raise make_error("secret_file", path, problem)
         values["accepted_secrets"] = accepted
     if values["accepted_secrets"] and values["secret"] is None:
         raise ConfigError("accepted_secrets needs a secret; set secret or secret_file")
@@ -85,4 +85,4 @@ def _read_file(path: str) -> tuple[str, ...]:
         problem = "the file is not UTF-8 text"
     except ValueError as error:
         problem = str(error)
-    raise refuse("secret_file", path, f"{problem}; provide one secret on each line")
+    raise make_error("secret_file", path, f"{problem}; provide one secret on each line")

@@ -22,7 +22,7 @@ __all__ = [
     "check_expanded",
     "count",
     "flag",
-    "refuse",
+    "make_error",
     "seconds",
     "setting",
     "size",
@@ -132,7 +132,7 @@ class Setting:
         return "..." if self.hidden else self.unit.show(value)
 
     def _refusal(self, name: str, value: object, problem: str) -> ConfigError:
-        return refuse(name, "..." if self.hidden else value, problem)
+        return make_error(name, "..." if self.hidden else value, problem)
 
 
 def check_expanded(name: str, value: object, *, hidden: bool = False) -> None:
@@ -141,7 +141,7 @@ def check_expanded(name: str, value: object, *, hidden: bool = False) -> None:
         _CERTAIN_PLACEHOLDER.search(value.strip())
         or (not hidden and _LIKELY_PLACEHOLDER.search(value))
     ):
-        raise refuse(
+        raise make_error(
             name,
             "..." if hidden else value,
             "contains an unexpanded placeholder; define the variable that it refers "
@@ -149,7 +149,7 @@ def check_expanded(name: str, value: object, *, hidden: bool = False) -> None:
         )
 
 
-def refuse(name: str, value: object, problem: str) -> ConfigError:
+def make_error(name: str, value: object, problem: str) -> ConfigError:
     """Return the error for an invalid setting, with its name, value and remedy."""
     return ConfigError(f"{name}={value!r:.{_MAX_SHOWN_LENGTH}}: {problem}")
 

@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import Final, NamedTuple, final
 
 from meshcache.config.address import parse
-from meshcache.config.runtime_dir import secure
+from meshcache.config.runtime_dir import ensure_private_path
 from meshcache.errors import ConfigError
 from meshcache.model import NodeId
 
@@ -120,7 +120,7 @@ class Directory:
         if self.reason is not None:
             return
         record = Record(node_id, epoch, str(parse(address)), pid, store)
-        secure(self.path)
+        ensure_private_path(self.path)
         self._publish(record)
         self._own = record
 
@@ -150,7 +150,7 @@ class Directory:
         """Return the live siblings, and keep any deaths for the next `scan`."""
         if self.reason is not None:
             return []
-        secure(self.path)
+        ensure_private_path(self.path)
         names = self._list_files()
         for name in list(self._siblings):
             self._check_sibling(name)

@@ -12,7 +12,7 @@ from time import sleep
 from typing import Final, Protocol, TypeAlias, final
 
 from meshcache.config.address import Address, parse
-from meshcache.config.runtime_dir import directory_path, secure
+from meshcache.config.runtime_dir import directory_path, ensure_private_path
 from meshcache.errors import ConfigError
 from meshcache.gateways.connection import Clients, Connection
 from meshcache.gateways.port import BACKLOG, Port
@@ -65,7 +65,7 @@ class Server:
         config = node.config
         address = parse(getattr(config, setting), any_port=True)
         folder = directory_path(config.cluster, config.runtime_dir, os.environ)
-        secure(folder)
+        ensure_private_path(folder)
         self.setting: Final = setting
         self.address: Address | None = None
         self._clients: Final = Clients(create_context(config))

@@ -30,7 +30,7 @@ from typing import Final, final
 
 from meshcache import native
 from meshcache.clock import monotonic
-from meshcache.config.runtime_dir import is_secure, secure
+from meshcache.config.runtime_dir import ensure_private_path, is_secure
 from meshcache.errors import ConfigError
 from meshcache.hashing import PARTITIONS
 from meshcache.host.files import (
@@ -398,7 +398,7 @@ def _enter(
     end = time.monotonic() + GATE_TIMEOUT
     while time.monotonic() < end:
         try:
-            secure(path, "arena_dir")
+            ensure_private_path(path, "arena_dir")
             locks = open_locks(path, os.O_CREAT)
         except FileNotFoundError:
             continue  # The last process has just removed the directory.

@@ -11,7 +11,7 @@ from math import ceil, log2, log10
 from typing import Final, Self
 
 from meshcache.config.membership import Membership
-from meshcache.config.setting import Setting, refuse
+from meshcache.config.setting import Setting, make_error
 from meshcache.errors import ConfigError
 
 __all__ = ["Settings"]
@@ -46,7 +46,7 @@ class Settings(Membership):
         for spec in fields(Membership):
             known, value = Setting.of(spec), getattr(self, spec.name)
             if not known.low <= value <= known.high:
-                raise refuse(spec.name, value, f"allowed is {known.bound}")
+                raise make_error(spec.name, value, f"allowed is {known.bound}")
         if self.probe_timeout >= self.probe_interval:
             raise ConfigError("probe_timeout must be below probe_interval")
 

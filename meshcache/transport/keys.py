@@ -25,7 +25,7 @@ from typing import Final, final
 
 from meshcache.clock import monotonic
 from meshcache.config import Config
-from meshcache.config.runtime_dir import directory_path, secure_one
+from meshcache.config.runtime_dir import directory_path, ensure_private_dir
 from meshcache.errors import ConfigError
 from meshcache.transport.keyring import Keyring
 
@@ -130,7 +130,7 @@ def _read_or_create(path: Path, key: bytes) -> bytes:
         ConfigError: the folder, or the file, is not this user's alone.
         OSError: it cannot be read or written.
     """
-    secure_one(path.parent)
+    ensure_private_dir(path.parent)
     fd = os.open(path, _OPEN, stat.S_IRUSR | stat.S_IWUSR)
     try:
         found = os.fstat(fd)

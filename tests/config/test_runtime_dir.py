@@ -8,7 +8,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from meshcache.config.runtime_dir import directory_path, is_secure, secure
+from meshcache.config.runtime_dir import directory_path, ensure_private_path, is_secure
 from meshcache.errors import ConfigError
 
 NAMES = st.text(min_size=1, max_size=16)
@@ -62,8 +62,8 @@ def test_the_directory_is_made_for_its_user_alone(tmp_path):
     place = tmp_path / "meshcache-1" / "default"
     before = os.umask(0)
     try:
-        secure(place)
-        secure(place)
+        ensure_private_path(place)
+        ensure_private_path(place)
     finally:
         os.umask(before)
 
@@ -74,19 +74,19 @@ def test_the_directory_is_made_for_its_user_alone(tmp_path):
 @pytest.mark.parametrize("others", [0o010, 0o001, 0o020, 0o004, 0o770, 0o777])
 def test_a_directory_that_others_may_enter_is_refused(tmp_path, level, others):
     place = tmp_path / "meshcache-1" / "default"
-    secure(place)
+    ensure_private_path(place)
     open_to_others = place.parent if level == "parent" else place
     open_to_others.chmod(0o700 | others)
 
     with pytest.raises(ConfigError, match=f"chmod 700 {open_to_others}.*runtime_dir="):
-        secure(place)
+        ensure_private_path(place)
 
 
 @pytest.mark.parametrize("level", ["parent", "itself"])
 def test_only_what_would_be_accepted_is_secure(tmp_path, level):
     place = tmp_path / "meshcache-1" / "default"
     before = (is_secure(place), place.parent.exists())
-    secure(place)
+    ensure_private_path(place)
     after = is_secure(place)
     (place.parent if level == "parent" else place).chmod(0o750)
 
@@ -97,7 +97,7 @@ def test_only_what_would_be_accepted_is_secure(tmp_path, level):
 
 def test_a_refusal_names_the_setting_that_would_help(tmp_path):
     with pytest.raises(ConfigError, match=r"^arena_dir=.*or set arena_dir= to one"):
-        secure(tmp_path / "gone" / "meshcache-1" / "default", "arena_dir")
+        ensure_private_path(tmp_path / "gone" / "meshcache-1" / "default", "arena_dir")
 
 
 @pytest.mark.parametrize("level", ["parent", "itself"])
@@ -112,7 +112,7 @@ def test_a_link_is_refused_wherever_it_leads(tmp_path, level):
     with pytest.raises(
         ConfigError, match="a link to one; remove it, or set runtime_dir="
     ):
-        secure(place)
+        ensure_private_path(place)
 
     assert [] == list(elsewhere.iterdir())
 
@@ -121,12 +121,12 @@ def test_a_file_in_its_place_is_refused(tmp_path):
     (tmp_path / "meshcache-1").write_text("")
 
     with pytest.raises(ConfigError, match="not a directory"):
-        secure(tmp_path / "meshcache-1" / "default")
+        ensure_private_path(tmp_path / "meshcache-1" / "default")
 
 
 def test_a_missing_runtime_directory_is_not_made(tmp_path):
     with pytest.raises(ConfigError, match=r"^runtime_dir=.*gone.*no such directory"):
-        secure(tmp_path / "gone" / "meshcache-1" / "default")
+        ensure_private_path(tmp_path / "gone" / "meshcache-1" / "default")
 
     assert not (tmp_path / "gone").exists()
 
@@ -139,4 +139,4 @@ def test_a_directory_of_somebody_else_is_refused(tmp_path):
         os.chown(theirs, 12_345, -1)
 
     with pytest.raises(ConfigError, match=r"belongs to user \d+; .*runtime_dir="):
-        secure(theirs / "default")
+        ensure_private_path(theirs / "default")
