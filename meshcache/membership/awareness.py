@@ -22,7 +22,7 @@ class Awareness:
         self.score = 0
 
     @property
-    def well(self) -> bool:
+    def is_healthy(self) -> bool:
         """Whether the score is 0."""
         return self.score == 0
 

@@ -154,7 +154,7 @@ class Detector:
         self._end_relays()
         core = self._core
         for member in self._watch.update_targets():
-            if core.awareness.well:
+            if core.awareness.is_healthy:
                 self._begin_probe(member)
         if core.now < self.round_at:
             return
@@ -212,7 +212,7 @@ class Detector:
         node unless its connection is lost, and so does having no helpers.
         """
         core = self._core
-        if core.awareness.well:
+        if core.awareness.is_healthy:
             self._mute.clear()
         if not probe.helpers:
             core.awareness.raise_score()
@@ -231,7 +231,7 @@ class Detector:
         budget = max(0.0, min(timeout, probe.ends_at - core.now))
         able = [m for m in core.roster.alive() if m.node_id != probe.target]
         # Prefer recent contacts: they are probably on our side of a split.
-        able.sort(key=core.roster.heard, reverse=True)
+        able.sort(key=core.roster.last_contact, reverse=True)
         for helper in able[: core.settings.indirect_probes]:
             probe.helpers.append(helper.node_id)
             core.counters.indirect_probes += 1

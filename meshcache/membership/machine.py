@@ -463,7 +463,7 @@ class Swim:
         self._reconnect_at = core.now + interval * core.rng.uniform(0.9, 1.1)
         before = core.now - self.settings.forget_after
         observers = core.now - self.settings.forget_observers_after
-        for node_id in core.roster.forget(before, max(before, observers)):
+        for node_id in core.roster.remove_tombstones(before, max(before, observers)):
             core.broadcasts.drop(node_id)
             core.counters.forgotten += 1
         dead = core.roster.dead(since=-NEVER)

@@ -107,11 +107,11 @@ class Roster:
             self._dead.pop(member.node_id, None)
         self._members = self._live = self._alive = self._linked = None
 
-    def heard(self, member: Member) -> float:
+    def last_contact(self, member: Member) -> float:
         """Return the time of the last contact with a member."""
         return self._records[member.node_id].heard
 
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Return whether a new member fits, evicting a tombstone if necessary."""
         if len(self._records) < self._limit:
             return True
@@ -120,7 +120,7 @@ class Roster:
             self._remove(min(gone, key=lambda record: record.since))
         return bool(gone)
 
-    def forget(self, before: float, observers: float = -inf) -> list[NodeId]:
+    def remove_tombstones(self, before: float, observers: float = -inf) -> list[NodeId]:
         """Remove the tombstones older than *before*, and return their ids.
 
         Members of weight 0 use the cutoff *observers*, because every run of the command

@@ -166,7 +166,7 @@ class View:
 
     def deadline(self) -> float | None:
         """Return when the first suspicion times out."""
-        return self.suspicions.deadline(well=self._core.awareness.well)
+        return self.suspicions.deadline(well=self._core.awareness.is_healthy)
 
     def lose_link(self, record: Record) -> None:
         """Record that the connection to a member was refused or broke."""
@@ -187,7 +187,7 @@ class View:
     def reap_suspects(self) -> None:
         """Declare the members dead whose suspicions have timed out."""
         core = self._core
-        for node_id in self.suspicions.due(core.now, well=core.awareness.well):
+        for node_id in self.suspicions.due(core.now, well=core.awareness.is_healthy):
             record = core.roster.get(node_id)
             assert record is not None
             core.counters.verdicts += 1
@@ -218,7 +218,7 @@ class View:
         # time, and the tombstones would circulate forever.
         if hearsay and heard.state >= State.DEAD:
             return
-        if not self._core.roster.has_room():
+        if not self._core.roster.has_capacity():
             self._core.counters.refused += 1
             return
         self.update_member(heard)

@@ -42,10 +42,10 @@ def fresh(roster: Roster) -> Roster:
 def test_counts_lists_and_checksum_follow_every_change(heard, limit, forget):
     roster = Roster(ME, limit)
     for at, member in enumerate(heard):
-        if roster.get(member.node_id) or roster.has_room():
+        if roster.get(member.node_id) or roster.has_capacity():
             roster.put(member, float(at))
     if forget:
-        roster.forget(before=float(len(heard) // 2))
+        roster.remove_tombstones(before=float(len(heard) // 2))
 
     anew = fresh(roster)
     assert anew.checksum == roster.checksum
