@@ -7,11 +7,11 @@ from typing import final
 
 from meshcache.runtime.local import LocalRuntime
 
-__all__ = ["Alone"]
+__all__ = ["IsolatedRuntime"]
 
 
 @final
-class Alone(LocalRuntime):
+class IsolatedRuntime(LocalRuntime):
     """A process-local runtime whose timers run only when a test advances time."""
 
     def _start_timers(self) -> Callable[[float], bool]:

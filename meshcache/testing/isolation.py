@@ -21,7 +21,7 @@ from meshcache.config import Keywords
 from meshcache.nodes import Attached, Node
 from meshcache.runtime.default import override
 from meshcache.runtime.standalone import STANDALONE
-from meshcache.testing.isolated_runtime import Alone
+from meshcache.testing.isolated_runtime import IsolatedRuntime
 from meshcache.transport.threads import STACK_NAME
 
 __all__ = ["isolated"]
@@ -50,7 +50,7 @@ def isolated(**settings: Unpack[Keywords]) -> Iterator[Node]:
     wanted |= _SMALL | settings | STANDALONE
     wanted |= {"secret": None, "secret_file": None, "accepted_secrets": ()}
     node = Node(**wanted)
-    node.make_runtime = Alone
+    node.make_runtime = IsolatedRuntime
     before = _threads()
     with override(node) as released:
         _used.update(released)

@@ -18,7 +18,7 @@ from meshcache.operations import writes as changes
 from meshcache.store.changes import NOTHING, WriteResult
 from meshcache.store.history import digest_of, pack_digests
 from meshcache.testing import isolated, time_travel
-from meshcache.testing.isolated_runtime import Alone
+from meshcache.testing.isolated_runtime import IsolatedRuntime
 from meshcache.wire.messages import Item, Status, Verb, When
 from meshcache.wire.requests import AWAY, BUSY, HIT, WRITE, WRITE_WAIT, encode_change
 from tests.operations.conftest import away
@@ -39,7 +39,7 @@ FORGET = pytest.mark.parametrize(
 @pytest.fixture
 def told(monkeypatch):
     """Take the steps of an operation, and tell it how it went."""
-    monkeypatch.setattr(Alone, "alone", False)  # There are others to be told.
+    monkeypatch.setattr(IsolatedRuntime, "alone", False)  # There are others to be told.
     with isolated():
         region = meshcache.Cache("c").region
 
@@ -77,7 +77,7 @@ def test_when_the_node_stops_it_is_not_known(told, forget):
 
 
 def test_what_the_node_had_no_room_for_is_offered_again(monkeypatch):
-    monkeypatch.setattr(Alone, "alone", False)
+    monkeypatch.setattr(IsolatedRuntime, "alone", False)
     with isolated():
         region = meshcache.Cache("c").region
         steps = changes.clear(region, region.bind())
@@ -90,7 +90,7 @@ def test_what_the_node_had_no_room_for_is_offered_again(monkeypatch):
 
 
 def test_what_a_stopped_node_has_not_taken_was_not_done(monkeypatch):
-    monkeypatch.setattr(Alone, "alone", False)
+    monkeypatch.setattr(IsolatedRuntime, "alone", False)
     with isolated():
         region = meshcache.Cache("c").region
         runtime = region.bind()
