@@ -17,9 +17,9 @@ from weakref import WeakSet
 
 __all__ = [
     "NEVER",
-    "compiled",
+    "list_namespaces",
     "monotonic",
-    "places",
+    "register_generated",
     "time_ns",
     "time_of",
     "version_at",
@@ -50,13 +50,13 @@ def time_of(version: int) -> int:
     return -(-version * 1_000_000 >> _FRACTION_BITS)
 
 
-def compiled(function: Function) -> Function:
+def register_generated(function: Function) -> Function:
     """Register a generated function, so that tests can replace its clock."""
     _compiled.add(function)
     return function
 
 
-def places() -> Iterator[dict[str, Any]]:
+def list_namespaces() -> Iterator[dict[str, Any]]:
     """Yield every namespace of this package that may refer to a clock.
 
     Modules import the clock functions by name for speed, so `meshcache.testing` has to

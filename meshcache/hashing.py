@@ -22,10 +22,10 @@ __all__ = [
     "PARTITION_SHIFT",
     "VARIANT",
     "VARIANT_BYTES",
-    "bare",
     "key_hash",
     "partition_of",
     "set_hash",
+    "strip_variant",
 ]
 
 PARTITION_BITS: Final = 14
@@ -44,7 +44,7 @@ VARIANT_BYTES: Final = 9
 """The length of a variant, including its marker."""
 
 
-def bare(key: bytes) -> bytes:
+def strip_variant(key: bytes) -> bytes:
     """Return a full key without its variant."""
     return key[VARIANT_BYTES:] if key[:1] == VARIANT else key
 

@@ -62,13 +62,13 @@ __all__ = [
 
 
 MAX_NAME: Final = 512
-AGREE_INTERVAL: Final = 0.05
+FIRST_AGREEMENT_DELAY: Final = 0.05
 """The initial delay, in seconds, between checks that peers agree on the table.
 
 It doubles each time, so that a mass start does not overload the cluster.
 """
 
-AGREE_PAUSE: Final = 1.0
+MAX_AGREEMENT_DELAY: Final = 1.0
 """The maximum delay between those checks, in seconds."""
 
 
@@ -108,7 +108,7 @@ class Node(Lifecycle):
 
     # --- the cluster -------------------------------------------------------------
 
-    def _need(self) -> Runtime:
+    def _require_runtime(self) -> Runtime:
         runtime = self._running()
         if runtime is None:
             advice = "unset MESHCACHE_DISABLE" if self._disabled else "start it"
@@ -118,15 +118,15 @@ class Node(Lifecycle):
     @property
     def me(self) -> Member:
         """This node's own member record."""
-        return self._need().me
+        return self._require_runtime().me
 
     def members(self) -> list[Member]:
         """Return all known members in any state, including this node."""
-        return [] if self._disabled else list(self._need().members())
+        return [] if self._disabled else list(self._require_runtime().members())
 
     def table(self) -> Table:
         """Return the partition table that this node uses."""
-        return self._need().table
+        return self._require_runtime().table
 
     @property
     def ready(self) -> bool:
@@ -160,16 +160,16 @@ class Node(Lifecycle):
         """
         if self._disabled:
             return self
-        end, pause = monotonic() + timeout, AGREE_INTERVAL
+        end, pause = monotonic() + timeout, FIRST_AGREEMENT_DELAY
         while (left := end - monotonic()) > 0:
-            runtime = self._need()  # It may have moved to another store.
+            runtime = self._require_runtime()  # It may have moved to another store.
             # Poll as well, because arriving entries trigger no event.
-            patience = min(left, AGREE_INTERVAL)
+            patience = min(left, FIRST_AGREEMENT_DELAY)
             if runtime.changes.wait_for(partial(has_joined, runtime, peers), patience):
                 if _agreed(runtime):
                     return self
                 time.sleep(min(pause, max(0.0, end - monotonic())))
-                pause = min(2 * pause, AGREE_PAUSE)
+                pause = min(2 * pause, MAX_AGREEMENT_DELAY)
         alive = sum(m.state is State.ALIVE for m in self.members()) - 1
         raise NotReady(
             f"not ready after {timeout} s: found {alive} of {peers} peers in "
@@ -218,7 +218,7 @@ class Node(Lifecycle):
 
     def explain(self, cache: str, key: object) -> Explanation:
         """Return a key's owner, and the tier that would serve a read of it."""
-        runtime = self._need()
+        runtime = self._require_runtime()
         _, hashed = _located(cache, key)
         attached = (r for r in list(self._attached) if isinstance(r, Region))
         regions = [region for region in attached if region.name == cache]

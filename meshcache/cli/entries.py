@@ -32,7 +32,7 @@ from meshcache.codec.keys import decode_key
 from meshcache.config import Config
 from meshcache.config.units import seconds
 from meshcache.errors import KeyRefused, SerializationError
-from meshcache.hashing import VARIANT, VARIANT_BYTES, bare
+from meshcache.hashing import VARIANT, VARIANT_BYTES, strip_variant
 from meshcache.host.lingering import find_lingering
 from meshcache.host.stores import remove_idle_stores
 from meshcache.model import UNSET
@@ -108,7 +108,7 @@ def _scan(node: Node, cache: str | None) -> Iterator[tuple[str, bytes]]:
                 runtime, scan_keys(runtime, prefix.encode(), cursor or 0)
             )
             for stored in page:
-                name, _, key = bare(stored).partition(b"\0")
+                name, _, key = strip_variant(stored).partition(b"\0")
                 yield name.decode(errors="replace"), key
 
 

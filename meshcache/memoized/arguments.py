@@ -14,7 +14,7 @@ from functools import cached_property
 from inspect import Parameter
 from typing import Any, Final, TypeAlias, final
 
-from meshcache.clock import compiled
+from meshcache.clock import register_generated
 from meshcache.codec.keys import encode_key
 from meshcache.errors import ConfigError, KeyRefused
 
@@ -177,7 +177,7 @@ class Binder:
         defined: Callable[..., Any] = names[_DEFINED]
         # An error about missing arguments names the function.
         defined.__qualname__ = getattr(self._function, "__qualname__", _DEFINED)
-        return compiled(defined)
+        return register_generated(defined)
 
 
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:

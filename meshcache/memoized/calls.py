@@ -23,7 +23,7 @@ from xxhash import xxh3_64_digest
 
 from meshcache.codec.keys import encode_key
 from meshcache.errors import KeyRefused, ValueTooLarge
-from meshcache.hashing import VARIANT, bare
+from meshcache.hashing import VARIANT, strip_variant
 from meshcache.memoized.arguments import RECEIVER_NAMES, Binder, Bound
 from meshcache.memoized.contents import list_dict_orders, snapshot
 from meshcache.operations.options import Settings
@@ -176,7 +176,7 @@ class CallKeys:
             encoded = self.binder.encode(call.bound)
         if call.spelling:
             variant = xxh3_64_digest(prefix + ascii(call.spelling).encode())
-            prefix = VARIANT + variant + bare(prefix)
+            prefix = VARIANT + variant + strip_variant(prefix)
         return prefix + encoded
 
     def matches(self, call: Call, args: Bound, kwargs: dict[str, Any]) -> bool:

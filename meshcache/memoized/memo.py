@@ -14,7 +14,7 @@ from meshcache.codec.keys import decode_key, encode_key
 from meshcache.codec.values import MsgpackCodec
 from meshcache.engine.ops import LoadKey
 from meshcache.errors import SerializationError, ValueTooLarge
-from meshcache.hashing import bare, key_hash
+from meshcache.hashing import key_hash, strip_variant
 from meshcache.memoized.arguments import Bound
 from meshcache.memoized.calls import Call, CallKeys, are_plain
 from meshcache.memoized.contents import is_mutable
@@ -207,7 +207,7 @@ class Memo:
             return "", b""
 
     def _unpack_call(self, key: bytes, packed: bytes) -> Call:
-        decoded: Any = decode_key(packed or bare(key).partition(b"\0")[2])
+        decoded: Any = decode_key(packed or strip_variant(key).partition(b"\0")[2])
         arguments: Any = (
             _codec.decode(decoded) if packed else self.binder.unbind(decoded)
         )

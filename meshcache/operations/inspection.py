@@ -5,7 +5,7 @@ from __future__ import annotations
 from meshcache.clock import monotonic
 from meshcache.codec.keys import full_key
 from meshcache.engine.ops import ReadResult, Tier
-from meshcache.hashing import bare
+from meshcache.hashing import strip_variant
 from meshcache.operations.listing import scan_keys
 from meshcache.operations.remote import read_one
 from meshcache.operations.steps import Steps
@@ -26,7 +26,7 @@ def find_stored(
     candidates, cursor = {wanted}, None
     while "|" in name and cursor != 0:
         cursor, page = yield from scan_keys(runtime, wanted, cursor or 0)
-        candidates.update(each for each in page if bare(each) == wanted)
+        candidates.update(each for each in page if strip_variant(each) == wanted)
     found = []
     for each in candidates:
         if (entry := runtime.store.get(each, hashed, monotonic())) is not None:

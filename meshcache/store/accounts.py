@@ -13,7 +13,7 @@ from typing import Final, NamedTuple, final
 
 from xxhash import xxh3_64_intdigest
 
-from meshcache.hashing import bare
+from meshcache.hashing import strip_variant
 from meshcache.store.layout import ACCOUNT_WORDS, PAGE, Layout
 from meshcache.store.record import account_of, extent
 
@@ -79,7 +79,7 @@ class Accounts:
 
     def open(self, key: bytes) -> int:
         """Return the row of the cache that a full *key* belongs to."""
-        name = bare(key).partition(b"\0")[0]
+        name = strip_variant(key).partition(b"\0")[0]
         if not name or name == PINNED_CACHE:
             return PINNED if name else INTERNAL
         words, hashed, vacant = self._words, xxh3_64_intdigest(name) | 1, 0

@@ -20,7 +20,7 @@ from struct import Struct
 from typing import Final, final
 
 from meshcache.codec.envelope import MAX_HEAD, tags_of
-from meshcache.hashing import PARTITION_SHIFT, VARIANT, bare, key_hash
+from meshcache.hashing import PARTITION_SHIFT, VARIANT, key_hash, strip_variant
 from meshcache.store.accounts import Accounts
 from meshcache.store.counters import Counted
 from meshcache.store.layout import (
@@ -264,7 +264,11 @@ class Entries:
         for slot in self._matches(hashed):
             other = self.key_at(self.offsets[slot])
             has_variant = other[:1] == VARIANT and len(other) == len(key)
-            if has_variant and other != key and bare(other) == bare(key):
+            if (
+                has_variant
+                and other != key
+                and strip_variant(other) == strip_variant(key)
+            ):
                 self.unlink(slot)
 
     def unlink(self, slot: int, age: int = GHOST_AGE + 1) -> None:

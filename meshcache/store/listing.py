@@ -9,7 +9,7 @@ from __future__ import annotations
 from mmap import mmap
 from typing import Final
 
-from meshcache.hashing import bare, key_hash
+from meshcache.hashing import key_hash, strip_variant
 from meshcache.store.entries import Entries
 from meshcache.store.store import Pauses, Store
 
@@ -31,7 +31,7 @@ _CURSOR_BITS: Final = 34
 def _matches(key: bytes, prefix: bytes) -> bool:
     if prefix == ALL_KEYS:
         return key[:1] > b"\0"  # Not the store's internal records.
-    return bare(key).startswith(prefix)
+    return strip_variant(key).startswith(prefix)
 
 
 def list_keys(

@@ -27,7 +27,7 @@ from xxhash import xxh3_64_intdigest
 
 from meshcache.clock import version_at
 from meshcache.codec.envelope import tags_of
-from meshcache.hashing import PARTITIONS, bare
+from meshcache.hashing import PARTITIONS, strip_variant
 from meshcache.store import layout as at
 from meshcache.store.history import History
 from meshcache.store.layout import CLOSED, MAGIC, SEGMENTS, SEGMENTS_MAX, Words
@@ -157,7 +157,7 @@ class Shared:
         """
         if version >= self.words[Part.CLEARED]:
             return False
-        cache = bare(key).partition(b"\0")[0]
+        cache = strip_variant(key).partition(b"\0")[0]
         names = cache, cache.partition(b"|")[0]
         return self.cleared.covers(version, map(xxh3_64_intdigest, names))
 

@@ -18,7 +18,7 @@ from contextlib import contextmanager
 from threading import Lock
 from typing import Final, TypeAlias, final
 
-from meshcache.clock import places
+from meshcache.clock import list_namespaces
 from meshcache.nodes import running
 
 __all__ = ["Time", "time_travel"]
@@ -103,7 +103,7 @@ def time_travel() -> Iterator[Time]:
 def _exchange(old: Clocks, new: Clocks) -> None:
     """Rebind every name in the package from the *old* clocks to the *new*."""
     by_id = {id(clock): other for clock, other in zip(old, new, strict=True)}
-    for place in places():
+    for place in list_namespaces():
         for name, value in list(place.items()):
             if id(value) in by_id:
                 place[name] = by_id[id(value)]

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 import meshcache
-from meshcache.hashing import bare
+from meshcache.hashing import strip_variant
 from meshcache.testing import isolated, time_travel
 
 
@@ -53,7 +53,7 @@ def test_each_order_is_cached_and_one_invalidation_removes_all(cache):
 def test_spellings_keep_the_key_that_earlier_releases_invalidate(cache):
     for function in (join_keys, pass_on(join_keys)):
         key = cache.memoize(name="f")(function).key_for(sort={"b": 1, "a": 1})
-        assert b"c|f|1\0(\r{\x02sa\x02i1\x02sb\x02i1\x01(" == bare(key)
+        assert b"c|f|1\0(\r{\x02sa\x02i1\x02sb\x02i1\x01(" == strip_variant(key)
 
 
 def test_a_function_may_call_itself_with_another_order(cache):

@@ -29,7 +29,7 @@ from meshcache import (
     ValueTooLarge,
 )
 from meshcache.engine.ops import GetTables
-from meshcache.hashing import bare, key_hash
+from meshcache.hashing import key_hash, strip_variant
 
 
 class Mesh:
@@ -558,7 +558,7 @@ def test_a_script_s_functions_have_the_name_they_have_when_imported(tmp_path, wa
         check=True,
     )
 
-    keys = [bare(literal_eval(line)) for line in run.stdout.splitlines()]
+    keys = [strip_variant(literal_eval(line)) for line in run.stdout.splitlines()]
     expected = [b"c|shop.prices:load|1", b"c|shop.prices:Thing.method|1"]
     assert expected == [key.partition(b"\0")[0] for key in keys]
 

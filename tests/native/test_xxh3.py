@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from xxhash import xxh3_64_intdigest
 
-from meshcache.hashing import bare, key_hash
+from meshcache.hashing import key_hash, strip_variant
 
 NOISE = Random(1).randbytes(101_000)
 BLOCK, STRIPE = 1024, 64
@@ -47,7 +47,7 @@ def test_it_does_not_matter_where_the_bytes_lie(xxh3):
 @given(st.binary(max_size=600))
 def test_any_bytes_have_the_hash_of_the_package(xxh3, data):
     assert xxh3_64_intdigest(data) == xxh3(data)
-    assert key_hash(data) == xxh3(bare(data))
+    assert key_hash(data) == xxh3(strip_variant(data))
 
 
 @pytest.mark.parametrize("wrong", ["text", None, 1, [1]])

@@ -6,7 +6,7 @@ import pytest
 
 import meshcache
 from meshcache import Cache, ConfigError, NodeState
-from meshcache.hashing import bare
+from meshcache.hashing import strip_variant
 from meshcache.runtime.default import _default
 
 
@@ -136,7 +136,7 @@ def test_the_default_cache_is_named_memoize():
     def function(n):
         return n
 
-    assert bare(function.key_for(1)).startswith(b"memoize|f|1\0")
+    assert strip_variant(function.key_for(1)).startswith(b"memoize|f|1\0")
 
 
 def test_threads_that_come_first_get_one_node(together):

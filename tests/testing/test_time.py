@@ -167,14 +167,14 @@ def test_nothing_of_the_package_holds_the_real_clock_meanwhile():
 
 
 def test_afterwards_all_is_as_it_was():
-    before = {id(p): dict(p) for p in clock.places()}
+    before = {id(p): dict(p) for p in clock.list_namespaces()}
     with time_travel() as moving:
         assert clock.monotonic is not time.monotonic
         made = users.memoize(ttl=60, name="after")(lambda n: n)
         moving.advance(5)
 
     assert clock.monotonic is time.monotonic
-    for place in clock.places():
+    for place in clock.list_namespaces():
         old = before.get(id(place), place)
         assert {} == {n: v for n, v in place.items() if old.get(n, v) is not v}
     assert not any(v is moving for v in vars(clock).values())

@@ -24,7 +24,7 @@ from typing import Final, final
 from xxhash import xxh3_64_intdigest
 
 from meshcache.clock import NEVER
-from meshcache.hashing import bare, key_hash, partition_of
+from meshcache.hashing import key_hash, partition_of, strip_variant
 from meshcache.store.changes import Clock
 from meshcache.store.recovery.cursors import CURSORS_BYTES, Cursor, Cursors
 from meshcache.store.recovery.log import Log, Progress
@@ -114,7 +114,7 @@ class Outbox:
             if self.keys.has_room(record):
                 self.keys.append(record, clock.now, Progress.PENDING)
                 continue
-            cache = bare(key).partition(b"\0")[0]
+            cache = strip_variant(key).partition(b"\0")[0]
             overflow.setdefault(cache, set()).add(partition_of(key_hash(key)))
             self.words[Word.OVERFLOWS] += 1
         self._store.invalidate_near({partition_of(key_hash(key)) for key in keys})

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import TypeAlias, final
 
 from meshcache.codec.envelope import tags_of
-from meshcache.hashing import bare, key_hash, partition_of
+from meshcache.hashing import key_hash, partition_of, strip_variant
 from meshcache.store.recovery.log import Log, Progress
 from meshcache.store.recovery.outbox import Outbox, Word
 from meshcache.wire.recovery import Scope
@@ -32,7 +32,7 @@ class _Index:
         index = self if reusable else _Index(start, start)
         for record, position, end, _, _ in log.read(index.end):
             named = record.scope in {Scope.KEY, Scope.CACHE}
-            for subject in (bare(record.name),) if named else record.numbers:
+            for subject in (strip_variant(record.name),) if named else record.numbers:
                 index.positions.setdefault((record.scope, subject), set()).add(position)
             index.end = end
         return index
@@ -65,7 +65,7 @@ class PendingIndex:
         """Yield the positions at which a key, or a variant of it, is queued."""
         log = self._outbox.keys
         self._keys = index = self._keys.refresh(log, 0)
-        return index.find_pending(log, [(Scope.KEY, bare(key))])
+        return index.find_pending(log, [(Scope.KEY, strip_variant(key))])
 
     def covers(self, key: bytes, value: bytes, home: bytes) -> bool:
         """Return whether the host *home* has yet to hear that this value is stale."""
@@ -76,7 +76,7 @@ class PendingIndex:
             return False
         log, start = self._outbox.broadcasts, self._words[Word.PENDING_FROM]
         self._broadcasts = index = self._broadcasts.refresh(log, start)
-        cache = bare(key).partition(b"\0")[0]
+        cache = strip_variant(key).partition(b"\0")[0]
         subjects: list[_Subject] = [
             (Scope.CACHE, cache),
             (Scope.CACHE, cache.partition(b"|")[0]),
