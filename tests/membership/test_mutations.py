@@ -575,7 +575,10 @@ MUTATIONS: tuple[Mutation, ...] = (
         "who is alone with its evidence waits", Suspicion, "_timeout", _hasten_alone
     ),
     Mutation(
-        "who is unwell waits as ever", core.Awareness, "well", property(lambda _: True)
+        "who is unwell waits as ever",
+        core.Awareness,
+        "is_healthy",
+        property(lambda _: True),
     ),
     Mutation("a word restores the link", view.View, "restore_link", _nothing),
     Mutation(

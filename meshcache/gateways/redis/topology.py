@@ -118,7 +118,7 @@ class Topology:
         bodies: dict[bytes, bytes] = {}
         remote: dict[bytes, tuple[bytes, int]] = {}
         for node_id in node_ids:
-            key, hashed = region.full(runtime, node_id)
+            key, hashed = region.locate_key(runtime, node_id)
             if not runtime.store.holds(hashed):
                 remote[node_id] = key, hashed
             elif (entry := runtime.store.get(key, hashed, monotonic())) is not None:
