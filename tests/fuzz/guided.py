@@ -31,6 +31,7 @@ INSTRUMENTED = (
     "meshcache.store.blocks",
     "meshcache.store.changes",
     "meshcache.transport.channel",
+    "meshcache.wire",
 )
 
 
