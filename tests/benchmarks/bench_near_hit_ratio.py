@@ -31,7 +31,7 @@ from workloads import read_trace
 from meshcache.model import MISSING
 from meshcache.store.generations import Stamp
 from meshcache.store.near import Near
-from meshcache.store.tags import Tags
+from meshcache.store.tags import Sketch
 
 SEED = 20_130_703
 SHARES = (0.001, 0.01, 0.1)
@@ -78,7 +78,7 @@ def lru(trace: Trace, size: int) -> int:
 def near(trace: Trace, size: int) -> int:
     """Return the hits of a near cache bounded by entries."""
     cache = Near(size, size * VALUE_BYTES)
-    stamp = Stamp([0], 0, 0, Tags([0, 0], [0]), 0)
+    stamp = Stamp([0], 0, 0, Sketch([0, 0], [0]), 0)
     shelf = cache.shelf("trace")
     hits = 0
     for key in trace:

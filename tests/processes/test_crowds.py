@@ -12,7 +12,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
@@ -26,19 +26,23 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(120)]
 PROCESSES, CALLERS, KEYS = 8, 50, 200
 LOAD = 0.2
 
+# These differ between the processes, which must still share their results.
+process_state: dict[str, int] = {}  # meshcache: ignore
+
 
 def work(folder: Path, callers: str, fatal: int) -> None:
     """Ask for all keys, from a line on stdin on; die within the load of *fatal*."""
     meshcache.start(cluster="crowd", runtime_dir=folder, arena_dir=folder)
     cache = meshcache.Cache("crowd")
     journal = os.open(folder / "loads", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+    process_state.update(journal=journal, fatal=fatal)
     orders = [random.Random(n).sample(range(KEYS), KEYS) for n in range(CALLERS)]
 
     def begin(key: int) -> None:
-        os.write(journal, b"%d %d\n" % (key, os.getpid()))
+        os.write(process_state["journal"], b"%d %d\n" % (key, os.getpid()))
 
     def end(key: int) -> int:
-        if key == fatal:
+        if key == process_state["fatal"]:
             os.kill(os.getpid(), signal.SIGKILL)
         return -key
 
@@ -104,7 +108,7 @@ def loaders(folder):
 def test_each_key_is_loaded_once_and_not_again_after_a_restart(start, tmp_path):
     for size in (PROCESSES, 2):
         assert {0} == {process.wait(60) for process in start([-1] * size)}
-        assert [1] * KEYS == [len(pids) for pids in loaders(tmp_path).values()]
+        assert {1: KEYS} == Counter(map(len, loaders(tmp_path).values()))
 
 
 def test_only_the_load_of_a_killed_process_is_done_again(start, tmp_path):
