@@ -51,12 +51,12 @@ class Result(NamedTuple):
         return Result(revision, encoded, record.changed and record.value is None)
 
     def encode(self) -> bytes:
-        """Return the wire format."""
+        """Return this tuple as a msgpack array, for sending to another node."""
         return bytes(packb(self))
 
     @staticmethod
     def decode(data: bytes) -> Result | None:
-        """Parse the wire format; return None if it is malformed."""
+        """Parse an encoded result; return None if it is malformed."""
         match _unpack(data):
             case [int(revision), list(replies), bool(deleted)] if _are_bytes(replies):
                 return Result(revision, replies, deleted)
@@ -91,12 +91,12 @@ class Program(NamedTuple):
         return replies
 
     def encode(self) -> bytes:
-        """Return the wire format."""
+        """Return this tuple as a msgpack array, for sending to another node."""
         return bytes(packb(self))
 
     @staticmethod
     def decode(data: bytes) -> Program | None:
-        """Parse the wire format; return None if this release cannot run it."""
+        """Parse an encoded program; return None if this release cannot run it."""
         match _unpack(data):
             case [
                 [int(protocol), int(wall_ms), int(max_bytes)],

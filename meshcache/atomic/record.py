@@ -44,7 +44,7 @@ class CommandError(Exception):
 
 
 class Context(NamedTuple):
-    """What commands need to know about the gateway and its client.
+    """The settings of the gateway and its client that commands depend on.
 
     Attributes:
         protocol: the RESP version, or 0 for Memcached.

@@ -80,10 +80,10 @@ def _print_changes(running: Node, stop: Event) -> None:
         nodes = [member for member in running.members() if member.weight]
         for member in nodes:
             if known.get(member.node_id) is not member.state:
-                known[member.node_id] = member.state
                 click.echo(
                     f"node {describe_member(member)} is {member.state.name.lower()}"
                 )
+        known = {member.node_id: member.state for member in nodes}
         alive = sum(member.state is State.ALIVE for member in nodes)
         now = f"{'ready' if running.ready else 'not ready'}, nodes alive: {alive}"
         if now != was:

@@ -29,7 +29,7 @@ RETENTION: Final = 600.0
 """Seconds of history on the page."""
 MAX_MOMENTS: Final = 1200
 MAX_MEMBERS: Final = 4096
-"""Above this number, departed members are dropped early."""
+"""With more members than this in the history, departed ones are dropped early."""
 MAX_HOT_KEYS: Final = 12
 _DECAY: Final = 0.7
 """The weight of a key's earlier read rate in its moving average."""

@@ -35,8 +35,8 @@ _READ_AHEAD_BYTES: Final = 2**20
 """Unexecuted input at which reading pauses, which slows the client down."""
 
 _MAX_INPUT_BYTES: Final = 2**30
-"""The same limit while the output is full. Many clients send a whole pipeline before
-they read any reply, so pausing early would deadlock."""
+"""Unexecuted input at which reading pauses while the output is full. Many clients send
+a whole pipeline before they read any reply, so pausing early would deadlock."""
 
 _FLUSH_BYTES: Final = 2**18
 _MAX_LOGGED_NAMES: Final = 256

@@ -293,7 +293,7 @@ def test_sets_are_kept_for_tags_and_are_sets_to_python(redis, python):
 
 
 def test_tracking_invalidates_a_key_that_is_written(redis, python):
-    assert "RESP 3" in redis.call("CLIENT", "TRACKING", "ON")
+    assert "RESP3" in redis.call("CLIENT", "TRACKING", "ON")
     redis.call("HELLO", 3)
     assert "OK" == redis.call("CLIENT", "TRACKING", "ON")
     for write in (lambda: python.set("k", 1), lambda: python.delete("k"), python.clear):

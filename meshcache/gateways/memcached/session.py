@@ -121,7 +121,7 @@ class Session(Connection):
         return text.encode_error(f"SERVER_ERROR {error}")
 
     def execute(self, request: Request) -> Response:
-        """Run one request."""
+        """Validate a Memcached request, and run its handler."""
         if not request:
             return ERROR
         if not self.parser.authenticated:
@@ -147,7 +147,10 @@ class Session(Connection):
         return self._run_silently(run, request) if noreply else run(self, request)
 
     def _run_silently(self, run: Handler, request: Request) -> Steps[bytes]:
-        """Suppress errors too: the client would take one for its next reply."""
+        """Run a `noreply` command, and discard its reply or error.
+
+        The client would mistake an error for the reply to its next command.
+        """
         with suppress(CommandError, MeshCacheError):
             response = run(self, request)
             if not isinstance(response, bytes):

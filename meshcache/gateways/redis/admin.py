@@ -52,7 +52,7 @@ def quit_(session: Session, request: Request) -> Response:
 
 @command("post host:", -1, "no_auth", immediate=True)
 def reject_http(session: Session, request: Request) -> Response:
-    """Disconnect, or a web page could send commands in the body of a request."""
+    """Close an HTTP connection, so that a web page cannot send commands."""
     session.quitting = True
     session.counters.garbage += 1
     return b""
@@ -178,7 +178,7 @@ def _set_tracking(session: Session, switch: bytes, options: list[bytes]) -> None
     elif switch != b"ON":
         raise CommandError(SYNTAX_ERROR)
     elif session.protocol == resp.RESP2:
-        raise session.refuse("CLIENT TRACKING without RESP 3", "send HELLO 3 first")
+        raise session.refuse("CLIENT TRACKING without RESP3", "send HELLO 3 first")
     else:
         session.tracking = True
 

@@ -20,7 +20,8 @@ __all__ = [
 ]
 
 Handler: TypeAlias = Callable[[Any, Request], Response]
-"""Takes the session and the request, whose command name is in lowercase."""
+"""A command's function. It takes the session and the request, whose
+command name is in lowercase."""
 
 
 class KeySpec(NamedTuple):

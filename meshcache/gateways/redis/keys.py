@@ -151,7 +151,11 @@ def mset(session: Session, request: Request) -> Steps[bytes]:
 
 @command("msetnx", -3, "write denyoom", _KEY_VALUE_PAIRS)
 def msetnx(session: Session, request: Request) -> Steps[bytes]:
-    """Add the keys in sorted order, and undo that on a conflict: never two winners."""
+    """Set all keys if none exists.
+
+    The keys are added in sorted order and removed again on a conflict, so that two
+    concurrent calls cannot both succeed.
+    """
     pairs = sorted(_parse_pairs(request).items())
     if len(pairs) > 1:
         values = yield from session.read_values([key for key, _ in pairs])

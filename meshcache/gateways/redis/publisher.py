@@ -22,7 +22,7 @@ from meshcache.runtime.gateways import ClientCounters
 __all__ = ["Publisher"]
 
 _WINDOW_MESSAGES: Final = 48
-"""Fewer than the transport queues for a peer that is not connected yet."""
+"""Messages between acknowledgements; they fit the queue of an unconnected peer."""
 
 _WINDOW_BYTES: Final = 2**22
 

@@ -90,7 +90,7 @@ class Session(Connection):
         return bool(self.channels or self.patterns) and self.protocol == resp.RESP2
 
     def select_database(self, database: int) -> None:
-        """Switch to another database."""
+        """Use the cache `redis:<database>` for this client's next commands."""
         self.database, self.keyspace = database, self.gateway.get_keyspace(database)
 
     def stop_tracking(self) -> None:
@@ -198,8 +198,8 @@ class Session(Connection):
             name = quote(request[0].upper())
             self.clients.report_unsupported(f"the Redis command {name}")
             raise CommandError(
-                f"ERR unknown command {quote(request[0])}: meshcache supports strings, "
-                "hashes, sets, transactions and pub/sub"
+                f"ERR unknown command {quote(request[0])}: meshcache supports only "
+                "the commands that its gateway reference lists"
             )
         if not matches_arity(command.arity, request):
             raise arity_error(command.name)

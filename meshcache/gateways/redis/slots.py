@@ -40,7 +40,7 @@ def assign_slots(shards: Iterable[Shard]) -> tuple[Shard, ...]:
 
 
 def hash_slot(key: bytes) -> int:
-    """Return the slot of a key, or of its `{hash tag}` if it has one."""
+    """Return the Redis Cluster slot of a key, or of its `{hash tag}` if it has one."""
     start = key.find(b"{")
     end = key.find(b"}", start + 1)
     if 0 <= start < end - 1:

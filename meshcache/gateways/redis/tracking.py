@@ -23,7 +23,7 @@ __all__ = ["Tracker"]
 _POLL_INTERVAL: Final = 0.01
 
 _MAX_TRACKED_KEYS: Final = 1_000_000
-"""Above this, the keys that expire first are invalidated early."""
+"""With this many tracked keys, those that expire first are invalidated early."""
 
 
 class TrackedKey(NamedTuple):

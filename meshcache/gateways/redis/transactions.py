@@ -30,7 +30,7 @@ _MAX_WATCHED_KEYS: Final = 2**20
 
 _HARMLESS_COMMANDS: Final = frozenset({b"ping", b"echo", b"time", b"info", b"unwatch"})
 _KEYLESS_COMMANDS: Final = _HARMLESS_COMMANDS | {b"publish"}
-"""These may be part of a single-key transaction. They run after it has committed."""
+"""Commands that a single-key transaction may include. They run after it commits."""
 
 
 @command("multi", 1, "fast", immediate=True)
@@ -57,7 +57,9 @@ def watch(session: Session, request: Request) -> Steps[bytes]:
     keyspace, watched = session.keyspace, session.watched
     for key in request[1:]:
         if len(watched) >= _MAX_WATCHED_KEYS:
-            raise CommandError(f"ERR cannot WATCH more than {_MAX_WATCHED_KEYS} keys")
+            raise CommandError(
+                f"ERR cannot WATCH more than {_MAX_WATCHED_KEYS} keys; send UNWATCH"
+            )
         if (keyspace, key) not in watched:
             watched[keyspace, key] = None  # If the owner is unreachable, EXEC fails.
             result = yield from keyspace.execute(key, [], session.protocol)
