@@ -66,7 +66,8 @@ def test_opentelemetry_gets_each_number_and_reads_by_tier(node):
     assert "By" == found["meshcache.store.max_bytes"].unit
     count = sum(len(c.metrics()) for name, c in SECTIONS.items() if name != "reads")
     assert count + 1 == sum(not name.startswith("meshcache.cache.") for name in found)
-    (loads,) = found["meshcache.cache.loads"].data.data_points
+    # Functions that other test modules have memoized are listed with zero loads.
+    (loads,) = (p for p in found["meshcache.cache.loads"].data.data_points if p.value)
     assert (1, {"cache": "users", "function": ""}) == (loads.value, loads.attributes)
 
     node.cache("users").get_or_load(8, int)

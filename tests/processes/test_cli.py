@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 from urllib.request import urlopen
 from uuid import uuid4
@@ -104,11 +106,14 @@ def test_the_dashboard_shows_the_members_until_it_is_stopped(
     nodes, cluster, environment, until
 ):
     line = "dashboard", "--cluster", cluster, "--bind", "127.0.0.1:0"
-    with subprocess.Popen(
-        [*COMMAND, *line], env=environment, stdout=subprocess.PIPE, text=True
-    ) as process:
+    with ExitStack() as stack:
+        process = subprocess.Popen(
+            [*COMMAND, *line], env=environment, stdout=subprocess.PIPE, text=True
+        )
+        stack.enter_context(process)
+        stack.callback(process.kill)
         (said,) = read_until(process, "http://")
-        url = said.split()[-4]
+        (url,) = re.findall(r"http://\S+", said)
 
         def members():
             with urlopen(f"{url}data", timeout=10) as answer:
