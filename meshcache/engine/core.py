@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeVar, final
+from typing import Final, TypeVar, final
 
 from meshcache.clock import NEVER
 from meshcache.config import Config
@@ -232,11 +232,11 @@ class Core:
 
     # --- routes ------------------------------------------------------------------
 
-    def find_owner_peer(self, hashed: int, but: Any = None) -> Peer | None:
+    def find_owner_peer(self, hashed: int) -> Peer | None:
         """Return a node of the host that owns a key; None if it is local or unowned.
 
-        The table spreads keys over a host's nodes. If its choice is unresponsive or is
-        *but*, a sibling is returned.
+        The table spreads keys over a host's nodes. If its choice is unresponsive, a
+        sibling is returned.
         """
         home, owner = (
             self.routes.homes[partition_of(hashed)],
@@ -247,12 +247,12 @@ class Core:
         first = None
         if owner is not None and owner.home == home:
             first = self.peers.get(owner.node_id)
-        if first is not None and first.usable and first is not but:
+        if first is not None and first.usable:
             return first
         for peer in self.peers.list_on_host(home):
-            if peer.usable and peer is not but:
+            if peer.usable:
                 return peer
-        return None if first is but else first
+        return first
 
     def avoid(self, peer: Peer) -> None:
         """Send no new requests to an unresponsive peer.

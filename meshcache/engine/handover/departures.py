@@ -12,10 +12,9 @@ from meshcache.engine.core import Core
 from meshcache.engine.handover.merging import encode_release
 from meshcache.engine.handover.source import StreamSource
 from meshcache.engine.legacy.handover import answer_handover
-from meshcache.hashing import key_hash, partition_of
+from meshcache.engine.requests.reads import read_backup
 from meshcache.model import home_of
-from meshcache.store.partitions import State, pack, state_of, unpack
-from meshcache.store.record import Entry
+from meshcache.store.partitions import pack, unpack
 from meshcache.store.store import Pauses
 from meshcache.wire.handover import CarriedEntry, FindPartitions, WalkPartitions
 from meshcache.wire.messages import (
@@ -40,13 +39,6 @@ DepartureRequest: TypeAlias = (
     | FindPartitions
     | WalkPartitions
 )
-
-
-def _find_replica(core: Core, key: bytes) -> Entry | None:
-    """Return the entry of a key that this host owns, or keeps a backup of."""
-    state = state_of(core.store.shared.floors[partition_of(key_hash(key))])
-    is_usable = state in {State.HELD, State.BACKUP}
-    return core.store.get_left(key, core.now) if is_usable else None
 
 
 @final
@@ -95,7 +87,7 @@ class Departures:
             if isinstance(request, FetchLeft):
                 entry = core.store.get_left(key, core.now)
             else:
-                entry = _find_replica(core, key)
+                entry = read_backup(core.store, key, core.now)
             if entry is not None:
                 value, version, expires = entry
                 entries.append(CarriedEntry(key, value, core.ttl_ms(expires), version))

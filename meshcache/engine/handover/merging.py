@@ -13,6 +13,7 @@ from typing import Final, NamedTuple, final
 from meshcache.clock import NEVER, time_of, version_at
 from meshcache.codec.envelope import tags_of
 from meshcache.engine.core import Core
+from meshcache.engine.legacy.handover import downgrade_release, upgrade_histories
 from meshcache.engine.requests.calls import Calls
 from meshcache.hashing import key_hash, partition_of
 from meshcache.model import home_of
@@ -62,14 +63,11 @@ class Release(NamedTuple):
     def decode(
         cls, answer: PartitionsGiven | PartitionsReleased, wall_ns: int
     ) -> Release:
-        """Read a reply. A node of revision 0 does not say which keys it has removed."""
+        """Decode the reply to a claim, limiting versions that are too far ahead."""
         limit = version_at(wall_ns) + MAX_AHEAD
         version = min(answer.version, limit)
         if isinstance(answer, PartitionsGiven):
-            removed = decode_words(answer.given, answer.removed).items()
-            return cls(
-                {p: WriteHistory(min(v, limit)) for p, v in removed}, (), version
-            )
+            return cls(upgrade_histories(answer, limit), (), version)
         horizons, last_writes, filters = (
             decode_words(answer.given, c) for c in answer[4:7]
         )
@@ -96,16 +94,14 @@ def encode_release(
     histories = {partition: lineage.get(partition) for partition in sorted(partitions)}
     gaps = lineage.list_gaps(partitions, partial(_was_missed, core, receiver))
     version = core.store.new_version(core.wall_ns)
-    head = rid, version, pack(partitions), refused
     peers = core.peers.list_on_host(home_of(receiver))
     if not peers or not all(peer.member.revision for peer in peers):
-        widened = widen_by_gaps(histories, gaps).values()
-        removed = [min(max(h.horizon, h.last_write), version) for h in widened]
-        return PartitionsGiven(*head, encode_words(removed))
+        return downgrade_release(rid, version, widen_by_gaps(histories, gaps), refused)
     horizons, last_writes, filters = (
         encode_words([history[field] for history in histories.values()])
         for field in range(3)
     )
+    head = rid, version, pack(partitions), refused
     return PartitionsReleased(*head, horizons, last_writes, filters, gaps)
 
 

@@ -13,7 +13,9 @@ from meshcache.clock import NEVER
 from meshcache.engine.core import Core
 from meshcache.engine.requests.calls import Answer
 from meshcache.hashing import PARTITIONS
+from meshcache.store.partitions import decode_words, encode_words, pack
 from meshcache.store.record import MAX_KEY_BYTES
+from meshcache.store.recovery.lineage import WriteHistory
 from meshcache.wire.blocks import LOGGED, BlockRecord, decode_block
 from meshcache.wire.fields import ttl_of
 from meshcache.wire.handover import (
@@ -23,6 +25,7 @@ from meshcache.wire.handover import (
     EntriesCopied,
     FindPartitions,
     PartitionsFound,
+    PartitionsGiven,
     WalkPartitions,
 )
 from meshcache.wire.replication import (
@@ -41,7 +44,9 @@ __all__ = [
     "downgrade_open",
     "downgrade_push",
     "downgrade_read",
+    "downgrade_release",
     "encode_entries",
+    "upgrade_histories",
     "upgrade_push",
     "upgrade_reply",
 ]
@@ -96,6 +101,25 @@ def upgrade_push(request: CopyEntries) -> PushBackup:
 def downgrade_applied(reply: BackupApplied) -> EntriesCopied:
     """Return the reply to a `CopyEntries`."""
     return EntriesCopied(*reply[:3])
+
+
+def downgrade_release(
+    rid: int, version: int, histories: dict[int, WriteHistory], refused: bytes
+) -> PartitionsGiven:
+    """Return the reply to a claim. *histories* must be sorted by partition."""
+    removed = [min(max(h.horizon, h.last_write), version) for h in histories.values()]
+    return PartitionsGiven(
+        rid, version, pack(histories), refused, encode_words(removed)
+    )
+
+
+def upgrade_histories(reply: PartitionsGiven, limit: int) -> dict[int, WriteHistory]:
+    """Return the write histories of released partitions, up to version *limit*.
+
+    Revision 0 does not say which keys it has removed, so any of them may have been.
+    """
+    removed = decode_words(reply.given, reply.removed)
+    return {p: WriteHistory(min(version, limit)) for p, version in removed.items()}
 
 
 def upgrade_reply(core: Core, reply: Answer | None) -> Answer | None:

@@ -177,7 +177,7 @@ def _decode_load_reply(answer: Answer) -> Item:
 class LegacyServer:
     """Serves the messages of old peers. Confined to the I/O thread.
 
-    `Write` is served by `outbox.deletes`, and `FetchCopies` by the backups.
+    `Write` is served by `outbox.deletes`, and `FetchCopies` by `handover.departures`.
     """
 
     def __init__(self, core: Core, waiting: WaitingRequests, loads: LoadServer) -> None:

@@ -8,15 +8,13 @@ from typing import Final, final
 
 from meshcache.clock import NEVER
 from meshcache.engine.core import Core
-from meshcache.engine.outbox.broadcast import make_legacy_message
+from meshcache.engine.legacy.invalidations import send_one_by_one
 from meshcache.engine.partitions.peers import Peer
 from meshcache.engine.requests.calls import Answer, Calls
-from meshcache.engine.requests.gather import Gather
 from meshcache.model import home_of
 from meshcache.store.recovery.cursors import Cursor
 from meshcache.store.recovery.log import Logged, Progress
 from meshcache.store.recovery.outbox import Word
-from meshcache.wire.messages import Written
 from meshcache.wire.recovery import (
     MAX_BATCH_RECORDS,
     ApplyInvalidations,
@@ -151,7 +149,7 @@ class Backlogs:
     ) -> None:
         """Send one batch, and tell *done* whether the peer has applied it."""
         if not peer.member.revision:
-            self._send_legacy(peer, records, done)
+            send_one_by_one(self._calls, peer, records, done)
             return
         core, sent_at = self._core, self._core.now
 
@@ -166,18 +164,3 @@ class Backlogs:
         self._calls.request(
             peer, lambda rid, epoch: ApplyInvalidations(rid, epoch, *body), answered
         )
-
-    def _send_legacy(
-        self, peer: Peer, records: list[Invalidation], done: Callable[[bool], None]
-    ) -> None:
-        if not records:
-            done(True)
-            return
-        gather = Gather[Answer | None](
-            len(records),
-            None,
-            lambda answers: done(all(isinstance(a, Written) for a in answers)),
-        )
-        for index, record in enumerate(records):
-            message = partial(make_legacy_message, record)
-            self._calls.request(peer, message, partial(gather.put, index))

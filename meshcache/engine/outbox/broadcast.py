@@ -14,6 +14,7 @@ from functools import partial
 from typing import Final, final
 
 from meshcache.engine.core import Core
+from meshcache.engine.legacy.invalidations import downgrade_invalidation
 from meshcache.engine.ops import Broadcast, Ticket, Unreached, WriteResults
 from meshcache.engine.outbox.receiver import apply_record
 from meshcache.engine.partitions.peers import Peer
@@ -21,26 +22,16 @@ from meshcache.engine.requests.calls import Answer, Calls, Loss
 from meshcache.engine.requests.gather import Gather
 from meshcache.model import home_of
 from meshcache.store.changes import DONE
-from meshcache.wire.messages import Clear, Data, InvalidateTags, Written
+from meshcache.wire.messages import Data, Written
 from meshcache.wire.recovery import (
     ApplyInvalidations,
     Delivery,
-    Invalidation,
     InvalidationsApplied,
-    Scope,
 )
 
-__all__ = ["BroadcastCall", "make_legacy_message"]
+__all__ = ["BroadcastCall"]
 
 RETRY_DELAY: Final = 0.02
-
-
-def make_legacy_message(record: Invalidation, rid: int, epoch: int) -> Data:
-    """Return the narrowest message of revision 0 that covers a broadcast."""
-    budget_ms = 1000  # Receivers ignore it.
-    if record.scope is Scope.TAGS:
-        return InvalidateTags(rid, epoch, budget_ms, record.numbers)
-    return Clear(rid, epoch, budget_ms, record.name.decode(errors="surrogatepass"))
 
 
 @final
@@ -140,6 +131,6 @@ class BroadcastCall:
 
     def _make_message(self, peer: Peer, rid: int) -> Data:
         if not peer.member.revision:
-            return make_legacy_message(self._record, rid, peer.member.epoch)
+            return downgrade_invalidation(self._record, rid, peer.member.epoch)
         terms = self._core.store.shared.host, self._delivery, self._version
         return ApplyInvalidations(rid, peer.member.epoch, *terms, (self._record,))

@@ -9,7 +9,6 @@ from meshcache.store.recovery.log import Progress
 from meshcache.store.recovery.outbox import Word
 from meshcache.store.shared import MAX_AHEAD
 from meshcache.store.store import Pauses
-from meshcache.wire.messages import Clear, Found, InvalidateTags, Status, Written
 from meshcache.wire.outgoing import Route
 from meshcache.wire.recovery import (
     ApplyInvalidations,
@@ -19,7 +18,7 @@ from meshcache.wire.recovery import (
     Scope,
 )
 
-__all__ = ["acknowledge", "apply_record", "serve_invalidations", "serve_legacy"]
+__all__ = ["acknowledge", "apply_record", "serve_invalidations"]
 
 
 def apply_record(core: Core, record: Invalidation, version: int = 0) -> Pauses[None]:
@@ -80,14 +79,3 @@ def acknowledge(core: Core, route: Route, rid: int, sender: int = 0) -> None:
     cursor = core.outbox.cursors.read().get(sender)
     owes = cursor is None or cursor.behind
     core.reply(route, InvalidationsApplied(rid, version, int(uptime * 1000) + 1, owes))
-
-
-def serve_legacy(core: Core, route: Route, message: Clear | InvalidateTags) -> None:
-    """Apply a clear or a tag invalidation from a node of revision 0."""
-    if isinstance(message, Clear):
-        name = message.cache.encode(errors="surrogatepass")
-        record = Invalidation(0, Scope.CACHE, name)
-    else:
-        record = Invalidation(0, Scope.TAGS, numbers=message.tags)
-    answer = Written(message.rid, (Found(Status.HIT, b"", 0, 0),))
-    core.run(apply_record(core, record), lambda _: core.reply(route, answer))
