@@ -103,7 +103,7 @@ class EngineCounters(Counters):
 @final
 @dataclass(slots=True, eq=False)
 class Core:
-    """The state that the engine's parts work on. Confined to the driver thread.
+    """The state that the engine's parts work on. Confined to the I/O thread.
 
     `now` is the time of the current input, and `started_at` that of the first. `out`
     collects the effects. `founder` is true in the first process to open the store.
@@ -168,10 +168,10 @@ class Core:
 
     def send_invalidations(self) -> bool:
         """Send subscribers the new invalidations; return whether there were any."""
-        told = list(self.publisher.collect_invalidations())
-        self.counters.invalidations_sent += len(told)
-        self.out.extend(told)
-        return bool(told)
+        messages = list(self.publisher.collect_invalidations())
+        self.counters.invalidations_sent += len(messages)
+        self.out.extend(messages)
+        return bool(messages)
 
     def follow_writes(self, now: float) -> None:
         """Send invalidations now, and in batches for as long as writes continue."""
@@ -214,8 +214,8 @@ class Core:
     def find_role_holder(self, role: int) -> Peer | None:
         """Return the live sibling that has a role, given the role's store word."""
         named = self.store.shared.words[role].to_bytes(8, "big")
-        mates = self.peers.list_on_host(self.me.home)
-        return next((p for p in mates if p.member.node_id.startswith(named)), None)
+        siblings = self.peers.list_on_host(self.me.home)
+        return next((p for p in siblings if p.member.node_id.startswith(named)), None)
 
     def has_role(self, role: int) -> bool:
         """Return whether the store's word *role* names this node."""
@@ -225,8 +225,8 @@ class Core:
         """Take a role unless a live sibling has it; return whether this node has it."""
         words, me = self.store.shared.words, int.from_bytes(self.me.node_id[:8], "big")
         # Processes that start together do not know each other yet.
-        knows = self.founder or self.now >= self.started_at + FOUNDER_HEAD_START
-        if words[role] != me and knows and self.find_role_holder(role) is None:
+        may_claim = self.founder or self.now >= self.started_at + FOUNDER_HEAD_START
+        if words[role] != me and may_claim and self.find_role_holder(role) is None:
             words[role] = me
         return words[role] == me
 
@@ -262,7 +262,7 @@ class Core:
         """
         peer.avoided = True
         home = peer.member.home
-        if not any(mate.usable for mate in self.peers.list_on_host(home)):
+        if not any(sibling.usable for sibling in self.peers.list_on_host(home)):
             self.invalidate_near(self.routes.reroute_from(home))
 
     def follow_redirect(self, hashed: int, home: bytes, holder: int = 0) -> bool:

@@ -44,7 +44,7 @@ class Respond(NamedTuple):
 
 
 class RunLoader(NamedTuple):
-    """Run a registered loader in the pool and answer with `RunEnded`."""
+    """Run a registered loader in the pool, and report its result with `RunEnded`."""
 
     run: int
     loader: str

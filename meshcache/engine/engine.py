@@ -4,10 +4,10 @@ Callers use the host store directly. The engine handles membership, the ownershi
 partitions, and messages between hosts. The I/O thread or the simulator drives it; it
 never reads a clock, opens a socket, starts a thread or calls the application.
 
-    receive   a peer's message, with the route for replies
-    request   an operation of this process, with a ticket for its outcome
-    tick      a timer is due; `deadline` gives the next one
-    woken     the store reports a write or the end of a load
+    receive            a peer's message, with the route for replies
+    request            an operation of this process, with a ticket for its outcome
+    tick               a timer is due; `deadline` gives the next one
+    on_store_changed   a write has happened, or a load has ended
 
 The other inputs come from discovery, the transport and shutdown. All parts share one
 `Core`. `Swim` tracks the members, which determine the table and the store's host list.
@@ -96,7 +96,7 @@ __all__ = ["Engine"]
 
 @final
 class Engine:
-    """The state machine of one node. Confined to the driver thread.
+    """The state machine of one node. Confined to the I/O thread.
 
     Any thread may use `table`, `routes`, `follow_redirect`, `stats` and the public
     attributes of `upstreams`. `request_handler` is for the threads that receive direct
@@ -116,7 +116,7 @@ class Engine:
         probation: whether to take no partitions at first.
     """
 
-    def __init__(  # noqa: PLR0913 - what describes the store has defaults
+    def __init__(  # noqa: PLR0913 - the arguments for the store have defaults
         self,
         me: Member,
         config: Config,
@@ -237,10 +237,10 @@ class Engine:
         *,
         resolved: bool = True,
     ) -> list[Effect]:
-        """Take discovery's latest addresses in place of those before.
+        """Replace the seed addresses with discovery's latest results.
 
-        *siblings* are those among them that are known to share this host's store.
-        Unless *resolved*, the lookup of some seed has not had an answer yet.
+        *siblings* are the addresses among them that share this host's store. *resolved*
+        is False while the lookup of a seed is pending.
         """
         known = tuple(addresses)
         self._core.now = now
@@ -306,7 +306,7 @@ class Engine:
         return self._pop_effects()
 
     def end_probation(self, now: float) -> list[Effect]:
-        """Ask for this host's share of the partitions, if that was put off."""
+        """Announce the weight that a lazily started node has withheld so far."""
         self._core.now = now
         self.probation.end()
         return self._pop_effects()
@@ -508,8 +508,8 @@ class Engine:
         core = self._core
         if member.home == core.me.home and not member.weight:
             # Tell subscribers directly: the handover may finish before gossip does.
-            news = messages.Gossip(self.me, (member,))
-            core.out.extend(Reply(route, news) for route in core.publisher)
+            gossip = messages.Gossip(self.me, (member,))
+            core.out.extend(Reply(route, gossip) for route in core.publisher)
         elif not member.weight and member.state is State.ALIVE:
             self.upstreams.subscriptions.forward_retirement(member)
         if member.node_id == core.me.node_id:
@@ -554,9 +554,9 @@ class Engine:
         core = self._core
         core.send_invalidations()
         self._backup_sender.poll()
-        often = len(core.publisher) or self._backup_sender.is_incomplete
+        is_busy = len(core.publisher) or self._backup_sender.is_incomplete
         core.timers.at(
-            now + (POLL_INTERVAL if often else HEARTBEAT_INTERVAL), self._poll_store
+            now + (POLL_INTERVAL if is_busy else HEARTBEAT_INTERVAL), self._poll_store
         )
 
     # --- outputs -----------------------------------------------------------------
@@ -573,8 +573,10 @@ class Engine:
     @property
     def awaits_writes(self) -> bool:
         """Whether the next write must wake this node, for subscribers or backups."""
-        told = bool(len(self._core.publisher)) and not self._core.batching_invalidations
-        return told or self._backup_sender.awaits_writes
+        has_subscribers = (
+            bool(len(self._core.publisher)) and not self._core.batching_invalidations
+        )
+        return has_subscribers or self._backup_sender.awaits_writes
 
     def stats(self) -> dict[str, Any]:
         """Return the counters of membership and of the engine."""

@@ -152,7 +152,7 @@ class InvalidateReplicas(NamedTuple):
 
 
 class DeliverOutbox(NamedTuple):
-    """The outbox has new records."""
+    """Notifies the engine that the outbox has new records."""
 
 
 class HandOverOutbox(NamedTuple):
@@ -308,7 +308,7 @@ UNSHARED_LOAD: Final = Granted(None, 0, Tier.LOCAL, None)
 
 
 class LoadFailed(NamedTuple):
-    """The load failed elsewhere."""
+    """Another caller's load raised an exception."""
 
     failure: Failure
 
@@ -322,7 +322,7 @@ class TimedOut(NamedTuple):
 
 
 class Busy(NamedTuple):
-    """A key of a batch needs a wait. Complete all leases before waiting for it."""
+    """A key of a batch is being loaded. Complete all leases before waiting for it."""
 
 
 class Unreached(NamedTuple):
@@ -352,7 +352,7 @@ class Tables(NamedTuple):
 
 
 class Reports(NamedTuple):
-    """The outcome of `GetReports`: by node, without those that were silent."""
+    """The outcome of `GetReports`: the report of each node that replied."""
 
     found: tuple[tuple[NodeId, bytes], ...]
 

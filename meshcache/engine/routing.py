@@ -26,7 +26,7 @@ A step blocks its process for a millisecond, and siblings must not all block at 
 
 @final
 class Routing:
-    """Keeps the table and the routes up to date. Confined to the driver thread.
+    """Keeps the table and the routes up to date. Confined to the I/O thread.
 
     Args:
         core: holds the table and the routes.
@@ -79,14 +79,20 @@ class Routing:
 
     def _switch_table(self, table: Table) -> None:
         """Switch to *table*. A moving partition stays routed to its old owner."""
-        core, there, routes = self._core, self._find_usable_hosts(), self._core.routes
+        core, reachable, routes = (
+            self._core,
+            self._find_usable_hosts(),
+            self._core.routes,
+        )
         old, core.table = core.table, table
-        if table.homes is not old.homes or routes.reachable - there:
+        if table.homes is not old.homes or routes.reachable - reachable:
             before = self._list_current_routes()
-            core.routes = Routes(table.homes, before, there, core.me.home, routes.lost)
+            core.routes = Routes(
+                table.homes, before, reachable, core.me.home, routes.lost
+            )
             # Their old owners no longer send invalidations.
             core.invalidate_near(core.routes.changed)
-            self._upstreams.connect_early(there - routes.reachable)
+            self._upstreams.connect_early(reachable - routes.reachable)
 
     def _find_usable_hosts(self) -> set[bytes]:
         """Return the other hosts that answer."""

@@ -17,7 +17,7 @@ Action: TypeAlias = Callable[[float], None]
 
 @final
 class Timers:
-    """Actions and the times they are due. Confined to the driver thread."""
+    """Actions and the times they are due. Confined to the I/O thread."""
 
     __slots__ = ("_heap", "_sequence")
 

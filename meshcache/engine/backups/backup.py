@@ -1,4 +1,4 @@
-"""What an owner knows about the backups that one other host keeps for it."""
+"""An owner's record of the backups that one other host keeps for it."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ class Backup:
         cursors: the acknowledged position in each segment that has kept partitions.
         agreed: whether the host keeps exactly the wanted partitions.
         changed: whether the complete partitions differ from those in the ledger.
-        max_bytes, max_value: the host's limits; 0 until it has told them.
+        max_bytes, max_value: the host's limits; 0 until it has reported them.
         busy: whether a request or a timer is pending.
         idle: whether the last check, too, found nothing to send.
         current: whether the host knows of no write that it may lack.
         last_rid: the last push that it has acknowledged.
         confirmed_at: when it was last told that it has every write.
-        behind_since: when it was first found to lack something.
+        behind_since: when it was first found to be behind.
     """
 
     home: bytes

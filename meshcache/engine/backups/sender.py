@@ -1,6 +1,6 @@
 """Push the replication stream to the hosts that keep backups.
 
-A partition's backup is on its *heir*, the host that would own it without this one. So
+A partition's backup is on its *successor*, the host that would own it next. So
 when a host dies or shuts down, each partition is already at its new owner.
 
 One node of the host sends, and records its progress in the ledger, from where a sibling
@@ -120,13 +120,15 @@ class BackupSender:
 
     def _choose_hosts(self, *, resume: bool) -> None:
         core, ledger = self._core, self._core.recovery.ledger
-        heirs, wanted = (
+        successors, wanted = (
             core.ownership.find_successors(core.me.home),
             dict[bytes, dict[int, int]](),
         )
         for partition in members(States(core.store.shared.floors).held):
-            if heir := heirs[partition]:
-                wanted.setdefault(heir, {})[partition] = ledger.read_stamp(partition)
+            if successor := successors[partition]:
+                wanted.setdefault(successor, {})[partition] = ledger.read_stamp(
+                    partition
+                )
         segments, known = len(core.store.segments), self._backups
         self._backups = {
             home: known.get(home) or Backup(home, segments, FlowControl(core))
@@ -267,8 +269,8 @@ class BackupSender:
     def _push(self, backup: Backup, peer: Peer, push: _Push) -> None:
         core, batch, sent_at = self._core, push.batch, self._core.now
         confirms = push.is_latest and sent_at >= backup.confirmed_at + CONFIRM_INTERVAL
-        has_news = batch.blocks or (confirms and not backup.current)
-        if not has_news and sent_at < backup.replied_at + HEARTBEAT_INTERVAL:
+        has_updates = batch.blocks or (confirms and not backup.current)
+        if not has_updates and sent_at < backup.replied_at + HEARTBEAT_INTERVAL:
             self._acknowledge(backup, push)
             return
         store, after = core.store.shared.host, backup.last_rid if confirms else 0

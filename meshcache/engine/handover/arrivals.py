@@ -6,7 +6,8 @@
     3. A released partition is served here at once, and filled afterwards (`backfill`).
        One that no host has is opened: empty, or from its backup.
 
-One node of the host does this, the *mover*. If it dies, a sibling starts over.
+One node of the host does this, and has the role `MOVER`. If it dies, a sibling starts
+over.
 
 After a split, several hosts hold a partition. They offer it to its owner, which claims
 it and merges their entries.
@@ -333,7 +334,7 @@ class Arrivals:
         self._offer()
 
     def on_offered(self, message: PartitionsOffered) -> None:
-        """Claim what another host has offered, unless partitions are still missing.
+        """Claim the partitions that another host has offered, unless some are missing.
 
         The host repeats its offer.
         """
@@ -387,5 +388,5 @@ class Arrivals:
         return not self._core.store.shared.words[Part.MOVER]
 
     def fetch(self, keys: Iterable[bytes], then: Callable[[], None]) -> None:
-        """Call *then* once those of *keys* that exist have arrived."""
+        """Fetch *keys* ahead of their partitions, and then call *then*."""
         fetch_missing(self._core, self._calls, self._backfills, keys, then)

@@ -43,8 +43,8 @@ class Backfill(Follower):
     """The partitions that are arriving from one host. Confined to the I/O thread.
 
     Args:
-        core: of the engine.
-        calls: to other nodes.
+        core: the engine's shared state.
+        calls: sends control calls to other nodes.
         home: the old holder.
         backfills: a live view of all that are in progress.
         on_finished: called when nothing more will arrive.

@@ -29,7 +29,7 @@ UNSEEN_HOST_TIMEOUT: Final = 10.0
 """Seconds after which a new node drops a listed host that it has never met."""
 
 SIBLING_LAG: Final = 2.0
-"""Seconds by which a node may hear later than its siblings that a host has gone."""
+"""Seconds by which a node may learn later than its siblings that a host has left."""
 
 MAX_DETECTION_TIME: Final = 30.0
 """A host that is declared dead is assumed to have been reachable this long before."""
@@ -37,13 +37,13 @@ MAX_DETECTION_TIME: Final = 30.0
 
 @final
 class Hosts:
-    """The hosts that this node knows. Confined to the driver thread.
+    """The hosts that this node knows. Confined to the I/O thread.
 
     Args:
-        core: of the engine.
+        core: the engine's shared state.
         swim: the membership machine.
         arrivals: moves partitions when the list has changed.
-        wake_courier: starts the delivery of the outbox.
+        wake_replayer: starts the delivery of the outbox.
         probation: withholds the weight of a node that may be short-lived.
     """
 
@@ -52,12 +52,12 @@ class Hosts:
         core: Core,
         swim: Swim,
         arrivals: Arrivals,
-        wake_courier: Callable[[], None],
+        wake_replayer: Callable[[], None],
         probation: Probation,
     ) -> None:
         self._core = core
         self._arrivals = arrivals
-        self._wake_replayer = wake_courier
+        self._wake_replayer = wake_replayer
         self.joining: Final = Joining(core, swim)
         self._probation = probation
         self._seen: set[int] = set()
@@ -82,7 +82,7 @@ class Hosts:
             self._core.timers.at(now + DISCOVERY_POLL_INTERVAL, self._poll_discovery)
 
     def reconcile(self) -> None:
-        """Record which hosts have come and gone, and start the work that follows."""
+        """Record which hosts have joined or left, and start the resulting handovers."""
         core = self._core
         self._wake_replayer()
         busy = self._changing or core.leaving or core.recomputing
@@ -108,8 +108,8 @@ class Hosts:
                 del hosts[store]
         for store in core.contacts.keys() - known.keys() - self._seen:
             del core.contacts[store]
-        come = {store: w for store, w in hosts.items() if known.get(store, 0) < w}
-        if core.ownership.opened and not come and not gone & set(known):
+        joined = {store: w for store, w in hosts.items() if known.get(store, 0) < w}
+        if core.ownership.opened and not joined and not gone & set(known):
             self._arrivals.reconcile()
             return
         self._changing = True
@@ -122,7 +122,7 @@ class Hosts:
 
         def stuck() -> None:
             self._changing = False
-            self._seen = (self._seen | gone) - come.keys()
+            self._seen = (self._seen | gone) - joined.keys()
             core.timers.at(core.now + HEARTBEAT_INTERVAL, lambda _now: self.reconcile())
 
         core.run(self._change(hosts, gone), done, stuck)

@@ -29,7 +29,7 @@ REFUSAL_WINDOW: Final = 1.5
 
 @final
 class Joining:
-    """The progress of discovery at startup. Confined to the driver thread."""
+    """The progress of discovery at startup. Confined to the I/O thread."""
 
     def __init__(self, core: Core, swim: Swim) -> None:
         self._core = core
@@ -49,7 +49,7 @@ class Joining:
         return not core.ownership.has_cluster and not core.peers  # A lone observer.
 
     def expect(self, addresses: set[str], *, resolved: bool = True) -> None:
-        """Take the addresses of other hosts, and whether every lookup has answered."""
+        """Set the addresses of other hosts, and whether all seeds are resolved."""
         known, now = self._dialled_at, self._core.now
         self._dialled_at = {address: known.get(address, now) for address in addresses}
         self._refused &= addresses

@@ -193,7 +193,7 @@ def find_unmerged(core: Core, lost: int, last_contact: float) -> list[int]:
 
 @final
 class Merge:
-    """The partitions that are arriving from one host. Confined to the driver thread.
+    """The partitions that are arriving from one host. Confined to the I/O thread.
 
     Attributes:
         histories, gaps: the sender's, which become this host's when all has arrived.
@@ -270,7 +270,7 @@ class Merge:
         return True
 
     def inherit(self, finished: Merge) -> None:
-        """Stop restoring entries of which another sender's history has doubts."""
+        """Stop restoring entries that another sender may have overwritten."""
         self._discarded = {
             hashed
             for hashed in self._discarded

@@ -20,7 +20,7 @@ PROBATION_SECONDS: Final = 10.0
 
 @final
 class Probation:
-    """The `weight` that a node has yet to announce. Confined to the driver thread."""
+    """The `weight` that a node has yet to announce. Confined to the I/O thread."""
 
     def __init__(
         self, core: Core, weight: int, announce: Callable[[int], None]
@@ -30,13 +30,13 @@ class Probation:
         self.weight = weight
 
     def end(self) -> None:
-        """Ask for this host's share of the partitions now."""
+        """Announce the withheld weight, so that this host gets its partitions."""
         weight, self.weight = self.weight, 0
         if weight:
             self._announce(weight)
 
     def end_if_due(self) -> bool:
-        """End the probation if it has lost its purpose; return whether it did."""
+        """End the probation if it has expired or is needless; return whether done."""
         if not self.weight:
             return False
         core = self._core

@@ -60,8 +60,8 @@ class Promotions:
     """The replicas that this host is about to promote. Confined to the I/O thread.
 
     Args:
-        core: of the engine.
-        calls: to other nodes.
+        core: the engine's shared state.
+        calls: sends control calls to other nodes.
         on_change: called when partitions have left `in_progress`.
     """
 

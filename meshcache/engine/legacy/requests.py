@@ -100,7 +100,7 @@ class LegacyClient:
             lambda answer: finish(_decode_reply(op, answer)),
             lambda _loss: finish(None),
             until=core.now + op.timeout if op.kind == LOAD else NEVER,
-            listens=op.kind == WRITE_WAIT,
+            survives_leave=op.kind == WRITE_WAIT,
         )
         if rid is None:
             finish([])

@@ -86,7 +86,7 @@ class LoadServer:
     """The unanswered `LOAD` requests of other hosts. Confined to the I/O thread.
 
     Attributes:
-        port: where this node is woken when a load ends; 0 for nowhere.
+        port: the UDP port that is notified when a load ends; 0 if there is none.
         leases: ends the leases.
     """
 

@@ -43,11 +43,11 @@ def take_batch(records: Iterable[Logged]) -> list[Logged]:
 
 @final
 class Backlogs:
-    """The backlogs that this node is sending. Confined to the driver thread.
+    """The backlogs that this node is sending. Confined to the I/O thread.
 
     Args:
-        core: of the engine.
-        calls: to other nodes.
+        core: the engine's shared state.
+        calls: sends control calls to other nodes.
         progressed: called when the next batch can be sent.
     """
 

@@ -36,7 +36,7 @@ RETRY_DELAY: Final = 0.02
 
 @final
 class BroadcastCall:
-    """One broadcast in progress. Confined to the driver thread."""
+    """One broadcast in progress. Confined to the I/O thread."""
 
     def __init__(self, core: Core, calls: Calls, ticket: Ticket, op: Broadcast) -> None:
         self._core = core

@@ -36,7 +36,7 @@ InvalidationRequest: TypeAlias = (
 
 @final
 class Invalidations:
-    """Dispatches operations and requests. Confined to the driver thread."""
+    """Dispatches operations and requests. Confined to the I/O thread."""
 
     def __init__(self, core: Core, calls: Calls, deletes: Deletes) -> None:
         self._core = core

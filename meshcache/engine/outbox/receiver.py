@@ -22,7 +22,7 @@ __all__ = ["acknowledge", "apply_record", "serve_invalidations"]
 
 
 def apply_record(core: Core, record: Invalidation, version: int = 0) -> Pauses[None]:
-    """Invalidate what *record* covers in this store, and arrivals up to *version*."""
+    """Apply *record* to this store, and to incoming entries up to *version*."""
     store, outbox, wall_ns = core.store, core.outbox, core.wall_ns
     if version < version_at(wall_ns) + MAX_AHEAD // 2:
         wall_ns = max(wall_ns, time_of(version))

@@ -43,7 +43,7 @@ ABANDONED_TIMEOUTS: Final = 2.5
 
 @final
 class Replayer:
-    """One node's part in delivering the outbox. Confined to the driver thread."""
+    """Replays the outbox's records to other hosts. Confined to the I/O thread."""
 
     def __init__(self, core: Core, calls: Calls, deletes: Deletes) -> None:
         self._core = core
@@ -155,7 +155,7 @@ class Replayer:
         outbox.words[Word.SCANNED] = scanned
 
     def _discard_entries(self) -> Pauses[None]:
-        """Discard all that invalidations lost by another host may have covered."""
+        """Discard the entries that another host's lost invalidations may cover."""
         core, words = self._core, self._core.outbox.words
         tagged, any_entry = words[Word.DISCARD_TAGGED], words[Word.DISCARD_ALL]
 

@@ -24,7 +24,7 @@ from meshcache.store.store import Store
 __all__ = ["Ownership", "Review"]
 
 MAX_CACHED_SUCCESSORS: Final = 8
-"""The most hosts whose heirs are cached."""
+"""The maximum number of hosts whose successors are cached."""
 
 
 class Review(NamedTuple):
@@ -146,7 +146,7 @@ class Ownership:
         return self._placement.place(names)
 
     def find_successors(self, gone: bytes) -> list[bytes]:
-        """Return each partition's owner without the host *gone*: its backup's place."""
+        """Return the host that would own each partition if the host *gone* left."""
         rest = {s: w for s, w in self.hosts().items() if home_of(s) != gone}
         known = self._successors.get(gone)
         if known is None or known[0] != rest:
@@ -166,9 +166,9 @@ class Ownership:
         self._backups = backups = self._backups or [None] * PARTITIONS
         for partition in partitions:
             if backups[partition] is None:
-                heirs = self.find_successors(homes[partition])
+                successors = self.find_successors(homes[partition])
                 for sibling in members(held_by(homes, {homes[partition]})):
-                    backups[sibling] = heirs[sibling]
+                    backups[sibling] = successors[sibling]
             found.append(backups[partition] or NOBODY)
         return found
 

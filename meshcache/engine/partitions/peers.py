@@ -64,7 +64,7 @@ class Peers:
     def __init__(self) -> None:
         self._by_id: dict[NodeId, Peer] = {}
         self._by_address: dict[str, Peer] = {}  # Rebuilt after a change.
-        self._by_home: dict[bytes, list[Peer]] = {}  # Made again after a change.
+        self._by_home: dict[bytes, list[Peer]] = {}  # Rebuilt after a change.
 
     def __iter__(self) -> Iterator[Peer]:
         return iter(list(self._by_id.values()))
@@ -73,7 +73,7 @@ class Peers:
         return len(self._by_id)
 
     def get(self, node_id: NodeId) -> Peer | None:
-        """Return the peer of that id."""
+        """Return the peer with this node id, if it is known."""
         return self._by_id.get(node_id)
 
     def find_by_address(self, address: str) -> Peer | None:
@@ -106,7 +106,7 @@ class Peers:
         return peer
 
     def drop(self, member: Member) -> None:
-        """Forget a member that is dead or has left."""
+        """Remove a member that is dead or has left."""
         peer = self._by_id.pop(member.node_id, None)
         if peer is not None:
             self._by_address.clear()

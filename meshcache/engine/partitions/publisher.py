@@ -35,8 +35,10 @@ HEARTBEAT_INTERVAL: Final = 1.0
 """Seconds between two heartbeats to a reader."""
 
 SILENCE_TIMEOUT: Final = 3 * HEARTBEAT_INTERVAL
-"""Seconds without an invalidation after which a reader trusts nothing that it holds of
-an owner's: the longest that a near entry can outlive one that was lost."""
+"""Seconds without an invalidation after which a subscriber drops its near entries.
+
+This is the longest that a near entry can outlive a lost invalidation.
+"""
 
 BATCH_WINDOW: Final = 0.005
 """Seconds between two messages to a reader during continuous writes, which do not
@@ -56,11 +58,11 @@ readers are told to drop everything."""
 
 @final
 class InvalidationPublisher:
-    """The connections that subscribe to this host's invalidations.
+    """Sends this host's invalidations to the connections that subscribe to them.
 
     Args:
         me: this node.
-        store: the shared part of this host's.
+        store: the shared part of this host's store.
     """
 
     __slots__ = ("_history", "_me", "_seen", "_store", "_subscribers")
@@ -79,10 +81,10 @@ class InvalidationPublisher:
         return iter(self._subscribers)
 
     def add(self, route: Route, now: float) -> None:
-        """Note that *route* reads.
+        """Subscribe the connection *route*, or renew its subscription.
 
-        One beyond the limit is not told, hears no beat, and so keeps nothing for longer
-        than `SILENCE_TIMEOUT`.
+        A subscriber over the limit gets neither invalidations nor heartbeats, so it
+        drops its near entries after `SILENCE_TIMEOUT`.
         """
         if not self._subscribers:
             self._seen = self._store.generations.tobytes()
@@ -94,7 +96,7 @@ class InvalidationPublisher:
             self._subscribers[route] = [0, now]
 
     def drop(self, route: Route) -> None:
-        """Forget a reader whose connection is gone."""
+        """Remove the subscriber on a connection that has closed."""
         self._subscribers.pop(route, None)
 
     def _find_changes(self, history: History) -> list[tuple[int, int, int]]:

@@ -33,9 +33,9 @@ class Routes:
     Args:
         owners: the assigned owner of each partition, by `Member.home`.
         before: the previous routes.
-        there: the other hosts that are reachable.
+        reachable: the other hosts that are reachable.
         mine: this host.
-        lost: the attribute of the previous routes.
+        lost: the `lost` partitions of the previous routes.
 
     Attributes:
         homes: the host to ask for each partition.
@@ -49,19 +49,19 @@ class Routes:
         self,
         owners: list[bytes],
         before: list[bytes],
-        there: AbstractSet[bytes],
+        reachable: AbstractSet[bytes],
         mine: bytes,
         lost: frozenset[int] = frozenset(),
     ) -> None:
         self._owners: Final = owners
         self._mine: Final = mine
-        self.reachable: Final = there
+        self.reachable: Final = reachable
         self.homes: Final = before.copy()
         moving = differing(before, owners)
-        self.changed: Final = members(without(moving, held_by(before, there)))
+        self.changed: Final = members(without(moving, held_by(before, reachable)))
         for partition in self.changed:
             self.homes[partition] = owners[partition]
-        now = members(without(moving, held_by(before, {*there, mine, NOBODY})))
+        now = members(without(moving, held_by(before, {*reachable, mine, NOBODY})))
         self.lost: Final = frozenset([p for p in lost if not moving[p]] + now)
 
     def follow_redirect(

@@ -64,7 +64,7 @@ class PartitionManager(Ownership):
     `Stuck` when it is half done, and can be repeated.
 
     Args:
-        store: this host's.
+        store: this host's store.
         placement: assigns partitions to hosts.
         recovery: the write histories and the replication ledger.
         lingered: the floors of a store that outlived its processes, if still valid.
@@ -123,8 +123,8 @@ class PartitionManager(Ownership):
         """Apply *change* under the segments' locks; return the changed partitions."""
         floors, done = self._store.shared.floors, []
 
-        def apply(share: list[int]) -> None:
-            for partition in share:
+        def apply(group: list[int]) -> None:
+            for partition in group:
                 word = floors[partition]
                 new = change(partition, word)
                 if new < LEAVING_BIT <= word:
@@ -133,19 +133,19 @@ class PartitionManager(Ownership):
                     floors[partition] = new
                     done.append(partition)
 
-        for number, share in self._group_by_segment(partitions):
-            yield from self._store.with_segment_lock(number, partial(apply, share))
+        for number, group in self._group_by_segment(partitions):
+            yield from self._store.with_segment_lock(number, partial(apply, group))
         self._store.invalidate_near(done)
         return done
 
     def _group_by_segment(
         self, partitions: Iterable[int]
     ) -> list[tuple[int, list[int]]]:
-        shares: list[list[int]] = [[] for _ in self._store.segments]
-        size = PARTITIONS // len(shares)
+        groups: list[list[int]] = [[] for _ in self._store.segments]
+        size = PARTITIONS // len(groups)
         for partition in partitions:
-            shares[partition // size].append(partition)
-        return [(number, share) for number, share in enumerate(shares) if share]
+            groups[partition // size].append(partition)
+        return [(number, group) for number, group in enumerate(groups) if group]
 
     def open(self, partitions: Collection[int]) -> Pauses[list[int]]:
         """Own partitions that no reachable host holds.
@@ -228,7 +228,7 @@ class PartitionManager(Ownership):
                 )
 
     def mark_opened(self) -> None:
-        """Record that this host knows which partitions it owns."""
+        """Record in the store that this host knows which partitions it owns."""
         self._store.shared.words[Part.OPENED] |= 1  # Another bit records readiness.
 
     def receive(self, given: Collection[int], version: int) -> Pauses[list[int]]:

@@ -54,7 +54,7 @@ def choose_peer(core: Core, home: bytes, avoid: Peer | None = None) -> Peer | No
 
 
 def split_by_segment(partitions: Iterable[int], segments: int) -> dict[int, list[int]]:
-    """Group partitions by their segment in a store that has so many."""
+    """Group partitions by segment, for a store with *segments* segments."""
     groups = groupby(sorted(partitions), lambda p: p * segments // PARTITIONS)
     return {segment: list(group) for segment, group in groups}
 

@@ -1,4 +1,4 @@
-"""Estimates of what remains to be moved. Thread-safe.
+"""Estimates of the entries and bytes that remain to be replicated. Thread-safe.
 
 The store does not count by partition, so these assume that a segment's entries are
 spread evenly over the partitions that it has.
@@ -30,7 +30,7 @@ def _read_states(store: Store, segment: int) -> States:
 def estimate_snapshot(
     store: Store, segment: int, partitions: int, copied: int = 0
 ) -> tuple[int, int]:
-    """Return the entries and bytes of so many partitions, less *copied* entries."""
+    """Estimate the entries and bytes left in *partitions* partitions of a segment."""
     words, states = store.headers[segment], _read_states(store, segment)
     stored = max(states.closed.count(0) + states.kept.count(1), partitions, 1)
     used = sum(words[r + Ring.HEAD] - words[r + Ring.TAIL] for r in (SMALL, MAIN))

@@ -95,7 +95,7 @@ class Call:
     until: float
     answered: Callable[[Answer], None]
     lost: Callable[[Loss], None]
-    listens: bool = False
+    survives_leave: bool = False
 
 
 @final
@@ -123,12 +123,13 @@ class Calls:
         *,
         until: float = NEVER,
         avoided_too: bool = False,
-        listens: bool = False,
+        survives_leave: bool = False,
     ) -> int | None:
         """Send the *message* built for a new request id, and return that id.
 
         The peer must reply or send a keep-alive by *deadline*, and reply by *until*.
-        With *listens*, the call outlives the peer's graceful shutdown by `LEAVE_GRACE`.
+        With *survives_leave*, the call outlives the peer's graceful shutdown by
+        `LEAVE_GRACE`.
 
         If the peer is avoided or there are too many calls, return None without sending
         anything or calling *lost*.
@@ -141,7 +142,9 @@ class Calls:
         self._last_rid += 1
         rid = self._last_rid
         deadline = min(deadline, until)
-        self._by_rid[rid] = Call(rid, peer, deadline, until, answered, lost, listens)
+        self._by_rid[rid] = Call(
+            rid, peer, deadline, until, answered, lost, survives_leave
+        )
         core.timers.at(deadline, lambda now: self._check_deadline(rid, now))
         core.send(peer, message(rid))
         return rid
@@ -149,7 +152,7 @@ class Calls:
     def request(
         self,
         peer: Peer,
-        question: Callable[[int, int], Data],
+        build: Callable[[int, int], Data],
         done: Callable[[Answer | None], None],
         *,
         until: float = NEVER,
@@ -157,12 +160,12 @@ class Calls:
     ) -> None:
         """Make a call with the default timeout, and pass its reply or None to *done*.
 
-        *question* builds the message from a request id and the peer's epoch.
+        *build* builds the message from a request id and the peer's epoch.
         """
         core, epoch = self._core, peer.member.epoch
         started = self.start(
             peer,
-            lambda rid: question(rid, epoch),
+            lambda rid: build(rid, epoch),
             core.now + core.config.request_timeout,
             done,
             lambda _why: done(None),
@@ -201,8 +204,8 @@ class Calls:
     def fail_all(self, peer: Peer, *, left: bool = False) -> None:
         """End every call to a peer that has failed, or has *left* gracefully."""
         for call in [c for c in self._by_rid.values() if c.peer is peer]:
-            if left and call.listens:
-                # The news of its leaving may have overtaken its answer.
+            if left and call.survives_leave:
+                # Its leave announcement may have overtaken its reply.
                 when = self._core.now + LEAVE_GRACE
                 self._core.timers.at(when, partial(self._fail_call, call))
             else:

@@ -30,7 +30,7 @@ _Found: TypeAlias = tuple[NodeId, bytes] | None
 
 @final
 class Reports:
-    """Reports of this node and of others. Confined to the driver thread."""
+    """Reports of this node and of others. Confined to the I/O thread."""
 
     __slots__ = ("_calls", "_core", "_deadline", "_waiters")
 

@@ -42,7 +42,7 @@ RENEW_INTERVAL: Final = IDLE_TIMEOUT / 4
 """Seconds between renewals of a subscription."""
 
 MAX_HEARTBEAT_AGE: Final = SILENCE_TIMEOUT - HEARTBEAT_INTERVAL
-"""Seconds after which a subscription has lapsed. The next check is a beat away."""
+"""Seconds after which a subscription has lapsed. It is checked at each heartbeat."""
 
 
 @final
@@ -57,7 +57,7 @@ class Subscriptions:
     """This node's part in its host's subscriptions. Confined to the I/O thread.
 
     Args:
-        core: of the engine.
+        core: the engine's shared state.
         calls: sends the requests.
         on_lapse: called with a host whose invalidations no longer arrive.
     """
@@ -167,15 +167,15 @@ class Subscriptions:
         else:
             self._table.put(host, self._me, self._core.now)
 
-    def apply_update(self, news: SubscriptionNews) -> None:
-        """Apply what the subscriber among this node's siblings has learned."""
-        self._core.routes.record_owner(news.arrived, news.host)
-        if news.invalidated and news.host in self._last_needed:
+    def apply_update(self, update: SubscriptionNews) -> None:
+        """Apply an update from the sibling that subscribes to a remote host."""
+        self._core.routes.record_owner(update.arrived, update.host)
+        if update.invalidated and update.host in self._last_needed:
             # While partitions move, the subscriber's routes may differ from ours.
-            partitions = self._partitions_of(news.host)
-            if xxh3_64_intdigest(partitions) != news.invalidated:
+            partitions = self._partitions_of(update.host)
+            if xxh3_64_intdigest(partitions) != update.invalidated:
                 self._invalidate(partitions)
-            self._check_host(news.host)
+            self._check_host(update.host)
 
     def forward_retirement(self, member: Member) -> None:
         """Tell the siblings that *member* drains: a handover can outrun gossip."""
@@ -193,7 +193,7 @@ class Subscriptions:
     # --- lapses ------------------------------------------------------------------
 
     def check(self, now: float) -> None:
-        """Renew subscriptions, and end silent or unused ones. Due at every beat."""
+        """Renew subscriptions, and end silent or unused ones. Call it periodically."""
         for host, own in list(self._own.items()):
             is_unused = now - self._last_needed[host] > IDLE_TIMEOUT
             if is_unused or now - own.peer.heard_at > MAX_HEARTBEAT_AGE:

@@ -181,11 +181,11 @@ class Upstreams:
         """
         core, partitions = self._core, [*map(partition_of, op.hashes)]
         owners = [core.table.homes[partition] for partition in partitions]
-        heirs = {
+        successor_tables = {
             owner: core.ownership.find_successors(owner)
             for owner in dict.fromkeys(owners)
         }
-        successors = [heirs[core.table.homes[p]][p] for p in partitions]
+        successors = [successor_tables[core.table.homes[p]][p] for p in partitions]
         core.complete(ticket, Backups((owners, successors)))
 
     def is_orphaned(self, hashed: int) -> bool:
@@ -317,7 +317,10 @@ class Upstreams:
 
         *words* has each partition's generation, and then its keys if they are known.
         """
-        store, told = self._core.store, dict(zip(partitions, words, strict=False))
+        store, generations = (
+            self._core.store,
+            dict(zip(partitions, words, strict=False)),
+        )
         keys = dict(zip(partitions, words[len(partitions) :], strict=False))
         whole, hashes = list[int](), list[int]()
         for partition in partitions:
@@ -326,11 +329,14 @@ class Upstreams:
             some = unpack_hashes(partition, keys.get(partition, 0))
             if not some:
                 whole.append(partition)
-            elif self._own_writes.get(partition) != (told[partition], keys[partition]):
+            elif self._own_writes.get(partition) != (
+                generations[partition],
+                keys[partition],
+            ):
                 hashes += some
         store.invalidate_near(whole)
         store.invalidate_near_keys(hashes)
-        for partition, generation in told.items():
+        for partition, generation in generations.items():
             self.owner_generations[partition] = generation
 
     def record_write(self, hashed: int, generation: int) -> None:
