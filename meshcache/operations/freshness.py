@@ -38,7 +38,10 @@ TtlOf: TypeAlias = Ttl | Callable[[Any], Ttl]
 
 MAX_EARLY: Final = 1000.0
 MAX_LEAD_FACTOR: Final = 8.0
-"""The longest lead of an early refresh, in mean leads. It cuts off 0.03 %."""
+"""The earliest refresh, as a multiple of the mean time before expiry.
+
+The limit affects 0.03 % of the random draws.
+"""
 EARLIEST_DRAW: Final = exp(-MAX_LEAD_FACTOR)
 """The random draw that gives the longest lead."""
 
@@ -67,6 +70,7 @@ class Freshness(NamedTuple):
             algorithm 2).
         soft_timeout: seconds to wait for a load if a stale value is available; 0 waits
             until it ends.
+        audit: the share of hits that are compared with a new load.
     """
 
     stale: float = 0.0
@@ -81,10 +85,10 @@ class Freshness(NamedTuple):
         return int(max(self.stale, self.stale_if_error) * 1000)
 
     def age(self, found: Envelope, expires: float, now: float, chance: float) -> Age:
-        """Classify a value.
+        """Return whether a value is fresh, due for a refresh, stale or expired.
 
         Args:
-            found: its envelope.
+            found: the value's envelope.
             expires: when it leaves the store.
             now: the current time.
             chance: a uniform random number from 0 to 1, for early refresh.
@@ -152,27 +156,32 @@ class StorePolicy(NamedTuple):
 
 
 def checked_seconds(seconds: object, what: str) -> float:
-    """Return a window in seconds, 0 for none.
+    """Validate the option named *what* as a duration, and return its seconds.
 
     Raises:
         ConfigError: it is negative, not finite, over ten years, or not a number.
     """
     found = checked_ttl(seconds, what)
     if found is None:
-        raise ConfigError(f"{what}=None is not a number of seconds; 0 turns it off")
+        raise ConfigError(
+            f"{what}=None is not a number of seconds; pass 0 to turn it off"
+        )
     return found
 
 
 def checked_early(early: object) -> float:
-    """Return how eager early refreshes are.
+    """Validate the option `early`, and return it as a float.
 
     Raises:
         ConfigError: it is not a number from 0 to 1000.
     """
     if isinstance(early, bool) or not isinstance(early, int | float):
         raise ConfigError(
-            f"early={early!r} is not a number; 0 turns it off, 1 is usual"
+            f"early={early!r} is not a number; pass 1 for the usual early refresh, or "
+            "0 to turn it off"
         )
     if not 0 <= early <= MAX_EARLY:
-        raise ConfigError(f"early={early!r} is not in 0 to {MAX_EARLY:g}; 1 is usual")
+        raise ConfigError(
+            f"early={early!r} must be from 0 to {MAX_EARLY:g}; 1 is the usual value"
+        )
     return float(early)

@@ -1,4 +1,4 @@
-"""Finds an entry by name and key, without the cache's codec or the function's code."""
+"""Find an entry by name and key, without the cache's codec or the function's code."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Lists the keys of the whole cluster, one page and one host at a time.
+"""List the keys of the whole cluster, one page and one host at a time.
 
 A cursor combines a number for the host with a position in that host's store. It stays
 below 2**53, because JavaScript clients of the Redis gateway parse it as a number.

@@ -190,8 +190,8 @@ class _BatchLoad:
                 single_request = self.single_request(key)
                 values[key.key] = yield from load(self.region, runtime, single_request)
         for refresh in (late, found_late):
-            patience = started + self.region.freshness.soft_timeout - monotonic()
-            yield from refresh.execute(patience)
+            max_wait = started + self.region.freshness.soft_timeout - monotonic()
+            yield from refresh.execute(max_wait)
             self.found |= refresh.loaded
 
     def _split_fallbacks(
@@ -255,8 +255,8 @@ class _BatchLoad:
                     others.append(key)
                 case Granted():
                     leased.append(key)
-                    place = region, runtime, key.near_key, policy
-                    leases[key.key] = PendingLoad(*place, outcome, key.op)
+                    context = region, runtime, key.near_key, policy
+                    leases[key.key] = PendingLoad(*context, outcome, key.op)
         if leased:
             yield from self._load(leased, leases)
         if undecodable:
@@ -329,15 +329,15 @@ class _BatchRefresh:
         self._ended = not keys
         self.loaded = {key.key: key.old for key in keys if key.old}
 
-    def execute(self, patience: float) -> Steps[None]:
-        """Start the refresh if necessary, and wait up to *patience* seconds."""
+    def execute(self, max_wait: float) -> Steps[None]:
+        """Start the refresh if necessary, and wait up to *max_wait* seconds."""
         if self._ended:
             return
         # Identifies this batch among the background refreshes.
         names = (b"%d %b" % (len(key.op.key), key.op.key) for key in self._keys)
         name = xxh3_128_digest(b"".join(names))
         try:
-            loaded = yield Refresh(name, self._steps, max(patience, 0.0))
+            loaded = yield Refresh(name, self._steps, max(max_wait, 0.0))
         except RecursiveLoad:
             raise
         except Exception:  # noqa: BLE001 - the stale values are served instead
@@ -420,7 +420,6 @@ def _check_mapping(loader: Loader, loaded: object) -> Mapping[Any, Any]:
     if isinstance(loaded, Mapping):
         return loaded
     raise TypeError(
-        f"{describe_callable(loader)} returned {type(loaded).__name__}; "
-        "a loader of many keys returns "
-        "a dict from those keys to their values"
+        f"{describe_callable(loader)} returned {type(loaded).__name__}; a batch loader "
+        "must return a dict that maps keys to their values"
     )

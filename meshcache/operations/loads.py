@@ -56,7 +56,10 @@ class RefreshDiscarded(MeshCacheError):
     """A background refresh had a private result. Readers keep the expired value."""
 
     def __str__(self) -> str:
-        return "its arguments changed meanwhile, or it read uncommitted data"
+        return (
+            "the result was not stored because the arguments changed during the load, "
+            "or the loader read uncommitted data"
+        )
 
 
 @dataclass(slots=True)
@@ -72,7 +75,7 @@ class LoadRequest:
         matches_key: checks that the loader's mutable arguments still have this key.
         snapshot: returns this request with copies of the mutable arguments.
         copy_result: the result may contain objects that the caller goes on changing.
-        in_background: the caller has moved on.
+        in_background: this is a background refresh, with no request around it.
         strict: raise if the result cannot be stored.
     """
 
@@ -132,21 +135,21 @@ def _read(
         check_recursion(region, op)
     try:
         if runtime is None:
-            held = record_read(region, (yield from load_unshared(region, request)))
+            cached = record_read(region, (yield from load_unshared(region, request)))
         else:
-            held = yield from _fetch_or_load(region, runtime, request)
-            if held.age is Age.FRESH and held.failure is None:
-                region.counters.count(held.got.tier)
+            cached = yield from _fetch_or_load(region, runtime, request)
+            if cached.age is Age.FRESH and cached.failure is None:
+                region.counters.count(cached.got.tier)
             else:
-                held = yield from _apply_freshness(region, runtime, request, held)
+                cached = yield from _apply_freshness(region, runtime, request, cached)
     except Absent:
         raise
     except Exception:
         region.counters.raised()
         raise
     if span is not None:
-        span.answered(held.got.tier.value)
-    return held.value
+        span.answered(cached.got.tier.value)
+    return cached.value
 
 
 def check_recursion(region: Region, op: LoadKey) -> None:
@@ -158,8 +161,8 @@ def check_recursion(region: Region, op: LoadKey) -> None:
     if len(op.chain) >= MAX_DEPTH:
         raise RecursiveLoad(
             "RecursiveLoad",
-            f"a loader of {region.name!r} is nested within {MAX_DEPTH} others; load "
-            "some of the inner keys first",
+            f"a loader of {region.name!r} is nested within {MAX_DEPTH} other loaders, "
+            "which is the limit; load some of the inner keys first",
         )
     if op.hashed in op.chain:
         raise RecursiveLoad(
@@ -170,58 +173,58 @@ def check_recursion(region: Region, op: LoadKey) -> None:
         )
 
 
-def record_read(region: Region, held: CachedValue) -> CachedValue:
-    """Count a read, pass its tags to the enclosing load, and return *held*."""
-    if not held.fresh:
+def record_read(region: Region, cached: CachedValue) -> CachedValue:
+    """Count a read, pass its tags to the enclosing load, and return *cached*."""
+    if not cached.fresh:
         region.counters.stale()
-    region.counters.count(held.got.tier)
-    inherit_tags(tags_of(held.got.value))
-    return held
+    region.counters.count(cached.got.tier)
+    inherit_tags(tags_of(cached.got.value))
+    return cached
 
 
 # --- expired values and cached errors ----------------------------------------------
 
 
 def _apply_freshness(
-    region: Region, runtime: Runtime, request: LoadRequest, held: CachedValue
+    region: Region, runtime: Runtime, request: LoadRequest, cached: CachedValue
 ) -> Steps[CachedValue]:
     """Answer a read that found a cached error or a value that is due for a reload."""
-    match held.age:
+    match cached.age:
         case Age.FRESH:
             pass
-        case Age.REFRESH_AHEAD | Age.STALE if held.failure is None:
-            yield _plan_refresh(region, runtime, request, held, 0.0)
-        case Age.STALE_IF_ERROR if held.failure is None:
-            return (yield from _load_or_serve_stale(region, runtime, request, held))
+        case Age.REFRESH_AHEAD | Age.STALE if cached.failure is None:
+            yield _plan_refresh(region, runtime, request, cached, 0.0)
+        case Age.STALE_IF_ERROR if cached.failure is None:
+            return (yield from _load_or_serve_stale(region, runtime, request, cached))
         case _:
-            held = yield from _fetch_or_load(
-                region, runtime, _newer_than(request, held.got)
+            cached = yield from _fetch_or_load(
+                region, runtime, _newer_than(request, cached.got)
             )
-    if held.failure is not None:
-        held = yield from _raise_or_load(region, request, held.failure)
-    return record_read(region, held)
+    if cached.failure is not None:
+        cached = yield from _raise_or_load(region, request, cached.failure)
+    return record_read(region, cached)
 
 
 def _plan_refresh(
     region: Region,
     runtime: Runtime,
     request: LoadRequest,
-    held: CachedValue,
+    cached: CachedValue,
     wait: float,
 ) -> Refresh:
     if request.snapshot is not None:
         request = request.snapshot(request)
     return Refresh(
-        request.op.key, partial(load_newer, region, runtime, request, held), wait
+        request.op.key, partial(load_newer, region, runtime, request, cached), wait
     )
 
 
 def load_newer(
-    region: Region, runtime: Runtime, request: LoadRequest, held: CachedValue
+    region: Region, runtime: Runtime, request: LoadRequest, cached: CachedValue
 ) -> Steps[CachedValue]:
-    """Load a value newer than *held*, as a background refresh."""
+    """Load a value newer than *cached*, as a background refresh."""
     # No enclosing loader waits indefinitely for this one, so it starts a new chain.
-    op = request.op._replace(newer_than=held.got.version, chain=())
+    op = request.op._replace(newer_than=cached.got.version, chain=())
     request = replace(
         request, op=op, loader=wrap_in_hooks(request.loader), in_background=True
     )
@@ -236,28 +239,28 @@ def _newer_than(request: LoadRequest, got: ReadResult) -> LoadRequest:
 
 
 def _load_or_serve_stale(
-    region: Region, runtime: Runtime, request: LoadRequest, held: CachedValue
+    region: Region, runtime: Runtime, request: LoadRequest, cached: CachedValue
 ) -> Steps[CachedValue]:
-    """Load, but serve *held* if the load fails, is slow, or failed a moment ago."""
+    """Load, but serve *cached* if the load fails, is slow, or failed a moment ago."""
     key, background = request.op.key, runtime.background
     if background.is_backing_off(key):
-        return record_read(region, held)
+        return record_read(region, cached)
     try:
         if soft_timeout := region.freshness.soft_timeout:
-            newer = yield _plan_refresh(region, runtime, request, held, soft_timeout)
+            newer = yield _plan_refresh(region, runtime, request, cached, soft_timeout)
         else:
             newer = yield from _fetch_or_load(
-                region, runtime, _newer_than(request, held.got)
+                region, runtime, _newer_than(request, cached.got)
             )
         if newer is PENDING or newer.failure is None:
-            return record_read(region, held if newer is PENDING else newer)
+            return record_read(region, cached if newer is PENDING else newer)
     except RecursiveLoad:
         raise
     except Exception:  # noqa: BLE001, S110 - counted below
         pass
     region.counters.raised()
     background.record_failure(key)
-    return record_read(region, held)
+    return record_read(region, cached)
 
 
 # --- the load itself -------------------------------------------------------------
@@ -272,9 +275,9 @@ def _fetch_or_load(
         case Granted() as granted:
             return (yield from load_with_lease(region, runtime, request, granted))
         case ReadResult() as got:
-            held = classify(region, runtime, request.near_key, got)
-            if held is not None and (held.age is not Age.GONE or not op.newer_than):
-                return held
+            cached = classify(region, runtime, request.near_key, got)
+            if cached is not None and (cached.age is not Age.GONE or not op.newer_than):
+                return cached
             if got.version and not op.newer_than:
                 # The entry no longer decodes, so replace it.
                 return (

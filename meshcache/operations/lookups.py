@@ -47,9 +47,9 @@ def find_one(  # noqa: PLR0917 - as the compiled one
     key: object,
     now: float,
     max_key_bytes: int,
-    door: array[int] | None,
+    doorkeeper: array[int] | None,
 ) -> bytes | tuple[bytes, int] | Stamped | None:
-    """Look up a key in this host's store.
+    """Look up one key in this host's store.
 
     Args:
         segments: all segments of the store.
@@ -58,7 +58,7 @@ def find_one(  # noqa: PLR0917 - as the compiled one
         key: the application's key; None if *prefix* is the full key.
         now: monotonic seconds.
         max_key_bytes: the limit for a full key.
-        door: the near cache's admission filter; None if it is disabled.
+        doorkeeper: the near cache's admission filter; None if it is disabled.
 
     Returns:
         the value's bytes; None for a miss; the full key and its hash if the key is
@@ -77,7 +77,9 @@ def find_one(  # noqa: PLR0917 - as the compiled one
     if entry is None:
         return (full, hashed) if shared.floors[partition] & INCOMPLETE else None
     candidate = hashed, generation, len(entry.value)
-    if entry.value[:1] == MARK or (door is not None and should_admit(door, *candidate)):
+    if entry.value[:1] == MARK or (
+        doorkeeper is not None and should_admit(doorkeeper, *candidate)
+    ):
         return entry, hashed, generation, moves
     return entry.value
 
@@ -91,7 +93,7 @@ def find_many(  # noqa: PLR0913, PLR0917 - as the compiled one
     keys: list[object],
     now: float,
     max_key_bytes: int,
-    door: array[int] | None,
+    doorkeeper: array[int] | None,
     decode: Callable[[bytes], object],
 ) -> tuple[list[object], list[tuple[bytes, int]], list[object], int]:
     """Decode this host's values of *keys* into *values*; see `find_one`.
@@ -106,7 +108,7 @@ def find_many(  # noqa: PLR0913, PLR0917 - as the compiled one
     count = 0
     for key in keys:
         full = prefix + encode_key(key)
-        match find_one(segments, shared, full, None, now, max_key_bytes, door):
+        match find_one(segments, shared, full, None, now, max_key_bytes, doorkeeper):
             case bytes(encoded):
                 try:
                     values[key] = decode(encoded)
@@ -127,7 +129,7 @@ def group_keys(
     indexes: list[int],
     routes: list[bytes],
     generations: Sequence[int],
-    heard: Sequence[int],
+    owner_generations: Sequence[int],
 ) -> tuple[KeysByHost, bytes, bool]:
     """Group keys by the host that serves them.
 
@@ -136,7 +138,7 @@ def group_keys(
         indexes: the positions to group.
         routes: the host for each partition.
         generations: those of this host's store.
-        heard: `Upstreams.owner_generations`.
+        owner_generations: `Upstreams.owner_generations`.
 
     Returns:
         the groups; the generation of every key's partition, 8 bytes each; and whether
@@ -148,7 +150,7 @@ def group_keys(
         at, full = by_host.setdefault(routes[partitions[index]], ([], []))
         at.append(index)
         full.append(keys[index][0])
-    known = all(heard[partitions[index]] for index in indexes)
+    known = all(owner_generations[partitions[index]] for index in indexes)
     before = array("Q", map(generations.__getitem__, partitions))
     return by_host, before.tobytes(), known
 
@@ -160,7 +162,7 @@ def decode_plain_items(  # noqa: PLR0917 - as the compiled one
     keys: Keys,
     indexes: list[int],
     items: Sequence[Item],
-    heard: Sequence[int],
+    owner_generations: Sequence[int],
     decode: Callable[[bytes], object],
 ) -> list[int]:
     """Decode the plain values of a reply into *values*.
@@ -171,22 +173,23 @@ def decode_plain_items(  # noqa: PLR0917 - as the compiled one
         keys: the full keys for the whole batch.
         indexes: the positions that were requested.
         items: the reply, which may end early.
-        heard: `Upstreams.owner_generations`. Items of another generation are skipped.
+        owner_generations: `Upstreams.owner_generations`. Items of another generation
+            are skipped.
         decode: the codec's function.
 
     Returns:
         the positions in *items* that were skipped.
     """
     rest = []
-    for place, (status, stored, _, generation, _) in enumerate(items):
-        index = indexes[place]
+    for position, (status, stored, _, generation, _) in enumerate(items):
+        index = indexes[position]
         plain = status == HIT and stored[:1] != MARK
-        if plain and heard[keys[index][1] >> PARTITION_SHIFT] == generation:
+        if plain and owner_generations[keys[index][1] >> PARTITION_SHIFT] == generation:
             try:
                 values[names[index]] = decode(stored)
             except SerializationError:
                 pass
             else:
                 continue
-        rest.append(place)
+        rest.append(position)
     return rest

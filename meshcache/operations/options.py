@@ -119,7 +119,7 @@ def settings_of(
     fill = options.get("fill", "caller")
     ignore = options.get("ignore", ())
     if fill not in {"owner", "caller"}:
-        raise ConfigError(f'fill={fill!r} is neither "owner" nor "caller"')
+        raise ConfigError(f'fill={fill!r} must be "owner" or "caller"')
     return Settings(
         key=options.get("key"),
         ignore=(ignore,) if isinstance(ignore, str) else tuple(ignore),
@@ -181,7 +181,9 @@ def _build_policy(options: MemoizeOptions, none_ttl: Ttl) -> StorePolicy:
     if maxsize is not None and maxsize <= 0:
         return StorePolicy(ttl=0)  # As with `lru_cache`, nothing is cached.
     if cache_if is not None and not callable(cache_if):
-        raise ConfigError(f"cache_if={cache_if!r} cannot be called with a value")
+        raise ConfigError(
+            f"cache_if={cache_if!r} must be a function that takes the result"
+        )
     return StorePolicy(
         ttl,
         _checked_ttl(options.get("none_ttl", none_ttl), "none_ttl"),
@@ -198,15 +200,16 @@ def _checked_ttl(ttl: Ttl, what: str) -> Ttl:
 def check_option_names(options: dict[str, Any], known: type, whose: str) -> None:
     """Raise if one of *options* is not among the fields of *known*."""
     names = known.__annotations__
+    accepted = ", ".join(names)
     if unknown := ", ".join(sorted(set(options) - set(names))):
-        raise ConfigError(f"{unknown}: no such option; {whose} has {', '.join(names)}")
+        raise ConfigError(f"{unknown}: no such option; {whose} accepts {accepted}")
 
 
 def _checked_version(version: object) -> int:
     if type(version) is not int or not 0 <= version < 2**32:
         raise ConfigError(
-            f"version={version!r} is not an integer from 0; raise it by 1 whenever "
-            "the function's results change in kind"
+            f"version={version!r} must be an integer from 0 to 2**32 - 1; increase it "
+            "whenever cached results must no longer be used"
         )
     return version
 
@@ -216,7 +219,10 @@ def _checked_errors(errors: Errors) -> tuple[type[Exception], ...]:
     classes = (errors,) if isinstance(errors, type) else tuple(errors)
     for error in classes:
         if not _is_exception(error):
-            raise ConfigError(f"errors={error!r}: not an exception class")
+            raise ConfigError(
+                f"errors={error!r} is not an exception class; pass subclasses of "
+                "Exception"
+            )
     return classes
 
 

@@ -130,9 +130,9 @@ def read_host(  # noqa: PLR0917 - the hot path
         prefix, key = full, None
     elif type(near_key) is bytes:
         prefix, key = prefix + near_key, None  # It is encoded already.
-    door = runtime.near.doorkeeper if region.near_seconds else None
+    doorkeeper = runtime.near.doorkeeper if region.near_seconds else None
     found = find_one(
-        store.segments, store.shared, prefix, key, now, max_key_bytes, door
+        store.segments, store.shared, prefix, key, now, max_key_bytes, doorkeeper
     )
     if found is None:
         return ABSENT
@@ -373,9 +373,9 @@ def read_local_many(
     """
     left = _read_near(region, runtime, keys, values)
     where = runtime.store.segments, runtime.store.shared, region.prefix
-    door = runtime.near.doorkeeper if region.near_seconds else None
+    doorkeeper = runtime.near.doorkeeper if region.near_seconds else None
     now, max_key_bytes, decode = monotonic(), runtime.max_key_bytes, region.codec.decode
-    found = find_many(values, *where, left, now, max_key_bytes, door, decode)
+    found = find_many(values, *where, left, now, max_key_bytes, doorkeeper, decode)
     names, elsewhere, rest, count = found
     region.counters.add("host", count)
     old: list[object] = []
@@ -419,20 +419,22 @@ def _consume_plain(  # noqa: PLR0917 - bound once for many
     items: Sequence[Item],
 ) -> list[IndexedItem]:
     """Decode the plain values of a reply, and return the other items."""
-    heard, decode = runtime.upstreams.owner_generations, region.codec.decode
-    rest = decode_plain_items(values, names, located, at, items, heard, decode)
+    owner_generations, decode = runtime.upstreams.owner_generations, region.codec.decode
+    rest = decode_plain_items(
+        values, names, located, at, items, owner_generations, decode
+    )
     region.counters.add("peer", len(items) - len(rest))
     now = monotonic()
     until = now + region.near_seconds
-    for place in set(range(len(items))).difference(rest) if until > now else ():
-        index, (_, encoded, _, _, seconds) = at[place], items[place]
+    for position in set(range(len(items))).difference(rest) if until > now else ():
+        index, (_, encoded, _, _, seconds) = at[position], items[position]
         key, hashed = names[index], located[index][1]
         state = hashed >> PARTITION_SHIFT, before[index], runtime.tags, -1
         stamp = Stamp(runtime.generations, *state, runtime.store.shared.history, hashed)
         kept, end = encoded if region.copy else values[key], min(now + seconds, until)
         near_key = region.near_key(key)
         runtime.near.put(near_key, kept, end, stamp, len(encoded), now, region.shelf)
-    return [(at[place], items[place]) for place in rest] if rest else []
+    return [(at[position], items[position]) for position in rest] if rest else []
 
 
 def check_distinct(region: Region, keys: Sequence[object]) -> None:

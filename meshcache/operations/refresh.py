@@ -1,4 +1,4 @@
-"""An explicit refresh: a write to what came before it, a load to what comes after.
+"""Reload a key on request, and replace its stored value.
 
 Like a write, it overrides loads that began earlier and removes the key's other
 variants. Like a load, it runs under a lease, so an invalidation meanwhile wins. Readers
@@ -27,7 +27,7 @@ from meshcache.wire.messages import Item, Status, Verb
 __all__ = ["refresh"]
 
 MAX_ATTEMPTS: Final = 8
-"""Races with other refreshes that one may lose before it deletes the entry instead."""
+"""Attempts against concurrent refreshes, after which the entry is deleted instead."""
 
 
 def refresh(

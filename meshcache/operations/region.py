@@ -104,7 +104,7 @@ class Region:
         self.runtime: Runtime | None = None
         # The runtime's near entries, which a memoized call checks first.
         self.entries: dict[Hashable, NearEntry] = {}
-        # Never none: a put that outlives the node must not lose its region's name.
+        # Never None: a put after the node has stopped still needs the region's id.
         self.shelf = NearShelf(self.id)
         self._node_source = home
         self.near_seconds = 0.0
@@ -135,7 +135,8 @@ class Region:
         full = f"{self.name}|{name}"
         if len(full.encode()) > MAX_NAME:
             raise ConfigError(
-                f"{full!r:.80}... is over {MAX_NAME} bytes; pass a shorter name="
+                f"the name {full!r:.80}... is longer than {MAX_NAME} bytes; pass a "
+                "shorter name="
             )
         return Region(
             full,
@@ -221,7 +222,7 @@ class Region:
     def register(self, loader: Loader) -> None:
         """Let peers have *loader* run in this process, once the node runs.
 
-        Where the node comes from a callable, that is from the region's first use on.
+        If the node comes from a callable, this happens at the region's first use.
         """
         if self._node_source is None:
             default.register(loader)
@@ -279,8 +280,8 @@ class Region:
         if runtime is not None and len(value) > runtime.config.max_value_bytes:
             raise ValueTooLarge(
                 f"the value of {redact_key(full)} takes {len(value)} bytes, over "
-                f"max_value_bytes={runtime.config.max_value_bytes}; raise that, or "
-                "store less under one key"
+                f"max_value_bytes={runtime.config.max_value_bytes}; increase that "
+                "setting, or store a smaller value"
             )
 
     def encode_value(
@@ -349,7 +350,7 @@ class Region:
         if not self._has_warned:
             self._has_warned = True
             _log.warning(
-                "what %s returns is not cached, so that each call loads it: %s",
+                "the result of %s is not cached, so every call runs the loader: %s",
                 self.name.split("|")[1] if "|" in self.name else self.name,
                 error,
             )
@@ -362,7 +363,11 @@ class Region:
         now = monotonic()
         if now >= self._next_warning_at:
             self._next_warning_at = now + WARNING_INTERVAL
-            _log.warning("%s (ignored, and so are others like it)", error)
+            _log.warning(
+                '%s (ignored because of on_unreachable="ignore"; further failures are '
+                "logged once a minute)",
+                error,
+            )
 
     def encode_error(self, failure: Failure, policy: StorePolicy) -> Loaded:
         """Encode a loader's exception for caching."""
@@ -381,7 +386,10 @@ class Region:
             if type(name) is not str or not name:
                 raise ConfigError(f"tags: {name!r} is not a valid tag; use a string")
         if len(names) > MAX_TAGS:
-            raise ConfigError(f"{len(names)} tags are over the {MAX_TAGS} of one value")
+            raise ConfigError(
+                f"{len(names)} tags were given, but a value can have at most "
+                f"{MAX_TAGS}; use fewer, broader tags"
+            )
         return tuple(tag_hash(self.name, name) for name in names)
 
     def ttl_ms(self, ttl: Ttl) -> int:
@@ -400,17 +408,18 @@ class Region:
 
 
 def key_too_long(full: bytes, limit: int) -> ValueTooLarge:
-    """Return the error of a full key that is over `max_key_bytes`."""
+    """Return the error for a full key that exceeds `max_key_bytes`."""
     return ValueTooLarge(
         f"a key of {len(full)} bytes, {redact_key(full)}, is over "
-        f"max_key_bytes={limit}; raise that, or use a digest as key"
+        f"max_key_bytes={limit}; increase that setting, or use a hash of the key"
     )
 
 
 _UNSAFE_PICKLE_MESSAGE: Final = (
-    'cache {name!r} has codec="pickle", and the cluster has no secret: all who can '
-    "connect could run code in this process. Set secret= (or MESHCACHE_SECRET), the "
-    "same on every node, or give the cache another codec."
+    'cache {name!r} has codec="pickle", and the cluster has no secret: any client '
+    "that can connect could run code in this process. "
+    "Set secret= (or MESHCACHE_SECRET) to the same value on every node, "
+    "or give the cache another codec."
 )
 
 

@@ -99,7 +99,7 @@ class _Write(RemoteCall[WriteResult | Unreached]):
     def accept(
         self, part: PeerRequest, indexes: list[int], items: Sequence[requests.Item]
     ) -> Iterable[IndexedItem]:
-        keys, results, wrote = (
+        keys, results, record_write = (
             self.keys,
             self.results,
             self.runtime.upstreams.record_write,
@@ -109,7 +109,7 @@ class _Write(RemoteCall[WriteResult | Unreached]):
             status, number, _, generation, _ = item
             if result := _RESULTS.get(status):
                 results[index] = WriteResult(result[0], number) if number else result
-                wrote(keys[index][1], generation)
+                record_write(keys[index][1], generation)
             else:
                 self._fail([index], Unreached(part.upstream.address, unknown=False))
                 yield index, item

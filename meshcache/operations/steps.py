@@ -86,7 +86,7 @@ class SendRequests:
 
 
 class Refresh(NamedTuple):
-    """Run *steps* as the background refresh of *key*, and wait *patience* seconds.
+    """Run *steps* as the background refresh of *key*, and wait *timeout* seconds.
 
     The result is theirs, or `PENDING` if they are still running or could not be
     started.
@@ -162,9 +162,9 @@ def _call_loader(step: CallLoader) -> Any:
         if iscoroutine(value):
             value.close()
         raise TypeError(
-            f"{describe_callable(step.loader)} is async, and this call is not: "
-            "await the a-prefixed "
-            "twin of this call, or, to memoize it, write it as `async def`"
+            f"{describe_callable(step.loader)} is async, but was called from sync "
+            "code; await the async method, such as aget_or_load, or define the "
+            "memoized function with `async def`"
         )
     return value
 
@@ -288,5 +288,6 @@ def _call_in_thread(loader: Callable[[], Any]) -> Any:
     except StopIteration as error:
         # A future cannot hold StopIteration, so the caller would hang.
         raise RuntimeError(
-            f"{describe_callable(loader)} raised StopIteration"
+            f"{describe_callable(loader)} raised StopIteration, which cannot be passed "
+            "to an async caller; catch it in the loader"
         ) from error

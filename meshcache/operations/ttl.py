@@ -39,11 +39,13 @@ def checked_ttl(ttl: object, what: str) -> float | None:
     seconds = _to_seconds(ttl)
     if seconds is None:
         raise ConfigError(
-            f"{what}={ttl!r} is not a number of seconds; None never expires"
+            f"{what}={ttl!r} is not a number of seconds; pass a number, a timedelta, "
+            "or None for no expiry"
         )
     if not 0 <= seconds <= MAX_TTL:
         raise ConfigError(
-            f"{what}={ttl!r} is not in 0 to {MAX_TTL:g} seconds; None never expires"
+            f"{what}={ttl!r} must be from 0 to {MAX_TTL:.0f} seconds (ten years), or "
+            "None for no expiry"
         )
     return seconds
 
@@ -74,8 +76,8 @@ def checked_timeout(timeout: object, what: str = "load_timeout") -> float:
     seconds = _to_seconds(timeout)
     if seconds is None or not 0 < seconds <= MAX_LOAD_TIMEOUT:
         raise ConfigError(
-            f"{what}={timeout!r} is not a number of seconds above 0, up to "
-            f"{MAX_LOAD_TIMEOUT:g}; None is the node's setting"
+            f"{what}={timeout!r} must be a number of seconds above 0 and up to "
+            f"{MAX_LOAD_TIMEOUT:g}, or None for the node's setting"
         )
     return seconds
 

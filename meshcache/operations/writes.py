@@ -70,7 +70,7 @@ __all__ = [
 ]
 
 QUEUE_RETRY_DELAY: Final = 0.01
-"""Seconds before an operation is submitted again when the engine's mailbox is full."""
+"""Seconds before an operation is submitted again when the engine's queue is full."""
 
 IndexedResult: TypeAlias = tuple[int, Item, WriteResult | Unreached]
 """A write's position in its batch, the write, and its result."""
@@ -208,8 +208,8 @@ def invalidate_tags(
         return
     if len(names) > MAX_INVALIDATED_TAGS:
         raise ConfigError(
-            f"{len(names)} tags are over the {MAX_INVALIDATED_TAGS} of one call; "
-            "make several"
+            f"{len(names)} tags were given, but one call can invalidate at most "
+            f"{MAX_INVALIDATED_TAGS}; split them over several calls"
         )
     if not names:
         return
@@ -240,7 +240,7 @@ def _broadcast(
 
 
 def _submit_broadcast(runtime: Runtime, operation: Broadcast) -> Steps[list[Unreached]]:
-    """Have the engine broadcast, retrying while its mailbox is full."""
+    """Have the engine broadcast, retrying while its queue is full."""
     deadline = monotonic() + runtime.config.request_timeout
     while True:
         result: WriteResults | Closed = yield operation
@@ -271,7 +271,10 @@ def _check_disabled(region: Region, what: str) -> bool:
     """Return whether caching is disabled; otherwise report the stopped node."""
     if region.node.state is NodeState.DISABLED:
         return True
-    error = f"{what} in {region.name!r}: {region.node!r} does not run"
+    error = (
+        f"{what} in cache {region.name!r} failed because {region.node!r} is not "
+        "running; call start() on the node first"
+    )
     region.report_failed_write(NodeClosed(error))
     return False
 
@@ -293,12 +296,13 @@ def check_result(item: Item, result: WriteResult | Unreached) -> WriteResult:
     if result.status is Status.TOO_LARGE:
         raise ValueTooLarge(
             f"the value of {redact_key(item.key)} takes {len(item.value)} bytes, over "
-            "its owner's max_value_bytes; raise that, or store less under one key"
+            "its owner's max_value_bytes; increase that setting, or store a smaller "
+            "value"
         )
     if result.status is Status.NOT_A_NUMBER:
         raise NotANumber(
-            f"{redact_key(item.key)} holds a value that is not an integer; "
-            "delete it, or count under another key"
+            f"{redact_key(item.key)} holds a value that is not an integer, so it "
+            "cannot be incremented; delete it, or use another key"
         )
     return result
 
