@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import errno
 import socket
-from _socket import getaddrinfo  # gevent leaves it alone
-from _socket import socket as Socket  # noqa: N812 - gevent leaves it alone
+from _socket import getaddrinfo  # not patched by gevent
+from _socket import socket as Socket  # noqa: N812 - not patched by gevent
 from contextlib import closing
 from typing import Any, Final, TypeAlias
 
@@ -70,7 +70,7 @@ def bind(listener: zmq.Socket[bytes], host: str, port: int) -> bool:
 
 
 def resolve_address(host: str, port: int) -> AddressInfo:
-    """Return the first address of a host, by number or by name, as `getaddrinfo` does.
+    """Return the first `getaddrinfo` result for a host name or an IP address.
 
     Raises:
         OSError: the name is not known.
@@ -81,7 +81,7 @@ def resolve_address(host: str, port: int) -> AddressInfo:
 
 
 def choose_wildcard(host: str) -> str:
-    """Return the wildcard for *host*: that of IPv6 where IPv4 is absent."""
+    """Return the wildcard address for *host*; the IPv6 one if IPv4 is absent."""
     only_6 = _own_address(socket.AF_INET) is None and _own_address(socket.AF_INET6)
     return "::" if only_6 else host
 

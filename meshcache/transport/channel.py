@@ -9,7 +9,7 @@ from __future__ import annotations
 import errno
 import logging
 import socket as network
-from _socket import socket as Socket  # noqa: N812 - gevent leaves it alone
+from _socket import socket as Socket  # noqa: N812 - not patched by gevent
 from contextlib import suppress
 from functools import lru_cache
 from struct import Struct
@@ -39,8 +39,8 @@ class Channel:
     """One end of a connection. Confined to one thread at a time.
 
     Args:
-        socket: connected.
-        context: of TLS; None for none.
+        socket: a connected socket.
+        context: the TLS context; None for an unencrypted connection.
         max_frame: the size of the largest frame that is accepted.
         server: whether this end accepted the connection.
 
@@ -123,7 +123,11 @@ class Channel:
             return None
         (size,) = _LENGTH.unpack_from(buffer)
         if size > self._max_frame:
-            raise OSError(errno.EMSGSIZE, "a frame over the limit")
+            raise OSError(
+                errno.EMSGSIZE,
+                "the peer sent a frame over the limit; use the same max_value_bytes "
+                "on all nodes",
+            )
         end = _HEAD + size
         if self.begun < end:
             return None
@@ -139,7 +143,9 @@ class Channel:
             self._tls,
         )
         if not data:
-            raise ConnectionResetError(errno.ECONNRESET, "closed by the other end")
+            raise ConnectionResetError(
+                errno.ECONNRESET, "the connection was closed by the other end"
+            )
         if tls is None:
             return data
         self._in.write(data)
@@ -151,7 +157,9 @@ class Channel:
             while self.open and self._in.pending:
                 record = tls.read(TLS_RECORD_BYTES)
                 if not record:
-                    raise ConnectionResetError(errno.ECONNRESET, "TLS was shut down")
+                    raise ConnectionResetError(
+                        errno.ECONNRESET, "the peer shut down the TLS session"
+                    )
                 plain += record
         except self._want_read:
             pass  # The rest of a record is yet to come.
@@ -182,11 +190,11 @@ class Channel:
 def create_channel(
     socket: Socket, key: bytes | None, max_frame: int, *, server: bool
 ) -> Channel:
-    """Return the end of a connection that *socket* is.
+    """Wrap *socket* in a channel, a compiled one if that is available.
 
     Args:
-        socket: connected.
-        key: the cluster's, if it has one.
+        socket: a connected socket.
+        key: the cluster key; None for an insecure cluster.
         max_frame: the size of the largest frame that is accepted.
         server: whether this end accepted the connection.
     """

@@ -43,8 +43,8 @@ class Descriptors:
     def __init__(self) -> None:
         self._has_warned = False
 
-    def are_scarce(self, part: int = RESERVE_DIVISOR) -> bool:
-        """Return whether less than 1/*part* of the limit is free; warn once."""
+    def are_scarce(self, divisor: int = RESERVE_DIVISOR) -> bool:
+        """Return whether less than 1/*divisor* of the limit is free; warn once."""
         if not LIMITED:
             return False
         limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
@@ -56,13 +56,16 @@ class Descriptors:
                 return False  # They are not listed here.
             used = limit
         left = limit - used
-        short = limit != resource.RLIM_INFINITY and left < max(limit, MIN_LIMIT) // part
+        short = (
+            limit != resource.RLIM_INFINITY and left < max(limit, MIN_LIMIT) // divisor
+        )
         if short and not self._has_warned:
             self._has_warned = True
             _log.warning(
-                "this process may open %d files and has %d open: connections to other "
-                "members take turns now, which is slow, and may fail; raise the limit "
-                "(ulimit -n) to %d for each member, and what the application needs",
+                "this process has a limit of %d open files and is using %d, so each "
+                "new connection to a member now closes another, which is slow and may "
+                "fail; raise the limit (ulimit -n) by %d for each member of the "
+                "cluster",
                 limit,
                 used,
                 DESCRIPTORS_PER_MEMBER,

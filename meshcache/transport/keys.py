@@ -1,17 +1,17 @@
-"""The key of a cluster: 32 bytes that its members have and nobody else.
+"""The cluster key: 32 secret bytes that all members share.
 
-From a `secret`, the key is made by a function that is slow on purpose (scrypt): who has
-seen a handshake, or the name of a folder, cannot try out secrets by the million. It
-takes the cluster's name too: one secret for two clusters makes two keys.
+The key is derived from `secret` with scrypt, which is deliberately slow, so that a
+captured handshake or a directory name does not allow fast guessing. The cluster name is
+the salt, so two clusters with the same secret have different keys.
 
-Without a secret the nodes reach one host at most, and what they share is a random key
-in a folder that only this user can enter:
+Without a secret, a cluster is limited to one host. Its nodes share a random key in a
+directory that only this user can access:
 
     <runtime_dir, $XDG_RUNTIME_DIR or /tmp>/meshcache-<uid>/key
 
-The first node makes it; the later ones read it. All who can find each other there have
-it, so a port on loopback opens nothing to other users. Files in such places are tidied
-away now and then, so nodes that run put it back.
+The first node creates the file, and later ones read it. Other users cannot, so they
+cannot connect to the loopback ports either. Such directories are cleaned periodically,
+so running nodes restore the file if it disappears.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ _log = logging.getLogger("meshcache.transport")
 
 @lru_cache(maxsize=16)
 def derive_key(secret: str, cluster: str) -> bytes:
-    """Return the key of a cluster that has this secret."""
+    """Derive the cluster key from a secret and the cluster name."""
     # It loads OpenSSL: megabytes that a node without a secret has no use for.
     from hashlib import scrypt  # noqa: PLC0415
 
@@ -76,7 +76,7 @@ def derive_key(secret: str, cluster: str) -> bytes:
 
 @final
 class ClusterKey:
-    """The key that a node goes by. Thread-safe.
+    """The cluster key that a node uses. Thread-safe.
 
     Attributes:
         value: the key; None in a cluster that is `insecure`.
@@ -103,31 +103,37 @@ class ClusterKey:
         try:
             found = _read_or_create(place.parent / "key", made)
         except (OSError, ConfigError) as error:
-            # Discovery needs the same folder, and says the same.
+            # Discovery needs the same directory, and reports the same error.
             level = logging.INFO if config.directory else logging.WARNING
-            _log.log(level, "no other process can connect to this one: %s", error)
+            _log.log(
+                level,
+                "cannot read or create the host key, so no other process can connect "
+                "to this one: %s. Set runtime_dir to a writable directory, or set a "
+                "secret.",
+                error,
+            )
             return made
         self._path = place.parent / "key"
         return found
 
     def is_current(self) -> bool:
-        """Whether newcomers of this host will have this key, too.
+        """Return whether new processes on this host will get the same key.
 
-        A file that is gone is put back.
+        The key file is restored if it was removed.
         """
         if self._path is None or self.value is None:
             return True
         try:
             return _read_or_create(self._path, self.value) == self.value
         except (OSError, ConfigError):
-            return True  # Nobody can have another one from there either.
+            return True  # No other process can read a key from there either.
 
 
 def _read_or_create(path: Path, key: bytes) -> bytes:
-    """Return the key in a file; that is *key* if there was none.
+    """Return the key in the file, first writing *key* there if it has none.
 
     Raises:
-        ConfigError: the folder, or the file, is not this user's alone.
+        ConfigError: other users can access the directory or the file.
         OSError: it cannot be read or written.
     """
     ensure_private_dir(path.parent)
@@ -135,7 +141,10 @@ def _read_or_create(path: Path, key: bytes) -> bytes:
     try:
         found = os.fstat(fd)
         if not stat.S_ISREG(found.st_mode) or found.st_uid != os.geteuid():
-            raise ConfigError(f"{path}: not a file of this user; remove it")
+            raise ConfigError(
+                f"the key file {path} is not a regular file that only this user can "
+                "access; remove it"
+            )
         known = os.pread(fd, KEY_BYTES, 0)
         if len(known) == KEY_BYTES:
             return known
@@ -150,7 +159,7 @@ def _read_or_create(path: Path, key: bytes) -> bytes:
 
 
 def _lock(fd: int) -> None:
-    """Keep others from writing until the file is closed."""
+    """Lock the file against other writers until it is closed."""
     end = monotonic() + _LOCK_TIMEOUT
     while fcntl is not None:
         try:

@@ -85,7 +85,12 @@ class Links:
         try:
             dealer, monitor = sockets.dial(endpoint, plane, keys[0])
         except (zmq.ZMQError, ValueError) as error:
-            _log.debug("cannot connect to %r: %s", address, error)
+            _log.debug(
+                "cannot connect to %r: %s; check the address and the limit on open "
+                "files",
+                address,
+                error,
+            )
             self._lost.append(address)
             return None
         sockets.traffic.links_opened += 1
@@ -232,4 +237,9 @@ def _count_refusal(link: Link) -> None:
     link.refusals += 1
     if link.refusals == _REFUSALS_BEFORE_WARNING and not link.established:
         causes = "another secret or cluster name, or a release with wire protocol 1"
-        _log.warning("%s refused the handshake: it has %s", link.endpoint, causes)
+        _log.warning(
+            "%s refused the handshake: it has %s; check that all nodes use the same "
+            "secret and cluster name",
+            link.endpoint,
+            causes,
+        )

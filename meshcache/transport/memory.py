@@ -33,7 +33,7 @@ HELD_MAX: Final = 10_000
 
 HEARTBEAT_INTERVAL: Final = 1.0
 HEARTBEAT_TIMEOUT: Final = 1.0
-"""A silence is noticed so many seconds after the next heartbeat, as by default."""
+"""Seconds after the next heartbeat until a silent connection counts as lost."""
 
 LINK_IDLE: Final = 30.0
 """Seconds without a message after which a connection is closed, as by default."""
@@ -49,7 +49,7 @@ class Conditions:
     Attributes:
         delay: the least time a frame takes.
         jitter: up to so much more, at random; order is kept all the same.
-        loss: the chance that a frame is lost without a word.
+        loss: the chance that a frame is lost silently.
         duplicate: the chance that a frame arrives twice.
         reorder: the chance that a frame arrives out of its order, up to `straggle`
             late.
@@ -65,7 +65,7 @@ class Conditions:
 
 
 class Arrival(NamedTuple):
-    """A message has come to *owner*; answers go along *route*.
+    """A message has arrived at *owner*. Replies are sent along *route*.
 
     It is bytes if it was sent by `MemoryNetwork.send_direct`.
     """
@@ -174,7 +174,7 @@ class MemoryNetwork:
         self._homes: dict[str, tuple[str, ...]] = {}
         self._dialled: dict[str, dict[str, None]] = {}
         self._lines: dict[str, dict[str, bool]] = {}
-        """By address, who connects to it, and whether the connection is there."""
+        """By address, the processes that dial it, and whether each is connected."""
         self._used: dict[_Line, float] = {}
         self._severed_at: dict[_Line, float] = {}
         self._broken: set[_Line] = set()
@@ -255,10 +255,10 @@ class MemoryNetwork:
         self._overrides[source, target] = conditions
 
     def cut(self, source: str, target: str, now: float, *, hold: bool = False) -> None:
-        """Let nothing through from one process to another; one direction only.
+        """Block all frames from one process to another, in that direction only.
 
         *hold* keeps the frames and delivers them after `heal`, as TCP does when the
-        line is back before it has given up.
+        network recovers before its timeout.
         """
         self._cut[source, target] = hold
         there = [(source, address) for address in self._homes.get(target, ())]
@@ -339,7 +339,7 @@ class MemoryNetwork:
 
     @property
     def transcript(self) -> str:
-        """A hash of all that has arrived, when and where."""
+        """A hash of all delivered frames, with their times and receivers."""
         return self._transcript.hexdigest()
 
     # --- inside -----------------------------------------------------------------

@@ -41,7 +41,7 @@ class Event(Enum):
 
 
 def next_event(monitor: zmq.Socket[bytes]) -> tuple[Event, int]:
-    """Take the next event of a link's *monitor*, which has one.
+    """Read the next event from a link's *monitor*, which must be readable.
 
     Returns:
         the event; with `BEGUN` the descriptor of the connection, else 0.
@@ -57,7 +57,7 @@ def next_event(monitor: zmq.Socket[bytes]) -> tuple[Event, int]:
 
 
 def next_accepted(monitor: zmq.Socket[bytes]) -> int | None:
-    """Take the next event of a listener's *monitor*, which has one.
+    """Read the next event from a listener's *monitor*, which must be readable.
 
     Returns:
         the descriptor of a connection that it has accepted; None for one refused.

@@ -168,7 +168,9 @@ class Ports:
             listener.close()
         data, control = self._bind_data(0), self._bind_control(0)
         if not control or not data:
-            raise OSError("no port is free")
+            raise OSError(
+                "no port is free; stop some workers, or choose another port in bind"
+            )
         _log.warning(
             "worker ports %d to %d are all in use; listening at %d and %d, which other "
             "hosts must be able to reach",

@@ -35,7 +35,7 @@ class Relay:
     """Forwards and unwraps relayed frames. Confined to the I/O thread.
 
     Args:
-        sockets: the node's.
+        sockets: the node's ZeroMQ sockets.
         links: the pool for links to siblings.
         ports: where this node and its siblings listen.
         write: sends a frame on an incoming connection; False if that is closed.

@@ -1,7 +1,7 @@
-"""CURVE for a whole cluster from its one key, and the handler that enforces it.
+"""CURVE encryption with the cluster key, and the ZAP handler that enforces it.
 
-The key makes one key pair, which every node uses at both ends. So a process that has
-the key is a member, and nobody else gets past the handshake.
+The cluster key yields one key pair, which every node uses as both client and server.
+Only a process that has the key can complete the handshake.
 ZeroMQ asks a ZAP handler about each client key. Without one it *accepts* (libzmq 4.3.5,
 unless ZAP_ENFORCE_DOMAIN is set), so the domain is enforced and the handler answers
 from the node's own poll loop: one per context, gone when the node is gone.
@@ -23,7 +23,7 @@ _REQUEST_PARTS: Final = 7
 
 @final
 class Curve:
-    """The cluster's key pair, of 32 bytes that only members have. Thread-safe."""
+    """The CURVE key pair that is derived from the cluster key. Thread-safe."""
 
     __slots__ = ("public", "secret")
 
@@ -32,14 +32,14 @@ class Curve:
         self.public: bytes = zmq.curve_public(self.secret)
 
     def configure_server(self, listener: zmq.Socket[bytes]) -> None:
-        """Let only holders of the key connect to *listener*. Before it is bound."""
+        """Make *listener* accept only clients with the key. Call it before binding."""
         listener.setsockopt(zmq.CURVE_SERVER, 1)
         listener.setsockopt(zmq.CURVE_SECRETKEY, self.secret)
         listener.setsockopt(zmq.ZAP_DOMAIN, ZAP_DOMAIN)
         listener.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
 
     def configure_client(self, link: zmq.Socket[bytes]) -> None:
-        """Let *link* connect to guarded listeners. Before it is connected."""
+        """Make *link* authenticate with the key. Call it before connecting."""
         link.setsockopt(zmq.CURVE_SERVERKEY, self.public)
         link.setsockopt(zmq.CURVE_PUBLICKEY, self.public)
         link.setsockopt(zmq.CURVE_SECRETKEY, self.secret)
@@ -47,7 +47,7 @@ class Curve:
 
 @final
 class ZapAuthenticator:
-    """The ZAP handler (ZeroMQ RFC 27). Confined to the driver thread."""
+    """The ZAP handler (ZeroMQ RFC 27). Confined to the I/O thread."""
 
     __slots__ = ("_public", "refused", "socket")
 
@@ -59,7 +59,7 @@ class ZapAuthenticator:
         self.socket.bind(ZAP_ENDPOINT)
 
     def answer_requests(self) -> None:
-        """Answer every question that waits."""
+        """Reply to all pending authentication requests."""
         while True:
             try:
                 envelope, question = _split(self.socket.recv_multipart(zmq.NOBLOCK))
@@ -79,6 +79,6 @@ class ZapAuthenticator:
 
 
 def _split(parts: list[bytes]) -> tuple[list[bytes], list[bytes]]:
-    """Return the envelope before the empty delimiter, and the question after it."""
+    """Return the envelope before the empty delimiter, and the request after it."""
     at = parts.index(b"")
     return parts[:at], parts[at + 1 :]

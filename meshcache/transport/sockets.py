@@ -118,7 +118,9 @@ class Sockets:
                 have run out. Nothing is left open.
         """
         if self.descriptors.are_scarce(HARD_RESERVE_DIVISOR):
-            raise ValueError("the remaining descriptors are left to the application")
+            raise ValueError(
+                "too few file descriptors are free; raise the limit (ulimit -n)"
+            )
         dealer: Socket = self.context.socket(zmq.DEALER)
         monitor: Socket | None = None
         try:

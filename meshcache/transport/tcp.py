@@ -10,7 +10,7 @@ import errno
 import os
 import socket as network
 import struct
-from _socket import socket as Socket  # noqa: N812 - gevent leaves it alone
+from _socket import socket as Socket  # noqa: N812 - not patched by gevent
 from contextlib import suppress
 from typing import Final, Protocol, final
 from weakref import WeakSet
@@ -50,8 +50,8 @@ class TcpSocket:
     """One end of a connection. Confined to one thread at a time.
 
     Args:
-        socket: connected.
-        key: the cluster's, if it has one.
+        socket: a connected socket.
+        key: the cluster key; None for an insecure cluster.
         max_frame: the size of the largest frame that is accepted.
         server: whether this end accepted the connection.
 
@@ -76,7 +76,7 @@ class TcpSocket:
         """Return the next frame.
 
         Raises:
-            BlockingIOError: none has come in time; with *flags*, none is there.
+            BlockingIOError: no frame arrived in time or, with *flags*, none is ready.
             OSError: the connection is lost.
         """
         channel = self.channel
@@ -106,11 +106,11 @@ def connect(
     patience: float,
     within: float = CONNECT_TIMEOUT,
 ) -> TcpSocket:
-    """Return a connection to *address*, of which the other end is a member.
+    """Connect to *address*, and complete the TLS handshake if there is a key.
 
     Args:
         address: host and port.
-        key: the cluster's, if it has one.
+        key: the cluster key; None for an insecure cluster.
         max_frame: the size of the largest frame that is accepted.
         patience: seconds that `recv` waits.
         within: seconds for each step.

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import logging
 import os
-from _socket import socket as Socket  # noqa: N812 - gevent leaves it alone
+from _socket import socket as Socket  # noqa: N812 - not patched by gevent
 from collections import deque
 from collections.abc import Callable, Hashable
 from itertools import count
@@ -149,7 +149,10 @@ class TcpServer:
                         self._send_late_replies()
                 except Exception:  # noqa: BLE001 - other clients still need the thread
                     self._traffic.errors += 1
-                    _log.exception("A request failed; closing its connection")
+                    _log.exception(
+                        "unexpected error while serving a request from another host; "
+                        "closing its connection. Please report this as a bug."
+                    )
                     self._drop(fd)
 
     def _poll(self) -> list[tuple[int, int]]:

@@ -1,4 +1,4 @@
-"""Real OS threads and real locks, whatever was patched.
+"""OS threads and locks that are unaffected by monkey-patching.
 
 gevent's `monkey.patch_all` makes `threading.Thread` a greenlet. A ZeroMQ poll loop in
 a greenlet freezes the whole process, so the node's own threads and hand-over locks

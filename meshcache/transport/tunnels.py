@@ -54,7 +54,7 @@ class Tunnels:
     """The tunnels of one node. Confined to the I/O thread.
 
     Args:
-        sockets: the node's.
+        sockets: the node's ZeroMQ sockets.
         direct: the links that may need a tunnel.
         carriers: the pool for links to fixed ports.
         ports: this node's. Other hosts are assumed to have the same fixed port.

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import errno
 import os
-from _thread import RLock  # gevent leaves it alone
+from _thread import RLock  # not patched by gevent
 from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Final, final
