@@ -33,7 +33,7 @@ PAUSED_HOLDER_TIMEOUT: Final = 0.25
 """Seconds for which a process may hold a lock before it counts as paused."""
 
 SLOW_HOLDER_TIMEOUT: Final = 5.0
-"""The same for a runnable process, which a busy machine may schedule late."""
+"""The same limit for a runnable process, which a busy machine may schedule late."""
 
 _PAUSES: Final = 0.0001, 0.001
 """Seconds before the next try, at first and at most."""
@@ -44,7 +44,7 @@ Result = TypeVar("Result")
 Pauses: TypeAlias = Generator[float, None, Result]
 
 Parts: TypeAlias = "tuple[Segment, memoryview[int], memoryview[int], Lock]"
-"""A segment or its compiled twin, its header, its lease table and its lock."""
+"""A segment or its compiled version, its header, its lease table and its lock."""
 
 Reserve: TypeAlias = Callable[[int, int], bool]
 """Reserves memory for a range of a segment's bytes; returns False if there is none."""

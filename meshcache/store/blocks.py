@@ -1,6 +1,6 @@
 """Read a segment's snapshot and change log as blocks, without its lock.
 
-`native/blocks.h` has the compiled twins.
+`native/blocks.h` has the compiled versions.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class Selection(NamedTuple):
     """What goes into a block.
 
     Attributes:
-        partitions: a bit for each.
+        partitions: a bitmap of the partitions.
         now: monotonic seconds.
         max_bytes: of the block, unless it has only one record.
         max_value: larger values are replaced by tombstones.

@@ -41,7 +41,7 @@ class StoreCounters(SegmentCounters):
 
 
 class Counted:
-    """Where a segment's counters stand, as in `SegmentCounters`."""
+    """The offsets of a segment's counters, in the order of `SegmentCounters`."""
 
     ENTRIES: Final = 0
     DEAD: Final = 1

@@ -10,7 +10,7 @@ if its score (policy.py) is below the threshold of the last survey (scans.py). O
 it is evicted. Each write has a budget for relocations, which bounds its time under the
 lock. Pinned entries are always relocated, and their total size is limited instead.
 
-`native/eviction.h` is the compiled twin.
+`native/eviction.h` is the compiled version.
 """
 
 from __future__ import annotations

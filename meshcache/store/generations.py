@@ -6,8 +6,8 @@ under, and each hit compares the two. If they differ, the partition's history sa
 whether the entry's own key was written (history.py).
 
 A read or load takes a `Stamp` before it starts, and caches its result only if the stamp
-still stands, so a concurrent write always wins. For partitions of other hosts, the node
-that receives the owner's invalidations changes the generation for the whole host.
+is still current, so a concurrent write always wins. For partitions of other hosts, the
+node that receives the owner's invalidations changes the generation for the whole host.
 """
 
 from __future__ import annotations
@@ -48,17 +48,17 @@ class Stamp:
 
     @property
     def is_current(self) -> bool:
-        """Whether no write has come since."""
+        """Whether the key has not been written since the stamp was taken."""
         return self.table[self.partition] == self.generation
 
     def tagged(self, tags: tuple[int, ...]) -> Stamp | None:
-        """Return the stamp under which a value with *tags* may be kept near.
+        """Return the stamp under which a value with *tags* may be cached near.
 
-        It falls with this one and with each of the tags, given by their hashes. None if
-        anything was invalidated by a tag since this stamp was taken.
+        It is invalidated with this stamp, or by any of the tags, which are given as
+        hashes. Returns None if any tag was invalidated since this stamp was taken.
         """
         table = Summed(self.table, self.tags, tags)
-        # The sum first: what is invalidated from here on makes it move.
+        # Take the sum first, so that any later invalidation changes it.
         total = table.over(self.generation)
         if not self.tags.quiet_since(self.seen):
             return None

@@ -312,14 +312,14 @@ class Layout(NamedTuple):
         logs = total - cls(sets, 0, 0).logs_at
         if sets < 1 or logs < _LOGS_MIN:
             raise ConfigError(
-                f"max_bytes is {max_bytes}; the store's own tables take "
-                f"{shared + segments * OFFSETS_AT}, so nothing would fit: give it "
-                f"{segments // 2} MB or more"
+                f"max_bytes={max_bytes} is too small: the store's own tables take "
+                f"{shared + segments * OFFSETS_AT} bytes, so nothing would fit; set it "
+                f"to {segments // 2} MB or more"
             )
         if logs >= _LOGS_MAX:
             raise ConfigError(
-                f"max_bytes is {max_bytes}; a host's store holds "
-                f"{segments * _LOGS_MAX} at most: use more hosts, each with less"
+                f"max_bytes={max_bytes} is too large: a host's store holds "
+                f"{segments * _LOGS_MAX} bytes at most; lower it, and use more hosts"
             )
         small = int(logs * _SMALL_SHARE) // UNIT * UNIT
         return cls(sets, small, logs - small)

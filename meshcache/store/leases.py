@@ -47,8 +47,8 @@ class Leases:
 
     Args:
         shared: the store's shared part.
-        memory: the segment's, formatted.
-        alive: whether the process that holds a lease lives.
+        memory: the segment's memory, already formatted.
+        alive: returns whether the process that holds a lease is running.
 
     Attributes:
         woken: the rows that have ended and were waited for.
@@ -179,7 +179,7 @@ class Leases:
         return Lease(row, self._rows[row * ROW_WORDS + Row.TOKEN], lease.born)
 
     def is_wanted(self, lease: Lease, hashed: int) -> bool:
-        """Whether the key was not written since its load began."""
+        """Return whether the key has not been written since its load began."""
         if lease.row < 0:
             generation = self._shared.generations[hashed >> PARTITION_SHIFT]
             return generation == lease.token

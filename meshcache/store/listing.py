@@ -40,13 +40,13 @@ def list_keys(
     """Return some of the keys that begin with *prefix*.
 
     Args:
-        store: in which to look.
+        store: the store to scan.
         prefix: of full keys without their variant, or `ALL_KEYS`.
-        cursor: 0, or what the last call returned.
+        cursor: 0, or the cursor from the previous call.
         now: monotonic seconds.
 
     Returns:
-        the cursor to go on with, 0 after the last key; and the keys.
+        the next cursor, 0 after the last key; and the keys.
 
     Raises:
         Stuck: a paused process holds the lock.

@@ -114,7 +114,7 @@ class Merger:
         Args:
             block: see `wire.blocks`.
             position: where to start in it.
-            number: this segment's among those of the store.
+            number: this segment's index in the store.
             state: the state bits that a record's partition must have.
             refused: a bit for each `RESERVE` code that the system had no memory for.
             now: monotonic seconds.

@@ -260,7 +260,7 @@ class Near:
         entry.shelf.entries[entry.key] = entry
 
     def _small_is_full(self, weight: int) -> bool:
-        """Return whether small would be over its share with one more of that weight."""
+        """Return whether an entry of this weight would overfill the small queue."""
         small = self._small
         return (
             len(small) >= _SMALL_SHARE * self._max_entries
@@ -297,7 +297,9 @@ class Near:
                 self._ghosts[ghost % self._max_entries] = ghost
 
 
-def should_admit(door: array[int], hashed: int, generation: int, size: int) -> bool:
+def should_admit(
+    doorkeeper: array[int], hashed: int, generation: int, size: int
+) -> bool:
     """Return whether a value from the host store is worth caching.
 
     Caching costs as much as several reads from the store. So a full cache admits a key
@@ -306,9 +308,11 @@ def should_admit(door: array[int], hashed: int, generation: int, size: int) -> b
     """
     asked = hashed ^ generation
     places = (
-        len(door) // _WINDOW_DIVISOR + 1 if size < _SMALL_VALUE_BYTES else len(door)
+        len(doorkeeper) // _WINDOW_DIVISOR + 1
+        if size < _SMALL_VALUE_BYTES
+        else len(doorkeeper)
     )
-    if not door or door[slot := asked % places] == asked:
+    if not doorkeeper or doorkeeper[slot := asked % places] == asked:
         return True
-    door[slot] = asked
+    doorkeeper[slot] = asked
     return False

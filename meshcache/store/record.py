@@ -79,13 +79,13 @@ class Entry(NamedTuple):
 
 
 Carried: TypeAlias = tuple[bytes, bytes, int, float]
-"""An entry on its way to another place: key, value, version and expiry."""
+"""An entry that is being copied to another segment or host: key, value, version and expiry."""
 
 
 def parcel_key(token: int, hashed: int) -> bytes:
     """Return the key of a parcel: the result that a load leaves for its waiters.
 
-    No cache has an empty name, so no other key begins so.
+    No cache has an empty name, so no other key has the same prefix.
     """
     partition = hashed >> PARTITION_SHIFT
     return b"\0" + token.to_bytes(4, "big") + partition.to_bytes(2, "big")
@@ -94,7 +94,7 @@ def parcel_key(token: int, hashed: int) -> bytes:
 def hash_of(key: bytes) -> int:
     """Return the hash that an entry is found by.
 
-    A parcel lies in the partition of the key whose load has left it.
+    A parcel belongs to the partition of the key that was being loaded.
     """
     hashed = key_hash(key)
     if not key.startswith(b"\0"):

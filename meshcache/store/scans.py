@@ -1,7 +1,7 @@
 """Incremental scans of a segment's index for dead entries.
 
 Each call does a bounded amount of work and requires the segment's lock.
-`native/scans.h` is the compiled twin.
+`native/scans.h` is the compiled version.
 """
 
 from __future__ import annotations

@@ -93,9 +93,9 @@ class Segment:
 
     Args:
         shared: the store's shared part.
-        memory: the segment's, formatted.
-        lock: among the processes that have mapped it.
-        alive: whether the process that holds a lease lives.
+        memory: the segment's memory, already formatted.
+        lock: excludes the other processes that have mapped it.
+        alive: returns whether the process that holds a lease is running.
         wake: called without the lock when leases that were waited for have ended.
 
     Attributes:
@@ -195,7 +195,7 @@ class Segment:
         Args:
             key: the full key.
             hashed: its hash.
-            value: encoded.
+            value: the encoded value.
             expires: monotonic seconds; an expired value is not stored.
             now: monotonic seconds.
             wall_ns: wall time, for the version.
@@ -228,12 +228,12 @@ class Segment:
         """Apply the writes of a batch that belong to this segment.
 
         Args:
-            number: this segment's among those of the store.
+            number: this segment's index in the store.
             first: the index to begin with.
             keys: the full keys, of any segment.
-            values: of each key; None removes it.
-            expires: of each key.
-            outcomes: of each key; `LEFT` where nothing is done, and stays so.
+            values: the value of each key; None removes it.
+            expires: the expiry time of each key.
+            outcomes: receives the outcome of each key; it stays `LEFT` if not written.
             now: monotonic seconds.
             wall_ns: wall time.
 
@@ -335,7 +335,7 @@ class Segment:
         self._shared.history.record(partition, digest_of(hashed), generation)
 
     def _stamp(self, partition: int, wall_ns: int) -> int:
-        """Return a version above all that was seen here, and above all marks."""
+        """Return a version above every stored version and every invalidation mark."""
         words, shared = self.words, self._shared
         newest = version_at(wall_ns)
         limit = newest + MAX_AHEAD

@@ -118,7 +118,7 @@ class Shared:
 
     @staticmethod
     def is_valid(memory: mmap, boot: int) -> bool:
-        """Whether *memory* is a shared part of this layout and this boot."""
+        """Return whether *memory* was formatted with this layout since the last boot."""
         if len(memory) <= at.RECENT_TAGS_AT:
             return False
         words = memoryview(memory)[: at.PAGE].cast("Q")

@@ -59,7 +59,7 @@ class Store(SegmentAccess):
 
     Args:
         shared: the shared part.
-        segments: all of them.
+        segments: the store's segments.
         guard: the lock of the shared part.
         me: the id of this process in the store.
         reserver: returns the function that reserves memory for a segment.
@@ -94,11 +94,11 @@ class Store(SegmentAccess):
         return not self.shared.floors[hashed >> PARTITION_SHIFT] & INCOMPLETE
 
     def accepts_writes(self, hashed: int) -> bool:
-        """Whether the key is written here, though older values may still come."""
+        """Return whether this host owns the key, even if entries are still arriving."""
         return self.shared.floors[hashed >> PARTITION_SHIFT] < LEAVING_BIT
 
     def stamp(self, hashed: int) -> Stamp:
-        """Return the stamp of this moment, to be taken before a value is read."""
+        """Return the key's current `Stamp`. Call this before reading its value."""
         shared, partition = self.shared, hashed >> PARTITION_SHIFT
         generations, tags = shared.generations, shared.tags
         return Stamp(
@@ -154,7 +154,7 @@ class Store(SegmentAccess):
         """Store or remove a key; see `store.segment.Segment.write`.
 
         Raises:
-            Stuck: it was not done.
+            Stuck: a paused process holds the lock; nothing was changed.
         """
         arguments = key, hashed, value, expires, now, wall_ns, expected
         code: int = yield from self.call(hashed >> self.shift, "write", arguments)
@@ -197,7 +197,7 @@ class Store(SegmentAccess):
         """Return an entry or a lease; see `store.segment.Segment.take`.
 
         Raises:
-            Stuck: no lease can be had.
+            Stuck: a paused process holds the segment's lock.
         """
         return self.call(hashed >> self.shift, "take", (key, hashed, *terms))
 
@@ -205,7 +205,7 @@ class Store(SegmentAccess):
         """End a lease; see `store.segment.Segment.finish`.
 
         Raises:
-            Stuck: it was not done. The lease ends when its time is over.
+            Stuck: a paused process holds the lock. The lease then times out.
         """
         partition = hashed >> PARTITION_SHIFT
         generation = self.shared.generations[partition]
@@ -228,7 +228,7 @@ class Store(SegmentAccess):
         """Store an entry from another host; see `store.segment.Segment.merge`.
 
         Raises:
-            Stuck: it was not done.
+            Stuck: a paused process holds the lock; nothing was changed.
         """
         key, value, version, expires = carried
         hashed = key_hash(key)
@@ -241,10 +241,10 @@ class Store(SegmentAccess):
         return self.segments[hashed >> self.shift].get_left(key, hashed, now)
 
     def get_replica(self, key: bytes, hashed: int, now: float) -> Entry | None:
-        """Return the live entry of *key* from the copy of another host's partition.
+        """Return the live entry of *key* from this host's backup of its partition.
 
-        None if there is none, or if this host has heard of a write since that the copy
-        may not have.
+        Returns None if there is none, or if the owner has announced a write that the
+        backup may lack.
         """
         shared, partition = self.shared, hashed >> PARTITION_SHIFT
         floor = shared.floors[partition]
@@ -264,10 +264,10 @@ class Store(SegmentAccess):
         """Return some of the live entries of *partitions*.
 
         Args:
-            cursor: 0, or what the last call returned.
-            partitions: a bit for each.
+            cursor: 0, or the cursor from the previous call.
+            partitions: a bitmap of the partitions.
             now: monotonic seconds.
-            most: bytes, after which it ends.
+            most: the number of bytes after which the call returns.
 
         Returns:
             the cursor for the next call, 0 after the last entry; and the entries.
@@ -290,10 +290,10 @@ class Store(SegmentAccess):
         """Remove the entries of closed partitions, in short steps.
 
         Such entries are dead already. They have to be gone before the partition comes
-        back, or they would live again.
+        back, or they would become visible again.
 
         Raises:
-            Stuck: some may still be there.
+            Stuck: a paused process holds a lock, so some entries may remain.
         """
         return sweep_closed(self)
 

@@ -82,7 +82,7 @@ class StreamReader:
     """Reads the stream of a store.
 
     Args:
-        store: this host's.
+        store: this host's store.
         always_logged: whether deletes are always logged. Otherwise each value of the
             store's `COPIER` word stands for a new log.
     """

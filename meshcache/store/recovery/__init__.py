@@ -1,1 +1,1 @@
-"""What a host remembers in shared memory to recover from failures between hosts."""
+"""The shared state with which a host recovers from failures between hosts."""

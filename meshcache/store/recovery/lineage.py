@@ -1,4 +1,4 @@
-"""What is known about the writes to this host's copy of each partition.
+"""The write history of this host's copy of each partition.
 
 After a split, two hosts have a copy of one partition. An entry that only one of them
 has is stale if the other has written its key since, and valid otherwise. A deleted or

@@ -68,7 +68,7 @@ class PendingIndex:
         return index.find_pending(log, [(Scope.KEY, strip_variant(key))])
 
     def covers(self, key: bytes, value: bytes, home: bytes) -> bool:
-        """Return whether the host *home* has yet to hear that this value is stale."""
+        """Return whether the host *home* has yet to invalidate this value."""
         if any(True for _ in self.find_key(key)):
             return True
         cursor = self._outbox.cursors.read().get(int.from_bytes(home[:8]))
