@@ -75,9 +75,13 @@ def map_existing(path: Path, size: int | None = None) -> mmap:
         found = os.fstat(fd)
         ours = stat.S_ISREG(found.st_mode) and found.st_uid == os.geteuid()
         if not ours or found.st_mode & _OTHERS:
-            raise ValueError(f"{path.name}: not a file of this user alone")
+            raise ValueError(
+                f"{path.name} is not a regular file that only this user can access"
+            )
         if size not in (None, found.st_size):
-            raise ValueError(f"{path.name}: not of the size of this layout")
+            raise ValueError(
+                f"{path.name} does not have the size that this release expects"
+            )
         return map_file(fd, found.st_size)
     finally:
         os.close(fd)

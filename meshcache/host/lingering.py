@@ -1,4 +1,4 @@
-"""Finds a store that has outlived its processes, without opening or locking it."""
+"""Find a store that has outlived its processes, without opening or locking it."""
 
 from __future__ import annotations
 

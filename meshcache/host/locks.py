@@ -5,9 +5,9 @@ record locks on a file when it closes any descriptor of it, so each process open
 file once and keeps it open.
 
     4         the shared part
-    5         the gate: files are made, removed, entered and left under it
+    5         the gate: held to create, remove, open or leave the store
     64 on     the segments; each replacement of a segment takes another byte
-    4096 on   one byte for each process that lives in the store
+    4096 on   one byte for each process that uses the store
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class Locks:
             fcntl.lockf(fd, fcntl.LOCK_UN, length, byte)
 
     def is_taken(self, byte: int) -> bool:
-        """Whether another process has locked that byte."""
+        """Return whether another process has locked *byte*."""
         if self.take(byte):
             self.free(byte)
             return False
@@ -133,7 +133,7 @@ class Locks:
 
 
 def _read_state(thread: Path) -> bytes:
-    """Return R if it runs or would on a free processor, T if it was stopped."""
+    """Return a process's state: R if it is runnable, T if it is stopped."""
     with suppress(OSError):  # The thread has ended.
         # The state follows the name, which is in parentheses and may contain some.
         return thread.joinpath("stat").read_bytes().rpartition(b") ")[2][:1]
@@ -142,7 +142,7 @@ def _read_state(thread: Path) -> bytes:
 
 @final
 class ByteLock:
-    """One byte as a lock, among threads too. Thread-safe.
+    """A lock on one byte of the lock file that also excludes other threads. Thread-safe.
 
     Attributes:
         holder: the thread of this process that has it; 0 if none has.

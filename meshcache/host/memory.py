@@ -47,8 +47,8 @@ _log = logging.getLogger("meshcache.store")
 def read_boot_id() -> int:
     """Return a number for this boot of this host and its clock; 0 if there is none.
 
-    Two processes of the same number can compare `monotonic` times. The clock belongs to
-    the time namespace, which a container may have of its own.
+    Two processes with the same number can compare `monotonic` times. The clock belongs
+    to the time namespace, which a container may have of its own.
     """
     found = b""
     with suppress(OSError):
@@ -73,7 +73,7 @@ def _darwin_boot() -> bytes:  # pragma: no cover - macOS
 
 
 def allocate_private(size: int) -> mmap.mmap:
-    """Return zeroed memory of this process alone."""
+    """Return zeroed memory that is private to this process."""
     if not hasattr(mmap, "MAP_PRIVATE"):  # Windows
         return mmap.mmap(-1, size)
     return mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
@@ -144,7 +144,7 @@ def _warn_once(store: Path, code: int | None) -> None:
 
 def _check(size: int, left: int) -> None:
     if size > left:
-        text = f"{left} bytes are left of this container's memory"
+        text = f"only {left} bytes are left of this container's memory"
         raise OSError(errno.ENOMEM, text)
 
 

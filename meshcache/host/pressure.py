@@ -26,24 +26,26 @@ STEP_PAUSE: Final = 0.001
 """Seconds between steps, in which writers can take the lock."""
 
 
-def lift_caps(place: StoreHandle) -> None:
+def lift_caps(handle: StoreHandle) -> None:
     """Lift the caps of all rings for which there is memory now. Call it regularly."""
     steps = MAX_STEPS
-    for number, header in enumerate(place.store.headers):
+    for number, header in enumerate(handle.store.headers):
         capped = is_capped(header, SMALL) or is_capped(header, MAIN)
-        if capped and steps and place.path is not None:
+        if capped and steps and handle.path is not None:
             with suppress(OSError, ValueError, Stuck):  # The next call tries again.
-                steps -= _lift_segment(place, place.path, number, steps)
+                steps -= _lift_segment(handle, handle.path, number, steps)
 
 
-def _lift_segment(place: StoreHandle, folder: Path, number: int, max_steps: int) -> int:
+def _lift_segment(
+    handle: StoreHandle, folder: Path, number: int, max_steps: int
+) -> int:
     """Lift a segment's caps, and compact the main ring up to its new part.
 
     Writers would reach that part too, but would evict entries on their way.
     Returns the number of steps taken.
     """
-    store, header = place.store, place.store.headers[number]
-    memory = place.memory(number)
+    store, header = handle.store, handle.store.headers[number]
+    memory = handle.memory(number)
     reserve = make_reserver(memory, folder / str(number), warn=False)
     allocator = Allocator(Entries(store.shared, memory))
     target = 0

@@ -55,36 +55,41 @@ _CLOCK_INTERVAL: Final = 256
 _log = logging.getLogger("meshcache.store")
 
 
-def resize_if_needed(place: StoreHandle) -> None:
+def resize_if_needed(handle: StoreHandle) -> None:
     """Resize the store if its processes ask for another size."""
-    lift_caps(place)
-    shared = place.store.shared
-    wanted = max(place.processes(), default=0)
-    if wanted in {0, shared.words[Part.BYTES]} or not place.path or not place.locks:
+    lift_caps(handle)
+    shared = handle.store.shared
+    wanted = max(handle.processes(), default=0)
+    if wanted in {0, shared.words[Part.BYTES]} or not handle.path or not handle.locks:
         return
     if not shared.words[Part.OPENED] and min(shared.floors) == CLOSED:
         return  # The entries of a lingering store cannot be read until it is reopened.
-    if not acquire_gate(place.locks):
+    if not acquire_gate(handle.locks):
         return
     try:
         # Another process may have done it just now, or some of it.
-        place.store.follow_resizes()
+        handle.store.follow_resizes()
         if wanted != shared.words[Part.BYTES]:
-            count = len(place.store.segments)
+            count = len(handle.store.segments)
             layout = Layout.for_bytes(max(wanted, count * _SEGMENT_BYTES_MIN), count)
             for number in range(count):
-                _replace(place, place.path, number, layout)
-            _log.info("resized the store to %d bytes: %s", wanted, place.path)
+                _replace(handle, handle.path, number, layout)
+            _log.info("resized the store to %d bytes: %s", wanted, handle.path)
             shared.words[Part.BYTES] = wanted
     except (OSError, Stuck) as error:
-        _log.warning("could not resize the store to %d bytes: %r", wanted, error)
+        _log.warning(
+            "could not resize the store to %d bytes: %r; free some shared memory, or "
+            "lower max_bytes",
+            wanted,
+            error,
+        )
     finally:
-        place.locks.free(GATE)
+        handle.locks.free(GATE)
 
 
-def _replace(place: StoreHandle, path: Path, number: int, layout: Layout) -> None:
+def _replace(handle: StoreHandle, path: Path, number: int, layout: Layout) -> None:
     """Replace one segment with a new one of that layout."""
-    store, fresh = place.store, path / f"{number}.new"
+    store, fresh = handle.store, path / f"{number}.new"
     fresh.unlink(missing_ok=True)
     old = store.headers[number]
     rooms = old[SMALL + Ring.ROOM] + old[MAIN + Ring.ROOM]
@@ -97,9 +102,9 @@ def _replace(place: StoreHandle, path: Path, number: int, layout: Layout) -> Non
     room = reserved - layout.logs_at
     words[SMALL + Ring.ROOM] = min(room, layout.small_bytes)
     words[MAIN + Ring.ROOM] = room - words[SMALL + Ring.ROOM]
-    write = place.open(number, memory)[0].write
+    write = handle.open(number, memory)[0].write
 
-    before = place.memory(number)
+    before = handle.memory(number)
     index = slice(OFFSETS_AT, Layout.of(old).prints_at)
 
     def move() -> None:
@@ -108,10 +113,10 @@ def _replace(place: StoreHandle, path: Path, number: int, layout: Layout) -> Non
         newest = max(old[Words.STAMPED], store.shared.words[Part.VOID])
         words[Words.STAMPED] = newest
         old[Words.STAMPED] = newest + _VERSIONS
-        _copy(place, number, before, write, words)
+        _copy(handle, number, before, write, words)
         words[Words.STAMPED] = max(words[Words.STAMPED], old[Words.STAMPED])
         words[Words.TOKENS] = old[Words.TOKENS]
-        _drop_replicas(place, number)
+        _drop_replicas(handle, number)
         rows = store.rows[number]
         for at in range(len(rows)):
             rows[at] = 0  # Callers that wait for a load ask again.
@@ -125,24 +130,24 @@ def _replace(place: StoreHandle, path: Path, number: int, layout: Layout) -> Non
     store.follow_resizes()
 
 
-def _drop_replicas(place: StoreHandle, number: int) -> None:
+def _drop_replicas(handle: StoreHandle, number: int) -> None:
     """Close a segment's replicas, which are not copied. Their owners resend them."""
-    floors = place.store.shared.floors
-    count = len(floors) // len(place.store.segments)
+    floors = handle.store.shared.floors
+    count = len(floors) // len(handle.store.segments)
     for partition in range(number * count, (number + 1) * count):
         if floors[partition] >= COPY:
             floors[partition] = CLOSED
 
 
 def _copy(
-    place: StoreHandle,
+    handle: StoreHandle,
     number: int,
     memory: mmap,
     write: Callable[..., int],
     words: memoryview[int],
 ) -> None:
     """Copy a segment's live entries, the most valuable first."""
-    store, turns = place.store, place.store.headers[number]
+    store, turns = handle.store, handle.store.headers[number]
     began, wall = monotonic(), time_ns()
     for count, key in enumerate(rank_keys(Entries(store.shared, memory))):
         if not count % _CLOCK_INTERVAL:

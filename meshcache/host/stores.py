@@ -108,8 +108,8 @@ def _close_after_fork() -> None:
     """Close the parent's stores after a fork, because locks are not inherited."""
     global _guard  # noqa: PLW0603 - a thread of the parent may have it
     _guard = RLock()
-    for place in list(_handles.values()):
-        place.close()
+    for handle in list(_handles.values()):
+        handle.close()
     _handles.clear()
 
 
@@ -339,9 +339,9 @@ def open_private_store(
     memories = [allocate_private(layout.total) for _ in range(SEGMENTS)]
     for memory in memories:
         format_segment(memory, layout, reserved=True)
-    place = StoreHandle(shared, memories, greenlets=greenlets)
-    place.users = 1
-    return place
+    handle = StoreHandle(shared, memories, greenlets=greenlets)
+    handle.users = 1
+    return handle
 
 
 def open_store(
@@ -375,18 +375,18 @@ def open_store(
             "this system provides no boot id, which expiry times need"
         )
     with _guard:
-        place = _handles.get(path)
-        if place is None or not place.is_current:
+        handle = _handles.get(path)
+        if handle is None or not handle.is_current:
             try:
-                place = _enter(path, segments if make else None, max_bytes, greenlets)
+                handle = _enter(path, segments if make else None, max_bytes, greenlets)
             except ConfigError as error:
                 raise StoreUnavailable(str(error)) from error
             except (OSError, ValueError, OverflowError) as error:
                 raise StoreUnavailable(f"{path}: {_describe_error(error)}") from error
-            _handles[path] = place
-            place.record_heartbeat(linger)
-        place.users += 1
-        return place
+            _handles[path] = handle
+            handle.record_heartbeat(linger)
+        handle.users += 1
+        return handle
 
 
 def _enter(
@@ -409,7 +409,11 @@ def _enter(
             locks.close()
             raise
         locks.close()
-    raise BlockingIOError(errno.EAGAIN, "timed out waiting for the store's lock")
+    raise BlockingIOError(
+        errno.EAGAIN,
+        "timed out waiting for the store's lock; check for a paused process on this "
+        "host",
+    )
 
 
 def _enter_gated(
@@ -436,12 +440,12 @@ def _enter_gated(
     me = random.SystemRandom().getrandbits(47) + 1 << 16 | slot
     row = array("Q", [me, max_bytes if segments else 0, 0, 0])
     Shared(shared).processes[4 * slot : 4 * slot + 4] = row
-    place = StoreHandle(
+    handle = StoreHandle(
         shared, memories, path=path, locks=locks, me=me, greenlets=greenlets
     )
-    place.founder, place.lingered = founder, found
+    handle.founder, handle.lingered = founder, found
     locks.free(GATE)
-    return place
+    return handle
 
 
 def _claim_slot(locks: Locks) -> int:
@@ -449,7 +453,9 @@ def _claim_slot(locks: Locks) -> int:
     for slot in range(PROCESSES):
         if locks.take(PROCESSES_AT + slot):
             return slot
-    raise ValueError(f"{PROCESSES} processes, the maximum, already use this store")
+    raise ValueError(
+        f"{PROCESSES} processes, the maximum, already use this store; run fewer workers"
+    )
 
 
 def _open_unshared(shared: mmap, memory: mmap) -> Segment:

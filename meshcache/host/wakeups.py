@@ -34,7 +34,7 @@ POLL_INTERVAL: Final = 0.005
 
 @cache
 def _futex() -> Callable[..., Any] | None:
-    """Return the system call, if this system has it."""
+    """Return the futex system call, or None if this system lacks it."""
     number = _FUTEX_SYSCALLS.get(platform.machine())
     if not sys.platform.startswith("linux") or number is None:
         return None
@@ -48,7 +48,7 @@ class Sleepers:
     """Lets threads of any process sleep on words of shared memory.
 
     Args:
-        memory: shared by all of them.
+        memory: the shared memory.
         greenlets: whether threads are greenlets, which must not block.
     """
 
