@@ -196,7 +196,8 @@ class Background:
             self._counters.failed += 1
             self._start_backoff(key)
         _log.warning(
-            "key %s could not be refreshed, and stays as it is: %s: %s",
+            "key %s could not be refreshed in the background; its old value is kept, "
+            "and a later read will retry: %s: %s",
             redact_key(key),
             type(error).__name__,
             error,
@@ -223,7 +224,7 @@ class Background:
     def _run(self, key: bytes, ended: Future[object], job: Job) -> None:
         try:
             value = job()
-        except BaseException as error:  # noqa: BLE001 - the waiting caller hears it
+        except BaseException as error:  # noqa: BLE001 - it is passed to the waiting caller
             self._end_refresh(key, error)
             ended.set_exception(error)
         else:

@@ -56,8 +56,7 @@ _SUMS: Final = "loaded_keys", "load_micros", "mismatch_age_micros"
 class ReadCounters:
     """The counters of one cache or function. Call an attribute to count. Thread-safe.
 
-    `next` on an `itertools.count` is one step for the interpreter, so it loses
-    nothing where `+= 1` from two threads would; and it costs no more.
+    `next` on an `itertools.count` is atomic, unlike `+= 1`, and just as fast.
     """
 
     __slots__ = ("__weakref__", "_counts", "_start", "_sums", *TIERS, *OTHERS)

@@ -62,7 +62,7 @@ def set_node_class(kind: type[Node]) -> None:
 
 
 def start(**settings: Unpack[Keywords]) -> Node:
-    """Start the default node, if it does not run; see `meshcache.start`."""
+    """Start the default node unless it is running; see `meshcache.start`."""
     return _default.ensure(settings).start()
 
 
@@ -98,8 +98,8 @@ def register(loader: Loader) -> None:
 
 
 @contextmanager
-def override(stand: Node) -> Iterator[list[Attached]]:
-    """Make *stand* the default node inside a `with` block.
+def override(replacement: Node) -> Iterator[list[Attached]]:
+    """Make *replacement* the default node inside a `with` block.
 
     `start` returns it whatever the settings, and `stop` empties it. Caches switch to it
     on their next use, and back after the block.
@@ -108,11 +108,11 @@ def override(stand: Node) -> Iterator[list[Attached]]:
         the caches that were attached to the previous default node.
     """
     with _default.lock:
-        before, _default.node = _default.node, stand
+        before, _default.node = _default.node, replacement
         stood_in, _default.is_overridden = _default.is_overridden, True
         known = dict(_default.loaders)
     for loader in known.values():
-        stand.register(loader)
+        replacement.register(loader)
     released = [] if before is None else before.release()
     try:
         yield released
@@ -120,7 +120,7 @@ def override(stand: Node) -> Iterator[list[Attached]]:
         with _default.lock:
             _default.node, _default.is_overridden = before, stood_in
             new = [_default.loaders[n] for n in _default.loaders.keys() - known.keys()]
-        stand.release()
+        replacement.release()
         if before is not None:
             for loader in new:
                 before.register(loader)
@@ -139,6 +139,6 @@ def _check_same(config: Config, settings: dict[str, Any]) -> None:
             if Setting.of(Config.__dataclass_fields__[name]).hidden:
                 have = want = ...
             raise ConfigError(
-                f"{name}={want!r}: the default node already has {have!r}; start it "
-                "once, before its first use, or make a Node of your own"
+                f"{name}={want!r}: the default node already has {have!r}; call start() "
+                "once, before the first use of a cache, or create a separate Node"
             )

@@ -24,7 +24,7 @@ from meshcache.transport.threads import allocate_lock, start_thread
 __all__ = ["DiscoveryThread"]
 
 LOOKUP_RETRY_DELAY: Final = 1.0
-"""Seconds before a seed is looked up again that has never had an answer."""
+"""Seconds between lookups of a seed that has never been resolved."""
 
 _NO_SUCH_NAME: Final = {socket.EAI_NONAME, getattr(socket, "EAI_NODATA", None)}
 
@@ -40,8 +40,8 @@ class DiscoveryThread:
         directory: the same-host directory, or None.
         found: called after a change with all addresses, and with those that share this
             host's store.
-        died: called with each process of this machine that was killed.
-        looked: called after each scan.
+        on_death: called with each process of this machine that was killed.
+        on_scan: called after each scan.
 
     Attributes:
         siblings: the control addresses of this machine's other live nodes; None before
@@ -53,13 +53,13 @@ class DiscoveryThread:
         config: Config,
         directory: Directory | None,
         found: Callable[[Iterable[str], Iterable[str]], None],
-        died: Callable[[Record], None],
-        looked: Callable[[], None],
+        on_death: Callable[[Record], None],
+        on_scan: Callable[[], None],
     ) -> None:
         self._directory = directory
         self._on_found = found
-        self._on_death = died
-        self._on_scan = looked
+        self._on_death = on_death
+        self._on_scan = on_scan
         self._interval = config.directory_interval
         self._seed_interval = config.seed_interval
         self._seeds = config.seeds
@@ -80,7 +80,7 @@ class DiscoveryThread:
 
     @property
     def resolved(self) -> bool:
-        """Whether every seed's lookup has had an answer, if only "no such name"."""
+        """Whether the lookup of every seed has finished, even with "no such name"."""
         return len(self._known) == len(self._seeds)
 
     def start(self, me: Member) -> None:
@@ -129,7 +129,10 @@ class DiscoveryThread:
         try:
             self._directory.unregister()
         except OSError as error:
-            _log.info("cannot remove this node's file; a sibling will: %s", error)
+            _log.info(
+                "cannot remove this node's discovery file, so another process will: %s",
+                error,
+            )
 
     def _run(self) -> None:
         while not self._stopped:

@@ -77,8 +77,8 @@ class Driver:
         transport: the open sockets.
         config: the cluster name and the limits.
         run_loader: starts a loader on another thread; must not block.
-        told: receives membership and table changes; must not block.
-        place: this process's attachment to the host store.
+        on_event: receives membership and table changes; must not block.
+        handle: this process's attachment to the host store.
         loops: the event loops to monitor for stalls.
     """
 
@@ -88,9 +88,9 @@ class Driver:
         transport: ZmqTransport,
         config: Config,
         run_loader: Callable[[RunLoader], None],
-        told: Callable[[EventCallback], None],
+        on_event: Callable[[EventCallback], None],
         *,
-        place: StoreHandle,
+        handle: StoreHandle,
         loops: Loops,
     ) -> None:
         self._loops = loops
@@ -101,9 +101,9 @@ class Driver:
         self._posts: deque[Post] = deque()
         self._mailbox_max = config.mailbox
         self._run_loader = run_loader
-        self._on_event = told
-        self._store = place.store
-        self._slot = place.store.me % WATCHERS
+        self._on_event = on_event
+        self._store = handle.store
+        self._slot = handle.store.me % WATCHERS
         self._port = Port()
         transport.watch(self._port.socket.fileno())
         engine.set_wakeup_port(self._port.number)
@@ -182,9 +182,12 @@ class Driver:
         # An exception must not end the thread, or its callers would hang.
         try:
             self._handle_inputs()
-        except Exception:  # noqa: BLE001 - logged and counted; nobody else can
+        except Exception:  # noqa: BLE001 - no caller could handle it
             self.errors += 1
-            _log.exception("unexpected error on the I/O thread; continuing")
+            _log.exception(
+                "unexpected error on the I/O thread; the node continues. Please "
+                "report this as a bug."
+            )
         self._wake_loops()
 
     def _wake_loops(self) -> None:
@@ -261,7 +264,7 @@ class Driver:
         setattr(self.garbage, error.reason, getattr(self.garbage, error.reason) + 1)
         if error.reason not in self._warned:
             self._warned.add(error.reason)
-            _log.warning("a frame was dropped: %s", error)
+            _log.warning("an invalid frame from the network was dropped: %s", error)
         # Reply so that the sender logs it too, without revealing the cluster name.
         if arrival.inbound and error.reason == "cluster":
             self._transport.reply(arrival.route, REFUSAL)
@@ -306,7 +309,10 @@ class Driver:
             return self._frames.encode(message)
         except LocalProtocolError:
             self.errors += 1
-            _log.exception("a message could not be encoded and was not sent")
+            _log.exception(
+                "a message to a peer could not be encoded and was not sent. Please "
+                "report this as a bug."
+            )
             return None
 
     def _report_event(self, news: EventCallback | Unreached) -> None:

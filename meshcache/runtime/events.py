@@ -137,6 +137,10 @@ class _Subscriber:
             # Catch SystemExit too, which would end all further deliveries.
             try:
                 self._callback(change)
-            except BaseException:  # noqa: BLE001 - logged and counted; nobody else can
+            except BaseException:  # noqa: BLE001 - no caller could handle it
                 self._count(failed=1)
-                _log.exception("a subscriber failed on %s", change.member.name)
+                _log.exception(
+                    "a subscriber failed on the membership change %s; it stays "
+                    "subscribed",
+                    change.member.name,
+                )

@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 import socket
 import stat
-from _socket import socket as Socket  # noqa: N812 - gevent leaves it alone
+from _socket import socket as Socket  # noqa: N812 - not patched by gevent
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final, Protocol

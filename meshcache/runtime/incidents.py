@@ -1,4 +1,4 @@
-"""Logs one warning when a host dies, and when this host discards data."""
+"""Log one warning when a host dies, and when this host discards data."""
 
 from __future__ import annotations
 

@@ -299,7 +299,12 @@ class Lifecycle:
             self._rebind()
             _running.discard(self)
         if runtime is not None and not (runtime.stop(end - monotonic()) and ended):
-            _log.warning("%r: a thread did not end within %s s", self, timeout)
+            _log.warning(
+                "%r: a background thread did not end within %s s of stop(); it is a "
+                "daemon thread and will not delay the exit",
+                self,
+                timeout,
+            )
         self._events.wait_delivered(until=end)
         return left
 

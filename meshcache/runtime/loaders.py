@@ -43,15 +43,15 @@ class Loader(Protocol):
 
     @property
     def loader_name(self) -> LoaderName:
-        """The name and version under which it is announced."""
+        """The name and version by which other nodes request this loader."""
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop | None:
-        """The loop to run on; None for a plain function, or where there is none."""
+        """The loop to run on; None for a sync function, or if none is known."""
 
     @property
     def is_async(self) -> bool:
-        """Whether it is `async def`."""
+        """Whether the loader is an `async def` function."""
 
     def load(self, key: bytes, args: bytes) -> Loaded:
         """Run a sync loader with the arguments encoded in *args*, or else in *key*."""
@@ -64,7 +64,7 @@ class Loader(Protocol):
 class Loaders:
     """The registered loaders of one node, and their thread pool.
 
-    `register` is thread-safe; `run` is confined to the driver thread.
+    `register` is thread-safe; `run` is confined to the I/O thread.
 
     Args:
         config: the pool size and the load timeout. Only tasks can be cancelled; a
@@ -98,7 +98,10 @@ class Loaders:
             self._by_name[name] = loader
         else:
             _log.warning(
-                "%s is over max_loaders=%d: it is not shared", name, self._most
+                "%s is over max_loaders=%d, so it runs in each calling process "
+                "instead of on the owner; increase max_loaders",
+                name,
+                self._most,
             )
         tasks = (name for name, known in self._by_name.items() if known.is_async)
         return Register(tuple(sorted(self._by_name)), frozenset(tasks))
@@ -152,7 +155,7 @@ class Loaders:
         try:
             loop.call_soon_threadsafe(self._start_task, work, loader, effect)
         except RuntimeError:
-            _log.debug("the loop of %s was closed", effect.loader)
+            _log.debug("the event loop of %s was closed", effect.loader)
             self._loops.end(work)
             self._ended(RunEnded(effect.run))
 
@@ -187,6 +190,9 @@ class Loaders:
 
 def _raised(effect: RunLoader, error: BaseException) -> RunEnded:
     if isinstance(error, CannotRun) or not isinstance(error, Exception):
-        _log.debug("%s: the load passes to its caller", effect.loader)
+        _log.debug(
+            "%s: this node cannot run the loader, so the calling node runs it",
+            effect.loader,
+        )
         return RunEnded(effect.run)
     return RunEnded(effect.run, failure=failure_of(error))

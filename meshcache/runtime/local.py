@@ -86,11 +86,11 @@ class _InlineDriver:
         self,
         engine: Engine,
         run_loader: Callable[[RunLoader], None],
-        told: Callable[[Any], None],
+        on_event: Callable[[Any], None],
     ) -> None:
         self._engine = engine
         self._run_loader = run_loader
-        self._on_event = told
+        self._on_event = on_event
         self._turn = Condition()
         self.closed = False
         self.garbage = InvalidFrames()
@@ -119,7 +119,10 @@ class _InlineDriver:
                     loops.check_stalls()
                 except Exception:  # noqa: BLE001 - later timers must still run
                     self.errors += 1
-                    _log.exception("A timer failed; continuing with the next")
+                    _log.exception(
+                        "unexpected error in a timer; the node continues. Please "
+                        "report this as a bug."
+                    )
                 delay = (self._engine.deadline() or NEVER) - monotonic()
                 self._turn.wait(
                     min(delay, CHECK_INTERVAL if loops.busy else _IDLE_INTERVAL)

@@ -84,7 +84,7 @@ class Loops:
 
     @property
     def busy(self) -> bool:
-        """Whether there is any work."""
+        """Whether any event loop is running a load that others may wait for."""
         return bool(self._work)
 
     def is_stalled(self, loop: asyncio.AbstractEventLoop) -> bool:

@@ -33,17 +33,17 @@ _log = logging.getLogger("meshcache.node")
 
 def create_runtime(
     config: Config,
-    told: Callable[[EventCallback | StoreChanged], None],
+    on_event: Callable[[EventCallback | StoreChanged], None],
     *,
     lazy: bool = False,
 ) -> Runtime:
     """Start a cluster member, or a process-local runtime where there can be none."""
     if not SUPPORTED:
         _warn_once(_PROCESS_LOCAL)
-        return LocalRuntime(config, told)
+        return LocalRuntime(config, on_event)
     if describe_extension() == _EXTENSION_MISSING:
         _warn_once(_EXTENSION_MISSING)
-    return Runtime(config, told, lazy=lazy)
+    return Runtime(config, on_event, lazy=lazy)
 
 
 def describe_extension() -> str | None:

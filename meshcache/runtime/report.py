@@ -1,19 +1,19 @@
-"""What a node tells who watches the cluster, as JSON.
+"""A node's report for the dashboard and the command line, as JSON.
 
     {
       "process": "gunicorn 4711",
       "at": seconds of this process's clock,
       "stats": `Node.stats`, without its "caches",
       "caches": the host's raw counts by cache; see `figures`,
-      "environment": what `meshcache doctor` checks; see `environment`,
+      "environment": the facts for `meshcache doctor`; see `environment`,
       "hottest": [{"cache", "hash", "key", "partition", "reads"}, ...],
       "arriving": "", "leaving": ""
     }
 
 `process` is the program without its arguments, and its pid. `hottest` are the keys that
-this process reads most from its near cache, with reads a second; `hash` stands for a
-key where it shall not be shown. The last two are the partitions that move between
-hosts: hexadecimal, a bit for each; empty for none.
+this process reads most from its near cache, with reads a second; `hash` identifies a
+key without revealing it. The last two are the partitions that move between hosts:
+hexadecimal, a bit for each; empty for none.
 """
 
 from __future__ import annotations

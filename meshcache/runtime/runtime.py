@@ -71,7 +71,7 @@ DEADLINE_GRACE: Final = 5.0
 """Seconds past an operation's deadline after which the I/O thread is presumed dead."""
 
 DRAIN_POLL_INTERVAL: Final = 0.02
-"""Seconds between two looks how much is left to hand over."""
+"""Seconds between checks of how many partitions are left to hand over."""
 
 UNREACHABLE_TIMEOUT: Final = 15.0
 """Seconds after which a process leaves a store whose other processes are unreachable.
@@ -102,7 +102,7 @@ class Runtime:
     def __init__(
         self,
         config: Config,
-        told: Callable[[EventCallback | StoreChanged], None],
+        on_event: Callable[[EventCallback | StoreChanged], None],
         *,
         lazy: bool = False,
     ) -> None:
@@ -115,7 +115,7 @@ class Runtime:
         self.changes = ChangeNotifier()
         self.max_key_bytes = config.max_key_bytes
         self.on_housekeeping: Callable[[], None] = lambda: None
-        self._on_event = told
+        self._on_event = on_event
         self._greenlets = is_patched("threading")
         self._startup: BaseException | None = None
         self._started = False
@@ -161,7 +161,10 @@ class Runtime:
 
     def _await_start(self) -> None:
         if not self.changes.wait_for(lambda: self._started, START_TIMEOUT):
-            self._startup = ConfigError("the I/O thread did not start in time")
+            self._startup = ConfigError(
+                "the I/O thread did not start in time; check that this process is not "
+                "short of CPU time or threads"
+            )
         if self._startup is not None:
             raise self._startup
         self._discovery.start(self.me)
@@ -217,7 +220,7 @@ class Runtime:
             config,
             self._loaders.run,
             self._handle_event,
-            place=self.handle,
+            handle=self.handle,
             loops=self.loops,
         )
         self._transport.find_control_address = self._engine.find_control_address
@@ -260,26 +263,26 @@ class Runtime:
 
     def _maintain_store(self) -> None:
         """Maintain the store, and restart the node if it can no longer use it."""
-        place = self.handle
-        place.record_heartbeat(self.config.linger)
-        resize_if_needed(place)
+        handle = self.handle
+        handle.record_heartbeat(self.config.linger)
+        resize_if_needed(handle)
         self.store.follow_resizes()
         self.on_housekeeping()
         self.connections.sweep(self.upstreams.list_addresses())
         self._transport.check_port_holder(has_siblings=bool(self.siblings))
         if self.store.shared.host != self.me.store:
             return
-        mates = [m for m in self._members if m.home == self.me.home]
-        if place.founder or len(mates) > 1 or len(place.processes()) == 1:
+        siblings = [m for m in self._members if m.home == self.me.home]
+        if handle.founder or len(siblings) > 1 or len(handle.processes()) == 1:
             self._siblings_seen_at = monotonic()
         if monotonic() > self._siblings_seen_at + UNREACHABLE_TIMEOUT:
             why = "the other processes that share the store of this host do not answer"
             self._request_restart(
                 f"{why}; restarting with a store of its own", alone=True
             )
-        elif not place.is_current:
+        elif not handle.is_current:
             self._request_restart(
-                f"{place.path} was removed; restarting with a new store"
+                f"{handle.path} was removed; restarting with a new store"
             )
         elif not self._transport.key.is_current():
             self._request_restart(
@@ -361,7 +364,7 @@ class Runtime:
 
     @property
     def closed(self) -> bool:
-        """Whether the node has ended."""
+        """Whether the node has stopped."""
         return self._driver.closed
 
     @property
@@ -488,11 +491,11 @@ class Runtime:
         """Call *read* with the engine on the I/O thread, and return its result."""
         done, found = SyncTicket(), [0]
 
-        def look(engine: Engine, _now: float) -> list[Effect]:
+        def query(engine: Engine, _now: float) -> list[Effect]:
             found[0] = read(engine)
             return [Complete(done, Closed())]
 
-        self._driver.post(look)
+        self._driver.post(query)
         if not self.closed:
             done.wait(DEADLINE_GRACE)
         return found[0]
@@ -506,19 +509,19 @@ class Runtime:
         me, end = self.me, monotonic() + timeout
         while me.weight and not self.alone and monotonic() < end:
             others = (m for m in self._members if m.node_id != me.node_id)
-            mates = [m for m in others if m.home == me.home]
+            siblings = [m for m in others if m.home == me.home]
             stays = not self.handle.retire()
-            self._relieved = stays and any(mate.routable for mate in mates)
-            if self._relieved or not mates:
+            self._relieved = stays and any(mate.routable for mate in siblings)
+            if self._relieved or not siblings:
                 return
             self.changes.wait(DRAIN_POLL_INTERVAL)
 
     def drain(self, timeout: float, *, stopping: bool = False) -> int:
-        """Hand over what this host holds, if this is its last process.
+        """Hand this host's partitions over, if this is its last process.
 
         Returns:
-            how many partitions others have not taken over within *timeout* seconds, or
-            since they stopped to take any.
+            the number of partitions that were left when *timeout* passed or the
+            handover stalled.
         """
         last = self.handle.retire() and not self._relieved
         if self.alone:
@@ -529,7 +532,9 @@ class Runtime:
         drain = Drain(self.store, self.recovery.ledger, timeout, stopping=stopping)
         while left := self._query_engine(lambda engine: engine.remaining):
             if not self.handle.retire():
-                return drain.finish(0)  # A new process has come: the host stays.
+                return drain.finish(
+                    0
+                )  # A new process has started, so the host keeps its data.
             if not drain.should_wait(left):
                 break
             self.changes.wait(DRAIN_POLL_INTERVAL)
@@ -568,7 +573,7 @@ class Runtime:
 
 
 def member_of(
-    config: Config, place: StoreHandle, address: str, data_address: str
+    config: Config, handle: StoreHandle, address: str, data_address: str
 ) -> Member:
     """Return the member record of a new node."""
     return Member(
@@ -579,8 +584,8 @@ def member_of(
         address,
         data_address,
         socket.gethostname()[:64],
-        0 if config.observer else place.weight,
-        place.store.shared.host,
+        0 if config.observer else handle.weight,
+        handle.store.shared.host,
     )
 
 

@@ -25,7 +25,7 @@ from meshcache.transport.threads import is_patched
 
 __all__ = ["open_host_store", "store_path"]
 
-_SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - `secure` checks what is made there
+_SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - its permissions are checked
 
 _log = logging.getLogger("meshcache.store")
 _logged_reasons: set[str] = set()
@@ -33,9 +33,9 @@ _logged_reasons: set[str] = set()
 
 def _name_store(config: Config, secret: str) -> str:
     """Return the name of the store for a secret; different secrets share no store."""
-    from hashlib import blake2b  # noqa: PLC0415 - see `stretch`
+    from hashlib import blake2b  # noqa: PLC0415 - see `derive_key`
 
-    # Paths appear in logs, so the name comes from the stretched key.
+    # Paths appear in logs, so the name comes from the derived key.
     digest = blake2b(derive_key(secret, config.cluster), digest_size=8).hexdigest()
     return directory_path(f"{config.cluster}@{digest}", "/", os.environ).name
 
@@ -95,7 +95,8 @@ def open_host_store(config: Config) -> StoreHandle:
             if str(error) not in _logged_reasons and not config.observer:
                 _logged_reasons.add(str(error))
                 _log.warning(
-                    "no shared memory for this node, so it is a host of its own: %s",
+                    "no shared memory for this node, so it uses a private store and "
+                    "counts as a separate host: %s",
                     error,
                 )
         else:

@@ -92,7 +92,11 @@ class Wakeups:
                 try:
                     loop.call_soon_threadsafe(_settle, tickets)
                 except RuntimeError:
-                    _log.debug("a closed event loop left %d requests", len(tickets))
+                    _log.debug(
+                        "an event loop was closed while %d of its requests were "
+                        "pending",
+                        len(tickets),
+                    )
                     gone += tickets
         return gone
 
