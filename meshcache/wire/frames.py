@@ -82,7 +82,7 @@ def _sized(kind: type[bytes | str], bound: Bound) -> Check:
 
     def check(value: Any) -> Any:
         if type(value) is not kind or not low <= len(value) <= high:
-            raise ValueError(f"want {kind.__name__} of length {low} to {high}")
+            raise ValueError(f"expected {kind.__name__} of length {low} to {high}")
         return value
 
     return check
@@ -245,13 +245,13 @@ class FrameCodec:
 
         Raises:
             RemoteProtocolError: with `reason` "magic", "protocol", "cluster", "kind",
-                "body" or "field"; the text says what was wanted and what came.
+                "body" or "field"; the message describes the violation.
         """
         at = len(self._prefix)
         if not frame.startswith(self._prefix):
             at = self._parse_foreign_header(frame)
         if len(frame) <= at:
-            raise RemoteProtocolError("kind", "the frame ends before its kind")
+            raise RemoteProtocolError("kind", "the frame ends before its kind byte")
         check = _CHECK_OF.get(frame[at])
         if check is None:
             raise RemoteProtocolError("kind", f"no message has the kind {frame[at]}")

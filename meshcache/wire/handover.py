@@ -116,7 +116,8 @@ class PartitionsGiven(NamedTuple):
     From now on the sender's host answers for none of the partitions in `given`.
     `removed` has 8 bytes for each of them, in order: the greatest version that was
     removed there. No version there is above `version`. By the sender's table those in
-    `refused` are not the caller's. It has nothing of the rest.
+    `refused` are not the caller's. The sender holds none of the other requested
+    partitions.
     """
 
     rid: U64
@@ -127,7 +128,7 @@ class PartitionsGiven(NamedTuple):
 
 
 class CarriedEntry(NamedTuple):
-    """One entry on its way to another host."""
+    """One entry that is sent to another host."""
 
     key: Key
     value: Blob
@@ -206,9 +207,9 @@ class CopyEntries(NamedTuple):
 class EntriesCopied(NamedTuple):
     """The answer to a `CopyEntries`.
 
-    `digest` is the CRC-32 of what a `CopiesKept` would say, all 2,048 bytes of it. So
-    the holder finds out when copies have been lost. `current` tells whether no writes
-    are known here that the copies may lack: then they answer reads.
+    `digest` is the CRC-32 of the 2,048-byte set of replicated partitions, from which
+    the owner detects lost replicas. `current` is true if the replicas lack no known
+    write, and so serve reads.
     """
 
     rid: U64

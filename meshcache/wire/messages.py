@@ -226,7 +226,7 @@ class PingReq(NamedTuple):
 
 
 class Ack(NamedTuple):
-    """Alive: `subject` answered the probe `seq`, itself or through a helper."""
+    """Confirms that `subject` answered the probe `seq`, directly or via a helper."""
 
     seq: U64
     sender: Member
@@ -236,7 +236,7 @@ class Ack(NamedTuple):
 
 
 class Nack(NamedTuple):
-    """The helper had no answer at 80 % of its budget (Lifeguard section IV.A)."""
+    """A helper got no ack within 80 % of its timeout (Lifeguard section IV.A)."""
 
     seq: U64
     sender: Member
@@ -328,12 +328,12 @@ class Load(NamedTuple):
 class Item(NamedTuple):
     """One key of a `Write`.
 
-    It is done `when` that version is there. 0 stands for nothing, and the greatest
-    numbers for anything (2^64 - 1), any value (2^64 - 2) and `value` (2^64 - 3).
-    With 2^64 - 4, `value` holds gateway commands to run: see `atomic.program`.
+    It applies only if the stored version is `when`. 0 requires a missing key. The
+    greatest numbers match any state (2^64 - 1), any value (2^64 - 2) and `value` (2^64
+    - 3). With 2^64 - 4, `value` holds gateway commands to run: see `atomic.program`.
 
     `ttl_ms` 0 means "do not keep" and `NO_EXPIRY` never. `delta` is read by INCR
-    alone, which keeps the expiry of what is there and uses `value` as its start.
+    alone, which keeps an existing expiry and uses `value` as the initial number.
     """
 
     key: Key
@@ -344,7 +344,7 @@ class Item(NamedTuple):
 
 
 class Write(NamedTuple):
-    """Change these keys. Answered by `Written`, item by item."""
+    """Requests writes to these keys. Answered by `Written`, item by item."""
 
     rid: U64
     epoch: U64
@@ -423,7 +423,7 @@ class Found(NamedTuple):
 
 
 class Followed(NamedTuple):
-    """The answer to a `Follow`: `Invalidate` comes by this connection from now on."""
+    """The reply to `Follow`. `Invalidate` messages follow on this connection."""
 
     rid: U64
 
@@ -480,7 +480,7 @@ class TableEpoch(NamedTuple):
 
 
 class NotOwner(NamedTuple):
-    """This host does not hold the key's partition."""
+    """Rejects a request because this host does not own the key's partition."""
 
     rid: U64
 
@@ -503,12 +503,12 @@ class LoaderName(NamedTuple):
 
 
 class Invalidate(NamedTuple):
-    """These partitions of the sender's host have been written.
+    """Announces writes to partitions of the sender's host.
 
     Numbered from 1 for each connection of a reader. A gap, or `everything`, drops all
-    that the reader keeps of that host's. One without partitions repeats the number last
-    used, and so tells a reader that it has missed nothing. `generations` are what the
-    partitions have now, as answers to reads have them.
+    of the reader's near entries from that host. One without partitions repeats the
+    number last used, and so tells a reader that it has missed nothing. `generations`
+    are the partitions' current generations, as in replies to reads.
 
     A second word for each partition may follow the generations, which older peers
     ignore. It names the written keys: their count times 2^40, plus a byte for each

@@ -75,7 +75,7 @@ class Invalidation(NamedTuple):
 
 
 class ApplyInvalidations(NamedTuple):
-    """Apply these invalidations to all your entries, and to any up to `version`.
+    """Invalidates stored entries, and incoming ones up to `version`.
 
     `store` is the id of the sender's host.
     """
@@ -89,7 +89,7 @@ class ApplyInvalidations(NamedTuple):
 
 
 class DeleteReplicas(NamedTuple):
-    """Delete these keys from your backups, ahead of their owner's replication."""
+    """Deletes keys from the receiver's backups, ahead of their owner's replication."""
 
     rid: U64
     epoch: U64

@@ -50,7 +50,7 @@ class StreamCursor(NamedTuple):
 
 
 class OpenStream(NamedTuple):
-    """Which of these partitions does your host hold completely?"""
+    """Asks which of these partitions the receiver's host holds completely."""
 
     rid: U64
     epoch: U64
@@ -74,12 +74,12 @@ class StreamOpened(NamedTuple):
 
 
 class ReadStream(NamedTuple):
-    """Send what follows `cursor`, in the segment of the first of `partitions`.
+    """Requests the data after `cursor`, in the segment of the first of `partitions`.
 
     The reply has about `max_bytes` at most: the change log if `follow` is set, then up
     to `snapshot_bytes` of the snapshot. Values above `max_value` become tombstones.
-    Before reading, give up the partitions in `release` that still have these `stamps`.
-    The request can be repeated, with any node of the host.
+    Before reading, the receiver releases the partitions in `release` that still have
+    these `stamps`. The request can be repeated, with any node of the host.
     """
 
     rid: U64
@@ -113,10 +113,10 @@ class StreamData(NamedTuple):
 
 
 class PushBackup(NamedTuple):
-    """The next blocks for the backups that you keep.
+    """The next blocks for the receiver's backups.
 
-    With these you have every write from before I received your reply to the request
-    `after`; 0 if that is not so.
+    If `after` is not 0, the receiver now has every write that was made before the
+    sender got the reply to that request.
     """
 
     rid: U64

@@ -139,7 +139,7 @@ FAILED: Final = 9
 TIMED_OUT: Final = 10
 """That load did not end within the seconds of the terms."""
 PENDING: Final = 11
-"""A keep-alive: the request numbered by the version may take so many more seconds."""
+"""A keep-alive: the request numbered by the version gets this many more seconds."""
 
 MAX_KEY_BYTES: Final = 0xFFFF
 
@@ -201,7 +201,7 @@ class LoadSpec(NamedTuple):
 def encode_request(
     kind: int, number: int, epoch: int, strings: Sequence[bytes]
 ) -> bytes:
-    """Return a request, of at most `MAX_STRINGS` strings."""
+    """Encode a request of at most `MAX_STRINGS` strings."""
     parts = [_HEAD.pack(kind, len(strings), number, epoch)]
     for string in strings:
         parts += (_LENGTH.pack(len(string)), string)
@@ -233,7 +233,7 @@ def decode_request(frame: bytes) -> Request | None:
 
 
 def encode_reply(number: int, epoch: int, items: Iterable[Item]) -> bytes:
-    """Return the answer to request *number*."""
+    """Encode the reply to request *number*."""
     parts = [b""]
     for status, value, version, generation, seconds in items:
         parts += (_ITEM.pack(status, len(value), version, generation, seconds), value)
@@ -249,7 +249,7 @@ def decode_reply(frame: bytes) -> Answer | None:
 
 @native.parse
 def parse_reply(frame: bytes) -> tuple[int, int, Sequence[Item]] | None:
-    """Return the fields of an `Answer`."""
+    """Decode a reply as a plain tuple with the fields of `Answer`."""
     try:
         _, count, number, epoch = _HEAD.unpack_from(frame)
         at, items = _HEAD.size, []
