@@ -1,7 +1,7 @@
 """The settings of one node: validated on creation, and immutable.
 
 `Config(...)` takes values; `Config.load(environ, ...)` also reads the environment and
-a preset. Keyword beats environment, environment beats preset, preset beats default.
+a preset. The order of precedence is keyword, environment, preset, default.
 An invalid setting raises `ConfigError`.
 """
 
@@ -303,7 +303,7 @@ class Config(Deprecated):
 
     @classmethod
     def load(cls, environ: Mapping[str, str], **overrides: Any) -> Config:
-        """Return the settings of *overrides*, *environ*, the preset, the defaults.
+        """Build the settings from *overrides*, *environ*, the preset and defaults.
 
         Args:
             environ: `os.environ`, of which the variables that start with MESHCACHE_

@@ -94,7 +94,7 @@ class Setting:
         return found
 
     def read(self, name: str, value: object) -> Any:
-        """Return *value* as this setting holds it, or raise `ConfigError`.
+        """Parse and validate *value*, or raise `ConfigError`.
 
         Reading is idempotent.
         """

@@ -36,7 +36,7 @@ class _Attempt:
 
 @final
 class Admission:
-    """The addresses that are being verified. Confined to the driver thread."""
+    """The addresses that are being verified. Confined to the I/O thread."""
 
     __slots__ = ("_attempts", "_core")
 
@@ -72,7 +72,7 @@ class Admission:
 
 @final
 class Reachability:
-    """Whether other members can reach this node. Confined to the driver thread.
+    """Whether other members can reach this node. Confined to the I/O thread.
 
     Attributes:
         confirmed: whether one has connected.

@@ -13,7 +13,7 @@ __all__ = ["Awareness"]
 
 @final
 class Awareness:
-    """A score from 0 (healthy) to *limit*. Confined to the driver thread."""
+    """A score from 0 (healthy) to *limit*. Confined to the I/O thread."""
 
     __slots__ = ("_limit", "score")
 
@@ -23,7 +23,7 @@ class Awareness:
 
     @property
     def is_healthy(self) -> bool:
-        """Whether the score is 0."""
+        """Whether this node shows no sign of being slow: its score is 0."""
         return self.score == 0
 
     def lower_score(self, by: int = 1) -> None:

@@ -23,7 +23,7 @@ V = TypeVar("V")
 
 @final
 class Queue(Generic[K, V]):
-    """Updates ordered by their transmission count. Confined to the driver thread.
+    """Updates ordered by their transmission count. Confined to the I/O thread.
 
     Each count has a FIFO bucket, so a draw costs time only for what it returns.
     """
@@ -42,10 +42,10 @@ class Queue(Generic[K, V]):
     def __contains__(self, key: K) -> bool:
         return any(key in bucket for bucket in self._buckets)
 
-    def put(self, key: K, news: V) -> None:
+    def put(self, key: K, update: V) -> None:
         """Queue an update, replacing any older one under *key*."""
         self.drop(key)
-        self._buckets[0][key] = news
+        self._buckets[0][key] = update
 
     def drop(self, key: K) -> None:
         """Remove the update under *key*, if any."""
@@ -54,28 +54,28 @@ class Queue(Generic[K, V]):
                 del bucket[key]
                 return
 
-    def draw(self, room: int, limit: int) -> list[V]:
-        """Return up to *room* updates, least-sent first, and count them as sent."""
+    def draw(self, capacity: int, limit: int) -> list[V]:
+        """Return up to *capacity* updates, least-sent first, and count them as sent."""
         taken: list[tuple[int, dict[K, V]]] = []
         for sent, bucket in enumerate(self._buckets):
-            if room <= 0:
+            if capacity <= 0:
                 break
             if bucket:
-                part = self._pop_bucket(sent, room)
+                part = self._pop_bucket(sent, capacity)
                 taken.append((sent + 1, part))
-                room -= len(part)
+                capacity -= len(part)
         for sent, part in taken:
             if sent < limit:
                 self._put_back(sent, part)
-        return [news for _, part in taken for news in part.values()]
+        return [update for _, part in taken for update in part.values()]
 
-    def _pop_bucket(self, sent: int, room: int) -> dict[K, V]:
+    def _pop_bucket(self, sent: int, capacity: int) -> dict[K, V]:
         """Remove and return as much of a bucket as fits."""
         bucket = self._buckets[sent]
-        if len(bucket) <= room:
+        if len(bucket) <= capacity:
             self._buckets[sent] = {}
             return bucket
-        part = dict(islice(bucket.items(), room))
+        part = dict(islice(bucket.items(), capacity))
         for key in part:
             del bucket[key]
         return part
@@ -88,7 +88,7 @@ class Queue(Generic[K, V]):
 
 @final
 class Broadcasts:
-    """The queues of joins, failures and accusations. Confined to the driver thread."""
+    """The queues of joins, failures and accusations. Confined to the I/O thread."""
 
     __slots__ = ("_accusations", "_bad", "_good")
 
@@ -126,15 +126,15 @@ class Broadcasts:
         for accuser in accusers:
             self._accusations.drop((node_id, accuser))
 
-    def draw(self, room: int, limit: int) -> list[Member]:
-        """Return up to *room* updates, evenly from joins and failures.
+    def draw(self, capacity: int, limit: int) -> list[Member]:
+        """Return up to *capacity* updates, evenly from joins and failures.
 
         An update is removed after *limit* transmissions.
         """
-        half = max(room // 2, room - len(self._good))
-        news = self._bad.draw(half, limit)
-        return news + self._good.draw(room - len(news), limit)
+        half = max(capacity // 2, capacity - len(self._good))
+        update = self._bad.draw(half, limit)
+        return update + self._good.draw(capacity - len(update), limit)
 
-    def draw_accusations(self, room: int, limit: int) -> list[Accusation]:
-        """Return up to *room* accusations, least-sent first."""
-        return self._accusations.draw(room, limit)
+    def draw_accusations(self, capacity: int, limit: int) -> list[Accusation]:
+        """Return up to *capacity* accusations, least-sent first."""
+        return self._accusations.draw(capacity, limit)

@@ -25,7 +25,7 @@ MAX_CONTACTS: Final = 256
 @final
 @dataclass(slots=True, eq=False)
 class Core:
-    """The members, the gossip queue and the effects. Confined to the driver thread.
+    """The members, the gossip queue and the effects. Confined to the I/O thread.
 
     `now` is the time of the current input, and `out` collects its effects. `contested`
     has the addresses that several members claim, which must be pinged.

@@ -29,7 +29,7 @@ MAX_FAILED: Final = 64
 
 @final
 class Detector:
-    """The probes of one node. Confined to the driver thread."""
+    """The probes of one node. Confined to the I/O thread."""
 
     __slots__ = (
         "_core",

@@ -75,7 +75,7 @@ _SYNC_DELAY: Final = 1.0
 
 @final
 class Swim:
-    """The membership machine of one node. Confined to the driver thread."""
+    """The membership machine of one node. Confined to the I/O thread."""
 
     __slots__ = (
         "_admission",

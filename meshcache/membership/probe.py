@@ -25,7 +25,7 @@ _LATE_ACK_BUDGETS: Final = 4.0
 
 @final
 class Probe:
-    """One probe of one member. Confined to the driver thread."""
+    """One probe of one member. Confined to the I/O thread."""
 
     __slots__ = (
         "ends_at",
@@ -63,7 +63,7 @@ class Probe:
 
 @final
 class Relay:
-    """A probe made for another node. Confined to the driver thread."""
+    """A probe made for another node. Confined to the I/O thread."""
 
     __slots__ = ("ends_at", "nack_at", "origin_seq", "route", "target")
 

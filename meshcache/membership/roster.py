@@ -19,7 +19,7 @@ __all__ = ["Record", "Roster"]
 
 @final
 class Record:
-    """A member with this node's local knowledge. Confined to the driver thread."""
+    """A member with this node's local knowledge. Confined to the I/O thread."""
 
     __slots__ = ("displaced", "heard", "member", "proven", "since", "unlinked")
 
@@ -44,7 +44,7 @@ class Record:
 
 @final
 class Roster:
-    """All members by id, this node among them. Confined to the driver thread."""
+    """All members by id, this node among them. Confined to the I/O thread."""
 
     __slots__ = (
         "_alive",

@@ -28,10 +28,10 @@ def supersedes(new: Member, known: Member) -> bool:
     )
 
 
-def accuses(known: Member, heard: Member) -> bool:
-    """Return whether *known* is a newer, worse state of the process in *heard*."""
+def accuses(known: Member, report: Member) -> bool:
+    """Return whether *known* is a newer, worse state of the process in *report*."""
     return (
-        known.epoch == heard.epoch
-        and known.incarnation >= heard.incarnation
-        and known.state > heard.state
+        known.epoch == report.epoch
+        and known.incarnation >= report.incarnation
+        and known.state > report.state
     )

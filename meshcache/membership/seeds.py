@@ -24,7 +24,7 @@ _SPREAD: Final = 0.1
 
 @final
 class Seeds:
-    """When to contact which address. Confined to the driver thread.
+    """When to contact which address. Confined to the I/O thread.
 
     Attributes:
         responders: the node that last answered at each seed. Its own address may

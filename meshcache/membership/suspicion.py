@@ -25,7 +25,7 @@ __all__ = ["Suspicion", "Suspicions"]
 
 @final
 class Suspicion:
-    """One member under suspicion. Confined to the driver thread."""
+    """One member under suspicion. Confined to the I/O thread."""
 
     __slots__ = (
         "_longest",
@@ -90,7 +90,7 @@ class Suspicion:
 class Suspicions:
     """All members under suspicion, and the nearest deadline among them.
 
-    Confined to the driver thread.
+    Confined to the I/O thread.
     """
 
     __slots__ = ("_by_id", "_deadline", "_fresh", "_well")

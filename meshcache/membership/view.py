@@ -27,7 +27,7 @@ MAX_PROOFS: Final = 1024
 
 @final
 class View:
-    """The members as this node sees them. Confined to the driver thread."""
+    """The members as this node sees them. Confined to the I/O thread."""
 
     __slots__ = ("_core", "_proofs", "suspicions")
 

@@ -20,7 +20,7 @@ __all__ = ["Watch"]
 
 @final
 class Watch:
-    """The members that this node probes in turn. Confined to the driver thread.
+    """The members that this node probes in turn. Confined to the I/O thread.
 
     Args:
         roster: all members.

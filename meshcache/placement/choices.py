@@ -33,7 +33,7 @@ class Choices:
     """The nodes, and the preferred node of each partition.
 
     `first` and `nodes` are read-only. Takes about 260 KB for any number of nodes.
-    Confined to the driver thread.
+    Confined to the I/O thread.
     """
 
     __slots__ = ("_best", "_weights", "first", "nodes")

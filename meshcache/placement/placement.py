@@ -41,7 +41,7 @@ class Placement:
     Scoring a new host takes about 2 ms. After many have joined, call `ready` until it
     returns True, so that `update` does not block.
 
-    Confined to the driver thread. The tables are thread-safe.
+    Confined to the I/O thread. The tables are thread-safe.
     """
 
     __slots__ = ("_choices", "_placed", "table")
