@@ -539,7 +539,7 @@ class Cache(Writing):
 def _is_lenient(on_unreachable: object) -> bool:
     if on_unreachable not in {"raise", "ignore"}:
         raise ConfigError(
-            f'on_unreachable={on_unreachable!r} is neither "raise" nor "ignore"'
+            f'on_unreachable={on_unreachable!r} must be "raise" or "ignore"'
         )
     return on_unreachable == "ignore"
 

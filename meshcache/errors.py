@@ -117,7 +117,7 @@ class LoadError(MeshCacheError):
     Attributes:
         type_name: the exception's `module.qualname` where it was raised.
         remote_message: its `str()`.
-        remote_traceback: its traceback as text, for a person to read.
+        remote_traceback: its formatted traceback.
     """
 
     def __init__(

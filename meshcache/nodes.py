@@ -99,7 +99,7 @@ class Node(Lifecycle):
     Use it as a context manager, or call `start` and `stop`.
 
     Args:
-        **settings: see docs/reference/configuration.md. What is not given comes from
+        **settings: see docs/reference/configuration.md. Other settings come from
             the environment (`MESHCACHE_<NAME>`), the preset, or the default.
 
     Raises:
@@ -308,7 +308,7 @@ def start(**settings: Unpack[Keywords]) -> Node:
 
 
 def node() -> Node:
-    """Return the process's default node, made from `MESHCACHE_*` if there is none.
+    """Return this process's default node, creating it from `MESHCACHE_*` if needed.
 
     It starts at its first use.
     """

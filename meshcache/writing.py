@@ -263,7 +263,9 @@ class Writing:
         region = self.region
         delta = _checked_number(delta, "delta")
         if not -(2**63) <= delta < 2**63:
-            raise ValueTooLarge(f"delta={delta} is not within 64 bits; add it in parts")
+            raise ValueTooLarge(
+                f"delta={delta} does not fit in 64 bits; add it in smaller steps"
+            )
         number = 0 if initial is None else _checked_number(initial, "initial")
         first = encode_counter(region.codec, number)
         item = region.make_item(runtime, key, first, region.ttl_ms(ttl))
@@ -272,8 +274,8 @@ class Writing:
         result = yield from write_one(region, runtime, Verb.INCR, item)
         if result.status is Status.MISS:
             raise KeyMissing(
-                f"nothing is stored under {redact_key(key)} in {region.name!r}, "
-                "and initial=None; give a number to count from"
+                f"nothing is stored under {redact_key(key)} in {region.name!r}, and "
+                "initial=None; pass an integer as initial= to create the counter"
             )
         counted = NUMBERS.decode(result.number)
         assert isinstance(counted, int)

@@ -51,7 +51,7 @@ if os.environ.get("MESHCACHE_NATIVE", "").strip().lower() not in REFUSALS:
     try:
         from meshcache.native import _native as _compiled
     except ImportError:
-        # Nothing was compiled, or for another Python.
+        # It was not compiled, or was compiled for another Python.
         _compiled = None
     if getattr(_compiled, "INTERFACE", None) != _INTERFACE:
         # An outdated build in a checkout.
@@ -61,69 +61,69 @@ built: Final[bool] = _compiled is not None
 """Whether the compiled functions are in use."""
 
 
-class _Twin(Protocol):
+class _Decorator(Protocol):
     """Decorates a function with its compiled version, which falls back to it."""
 
-    def __call__(self, otherwise: Function, /) -> Function: ...
+    def __call__(self, fallback: Function, /) -> Function: ...
 
 
-def _twin(name: str) -> _Twin:
-    def choose(otherwise: Function, /) -> Function:
+def _compiled_version(name: str) -> _Decorator:
+    def choose(fallback: Function, /) -> Function:
         if _compiled is None:
-            return otherwise
-        return cast("Function", getattr(_compiled, name)(otherwise))
+            return fallback
+        return cast("Function", getattr(_compiled, name)(fallback))
 
     return choose
 
 
-decoder: Final = _twin("decoder")
+decoder: Final = _compiled_version("decoder")
 """Decodes msgpack without extensions, at most 32 levels deep."""
 
-encoder: Final = _twin("encoder")
+encoder: Final = _compiled_version("encoder")
 """Encodes keys of None, bool, int of 64 bits, float, str, bytes, tuple and list."""
 
-keys: Final = _twin("keys")
+keys: Final = _compiled_version("keys")
 """Builds full keys for the types that `encoder` supports."""
 
-find: Final = _twin("find")
-find_one: Final = _twin("find_one")
-"""Look for such keys in compiled segments: those of `operations.lookups`."""
+find: Final = _compiled_version("find")
+find_one: Final = _compiled_version("find_one")
+"""Look up keys in compiled segments; see `operations.lookups`."""
 
-answer: Final = _twin("answer")
+answer: Final = _compiled_version("answer")
 """Answers a read request from compiled segments."""
 
-request: Final = _twin("request")
-"""Makes a request to another host: `wire.requests.encode_request`."""
+request: Final = _compiled_version("request")
+"""Encodes a request: `wire.requests.encode_request`."""
 
-parse: Final = _twin("parse")
-"""Parses the answer of another host: `wire.requests.parse_reply`."""
+parse: Final = _compiled_version("parse")
+"""Decodes a reply: `wire.requests.parse_reply`."""
 
-take: Final = _twin("take")
-"""Decodes the values in such an answer: `operations.lookups.decode_plain_items`."""
+take: Final = _compiled_version("take")
+"""Decodes the values in a reply: `operations.lookups.decode_plain_items`."""
 
-share: Final = _twin("share")
-"""Sorts keys by the hosts that are asked for them: `operations.lookups.group_keys`."""
+share: Final = _compiled_version("share")
+"""Groups keys by the host that serves them: `operations.lookups.group_keys`."""
 
-contest: Final = _twin("contest")
+contest: Final = _compiled_version("contest")
 """Assigns a node the partitions that it wins: `placement.choices.contest`."""
 
-changed: Final = _twin("changed")
+changed: Final = _compiled_version("changed")
 """Finds words that differ: `engine.partitions.sets.changed`."""
 
-held_by: Final = _twin("held_by")
-differing: Final = _twin("differing")
-tally: Final = _twin("tally")
-members: Final = _twin("members")
-"""Make and read sets of partitions: those of `placement.sets`."""
+held_by: Final = _compiled_version("held_by")
+differing: Final = _compiled_version("differing")
+tally: Final = _compiled_version("tally")
+members: Final = _compiled_version("members")
+"""Operations on sets of partitions; see `placement.sets`."""
 
 
 def segment() -> Callable[..., Any] | None:
-    """Return the compiled twin of `store.segment.Segment`, if there is one."""
+    """Return the compiled version of `store.segment.Segment`, if there is one."""
     return None if _compiled is None else _compiled.Segment
 
 
 def channel() -> Callable[..., Any] | None:
-    """Return the compiled twin of `transport.channel.Channel`, if there is one."""
+    """Return the compiled version of `transport.channel.Channel`, if there is one."""
     return None if _compiled is None else _compiled.Channel
 
 
@@ -142,13 +142,13 @@ def tls(
     """Return a TLS context for compiled channels.
 
     Args:
-        path: of a module that is linked with OpenSSL.
-        certificate: in DER, as the key is.
-        key: of the certificate.
+        path: the file of a module that is linked with OpenSSL.
+        certificate: this node's certificate, in DER.
+        key: its private key, in DER.
         authority: the only certificate to trust.
 
     Returns:
-        None if there is no such module, or not all that it takes.
+        None if the extension, or an OpenSSL function that it needs, is missing.
     """
     if _compiled is None or path is None:
         return None

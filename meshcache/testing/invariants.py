@@ -52,7 +52,8 @@ class Invariants:
                 self._check_member(observer, me.node_id, was, member)
         for was in known.values():
             self._require(
-                was.state >= State.DEAD, f"{observer} forgot {was.name} alive"
+                was.state >= State.DEAD,
+                f"{observer} forgot {was.name} while it was alive",
             )
             self._terminal.pop((observer, was.node_id), None)
 
@@ -60,7 +61,7 @@ class Invariants:
         """Check that the gossip queue is bounded by the number of members."""
         self._require(
             queued <= _UPDATES_PER_MEMBER * members,
-            f"{observer} queues {queued} news of {members} members",
+            f"{observer} queues {queued} updates for only {members} members",
         )
 
     def _check_own_record(

@@ -304,7 +304,8 @@ class Simulator:
         while not condition():
             if self.now >= limit:
                 raise AssertionError(
-                    f"not so within {within} s (seed {self.seed}, t={self.now:.2f})"
+                    f"the condition did not become true within {within} s (seed "
+                    f"{self.seed}, t={self.now:.2f})"
                 )
             self._run_to(min(self.now + every, limit))
         return self.now - began
@@ -460,7 +461,9 @@ class Simulator:
         seat.ticks = seat.ticks + 1 if seat.ticked_at == self.now else 0
         seat.ticked_at = self.now
         if seat.ticks > _MAX_TICKS_PER_INSTANT:
-            raise InvariantBroken(f"{seat.name} is due again and again")
+            raise InvariantBroken(
+                f"{seat.name} keeps ticking, but its deadline does not advance"
+            )
 
     def _unblock(self, seat: Seat) -> None:
         if seat.running and self.now >= seat.blocked_until > 0.0:
