@@ -61,7 +61,6 @@ __all__ = [
 ]
 
 
-MAX_NAME: Final = 512
 FIRST_AGREEMENT_DELAY: Final = 0.05
 """The initial delay, in seconds, between checks that peers agree on the table.
 

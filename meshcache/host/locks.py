@@ -142,7 +142,7 @@ def _read_state(thread: Path) -> bytes:
 
 @final
 class ByteLock:
-    """A lock on one byte of the lock file that also excludes other threads. Thread-safe.
+    """A lock on one byte that excludes both processes and threads. Thread-safe.
 
     Attributes:
         holder: the thread of this process that has it; 0 if none has.

@@ -22,7 +22,6 @@ from meshcache.wire.fields import MAX_TAGS
 
 __all__ = [
     "MAX_DEPTH",
-    "added_tags",
     "current_chain",
     "inherit_tags",
     "is_loading_other_variant",
@@ -74,14 +73,7 @@ def tag(*tags: str) -> None:
             raise ConfigError(f"tag({name!r}): a tag must be a non-empty string")
     scope = _chain.get()
     if scope is not None and scope.open:
-        scope.tags.extend(tags)
         inherit_tags(tag_hash(scope.cache, name) for name in tags)
-
-
-def added_tags() -> tuple[str, ...]:
-    """Return the names that the innermost loader has passed to `tag`."""
-    scope = _chain.get()
-    return () if scope is None else tuple(scope.tags)
 
 
 def inherit_tags(hashes: Iterable[int]) -> None:
@@ -131,8 +123,7 @@ class loading:  # noqa: N801 - used like a `contextlib` manager, but cheaper
 
     Args:
         hashes: the keys being loaded, this load's last.
-        tags: a list that receives the names passed to `tag`.
-        cache: the name of the cache that those tags belong to.
+        cache: the name of the cache that tags added with `tag` belong to.
         declared: hashes of the tags that are known before the load.
         key: the full key, if the load has only one.
 
@@ -150,20 +141,17 @@ class loading:  # noqa: N801 - used like a `contextlib` manager, but cheaper
         "outer",
         "private",
         "tag_hashes",
-        "tags",
     )
 
     def __init__(
         self,
         hashes: tuple[int, ...],
-        tags: list[str] | None = None,
         *,
         cache: str = "",
         declared: tuple[int, ...] = (),
         key: bytes = b"",
     ) -> None:
         self.hashes = hashes
-        self.tags = [] if tags is None else tags
         self.cache = cache
         self.key = key
         self.tag_hashes = set(declared)

@@ -79,7 +79,7 @@ class Entry(NamedTuple):
 
 
 Carried: TypeAlias = tuple[bytes, bytes, int, float]
-"""An entry that is being copied to another segment or host: key, value, version and expiry."""
+"""An entry that is being copied: key, value, version and expiry."""
 
 
 def parcel_key(token: int, hashed: int) -> bytes:

@@ -118,7 +118,7 @@ class Shared:
 
     @staticmethod
     def is_valid(memory: mmap, boot: int) -> bool:
-        """Return whether *memory* was formatted with this layout since the last boot."""
+        """Return whether *memory* has this layout, and dates from this boot."""
         if len(memory) <= at.RECENT_TAGS_AT:
             return False
         words = memoryview(memory)[: at.PAGE].cast("Q")

@@ -17,7 +17,6 @@ __all__ = [
     "MAX_TAGS",
     "MAX_UPDATES",
     "NO_EXPIRY",
-    "U8",
     "U32",
     "U64",
     "U64_MAX",
@@ -53,7 +52,6 @@ class Bound(NamedTuple):
     high: int
 
 
-U8: TypeAlias = Annotated[int, Bound(0, 255)]
 U32: TypeAlias = Annotated[int, Bound(0, 2**32 - 1)]
 U64: TypeAlias = Annotated[int, Bound(0, U64_MAX)]
 I64: TypeAlias = Annotated[int, Bound(-(2**63), 2**63 - 1)]

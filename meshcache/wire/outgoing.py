@@ -13,7 +13,7 @@ from typing import NamedTuple, TypeAlias
 
 from meshcache.wire.messages import Control, Data, Message
 
-__all__ = ["Outgoing", "Reply", "Route", "Send"]
+__all__ = ["Reply", "Route", "Send"]
 
 Route: TypeAlias = Hashable
 """The transport's opaque token for the connection on which a message arrived."""
@@ -31,6 +31,3 @@ class Reply(NamedTuple):
 
     route: Route
     message: Message
-
-
-Outgoing: TypeAlias = Send | Reply
