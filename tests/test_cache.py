@@ -378,7 +378,7 @@ def test_a_key_over_the_limit_is_refused_with_advice(tight, name, do, operation)
     fits = "x" * (64 - len(name) - 2)
     cache.set(fits, 1)
 
-    with pytest.raises(ValueTooLarge, match=r"max_key_bytes=64; raise that, or"):
+    with pytest.raises(ValueTooLarge, match=r"max_key_bytes=64; increase that"):
         do(cache, operation, f"{fits}x")
 
     assert 1 == cache.get(fits)
@@ -417,7 +417,7 @@ def test_a_value_over_the_limit_changes_nothing_and_says_what_to_do(tight, name,
     caches = [node.cache(name) for node in tight]
     for key in range(4):
         caches[0].set(key, "old")
-        with pytest.raises(ValueTooLarge, match=r"max_value_bytes=1024; raise that"):
+        with pytest.raises(ValueTooLarge, match=r"max_value_bytes=1024; increase that"):
             do(caches[0], "set", key, "x" * 1025)
 
     assert ["old"] * 4 == [do(caches[1], "get", key) for key in range(4)]
@@ -1001,7 +1001,7 @@ def test_a_plain_loader_does_not_run_on_the_loop(spot, runner):
 def test_a_sync_caller_with_an_async_loader_is_told_to_await(spot, loader):
     cache, key = spot.cache(), spot.key()
 
-    with pytest.raises(TypeError, match="await the a-prefixed twin"):
+    with pytest.raises(TypeError, match="await the async method"):
         cache.get_or_load(key, loader)
 
     gc.collect()
@@ -1213,7 +1213,7 @@ def test_reads_of_a_stopped_node_fail_open(node, do):
 def test_writes_to_a_stopped_node_say_so(stopped, do, operation, arguments):
     cache = stopped.cache("c")
 
-    with pytest.raises(NodeClosed, match=r"'c'.*does not run"):
+    with pytest.raises(NodeClosed, match=r"'c'.*is not running"):
         do(cache, operation, *arguments)
 
 

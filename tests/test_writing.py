@@ -263,9 +263,9 @@ def test_a_cache_may_ignore_what_cannot_be_written(closed, do, caplog):
     assert None is do(cache, "invalidate_tags", "red")
     assert 10 == closed.stats()["unwritten"]
     assert 1 == len(caplog.records)
-    assert "does not run (ignored" in caplog.text
+    assert "on the node first (ignored" in caplog.text
 
 
 def test_what_becomes_of_writes_is_said_in_one_of_two_words(closed):
-    with pytest.raises(ConfigError, match='neither "raise" nor "ignore"'):
+    with pytest.raises(ConfigError, match='must be "raise" or "ignore"'):
         closed.cache("pages", on_unreachable="pass")

@@ -516,7 +516,7 @@ def test_what_turns_out_to_be_async_is_no_plain_function(cache):
     def hidden(n):
         return module_level_async(n)
 
-    with pytest.raises(TypeError, match="write it as `async def`"):
+    with pytest.raises(TypeError, match="function with `async def`"):
         cache.memoize(name="f")(hidden)(1)
 
 

@@ -100,7 +100,7 @@ def test_an_error_reaches_the_caller_and_nothing_is_stored(users, table):
 
 
 def test_a_loader_that_returns_no_dict_is_told_so(users):
-    with pytest.raises(TypeError, match="returns a dict"):
+    with pytest.raises(TypeError, match="must return a dict"):
         users.get_or_load_many([2], lambda keys: ["row 2"])
 
 

@@ -109,7 +109,7 @@ def test_an_async_loader_is_awaited_or_refused(loader):
     assert ["later"] == asyncio.run(arun(None, steps_of(loader)))
     [error] = run(None, steps_of(loader))
     assert isinstance(error, TypeError)
-    assert "a-prefixed twin" in str(error)
+    assert "await the async method" in str(error)
 
 
 def test_a_future_that_a_plain_caller_s_loader_returns_is_refused_too():

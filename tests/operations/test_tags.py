@@ -245,7 +245,7 @@ def test_nobody_joins_a_call_whose_tag_was_invalidated_since(users):
 def test_tags_of_one_call_count_once_and_are_bounded(users):
     users.set("k", 1, tags="red")
     most = [str(number) for number in range(MAX_INVALIDATED_TAGS - 1)]
-    with pytest.raises(ConfigError, match="make several"):
+    with pytest.raises(ConfigError, match="several calls"):
         users.invalidate_tags("red", "blue", *most)
     assert 1 == users.get("k")
 

@@ -589,7 +589,7 @@ def test_a_machine_that_is_due_for_ever_is_noticed(monkeypatch):
     monkeypatch.setattr(type(simulator.seats[0].swim), "_gossip", lambda self: None)
     simulator.start(1)
 
-    with pytest.raises(InvariantBroken, match="due again and again"):
+    with pytest.raises(InvariantBroken, match="deadline does not advance"):
         simulator.advance(1.0)
 
 
