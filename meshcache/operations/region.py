@@ -381,10 +381,11 @@ class Region:
         Raises:
             ConfigError: a tag is not a string, or there are too many.
         """
-        names = sorted({tags} if isinstance(tags, str) else set(tags))
+        names = [tags] if isinstance(tags, str) else list(tags)
         for name in names:
             if type(name) is not str or not name:
                 raise ConfigError(f"tags: {name!r} is not a valid tag; use a string")
+        names = sorted(set(names))
         if len(names) > MAX_TAGS:
             raise ConfigError(
                 f"{len(names)} tags were given, but a value can have at most "

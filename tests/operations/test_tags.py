@@ -242,6 +242,14 @@ def test_nobody_joins_a_call_whose_tag_was_invalidated_since(users):
     assert "new" == load(1)
 
 
+@pytest.mark.parametrize("tags", [["red", 7], ["red", None], [["red"]]])
+def test_a_tag_that_is_not_a_string_raises_config_error(users, tags):
+    with pytest.raises(ConfigError, match="is not a valid tag"):
+        users.set("k", 1, tags=tags)
+
+    assert "k" not in users
+
+
 def test_tags_of_one_call_count_once_and_are_bounded(users):
     users.set("k", 1, tags="red")
     most = [str(number) for number in range(MAX_INVALIDATED_TAGS - 1)]
