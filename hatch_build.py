@@ -1,7 +1,7 @@
 """Compiles `meshcache.native` while the package is built, where there is a compiler.
 
-It is never required: without a compiler or Python's headers the build says so and goes
-on, and the package does the same in Python. `MESHCACHE_NATIVE=no` builds without.
+The extension is optional: without a compiler or Python's headers, the build warns and
+produces a pure Python package. `MESHCACHE_NATIVE=no` skips the extension.
 """
 
 from __future__ import annotations
@@ -25,19 +25,21 @@ class NativeHook(BuildHookInterface):
     """Adds the compiled module to a wheel, and to the checkout of an editable one."""
 
     PLUGIN_NAME = "custom"
-    _aside: TemporaryDirectory[str] | None = None
+    _build_dir: TemporaryDirectory[str] | None = None
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
-        """Compile, if that can be done, and say that the wheel is of this platform."""
+        """Compile the extension if possible, and tag the wheel for this platform."""
         inplace = version == "editable"
-        self._aside = TemporaryDirectory(prefix="meshcache-build-")
+        self._build_dir = TemporaryDirectory(prefix="meshcache-build-")
         try:
             if inplace:
-                forget(Path(self.root))
-            if not wanted():
+                remove_old_build(Path(self.root))
+            if not should_compile():
                 return
-            built = compiled(Path(self.root), Path(self._aside.name), inplace=inplace)
-        except Exception as error:  # noqa: BLE001 - whatever it is, Python does it too
+            built = compile_extension(
+                Path(self.root), Path(self._build_dir.name), inplace=inplace
+            )
+        except Exception as error:  # noqa: BLE001 - fall back to pure Python
             self.app.display_warning(
                 f"meshcache.native was not compiled, meshcache runs in Python: {error}"
             )
@@ -48,27 +50,27 @@ class NativeHook(BuildHookInterface):
             build_data["force_include"][str(built)] = str(FOLDER / built.name)
 
     def finalize(self, *_: object) -> None:
-        """Remove what lay aside, now that it is in the wheel."""
-        if self._aside is not None:
-            self._aside.cleanup()
+        """Remove the temporary build directory."""
+        if self._build_dir is not None:
+            self._build_dir.cleanup()
 
 
-def wanted() -> bool:
-    """Whether this Python would gain by it, and nobody has said no."""
-    asked = os.environ.get("MESHCACHE_NATIVE", "").strip().lower()
+def should_compile() -> bool:
+    """Return whether this Python supports the extension, and it is not disabled."""
+    setting = os.environ.get("MESHCACHE_NATIVE", "").strip().lower()
     supported = sys.implementation.name == "cpython" and os.name == "posix"
-    return supported and asked not in REFUSALS
+    return supported and setting not in REFUSALS
 
 
-def forget(root: Path) -> None:
-    """Remove what an earlier build has left in the checkout for this Python."""
+def remove_old_build(root: Path) -> None:
+    """Remove the extension that an earlier build left in the checkout."""
     suffix = sysconfig.get_config_var("EXT_SUFFIX") or ".so"
     (root / FOLDER / f"_native{suffix}").unlink(missing_ok=True)
 
 
-def compiled(root: Path, aside: Path, *, inplace: bool) -> Path:
-    """Compile the module into the checkout or a folder *aside*, and return its file."""
-    # Here, so that whatever is missing is one more reason to go on without.
+def compile_extension(root: Path, build_dir: Path, *, inplace: bool) -> Path:
+    """Compile the extension into the checkout or *build_dir*; return its path."""
+    # Imported here, so that a missing setuptools only skips the extension.
     from setuptools import Distribution, Extension  # noqa: PLC0415
     from setuptools.command.build_ext import build_ext  # noqa: PLC0415
 
@@ -80,22 +82,22 @@ def compiled(root: Path, aside: Path, *, inplace: bool) -> Path:
         extra_compile_args=["-O3"],
     )
     command = build_ext(Distribution({"name": "meshcache", "ext_modules": [extension]}))
-    command.build_temp = str(aside / "objects")
-    command.build_lib = str(root if inplace else aside)
-    # Else it looks at module.c alone, and what is in the headers stays as it was.
+    command.build_temp = str(build_dir / "objects")
+    command.build_lib = str(root if inplace else build_dir)
+    # Otherwise only module.c is checked, and changes in the headers are missed.
     command.force = True
     command.ensure_finalized()
-    here = Path.cwd()
+    previous = Path.cwd()
     os.chdir(root)
     try:
         command.run()
     finally:
-        os.chdir(here)
+        os.chdir(previous)
     return Path(command.get_ext_fullpath(NAME))
 
 
 def source_digest(folder: Path) -> str:
-    """Return a digest of the C sources: a test compares it with the compiled one's."""
+    """Return a digest of the C sources, by which a test detects an outdated build."""
     digest = sha256()
     for path in sorted([*folder.glob("*.c"), *folder.glob("*.h")]):
         digest.update(path.name.encode() + b"\0" + path.read_bytes())
