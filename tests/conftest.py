@@ -1,4 +1,4 @@
-"""What every test may use: clusters that nobody else is in, and nodes that end."""
+"""Shared fixtures: isolated clusters, and nodes that are stopped after each test."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The shape of the house: who imports whom, and how big things are."""
+"""The structure of the package: import layers, and the sizes of its parts."""
 
 from __future__ import annotations
 

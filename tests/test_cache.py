@@ -1,4 +1,4 @@
-"""What a cache promises, sync and async, wherever the owner of the key is."""
+"""The sync and async methods of `Cache`, with local and remote owners."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The public names, and that every module says what it offers."""
+"""The public names, and the `__all__` of every module."""
 
 from __future__ import annotations
 

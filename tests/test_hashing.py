@@ -1,4 +1,4 @@
-"""The hash is part of the protocol: nodes that disagree on it share nothing."""
+"""Test vectors for the key hash, which is part of the wire protocol."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The life of a node, and what it tells about the cluster."""
+"""The lifecycle of a node, and its methods for inspecting the cluster."""
 
 from __future__ import annotations
 

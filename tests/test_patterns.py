@@ -1,4 +1,4 @@
-"""Patterns match what Redis's do, and no text makes them try for long."""
+"""Glob patterns match as in Redis, without exponential backtracking."""
 
 from __future__ import annotations
 

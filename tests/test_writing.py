@@ -1,4 +1,4 @@
-"""What changes a cache, sync and async, wherever the owner of the key is."""
+"""The sync and async write methods, with local and remote owners."""
 
 from __future__ import annotations
 

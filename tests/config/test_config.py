@@ -1,4 +1,4 @@
-"""One node's settings: their bounds, where they come from, what their errors teach."""
+"""The bounds, sources and error messages of the settings."""
 
 from dataclasses import FrozenInstanceError, fields, replace
 from datetime import timedelta

@@ -1,4 +1,4 @@
-"""The page of the reference that lists every setting."""
+"""The generated configuration reference."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""Where the nodes of one user on one host meet, and whether it is safe to."""
+"""The per-user runtime directory, and the checks of its permissions."""
 
 import os
 import stat

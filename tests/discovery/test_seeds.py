@@ -1,4 +1,4 @@
-"""From seeds to the addresses behind them."""
+"""Resolving seeds to addresses."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Copies on another host: what a host that dies leaves behind."""
+"""Backups on another host, and what survives the death of an owner."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Partitions that move between hosts, and what is stored of them."""
+"""The handover of partitions and their entries between hosts."""
 
 from __future__ import annotations
 

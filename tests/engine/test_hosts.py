@@ -1,4 +1,4 @@
-"""Hosts that come and go, and what becomes of what they hold."""
+"""Partition ownership and stored data while hosts join and leave."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What an invalidation from the outbox must remove, and what it must leave alone."""
+"""A replayed invalidation removes stale entries, and keeps newer ones."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a node answers to other hosts from the store alone."""
+"""Requests that a node serves for other hosts directly from its store."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What members count is made outside the engine, once for all who ask."""
+"""A node builds its report outside the engine, once for all concurrent requests."""
 
 from __future__ import annotations
 

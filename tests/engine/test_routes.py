@@ -1,4 +1,4 @@
-"""Whom to ask for a partition while it moves."""
+"""The routing of requests while a partition changes owner."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Random schedules: whatever happens to nodes and hosts, nobody reads what is old.
+"""Random schedules of node and host failures never cause a stale read.
 
 A database is changed, and then the cache is told: the key is set, or deleted. Once that
 is confirmed, no read and no load anywhere may bring what was there before. The one

@@ -1,4 +1,4 @@
-"""Sets of partitions, beside Python's."""
+"""Sets of partitions, compared with Python's sets."""
 
 from __future__ import annotations
 

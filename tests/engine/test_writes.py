@@ -1,4 +1,4 @@
-"""Writes while members leave and die: what was not done is done again, and once."""
+"""Writes while members leave and die are retried, and applied only once."""
 
 from __future__ import annotations
 

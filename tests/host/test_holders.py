@@ -1,4 +1,4 @@
-"""Who is waited for while it has the lock of a segment, and who is not."""
+"""Writers wait for a running holder of a segment's lock, but not for a paused one."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A store gets another size while its processes use it."""
+"""Resizing a store while its processes use it."""
 
 from __future__ import annotations
 

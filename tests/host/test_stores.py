@@ -1,4 +1,4 @@
-"""Entering, leaving and removing a host's store, as its processes do it."""
+"""Opening, leaving and removing a host's store from several processes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Members to tell stories about, and one machine to tell them to."""
+"""Sample members, and a harness that drives one membership machine."""
 
 from __future__ import annotations
 

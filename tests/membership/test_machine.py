@@ -1,4 +1,4 @@
-"""The membership machine, told as stories: what it hears, and what it does."""
+"""The membership machine: the effects of each message and timer."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Would anybody notice if a rule were broken? Each is broken in turn, and must be.
+"""Mutation tests: breaking any rule of the membership machine must fail a check.
 
 A mutation replaces one function or number of the machine while a few short simulations
 run; one of them has to fail. A mutation that nothing catches is a rule that nothing

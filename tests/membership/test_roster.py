@@ -1,4 +1,4 @@
-"""What the roster keeps up to date must be what its members add up to."""
+"""The roster's cached counts and checksum agree with its members."""
 
 from __future__ import annotations
 

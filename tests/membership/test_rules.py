@@ -1,4 +1,4 @@
-"""Which report wins: the truth table, and that the order of hearing does not matter."""
+"""The precedence of reports, which must not depend on their order of arrival."""
 
 from __future__ import annotations
 

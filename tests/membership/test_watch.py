@@ -1,4 +1,4 @@
-"""Whom a node watches, and who steps in for those who fall silent."""
+"""The members that a node probes, and the additions for silent ones."""
 
 from __future__ import annotations
 

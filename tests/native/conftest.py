@@ -1,4 +1,4 @@
-"""What is compiled and its twin in Python, side by side on the same bytes."""
+"""Fixtures that run the compiled code and its Python reference on the same input."""
 
 from __future__ import annotations
 

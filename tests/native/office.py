@@ -1,4 +1,4 @@
-"""A desk with a caller before it."""
+"""A compiled request server with one connected client."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Asking other hosts for many keys: compiled code and Python do the same."""
+"""Batch requests to other hosts are identical in compiled code and in Python."""
 
 from __future__ import annotations
 

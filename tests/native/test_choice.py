@@ -1,4 +1,4 @@
-"""Whether what is compiled is there, is of these sources, and is in use."""
+"""Whether the extension is built, matches the sources, and is in use."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is answered without Python, and what is left to it."""
+"""Which requests the compiled server answers, and which it leaves to Python."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What goes through all partitions, beside its twin in Python."""
+"""Compiled operations on all partitions, compared with their Python references."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Many keys at once, found by compiled code and in Python: the same for all."""
+"""Batch lookups give the same results in compiled code and in Python."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The compiled segment and its twin in Python: the same answers, and the same bytes."""
+"""The compiled segment gives the same results and bytes as the Python one."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The hash against the package's: a bit of difference would orphan every entry."""
+"""The compiled hash matches the xxhash package exactly."""
 
 from __future__ import annotations
 

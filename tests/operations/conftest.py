@@ -1,4 +1,4 @@
-"""A node to whose operations the answers of other hosts are given by hand."""
+"""A node whose operations get scripted replies instead of those of other hosts."""
 
 from __future__ import annotations
 

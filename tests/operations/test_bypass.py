@@ -1,4 +1,4 @@
-"""Doing without the caches: for the one who says so, and for nobody else."""
+"""`bypass` disables the caches for its own thread or task only."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How old a value is, by the rules and nothing else: no node, no clock."""
+"""The freshness rules as pure functions, without a node or a clock."""
 
 from __future__ import annotations
 

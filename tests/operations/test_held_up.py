@@ -1,4 +1,4 @@
-"""Nobody waits for what an event loop that stands still was loading."""
+"""A load on a stalled event loop does not block other callers."""
 
 from __future__ import annotations
 

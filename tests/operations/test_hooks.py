@@ -1,4 +1,4 @@
-"""What an application does around loads that no request waits for."""
+"""The hooks that `around_loads` runs around background loads."""
 
 from __future__ import annotations
 

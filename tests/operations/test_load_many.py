@@ -1,4 +1,4 @@
-"""Loading many keys at once: what reaches the loader, and what comes back."""
+"""Batch loads: the keys that the loader receives, and the results."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a load does with each answer of the engine, told by hand."""
+"""How a load handles each scripted reply of the engine."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Times, limits and keys of a region, which need no node."""
+"""The TTLs, size limits and keys of a region, tested without a node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a read makes of each answer of another host, told by hand."""
+"""How a read handles each scripted reply of another host."""
 
 from __future__ import annotations
 

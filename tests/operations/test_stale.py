@@ -1,6 +1,6 @@
-"""What freshness means to callers: old values, remembered errors, times to live.
+"""Stale values, cached errors and TTLs, as callers see them.
 
-A node alone and a clock that is moved by hand: each option is held to its seconds.
+The tests use one isolated node and move its clock.
 """
 
 from __future__ import annotations

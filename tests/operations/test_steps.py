@@ -1,4 +1,4 @@
-"""The two ways to run an operation, which cannot differ."""
+"""`run` and `arun` execute an operation identically."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Forgetting by tag, as callers see it: one node, and two on a host and off it."""
+"""Invalidation by tag, on one node and on two, with a shared store or without."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tags that a loader tells of its value, once it knows them."""
+"""Tags that a loader adds to its result with `meshcache.tag`."""
 
 from __future__ import annotations
 

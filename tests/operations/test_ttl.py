@@ -1,4 +1,4 @@
-"""Seconds as the application gives them."""
+"""The validation of the TTLs and timeouts that an application passes."""
 
 from __future__ import annotations
 

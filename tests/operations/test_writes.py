@@ -1,4 +1,4 @@
-"""What a clear, or tags, make of the answers of all members, told by hand."""
+"""How clears and tag invalidations handle the scripted replies of other hosts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The page of the reference that lists every number, made from their declarations."""
+"""Generates the metrics reference from the declarations of the counters."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Loads that nobody waits for: how many there are, where they run, what ends them."""
+"""Background refreshes: their limits, their threads and loops, and their end."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which keys the running code is loading."""
+"""The chain of loads that enclose the running code."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The default node: one for the process, made when it is first needed."""
+"""The process's default node, which is created on first use."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""News of members on their way to the application."""
+"""The delivery of membership changes to the application's callbacks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Errors as they travel, and as they arrive."""
+"""Encoding a loader's exception, and restoring it in another process."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which event loops are found to stand still, and what becomes of their work."""
+"""The detection of stalled event loops, and the release of their loads."""
 
 from __future__ import annotations
 

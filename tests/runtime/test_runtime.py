@@ -1,4 +1,4 @@
-"""A node that cannot start, or does not end: what it leaves behind."""
+"""The cleanup after a node that fails to start or to stop."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What goes with a call's arguments, so that its load is of the caller's trace."""
+"""The trace headers that are sent with a call's arguments."""
 
 from __future__ import annotations
 

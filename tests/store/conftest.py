@@ -1,6 +1,6 @@
-"""Small segments in private memory, and the shorthand in which the tests speak to them.
+"""Small segments in private memory, and helpers for using them.
 
-Whatever is said of a segment is said of both: the one in Python and its compiled twin.
+Each test runs against both the Python segment and the compiled one.
 """
 
 from __future__ import annotations

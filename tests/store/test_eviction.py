@@ -1,4 +1,4 @@
-"""What a full segment keeps, and how it accounts for it, in Python and compiled."""
+"""Eviction and accounting in a full segment, in Python and compiled."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A stamp stands until its partition is written."""
+"""A stamp is current until its partition is written."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which near entries are read most, counted for a moment."""
+"""Sampling the most read near entries."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The states of a partition, and the word that tells them."""
+"""The states of a partition, and their encoding in its word."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a near cache keeps when there is no room."""
+"""The eviction policy of a full near cache."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""To whom leases are lent."""
+"""The record of which remote member holds each lease."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What one segment promises, in Python and compiled."""
+"""The guarantees of one segment, in Python and compiled."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Random misfortune, then calm: every cluster must settle, and no invariant break."""
+"""After random faults, every cluster converges without breaking an invariant."""
 
 from __future__ import annotations
 

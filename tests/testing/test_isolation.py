@@ -1,4 +1,4 @@
-"""A default node for one test: empty at its start, alone, and gone at its end."""
+"""`isolated` gives one test an empty, private default node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The fixtures, as a test suite of an application has them."""
+"""The pytest fixtures, as an application's test suite uses them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whole clusters of membership machines: what they settle on, and at what cost."""
+"""Simulated clusters of membership machines: convergence and traffic."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Time that is moved: what was to happen meanwhile has happened, and nobody slept."""
+"""`time_travel` expires entries and runs timers without sleeping."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""ZeroMQ's protocol byte by byte: libzmq itself sends no message that never ends.
+"""A raw ZeroMQ client, for sending the endless messages that libzmq cannot.
 
 The handshake of a member is CURVE, as ZeroMQ RFC 26 has it.
 """

@@ -1,4 +1,4 @@
-"""Reads over real sockets: by threads and by event loops, while all is well or not."""
+"""Reads over real sockets by threads and event loops, with and without failures."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The key of a cluster: who has it, and what happens to the file that it may lie in."""
+"""The derivation of the cluster key, and the host's key file."""
 
 from __future__ import annotations
 

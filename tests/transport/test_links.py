@@ -1,4 +1,4 @@
-"""Links to peers: what waits for a connection, and when a link is closed."""
+"""Links to peers: frames queued before a connection, and closing idle links."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""From a secret to a key pair, and the one who looks at the keys."""
+"""The CURVE key pair derived from a secret, and the ZAP authenticator."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Plain TCP between two ends: frames of any size, and strangers at the door."""
+"""TCP connections: frames of any size, and clients without the key."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Real sockets on loopback. Nothing waits for a time: only for something to happen."""
+"""The ZeroMQ transport on loopback. Tests wait for events, never for a fixed time."""
 
 from __future__ import annotations
 

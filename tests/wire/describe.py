@@ -1,4 +1,4 @@
-"""The page of the reference that describes the wire, made from the messages."""
+"""Generates the wire protocol reference from the message definitions."""
 
 from __future__ import annotations
 

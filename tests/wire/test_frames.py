@@ -1,4 +1,4 @@
-"""Frames: any message there and back, any bytes to a message or a counted error."""
+"""Every message survives encoding, and any bytes decode or raise a protocol error."""
 
 from __future__ import annotations
 

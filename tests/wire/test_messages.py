@@ -1,4 +1,4 @@
-"""The messages as a list: what each must have so that frames and docs can be made."""
+"""Every message has the declarations that the codec and the reference need."""
 
 from __future__ import annotations
 

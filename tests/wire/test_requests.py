@@ -1,4 +1,4 @@
-"""Requests to the store of another host: what is packed comes back, and no garbage."""
+"""Requests survive encoding, and malformed ones are rejected."""
 
 from __future__ import annotations
 
