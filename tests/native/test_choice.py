@@ -200,9 +200,9 @@ from hatch_build import NativeHook
 hook = NativeHook(".", {}, None, None, sys.argv[1], "wheel")
 data = {"force_include": {}}
 hook.initialize("standard", data)
-made = hook._aside and [*map(str, Path(hook._aside.name).rglob("_native*.so"))]
+made = hook._build_dir and [*map(str, Path(hook._build_dir.name).rglob("_native*.so"))]
 hook.finalize("standard", data, "")
-assert not Path(hook._aside.name).exists(), "something is left behind"
+assert not Path(hook._build_dir.name).exists(), "something is left behind"
 print(json.dumps([data, made]))
 """
 
@@ -272,11 +272,11 @@ AGAIN = """
 import sys
 import sysconfig
 from pathlib import Path
-from hatch_build import FOLDER, compiled, source_digest
+from hatch_build import FOLDER, compile_extension, source_digest
 
 root = Path(sys.argv[1])
 for name in ("xxh3.h", "module.c"):
-    made = compiled(root, root / "aside", inplace=True)
+    made = compile_extension(root, root / "aside", inplace=True)
     print(source_digest(root / FOLDER).encode() in made.read_bytes())
     with (root / FOLDER / name).open("a") as source:
         source.write("/* changed */")

@@ -193,7 +193,7 @@ def test_loaders_within_loaders_are_bounded(region, depth):
     if depth < MAX_DEPTH:
         assert isinstance(go_on(steps), LoadSpec)
     else:
-        with pytest.raises(RecursiveLoad, match="within 1000 others"):
+        with pytest.raises(RecursiveLoad, match="within 1000 other loaders"):
             next(steps)
 
 
