@@ -102,6 +102,10 @@ class Shop:
         async def toggle_membership(request: Request):
             self.members ^= {request.client.host}
 
+        @self.app.post("/reset")
+        async def reset_members():
+            self.members = {"ada", "bob"}
+
         @self.app.post("/price")
         async def raise_price():
             self.price += 1
@@ -279,6 +283,8 @@ def generate_steps(seed, paths):
     draw = random.Random(seed)
     writes = "/login", "/logout", "/logout", "/membership", "/price", "/stock"
     for path in paths[seed % 4 :: 4]:
+        # A page can leak only if at least two users may see it.
+        yield [("ada", "POST", "/reset", {})]
         for _ in range(12):
             if draw.random() < 0.25:
                 yield [(draw.choice(USERS), "POST", draw.choice(writes), {})]
