@@ -60,7 +60,14 @@ _PER_PROCESS: Final = _HOST_VARIABLES | {
 _CLOCKS: Final = {"time", "time_ns", "monotonic", "perf_counter", "now", "utcnow"}
 _ARGUMENT_PARSERS: Final = {"parse_args", "parse_known_args", "docopt"}
 _DYNAMIC_GLOBALS: Final = {"globals", "eval", "exec"}
-_DYNAMIC_IMPORTS: Final = {"import_module", "__import__", "import_string"}
+_DYNAMIC_IMPORTS: Final = {
+    "import_module",
+    "__import__",
+    "import_string",
+    "__subclasses__",
+}
+_VARIABLE_PREFIX: Final = re.compile(r"[A-Z][A-Z0-9_]*_")
+"""Text such as "SHOP_", from which code builds the names of environment variables."""
 _MODULE_ATTRIBUTES: Final = {"__name__", "__file__", "__annotations__"}
 """Globals that differ between a script and the same file when it is imported."""
 _SEQUENCES: Final = tuple, list, set, frozenset
@@ -203,6 +210,7 @@ class _Walk:
     def _add_class(self, cls: type) -> None:
         module, owner = self._module_of(cls), cls.__qualname__.partition(".")[0]
         self._add_value(f"class {cls.__qualname__}", cls.__bases__)
+        self._add_callables([type(cls)])
         self._add_variables(inspection.find_settings_variables(cls))
         members = dict(sorted(vars(cls).items()))
         members.pop("__annotate_func__", None)  # Python 3.14: it holds line numbers.
@@ -276,7 +284,11 @@ class _Walk:
             self._record("the command line", repr(sys.argv[1:]))
 
     def _add_variables(self, names: Iterable[str]) -> None:
-        for name in sorted(self._environment.keys() & names):
+        """Add the environment variables with these names, or with such a prefix."""
+        wanted = set(names)
+        if prefixes := tuple(filter(_VARIABLE_PREFIX.fullmatch, wanted)):
+            wanted.update(key for key in self._environment if key.startswith(prefixes))
+        for name in sorted(self._environment.keys() & wanted):
             self._add_value(f"${name}", self._environment.pop(name, None))
 
     @cached_property
@@ -397,7 +409,9 @@ class _Walk:
     def _describe(self, value: Any, depth: int) -> str:
         self._items_left -= 1
         if (text := inspection.describe_scalar(value)) is not None:
-            if type(value) is str and value in self._environment:
+            if type(value) is str and (
+                value in self._environment or _VARIABLE_PREFIX.fullmatch(value)
+            ):
                 self._data_queue.append(partial(self._add_variables, [value]))
             return text.replace(self._root, "<root>")
         if depth > MAX_DEPTH or self._items_left < 0:

@@ -45,6 +45,7 @@ _WRAPPERS: Final[dict[type, tuple[str, ...]]] = {
     property: ("fget", "fset"),
     partial: ("func", "args", "keywords"),
 }
+_PARSER_FIELDS: Final = "_defaults", "_sections"
 _WRAPPER_ATTRIBUTES: Final = "__wrapped__", "real_func", "func", "fget", "dispatcher"
 
 
@@ -93,9 +94,13 @@ def read_annotations(value: Any) -> dict[str, Any]:
 
 
 def read_fields(value: object) -> dict[str, Any] | None:
-    """Return the fields of a dataclass, model or namespace; None for other objects."""
+    """Return the fields of a dataclass, model, namespace or ConfigParser, else None."""
     if has_base(type(value), "SimpleNamespace", "_AttributeHolder"):
         return read_attributes(value)
+    if has_base(type(value), "RawConfigParser"):
+        return {name: read_attribute(value, name) for name in _PARSER_FIELDS}
+    if has_base(type(value), "SectionProxy"):
+        return {name: read_attribute(value, name) for name in ("_parser", "_name")}
     names = list_record_fields(type(value))
     if names is None:
         return None

@@ -70,6 +70,11 @@ WRAPPER = """import functools
 def plus(n):
     return lambda f: functools.wraps(f)(lambda: f() + n)
 """
+INI = {"rates.ini": "[vat]\nde = 19"}
+READ_INI = """import configparser, os
+C = configparser.ConfigParser()
+C.read(os.path.dirname(__file__) + '/rates.ini')
+"""
 LAYOUTS = {
     "literal": app("", "19"),
     "defined later": app("", "rate()", "def rate(n=19): return n"),
@@ -119,6 +124,12 @@ LAYOUTS = {
     "state": app("R = [19]", "R.append(0) or R[0]"),
     "large": app("R = [0] * 30_000 + [19]", "max(R)"),
     "cycle": app("R = [19]\nR.append(R)", "next(iter(R))"),
+    "metaclass": app(
+        "class M(type):\n def get(cls): return 19\nclass R(metaclass=M): ...", "R.get()"
+    ),
+    "plugin": app("class R: ...\nclass S(R):\n n = 19", "R.__subclasses__()[0].n"),
+    "config file": INI | app(READ_INI, "C.getint('vat', 'de')"),
+    "config section": INI | app(READ_INI + "S = C['vat']", "int(S['de'])"),
     "subclass": {
         "billing.py": "class A:\n @classmethod\n def get(cls): return cls.n\n"
         "class B(A):\n n = 19\nvat = B.get"
@@ -166,6 +177,12 @@ INPUTS = {
     "variable by name": app("import os\nN = 'VAT_RATE'", "os.getenv(N)"),
     "variable in an object": app(
         f"import os\n{HOLDER}R = Rate(os.environ['VAT_RATE'])", "R.get()"
+    ),
+    "variable with a prefix": app(
+        "import os\ndef env(name): return os.environ[f'VAT_{name}']", "env('RATE')"
+    ),
+    "prefix in a constant": app(
+        f"import os\n{HOLDER}P = 'VAT_'\nR = Rate(os.environ[P + 'RATE'])", "R.get()"
     ),
     "class attribute": app("import sys\nclass C:\n n = sys.argv[1]", "C().n"),
     "argv in the body": app("import sys", "sys.argv[1]"),
