@@ -41,7 +41,7 @@ def has_unique_name(cls: type[Any]) -> bool:
 
 
 def find_class(name: str) -> type[Any] | None:
-    """Return the class of that name, if its module is imported here."""
+    """Return the class named `module:qualname`, if its module is imported."""
     module, _, qualified = name.partition(":")
     if (
         module == get_main_module_name()

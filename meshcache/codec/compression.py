@@ -117,5 +117,5 @@ def _decompress_bounded(body: bytes, algorithm: Compression) -> bytes:
     opener = _ALGORITHMS[algorithm]().opener()
     data: bytes = opener.decompress(body, MAX_EXPANDED)
     if not opener.eof:
-        raise ValueError("the data is truncated, or exceeds 1 GiB when decompressed")
+        raise ValueError("the compressed data is truncated, or exceeds 1 GiB in full")
     return data

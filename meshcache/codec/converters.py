@@ -67,7 +67,7 @@ def enum_token(member: Enum) -> str | int:
     cls = type(member)
     token = member._value_ if isinstance(member, Flag) else member._name_
     if enum_member(cls, token) is not member:
-        raise ValueError(f"{member!r} cannot be looked up in its enum")
+        raise ValueError(f"the enum member {member!r} cannot be found by its name")
     return token
 
 
@@ -78,7 +78,7 @@ def enum_member(cls: type[Enum], token: object) -> Enum:
             return cls(token)
     elif type(token) is str and token in cls.__members__:
         return cls.__members__[token]
-    raise ValueError(f"{get_class_name(cls)} has no member {token!r}")
+    raise ValueError(f"the enum {get_class_name(cls)} has no member {token!r}")
 
 
 def make_enum_converter(cls: type[Enum], name: str) -> Converter:

@@ -46,7 +46,7 @@ _SET: Final = ExtType(ord("<"), b"")
 _FROZENSET: Final = ExtType(ord("|"), b"")
 _OBJECT: Final = ExtType(ord("@"), b"")
 MARK_HEADER: Final = b"\xc7\x00"
-"""The first bytes of every mark. Data without them decodes without `Marks`."""
+"""The first bytes of every container mark. Data without them decodes faster."""
 
 
 _LOOKALIKES: Final = frozenset({bytearray, memoryview, ExtType, Timestamp})
@@ -125,7 +125,7 @@ _ENCODERS: Final[dict[type[Any], Callable[[Any], object]]] = {
 
 
 class _Boxed(NamedTuple):
-    """Hides a look-alike from msgpack, so that msgpack calls the extension hook."""
+    """Wraps an object such as a bytearray, so that msgpack calls the extension hook."""
 
     value: Any
 

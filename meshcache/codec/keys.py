@@ -452,7 +452,7 @@ def _decode_opaque(_data: bytes, _depth: int) -> object:
 
 
 def _build_instance(kind: Kind, name: object, payload: object) -> object:
-    """Return the instance, if its class is registered here. Imports nothing."""
+    """Decode an enum or dataclass in a key; its class must be known already."""
     converter = find_converter_by_name(name) if isinstance(name, str) else None
     if converter is None or converter.kind is not kind:
         raise KeyRefused(_explain_unknown(name, kind.value))

@@ -48,7 +48,9 @@ _ZONE: Final = "datetime:tzinfo"
 
 def _dump_ordered_dict(value: Any) -> object:
     if vars(value):
-        raise ValueError(f"the attribute {min(vars(value))!r} would be lost")
+        raise ValueError(
+            f"the OrderedDict's attribute {min(vars(value))!r} would be lost"
+        )
     return dict(value)
 
 
@@ -65,8 +67,8 @@ def _dump_defaultdict(value: Any) -> object:
     name = getattr(factory, "__name__", "")
     if factory is not None and _FACTORIES.get(name) is not factory:
         raise ValueError(
-            f"its factory {name or factory!r} is a function, not a built-in class; "
-            "convert it with dict()"
+            f"the defaultdict's factory {name or factory!r} is not a built-in class; "
+            "convert the value with dict()"
         )
     return [name if factory else None, dict.copy(value)]
 
@@ -86,7 +88,7 @@ def _describe_dtype(dtype: Any) -> object:
     formats = import_module("numpy.lib.format")
     described = formats.dtype_to_descr(dtype)
     if dtype.hasobject or formats.descr_to_dtype(described) != dtype:
-        raise ValueError(f"its dtype {dtype} holds Python objects; return .tolist()")
+        raise ValueError(f"the numpy dtype {dtype} holds Python objects; use .tolist()")
     return described
 
 
@@ -112,7 +114,7 @@ def _load_array(cls: type[Any], parts: Any) -> object:
     described, shape, order, data = parts
     value = cls(shape, _parse_dtype(described), data, order=order)
     if value.nbytes != len(data):
-        raise ValueError("the data does not match the array's shape")
+        raise ValueError("the stored numpy data does not match the array's shape")
     return value.copy(order)  # An array backed by bytes is read-only.
 
 

@@ -70,7 +70,7 @@ def _unpack_offset(data: bytes) -> timezone:
 
 
 def _pack_zoneinfo(zone: ZoneInfo) -> bytes:
-    # A zone made by ZoneInfo.from_file has None for a key, whatever typeshed says.
+    # ZoneInfo.from_file sets the key to None, although its declared type is str.
     if not ZONE_NAME.fullmatch(zone.key or ""):
         raise ValueError(f"{zone!r} has no IANA name; create it with ZoneInfo(name)")
     return zone.key.encode()
@@ -95,7 +95,8 @@ def _pack_zone(zone: tzinfo | None) -> bytes:
     if is_library_zone(cls):
         return b"L" + pack_library_zone(zone)
     raise ValueError(
-        f"its zone is a {cls.__module__}.{cls.__qualname__}, which is not supported; "
+        f"the time zone is a {cls.__module__}.{cls.__qualname__}, which is not "
+        "supported; "
         "use a time zone from zoneinfo, datetime, pydantic, pytz or dateutil"
     )
 
