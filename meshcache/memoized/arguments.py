@@ -139,7 +139,8 @@ class Binder:
         """
         if not self.is_reversible or len(bound) != len(self._kept):
             raise ValueError(
-                f"the key does not fit the parameters of {_format_name(self._function)}"
+                f"the cache key does not fit the parameters of "
+                f"{_format_name(self._function)}"
             )
         return self.spread(bound)
 

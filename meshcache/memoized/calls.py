@@ -38,7 +38,7 @@ PLAIN_TYPES: Final = frozenset({int, str, type(None)})
 are_plain: Final = PLAIN_TYPES.issuperset
 
 NO_KEY_METHOD: Final = (AttributeError, TypeError)
-"""What calling `__cache_key__` raises if it is missing or a plain attribute."""
+"""The errors from calling a `__cache_key__` that is missing or is not a method."""
 
 _DICT_MARK: Final = encode_key({})[0]
 

@@ -56,7 +56,7 @@ _PER_PROCESS: Final = _HOST_VARIABLES | {
     *("getpid", "gethostname", "getfqdn", "uname", "current_process", "mkdtemp"),
     *("uuid1", "uuid4", "urandom", "random", "token_hex", "token_urlsafe"),
 }
-"""A value made from one of these differs in every worker; none could share results."""
+"""Functions and variables whose values differ per worker, and so are not hashed."""
 _CLOCKS: Final = {"time", "time_ns", "monotonic", "perf_counter", "now", "utcnow"}
 _ARGUMENT_PARSERS: Final = {"parse_args", "parse_known_args", "docopt"}
 _DYNAMIC_GLOBALS: Final = {"globals", "eval", "exec"}
@@ -234,7 +234,7 @@ class _Walk:
         self._data_queue.append(add_attributes)
 
     def _add_argument_types(self) -> None:
-        """Add a method's class and the annotated classes, with their subclasses."""
+        """Hash a method's class and the annotated classes, with their subclasses."""
         namespace = self._module_of(self._inner).namespace
         owner, *path = self._inner.__qualname__.split(".")
         hints = [namespace.get(owner)] if path else []
@@ -284,7 +284,7 @@ class _Walk:
             self._record("the command line", repr(sys.argv[1:]))
 
     def _add_variables(self, names: Iterable[str]) -> None:
-        """Add the environment variables with these names, or with such a prefix."""
+        """Hash the environment variables that *names* gives by name or by prefix."""
         wanted = set(names)
         if prefixes := tuple(filter(_VARIABLE_PREFIX.fullmatch, wanted)):
             wanted.update(key for key in self._environment if key.startswith(prefixes))
@@ -336,7 +336,7 @@ class _Walk:
             self._data_queue.append(visit)
 
     def _add_missing(self, module: Module, name: str) -> None:
-        """Add a builtin, or a name that the module has not defined yet."""
+        """Hash a builtin, or a name that the module has not defined yet."""
         if name in _DYNAMIC_GLOBALS or "__getattr__" in module.namespace:
             self._add_module(module)
         else:
@@ -393,7 +393,7 @@ class _Walk:
         return self._is_exact
 
     def _add_callables(self, values: Iterable[Any]) -> None:
-        """Add the code among *values*, such as a registry's handlers, but no data."""
+        """Hash the functions and classes in *values*, and ignore other data."""
         pending = list(values)
         for value in islice(pending, MAX_DEFINITIONS):
             if has_type(value, FunctionType, type):
@@ -503,7 +503,7 @@ class _Walk:
         return False
 
     def _add_definition(self, module: Module, name: str) -> None:
-        """Add the statements that define a global."""
+        """Hash the statements that define a global."""
         label = f"the definition of {name}"
         for home, original in self._find_defining_modules(module, name, self._seen):
             value = home.namespace.get(original, UNKNOWN)
@@ -518,7 +518,7 @@ class _Walk:
                 self._add_files([Path(home.file)])  # A decorator hides the function.
 
     def _add_module(self, module: Module) -> None:
-        """Add every global of a module that is accessed by computed names."""
+        """Hash every global of a module that is accessed by computed names."""
         if not self._is_project(module) or not self._is_new(module):
             return
         folders = module.namespace.get("__path__", ())
@@ -530,7 +530,7 @@ class _Walk:
                 self._add_reference(module, Reference(name))
 
     def _add_package(self, file: Path) -> None:
-        """Add the top-level package of *file*, or its folder if it is in none."""
+        """Hash the top-level package of *file*, or its folder if it is in none."""
         root, module = sources.locate_module(file)
         package = root / module.partition(".")[0]
         folder = package if package.is_dir() else root
@@ -538,14 +538,16 @@ class _Walk:
             self._add_files(sources.list_package_files(folder))
 
     def _add_files(self, files: Iterable[Path]) -> None:
-        """Add whole source files, and the project files that they import."""
+        """Hash whole source files, and the project files that they import."""
         pending = list(islice(files, MAX_FILES + 1))
         for file in pending:
             if file in self._files or not self._is_project_file(str(file)):
                 continue
             self._files.add(file)
             if len(self._files) > MAX_FILES:
-                raise ValueError(f"it may use more than {MAX_FILES} source files")
+                raise ValueError(
+                    f"the function uses more than {MAX_FILES} source files"
+                )
             summary, imported = sources.summarize_file(file)
             if str(file) in self._loaded_files:
                 _check_unchanged(str(file), self._loaded_files[str(file)])
@@ -563,7 +565,7 @@ class _Walk:
 
 def _check_unchanged(file: str, module: str) -> None:
     if file and sources.changed_since_import(file, module):  # Generated code has none.
-        raise ValueError(f"{file} changed after the process started; restart it")
+        raise ValueError(f"{file} changed after it was imported; restart the process")
 
 
 def _reads_process_identity(summary: CodeSummary) -> bool:

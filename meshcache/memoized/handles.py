@@ -81,10 +81,10 @@ class _Handles(Protocol[P, R_co, C_co]):
         """Invalidate the result for these arguments; see `invalidate`."""
 
     def peek(self, *args: P.args, **kwargs: P.kwargs) -> R_co | Missing:
-        """Return the value if it is stored, else MISSING; never load."""
+        """Return the cached result, or MISSING, without calling the function."""
 
     async def apeek(self, *args: P.args, **kwargs: P.kwargs) -> R_co | Missing:
-        """Return the value if it is stored, else MISSING; see `peek`."""
+        """Return the cached result, or MISSING; see `peek`."""
 
     def set(self, value: Any, /, *args: P.args, **kwargs: P.kwargs) -> None:
         """Store *value* as if the function had returned it for these arguments."""

@@ -188,7 +188,7 @@ class Memo:
 
     @property
     def loader_name(self) -> LoaderName:
-        """The name by which peers run this function. Their key identifies the code."""
+        """The name under which other hosts ask this process to run the function."""
         return LoaderName(self.region.name, self._settings.version)
 
     def _pack_for_owner(self, call: Call) -> tuple[str, bytes]:
@@ -262,7 +262,7 @@ class Memo:
         return MISSING if held is None or not held.fresh else held.value
 
     def delete(self, runtime: Runtime | None, call: Call) -> Steps[bool]:
-        """Delete a call's result in all argument orders; return if it was cached."""
+        """Delete a call's result for all dict orders; return whether it existed."""
         full, _ = self._locate(runtime, call)
         return bool((yield from delete_many(self.region, runtime, [full])))
 

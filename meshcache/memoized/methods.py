@@ -45,7 +45,7 @@ class Bound(partial[Any]):
     """A memoized method bound to an instance, such as `shop.price`. Thread-safe."""
 
     def __getattribute__(self, name: str) -> Any:
-        # Every class has these two, so `__getattr__` would never be asked for them.
+        # Every class has these two, so `__getattr__` is never called for them.
         if name in _FORWARDED_ATTRIBUTES:
             return getattr(self.func, name)
         return super().__getattribute__(name)

@@ -75,7 +75,7 @@ class AnnotatedTypes:
         return self._known[cls]
 
     def find_by_name(self, name: object) -> Converter | None:
-        """Return the converter for the class with this name; or None."""
+        """Return the converter for the class with this name, or None."""
         cls = self._find_class(name) if isinstance(name, str) else None
         return None if cls is None else self.find_by_class(cls)
 

@@ -126,7 +126,7 @@ def summarize_file(file: Path) -> tuple[CodeSummary, list[Path]]:
 
 @lru_cache(maxsize=4096)
 def _summarize_text(file: Path, digest: str) -> tuple[CodeSummary, list[Path]]:
-    """Search the text, which is much faster than parsing it."""
+    """Find a file's imports and strings by regex, which is faster than parsing."""
     text = file.read_text("utf-8", "replace")
     summary = CodeSummary(
         digest=digest,
