@@ -47,7 +47,7 @@ T = TypeVar("T")
 _log = logging.getLogger("meshcache.integrations")
 
 MAX_ROW_READS: Final = 200
-"""Rows read for one function in one transaction, before all of it is invalidated."""
+"""Row reads per function and transaction. Beyond it, all results are invalidated."""
 _MAX_WRITERS: Final = 64
 
 ArgumentsOf: TypeAlias = Callable[[Any], tuple[Any, ...]] | None
@@ -104,7 +104,7 @@ _writers: ContextVar[tuple[ref[Writer], ...]] = ContextVar(
 
 
 def iter_writers() -> Iterator[Writer]:
-    """Yield the live writers that this thread or task has used."""
+    """Yield the transactions and sessions that this thread or task has used."""
     for reference in _writers.get():
         if (writer := reference()) is not None:
             yield writer
@@ -126,21 +126,21 @@ def iter_subclasses(model: type) -> Iterator[Any]:
 
 @final
 class LazyIndex(Generic[T]):
-    """A value that is built on first use. A reset also discards a build in progress."""
+    """An index that is built on first use. A reset discards a build in progress."""
 
     def __init__(self, build: Callable[[], T]) -> None:
         self._build = build
         self._slot: list[T] = []
 
     def __call__(self) -> T:
-        """Return the value, building it if necessary."""
+        """Return the index, building it if necessary."""
         slot = self._slot
         if not slot:
             slot.append(self._build())
         return slot[0]
 
     def reset(self) -> None:
-        """Build the value again on its next use."""
+        """Discard the index, so that its next use builds it again."""
         self._slot = []
 
 
@@ -173,7 +173,7 @@ class Dependency:
             )
 
     def wrap_function(self) -> Any:
-        """Return the function, changed so that a writer sees its own changes."""
+        """Wrap the function to bypass the cache while its models have changes."""
         function = self.function
         uncached = getattr(function, "uncached", None)
         if uncached is None:
@@ -267,7 +267,7 @@ class Transaction:
         self._calls = {}
 
     def apply(self, *, committed: bool) -> None:
-        """End the transaction and invalidate. *committed* is False if in doubt."""
+        """Apply the pending invalidations. *committed* is False unless confirmed."""
         pending, self._calls, self._committed = self._calls, {}, committed
         for dependency, calls in pending.items():
             try:

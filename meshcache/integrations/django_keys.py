@@ -71,7 +71,7 @@ def find_keys(
 
 
 def _wait_for_cluster(runtime: Runtime) -> None:
-    """Raise if a scan would take this host for the whole cluster, and it is not."""
+    """Wait until this host knows its peers, so that a key scan is complete."""
     shared = runtime.store.shared
     for _ in range(int(runtime.config.request_timeout / _POLL_INTERVAL) + 1):
         owns_all = shared.words[Shared.HOSTS] == 1 and shared.hosts[0] == shared.host

@@ -118,7 +118,7 @@ def _install_hooks() -> None:
 
 
 class _Tables(NamedTuple):
-    """The dependencies of each table, by how a write to it reaches them."""
+    """The functions that depend on each table: directly, by a link or by cascade."""
 
     rows: dict[str, set[Dependency]]
     links: dict[str, set[Dependency]]
@@ -307,7 +307,7 @@ def _record_row(mapper: Mapper[Any], connection: Connection, identity: Any) -> N
 
 @final
 class _SessionState:
-    """A session's uncommitted changes, which its objects show without any statement."""
+    """Tracks a session's uncommitted changes, including unflushed ones."""
 
     def __init__(self, session: Session) -> None:
         self._session = ref(session)

@@ -67,7 +67,9 @@ def cached(
     seconds = checked_seconds(ttl or 0, "ttl")
     browser_seconds = int(checked_seconds(max_age, "max_age"))
     if key is not None and (public or not callable(key)):
-        raise ConfigError("cached() takes either public=True or a function as key=")
+        raise ConfigError(
+            "cached() needs a function as key=, and cannot combine it with public=True"
+        )
 
     def decorate(function: Callable[P, R]) -> Callable[P, R]:
         endpoint = _Endpoint(function, seconds, browser_seconds, key, public=public)
@@ -118,14 +120,14 @@ class _Endpoint:
     def _wrap(self, function: Callable[..., Any]) -> Callable[..., Any]:
         async def call_async(*args: Any, **kwargs: Any) -> Any:
             exchange = current_exchange.get()
-            permit = self._grant(exchange, args, kwargs) if exchange else None
+            permit = self._build_permit(exchange, args, kwargs) if exchange else None
             if exchange and permit and await exchange.find_page(permit):
                 return self._skip(exchange, args)
             return await function(*args, **kwargs)
 
         def call_sync(*args: Any, **kwargs: Any) -> Any:
             exchange = current_exchange.get()
-            permit = self._grant(exchange, args, kwargs) if exchange else None
+            permit = self._build_permit(exchange, args, kwargs) if exchange else None
             if exchange and permit and self._find_from_thread(exchange, permit):
                 return self._skip(exchange, args)
             return function(*args, **kwargs)
@@ -134,10 +136,10 @@ class _Endpoint:
             return wraps(function)(call_async)
         return wraps(function)(call_sync)
 
-    def _grant(
+    def _build_permit(
         self, exchange: Exchange, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Permit | None:
-        """Return the permit for this call, or None if it bypasses the cache."""
+        """Return the caching options for a request, or None to bypass the cache."""
         if exchange.reached_endpoint or not self._ttl:
             return None
         route = exchange.route

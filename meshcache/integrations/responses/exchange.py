@@ -198,7 +198,7 @@ class Exchange:
         return record.generation + kind + self.request.digest_variant(record.vary, user)
 
     async def _look_up(self, record: Index) -> None:
-        """Wait until there is a page, or until this request has to render it."""
+        """Wait for a cached page, or for the lease to render it in this request."""
         if self._is_replay:
             return
         key = self._build_key(record)

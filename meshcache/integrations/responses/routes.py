@@ -90,7 +90,7 @@ def _is_transparent(layer: Any) -> bool:
 
 
 def _trace_paths(layer: Any, endpoint: Any, path: tuple[Any, ...]) -> Iterator[bool]:
-    """Yield, for each path from *layer* to *endpoint*, whether it is transparent."""
+    """Yield, for each path to *endpoint*, whether it has no per-user middleware."""
     if layer is None or len(path) > _MAX_DEPTH or any(layer is seen for seen in path):
         return
     if layer is endpoint:
