@@ -283,7 +283,7 @@ def local_class():
         (json.JSONDecodeError, r"value is of type type, "),
         (Unnamed(1), r"Unnamed, .*Put @meshcache\.register above .*`-> Unnamed`"),
         (Tag("a", 7), r"value cannot be serialized .*: the attribute 'line' is not"),
-        (defaultdict(lambda: 1), r"factory '<lambda>' is a function.*dict\("),
+        (defaultdict(lambda: 1), r"factory '<lambda>' is not a built-in.*dict\("),
         (local_class()("a"), r"Local, .*plain str\. Convert it to str, or register"),
         ([1, (2, {"a": memoryview(b"")})], r"value\[1\]\[1\]\['a'\] is of type memory"),
         ([1, Named(2, {"a": object()})], r"value\[1\]\[1\]\['a'\] is of type object"),
