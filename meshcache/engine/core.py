@@ -19,7 +19,7 @@ from meshcache.engine.partitions.transitions import PartitionManager
 from meshcache.engine.timers import Timers
 from meshcache.hashing import partition_of
 from meshcache.model import Member, home_of
-from meshcache.placement.table import NOBODY, Table
+from meshcache.placement.table import NO_HOST, Table
 from meshcache.store.changes import Clock
 from meshcache.store.layout import HOSTS, LEAVING_BIT
 from meshcache.store.partitions import State, state_of
@@ -280,7 +280,7 @@ class Core:
         if named == self.me.home:
             state = state_of(self.store.shared.floors[partition])
             if state in {State.LEAVING, State.AWAY, State.BACKUP}:
-                named = NOBODY  # It does not know that this host has released it.
+                named = NO_HOST  # It does not know that this host has released it.
         partitions = self.routes.follow_redirect(partition, home, named)
         # The old owner no longer sends invalidations for these.
         self.invalidate_near(partitions)

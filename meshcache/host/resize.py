@@ -2,7 +2,7 @@
 
 The largest `max_bytes` among them applies. Segments are replaced one at a time: under
 the old segment's lock, its entries are copied to a new file, which then takes its name.
-Other processes see that the old one has moved, and open the new one (`Store.follow`).
+Other processes see that the old one has moved, and open the new one (`follow_resizes`).
 """
 
 from __future__ import annotations

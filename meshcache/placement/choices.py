@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Choices", "contest"]
 
-_NOBODY: Final = NodeId(b"")
+_NO_NODE: Final = NodeId(b"")
 
 
 @final
@@ -42,7 +42,7 @@ class Choices:
         self.nodes: frozenset[NodeId] = frozenset()
         # All 0 if the weights are equal, in which case scores are unweighted.
         self._weights: dict[NodeId, int] = {}
-        self.first: list[NodeId] = [_NOBODY] * PARTITIONS
+        self.first: list[NodeId] = [_NO_NODE] * PARTITIONS
         # The winning scores. An array takes a fifth of the memory of a list.
         self._best = array("Q", bytes(8 * PARTITIONS))
 
@@ -92,7 +92,7 @@ class Choices:
             return []
         orphans = members(held_by(self.first, gone))
         for partition in orphans:
-            self.first[partition] = _NOBODY
+            self.first[partition] = _NO_NODE
             self._best[partition] = 0
         return orphans
 

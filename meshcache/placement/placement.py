@@ -18,7 +18,7 @@ from meshcache.hashing import PARTITIONS
 from meshcache.model import NodeId
 from meshcache.placement.balancing import NODES_MAX, balance, capacities
 from meshcache.placement.choices import Choices
-from meshcache.placement.table import NOBODY, Table
+from meshcache.placement.table import NO_HOST, Table
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -73,7 +73,7 @@ class Placement:
         return Table(routable, self.place(_hosts_of(routable)))
 
     def place(self, hosts: Mapping[NodeId, int]) -> list[bytes]:
-        """Return the host of each partition; `NOBODY` if there are no hosts.
+        """Return the host of each partition; `NO_HOST` if there are no hosts.
 
         *hosts* maps host ids to weights. The result is cached and must not be changed.
         """
@@ -89,7 +89,7 @@ class Placement:
     def _assign(self, hosts: Mapping[NodeId, int]) -> list[bytes]:
         self._choices.change(hosts)
         if len(hosts) <= 1:
-            return [*(hosts or (NOBODY,))] * PARTITIONS
+            return [*(hosts or (NO_HOST,))] * PARTITIONS
         return [*balance(self._choices, capacities(hosts))]
 
 

@@ -10,10 +10,10 @@ from meshcache.placement.sets import differing, members
 if TYPE_CHECKING:
     from meshcache.model import Member, NodeId
 
-__all__ = ["NOBODY", "Table", "rehomed"]
+__all__ = ["NO_HOST", "Table", "rehomed"]
 
 
-NOBODY: Final = b""
+NO_HOST: Final = b""
 
 
 @final
@@ -21,8 +21,8 @@ class Table:
     """The owner of each partition. Immutable and thread-safe.
 
     `members` are the owners, sorted by id. `homes` has each partition's host, by
-    `Member.home`, or `NOBODY`; a host's members own its partitions in turn. Tables with
-    the same `epoch` agree on every owner. An empty table has epoch 0.
+    `Member.home`, or `NO_HOST`; a host's members own its partitions in turn. Tables
+    with the same `epoch` agree on every owner. An empty table has epoch 0.
     """
 
     __slots__ = ("_mates", "epoch", "homes", "members")

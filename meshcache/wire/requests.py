@@ -26,7 +26,7 @@ Kinds 5 to 9 need a peer of wire revision 1.
     loader     version (4), name in UTF-8; empty if the caller runs the loader
     fill       lease (24), TTL in seconds (8, a double)
     leased key lease (24), the key
-    failure    `failure.packed`
+    failure    `failure.encode_failure`
     verb       `messages.Verb` (1)
     change     TTL in ms (8), delta (8), when (8), length of the key (2), the key, the
                value: `messages.Item`

@@ -14,7 +14,7 @@ from meshcache.hashing import PARTITIONS
 from meshcache.model import NodeId, home_of
 from meshcache.placement.placement import Placement
 from meshcache.placement.sets import ALL, NONE, both, held_by, members, without
-from meshcache.placement.table import NOBODY
+from meshcache.placement.table import NO_HOST
 from meshcache.store.layout import (
     HOSTS,
 )
@@ -68,7 +68,7 @@ class Ownership:
         self._placement = placement
         self._successors: dict[bytes, tuple[dict[int, int], list[bytes]]] = {}
         self._assignment: _Assignment = _Assignment(
-            {}, [NOBODY] * PARTITIONS, NONE, NONE
+            {}, [NO_HOST] * PARTITIONS, NONE, NONE
         )
         self._reviewed: tuple[object, ...] = ()
         self._review = Review([], [], [], [])
@@ -136,7 +136,7 @@ class Ownership:
         if self._assignment.hosts != hosts:
             homes = self._place(hosts)
             ours = held_by(homes, {self._me})
-            others = NONE if homes[0] == NOBODY else without(ALL, ours)
+            others = NONE if homes[0] == NO_HOST else without(ALL, ours)
             self._assignment = _Assignment(hosts, homes, ours, others)
             self._backups = []
         return self._assignment
@@ -169,7 +169,7 @@ class Ownership:
                 successors = self.find_successors(homes[partition])
                 for sibling in members(held_by(homes, {homes[partition]})):
                     backups[sibling] = successors[sibling]
-            found.append(backups[partition] or NOBODY)
+            found.append(backups[partition] or NO_HOST)
         return found
 
     def review(self) -> Review:

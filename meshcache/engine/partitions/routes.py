@@ -13,7 +13,7 @@ from itertools import compress
 from typing import Final, final
 
 from meshcache.placement.sets import both, differing, held_by, members, without
-from meshcache.placement.table import NOBODY
+from meshcache.placement.table import NO_HOST
 
 __all__ = ["GROUP_SIZE", "Routes", "group_of"]
 
@@ -61,11 +61,11 @@ class Routes:
         self.changed: Final = members(without(moving, held_by(before, reachable)))
         for partition in self.changed:
             self.homes[partition] = owners[partition]
-        now = members(without(moving, held_by(before, {*reachable, mine, NOBODY})))
+        now = members(without(moving, held_by(before, {*reachable, mine, NO_HOST})))
         self.lost: Final = frozenset([p for p in lost if not moving[p]] + now)
 
     def follow_redirect(
-        self, partition: int, home: bytes, holder: bytes = NOBODY
+        self, partition: int, home: bytes, holder: bytes = NO_HOST
     ) -> list[int]:
         """Follow a redirect.
 
