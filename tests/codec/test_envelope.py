@@ -4,6 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from meshcache.codec.compression import Compression
 from meshcache.codec.envelope import (
     MARK,
     MAX_COST_MS,
@@ -84,3 +85,23 @@ def test_a_kind_of_later_versions_is_refused_and_falls_with_its_tags():
 
 def test_any_text_is_a_tag():
     assert tag_hash("c", "\ud800") != tag_hash("c", "\ud801")
+
+
+@pytest.mark.parametrize(
+    ("envelope", "stored"),
+    [
+        (
+            Envelope(b"body", 60_000, 250, (tag_hash("users|f", "team"), 7)),
+            "c10060ea000000000000fa00000002abcf7d382d67e26f0700000000000000626f6479",
+        ),
+        (Envelope(b"e", kind=Kind.ERROR), "c1010000000000000000000000000065"),
+        (Envelope(b"m", flags=0x01020304), "c10200000000000000000000000000040302016d"),
+        (
+            Envelope(b"z", compression=Compression.ZLIB),
+            "c110000000000000000000000000007a",
+        ),
+    ],
+)
+def test_envelopes_keep_the_format_of_release_0_1(envelope, stored):
+    assert stored == envelope.wrap().hex()
+    assert envelope == unwrap(bytes.fromhex(stored))
