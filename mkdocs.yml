@@ -48,10 +48,10 @@ nav:
       - how-to/deploy.md
       - how-to/memory.md
       - how-to/run-a-server.md
-      - how-to/observe-it.md
+      - how-to/monitoring.md
       - how-to/dashboard.md
       - how-to/tracing.md
-      - how-to/debug-a-split.md
+      - how-to/troubleshooting.md
   - Reference:
       - reference/api.md
       - reference/configuration.md
