@@ -369,11 +369,12 @@ class Writing:
         runtime = self.region.attached()
         await arun(runtime, clear(self.region, runtime))
 
-    def invalidate_tags(self, *tags: str) -> None:
+    def invalidate_tags(self, *tags: str | Iterable[str]) -> None:
         """Invalidate all entries of this cache that have any of *tags*.
 
-        That includes memoized results. A load in progress with such a tag still serves
-        its waiters, but its result is not stored.
+        Each argument is a tag or a collection of tags. Memoized results are included.
+        A load in progress with such a tag still serves its waiters, but its result is
+        not stored.
 
         Raises:
             PeerUnavailable: a host was unreachable. The other hosts applied it.
@@ -382,7 +383,7 @@ class Writing:
         runtime = self.region.attached()
         run(runtime, invalidate_tags(self.region, runtime, tags))
 
-    async def ainvalidate_tags(self, *tags: str) -> None:
+    async def ainvalidate_tags(self, *tags: str | Iterable[str]) -> None:
         """Invalidate the entries that have any of *tags*; see `invalidate_tags`."""
         runtime = self.region.attached()
         await arun(runtime, invalidate_tags(self.region, runtime, tags))

@@ -195,14 +195,19 @@ def clear(region: Region, runtime: Runtime | None) -> Steps[None]:
 
 
 def invalidate_tags(
-    region: Region, runtime: Runtime | None, tags: Iterable[str]
+    region: Region, runtime: Runtime | None, tags: Iterable[str | Iterable[str]]
 ) -> Steps[None]:
     """Invalidate the cache's entries that have one of *tags*, on every host.
 
     Raises:
         PeerUnavailable, PeerTimeout: a host was not reached.
     """
-    names = list(dict.fromkeys(tags))
+    # A collection would otherwise be hashed as its text, which no entry has as a tag.
+    groups = (
+        [tag] if isinstance(tag, str) or not isinstance(tag, Iterable) else tag
+        for tag in tags
+    )
+    names = list(dict.fromkeys(name for group in groups for name in group))
     if runtime is None:
         _check_disabled(region, "invalidate_tags")
         return

@@ -102,6 +102,16 @@ def test_a_tag_is_the_cache_s_own(users):
     assert (None, 1) == (users.get("k"), others.get("k"))
 
 
+@pytest.mark.parametrize("collection", [tuple, list, set, iter])
+def test_a_collection_of_tags_is_invalidated(users, collection):
+    for tag in ("red", "blue", "green"):
+        users.set(tag, 1, tags=tag)
+
+    users.invalidate_tags(collection(["red", "blue"]))
+
+    assert {"green": 1} == users.get_many(["red", "blue", "green"])
+
+
 def test_several_tags_go_in_one_call_and_none_in_none(users):
     for index, tag in enumerate(("red", "blue", "green")):
         users.set(index, index, tags=(tag,))
