@@ -224,7 +224,7 @@ def test_no_write_fails_because_a_host_is_replaced(make_node):
         writer.start()
     for node in others:
         over.wait(0.5)
-        node.stop(2)
+        node.stop()
         make_node(**patient)
     over.wait(0.5)
     over.set()
