@@ -98,8 +98,10 @@ def parse(
     if not port and default_port is not None:
         return Address(host_name(host, ipv6=bracket), default_port)
     if not port:
+        if host.isdigit():
+            raise ValueError(f"the host is missing; write HOST:{host}")
         example = Address(host or "host", DEFAULT_PORT)
-        raise ValueError(f"no port; write {example}, for example")
+        raise ValueError(f"the port is missing; write {example}, for example")
     return Address(host_name(host, ipv6=bracket), _port(port, any_port=any_port))
 
 

@@ -25,7 +25,7 @@ class Capacity(Membership):
         "32GiB",
         "The size of the store that all processes of this host share.",
         "The cluster's capacity is the sum over all hosts. Memory is used on demand. "
-        "Less than 2MB is rounded up to 2MB.",
+        "A number without a unit means bytes. Less than 2MB is rounded up to 2MB.",
     )
     max_value_bytes: int = size(
         None,

@@ -108,7 +108,7 @@ class Setting:
         measured = self.unit.measure(result) if self.unit.measure else self.low
         # Written so that a NaN, which is neither above nor below, fails too.
         if not self.low <= measured <= self.high:
-            raise self._refusal(name, value, f"allowed is {self.bound}. {self.choose}")
+            raise self._refusal(name, value, f"must be {self.bound}. {self.choose}")
         return result
 
     @property

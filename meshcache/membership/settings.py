@@ -46,7 +46,7 @@ class Settings(Membership):
         for spec in fields(Membership):
             known, value = Setting.of(spec), getattr(self, spec.name)
             if not known.low <= value <= known.high:
-                raise make_error(spec.name, value, f"allowed is {known.bound}")
+                raise make_error(spec.name, value, f"must be {known.bound}")
         if self.probe_timeout >= self.probe_interval:
             raise ConfigError("probe_timeout must be below probe_interval")
 

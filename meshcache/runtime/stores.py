@@ -95,8 +95,8 @@ def open_host_store(config: Config) -> StoreHandle:
             if str(error) not in _logged_reasons and not config.observer:
                 _logged_reasons.add(str(error))
                 _log.warning(
-                    "no shared memory for this node, so it uses a private store and "
-                    "counts as a separate host: %s",
+                    "Shared memory is unavailable, so this process uses a private "
+                    "store and counts as a separate host: %s",
                     error,
                 )
         else:

@@ -29,7 +29,8 @@ def test_an_address_has_one_spelling(text, expected):
     ("text", "reason"),
     [
         ("10.0.0.7", r"write 10\.0\.0\.7:7946"),
-        ("", "no port"),
+        ("", "port is missing"),
+        ("7946", "write HOST:7946"),
         (":7946", "neither an IP address nor a host name"),
         ("10.0.0.7:0", "from 1 to 65535"),
         ("10.0.0.7:65536", "from 1 to 65535"),

@@ -50,9 +50,7 @@ def test_each_number_is_refused_beyond_its_bounds():
             step = -1 if end == "low" else 1
             value = getattr(SETTINGS[name], end) + step
 
-            with pytest.raises(
-                ConfigError, match=rf"^{name}=.*: allowed is "
-            ) as caught:
+            with pytest.raises(ConfigError, match=rf"^{name}=.*: must be ") as caught:
                 Config(**{name: value})
 
             assert str(value) in str(caught.value)
@@ -77,7 +75,7 @@ def test_nonsense_is_a_config_error_that_names_the_setting():
 
 
 def test_a_nan_is_out_of_every_bound():
-    with pytest.raises(ConfigError, match=r"^near_ttl=nan: allowed is 0s to 1d"):
+    with pytest.raises(ConfigError, match=r"^near_ttl=nan: must be 0s to 1d"):
         Config(near_ttl=float("nan"))
 
 

@@ -77,7 +77,7 @@ def test_who_is_not_registered_sees_everybody_and_is_seen_by_nobody(make):
 
 
 def test_an_address_is_checked_before_anything_is_written(make, place):
-    with pytest.raises(ValueError, match="no port"):
+    with pytest.raises(ValueError, match="port is missing"):
         make().register(bytes(16), 1, "127.0.0.1", 1)
 
     assert not place.exists()
