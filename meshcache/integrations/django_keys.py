@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import re
-import time
 from collections.abc import Iterator
 from hashlib import sha256
 from typing import Final
 
 from meshcache.cache import Cache
-from meshcache.errors import PeerUnavailable
 from meshcache.operations.listing import scan_keys
 from meshcache.operations.steps import run
 from meshcache.patterns import compile_glob
-from meshcache.runtime.runtime import Runtime
-from meshcache.store.layout import Shared
 
 __all__ = ["escape_glob", "find_keys", "shorten_key"]
 
@@ -24,7 +20,6 @@ _STR: Final = b"s"
 _DIGEST_MARK: Final = "...sha256:"
 _DIGEST_BYTES: Final = len(_DIGEST_MARK) + 64
 _SPECIAL: Final = re.compile(r"[*?\[\\]")
-_POLL_INTERVAL: Final = 0.02
 
 
 def shorten_key(cache: Cache, key: str) -> str:
@@ -55,7 +50,6 @@ def find_keys(
     runtime, prefix = cache.region.attached(), cache.region.prefix + _STR
     if runtime is None:
         return
-    _wait_for_cluster(runtime)
     matches = compile_glob(pattern.encode(errors="surrogatepass")).fullmatch
     literal = re.sub(r"\\(.)|[*?\[].*", r"\1", pattern, flags=re.DOTALL)
     cursor = None
@@ -68,20 +62,6 @@ def find_keys(
                 include_shortened and _may_start_with(key, literal)
             ):
                 yield key
-
-
-def _wait_for_cluster(runtime: Runtime) -> None:
-    """Wait until this host knows its peers, so that a key scan is complete."""
-    shared = runtime.store.shared
-    for _ in range(int(runtime.config.request_timeout / _POLL_INTERVAL) + 1):
-        owns_all = shared.words[Shared.HOSTS] == 1 and shared.hosts[0] == shared.host
-        if owns_all or not runtime.alone:
-            return
-        time.sleep(_POLL_INTERVAL)
-    raise PeerUnavailable(
-        "cannot list keys: this process has not reached the other hosts yet; check "
-        "MESHCACHE_SEEDS, or retry when they are reachable"
-    )
 
 
 def _may_start_with(key: str, literal: str) -> bool:

@@ -16,11 +16,13 @@ from meshcache.engine.ops import FindKeys, Listing
 from meshcache.errors import PeerUnavailable
 from meshcache.operations.steps import Steps
 from meshcache.runtime.runtime import Runtime
+from meshcache.store.layout import Shared
 from meshcache.store.listing import list_keys
 from meshcache.store.store import Stuck
 
 __all__ = ["scan_keys"]
 
+_POLL_INTERVAL: Final = 0.02
 _POSITION_BITS: Final = 34
 _HOST_HASH_BITS: Final = 18
 """One more bit is left free for resolving collisions."""
@@ -35,8 +37,9 @@ def scan_keys(
     that exists on the same host throughout the scan.
 
     Raises:
-        PeerUnavailable: a host did not respond.
+        PeerUnavailable: a host did not respond, or no seed has answered yet.
     """
+    yield from _wait_for_cluster(runtime)
     hosts = _number_hosts(m.home for m in runtime.members() if m.routable)
     first, position = divmod(cursor, 1 << _POSITION_BITS)
     remaining = [number for number in hosts if number >= first]
@@ -48,6 +51,20 @@ def scan_keys(
     if position:
         return host << _POSITION_BITS | position, keys
     return (host + 1 << _POSITION_BITS if remaining[1:] else 0), keys
+
+
+def _wait_for_cluster(runtime: Runtime) -> Steps[None]:
+    """Wait until this host knows its peers, so that a key scan is complete."""
+    shared = runtime.store.shared
+    for _ in range(int(runtime.config.request_timeout / _POLL_INTERVAL) + 1):
+        owns_all = shared.words[Shared.HOSTS] == 1 and shared.hosts[0] == shared.host
+        if owns_all or not runtime.alone:
+            return
+        yield _POLL_INTERVAL
+    raise PeerUnavailable(
+        "cannot list keys: this process has not reached the other hosts yet; check "
+        "MESHCACHE_SEEDS, or retry when they are reachable"
+    )
 
 
 def _number_hosts(homes: Iterable[bytes]) -> dict[int, bytes]:
