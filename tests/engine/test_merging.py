@@ -1,18 +1,19 @@
-"""A third host that fails during a split takes its write history with it."""
+"""Merges after a split keep the data, and every invalidation whose history is known."""
 
 from __future__ import annotations
 
 import pytest
 
 from meshcache.engine.handover import hosts, merging
+from meshcache.engine.handover.arrivals import Arrivals
 from meshcache.hashing import PARTITIONS
 from tests.engine.test_outbox import KEYS, call, count_old, fill, recover
 
 pytestmark = pytest.mark.slow
 
 
-def isolate_host_2(world):
-    mesh = fill(world(), 3, 3)
+def isolate_host_2(world, **settings):
+    mesh = fill(world(**settings), 3, 3)
     mesh.simulator.partition([2], [0, 1])
     mesh.simulator.advance_until(
         lambda: (
@@ -71,3 +72,26 @@ def test_a_host_that_joins_in_a_split_gets_earlier_tags_of_the_other_side(world)
 
     assert count_old(mesh, 3) == 0
     assert count_old(mesh, 3, "other") == len(KEYS)
+
+
+@pytest.mark.parametrize("guarded", [True, False])
+def test_a_claim_that_crosses_the_end_of_a_merge_costs_no_data(
+    world, monkeypatch, guarded
+):
+    if not guarded:
+        monkeypatch.setattr(merging.FinishedMerge, "find_repeated", lambda *_: set())
+    mesh = isolate_host_2(world, replicas=1)
+    call(mesh, 2, "aset_many", dict.fromkeys(KEYS, "old"), name="late", mode="raise")
+    finish, crossed = Arrivals._finish_backfill, set()
+
+    def claim_again_and_finish(arrivals, home):
+        if (arrivals, home) not in crossed:
+            crossed.add((arrivals, home))
+            (peer,) = arrivals._core.peers.list_on_host(home)
+            arrivals._claim(peer, set(range(PARTITIONS)), lambda _refused: None)
+        finish(arrivals, home)
+
+    monkeypatch.setattr(Arrivals, "_finish_backfill", claim_again_and_finish)
+    recover(mesh)
+
+    assert (count_old(mesh, 0, "late") == len(KEYS)) == guarded

@@ -22,13 +22,18 @@ from typing import Final, final
 from meshcache.engine.core import Core
 from meshcache.engine.effects import TableChanged
 from meshcache.engine.handover.backfill import Backfill, fetch_missing
-from meshcache.engine.handover.merging import Release, can_merge, has_reunited
+from meshcache.engine.handover.merging import (
+    FinishedMerge,
+    Release,
+    can_merge,
+    has_reunited,
+)
 from meshcache.engine.handover.promotion import Promotions
 from meshcache.engine.partitions.peers import Peer
 from meshcache.engine.replication.follower import RETRY_DELAY
 from meshcache.engine.requests.calls import Answer, Calls, Loss
 from meshcache.engine.requests.gather import Gather
-from meshcache.store.layout import CLOSED
+from meshcache.store.layout import CLOSED, LEAVING_BIT
 from meshcache.store.layout import Shared as Part
 from meshcache.store.partitions import State, pack, unpack
 from meshcache.store.recovery.lineage import WriteHistory
@@ -74,6 +79,7 @@ class Arrivals:
         self._merging: set[bytes] = set()
         self._silent_since: dict[bytes, float] = {}
         self._backfills: dict[bytes, Backfill] = {}
+        self._finished: dict[bytes, FinishedMerge] = {}
         self._promotions = Promotions(core, calls, self.reconcile)
 
     # --- asking for partitions ---------------------------------------------------
@@ -86,6 +92,11 @@ class Arrivals:
             home: at
             for home, at in self._silent_since.items()
             if core.peers.list_on_host(home)
+        }
+        self._finished = {
+            home: merge
+            for home, merge in self._finished.items()
+            if core.now < merge.finished_at + SILENCE_TIMEOUT
         }
         self._offer()
         if not review.missing and not core.ownership.opened:
@@ -225,10 +236,11 @@ class Arrivals:
         core, home, refused = self._core, peer.member.home, set(unpack(answer.refused))
         release = Release.decode(answer, core.wall_ns)
         backfill = self._backfills.get(home) or self._make_backfill(home)
+        repeated = self._confirm_repeated(peer, release)
         fresh = {
             p: h
             for p, h in release.histories.items()
-            if p not in backfill.merge.histories
+            if p not in backfill.merge.histories and p not in repeated
         }
         if not fresh:
             done(refused)
@@ -250,6 +262,19 @@ class Arrivals:
             done(refused | fresh.keys())
 
         core.run(backfill.receive(release._replace(histories=fresh)), received, stuck)
+
+    def _confirm_repeated(self, peer: Peer, release: Release) -> set[int]:
+        """Confirm and return the partitions that a host has released once more."""
+        core, finished = self._core, self._finished.get(peer.member.home)
+        if finished is None:
+            return set()
+        floors = core.store.shared.floors
+        repeated = {
+            p for p in finished.find_repeated(release) if floors[p] < LEAVING_BIT
+        }
+        if repeated:
+            core.send(peer, PartitionsTaken(core.store.shared.host, pack(repeated)))
+        return repeated
 
     def _make_backfill(self, home: bytes) -> Backfill:
         finish = partial(self._finish_backfill, home)
@@ -367,17 +392,17 @@ class Arrivals:
         for other in self._backfills.values():
             unfinished |= histories.keys() & other.merge.partitions
             other.merge.inherit(backfill.merge)
+        # The other host keeps the rest, and offers it again.
+        taken = {p: h for p, h in histories.items() if p not in backfill.failed}
+        gaps = frozenset(backfill.merge.gaps)
+        self._finished[home] = FinishedMerge(taken, gaps, core.now)
 
         def done(_moved: list[int]) -> None:
-            # The other host keeps the rest, and offers it again.
-            taken = pack(histories.keys() - backfill.failed)
-            backfill.send(PartitionsTaken(core.store.shared.host, taken))
+            backfill.send(PartitionsTaken(core.store.shared.host, pack(taken)))
             self._release_role()
             core.out.append(TableChanged(core.table))
 
-        steps = core.ownership.finish_arrival(
-            histories, backfill.merge.gaps, unfinished=unfinished
-        )
+        steps = core.ownership.finish_arrival(histories, gaps, unfinished=unfinished)
         core.run(steps, done, self._retry_later)
 
     # --- keys that a request needs -----------------------------------------------

@@ -28,6 +28,7 @@ from meshcache.wire.messages import GetTableEpoch, PartitionsGiven
 from meshcache.wire.recovery import HistoryGap, PartitionsReleased
 
 __all__ = [
+    "FinishedMerge",
     "Merge",
     "Release",
     "can_merge",
@@ -84,6 +85,25 @@ class Release(NamedTuple):
         }
         gaps = tuple(gap for gap in answer.gaps if gap.version < limit)
         return cls(histories, gaps, version)
+
+
+class FinishedMerge(NamedTuple):
+    """A release that has been merged completely, and when that ended.
+
+    A second claim can cross the confirmation that makes the sender drop its entries.
+    Merging its reply would discard the written keys again, with no copy to restore.
+    """
+
+    histories: dict[int, WriteHistory]
+    gaps: frozenset[HistoryGap]
+    finished_at: float
+
+    def find_repeated(self, release: Release) -> set[int]:
+        """Return the partitions of *release* whose writes are all merged already."""
+        known = {(gap.version, gap.store) for gap in self.gaps if gap.missed}
+        if any(g.missed and (g.version, g.store) not in known for g in release.gaps):
+            return set()
+        return {p for p, h in release.histories.items() if self.histories.get(p) == h}
 
 
 def encode_release(
