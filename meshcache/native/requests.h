@@ -253,23 +253,22 @@ request_split(const char *start, size_t size, string *to, uint16_t count)
 
 /* Store a value, or what a lease has brought, and say so; 0 if that is for Python. */
 static int
-reply_stored(reply *to, const shelf *from, const char *start, request *of, const lease *by)
+reply_stored(reply *to, const shelf *from, request *of, const lease *by)
 {
     of->hashed = key_hash(of->key, of->length);
     segment *in = segment_of(from->segments, of->hashed);
     const uint64_t *generation = in->entries.generations + (of->hashed >> PARTITION_SHIFT);
     const uint64_t *shared = in->entries.shared;
     uint64_t before = load(generation);
-    if (!of->length || of->length > KEY_MOST || (long long)of->valued > from->most_value ||
-        !reply_begin(to, start, 1))
+    if (!of->length || of->length > KEY_MOST || (long long)of->valued > from->most_value)
         return 0;
     char *item = reply_room(to, ANSWER_ITEM);
     if (!item || !quiet_store(in, of, by))
         return 0;
     uint64_t after = load(generation);
     reply_item(item, STATUS_HIT, 0, 0, by ? 0 : after, by ? INFINITY : 0.0);
-    to->tells = (after != before || load(shared + SHARED_COPIER)) &&
-                load(shared + SHARED_WATCHED);
+    to->tells |= (after != before || load(shared + SHARED_COPIER)) &&
+                 load(shared + SHARED_WATCHED);
     return 1;
 }
 
@@ -288,29 +287,56 @@ reply_fill(reply *to, const shelf *from, const char *start, size_t size, double 
                     .valued = of[2].size,
                     .now = now,
                     .expires = now + seconds};
-    return 0 <= by.row && by.row < ROWS && seconds > 0 &&
-           reply_stored(to, from, start, &load, &by);
+    return 0 <= by.row && by.row < ROWS && seconds > 0 && reply_begin(to, start, 1) &&
+           reply_stored(to, from, &load, &by);
 }
 
+/* Parse the unconditional set at *AT and move past it; 0 if anything else is there. */
+static int
+request_parse_set(const char **at, const char *end, double now, request *set)
+{
+    if (end - *at < REQUEST_LENGTH + CHANGE_HEAD)
+        return 0;
+    const char *change = *at + REQUEST_LENGTH;
+    size_t size = GET(uint32_t, *at), length = GET(uint16_t, change + 24);
+    int64_t ttl = GET(int64_t, change);
+    if (size > (size_t)(end - change) || size < CHANGE_HEAD + length || !length || !ttl ||
+        GET(uint64_t, change + 16) != ANYTHING)
+        return 0;
+    const uint8_t *key = (const uint8_t *)change + CHANGE_HEAD;
+    *set = (request){.key = key,
+                     .length = length,
+                     .value = key + length,
+                     .valued = size - CHANGE_HEAD - length,
+                     .now = now,
+                     .expires = ttl < 0 ? INFINITY : now + (double)ttl / 1000};
+    *at = change + size;
+    return 1;
+}
+
+/* Execute a batch of unconditional sets; 0 if none was executed. The reply ends before
+ * the first set that needs Python, and the caller sends the rest again. */
 static int
 reply_write(reply *to, const shelf *from, const char *start, size_t size, double now)
 {
-    string of[2];
-    if (!request_split(start, size, of, 2) || of[0].size != 1 || *of[0].at != VERB_SET ||
-        of[1].size < CHANGE_HEAD)
+    const char *verb = start + REQUEST_HEAD + REQUEST_LENGTH, *end = start + size;
+    if (size <= REQUEST_HEAD + REQUEST_LENGTH || GET(uint32_t, start + REQUEST_HEAD) != 1 ||
+        *verb != VERB_SET)
         return 0;
-    int64_t ttl = GET(int64_t, of[1].at);
-    uint64_t when = GET(uint64_t, of[1].at + 16);
-    size_t length = GET(uint16_t, of[1].at + 24), rest = of[1].size - CHANGE_HEAD;
-    const uint8_t *key = (const uint8_t *)of[1].at + CHANGE_HEAD;
-    request value = {.key = key,
-                     .length = length,
-                     .value = key + length,
-                     .valued = rest - length,
-                     .now = now,
-                     .expires = ttl < 0 ? INFINITY : now + (double)ttl / 1000};
-    return ttl && when == ANYTHING && length <= rest &&
-           reply_stored(to, from, start, &value, NULL);
+    int count = GET(uint16_t, start + 2) - 1, stored = 0;
+    const char *at = verb + 1;
+    request set;
+    for (int each = 0; each < count; each++)
+        if (!request_parse_set(&at, end, now, &set))
+            return 0;
+    if (at != end || !reply_begin(to, start, 0))
+        return 0;
+    at = verb + 1;
+    while (request_parse_set(&at, end, now, &set) && reply_stored(to, from, &set, NULL))
+        stored++;
+    to->used = REQUEST_HEAD + (size_t)stored * ANSWER_ITEM;
+    PUT(uint16_t, to->start + 2, (uint16_t)stored);
+    return stored > 0;
 }
 
 /* Answer what came by a ROUTE, if that can be done without Python. */

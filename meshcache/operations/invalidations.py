@@ -55,6 +55,8 @@ def record_writes(
     results: Sequence[WriteResult | Unreached],
 ) -> Steps[None]:
     """Queue a delete for each unconfirmed set or delete, and update the backups."""
+    if not runtime.config.replicas and Unreached not in map(type, results):
+        return
     outbox, failed, removed, stalled = runtime.recovery.outbox, [], [], []
     for item, result in zip(items, results, strict=True):
         if isinstance(result, WriteResult):

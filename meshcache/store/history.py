@@ -28,6 +28,7 @@ __all__ = [
     "digest_of",
     "digests_between",
     "pack_digests",
+    "pack_hash",
     "unpack_hashes",
     "written_bits",
 ]
@@ -70,6 +71,11 @@ def pack_digests(digests: bytes | None) -> int:
         if digests
         else 0
     )
+
+
+def pack_hash(hashed: int) -> int:
+    """Return what `pack_digests` returns for the digest of one key."""
+    return _STEP | hashed >> 24 & 0xFF
 
 
 def unpack_hashes(partition: int, word: int) -> list[int]:

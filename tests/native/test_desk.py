@@ -254,6 +254,29 @@ def test_who_waits_is_woken_by_python(office, store, port):
     assert not store.has_load_ended(decode_lease(lent), key_hash(MISSING))
 
 
+def put_many(office, values):
+    changes = (encode_change(Item(key, value, -1)) for key, value in values.items())
+    reply = office.ask(encode_request(WRITE, 9, EPOCH, [bytes((Verb.SET,)), *changes]))
+    return reply and [item[0] for item in decode_reply(reply).items]
+
+
+def test_a_batch_of_sets_is_stored(office, store):
+    values = {key: b"new" + key for key in KEYS}
+
+    assert [HIT] * len(KEYS) == put_many(office, values)
+    assert values == {key: held(store, key) for key in KEYS}
+
+
+def test_the_reply_to_a_batch_ends_before_a_set_that_needs_python(office, store):
+    begin(store, OTHER)
+    begin(store, OTHER)  # A waiter, which only Python can wake.
+    before = held(store, STORED)
+
+    assert [HIT] == put_many(office, {MISSING: b"a", OTHER: b"b", STORED: b"c"})
+    assert [b"a", None, before] == [held(store, k) for k in (MISSING, OTHER, STORED)]
+    assert put_many(office, {OTHER: b"b", STORED: b"c"}) is None
+
+
 def test_a_load_is_not_stored_after_a_write(office, store):
     ((_, lent),) = take(office, MISSING)
     assert put(office)
@@ -307,7 +330,8 @@ def test_garbage_is_left_to_python(office, store):
         (WRITE, (b"\2", whole)),
         (WRITE, (b"\0", whole[:-1])),
         (WRITE, (b"\0", whole[:9])),
-        (WRITE, (b"\0", whole, whole)),
+        (WRITE, (b"\0", whole, whole[:9])),
+        (WRITE, (b"\0", whole, encode_change(Item(OTHER, b"", 0)))),
     ):
         frame = encode_request(kind, 1, EPOCH, strings)
         refused += [office.ask(frame), office.ask(frame[:-1]), office.ask(frame + b"1")]

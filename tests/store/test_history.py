@@ -14,7 +14,14 @@ from meshcache.engine.partitions.publisher import (
 )
 from meshcache.hashing import PARTITION_SHIFT
 from meshcache.host.stores import open_private_store
-from meshcache.store.history import DEPTH, History, unpack_hashes
+from meshcache.store.history import (
+    DEPTH,
+    History,
+    digest_of,
+    pack_digests,
+    pack_hash,
+    unpack_hashes,
+)
 from meshcache.store.near import Near
 from tests.host.test_stores import done, held, opened
 from tests.store.conftest import KINDS, OneShelf
@@ -135,3 +142,8 @@ def test_invalidations_name_their_keys_unless_too_many_were_written(store):
         for _, message in readers.collect_invalidations()
     ]
     assert [(4, MAX_MESSAGE_PARTITIONS), (5, 1)] == sent
+
+
+@pytest.mark.parametrize("hashed", [0, 0x1234_5678_9ABC_DEF0, 2**64 - 1])
+def test_one_hash_is_packed_like_its_digest(hashed):
+    assert pack_digests(bytes([digest_of(hashed)])) == pack_hash(hashed)

@@ -28,9 +28,9 @@ from meshcache.engine.partitions.peers import Peer
 from meshcache.engine.requests.calls import Answer, Calls
 from meshcache.engine.requests.gather import Gather
 from meshcache.engine.requests.subscriptions import Subscriptions
-from meshcache.hashing import partition_of
+from meshcache.hashing import PARTITION_SHIFT, partition_of
 from meshcache.model import NodeId
-from meshcache.store.history import digest_of, pack_digests, unpack_hashes
+from meshcache.store.history import pack_hash, unpack_hashes
 from meshcache.store.layout import LEAVING_BIT
 from meshcache.wire.messages import (
     Follow,
@@ -345,8 +345,8 @@ class Upstreams:
         The writer has invalidated that key already, so its invalidation is skipped.
         Until that arrives, other keys of the partition may have changed unnoticed.
         """
-        partition, key = partition_of(hashed), bytes([digest_of(hashed)])
-        self._own_writes[partition] = generation, pack_digests(key)
+        partition = hashed >> PARTITION_SHIFT
+        self._own_writes[partition] = generation, pack_hash(hashed)
         if self.owner_generations[partition] != generation:
             self.owner_generations[partition] = 0
 
