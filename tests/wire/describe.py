@@ -42,50 +42,57 @@ _INTRODUCTION: Final = f"""\
 
 <!-- Made by `python -m tests.wire.describe > docs/reference/wire.md`. -->
 
-Everything that two nodes say to each other is a frame over ZeroMQ, and a frame is one
-message in one part. This is protocol {PROTOCOL}.
+This page describes protocol {PROTOCOL}. Nodes exchange *messages* over ZeroMQ, one in
+each single-part frame.
 
 A node's id announces its *revision* of the protocol: byte 6 is 0x80 plus the revision,
 and any other value means revision 0. Kinds from 70 on are not sent to revision 0.
 
-Requests that a host's store can answer are no messages: `wire/requests.py` has their
-layout. They go over plain TCP, each after its length (4 bytes, little-endian), and
-within TLS where the cluster has a key.
+Reads, writes and loads are *requests*, whose layout is in `wire/requests.py`. They use
+plain TCP, or TLS if the cluster has a key. Each follows its length (4 bytes,
+little-endian).
 
 Frames for a worker whose port is blocked go through its host's fixed port, in the
 envelope of `wire/relay.py` (revision 1).
 
 ## Frames
 
-| bytes | what |
+| bytes | content |
 |---|---|
 | {len(MAGIC)} | `{MAGIC.decode()}` |
-| 1 | the newest protocol the sender understands, here {PROTOCOL} |
+| 1 | the newest protocol that the sender supports, here {PROTOCOL} |
 | 1 | the oldest, here {PROTOCOL_OLDEST} |
 | 1 | the length of the label, at most {MAX_LABEL} |
-| as many | the label: the cluster's name, in UTF-8 |
+| that length | the label: the cluster's name, in UTF-8 |
 | 1 | the kind of the message |
 | the rest | its fields, in order, as one msgpack array |
 
-Two nodes talk when their protocol ranges meet and their labels are equal. A frame that
-does not fit is dropped, and counted under one of these reasons:
+Two nodes communicate if their protocol ranges overlap and their labels are equal. An
+invalid frame is dropped, and counted under one of these reasons:
 
-| reason | what did not fit |
+| reason | problem |
 |---|---|
-| `magic` | it is no frame of meshcache, or ends within its header |
+| `magic` | it is not a meshcache frame, or its header is truncated |
 | `cluster` | its label names another cluster |
-| `protocol` | the protocol ranges do not meet |
-| `kind` | there is no such message |
-| `body` | its rest is not msgpack, or holds what no message holds |
-| `field` | a field has another type, or is out of its bounds |
+| `protocol` | the protocol ranges do not overlap |
+| `kind` | the message kind is unknown |
+| `body` | its body is not msgpack, or uses an unsupported type |
+| `field` | a field has the wrong type, or is out of bounds |
 
-A node that drops a frame for `cluster` or `protocol` answers with a `WrongCluster`, so
-that the sender's log says the same. To a sender of another cluster its label is empty:
-strangers are not told the cluster's name.
+A node that drops a frame for `cluster` or `protocol` replies with `WrongCluster`, so
+that the sender logs the reason too. The label is empty in a reply to another cluster.
 
-In msgpack a record, as each message is, is an array of its fields; an enum is its
-number; text is UTF-8. Lengths count bytes, the characters of a text, or the items of a
-list. Maps, floats and extensions are not used.
+## Field types
+
+| notation | msgpack encoding |
+|---|---|
+| u8, u32, u64, i64 | an unsigned or signed integer of that many bits |
+| int(a..b) | an integer from a to b |
+| bytes(a..b), text(a..b) | a to b bytes, or characters in UTF-8 |
+| T(a..b items) | an array of a to b items of type T |
+| a record or an enum | an array of its fields, or its number |
+
+Maps, floats and extensions are not used.
 """
 
 _RECORDS: Final = (
@@ -107,16 +114,21 @@ _ENUMS: Final[tuple[type[IntEnum], ...]] = (
     Scope,
     Delivery,
 )
-_NAMES: Final[dict[Any, str]] = {int: "integer", bytes: "bytes", str: "text"}
+_INTEGERS: Final = {
+    Bound(0, 2**8 - 1): "u8",
+    Bound(0, 2**32 - 1): "u32",
+    Bound(0, 2**64 - 1): "u64",
+    Bound(-(2**63), 2**63 - 1): "i64",
+}
 
 
 def page() -> str:
     """Return the whole page, in Markdown."""
     theory = cleandoc(messages.__doc__ or "").partition("\n\n")[2]
-    parts = [_INTRODUCTION, "## Who says what\n", f"{theory}\n"]
+    parts = [_INTRODUCTION, "## Message flows\n", f"{theory}\n"]
     for title, kinds in (("Control", CONTROL), ("Data", DATA)):
         parts += [f"## {title} messages\n", *_messages(kinds)]
-    parts += ["## Between strangers\n", *_messages({WRONG_CLUSTER: WrongCluster})]
+    parts += ["## Between clusters\n", *_messages({WRONG_CLUSTER: WrongCluster})]
     parts += ["## Records\n"]
     for record in _RECORDS:
         parts += [f"### {record.__name__}\n", *_record(record)]
@@ -131,51 +143,33 @@ def _messages(kinds: dict[int, type[Any]]) -> Iterator[str]:
 
 def _record(record: type[Any]) -> Iterator[str]:
     yield f"{cleandoc(record.__doc__ or '')}\n"
-    fields = hints(record)
-    if not fields:
-        yield "It has no fields.\n"
-        return
-    yield "| field | type | bounds |"
-    yield "|---|---|---|"
-    for name, hint in fields.items():
-        kind, bounds = _type(hint)
-        yield f"| `{name}` | {kind} | {bounds} |"
-    yield ""
+    fields = [f"`{name}` {_format_type(hint)}" for name, hint in hints(record).items()]
+    yield f"Fields: {', '.join(fields) or 'none'}.\n"
 
 
-def _type(hint: Any) -> tuple[str, str]:
-    """Return what a field is called, and between what it must lie."""
+def _format_type(hint: Any) -> str:
+    """Return a field's type and bounds, in the notation of the introduction."""
     if get_origin(hint) is not Annotated:
-        if hint is bool:
-            return "boolean", "true or false"
-        return f"`{hint.__name__}`", "see below"
+        return hint.__name__
     inner, bound = get_args(hint)[:2]
+    limits = "..".join(dict.fromkeys(map(_format_number, bound)))
     if get_origin(inner) is tuple:
-        item, bounds = _type(get_args(inner)[0])
-        of = "" if bounds == "see below" else f" of {bounds}"
-        return f"list of {item}{of}", f"{_length(bound)} items"
-    if inner is int:
-        return _NAMES[int], f"{_number(bound.low)} to {_number(bound.high)}"
-    unit = "bytes" if inner is bytes else "characters"
-    return _NAMES[inner], f"{_length(bound)} {unit}"
-
-
-def _length(bound: Bound) -> str:
-    if bound.low == bound.high:
-        return f"{bound.low:,}"
-    return f"{bound.low:,} to {bound.high:,}"
+        return f"{_format_type(get_args(inner)[0])}({limits} items)"
+    if inner is int and bound in _INTEGERS:
+        return _INTEGERS[bound]
+    return f"{'text' if inner is str else inner.__name__}({limits})"
 
 
 _READABLE: Final = 100_000
 
 
-def _number(value: int) -> str:
-    """Return *value* as people read it: the large ones by their power of two."""
+def _format_number(value: int) -> str:
+    """Return *value* in digits, or as a power of two if it is large."""
     if abs(value) <= _READABLE:
-        return f"{value:,}"
+        return str(value)
     sign, size = "-" if value < 0 else "", abs(value)
     if size & (size + 1) == 0:
-        return f"{sign}2^{size.bit_length()} - 1"
+        return f"{sign}2^{size.bit_length()}-1"
     assert size & (size - 1) == 0
     return f"{sign}2^{size.bit_length() - 1}"
 
@@ -185,11 +179,7 @@ def _enums() -> Iterator[str]:
     for enum in _ENUMS:
         yield f"### {enum.__name__}\n"
         yield f"{cleandoc(enum.__doc__ or '')}\n"
-        yield "| number | name |"
-        yield "|---|---|"
-        for member in enum:
-            yield f"| {member.value} | {member.name} |"
-        yield ""
+        yield f"Values: {', '.join(f'{m.value} `{m.name}`' for m in enum)}.\n"
 
 
 if __name__ == "__main__":

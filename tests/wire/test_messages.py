@@ -51,9 +51,7 @@ def test_the_page_has_each_message_with_its_kind_its_fields_and_its_sentence(
     section = after.partition("\n### ")[0]
 
     assert message.__doc__.splitlines()[0] in section
-    assert list(hints(message)) == [
-        row.split("`")[1] for row in section.splitlines() if row.startswith("| `")
-    ]
+    assert list(hints(message)) == section.partition("\nFields: ")[2].split("`")[1::2]
 
 
 @pytest.mark.slow
