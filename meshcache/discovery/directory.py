@@ -178,7 +178,9 @@ class Directory:
             if self._write(temporary, content):
                 break
         else:
-            raise BlockingIOError(f"{self.path}: a new file is locked by others")
+            raise BlockingIOError(
+                f"cannot register in {self.path}: another process locks each new file"
+            )
         try:
             temporary.rename(self.path / _file_name(record))
         except OSError:

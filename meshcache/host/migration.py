@@ -139,7 +139,7 @@ def _convert_segment(path: Path) -> mmap:
     for ring, skipped in ((MAIN, layout.small_bytes), (SMALL, 0)):
         start, size = layout.tagged_at + skipped, words[ring + Ring.ROOM]
         if not reserve(start + size, start + size + shift):
-            raise OSError("not enough shared memory")
+            raise OSError("not enough shared memory to convert the store's segments")
         memory.move(start + shift, start, size)
     uses = slice(layout.uses_at, layout.tagged_at)
     memory[uses] = memory[uses].translate(_USES)

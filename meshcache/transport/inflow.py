@@ -243,7 +243,7 @@ def _borrow_socket(descriptor: int, ports: Collection[int]) -> Iterator[_socket.
         if not inet or not (
             connection.getsockname()[1] in ports or connection.getpeername()[1] in ports
         ):
-            raise OSError(errno.EBADF, "another file")
+            raise OSError(errno.EBADF, "the descriptor is no longer a peer connection")
         yield connection
     finally:
         connection.detach()

@@ -273,7 +273,9 @@ class FrameCodec:
             RecursionError,
             msgpack.UnpackException,
         ) as error:
-            raise RemoteProtocolError("body", f"not msgpack: {error}") from error
+            raise RemoteProtocolError(
+                "body", f"the frame's body is not valid msgpack: {error}"
+            ) from error
         try:
             return cast("Message", check(body))
         except ValueError as error:

@@ -273,7 +273,7 @@ def decode_terms(string: bytes) -> Terms:
     """Decode the terms of a lease; raise struct.error or ValueError if malformed."""
     caller, seconds = _TERMS.unpack_from(string)
     if not 0 <= seconds <= MAX_SECONDS:
-        raise ValueError("a lease lasts at most a day")
+        raise ValueError("the requested lease must last from 0 seconds to one day")
     tags = tuple(tag for (tag,) in _WORD.iter_unpack(string[_TERMS.size :]))
     return Terms(caller, seconds, tags)
 
@@ -307,7 +307,7 @@ def decode_fill(string: bytes) -> tuple[Lease, float]:
     """Decode the output of `encode_fill`; raises as `decode_terms`."""
     *lease, seconds = _FILL.unpack(string)
     if not seconds >= 0:
-        raise ValueError("invalid TTL")
+        raise ValueError("the TTL of the loaded value is negative or not a number")
     return Lease(*lease), seconds
 
 
@@ -322,7 +322,7 @@ def decode_change(string: bytes) -> Change:
     ttl_ms, delta, when, length = _CHANGE.unpack_from(string)
     end = _CHANGE.size + length
     if not length or end > len(string):
-        raise ValueError("the write has no valid key")
+        raise ValueError("the key of the write request is empty or truncated")
     return Change(string[_CHANGE.size : end], string[end:], ttl_ms, delta, when)
 
 
@@ -334,7 +334,7 @@ def status_item(status: int, data: bytes = b"") -> Item:
 def check_key(key: bytes) -> bytes:
     """Return *key*, or raise ValueError if no store could hold it."""
     if not 0 < len(key) <= MAX_KEY_BYTES:
-        raise ValueError(f"a key of {len(key)} bytes is not valid")
+        raise ValueError(f"a key must have 1 to {MAX_KEY_BYTES} bytes, not {len(key)}")
     return key
 
 

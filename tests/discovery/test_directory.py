@@ -330,7 +330,7 @@ def test_registering_gives_up_in_the_end(make, place):
         path.write_text("")
     before = open_descriptors()
 
-    with pytest.raises(BlockingIOError, match="locked by others"):
+    with pytest.raises(BlockingIOError, match="another process locks"):
         make(2)
 
     assert before == open_descriptors()

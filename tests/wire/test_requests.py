@@ -134,13 +134,13 @@ def test_a_fill_comes_back_the_same(lease, seconds):
 
 @pytest.mark.parametrize("seconds", [math.nan, -1.0, math.inf])
 def test_a_lease_is_not_for_ever(seconds):
-    with pytest.raises(ValueError, match="a day"):
+    with pytest.raises(ValueError, match="to one day"):
         decode_terms(encode_terms(bytes(16), seconds, ()))
 
 
 @pytest.mark.parametrize("seconds", [math.nan, -1.0])
 def test_a_value_is_good_for_a_time_or_not_at_all(seconds):
-    with pytest.raises(ValueError, match="invalid TTL"):
+    with pytest.raises(ValueError, match="is negative"):
         decode_fill(encode_fill(Lease(1, 2, 3), seconds))
 
 
