@@ -171,7 +171,11 @@ class _Walk:
     def _describe_definition(self, value: Any) -> str:
         """Queue a function or class for a visit, and return a label for it."""
         if value is not self._inner and not self._is_project(self._module_of(value)):
-            return "" if inspection.find_wrapped(value) else _name_library_object(value)
+            return (
+                ""
+                if inspection.find_wrapped(value)
+                else inspection.name_library_object(value)
+            )
         if id(value) not in self._numbers:
             self._numbers[id(value)] = len(self._numbers), value
             visit = self._add_class if has_type(value, type) else self._add_function
@@ -214,7 +218,7 @@ class _Walk:
         self._add_variables(inspection.find_settings_variables(cls))
         members = dict(sorted(vars(cls).items()))
         members.pop("__annotate_func__", None)  # Python 3.14: it holds line numbers.
-        self._add_callables(filter(_is_code, members.values()))
+        self._add_callables(filter(inspection.is_code, members.values()))
 
         def add_attributes() -> None:
             # A metaclass, such as an ORM's, moves the fields out of the class.
@@ -222,7 +226,7 @@ class _Walk:
             per_process = self._is_per_process(module, owner, set())
             for name, value in members.items():
                 is_special = name.startswith("_") and name.endswith("_")
-                if is_special or _is_code(value):
+                if is_special or inspection.is_code(value):
                     continue
                 if per_process or hasattr(type(value), "__get__"):
                     is_exact = False
@@ -329,7 +333,7 @@ class _Walk:
             return
         elif value is UNKNOWN:
             self._add_missing(module, name)
-        elif _is_code(value) and not steps:
+        elif inspection.is_code(value) and not steps:
             self._add_global(module, name, steps, value)
         else:
             visit = partial(self._add_global, module, name, steps, value)
@@ -345,7 +349,7 @@ class _Walk:
     def _add_global(
         self, module: Module, name: str, steps: tuple[Step, ...], value: Any
     ) -> None:
-        if has_type(value, logging.Logger) or _is_cache_object(value):
+        if has_type(value, logging.Logger) or inspection.is_cache_object(value):
             return
         statements = [each for _, each in self._find_statements(module, name, set())]
         if any(statement.ignored for statement in statements):
@@ -420,7 +424,7 @@ class _Walk:
         if has_type(value, ModuleType):
             module = self._module(object.__getattribute__(value, "__dict__"))
             self._code_queue.append(partial(self._add_module, module))
-            return f"{module.name} {_read_version(module.name)}"
+            return f"{module.name} {inspection.read_version(module.name)}"
         if has_type(value, FunctionType, type):
             label = self._describe_definition(value)
             # A library may have made the function from arguments that it hides.
@@ -444,16 +448,22 @@ class _Walk:
         elif (fields := inspection.read_fields(value)) is not None:
             value = {k: v for k, v in fields.items() if k not in self._writes}
             self._is_exact &= len(value) == len(fields)
-        self._is_exact &= type(value) in {dict, *_SEQUENCES} or _is_code(value)
+        self._is_exact &= type(value) in {dict, *_SEQUENCES} or inspection.is_code(
+            value
+        )
         base: Any = next((b for b in (dict, *_SEQUENCES) if has_type(value, b)), None)
         if base is not None and base.__len__(value) > self._items_left:
             self._is_exact = False
             return []
         if base is dict:
-            keys = sorted(dict.keys(value), key=_sort_key)
+            keys = sorted(dict.keys(value), key=inspection.make_sort_key)
             return [f"{describe(k)}:{describe(dict.get(value, k))}" for k in keys]
         if base in {set, frozenset}:
-            return sorted(map(describe, sorted(base.__iter__(value), key=_sort_key)))
+            return sorted(
+                map(
+                    describe, sorted(base.__iter__(value), key=inspection.make_sort_key)
+                )
+            )
         if base is not None:
             return list(map(describe, list(base.__iter__(value))))
         return self._describe_object(value, depth)
@@ -498,7 +508,9 @@ class _Walk:
                 if type(value) is FunctionType:
                     if _reads_process_identity(summarize_code(value.__code__)):
                         return True
-                elif not _is_code(value) and self._is_per_process(home, used, seen):
+                elif not inspection.is_code(value) and self._is_per_process(
+                    home, used, seen
+                ):
                     return True
         return False
 
@@ -571,34 +583,3 @@ def _check_unchanged(file: str, module: str) -> None:
 def _reads_process_identity(summary: CodeSummary) -> bool:
     named = summary.names & _PER_PROCESS or summary.strings & _HOST_VARIABLES
     return bool(named) or Reference("id") in summary.references
-
-
-def _is_code(value: object) -> bool:
-    return has_type(value, FunctionType, type) or bool(inspection.find_wrapped(value))
-
-
-def _is_cache_object(value: object) -> bool:
-    """Return whether *value* is a cache or a node, whose settings affect no result."""
-    return str(type(value).__module__).startswith("meshcache.") and not _is_code(value)
-
-
-def _sort_key(value: Any) -> str:
-    if has_type(value, FunctionType, type):
-        return str(value.__qualname__)
-    if has_type(value, Enum):
-        return f"{type(value).__qualname__}.{value._name_}"
-    if type(value) is tuple:
-        return ",".join(map(_sort_key, value))
-    return inspection.describe_scalar(value) or type(value).__qualname__
-
-
-def _name_library_object(value: Any) -> str:
-    module = str(value.__module__)
-    return f"{module}:{value.__qualname__} {_read_version(module)}"
-
-
-def _read_version(module: str) -> str:
-    """Return a library's `__version__`; meshcache's own does not affect results."""
-    package = module.partition(".")[0]
-    version = getattr(sys.modules.get(package), "__dict__", {}).get("__version__")
-    return version if type(version) is str and package != "meshcache" else ""

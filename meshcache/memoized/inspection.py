@@ -11,6 +11,7 @@ import re
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
+from enum import Enum
 from functools import partial
 from inspect import getattr_static
 from pathlib import PurePath
@@ -27,11 +28,16 @@ __all__ = [
     "find_wrapped",
     "has_base",
     "has_type",
+    "is_cache_object",
+    "is_code",
+    "make_sort_key",
+    "name_library_object",
     "read_annotations",
     "read_attribute",
     "read_attributes",
     "read_django_setting",
     "read_fields",
+    "read_version",
 ]
 
 UNKNOWN: Final = object()
@@ -143,3 +149,37 @@ def find_settings_variables(cls: Any) -> Iterator[str]:
         prefix = cls.model_config.get("env_prefix", "")
         names = {f"{prefix}{name}".lower() for name in fields}
         yield from (key for key in os.environ if key.lower().split("__")[0] in names)
+
+
+def is_code(value: object) -> bool:
+    """Return whether *value* is a function or a class, or wraps one."""
+    return has_type(value, FunctionType, type) or bool(find_wrapped(value))
+
+
+def is_cache_object(value: object) -> bool:
+    """Return whether *value* is a cache or a node, whose settings affect no result."""
+    return str(type(value).__module__).startswith("meshcache.") and not is_code(value)
+
+
+def make_sort_key(value: Any) -> str:
+    """Return text that orders values alike in every process."""
+    if has_type(value, FunctionType, type):
+        return str(value.__qualname__)
+    if has_type(value, Enum):
+        return f"{type(value).__qualname__}.{value._name_}"
+    if type(value) is tuple:
+        return ",".join(map(make_sort_key, value))
+    return describe_scalar(value) or type(value).__qualname__
+
+
+def name_library_object(value: Any) -> str:
+    """Return the qualified name of a library's object, with the library's version."""
+    module = str(value.__module__)
+    return f"{module}:{value.__qualname__} {read_version(module)}"
+
+
+def read_version(module: str) -> str:
+    """Return a library's `__version__`; meshcache's own does not affect results."""
+    package = module.partition(".")[0]
+    version = getattr(sys.modules.get(package), "__dict__", {}).get("__version__")
+    return version if type(version) is str and package != "meshcache" else ""
