@@ -68,8 +68,12 @@ class Host:
         return self.ask(FILL, encode_fill(decode_lease(leased), seconds), KEY, value)
 
     def write(self, verb, *items):
-        asked = self.ask(WRITE, bytes((verb,)), *map(encode_change, items))
-        return [(Status(status), number) for status, number, *_ in asked]
+        results = []
+        while rest := items[len(results) :]:  # A reply may end before the last item.
+            reply = self.ask(WRITE, bytes((verb,)), *map(encode_change, rest))
+            assert reply
+            results += [(Status(status), number) for status, number, *_ in reply]
+        return results
 
     def read(self, key=KEY):
         (item,) = self.ask(READ, key)
