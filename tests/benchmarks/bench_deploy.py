@@ -6,7 +6,7 @@
 Hosts are network namespaces with two workers each; that needs root and iproute2. Each
 worker reads 150 keys a second, at random, from when its host is ready until it ends.
 
-**deploy**: three hosts hold 2,000 results of a memoized function. One ends in order,
+**deploy**: three hosts hold 2,000 results of a memoized function. One shuts down,
 and after a pause a new one starts, with an empty store; after another pause the next.
 Each replacement is followed by as long a time in which nothing happens (`calm`).
 
