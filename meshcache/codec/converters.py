@@ -228,7 +228,8 @@ def _make_model_converter(
         values = state["__dict__"]
         if extra := values.keys() - fields - cached:
             raise ValueError(
-                f"the attribute {min(extra)!r} is not a field and would be lost"
+                f"the attribute {min(extra)!r} is not a field and would be lost; "
+                "declare it as a field of the model"
             )
         given = state["__pydantic_fields_set__"]
         return [

@@ -106,7 +106,7 @@ def read_backups(runtime: Runtime, keys: Keys) -> Steps[list[ReadResult | None]]
 
 
 def make_stamp(runtime: Runtime, hashed: int) -> Stamp:
-    """Return the stamp for a remote key that is about to be requested."""
+    """Record a remote key's state before a request, to detect writes during it."""
     partition = hashed >> PARTITION_SHIFT
     if not runtime.upstreams.owner_generations[partition]:
         # Other processes may hold near entries that are older than the reply.

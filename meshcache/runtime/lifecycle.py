@@ -373,7 +373,7 @@ class Lifecycle:
         return attached
 
     def count_anew(self, regions: Iterable[Attached]) -> None:
-        """Exclude from `stats` the counts that *regions* made on other nodes."""
+        """Leave out of `stats` the counts that these caches had on earlier nodes."""
         with self._lock:
             for region in regions:
                 self._ledger.track(region.name, region.counters)

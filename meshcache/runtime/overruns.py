@@ -28,7 +28,7 @@ class Overruns:
         return self._factors.get(hashed, 1)
 
     def record_cancellation(self, hashed: int, factor: int) -> None:
-        """Note that *factor* timeouts were not enough."""
+        """Double the time limit of a key whose load took over *factor* timeouts."""
         if len(self._factors) >= MAX_KEYS:
             self._factors.clear()
         self._factors[hashed] = min(2 * factor, MAX_FACTOR)

@@ -58,7 +58,7 @@ class State(IntEnum):
 
 
 class Event(IntEnum):
-    """A cause of a state transition."""
+    """An event that changes a partition's state on this host."""
 
     OPEN = 0
     """This host becomes the owner, and no other host has its entries."""

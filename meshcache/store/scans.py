@@ -130,7 +130,7 @@ def _scrub_slot(entries: Entries, slot: int) -> bool:
 
 
 def sweep(entries: Entries, first: int) -> int:
-    """Remove entries of closed partitions, and return the slot to continue at."""
+    """Remove entries of partitions that left this host; return the next slot."""
     end, floors = min(first + _SCAN_SLOTS, entries.layout.slots), entries.shared.floors
     for checked, slot in enumerate(compress(count(first), entries.offsets[first:end])):
         if checked == SCAN_ENTRIES:

@@ -62,7 +62,7 @@ class Sketch:
         return self._words[_MOVES]
 
     def covers(self, version: int, tags: Iterable[int]) -> bool:
-        """Return whether one of *tags* may be marked at *version* or above."""
+        """Return whether one of *tags* may have been invalidated since *version*."""
         return version < self._words[NEWEST] and any(
             self._may_cover(version, tag) for tag in tags
         )
@@ -143,7 +143,7 @@ class Tags(Sketch):
     def covers(
         self, version: int, tags: Iterable[int], horizon: int = State.FORGOTTEN
     ) -> bool:
-        """Return whether one of *tags* may be marked at *version* or above.
+        """Return whether one of *tags* may have been invalidated since *version*.
 
         Below the version in the state word *horizon*, the sketch alone decides. Pass
         `State.UNSCRUBBED` for an entry that is in the index and not retired.

@@ -52,7 +52,7 @@ class Departures:
         self._source = StreamSource(core)
 
     def serve(self, route: Route, request: DepartureRequest) -> None:
-        """Handle a request of a new owner."""
+        """Answer a host that is taking over some of this host's partitions."""
         core = self._core
         match request:
             case OpenStream():

@@ -67,7 +67,7 @@ class Log:
 
     @property
     def head(self) -> int:
-        """The position of the next record."""
+        """The position in the log at which the next record will be appended."""
         return self._words[_HEAD]
 
     @property
