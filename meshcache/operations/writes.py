@@ -204,7 +204,7 @@ def invalidate_tags(
     """
     # A collection would otherwise be hashed as its text, which no entry has as a tag.
     groups = (
-        [tag] if isinstance(tag, str) or not isinstance(tag, Iterable) else tag
+        [tag] if isinstance(tag, str | bytes) or not isinstance(tag, Iterable) else tag
         for tag in tags
     )
     names = list(dict.fromkeys(name for group in groups for name in group))
