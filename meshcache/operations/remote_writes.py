@@ -32,7 +32,7 @@ from meshcache.store.store import Stuck
 from meshcache.transport.streams import PeerRequest
 from meshcache.wire import requests
 from meshcache.wire.messages import Item, Status, Verb, When
-from meshcache.wire.requests import WRITE
+from meshcache.wire.requests import WRITE, WRITE_WAIT
 
 __all__ = ["BLOCKED", "write_remote"]
 
@@ -99,6 +99,10 @@ class _Write(RemoteCall[WriteResult | Unreached]):
     def accept(
         self, part: PeerRequest, indexes: list[int], items: Sequence[requests.Item]
     ) -> Iterable[IndexedItem]:
+        if len(items) < len(indexes) and self._is_retrying:
+            # The owner keeps meeting taken locks. Let it wait for them, instead of
+            # receiving the rest of the batch after each one.
+            self.kind = WRITE_WAIT
         keys, results, record_write = (
             self.keys,
             self.results,
