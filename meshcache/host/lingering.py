@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from meshcache.config.runtime_dir import is_secure
 from meshcache.host.memory import read_boot_id
-from meshcache.store.layout import LAYOUT, PAGE, Shared
+from meshcache.store.layout import LAYOUT, PAGE, RELEASED_LAYOUT, Shared
 
 __all__ = ["LingeringStore", "find_lingering"]
 
@@ -27,7 +27,7 @@ def find_lingering(path: Path) -> LingeringStore | None:
 
     The store may still be in use. One of the previous layout counts, as it is migrated.
     """
-    for layout in (LAYOUT, LAYOUT - 1):
+    for layout in (LAYOUT, RELEASED_LAYOUT):
         folder = path.with_name(f"{path.name}.{layout}")
         with suppress(OSError, TypeError, IndexError):
             if not is_secure(folder):

@@ -1,8 +1,9 @@
 """Convert a lingering store of layout 7 to the current layout.
 
-Records, offsets and fingerprints have the same format in both. So each segment file is
-moved to the new directory and its rings are shifted to make space for the new tables.
-That keeps every entry of a full store and needs no second copy in memory.
+Records have the same format in both. So each segment file is moved to the new
+directory, its rings are shifted to make space for the new tables, and its index is
+rewritten. That keeps every entry of a full store and needs no second copy of them. The
+index keeps its sets, and cannot shrink.
 
 The old store becomes invalid before the first change, and the new one becomes valid
 after the last. A process that is killed in between leaves an empty cache.
@@ -12,7 +13,9 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 import time
+from array import array
 from collections.abc import Callable
 from mmap import mmap
 from pathlib import Path
@@ -30,9 +33,11 @@ from meshcache.host.files import (
 from meshcache.host.locks import SEGMENTS_AT
 from meshcache.host.memory import make_reserver, read_boot_id
 from meshcache.store import layout as at
+from meshcache.store.index import Index
 from meshcache.store.layout import MAGIC, MAIN, PAGE, SMALL, Layout, Ring, Words
 from meshcache.store.layout import Shared as Part
-from meshcache.store.policy import AGE_MAX, RANK_SHIFT, RANKS
+from meshcache.store.policy import RANK_SHIFT, RANKS
+from meshcache.store.record import pad
 from meshcache.store.segment import Segment
 from meshcache.store.shared import Shared
 from meshcache.store.tags import State
@@ -41,13 +46,16 @@ __all__ = ["migrate"]
 
 _OLD_MAGIC: Final = int.from_bytes(b"mcstore\5", "little")
 _OLD_SHARED_BYTES: Final = 619_008
-"""The old shared part is a prefix of the new one."""
+"""The old shared part is a prefix of the new one, followed by the sketch of tags."""
 _OLD_SEGMENTS: Final = 4
+_OLD_INDEX_AT: Final = 102_400
+_OLD_SLOT_BYTES: Final = 7
+"""The old index has three arrays: offsets, fingerprints and use bytes."""
 
-_USES: Final = bytes([0, *(rank << RANK_SHIFT | 1 for rank in range(RANKS))]).ljust(
-    256, bytes([AGE_MAX])
-)
-"""Maps old use bytes: 0 was free, 1 to 4 counted reads, and the rest were ghosts."""
+_RANK_BYTES: Final = bytes(rank << RANK_SHIFT - 8 for rank in range(RANKS))
+_HIGH_BYTES: Final = (b"\x20" + _RANK_BYTES).ljust(256, b"\x20")
+"""Maps an old use byte to the high byte of a use. 1 to 4 counted reads; the others were
+free slots and ghosts, which become very old ghosts."""
 
 _log = logging.getLogger("meshcache.store")
 
@@ -59,7 +67,7 @@ def migrate(path: Path, open_segment: Callable[[mmap, mmap], Segment]) -> bool:
         path: the new store's directory. The caller holds its gate.
         open_segment: returns a segment, given the shared memory and its own.
     """
-    old = path.with_suffix(".7")
+    old = path.with_suffix(f".{at.RELEASED_LAYOUT}")
     if not (old / "shared").exists() or not is_secure(old):
         return False
     try:
@@ -112,14 +120,18 @@ def _convert(
 
 def _convert_shared(before: bytes, path: Path) -> Shared:
     """Create the shared part, without its magic number."""
-    size = at.shared_bytes(memoryview(before).cast("Q")[Part.BYTES])
+    rows = at.count_tag_rows(memoryview(before).cast("Q")[Part.BYTES])
+    sketch = before[at.HISTORIES_AT :]
+    size = at.TAGS_AT + len(sketch) + 32 * rows
     memory = create(path, size, size)
-    memory[8 : len(before)] = before[8:]
+    memory[8 : at.HISTORIES_AT] = before[8 : at.HISTORIES_AT]
+    memory[at.TAGS_AT : at.TAGS_AT + len(sketch)] = sketch
+    header = memoryview(memory)[:PAGE].cast("Q")
+    header[Part.TAG_SLOTS], header[Part.TAG_ROWS] = len(sketch) // 8, rows
     shared = Shared(memory)
     written = shared.written.cast("B")
     written[:] = b"\xff" * len(written)
     shared.words[Part.SEGMENTS] = _OLD_SEGMENTS
-    shared.words[Part.TAG_ROWS] = (size - at.RECENT_TAGS_AT) // 32
     # Layout 7 has only the sketch of its tag invalidations. The scrub applies it.
     for word in (State.FORGOTTEN, State.UNSCRUBBED):
         shared.tags.state[word] = shared.words[Part.TAGGED]
@@ -127,26 +139,57 @@ def _convert_shared(before: bytes, path: Path) -> Shared:
 
 
 def _convert_segment(path: Path) -> mmap:
-    """Insert the tagged bits and the accounts between a segment's index and rings."""
-    words = memoryview(map_existing(path)[:PAGE]).cast("Q")
-    layout = Layout.of(words)
-    shift = layout.logs_at - layout.tagged_at
-    if words[Words.MAGIC] != _OLD_MAGIC or path.stat().st_size + shift != layout.total:
+    """Convert a segment's file in place, and return its memory."""
+    old = memoryview(map_existing(path)[:PAGE]).cast("Q")
+    sets, small, main = old[Words.SETS : Words.MAIN_BYTES + 1].tolist()
+    index_bytes = at.index_end(sets)
+    layout = Layout(sets, 0, at.ROWS, index_bytes + small, main)
+    old_logs_at = _OLD_INDEX_AT + _OLD_SLOT_BYTES * layout.slots
+    size = old_logs_at + small + main
+    if old[Words.MAGIC] != _OLD_MAGIC or path.stat().st_size != size:
         raise ValueError(f"segment {path.name} is damaged")
     os.truncate(path, layout.total)
     memory = map_existing(path)
-    reserve = make_reserver(memory, path)
-    for ring, skipped in ((MAIN, layout.small_bytes), (SMALL, 0)):
-        start, size = layout.tagged_at + skipped, words[ring + Ring.ROOM]
+    reserve, shift = make_reserver(memory, path), layout.total - size
+    for ring, skipped in ((MAIN, small), (SMALL, 0)):
+        start, size = old_logs_at + skipped, old[ring + Ring.ROOM]
         if not reserve(start + size, start + size + shift):
             raise OSError("not enough shared memory to convert the store's segments")
         memory.move(start + shift, start, size)
-    uses = slice(layout.uses_at, layout.tagged_at)
-    memory[uses] = memory[uses].translate(_USES)
-    # The scrub visits every slot, and moves each entry from garbage to its account.
-    tagged = b"\xff" * (layout.slots // 8)
-    memory[layout.tagged_at : layout.logs_at] = tagged.ljust(shift, b"\0")
     header = memoryview(memory)[:PAGE].cast("Q")
-    header[Words.GARBAGE] = words[MAIN + Ring.HEAD] - words[MAIN + Ring.TAIL]
+    header[Words.SMALL_BYTES], header[Words.INDEX_END] = layout.small_bytes, index_bytes
+    header[Words.USED_SETS], header[Words.LEVELS] = sets, 0
+    header[Words.LEASE_ROWS] = layout.lease_rows
+    _convert_index(memory, layout, memory[_OLD_INDEX_AT:old_logs_at])
+    _extend_small_ring(header, index_bytes)
+    memory[layout.logs_at : layout.index_at] = pad(index_bytes)
+    memory[at.ROWS_AT : layout.tagged_at] = bytes(layout.tagged_at - at.ROWS_AT)
+    # The scrub visits every slot, and moves each entry from garbage to its account.
+    tables = slice(layout.tagged_at, layout.logs_at)
+    tagged = b"\xff" * (layout.slots // 8)
+    memory[tables] = tagged.ljust(tables.stop - tables.start, b"\0")
+    header[Words.GARBAGE] = old[MAIN + Ring.HEAD] - old[MAIN + Ring.TAIL]
     header[Words.MAGIC] = MAGIC
     return memory
+
+
+def _convert_index(memory: mmap, layout: Layout, before: bytes) -> None:
+    """Write the slots, given the old index. Offsets now count the index as well."""
+    index, slots, old = Index(memory), layout.slots, memoryview(before)
+    shift = at.index_end(layout.sets) // at.UNIT
+    offsets = (offset and offset + shift for offset in old[: 4 * slots].cast("I"))
+    index.offsets[:] = array("I", offsets)
+    index.prints[:] = old[4 * slots : 6 * slots].cast("H")
+    uses = bytearray(2 * slots)
+    uses[sys.byteorder == "little" :: 2] = before[6 * slots :].translate(_HIGH_BYTES)
+    index.uses[:] = memoryview(uses).cast("H")
+
+
+def _extend_small_ring(header: memoryview[int], index_bytes: int) -> None:
+    """Adjust the small ring's words to a ring that begins with the index."""
+    head, tail, size, room = header[SMALL : SMALL + 4].tolist()
+    first = tail % size
+    last = first + head - tail
+    last += index_bytes if last > size else 0  # The log wraps around the index.
+    words = (word + index_bytes for word in (last, first, size, room))
+    header[SMALL : SMALL + 4] = array("Q", words)

@@ -20,13 +20,14 @@ from meshcache.host.locks import GATE, PROCESSES_AT, SEGMENTS_AT
 from meshcache.host.pressure import lift_caps
 from meshcache.host.stores import StoreHandle
 from meshcache.store.entries import Entries
+from meshcache.store.index import Index
 from meshcache.store.layout import (
     CLOSED,
     COPY,
     MAIN,
-    OFFSETS_AT,
     PAGE,
     SEGMENTS_MAX,
+    SET_BYTES,
     SMALL,
     Layout,
     Ring,
@@ -71,7 +72,10 @@ def resize_if_needed(handle: StoreHandle) -> None:
         handle.store.follow_resizes()
         if wanted != shared.words[Part.BYTES]:
             count = len(handle.store.segments)
-            layout = Layout.for_bytes(max(wanted, count * _SEGMENT_BYTES_MIN), count)
+            # Loads in progress still look at their rows, so the table cannot shrink.
+            rows = max(header[Words.LEASE_ROWS] for header in handle.store.headers)
+            size = max(wanted, count * _SEGMENT_BYTES_MIN)
+            layout = Layout.for_bytes(size, count, rows)
             for number in range(count):
                 _replace(handle, handle.path, number, layout)
             _log.info("resized the store to %d bytes: %s", wanted, handle.path)
@@ -92,8 +96,8 @@ def _replace(handle: StoreHandle, path: Path, number: int, layout: Layout) -> No
     store, fresh = handle.store, path / f"{number}.new"
     fresh.unlink(missing_ok=True)
     old = store.headers[number]
-    rooms = old[SMALL + Ring.ROOM] + old[MAIN + Ring.ROOM]
-    reserved = min(layout.total, layout.logs_at + rooms)
+    rooms = old[SMALL + Ring.ROOM] + old[MAIN + Ring.ROOM] - old[Words.INDEX_END]
+    reserved = min(layout.total, layout.tables_end + rooms)
     memory = create(fresh, layout.total, reserved)
     byte = old[Words.LOCK] + SEGMENTS_MAX
     byte = byte if byte < PROCESSES_AT else SEGMENTS_AT + number
@@ -105,7 +109,6 @@ def _replace(handle: StoreHandle, path: Path, number: int, layout: Layout) -> No
     write = handle.open(number, memory)[0].write
 
     before = handle.memory(number)
-    index = slice(OFFSETS_AT, Layout.of(old).prints_at)
 
     def move() -> None:
         # Reserve a range of versions for the copies, so that concurrent marks and later
@@ -121,7 +124,8 @@ def _replace(handle: StoreHandle, path: Path, number: int, layout: Layout) -> No
         for at in range(len(rows)):
             rows[at] = 0  # Callers that wait for a load ask again.
         # Readers of the old file must miss, as it receives no more writes.
-        before[index] = bytes(index.stop - index.start)
+        start, size = Layout.of(old).index_at, SET_BYTES * Index(before).count_sets()
+        before[start : start + size] = bytes(size)
         fresh.replace(path / str(number))
         old[Words.MOVED] = 1
 

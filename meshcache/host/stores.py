@@ -63,7 +63,6 @@ from meshcache.store.layout import (
     PAGE,
     PROCESSES,
     ROW_WORDS,
-    ROWS,
     ROWS_AT,
     SEGMENTS,
     SEGMENTS_MAX,
@@ -181,7 +180,7 @@ class StoreHandle:
         """Return the segment in *memory* as this process uses it."""
         whole = memoryview(memory)
         words = whole[:PAGE].cast("Q")
-        rows = whole[ROWS_AT : ROWS_AT + 8 * ROWS * ROW_WORDS].cast("Q")
+        rows = whole[ROWS_AT : Layout.of(words).lease_marks_at].cast("Q")
 
         def wake(row: int, threads: bool, ports: tuple[int, ...]) -> None:  # noqa: FBT001
             if threads:
@@ -497,7 +496,7 @@ def _create_files(path: Path, segments: int, max_bytes: int) -> None:
         (path / name).unlink(missing_ok=True)
     layout = Layout.for_bytes(max_bytes, segments)
     for number in range(segments):
-        memory = create(path / str(number), layout.total, layout.logs_at)
+        memory = create(path / str(number), layout.total, layout.tables_end)
         format_segment(memory, layout, reserved=False, lock=SEGMENTS_AT + number)
         words = memoryview(memory)[:PAGE].cast("Q")
         take = make_reserver(memory, path / str(number))

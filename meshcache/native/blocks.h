@@ -24,7 +24,7 @@ _Static_assert(sizeof(block_header) == 3 * sizeof(uint64_t), "the header has no 
 
 typedef struct {
     const entries *source;
-    const uint8_t *partitions, *uses;
+    const uint8_t *partitions, *ranks;
     Py_ssize_t partitions_size, max_bytes, max_value;
     double now;
     int flags, ring, rank, lost, failed;
@@ -97,7 +97,7 @@ block_add(block_writer *block, uint64_t offset)
         return 0;
     block_header header = {(uint8_t)block->flags, 0, (uint16_t)length, 0, entry.version, 0.0};
     if (live && entry.size <= (size_t)block->max_value) {
-        header.rank = slot < 0 ? 0 : source->uses[slot] >> RANK_SHIFT;
+        header.rank = slot < 0 ? 0 : source->index[slot].use >> RANK_SHIFT;
         header.value_size = (uint32_t)entry.size;
         header.ttl = entry.expires - block->now;
     } else if (live) {
@@ -116,22 +116,24 @@ block_scan_index(block_writer *block)
     const entries *source = block->source;
     uint64_t slot = block->position;
     for (; slot < block->end; slot++) {
-        if (block->uses && block->uses[slot] >> RANK_SHIFT != block->rank)
+        if (block->ranks && block->ranks[slot] != block->rank)
             continue;
-        uint32_t ahead = source->offsets[smaller(slot + PREFETCH_SLOTS, source->slots - 1)];
+        uint32_t ahead = source->index[smaller(slot + PREFETCH_SLOTS, block->end - 1)].offset;
         if (ahead && (uint64_t)ahead + CACHE_LINE < source->end)
             for (size_t line = 0; line < 3; line++)
                 __builtin_prefetch(source->units + UNIT * (size_t)ahead + line * CACHE_LINE);
-        uint32_t offset = __atomic_load_n(source->offsets + slot, __ATOMIC_ACQUIRE);
+        uint32_t offset = __atomic_load_n(&source->index[slot].offset, __ATOMIC_ACQUIRE);
         if (!offset || block_add(block, offset))
             continue;
-        uint32_t relocated = __atomic_load_n(source->offsets + slot, __ATOMIC_ACQUIRE);
+        uint32_t relocated = __atomic_load_n(&source->index[slot].offset, __ATOMIC_ACQUIRE);
         if (relocated != offset && !block->needed)
             block_add(block, relocated);
         if (block->needed)
             break;
     }
-    block->position = slot;
+    /* The sets are counted again, as a split may have moved entries past the end. */
+    int is_done = !block->needed && block->end >= count_sets(source) * WAYS;
+    block->position = is_done ? source->slots : slot;
 }
 
 static void
@@ -192,20 +194,20 @@ block_read(block_writer *block, void (*scan)(block_writer *), size_t capacity)
     return Py_BuildValue("(KNnn)", block->position, bytes, block->records, block->oversized);
 }
 
-/* (selection, first, uses, rank) */
+/* (selection, first, ranks, rank) */
 static PyObject *
 segment_read_snapshot(PyObject *object, PyObject *arguments)
 {
     block_writer block = {.source = &((segment *)object)->entries};
-    Py_ssize_t uses_size = 0;
+    Py_ssize_t ranks_size = 0;
     if (!PyArg_ParseTuple(arguments, "(y#dnn)Ky#i", &block.partitions, &block.partitions_size,
                           &block.now, &block.max_bytes, &block.max_value, &block.start,
-                          &block.uses, &uses_size, &block.rank))
+                          &block.ranks, &ranks_size, &block.rank))
         return NULL;
-    if ((uint64_t)uses_size != block.source->slots)
-        block.uses = NULL;
+    if ((uint64_t)ranks_size != block.source->slots)
+        block.ranks = NULL;
     block.position = smaller(block.start, block.source->slots);
-    block.end = smaller(block.position + SLOTS_PER_READ, block.source->slots);
+    block.end = smaller(block.position + SLOTS_PER_READ, count_sets(block.source) * WAYS);
     return block_read(&block, block_scan_index,
                       smaller((size_t)block.max_bytes, block.source->total));
 }
@@ -315,10 +317,9 @@ block_apply_batch(segment *self, block_reader *block)
             block->others |= 1ULL << number % SEGMENTS_MAX;
             continue;
         }
-        size_t first = hashed % target->sets * WAYS;
-        __builtin_prefetch(target->prints + first);
-        __builtin_prefetch(target->offsets + first);
-        __builtin_prefetch(target->uses + first);
+        size_t first = first_slot(target, hashed);
+        __builtin_prefetch(target->index + first);
+        __builtin_prefetch(target->index + first + WAYS / 2);
         count++;
     }
     if (!segment_enter(self)) {

@@ -24,11 +24,10 @@ enum {
     UNIT = 8,
     WAYS = 16,
     ROWS = 1024,
-    LEASE_WAYS = 8,
+    LEASE_WAYS = 128,
     ROW_WORDS = 12,
     PORTS = 3,
     MARKS = 8192,
-    TAG_SLOTS = 16384,
     PROCESSES = 512,
     HOSTS = 512,
     WATCHERS = 64,
@@ -37,16 +36,16 @@ enum {
     FLOORS_AT = GENERATIONS_AT + 8 * PARTITIONS,
     REMOVED_AT = FLOORS_AT + 8 * PARTITIONS,
     MARKS_AT = REMOVED_AT + 8 * PARTITIONS,
-    TAGS_AT = MARKS_AT + 8 * MARKS,
-    HISTORIES_AT = TAGS_AT + 8 * TAG_SLOTS,
+    HISTORIES_AT = MARKS_AT + 8 * MARKS,
     WRITTEN_AT = HISTORIES_AT + 8 * PARTITIONS,
-    KNOWN_BYTES = WRITTEN_AT + 8 * PARTITIONS, /* The recent tags end the file. */
+    KNOWN_BYTES = WRITTEN_AT + 8 * PARTITIONS, /* The tags end the file. */
     ROWS_AT = PAGE,
-    OFFSETS_AT = ROWS_AT + 8 * ROWS * ROW_WORDS,
+    SET_BYTES = WAYS * UNIT,
+    SLOT_BYTES = 80,
 };
 enum { SHARED_ID = 1, SHARED_VOID = 5, SHARED_CLEARED = 6, SHARED_TAGGED = 9 };
 enum { SHARED_TAG_MOVES = 10, SHARED_WATCHED = 13, SHARED_COPIER = 16 };
-enum { SHARED_SEGMENTS = 112, SHARED_TAG_ROWS };
+enum { SHARED_SEGMENTS = 112, SHARED_TAG_ROWS, SHARED_TAG_SLOTS = 115 };
 enum { SHARED_TAG_EPOCH = 120, SHARED_FORGOTTEN, SHARED_UNSCRUBBED };
 enum {
     WORD_SETS = 1,
@@ -56,6 +55,8 @@ enum {
     WORD_STAMPED = 5,
     WORD_TOKENS = 6,
     WORD_UNLOGGED = 7,
+    WORD_LEVELS = 8,
+    WORD_LEASE_ROWS = 9,
     WORD_MOVED = 19,
     SMALL = 10,
     MAIN = 14,
@@ -65,13 +66,18 @@ enum {
     WORD_THRESHOLD,
     WORD_SURVEY_SET,
     WORD_SURVEY_CREDIT,
-    WORD_AGING_SLOT,
-    WORD_AGING_BYTES,
+    WORD_TICK_BYTES = 38,
     WORD_SCRUB_EPOCH,
     WORD_SCRUB_SLOT,
     WORD_BONUS = 44,
     WORD_EVICTED = 45,
     WORD_RETURNED = 47,
+    WORD_USED_SETS = 56,
+    WORD_TICK,
+    WORD_INDEX_END,
+    WORD_SCAN_UNTIL,
+    WORD_SCAN_EXPIRED,
+    WORD_SHRINKS,
     WORD_MISSES = 256,
 };
 enum { HEAD, TAIL, SIZE, ROOM };
@@ -88,9 +94,10 @@ enum {
     FLAG_BITS = 0xFFFF,
     ACCOUNT_SHIFT = 8,
     RANKS = 4,
-    RANK_SHIFT = 6,
-    AGE_MAX = 63,
-    GHOST_AGE = 16,
+    RANK_SHIFT = 14,
+    AGE_MAX = (1 << RANK_SHIFT) - 1,
+    TICKS_PER_TURNOVER = 128,
+    GHOST_AGE = TICKS_PER_TURNOVER * 3 / 8,
     MISS_SLOTS = 1024,
     FULL = 1,
     TOO_LARGE = 4,
@@ -98,7 +105,7 @@ enum {
 };
 /* As store/accounts.py has them. */
 enum { ACCOUNT_HASH, ACCOUNT_ENTRIES, ACCOUNT_BYTES, ACCOUNT_EVICTIONS, ACCOUNT_NAME };
-enum { ACCOUNT_WORDS = 20, ACCOUNTS_MIN = 16, ACCOUNTS_MAX = 256, SETS_PER_ACCOUNT = 16 };
+enum { ACCOUNT_WORDS = 20, ACCOUNTS_MIN = 16, ACCOUNTS_MAX = 256, SETS_PER_ACCOUNT = 40 };
 enum { ACCOUNT_UNASSIGNED, ACCOUNT_OTHER, ACCOUNT_PINNED, ACCOUNT_INTERNAL, ACCOUNT_FIRST };
 enum { ENVELOPE = 0xC1, ERROR = 1, TAGS_MAX = 16, ENVELOPE_HEAD = 15 };
 /* The states of a partition, in the bits of its floor: see store/partitions.py. */
@@ -106,6 +113,7 @@ enum { ENVELOPE = 0xC1, ERROR = 1, TAGS_MAX = 16, ENVELOPE_HEAD = 15 };
 #define BACKUP (1ULL << 62)
 #define ARRIVING 1ULL
 #define FLAGS (LEAVING | BACKUP | ARRIVING)
+#define MOVING (1ULL << 63) /* See store/index.py. */
 #define MAX_AHEAD ((366ULL * 86400 * 1000) << 16)
 
 /* The least version of a time: see clock.py. */
@@ -115,14 +123,22 @@ version_at(uint64_t wall)
     return (wall / 1000000 << 16) + (wall % 1000000 << 16) / 1000000;
 }
 
+typedef union {
+    struct {
+        uint32_t offset;
+        uint16_t print, use;
+    };
+    uint64_t word;
+} index_slot;
+
 typedef struct {
     uint8_t *memory;
     size_t total;
     uint64_t *words;
-    uint64_t sets, slots, small_bytes, main_bytes, end, account_rows, tag_rows;
-    uint32_t *offsets;
-    uint16_t *prints;
-    uint8_t *uses, *tagged, *units;
+    uint64_t sets, slots, small_bytes, main_bytes, end, account_rows, tag_rows, tag_slots;
+    uint64_t least_sets, group_mask;
+    index_slot *index;
+    uint8_t *tagged, *units;
     uint64_t *shared, *generations, *floors, *removed, *marks, *tags;
     uint64_t *histories, *written, *recent, *accounts;
     int64_t budget;  /* Work left for the current write. */
@@ -173,8 +189,8 @@ hash_of(const uint8_t *key, size_t length)
 static int
 written_over(const uint64_t *slots, uint64_t count, uint64_t version, uint64_t name)
 {
-    return version < load(slots + name % count) &&
-           version < load(slots + (name >> 32) % count);
+    return version < load(slots + (name & (count - 1))) &&
+           version < load(slots + (name >> 32 & (count - 1)));
 }
 
 /* Whether the cache of a key was cleared at VERSION or later. */
@@ -215,7 +231,7 @@ recently_marked(const entries *self, uint64_t version, uint64_t tag)
 static int
 covers_tag(const entries *self, uint64_t version, uint64_t tag, int horizon)
 {
-    return written_over(self->tags, TAG_SLOTS, version, tag) &&
+    return written_over(self->tags, self->tag_slots, version, tag) &&
            (recently_marked(self, version, tag) || version < load(self->shared + horizon));
 }
 
@@ -267,6 +283,54 @@ entries_counts(const entries *self, uint64_t version, const uint8_t *key, size_t
 /* --- the index ----------------------------------------------------------------- */
 
 static inline uint64_t
+index_end(uint64_t sets)
+{
+    return UNIT + SET_BYTES * sets;
+}
+
+/* The number of sets in use. The memory of the others holds entries. */
+static inline uint64_t
+count_sets(const entries *self)
+{
+    uint64_t used = load(self->words + WORD_USED_SETS) & ~MOVING;
+    return self->least_sets <= used && used <= self->sets ? used : self->sets;
+}
+
+/* The least size, at or above SETS, at which a doubling ends. */
+static inline uint64_t
+round_up_sets(const entries *self, uint64_t sets)
+{
+    uint64_t size = self->least_sets;
+    while (size < sets)
+        size *= 2;
+    return size;
+}
+
+/* The set of a key's hash while USED sets are in use. */
+static inline uint64_t
+find_set(const entries *self, uint64_t hashed, uint64_t used)
+{
+    uint64_t least = self->least_sets, mask = self->group_mask, size = self->sets;
+    for (; size / 2 >= used; size /= 2)
+        mask /= 2;
+    uint64_t set = hashed % least + least * (hashed >> 16 & mask);
+    return set < used ? set : set - size / 2;
+}
+
+static inline size_t
+first_slot(const entries *self, uint64_t hashed)
+{
+    return find_set(self, hashed, count_sets(self)) * WAYS;
+}
+
+/* The use of a slot that was last used AGE ticks ago; see store/policy.py. */
+static inline uint16_t
+make_use(const entries *self, unsigned rank, unsigned age)
+{
+    return (uint16_t)(rank << RANK_SHIFT | ((load(self->words + WORD_TICK) - age) & AGE_MAX));
+}
+
+static inline uint64_t
 meta_at(const entries *self, uint64_t offset)
 {
     return load((const uint64_t *)(self->units + UNIT * offset));
@@ -308,13 +372,13 @@ static int64_t
 entries_find(const entries *self, const uint8_t *key, size_t length, uint64_t hashed,
              uint32_t *found)
 {
-    size_t first = hashed % self->sets * WAYS;
+    size_t first = first_slot(self, hashed);
     uint16_t print = print_of(hashed);
     int64_t ghost = -1;
     for (size_t slot = first; slot < first + WAYS; slot++) {
-        if (self->prints[slot] != print)
+        if (self->index[slot].print != print)
             continue;
-        uint32_t offset = self->offsets[slot];
+        uint32_t offset = self->index[slot].offset;
         if (!offset)
             ghost = (int64_t)slot;
         else if (entries_is_key(self, offset, key, length)) {
@@ -360,9 +424,9 @@ entries_present(const entries *self, const uint8_t *key, size_t length, uint64_t
 static int64_t
 entries_pointing(const entries *self, uint64_t hashed, uint64_t offset)
 {
-    size_t first = hashed % self->sets * WAYS;
+    size_t first = first_slot(self, hashed);
     for (size_t slot = first; slot < first + WAYS; slot++)
-        if (self->offsets[slot] == offset && self->prints[slot] == print_of(hashed))
+        if (self->index[slot].offset == offset && self->index[slot].print == print_of(hashed))
             return (int64_t)slot;
     return -1;
 }
@@ -420,10 +484,10 @@ entries_discount(entries *self, uint64_t offset)
 static void
 entries_unlink(entries *self, size_t slot, int age)
 {
-    uint32_t offset = self->offsets[slot];
+    uint32_t offset = self->index[slot].offset;
     entries_forget(self, offset);
-    __atomic_store_n(self->offsets + slot, 0, __ATOMIC_RELEASE);
-    self->uses[slot] = (uint8_t)((self->uses[slot] & ~AGE_MAX) | age);
+    __atomic_store_n(&self->index[slot].offset, 0, __ATOMIC_RELEASE);
+    self->index[slot].use = make_use(self, self->index[slot].use >> RANK_SHIFT, (unsigned)age);
     subtract(self->words + COUNTERS + ENTRIES, 1);
     entries_discount(self, offset);
 }
@@ -450,11 +514,11 @@ entries_remove_variants(entries *self, const uint8_t *key, size_t length, uint64
     size_t variant = variant_of(key, length);
     if (!variant)
         return;
-    size_t first = hashed % self->sets * WAYS;
+    size_t first = first_slot(self, hashed);
     for (size_t slot = first; slot < first + WAYS; slot++) {
         const uint8_t *at = NULL;
-        if (self->prints[slot] == print_of(hashed) &&
-            entries_key_at(self, self->offsets[slot], &at) == length && at &&
+        if (self->index[slot].print == print_of(hashed) &&
+            entries_key_at(self, self->index[slot].offset, &at) == length && at &&
             at[0] == VARIANT && memcmp(at, key, variant) &&
             !memcmp(at + variant, key + variant, length - variant))
             entries_free(self, slot);
@@ -469,22 +533,43 @@ ring_most(const entries *self, int ring)
     return ring == SMALL ? self->small_bytes : self->main_bytes;
 }
 
-/* What is left at a ring's end if SIZE bytes do not fit there. */
+/* Bytes at a ring's start that entries cannot use. */
 static inline uint64_t
-ring_gap(const uint64_t *ring, uint64_t size)
+ring_lap_start(const entries *self, int ring)
 {
-    uint64_t rest = ring[SIZE] - ring[HEAD] % ring[SIZE];
-    return size <= rest ? 0 : rest;
+    return ring == SMALL ? self->words[WORD_INDEX_END] : 0;
+}
+
+/* The most that this can be. */
+static inline uint64_t
+ring_index_max(const entries *self, int ring)
+{
+    return ring == SMALL ? index_end(self->sets) : 0;
+}
+
+/* Write SIZE bytes of padding at the position HEAD, and return the position after it. */
+static inline uint64_t
+ring_pad(entries *self, int number, uint64_t head, uint64_t size)
+{
+    uint64_t meta = PAD | size << 32, at = head % self->words[number + SIZE];
+    if (size)
+        memcpy(self->units + UNIT * ring_first(self, number) + at, &meta, 8);
+    return head + size;
 }
 
 static int
 ring_room(const entries *self, int number, uint64_t size, uint64_t slack)
 {
     const uint64_t *ring = self->words + number;
-    uint64_t gap = ring_gap(ring, size), at = ring[HEAD] % ring[SIZE];
+    uint64_t at = ring[HEAD] % ring[SIZE], rest = at ? ring[SIZE] - at : 0;
+    uint64_t gap = 0, touched = at + size;
+    if (size > rest) {
+        uint64_t start = ring_lap_start(self, number);
+        gap = rest + start;
+        touched = at + UNIT > start + size ? at + UNIT : start + size;
+    }
     if (ring[HEAD] + gap + size - ring[TAIL] + slack > ring[SIZE])
         return FULL;
-    uint64_t touched = gap ? (at + UNIT > size ? at + UNIT : size) : at + size;
     return touched <= ring[ROOM] ? 0 : RESERVE + number;
 }
 
@@ -493,8 +578,19 @@ ring_is_sane(const entries *self, int number)
 {
     const uint64_t *ring = self->words + number;
     uint64_t head = ring[HEAD], tail = ring[TAIL], size = ring[SIZE], room = ring[ROOM];
-    return head < 1ULL << 62 && tail <= head && size && size <= ring_most(self, number) &&
-           head - tail <= size && room <= size && !((head | tail | size | room) % UNIT);
+    uint64_t start = ring_lap_start(self, number), index = ring_index_max(self, number);
+    return head < 1ULL << 62 && tail <= head && index < size &&
+           size <= ring_most(self, number) && head - tail <= size && start <= index &&
+           index <= room && room <= size && !((head | tail | size | room | start) % UNIT);
+}
+
+/* Whether the words of the rings and the index are consistent. */
+static int
+entries_is_sane(const entries *self)
+{
+    uint64_t sets = self->words[WORD_USED_SETS];
+    return sets == count_sets(self) && index_end(sets) <= self->words[WORD_INDEX_END] &&
+           ring_is_sane(self, SMALL) && ring_is_sane(self, MAIN);
 }
 
 /* Empty the segment: something in it makes no sense. */
@@ -503,11 +599,14 @@ entries_restart(entries *self)
 {
     uint64_t *words = self->words;
     entries_count(self, RESETS, 1);
-    memset(self->offsets, 0, (size_t)(self->units + UNIT - (uint8_t *)self->offsets));
+    memset(self->tagged, 0, (size_t)((uint8_t *)(self->index + self->slots) - self->tagged));
+    words[WORD_INDEX_END] = index_end(self->sets);
+    store(words + WORD_USED_SETS, self->sets);
     words[COUNTERS + ENTRIES] = 0;
     words[WORD_GARBAGE] = words[WORD_HIDDEN] = 0;
     for (int number = SMALL; number <= MAIN; number += MAIN - SMALL) {
-        uint64_t room = ring_is_sane(self, number) ? words[number + ROOM] : 0;
+        uint64_t room =
+            ring_is_sane(self, number) ? words[number + ROOM] : ring_index_max(self, number);
         words[number + HEAD] = words[number + TAIL] = 0;
         words[number + SIZE] = ring_most(self, number);
         words[number + ROOM] = room;
@@ -519,15 +618,14 @@ entries_restart(entries *self)
 static uint8_t *
 ring_open(entries *self, int number, uint64_t size, uint64_t *head)
 {
-    uint64_t *ring = self->words + number, gap = ring_gap(ring, size);
-    uint8_t *start = self->units + UNIT * ring_first(self, number);
+    uint64_t *ring = self->words + number, at = ring[HEAD] % ring[SIZE];
+    uint64_t rest = at ? ring[SIZE] - at : 0;
     *head = ring[HEAD];
-    if (gap) {
-        uint64_t meta = PAD | gap << 32;
-        memcpy(start + *head % ring[SIZE], &meta, 8);
-        *head += gap;
+    if (size > rest) {
+        at = ring_lap_start(self, number);
+        *head = ring_pad(self, number, ring_pad(self, number, *head, rest), at);
     }
-    return start + *head % ring[SIZE];
+    return self->units + UNIT * ring_first(self, number) + at;
 }
 
 static uint32_t
@@ -598,34 +696,34 @@ miss_of(const entries *self, uint64_t hashed)
     return (uint16_t *)(self->words + WORD_MISSES) + (hashed >> 32) % MISS_SLOTS;
 }
 
-/* The use byte of a slot after a read; see store/policy.py. */
-static inline uint8_t
-use_after_read(uint8_t use)
+/* The use of a slot after a read; see store/policy.py. */
+static inline uint16_t
+use_after_read(const entries *self, unsigned use)
 {
-    int rank = use >> RANK_SHIFT;
-    rank += rank < RANKS - 1;
-    return (uint8_t)(rank << RANK_SHIFT | 1);
+    unsigned rank = use >> RANK_SHIFT;
+    return make_use(self, rank + (rank < RANKS - 1), 0);
 }
 
 static enum look
 entries_look(const entries *self, const uint8_t *key, size_t length, uint64_t hashed,
              double now, int leaving, found *to)
 {
-    size_t first = hashed % self->sets * WAYS;
+    uint64_t sets = count_sets(self);
+    size_t first = find_set(self, hashed, sets) * WAYS;
     uint16_t print = print_of(hashed);
     uint64_t forgotten = load(self->shared + SHARED_FORGOTTEN);
-    /* A hit needs these next, and so does the write that follows a miss. */
-    __builtin_prefetch(self->offsets + first);
-    __builtin_prefetch(self->uses + first);
+    __builtin_prefetch(self->index + first + WAYS / 2);
     for (size_t slot = first; slot < first + WAYS; slot++) {
-        if (__atomic_load_n(self->prints + slot, __ATOMIC_ACQUIRE) != print)
+        if (__atomic_load_n(&self->index[slot].print, __ATOMIC_ACQUIRE) != print)
             continue;
-        uint32_t offset = __atomic_load_n(self->offsets + slot, __ATOMIC_ACQUIRE);
+        uint32_t offset = __atomic_load_n(&self->index[slot].offset, __ATOMIC_ACQUIRE);
         for (uintptr_t line = 64; line <= 256; line += 64) /* A prefetch never faults. */
             __builtin_prefetch((void *)((uintptr_t)self->units + UNIT * (size_t)offset + line));
+        if (sets != count_sets(self) && first != first_slot(self, hashed))
+            return LOOK_TORN; /* The key has moved to another set. */
         if (!entries_is_key(self, offset, key, length)) {
             __atomic_thread_fence(__ATOMIC_ACQUIRE);
-            if (offset != __atomic_load_n(self->offsets + slot, __ATOMIC_ACQUIRE))
+            if (offset != __atomic_load_n(&self->index[slot].offset, __ATOMIC_ACQUIRE))
                 return LOOK_TORN; /* Relocated, and its old bytes are in use again. */
             continue;
         }
@@ -639,11 +737,15 @@ entries_look(const entries *self, const uint8_t *key, size_t length, uint64_t ha
         if (forgotten != load(self->shared + SHARED_FORGOTTEN))
             return LOOK_TORN;
         /* Threads and processes may lose each other's counts; none matters. */
-        uint8_t use = __atomic_load_n(self->uses + slot, __ATOMIC_RELAXED);
-        if (use != use_after_read(use))
-            __atomic_store_n(self->uses + slot, use_after_read(use), __ATOMIC_RELAXED);
+        uint16_t use = __atomic_load_n(&self->index[slot].use, __ATOMIC_RELAXED);
+        uint16_t after = use_after_read(self, use);
+        /* If the index has shrunk, the slot's memory may belong to the ring by now. */
+        if (use != after && sets == count_sets(self))
+            __atomic_store_n(&self->index[slot].use, after, __ATOMIC_RELAXED);
         return LOOK_FOUND;
     }
+    if (sets != count_sets(self) && first != first_slot(self, hashed))
+        return LOOK_TORN;
     if (floor_of(self, hashed, 0) < LEAVING)
         __atomic_store_n(miss_of(self, hashed), print, __ATOMIC_RELAXED);
     return LOOK_NONE;

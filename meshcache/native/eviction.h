@@ -2,7 +2,7 @@
 #ifndef MESHCACHE_EVICTION_H
 #define MESHCACHE_EVICTION_H
 
-#include "scans.h"
+#include "sizing.h"
 
 enum {
     LARGE_PART = 4,
@@ -16,6 +16,8 @@ enum {
     BUDGET_PER_BYTE = 128,
     SURVEY_WRITES = 256,
     SURVEY_PART = 64,
+    SURVEY_TICKS = 4,
+    VACATE_PACE = 8,
 };
 
 /* An entry that is about to be stored. */
@@ -36,9 +38,9 @@ static void
 evict_slot(entries *self, size_t slot)
 {
     entries_count(self, UNEXPIRED, 1);
-    account_at(self, meta_at(self, self->offsets[slot]))[ACCOUNT_EVICTIONS]++;
-    self->words[WORD_EVICTED + (self->uses[slot] > AGE_MAX)] += EVENT_WEIGHT;
-    entries_unlink(self, slot, 1);
+    account_at(self, meta_at(self, self->index[slot].offset))[ACCOUNT_EVICTIONS]++;
+    self->words[WORD_EVICTED + (self->index[slot].use > AGE_MAX)] += EVENT_WEIGHT;
+    entries_unlink(self, slot, 0);
 }
 
 /* Empty one slot of the full set that starts at FIRST; -1 if all are pinned. */
@@ -48,13 +50,13 @@ vacate_slot(entries *self, size_t first, double now)
     int64_t victim = -1;
     uint64_t highest = 0;
     for (size_t slot = first; slot < first + WAYS; slot++) {
-        if (!is_live_at(self, self->offsets[slot], now)) {
+        if (!is_live_at(self, self->index[slot].offset, now)) {
             entries_count(self, DEAD, 1);
             entries_free(self, slot);
             return (int64_t)slot;
         }
-        uint64_t score = policy_score(self, self->uses[slot]) + 1;
-        if (score > highest && !is_pinned_at(self, self->offsets[slot])) {
+        uint64_t score = policy_score(self, self->index[slot].use, 0) + 1;
+        if (score > highest && !is_pinned_at(self, self->index[slot].offset)) {
             highest = score;
             victim = (int64_t)slot;
         }
@@ -70,23 +72,15 @@ vacate_slot(entries *self, size_t first, double now)
 static int64_t
 claim_slot(entries *self, uint64_t hashed, double now)
 {
-    size_t first = hashed % self->sets * WAYS;
-    int64_t best = -1;
-    int oldest = -1;
-    for (size_t slot = first; slot < first + WAYS; slot++) {
-        int age = self->offsets[slot] ? -1 : (self->uses[slot] - 1) & AGE_MAX;
-        if (age > oldest) {
-            oldest = age;
-            best = (int64_t)slot;
-        }
-    }
+    size_t first = first_slot(self, hashed);
+    int64_t best = find_free_slot(self, first);
     return best < 0 ? vacate_slot(self, first, now) : best;
 }
 
 static inline uint64_t
 ring_slack(const entries *self, int ring)
 {
-    return self->words[ring + SIZE] / SLACK_PART;
+    return ring == SMALL ? 0 : self->words[ring + SIZE] / SLACK_PART;
 }
 
 static inline int
@@ -96,26 +90,26 @@ is_compacting(const entries *self)
     return words[WORD_GARBAGE] + words[WORD_HIDDEN] > words[MAIN + SIZE] / GARBAGE_PART;
 }
 
-/* Copy the oldest entry of RING, which is in SLOT, to the head of the main ring. */
+/* Copy the oldest entry of RING, which is in SLOT, to the head of TARGET. */
 static void
-relocate_entry(entries *self, int ring, size_t slot, uint64_t size)
+relocate_entry(entries *self, int ring, int target, size_t slot, uint64_t size)
 {
-    uint32_t offset = self->offsets[slot];
+    uint32_t offset = self->index[slot].offset;
     uint64_t meta = meta_at(self, offset) | RELOCATED;
     uint64_t tail = self->words[ring + TAIL] + size;
     uint64_t head = 0;
-    if (ring_room(self, MAIN, size, 0)) {
+    if (ring_room(self, target, size, 0)) {
         meta ^= RELOCATED;
-        __atomic_store_n(self->offsets + slot, 0, __ATOMIC_RELEASE);
+        __atomic_store_n(&self->index[slot].offset, 0, __ATOMIC_RELEASE);
         store(self->words + ring + TAIL, tail);
     }
-    uint8_t *to = ring_open(self, MAIN, size, &head);
+    uint8_t *to = ring_open(self, target, size, &head);
     memmove(to, self->units + UNIT * (size_t)offset, size);
     memcpy(to, &meta, sizeof meta);
-    uint32_t placed = ring_close(self, MAIN, size, head, to);
-    __atomic_store_n(self->offsets + slot, placed, __ATOMIC_RELEASE);
+    uint32_t placed = ring_close(self, target, size, head, to);
+    __atomic_store_n(&self->index[slot].offset, placed, __ATOMIC_RELEASE);
     store(self->words + ring + TAIL, tail);
-    entries_count(self, ring == SMALL ? PROMOTED : REINSERTED, 1);
+    entries_count(self, ring == target ? REINSERTED : PROMOTED, 1);
     self->worked += MOVE_COST + size;
 }
 
@@ -167,16 +161,14 @@ check_room(entries *self, int number, uint64_t size)
 {
     uint64_t *ring = self->words + number;
     uint64_t slack = ring_slack(self, number);
-    if (size + slack > ring[SIZE])
+    if (ring_lap_start(self, number) + size + slack > ring[SIZE])
         return TOO_LARGE;
     int code = ring_room(self, number, size, slack);
     if (code == FULL && ring[HEAD] == ring[TAIL]) {
         uint64_t at = ring[HEAD] % ring[SIZE];
-        uint64_t meta = PAD | (ring[SIZE] - at) << 32;
         if (at + UNIT > ring[ROOM])
             return RESERVE + number;
-        memcpy(self->units + UNIT * ring_first(self, number) + at, &meta, sizeof meta);
-        store(ring + HEAD, ring[HEAD] + ring[SIZE] - at);
+        store(ring + HEAD, ring_pad(self, number, ring[HEAD], ring[SIZE] - at));
     }
     return code;
 }
@@ -201,18 +193,18 @@ make_main_room(entries *self, uint64_t wanted, double now)
         if (slot < 0)
             continue;
         refresh_survey(self, now);
-        uint64_t size = extent(meta_at(self, self->offsets[slot]));
+        uint64_t size = extent(meta_at(self, self->index[slot].offset));
         int affordable = self->budget > 0 && words[MAIN + TAIL] < start + words[MAIN + SIZE];
-        int valuable =
-            is_compacting(self) || policy_score(self, self->uses[slot]) < words[WORD_THRESHOLD];
-        if (!(affordable && valuable) && !is_pinned_at(self, self->offsets[slot])) {
+        int valuable = is_compacting(self) ||
+                       policy_score(self, self->index[slot].use, 0) < words[WORD_THRESHOLD];
+        if (!(affordable && valuable) && !is_pinned_at(self, self->index[slot].offset)) {
             evict_tail(self, MAIN, (size_t)slot, size);
             continue;
         }
         if (ring_room(self, MAIN, size, 0 - size) > FULL)
             return RESERVE + MAIN;
         self->budget -= (int64_t)(MOVE_COST + size);
-        relocate_entry(self, MAIN, (size_t)slot, size);
+        relocate_entry(self, MAIN, MAIN, (size_t)slot, size);
     }
     return code;
 }
@@ -224,10 +216,27 @@ is_admitted(entries *self, size_t slot, uint64_t size, double now)
     if (ring_room(self, MAIN, size, ring_slack(self, MAIN)) != FULL)
         return 1;
     refresh_survey(self, now);
-    unsigned use = self->uses[slot];
+    unsigned use = self->index[slot].use;
     uint64_t threshold = self->words[WORD_THRESHOLD];
-    return !threshold || is_compacting(self) || is_pinned_at(self, self->offsets[slot]) ||
-           !(use & AGE_MAX) || policy_score(self, use - 1) <= threshold;
+    return !threshold || is_compacting(self) || is_pinned_at(self, self->index[slot].offset) ||
+           policy_score(self, use, SURVEY_TICKS) <= threshold;
+}
+
+/* Move or evict the small ring's oldest entry; return 0 or a RESERVE code. */
+static int
+promote_entry(entries *self, size_t slot, double now)
+{
+    uint64_t size = extent(meta_at(self, self->index[slot].offset));
+    int code = is_admitted(self, slot, size, now) ? make_main_room(self, size, now) : TOO_LARGE;
+    if (code >= RESERVE)
+        return code;
+    if (!self->index[slot].offset)
+        return 0; /* The segment was reset. */
+    if (code)
+        evict_tail(self, SMALL, slot, size);
+    else
+        relocate_entry(self, SMALL, MAIN, slot, size);
+    return 0;
 }
 
 static int
@@ -236,21 +245,55 @@ make_small_room(entries *self, uint64_t wanted, double now)
     int code = 0;
     while ((code = check_room(self, SMALL, wanted)) == FULL) {
         int64_t slot = inspect_tail(self, SMALL, now);
-        if (slot < 0)
-            continue;
-        uint64_t size = extent(meta_at(self, self->offsets[slot]));
-        code = is_admitted(self, (size_t)slot, size, now) ? make_main_room(self, size, now)
-                                                          : TOO_LARGE;
-        if (code >= RESERVE)
-            return code;
-        if (!self->offsets[slot])
-            continue; /* The segment was reset. */
+        code = slot < 0 ? 0 : promote_entry(self, (size_t)slot, now);
         if (code)
-            evict_tail(self, SMALL, (size_t)slot, size);
-        else
-            relocate_entry(self, SMALL, (size_t)slot, size);
+            return code;
     }
     return code;
+}
+
+static inline int
+is_wrapped(const uint64_t *ring)
+{
+    return ring[TAIL] % ring[SIZE] + ring[HEAD] - ring[TAIL] > ring[SIZE];
+}
+
+/* Take a step towards a larger index, if one is needed. Return FULL while the small ring
+ * has entries in the memory that the index needs; a RESERVE code; or 0. */
+static int
+grow_index(entries *self, double now)
+{
+    uint64_t target = plan_growth(self);
+    if (!target)
+        return 0;
+    uint64_t *ring = self->words + SMALL;
+    uint64_t end = index_end(target);
+    int64_t due = (int64_t)(ring[SIZE] * VACATE_PACE / (target / 2));
+    self->budget = BUDGET_MIN;
+    while (end > ring_lap_start(self, SMALL)) {
+        uint64_t at = ring[TAIL] % ring[SIZE];
+        if (ring[HEAD] == ring[TAIL] && at < end)
+            store(ring + HEAD, ring_pad(self, SMALL, ring[HEAD], end - at));
+        if (at >= end && !is_wrapped(ring)) {
+            store(self->words + WORD_INDEX_END, end);
+            break;
+        }
+        if (due <= 0 || self->budget <= 0)
+            return FULL;
+        int64_t slot = inspect_tail(self, SMALL, now);
+        uint64_t size = slot < 0 ? 0 : extent(meta_at(self, self->index[slot].offset));
+        due -= (int64_t)size;
+        self->budget -= (int64_t)(MOVE_COST + size);
+        int code = 0;
+        if (slot >= 0 && is_wrapped(ring) && !ring_room(self, SMALL, size, 0))
+            relocate_entry(self, SMALL, SMALL, (size_t)slot, size);
+        else if (slot >= 0)
+            code = promote_entry(self, (size_t)slot, now);
+        if (code)
+            return code;
+    }
+    split_sets(self, target);
+    return 0;
 }
 
 static int
@@ -278,21 +321,19 @@ fits_pinned(entries *self, uint32_t offset, uint64_t size, int merged, double no
     return !size || *used + size <= limit;
 }
 
-/* The use byte of a key that is stored, given its SLOT (-1 for none) and OFFSET. */
-static uint8_t
+/* The use of a key that is stored, given its SLOT (-1 for none) and OFFSET. */
+static uint16_t
 choose_use(entries *self, uint64_t hashed, int64_t slot, uint32_t offset)
 {
-    if (slot < 0 || (!offset && (self->uses[slot] & AGE_MAX) > AGE_LINEAR))
-        return (uint8_t)((*miss_of(self, hashed) != print_of(hashed)) << RANK_SHIFT | 1);
-    unsigned rank = self->uses[slot] >> RANK_SHIFT;
-    unsigned age = self->uses[slot] & AGE_MAX;
-    if (!offset && age <= GHOST_AGE) {
+    unsigned use = slot < 0 ? 0 : self->index[slot].use;
+    unsigned rank = use >> RANK_SHIFT;
+    if (slot < 0 || (!offset && age_of(self, use) > RANKED_GHOST_AGE))
+        return make_use(self, *miss_of(self, hashed) != print_of(hashed), 0);
+    if (!offset && age_of(self, use) <= GHOST_AGE) {
         entries_count(self, GHOSTS, 1);
         self->words[WORD_RETURNED + (rank > 0)] += EVENT_WEIGHT;
     }
-    if (!offset || !rank)
-        return use_after_read(self->uses[slot]);
-    return (uint8_t)(rank << RANK_SHIFT | 1);
+    return !offset || !rank ? use_after_read(self, use) : make_use(self, rank, 0);
 }
 
 static uint32_t
@@ -317,7 +358,7 @@ enum { FROM_WRITER, FROM_PEER, FROM_SNAPSHOT };
 static int
 choose_ring(const entries *self, uint64_t size, int origin)
 {
-    if (size * LARGE_PART > self->words[SMALL + SIZE])
+    if (size * LARGE_PART > self->words[SMALL + SIZE] - ring_lap_start(self, SMALL))
         return MAIN;
     if (origin != FROM_SNAPSHOT)
         return SMALL;
@@ -330,8 +371,12 @@ choose_ring(const entries *self, uint64_t size, int origin)
 static int
 entries_put(entries *self, const request *of, uint64_t version, int origin)
 {
-    if (!ring_is_sane(self, SMALL) || !ring_is_sane(self, MAIN))
+    uint64_t evictions = self->words[COUNTERS + UNEXPIRED];
+    if (!entries_is_sane(self))
         entries_restart(self);
+    int waiting = grow_index(self, of->now);
+    if (waiting >= RESERVE)
+        return waiting;
     uint64_t size = (FIXED + of->length + of->valued + UNIT - 1) & ~(uint64_t)(UNIT - 1);
     uint64_t row = of->expires > of->now ? open_account(self, of->key, of->length)
                                          : ACCOUNT_INTERNAL;
@@ -339,29 +384,36 @@ entries_put(entries *self, const request *of, uint64_t version, int origin)
     int64_t slot = entries_find(self, of->key, of->length, of->hashed, &offset);
     if (row == ACCOUNT_PINNED && !fits_pinned(self, offset, size, origin != FROM_WRITER, of->now))
         return TOO_LARGE;
-    int ring = choose_ring(self, size, origin);
+    int ring = waiting ? MAIN : choose_ring(self, size, origin);
+    uint64_t sets = self->words[WORD_USED_SETS];
     int code = make_room(self, ring, size, of->now);
     if (code)
         return code;
+    if (sets != self->words[WORD_USED_SETS]) {
+        slot = -1; /* The segment was reset. */
+        offset = 0;
+    }
     if (!offset)
-        policy_age(self, size);
-    uint8_t use = choose_use(self, of->hashed, slot, offset);
+        advance_clock(self, size);
+    uint16_t use = choose_use(self, of->hashed, slot, offset);
     if (slot < 0)
         slot = claim_slot(self, of->hashed, of->now);
     if (slot < 0)
         return TOO_LARGE;
-    uint32_t old = self->offsets[slot];
+    uint32_t old = self->index[slot].offset;
     uint32_t placed = append_record(self, ring, of, version, row << ACCOUNT_SHIFT);
     if (count_tags(of->value, of->valued))
         self->tagged[slot / 8] |= (uint8_t)(1U << slot % 8);
-    __atomic_store_n(self->uses + slot, use, __ATOMIC_RELEASE);
-    __atomic_store_n(self->prints + slot, print_of(of->hashed), __ATOMIC_RELEASE);
-    __atomic_store_n(self->offsets + slot, placed, __ATOMIC_RELEASE);
+    __atomic_store_n(&self->index[slot].use, use, __ATOMIC_RELEASE);
+    __atomic_store_n(&self->index[slot].print, print_of(of->hashed), __ATOMIC_RELEASE);
+    __atomic_store_n(&self->index[slot].offset, placed, __ATOMIC_RELEASE);
     if (old)
         entries_discount(self, old);
     else
         entries_count(self, ENTRIES, 1);
     count_entry(self, meta_at(self, placed));
+    if (evictions != self->words[COUNTERS + UNEXPIRED])
+        merge_sets(self, size, of->now);
     return 0;
 }
 
@@ -371,7 +423,7 @@ entries_set_rank(entries *self, const request *of, unsigned rank)
     uint32_t offset = 0;
     int64_t slot = entries_find(self, of->key, of->length, of->hashed, &offset);
     if (offset)
-        self->uses[slot] = (uint8_t)(rank << RANK_SHIFT | 1);
+        self->index[slot].use = make_use(self, rank, 0);
 }
 
 #endif

@@ -32,6 +32,8 @@ typedef struct {
 
 typedef struct {
     uint64_t *rows;
+    uint8_t *marks;
+    int64_t count;
     const uint64_t *processes;
     uint64_t me;
     int fd;
@@ -62,19 +64,25 @@ row_at(const leases *self, int64_t row)
 }
 
 static inline int64_t
-leases_first(uint64_t hashed)
+leases_first(const leases *self, uint64_t hashed)
 {
-    return (int64_t)(hashed % (ROWS / LEASE_WAYS) * LEASE_WAYS);
+    return (int64_t)(hashed % (uint64_t)(self->count / LEASE_WAYS) * LEASE_WAYS);
+}
+
+static inline uint8_t
+mark_of(uint64_t hashed)
+{
+    return (uint8_t)(hashed >> 32) ? (uint8_t)(hashed >> 32) : 1;
 }
 
 static int64_t
 leases_find(const leases *self, uint64_t hashed)
 {
-    int64_t first = leases_first(hashed);
-    for (int64_t row = first; row < first + LEASE_WAYS; row++) {
-        const uint64_t *words = row_at(self, row);
+    const uint8_t *at = self->marks + leases_first(self, hashed), *end = at + LEASE_WAYS;
+    for (; (at = memchr(at, mark_of(hashed), (size_t)(end - at))); at++) {
+        const uint64_t *words = row_at(self, at - self->marks);
         if (words[ROW_KEY] == (hashed ? hashed : 1) && words[ROW_TOKEN])
-            return row;
+            return at - self->marks;
     }
     return -1;
 }
@@ -92,6 +100,7 @@ leases_end(leases *self, int64_t row)
     uint64_t *words = row_at(self, row);
     store(words + ROW_KEY, 0);
     store(words + ROW_TOKEN, 0);
+    __atomic_store_n(self->marks + row, 0, __ATOMIC_RELEASE);
     if (!is_waited_for(words))
         return;
     if (self->ended < WOKEN_MAX) {
@@ -132,23 +141,22 @@ leases_join(const leases *self, int64_t row, uint64_t port)
 static int64_t
 leases_vacant(const leases *self, uint64_t hashed)
 {
-    int64_t first = leases_first(hashed);
-    for (int64_t row = first; row < first + LEASE_WAYS; row++)
-        if (!row_at(self, row)[ROW_TOKEN])
-            return row;
-    return -1;
+    const uint8_t *at = memchr(self->marks + leases_first(self, hashed), 0, LEASE_WAYS);
+    return at ? at - self->marks : -1;
 }
 
 /* The same, or one whose load is over. */
 static int64_t
 leases_free_row(leases *self, uint64_t hashed, uint64_t now)
 {
-    int64_t first = leases_first(hashed), vacant = leases_vacant(self, hashed);
+    int64_t first = leases_first(self, hashed), vacant = leases_vacant(self, hashed);
     if (vacant >= 0)
         return vacant;
     for (int64_t row = first; row < first + LEASE_WAYS; row++) {
         const uint64_t *words = row_at(self, row);
-        if (words[ROW_UNTIL] < now || !leases_alive(self, words[ROW_HOLDER])) {
+        int is_known = row > first && words[ROW_HOLDER] == row_at(self, row - 1)[ROW_HOLDER];
+        if (!words[ROW_TOKEN] || words[ROW_UNTIL] < now ||
+            (!is_known && !leases_alive(self, words[ROW_HOLDER]))) {
             leases_end(self, row);
             return row;
         }

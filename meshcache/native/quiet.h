@@ -64,7 +64,7 @@ quiet_lend(segment *self, request *of, uint64_t newer, const borrower *to, lease
 static int
 quiet_store(segment *self, request *of, const lease *by)
 {
-    if (!quiet_enter(self, of))
+    if ((by && by->row >= self->leases.count) || !quiet_enter(self, of))
         return 0;
     leases *all = &self->leases;
     int64_t row = by ? by->row : leases_find(all, of->hashed);

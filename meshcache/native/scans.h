@@ -44,17 +44,18 @@ static size_t
 pick_slots(entries *self, uint64_t *slots)
 {
     size_t count = 0;
-    uint64_t set = self->words[WORD_SURVEY_SET] % self->sets;
-    uint64_t stride = SURVEY_STRIDE % self->sets;
-    for (uint64_t left = smaller(self->sets, SURVEY_SETS); left && count < SURVEY_ENTRIES; left--) {
+    uint64_t sets = count_sets(self);
+    uint64_t set = self->words[WORD_SURVEY_SET] % sets;
+    uint64_t stride = SURVEY_STRIDE % sets;
+    for (uint64_t left = smaller(sets, SURVEY_SETS); left && count < SURVEY_ENTRIES; left--) {
         set += stride;
-        set -= set < self->sets ? 0 : self->sets;
+        set -= set < sets ? 0 : sets;
         uint32_t any = 0;
         for (int way = 0; way < WAYS; way++)
-            any |= self->offsets[set * WAYS + way];
+            any |= self->index[set * WAYS + way].offset;
         for (uint64_t slot = set * WAYS; any && slot < (set + 1) * WAYS; slot++)
-            if (self->offsets[slot] && self->offsets[slot] < self->end) {
-                __builtin_prefetch(self->units + UNIT * (size_t)self->offsets[slot]);
+            if (self->index[slot].offset && self->index[slot].offset < self->end) {
+                __builtin_prefetch(self->units + UNIT * (size_t)self->index[slot].offset);
                 slots[count++] = slot;
             }
     }
@@ -75,7 +76,7 @@ scan_survey(entries *self, double now)
     uint64_t live = 0;
     uint64_t dead = 0;
     for (size_t each = 0; each < picked; each++) {
-        uint32_t offset = self->offsets[slots[each]];
+        uint32_t offset = self->index[slots[each]].offset;
         uint64_t meta = meta_at(self, offset);
         uint64_t size = offset < ring_first(self, MAIN) ? 0 : extent(meta);
         if (meta & RETIRED)
@@ -86,7 +87,7 @@ scan_survey(entries *self, double now)
             dead += size;
         }
         else if (size && account_of(meta) != ACCOUNT_PINNED) {
-            sample one = {policy_score(self, self->uses[slots[each]]), size};
+            sample one = {policy_score(self, self->index[slots[each]].use, 0), size};
             insert_sample(samples, count++, one);
             live += size;
         }
@@ -108,7 +109,7 @@ scan_survey(entries *self, double now)
 static int
 scrub_slot(entries *self, uint64_t slot)
 {
-    uint32_t offset = self->offsets[slot];
+    uint32_t offset = self->index[slot].offset;
     const uint8_t *key = NULL;
     size_t length = entries_key_at(self, offset, &key);
     if (!length || meta_at(self, offset) & RETIRED)
@@ -141,33 +142,44 @@ scan_scrub(entries *self)
         store(words + WORD_SCRUB_SLOT, 0);
         store(words + WORD_SCRUB_EPOCH, epoch);
     }
-    uint64_t byte = smaller(words[WORD_SCRUB_SLOT], self->slots) / 8;
-    uint64_t end = smaller(byte + SCAN_SLOTS / 8, self->slots / 8);
+    uint64_t used = count_sets(self) * WAYS;
+    uint64_t byte = smaller(words[WORD_SCRUB_SLOT], used) / 8;
+    uint64_t end = smaller(byte + SCAN_SLOTS / 8, used / 8);
     for (int checked = 0; byte < end && checked < SCAN_ENTRIES; byte++)
         for (unsigned bits = self->tagged[byte]; bits; bits &= bits - 1, checked++) {
             unsigned bit = (unsigned)__builtin_ctz(bits);
             if (!scrub_slot(self, byte * 8 + bit))
                 self->tagged[byte] &= (uint8_t)~(1U << bit);
         }
-    store(words + WORD_SCRUB_SLOT, byte * 8);
+    store(words + WORD_SCRUB_SLOT, byte * 8 < used ? byte * 8 : self->slots);
+}
+
+/* Remove the entry in SLOT if its partition has left this host; return whether it has. */
+static int
+sweep_slot(entries *self, uint64_t slot)
+{
+    const uint8_t *key = NULL;
+    size_t length = entries_key_at(self, self->index[slot].offset, &key);
+    if (!length || self->floors[hash_of(key, length) >> PARTITION_SHIFT] != UINT64_MAX)
+        return 0;
+    entries_free(self, slot);
+    return 1;
 }
 
 /* Remove entries of closed partitions from SLOT on; return the slot to continue at. */
 static uint64_t
 scan_sweep(entries *self, uint64_t slot)
 {
-    uint64_t end = smaller(slot + SCAN_SLOTS, self->slots);
+    uint64_t used = count_sets(self) * WAYS;
+    uint64_t end = smaller(slot + SCAN_SLOTS, used);
     for (int checked = 0; slot < end; slot++) {
-        if (!self->offsets[slot])
+        if (!self->index[slot].offset)
             continue;
         if (checked++ == SCAN_ENTRIES)
             return slot;
-        const uint8_t *key = NULL;
-        size_t length = entries_key_at(self, self->offsets[slot], &key);
-        if (length && self->floors[hash_of(key, length) >> PARTITION_SHIFT] == UINT64_MAX)
-            entries_free(self, slot);
+        sweep_slot(self, slot);
     }
-    return end;
+    return end < used ? end : self->slots;
 }
 
 #endif

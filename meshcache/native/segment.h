@@ -75,6 +75,8 @@ segment_enter(segment *self)
     }
     store(self->entries.words + WORD_TURNS, self->entries.words[WORD_TURNS] + 1);
     self->entries.worked = 0;
+    if (self->entries.words[WORD_USED_SETS] & MOVING)
+        finish_move(&self->entries);
     return 1;
 }
 
@@ -511,6 +513,7 @@ segment_begin(segment *self, int64_t row, const request *of, double until, uint6
     words[ROW_BORN] = born;
     words[ROW_TAGS] = tags;
     words[ROW_CALLER] = words[ROW_REQUEST] = 0;
+    self->leases.marks[row] = mark_of(of->hashed);
     store(words + ROW_KEY, of->hashed ? of->hashed : 1);
     store(words + ROW_TOKEN, token);
     return token;
@@ -652,8 +655,9 @@ segment_finish(PyObject *object, PyObject *const *given, Py_ssize_t count)
     }
     if (!segment_enter(self))
         return PyLong_FromLong(BUSY);
-    const uint64_t *words = row < 0 ? NULL : row_at(&self->leases, row);
-    int overdue = words && words[ROW_TOKEN] != token;
+    int is_beyond = row >= self->leases.count;
+    const uint64_t *words = row < 0 || is_beyond ? NULL : row_at(&self->leases, row);
+    int overdue = is_beyond || (words && words[ROW_TOKEN] != token);
     if (overdue) {
         row = leases_find(&self->leases, of.hashed);
         words = row < 0 ? NULL : row_at(&self->leases, row);
@@ -835,7 +839,7 @@ segment_lay_out(segment *self)
     entries *of = &self->entries;
     of->memory = self->memory.buf;
     of->total = (size_t)self->memory.len;
-    if (self->shared.len < KNOWN_BYTES || self->shared.len % UNIT || of->total < OFFSETS_AT ||
+    if (self->shared.len < KNOWN_BYTES || self->shared.len % UNIT || of->total < PAGE ||
         ((size_t)of->memory | (size_t)self->shared.buf) % UNIT)
         return 0;
     of->words = (uint64_t *)of->memory;
@@ -846,19 +850,26 @@ segment_lay_out(segment *self)
         of->main_bytes % UNIT || of->small_bytes > of->total ||
         of->main_bytes > of->total || !of->small_bytes || !of->main_bytes)
         return 0;
+    uint64_t levels = of->words[WORD_LEVELS];
+    if (levels > 16 || of->sets % (1ULL << levels) || index_end(of->sets) >= of->small_bytes)
+        return 0;
+    uint64_t rows = of->words[WORD_LEASE_ROWS];
+    if (!rows || rows > ROWS || rows % LEASE_WAYS)
+        return 0;
+    size_t marks_at = ROWS_AT + 8 * ROW_WORDS * rows, tagged_at = marks_at + rows;
+    of->least_sets = of->sets >> levels;
+    of->group_mask = (1ULL << levels) - 1;
     of->slots = of->sets * WAYS;
     of->account_rows = smaller(ACCOUNTS_MIN + of->sets / SETS_PER_ACCOUNT, ACCOUNTS_MAX);
-    size_t accounts_at =
-        (OFFSETS_AT + 7 * of->slots + of->slots / 8 + UNIT - 1) & ~(size_t)(UNIT - 1);
-    size_t logs_at = accounts_at + 8 * ACCOUNT_WORDS * of->account_rows;
+    size_t accounts_at = (tagged_at + of->slots / 8 + UNIT - 1) & ~(size_t)(UNIT - 1);
+    size_t accounts_end = accounts_at + 8 * ACCOUNT_WORDS * of->account_rows;
+    size_t logs_at = ((accounts_end + UNIT + SET_BYTES - 1) & ~(size_t)(SET_BYTES - 1)) - UNIT;
     if (logs_at + of->small_bytes + of->main_bytes != of->total)
         return 0;
-    of->offsets = (uint32_t *)(of->memory + OFFSETS_AT);
-    of->prints = (uint16_t *)(of->offsets + of->slots);
-    of->uses = (uint8_t *)(of->prints + of->slots);
+    of->index = (index_slot *)(of->memory + logs_at + UNIT);
     of->units = of->memory + logs_at - UNIT;
     of->end = (of->total - logs_at + UNIT) / UNIT - FIXED / UNIT;
-    of->tagged = of->uses + of->slots;
+    of->tagged = of->memory + tagged_at;
     of->accounts = (uint64_t *)(of->memory + accounts_at);
     uint8_t *shared = self->shared.buf;
     of->shared = (uint64_t *)shared;
@@ -866,14 +877,18 @@ segment_lay_out(segment *self)
     of->floors = (uint64_t *)(shared + FLOORS_AT);
     of->removed = (uint64_t *)(shared + REMOVED_AT);
     of->marks = (uint64_t *)(shared + MARKS_AT);
-    of->tags = (uint64_t *)(shared + TAGS_AT);
     of->histories = (uint64_t *)(shared + HISTORIES_AT);
     of->written = (uint64_t *)(shared + WRITTEN_AT);
     of->tag_rows = of->shared[SHARED_TAG_ROWS];
-    if (of->tag_rows > (size_t)(self->shared.len - KNOWN_BYTES) / 32)
+    of->tag_slots = of->shared[SHARED_TAG_SLOTS];
+    size_t spare = (size_t)(self->shared.len - KNOWN_BYTES) / 8;
+    if (of->tag_rows > spare / 4 || !of->tag_slots || of->tag_slots > spare - 4 * of->tag_rows)
         return 0;
     of->recent = (uint64_t *)(shared + self->shared.len) - 4 * of->tag_rows;
+    of->tags = of->recent - of->tag_slots;
     self->leases.rows = (uint64_t *)(of->memory + ROWS_AT);
+    self->leases.marks = of->memory + marks_at;
+    self->leases.count = (int64_t)rows;
     self->leases.processes = (const uint64_t *)(shared + PROCESSES_AT);
     return 1;
 }

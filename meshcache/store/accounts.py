@@ -70,7 +70,7 @@ class Accounts:
     def __init__(self, segment: memoryview[int]) -> None:
         layout = Layout.of(segment[:PAGE].cast("Q"))
         self._rows = layout.account_rows
-        self._words = segment[layout.accounts_at : layout.logs_at].cast("Q")
+        self._words = segment[layout.accounts_at : layout.accounts_end].cast("Q")
 
     @property
     def pinned_bytes(self) -> int:

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple, TypeAlias, final
 from meshcache.codec.envelope import tags_of
 from meshcache.hashing import PARTITION_SHIFT, VARIANT, key_hash
 from meshcache.store.entries import Entries
-from meshcache.store.layout import SMALL, UNIT, Ring
+from meshcache.store.layout import SMALL, UNIT, WAYS, Ring
 from meshcache.store.policy import RANK_SHIFT
 from meshcache.store.record import PAD, RELOCATED, extent
 from meshcache.wire.blocks import HEADER_BYTES, LOGGED, OVERSIZED, BlockRecord
@@ -43,24 +43,26 @@ class Selection(NamedTuple):
 
 
 def read_snapshot(
-    entries: Entries, selection: Selection, first: int, uses: bytes, rank: int
+    entries: Entries, selection: Selection, first: int, ranks: bytes, rank: int
 ) -> BlockRead:
     """Return live entries from slot *first* on, in partitions of any state.
 
-    If *uses* is a copy of the index's use bytes, only slots of that *rank* are read.
+    If *ranks* has a byte for each slot, only the slots of that *rank* are read.
     """
     block = _BlockWriter(entries, selection, 0)
-    end = min(first + SLOTS_PER_READ, entries.layout.slots)
-    is_ranked = len(uses) == entries.layout.slots
+    end = min(first + SLOTS_PER_READ, entries.index.count_sets() * WAYS)
+    is_ranked = len(ranks) == entries.layout.slots
     for slot in compress(count(first), entries.offsets[first:end]):
-        if is_ranked and uses[slot] >> RANK_SHIFT != rank:
+        if is_ranked and ranks[slot] != rank:
             continue
         offset = entries.offsets[slot]
         if not block.add(offset) and entries.offsets[slot] != offset:
             block.add(entries.offsets[slot])  # It was just relocated.
         if block.is_full:
             return block.finish(slot)
-    return block.finish(end)
+    # Counted again, as a split may have moved entries past the end.
+    is_done = end >= entries.index.count_sets() * WAYS
+    return block.finish(entries.layout.slots if is_done else end)
 
 
 def read_log(

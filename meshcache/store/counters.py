@@ -24,7 +24,7 @@ class SegmentCounters(Counters):
     )
     ghost_hits: int = counter("keys stored again that had been evicted not long before")
     promoted: int = counter("entries moved from the small ring to the main ring")
-    reinserted: int = counter("entries relocated within the main ring")
+    reinserted: int = counter("entries relocated within a ring")
     resets: int = counter("segments emptied because they were corrupt; should be 0")
 
 

@@ -8,35 +8,34 @@ cache and tags. A read that a writer disturbed is repeated.
 none. An entry's bytes are written before the ring's head passes them and before a slot
 points to them. A slot is emptied or redirected before the tail passes its record.
 
-**A slot** is a fingerprint, an offset into the rings and a *use* byte (policy.py). A
-key keeps its slot while it is stored. Afterwards the slot has offset 0 and is the key's
-*ghost*, until another key needs it.
+**A key** keeps its slot (index.py) while it is stored, unless the index changes its
+size. Afterwards the slot is the key's ghost, until another key needs it.
 """
 
 from __future__ import annotations
 
 from mmap import mmap
-from struct import Struct
 from typing import Final, final
 
 from meshcache.codec.envelope import MAX_HEAD, tags_of
 from meshcache.hashing import PARTITION_SHIFT, VARIANT, key_hash, strip_variant
 from meshcache.store.accounts import Accounts
 from meshcache.store.counters import Counted
+from meshcache.store.index import Index
 from meshcache.store.layout import (
     LEAVING_BIT,
     MAIN,
-    OFFSETS_AT,
     PAGE,
     SMALL,
     UNIT,
     WAYS,
     Layout,
     Words,
+    index_end,
 )
 from meshcache.store.layout import Shared as Part
 from meshcache.store.partitions import floor_of
-from meshcache.store.policy import AFTER_READ, AGE_MAX, GHOST_AGE, Policy
+from meshcache.store.policy import GHOST_AGE, RANK_SHIFT, Policy
 from meshcache.store.record import (
     FIXED,
     FIXED_BYTES,
@@ -55,7 +54,6 @@ from meshcache.store.tags import State
 
 __all__ = ["Entries"]
 
-_PRINT: Final = Struct("=H").pack
 _READ_TRIES: Final = range(4)
 _LONG_AGO: Final = float("-inf")
 _U64: Final = 2**64 - 1
@@ -81,18 +79,18 @@ class Entries:
         self.torn = 0
         self.memory: Final = memory
         self.shared: Final = shared
-        self._prints_at, self._units_at = layout.prints_at, layout.units_at
+        self._units_at = layout.units_at
         self._total = layout.total
-        self.offsets: Final = whole[OFFSETS_AT : layout.prints_at].cast("I")
-        self.prints: Final = whole[layout.prints_at : layout.uses_at].cast("H")
-        self.uses: Final = whole[layout.uses_at : layout.tagged_at]
-        self.tagged: Final = whole[layout.tagged_at :][: layout.slots // 8]
+        self.index: Final = Index(memory)
+        self.offsets: Final = self.index.offsets
+        self.prints: Final = self.index.prints
+        self.uses: Final = self.index.uses
         self.metas: Final = whole[layout.units_at : layout.total].cast("Q")
         self.end: Final = len(self.metas) - FIXED_BYTES // UNIT
         self.small: Final = RingLog(memory, SMALL)
         self.main: Final = RingLog(memory, MAIN)
         self.accounts: Final = Accounts(whole)
-        self.policy: Final = Policy(words, self.uses)
+        self.policy: Final = Policy(words)
 
     # --- reading -----------------------------------------------------------------
 
@@ -105,8 +103,10 @@ class Entries:
             return None
         tag_state = self.shared.tags.state
         for _ in _READ_TRIES:
-            forgotten = tag_state[State.FORGOTTEN]
+            forgotten, sets = tag_state[State.FORGOTTEN], self.words[Words.USED_SETS]
             slot, offset = self.find(key, hashed)
+            if sets != self.words[Words.USED_SETS] and self._has_moved(hashed, sets):
+                continue
             if not offset:
                 if floors[partition] < LEAVING_BIT:
                     self.policy.note_miss(hashed)
@@ -119,10 +119,19 @@ class Entries:
             if expires <= now or not self.is_valid(version, key, floor, value):
                 return None
             if forgotten == tag_state[State.FORGOTTEN]:
-                self.uses[slot] = AFTER_READ[self.uses[slot]]
+                use = self.policy.promote(self.uses[slot])
+                # Otherwise the slot's memory may belong to the ring by now.
+                if sets == self.words[Words.USED_SETS]:
+                    self.uses[slot] = use
                 return entry
         self.torn += 1
         return None
+
+    def _has_moved(self, hashed: int, word: int) -> bool:
+        """Return whether a key's set has changed since `USED_SETS` was *word*."""
+        index = self.index
+        before = index.find_set(hashed, index.decode_sets(word))
+        return before != index.find_set(hashed, index.count_sets())
 
     def get_left(self, key: bytes, hashed: int, now: float) -> Entry | None:
         """Return the same as `get`, also if another host serves the partition."""
@@ -216,22 +225,10 @@ class Entries:
 
     # --- the index ---------------------------------------------------------------
 
-    def _matches(self, hashed: int) -> list[int]:
-        """Return the slots in the hash's set that have its fingerprint."""
-        first, mark = hashed % self.layout.sets * WAYS, _PRINT(hashed & 0xFFFF or 1)
-        start = self._prints_at + 2 * first
-        prints, slots = self.memory[start : start + 2 * WAYS], []
-        at = prints.find(mark)
-        while at >= 0:
-            if not at & 1:  # An odd position matches the halves of two fingerprints.
-                slots.append(first + (at >> 1))
-            at = prints.find(mark, at + 1)
-        return slots
-
     def find(self, key: bytes, hashed: int) -> tuple[int, int]:
         """Return the key's slot (-1 for none) and offset (0 for none, or a ghost)."""
         ghost = -1
-        for slot in self._matches(hashed):
+        for slot in self.index.match(hashed):
             for _ in _READ_TRIES:
                 offset = self.offsets[slot]
                 if not offset:
@@ -244,10 +241,45 @@ class Entries:
 
     def slot_of(self, hashed: int, offset: int) -> int:
         """Return the slot in the hash's set that points to *offset*, or -1."""
-        for slot in self._matches(hashed):
+        for slot in self.index.match(hashed):
             if self.offsets[slot] == offset:
                 return slot
         return -1
+
+    def find_free_slot(self, first: int) -> int:
+        """Return an unused slot of the set at *first*, else its oldest ghost, or -1."""
+        best, oldest, age_of = -1, -1, self.policy.age_of
+        for slot in range(first, first + WAYS):
+            if self.offsets[slot]:
+                continue
+            if not self.prints[slot]:
+                return slot
+            if (age := age_of(self.uses[slot])) > oldest:
+                best, oldest = slot, age
+        return best
+
+    def link(
+        self, slot: int, hashed: int, offset: int, use: int, *, tagged: bool
+    ) -> None:
+        """Point *slot* to the new record at *offset*, in place of its old entry."""
+        old = self.offsets[slot]
+        if tagged:
+            self.index.tagged[slot >> 3] |= 1 << (slot & 7)
+        self.uses[slot] = use
+        self.prints[slot] = hashed & 0xFFFF or 1
+        self.offsets[slot] = offset
+        if old:
+            self.discount(old)
+        else:
+            self.count(Counted.ENTRIES)
+        self.accounts.count_entry(self.metas[offset], 1)
+
+    def is_sane(self) -> bool:
+        """Return whether the words of the rings and the index are consistent."""
+        sets = self.words[Words.USED_SETS]
+        fits = index_end(sets) <= self.words[Words.INDEX_END]
+        is_valid = fits and sets == self.index.count_sets()
+        return is_valid and self.small.is_sane() and self.main.is_sane()
 
     # --- removing ----------------------------------------------------------------
 
@@ -261,7 +293,7 @@ class Entries:
         """Remove the entries that other code stored for *key*; see `hashing`."""
         if key[:1] != VARIANT:
             return
-        for slot in self._matches(hashed):
+        for slot in self.index.match(hashed):
             other = self.key_at(self.offsets[slot])
             has_variant = other[:1] == VARIANT and len(other) == len(key)
             if (
@@ -276,7 +308,7 @@ class Entries:
         offset = self.offsets[slot]
         self._raise_removed(offset)
         self.offsets[slot] = 0
-        self.uses[slot] = self.uses[slot] & ~AGE_MAX | age
+        self.uses[slot] = self.policy.make_use(self.uses[slot] >> RANK_SHIFT, age)
         self.count(Counted.ENTRIES, -1)
         self.discount(offset)
 
@@ -314,9 +346,11 @@ class Entries:
 
     def reset(self) -> None:
         """Empty the segment, because it is corrupt."""
-        words, end = self.words, self.layout.logs_at
+        words, start, end = self.words, self.layout.tagged_at, self.layout.tables_end
         self.count(Counted.RESETS)
-        self.memory[OFFSETS_AT:end] = bytes(end - OFFSETS_AT)
+        self.memory[start:end] = bytes(end - start)
+        words[Words.INDEX_END] = index_end(self.layout.sets)
+        words[Words.USED_SETS] = self.layout.sets
         words[Words.COUNTERS + Counted.ENTRIES] = 0
         words[Words.GARBAGE] = words[Words.HIDDEN] = 0
         self.small.reset()

@@ -22,8 +22,8 @@ from meshcache.codec.envelope import tags_of
 from meshcache.store.accounts import INTERNAL, PINNED
 from meshcache.store.counters import Counted
 from meshcache.store.entries import Entries
-from meshcache.store.layout import MAIN, UNIT, WAYS, Ring, Words
-from meshcache.store.policy import AGE_MAX, GHOST_AGE, RANK_SHIFT
+from meshcache.store.layout import MAIN, UNIT, WAYS, Ring, Words, index_end
+from meshcache.store.policy import GHOST_AGE, RANK_SHIFT
 from meshcache.store.record import (
     PAD,
     RELOCATED,
@@ -36,6 +36,7 @@ from meshcache.store.record import (
 )
 from meshcache.store.rings import FULL, RESERVE, TOO_LARGE, RingLog
 from meshcache.store.scans import survey
+from meshcache.store.sizing import merge_sets, plan_growth, split_sets
 
 __all__ = ["BUDGET_MIN", "Allocator"]
 
@@ -57,6 +58,13 @@ _BUDGET_PER_BYTE: Final = 128
 _SURVEY_WRITES: Final = 256
 _SURVEY_PART: Final = 64
 """A survey is out of date after this many writes, or this part of the main ring."""
+_SURVEY_TICKS: Final = 4
+"""Entries may have aged this much since a survey. In doubt the newer entry stays."""
+
+_VACATE_PACE: Final = 8
+"""The small ring vacates memory for the index within a write for this many sets."""
+
+_EVICTIONS: Final = Words.COUNTERS + Counted.UNEXPIRED
 
 
 @final
@@ -90,35 +98,32 @@ class Allocator:
         Returns:
             0 if it was stored, else `TOO_LARGE`, or `RESERVE` plus a ring.
         """
-        entries, small = self._entries, self._small
-        if not small.is_sane() or not self._main.is_sane():
+        entries, evictions = self._entries, self._words[_EVICTIONS]
+        if not entries.is_sane():
             entries.reset()
+        if (waiting := self._grow_index(now)) >= RESERVE:
+            return waiting
         row = entries.accounts.open(key) if entry.expires > now else INTERNAL
         record = encode(key, entry, row)
         size = len(record) + UNIT - 1 & -UNIT
         slot, offset = entries.find(key, hashed)
         if row == PINNED and not self._fits_pinned(offset, size, now, merged=merged):
             return TOO_LARGE
-        ring = self._choose_ring(size, bulk=bulk)
+        ring = self._main if waiting else self._choose_ring(size, bulk=bulk)
+        sets = self._words[Words.USED_SETS]
         if code := self._free_space(ring, size, now):
             return code
+        if sets != self._words[Words.USED_SETS]:
+            slot, offset = -1, 0  # The segment was reset.
         if not offset:
-            entries.policy.age(size)
+            entries.policy.advance_clock(size)
         use = self._choose_use(hashed, slot, offset)
         if slot < 0 and (slot := self._claim_slot(hashed, now)) < 0:
             return TOO_LARGE
-        old = entries.offsets[slot]  # Making room may have relocated or evicted it.
         placed = ring.append(record, size)
-        if tags_of(entry.value):
-            entries.tagged[slot >> 3] |= 1 << (slot & 7)
-        entries.uses[slot] = use
-        entries.prints[slot] = hashed & 0xFFFF or 1
-        entries.offsets[slot] = placed
-        if old:
-            entries.discount(old)
-        else:
-            entries.count(Counted.ENTRIES)
-        entries.accounts.count_entry(entries.metas[placed], 1)
+        entries.link(slot, hashed, placed, use, tagged=bool(tags_of(entry.value)))
+        if evictions != self._words[_EVICTIONS]:
+            merge_sets(entries, size, now)
         return 0
 
     def _choose_ring(self, size: int, *, bulk: bool) -> RingLog:
@@ -128,7 +133,7 @@ class Allocator:
         from overwriting the log that this host's own backups follow.
         """
         small, main = self._small, self._main
-        if size * _LARGE_PART > small.words[Ring.SIZE]:
+        if size * _LARGE_PART > small.words[Ring.SIZE] - small.lap_start:
             return main
         if not bulk or (main.is_full(size) and not small.is_full(size)):
             return small
@@ -138,7 +143,7 @@ class Allocator:
         """Set the rank of *key*. With the highest it outlasts every older entry."""
         slot, offset = self._entries.find(key, hashed)
         if offset:
-            self._entries.uses[slot] = rank << RANK_SHIFT | 1
+            self._entries.uses[slot] = self._entries.policy.make_use(rank)
 
     def _fits_pinned(self, offset: int, size: int, now: float, *, merged: bool) -> bool:
         """Return whether a pinned entry may replace the one at *offset* (0 for none).
@@ -160,26 +165,22 @@ class Allocator:
     # --- slots -------------------------------------------------------------------
 
     def _choose_use(self, hashed: int, slot: int, offset: int) -> int:
-        """Return the use byte of a key that is stored, given what `find` returned."""
+        """Return the use of a key that is stored, given what `find` returned."""
+        policy = self._entries.policy
         if slot < 0:
-            return self._entries.policy.admit(hashed)
+            return policy.admit(hashed)
         use = self._entries.uses[slot]
         if offset:
-            return max(use >> RANK_SHIFT, 1) << RANK_SHIFT | 1
-        self._entries.count(Counted.GHOSTS, use & AGE_MAX <= GHOST_AGE)
-        return self._entries.policy.admit(hashed, use)
+            return policy.make_use(max(use >> RANK_SHIFT, 1))
+        self._entries.count(Counted.GHOSTS, policy.age_of(use) <= GHOST_AGE)
+        return policy.admit(hashed, use)
 
     def _claim_slot(self, hashed: int, now: float) -> int:
         """Return a slot for a new key: unused, else the oldest ghost's, else freed."""
         entries = self._entries
-        first = hashed % entries.layout.sets * WAYS
-        ways = slice(first, first + WAYS)
-        pairs = zip(entries.offsets[ways], entries.uses[ways], strict=True)
-        ages = [-1 if offset else use - 1 & AGE_MAX for offset, use in pairs]
-        oldest = max(ages)
-        return (
-            self._vacate_slot(first, now) if oldest < 0 else first + ages.index(oldest)
-        )
+        first = entries.index.find_set(hashed, entries.index.count_sets()) * WAYS
+        slot = entries.find_free_slot(first)
+        return self._vacate_slot(first, now) if slot < 0 else slot
 
     def _vacate_slot(self, first: int, now: float) -> int:
         """Empty one slot of a full set, and return it; -1 if all are pinned."""
@@ -202,7 +203,7 @@ class Allocator:
         entries.count(Counted.UNEXPIRED)
         entries.accounts.count_eviction(entries.metas[entries.offsets[slot]])
         entries.policy.note_eviction(entries.uses[slot])
-        entries.unlink(slot, 1)
+        entries.unlink(slot, 0)
 
     # --- rings -------------------------------------------------------------------
 
@@ -214,7 +215,7 @@ class Allocator:
                 return
             slot, size = self._inspect_tail(main, now)
             if slot >= 0:
-                self._relocate(main, slot, size)
+                self._relocate(main, main, slot, size)
 
     def _free_space(self, ring: RingLog, size: int, now: float) -> int:
         """Free memory until *size* bytes fit; return 0, or why they do not."""
@@ -229,20 +230,52 @@ class Allocator:
         small = self._small
         while (code := small.check_space(wanted)) == FULL:
             slot, size = self._inspect_tail(small, now)
-            if slot < 0:
-                continue
-            admitted = self._is_admitted(slot, size, now)
-            code = self._free_main_ring(size, now) if admitted else TOO_LARGE
-            if code >= RESERVE:
+            if slot >= 0 and (code := self._promote(slot, size, now)):
                 return code
-            if not self._entries.offsets[slot]:
-                continue  # The segment was reset.
-            if code:
-                self._evict(slot)
-                self._drop_tail(small, size)
-            else:
-                self._relocate(small, slot, size)
         return code
+
+    def _promote(self, slot: int, size: int, now: float) -> int:
+        """Move or evict the small ring's oldest entry; return 0 or a `RESERVE` code."""
+        admitted = self._is_admitted(slot, size, now)
+        code = self._free_main_ring(size, now) if admitted else TOO_LARGE
+        if code >= RESERVE:
+            return code
+        if not self._entries.offsets[slot]:
+            return 0  # The segment was reset.
+        if code:
+            self._evict(slot)
+            self._drop_tail(self._small, size)
+        else:
+            self._relocate(self._small, self._main, slot, size)
+        return 0
+
+    def _grow_index(self, now: float) -> int:
+        """Take a step towards a larger index, if one is needed.
+
+        Returns:
+            `FULL` while the small ring has entries in the memory that the index needs,
+            and must get no new ones; a `RESERVE` code; or 0.
+        """
+        entries, small = self._entries, self._small
+        if not (target := plan_growth(entries)):
+            return 0
+        end, self._budget = index_end(target), BUDGET_MIN
+        due = small.words[Ring.SIZE] * _VACATE_PACE // (target // 2)
+        while end > small.lap_start:
+            if small.is_vacant(end):
+                self._words[Words.INDEX_END] = end
+                break
+            if due <= 0 or self._budget <= 0:
+                return FULL
+            slot, size = self._inspect_tail(small, now)
+            due, self._budget = due - size, self._budget - _MOVE_COST - size
+            # Entries that are merely in the tail's way stay in this ring.
+            if slot >= 0 and small.is_wrapped() and not small.test_fit(size, 0):
+                self._relocate(small, small, slot, size)
+            elif slot >= 0 and (code := self._promote(slot, size, now)):
+                return code
+        split_sets(entries, target)
+        return 0
 
     def _is_admitted(self, slot: int, size: int, now: float) -> bool:
         """Return whether an entry may move from the small ring to the main one."""
@@ -252,8 +285,7 @@ class Allocator:
         use, threshold = self._entries.uses[slot], self._words[Words.THRESHOLD]
         if not threshold or self._is_compacting() or self._is_pinned(slot):
             return True
-        # Ages are exact to one tick, and in doubt the newer entry stays.
-        return not use & AGE_MAX or self._entries.policy.score(use - 1) <= threshold
+        return self._entries.policy.score(use, _SURVEY_TICKS) <= threshold
 
     def _free_main_ring(self, wanted: int, now: float) -> int:
         entries, main = self._entries, self._main
@@ -276,7 +308,7 @@ class Allocator:
             if main.test_fit(size, -size) > FULL:
                 return RESERVE + MAIN
             self._budget -= _MOVE_COST + size
-            self._relocate(main, slot, size)
+            self._relocate(main, main, slot, size)
         return code
 
     def _refresh_survey(self, now: float) -> None:
@@ -321,20 +353,20 @@ class Allocator:
             self._entries.adjust(Words.GARBAGE, -size)
         ring.words[Ring.TAIL] += size
 
-    def _relocate(self, ring: RingLog, slot: int, size: int) -> None:
-        """Move the entry at the tail of *ring* to the head of the main ring."""
+    def _relocate(self, ring: RingLog, target: RingLog, slot: int, size: int) -> None:
+        """Move the entry at the tail of *ring* to the head of *target*."""
         entries, tail = self._entries, ring.words[Ring.TAIL] + size
         offset = entries.offsets[slot]
         meta = entries.metas[offset] | RELOCATED
         body = entries.metas[offset + 1 : offset + size // UNIT].tobytes()
-        if self._main.test_fit(size, 0):
+        if target.test_fit(size, 0):
             # The copy will overwrite the original, so hide the entry meanwhile. A walk
             # may miss it then, so backups must find it in the log.
             meta ^= RELOCATED
             entries.offsets[slot] = 0
             ring.words[Ring.TAIL] = tail
         record = meta.to_bytes(UNIT, sys.byteorder) + body
-        entries.offsets[slot] = self._main.append(record, size)
+        entries.offsets[slot] = target.append(record, size)
         ring.words[Ring.TAIL] = tail
-        entries.count(Counted.PROMOTED if ring is self._small else Counted.REINSERTED)
+        entries.count(Counted.REINSERTED if ring is target else Counted.PROMOTED)
         self.worked += _MOVE_COST + size

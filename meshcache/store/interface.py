@@ -5,7 +5,16 @@ from __future__ import annotations
 from mmap import mmap
 from typing import Final, Protocol, TypeAlias
 
-from meshcache.store.layout import MAGIC, MAIN, PAGE, SMALL, Layout, Ring, Words
+from meshcache.store.layout import (
+    MAGIC,
+    MAIN,
+    PAGE,
+    SMALL,
+    Layout,
+    Ring,
+    Words,
+    index_end,
+)
 from meshcache.store.record import Entry
 from meshcache.store.rings import RESERVE, TOO_LARGE
 from meshcache.wire.messages import Lease
@@ -77,11 +86,16 @@ def format_segment(
     reserved step by step. *lock* is the byte that is locked for it.
     """
     words = memoryview(memory)[:PAGE].cast("Q")
-    words[Words.SETS] = layout.sets
+    words[Words.SETS] = words[Words.USED_SETS] = layout.sets
+    words[Words.LEVELS] = layout.levels
+    words[Words.LEASE_ROWS] = layout.lease_rows
+    words[Words.INDEX_END] = index_end(layout.sets)
     words[Words.SMALL_BYTES] = layout.small_bytes
     words[Words.MAIN_BYTES] = layout.main_bytes
     for ring, size in ((SMALL, layout.small_bytes), (MAIN, layout.main_bytes)):
         words[ring + Ring.SIZE] = size
         words[ring + Ring.ROOM] = size if reserved else 0
+    if not reserved:
+        words[SMALL + Ring.ROOM] = index_end(layout.sets)
     words[Words.LOCK] = lock
     words[Words.MAGIC] = MAGIC

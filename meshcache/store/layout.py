@@ -8,13 +8,16 @@ the entries of its share of the partitions.
                  hosts      the other hosts that share the partitions
                  watchers   ports of the nodes to notify of writes
                  tables with a word for each partition; see shared.py
-                 sketches of cleared caches and invalidated tags
-                 the exact table of recent tag invalidations
+                 the sketch of cleared caches
+                 the sketch of invalidated tags, and the exact table of recent ones
     segment      header     ring positions, counters, state of the eviction policy
                  leases     loads in progress
-                 index      sets of 16 slots: offsets, fingerprints, uses, tagged bits
+                 tagged     a bit for each slot of the index
                  accounts   usage by cache
                  logs       two rings of entries, small and main
+
+The small ring begins with a padding record that contains the index: sets of 16 slots.
+When the index shrinks, so does that record, and the ring has more room for entries.
 
 Numbers are in the machine's byte order, as the memory never leaves the host. Offsets
 count units of 8 bytes. The logs start at unit 1, so offset 0 means "no entry".
@@ -47,12 +50,11 @@ __all__ = [
     "MAIN",
     "MARKS",
     "MARKS_AT",
-    "OFFSETS_AT",
     "PAGE",
     "PORTS",
     "PROCESSES",
     "PROCESSES_AT",
-    "RECENT_TAGS_AT",
+    "RELEASED_LAYOUT",
     "REMOVED_AT",
     "RESETS_AT",
     "ROWS",
@@ -61,6 +63,7 @@ __all__ = [
     "SEGMENTS",
     "SEGMENTS_MAX",
     "SEGMENT_SHIFT",
+    "SET_BYTES",
     "SLOT_BYTES",
     "SMALL",
     "SUBSCRIPTIONS_AT",
@@ -77,11 +80,16 @@ __all__ = [
     "Shared",
     "Words",
     "count_segments",
+    "count_tag_rows",
+    "count_tag_slots",
+    "index_end",
     "shared_bytes",
 ]
 
-LAYOUT: Final = 8
+LAYOUT: Final = 9
 """The number of this layout. Processes with different layouts share no store."""
+RELEASED_LAYOUT: Final = 7
+"""The layout of release 0.1, which `host/migration.py` converts."""
 
 SEGMENTS: Final = 4
 SEGMENTS_MAX: Final = 32
@@ -96,13 +104,15 @@ UNIT: Final = 8
 WAYS: Final = 16
 """Slots in one set of the index. A key can use any slot of its set."""
 
+SET_BYTES: Final = WAYS * UNIT
+
 SLOT_BYTES: Final = 80
-"""Bytes of log for each slot of the index."""
+"""Bytes of log for each slot of an index that has its full size."""
 
 ROWS: Final = 1024
-"""Loads in progress in one segment. A load that finds no row is not shared."""
+"""The most loads in progress in one segment. A load that finds no row is not shared."""
 
-LEASE_WAYS: Final = 8
+LEASE_WAYS: Final = 128
 """Rows that can hold the lease of a given key."""
 
 ROW_WORDS: Final = 12
@@ -116,7 +126,7 @@ MARKS: Final = 8192
 """Slots in the sketch of cleared caches."""
 
 TAG_SLOTS: Final = 16_384
-"""Slots in the sketch of invalidated tags."""
+"""The most slots in the sketch of invalidated tags."""
 
 PROCESSES: Final = 512
 """Processes that can share one store. Any further process gets a private store."""
@@ -142,10 +152,16 @@ COPY: Final = LEAVING_BIT | BACKUP_BIT
 INCOMPLETE: Final = LEAVING_BIT | ARRIVING_BIT
 """If one of these bits is set, a value that is missing here may exist elsewhere."""
 
-MAGIC: Final = int.from_bytes(b"mcstore\x08", "little")
+MAGIC: Final = int.from_bytes(b"mcstore\x09", "little")
 PAGE: Final = 4096
 _SMALL_SHARE: Final = 0.10
 """The small ring's share of the logs."""
+_ROWS_MIN: Final = 512
+_ROW_SHARE: Final = 15_625
+"""A segment has a lease row for this many bytes, so 64 MB get the most."""
+_LEVELS_MAX: Final = 5
+_SETS_MIN: Final = 32
+"""The index can halve up to five times, as long as it keeps this many sets."""
 _LOGS_MAX: Final = 8 << 32
 _LOGS_MIN: Final = 4096
 _SEGMENT_BYTES_MIN: Final = 32_000_000
@@ -174,6 +190,7 @@ class Shared:
     SEGMENTS: Final = 112
     TAG_ROWS: Final = 113  # Rows in each half of the table of recent tags.
     SURVEYED: Final = 114  # The monotonic second of the last background survey.
+    TAG_SLOTS: Final = 115  # Slots in the sketch of tags.
     TAG_STATE: Final = 120  # Eight words; see `tags.State`.
 
 
@@ -184,20 +201,28 @@ GENERATIONS_AT: Final = WATCHERS_AT + 8 * WATCHERS
 FLOORS_AT: Final = GENERATIONS_AT + 8 * PARTITIONS
 REMOVED_AT: Final = FLOORS_AT + 8 * PARTITIONS
 MARKS_AT: Final = REMOVED_AT + 8 * PARTITIONS
-TAGS_AT: Final = MARKS_AT + 8 * MARKS
-HISTORIES_AT: Final = TAGS_AT + 8 * TAG_SLOTS
+HISTORIES_AT: Final = MARKS_AT + 8 * MARKS
 WRITTEN_AT: Final = HISTORIES_AT + 8 * PARTITIONS
 RESETS_AT: Final = WRITTEN_AT + 8 * PARTITIONS
 HEARD_AT: Final = RESETS_AT + 4 * PARTITIONS
 SUBSCRIPTIONS_AT: Final = HEARD_AT + 8 * PARTITIONS
-RECENT_TAGS_AT: Final = SUBSCRIPTIONS_AT + 32 * HOSTS
-"""Positions of the shared tables. The last extends to the end of the shared part."""
+TAGS_AT: Final = SUBSCRIPTIONS_AT + 32 * HOSTS
+"""Positions of the shared tables. The sizes of the tags' tables are in the header."""
+
+
+def count_tag_rows(max_bytes: int) -> int:
+    """Return the rows in each half of a new store's table of recent tags."""
+    return min(max(1 << ((max_bytes - 1) // 8192).bit_length(), 1024), 1 << 18)
+
+
+def count_tag_slots(max_bytes: int) -> int:
+    """Return the slots in a new store's sketch of tags."""
+    return min(max(2 * count_tag_rows(max_bytes), TAG_SLOTS // 4), TAG_SLOTS)
 
 
 def shared_bytes(max_bytes: int) -> int:
     """Return the size of the shared part of a store created with *max_bytes*."""
-    rows = 1 << (max_bytes // 8192).bit_length()
-    return RECENT_TAGS_AT + 32 * min(max(rows, 1024), 1 << 18)
+    return TAGS_AT + 8 * count_tag_slots(max_bytes) + 32 * count_tag_rows(max_bytes)
 
 
 def count_segments(max_bytes: int, max_value_bytes: int) -> int:
@@ -221,6 +246,8 @@ class Words:
     STAMPED: Final = 5  # The greatest version assigned or stored here.
     TOKENS: Final = 6  # The last lease's token.
     UNLOGGED: Final = 7  # Deletes that the log lacks, for want of memory.
+    LEVELS: Final = 8
+    LEASE_ROWS: Final = 9
     SMALL: Final = 10  # Four words for each ring; see `Ring`.
     MAIN: Final = 14
     LOCK: Final = 18  # The byte of the lock file that guards this segment.
@@ -231,13 +258,19 @@ class Words:
     THRESHOLD: Final = 34  # The score from which a live entry may be evicted.
     SURVEY_SET: Final = 35  # The set that was sampled last.
     SURVEY_CREDIT: Final = 36  # Bytes written since then.
-    AGING_SLOT: Final = 37  # Slots aged so far, over all passes.
-    AGING_BYTES: Final = 38  # Ageing that is due and not done yet.
+    TICK_BYTES: Final = 38  # Bytes of new keys since the last tick.
     SCRUB_EPOCH: Final = 39  # The tag epoch of the current scrub, and its position.
     SCRUB_SLOT: Final = 40
     BONUS: Final = 44  # See policy.py.
     EVICTED: Final = 45  # Two counts each: of rank 0, and of the other ranks.
     RETURNED: Final = 47
+    # Readers need the next two words, so they share no cache line with busy ones.
+    USED_SETS: Final = 56  # See index.py.
+    TICK: Final = 57  # See policy.py.
+    INDEX_END: Final = 58  # Where entries start in the small ring.
+    SCAN_UNTIL: Final = 59  # The monotonic second until which the index stays as large.
+    SCAN_EXPIRED: Final = 60  # That word, when the index last shrank after it.
+    SHRINKS: Final = 61  # See cursors.py.
     MISSES: Final = 256  # Fingerprints of recently missed keys, to the header's end.
 
 
@@ -270,31 +303,39 @@ MAIN: Final = Words.MAIN
 """The rings, identified by the number of their first word."""
 
 ROWS_AT: Final = PAGE
-OFFSETS_AT: Final = ROWS_AT + 8 * ROWS * ROW_WORDS
-_SET_BYTES: Final = WAYS * (4 + 2 + 1) + WAYS // 8
+
+
+def index_end(sets: int) -> int:
+    """Return how many bytes of the small ring an index with that many sets takes."""
+    return UNIT + SET_BYTES * sets
 
 
 class Layout(NamedTuple):
     """The variable sizes of a segment, from which all positions follow.
 
     Attributes:
-        sets: of the index.
-        small_bytes, main_bytes: of the two rings.
+        sets: of the index at its full size.
+        levels: how often the index can halve.
+        lease_rows: of the lease table.
+        small_bytes, main_bytes: of the two rings; the small one includes the index.
     """
 
     sets: int
+    levels: int
+    lease_rows: int
     small_bytes: int
     main_bytes: int
 
     @classmethod
     def of(cls, header: memoryview[int]) -> Layout:
         """Return the layout that a segment's header describes."""
-        return cls(
-            header[Words.SETS], header[Words.SMALL_BYTES], header[Words.MAIN_BYTES]
-        )
+        tables = header[Words.SETS], header[Words.LEVELS], header[Words.LEASE_ROWS]
+        return cls(*tables, header[Words.SMALL_BYTES], header[Words.MAIN_BYTES])
 
     @classmethod
-    def for_bytes(cls, max_bytes: int, segments: int = SEGMENTS) -> Layout:
+    def for_bytes(
+        cls, max_bytes: int, segments: int = SEGMENTS, least_rows: int = _ROWS_MIN
+    ) -> Layout:
         """Return the largest layout with which a store fits in *max_bytes*.
 
         A store below 4.5 MB exceeds that by up to 0.5 MB, since the fixed tables would
@@ -305,49 +346,48 @@ class Layout(NamedTuple):
         """
         shared = min(shared_bytes(max_bytes), max(_SHARED_CHARGE_MIN, max_bytes // 4))
         total = (max_bytes - shared) // segments // PAGE * PAGE
-        sets = (total - OFFSETS_AT) // (_SET_BYTES + WAYS * SLOT_BYTES)
+        rows = max_bytes // segments // _ROW_SHARE // LEASE_WAYS * LEASE_WAYS
+        rows = min(max(rows, least_rows), ROWS)
+        fixed = cls(0, 0, rows, 0, 0).tagged_at
+        sets = (total - fixed) // (SET_BYTES + WAYS * SLOT_BYTES)
+        levels = min(max(sets // _SETS_MIN, 1).bit_length() - 1, _LEVELS_MAX)
         # An odd number keeps the set (the hash modulo that number) independent of the
         # fingerprint (the hash's lowest bits).
-        sets -= not sets & 1
-        logs = total - cls(sets, 0, 0).logs_at
+        sets = ((sets >> levels) - 1 | 1) << levels
+        logs = total - cls(sets, levels, rows, 0, 0).logs_at - index_end(sets)
         if sets < 1 or logs < _LOGS_MIN:
             raise ConfigError(
                 f"max_bytes={max_bytes} is too small: the store's own tables take "
-                f"{shared + segments * OFFSETS_AT} bytes, so nothing would fit; set it "
+                f"{shared + segments * fixed} bytes, so nothing would fit; set it "
                 f"to {segments // 2} MB or more"
             )
-        if logs >= _LOGS_MAX:
+        if logs + index_end(sets) >= _LOGS_MAX:
             raise ConfigError(
                 f"max_bytes={max_bytes} is too large: a host's store holds "
                 f"{segments * _LOGS_MAX} bytes at most; lower it, and use more hosts"
             )
         small = int(logs * _SMALL_SHARE) // UNIT * UNIT
-        return cls(sets, small, logs - small)
+        return cls(sets, levels, rows, index_end(sets) + small, logs - small)
 
     @property
     def slots(self) -> int:
-        """The number of slots in the index."""
+        """The number of slots in the index at its full size."""
         return self.sets * WAYS
 
     @property
     def account_rows(self) -> int:
         """The number of rows in the accounts table."""
-        return min(16 + self.sets // 16, 256)
+        return min(16 + self.sets // 40, 256)
 
     @property
-    def prints_at(self) -> int:
-        """The position of the fingerprints, 2 bytes for each slot."""
-        return OFFSETS_AT + 4 * self.slots
-
-    @property
-    def uses_at(self) -> int:
-        """The position of the use bytes, one for each slot."""
-        return self.prints_at + 2 * self.slots
+    def lease_marks_at(self) -> int:
+        """The position after the lease rows, where each row has a byte of its key."""
+        return ROWS_AT + 8 * ROW_WORDS * self.lease_rows
 
     @property
     def tagged_at(self) -> int:
         """The position of the bits that mark slots whose entry may have tags."""
-        return self.uses_at + self.slots
+        return self.lease_marks_at + self.lease_rows
 
     @property
     def accounts_at(self) -> int:
@@ -355,9 +395,24 @@ class Layout(NamedTuple):
         return -(-(self.tagged_at + self.slots // 8) // UNIT) * UNIT
 
     @property
+    def accounts_end(self) -> int:
+        """The position after the accounts table."""
+        return self.accounts_at + 8 * ACCOUNT_WORDS * self.account_rows
+
+    @property
+    def index_at(self) -> int:
+        """The position of the index, aligned so that a set takes two cache lines."""
+        return -(-(self.accounts_end + UNIT) // SET_BYTES) * SET_BYTES
+
+    @property
     def logs_at(self) -> int:
         """The position of the rings, small first."""
-        return self.accounts_at + 8 * ACCOUNT_WORDS * self.account_rows
+        return self.index_at - UNIT
+
+    @property
+    def tables_end(self) -> int:
+        """The position after the full index. Memory is always reserved up to there."""
+        return self.logs_at + index_end(self.sets)
 
     @property
     def units_at(self) -> int:

@@ -2,7 +2,8 @@
 
 The first caller that misses a key takes its lease, a row of this table (`layout.Row`).
 Later callers wait for that row: threads sleep on its first word, and event loops
-register a port.
+register a port. A key can use any row of its set, and is found by the row's *mark*: a
+byte of its hash, or 0 for a free row.
 
 A delete detaches the key from the row. The load's result is then not stored and no new
 waiter joins, but earlier waiters still receive it. A lease ends when its token is
@@ -21,8 +22,8 @@ from meshcache.store.layout import (
     PAGE,
     PORTS,
     ROW_WORDS,
-    ROWS,
     ROWS_AT,
+    Layout,
     Row,
     Words,
 )
@@ -41,6 +42,10 @@ Wake: TypeAlias = Callable[[int, bool, tuple[int, ...]], None]
 """Wakes the waiters of a row, given whether threads wait, and the loops' ports."""
 
 
+def _mark_of(hashed: int) -> int:
+    return hashed >> 32 & 0xFF or 1
+
+
 @final
 class Leases:
     """The leases of one segment, for the holder of its lock.
@@ -54,7 +59,16 @@ class Leases:
         woken: the rows that have ended and were waited for.
     """
 
-    __slots__ = ("_alive", "_rows", "_shared", "_words", "woken")
+    __slots__ = (
+        "_alive",
+        "_marks_at",
+        "_memory",
+        "_rows",
+        "_sets",
+        "_shared",
+        "_words",
+        "woken",
+    )
 
     def __init__(
         self, shared: Shared, memory: mmap, alive: Callable[[int], bool]
@@ -63,16 +77,20 @@ class Leases:
         self._shared = shared
         self._alive = alive
         self._words = whole[:PAGE].cast("Q")
-        self._rows = whole[ROWS_AT : ROWS_AT + 8 * ROWS * ROW_WORDS].cast("Q")
+        layout = Layout.of(self._words)
+        self._memory, self._marks_at = memory, layout.lease_marks_at
+        self._rows = whole[ROWS_AT : layout.lease_marks_at].cast("Q")
+        self._sets = layout.lease_rows // LEASE_WAYS
         self.woken: list[tuple[int, bool, tuple[int, ...]]] = []
 
     def find(self, hashed: int) -> int:
         """Return the row of a key that is being loaded, or -1."""
-        rows, first = self._rows, hashed % (ROWS // LEASE_WAYS) * LEASE_WAYS
-        for row in range(first, first + LEASE_WAYS):
-            at = row * ROW_WORDS
+        start = self._marks_at + hashed % self._sets * LEASE_WAYS
+        rows, end, mark = self._rows, start + LEASE_WAYS, bytes([_mark_of(hashed)])
+        while (found := self._memory.find(mark, start, end)) >= 0:
+            at, start = (found - self._marks_at) * ROW_WORDS, found + 1
             if rows[at + Row.KEY] == (hashed or 1) and rows[at + Row.TOKEN]:
-                return row
+                return found - self._marks_at
         return -1
 
     def is_valid(
@@ -141,27 +159,31 @@ class Leases:
         rows[at + Row.BORN] = born
         rows[at + Row.TAGS] = sum(tags) & _U64
         rows[at + Row.CALLER] = rows[at + Row.REQUEST] = 0
+        self._memory[self._marks_at + row] = _mark_of(hashed)
         rows[at + Row.KEY] = hashed or 1
         rows[at + Row.TOKEN] = token
         return Lease(row, token, born)
 
     def _free_row(self, hashed: int, now_ns: int) -> int:
         """Return a row that is free or whose load is abandoned; -1 if there is none."""
-        rows, first = self._rows, hashed % (ROWS // LEASE_WAYS) * LEASE_WAYS
-        for row in range(first, first + LEASE_WAYS):
-            if not rows[row * ROW_WORDS + Row.TOKEN]:
-                return row
+        rows, first = self._rows, hashed % self._sets * LEASE_WAYS
+        start, living = self._marks_at + first, None
+        if (found := self._memory.find(b"\0", start, start + LEASE_WAYS)) >= 0:
+            return found - self._marks_at
         for row in range(first, first + LEASE_WAYS):
             at = row * ROW_WORDS
-            late = rows[at + Row.UNTIL] < now_ns
-            if late or not self._alive(rows[at + Row.HOLDER]):
+            holder = rows[at + Row.HOLDER]
+            ended = not rows[at + Row.TOKEN] or rows[at + Row.UNTIL] < now_ns
+            if ended or (holder != living and not self._alive(holder)):
                 self.end(row)
                 return row
+            living = holder
         return -1
 
     def holds(self, lease: Lease) -> bool:
         """Return whether *lease* still has its row."""
-        return self._rows[lease.row * ROW_WORDS + Row.TOKEN] == lease.token
+        at = lease.row * ROW_WORDS + Row.TOKEN
+        return at < len(self._rows) and self._rows[at] == lease.token
 
     def version_of(self, row: int) -> int:
         """Return the version under which the load in *row* will be stored."""
@@ -201,6 +223,7 @@ class Leases:
         words = rows[at + Row.PORTS : at + Row.PORTS + PORTS].tolist()
         rows[at + Row.KEY] = 0
         rows[at + Row.TOKEN] = 0
+        self._memory[self._marks_at + row] = 0
         if waited or words[0]:
             for word in range(at + Row.WAITED, at + Row.PORTS + PORTS):
                 rows[word] = 0

@@ -1,7 +1,7 @@
 """List the keys of a store incrementally.
 
-A cursor is a position in the index. A key keeps its slot unless the store is resized,
-so a scan returns every key that exists for its whole duration.
+A cursor is a position in the index (cursors.py). Unless `max_bytes` changes, a scan
+returns every key that exists for its whole duration, though possibly more than once.
 """
 
 from __future__ import annotations
@@ -10,7 +10,9 @@ from mmap import mmap
 from typing import Final
 
 from meshcache.hashing import key_hash, strip_variant
+from meshcache.store.cursors import Scan
 from meshcache.store.entries import Entries
+from meshcache.store.layout import WAYS
 from meshcache.store.store import Pauses, Store
 
 __all__ = ["ALL_KEYS", "list_keys"]
@@ -25,7 +27,7 @@ SLOTS_PER_STEP: Final = 65_536
 """Slots to scan in one call."""
 
 _CURSOR_BITS: Final = 34
-"""A cursor has the segment in its highest bits, and the slot in the rest."""
+"""A cursor has the segment in its highest bits, and the position in the rest."""
 
 
 def _matches(key: bytes, prefix: bytes) -> bool:
@@ -52,26 +54,28 @@ def list_keys(
         Stuck: a paused process holds the lock.
     """
     segments, shift = len(store.segments), store.shift - 64 + _CURSOR_BITS
-    number, slot = cursor >> shift, cursor & (1 << shift) - 1
+    number, position = cursor >> shift, cursor & (1 << shift) - 1
     if number >= segments:
         return 0, []
     found: list[bytes] = []
 
     def scan() -> None:
-        nonlocal slot
+        nonlocal position
         memory = store.headers[number].obj
         assert isinstance(memory, mmap)
         entries = Entries(store.shared, memory)
-        offsets = entries.offsets[slot : slot + SLOTS_PER_STEP].tolist()
+        step = Scan(entries.words, shift, now)
+        slot, used = step.decode(position) or 0, entries.index.count_sets() * WAYS
+        offsets = entries.offsets[slot : min(slot + SLOTS_PER_STEP, used)].tolist()
         taken = [at for at, offset in enumerate(offsets) if offset]
         end = taken[ENTRIES_PER_STEP] if len(taken) > ENTRIES_PER_STEP else len(offsets)
         for at in taken[:ENTRIES_PER_STEP]:
             key = entries.key_at(offsets[at])
             if _matches(key, prefix) and entries.live_version(key, key_hash(key), now):
                 found.append(key)
-        slot = slot + end if slot + end < entries.layout.slots else 0
+        position = step.encode(slot + end) if slot + end < used else 0
 
     yield from store.with_segment_lock(number, scan)
-    if slot:
-        return number << shift | slot, found
+    if position:
+        return number << shift | position, found
     return (number + 1 << shift if number + 1 < segments else 0), found

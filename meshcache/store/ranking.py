@@ -7,17 +7,17 @@ from itertools import compress, count
 
 from meshcache.store.accounts import PINNED
 from meshcache.store.entries import Entries
-from meshcache.store.record import (
-    account_of,
-)
+from meshcache.store.layout import WAYS
+from meshcache.store.record import account_of
 
 __all__ = ["rank_keys"]
 
 
 def rank_keys(entries: Entries) -> Iterator[bytes]:
     """Yield the keys of all entries, dead or live, the most valuable first."""
-    offsets, uses = entries.offsets.tolist(), entries.uses.tolist()
-    scores = [(entries.policy.score(use), -use) for use in range(256)]
+    used = entries.index.count_sets() * WAYS
+    offsets, uses = entries.offsets[:used].tolist(), entries.uses[:used].tolist()
+    scores = {use: (entries.policy.score(use), -use) for use in set(uses)}
     slots = [slot for slot in compress(count(), offsets) if offsets[slot] < entries.end]
     slots.sort(key=lambda slot: scores[uses[slot]])
     if entries.accounts.pinned_bytes:

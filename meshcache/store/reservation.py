@@ -11,7 +11,7 @@ from collections.abc import Callable
 from mmap import mmap
 from typing import Final
 
-from meshcache.store.layout import MAIN, PAGE, UNIT, Layout, Ring
+from meshcache.store.layout import MAIN, PAGE, UNIT, Layout, Ring, index_end
 from meshcache.store.record import pad
 from meshcache.store.segment import Code
 
@@ -37,8 +37,8 @@ def _locate(words: memoryview[int], ring: int) -> tuple[int, int]:
     return layout.logs_at, layout.small_bytes
 
 
-def _next_reservation(size: int, reserved: int) -> int:
-    step = min(max(size // STEPS, STEP_MIN), STEP_MAX) if reserved else STEP_MIN
+def _next_reservation(size: int, reserved: int, *, first: bool = False) -> int:
+    step = STEP_MIN if first else min(max(size // STEPS, STEP_MIN), STEP_MAX)
     return min(size, reserved + step // UNIT * UNIT)
 
 
@@ -56,10 +56,12 @@ def grow(words: memoryview[int], ring: int, reserve: Callable[[int, int], bool])
     head, tail, size, reserved = words[ring : ring + 4].tolist()
     if reserved >= size:
         return Code.NOTHING  # Another process was first.
-    start, wanted = _locate(words, ring)[0], _next_reservation(size, reserved)
+    usable = reserved - (0 if ring == MAIN else index_end(Layout.of(words).sets))
+    start = _locate(words, ring)[0]
+    wanted = _next_reservation(size, reserved, first=not usable)
     if reserve(start + reserved, start + wanted):
         words[ring + Ring.ROOM] = wanted
-    elif reserved < STEP_MIN:
+    elif usable < STEP_MIN:
         return Code.TOO_LARGE
     elif tail % size + head - tail <= reserved:
         _resize(words, ring, reserved, reserved, gap=0)

@@ -1,14 +1,26 @@
-"""A ring: a log of records that is appended at its head and reclaimed at its tail."""
+"""A ring: a log of records that is appended at its head and reclaimed at its tail.
+
+Each lap of the small ring begins with a padding record that spans the index.
+"""
 
 from __future__ import annotations
 
 from mmap import mmap
 from typing import Final, final
 
-from meshcache.store.layout import PAGE, SMALL, UNIT, Layout, Ring
+from meshcache.store.layout import (
+    MAIN,
+    PAGE,
+    SMALL,
+    UNIT,
+    Layout,
+    Ring,
+    Words,
+    index_end,
+)
 from meshcache.store.record import pad
 
-__all__ = ["FULL", "RESERVE", "TOO_LARGE", "RingLog"]
+__all__ = ["FULL", "RESERVE", "TOO_LARGE", "RingLog", "count_used_bytes"]
 
 FULL: Final = 1
 """The tail must advance first."""
@@ -20,6 +32,14 @@ RESERVE: Final = 8
 _SLACK_PART: Final = 128
 
 
+def count_used_bytes(header: memoryview[int]) -> int:
+    """Return the bytes that records take in both rings of a segment. Needs no lock."""
+    head, tail, whole, _ = header[SMALL : SMALL + 4].tolist()
+    index = header[Words.INDEX_END] if whole and -tail % whole < head - tail else 0
+    main = header[MAIN + Ring.HEAD] - header[MAIN + Ring.TAIL]
+    return max(head - tail - index, 0) + max(main, 0)
+
+
 @final
 class RingLog:
     """One ring of a segment, for the holder of the segment's lock.
@@ -29,7 +49,16 @@ class RingLog:
         words: see `layout.Ring`.
     """
 
-    __slots__ = ("_limit", "_memory", "_reserve", "_start", "first", "words")
+    __slots__ = (
+        "_header",
+        "_index_max",
+        "_limit",
+        "_memory",
+        "_reserve",
+        "_start",
+        "first",
+        "words",
+    )
 
     def __init__(self, memory: mmap, number: int) -> None:
         header = memoryview(memory)[:PAGE].cast("Q")
@@ -40,51 +69,74 @@ class RingLog:
         self._limit = layout.small_bytes if number == SMALL else layout.main_bytes
         self._start = layout.units_at + UNIT * self.first
         self._reserve = RESERVE + number
+        self._header = header
+        self._index_max = index_end(layout.sets) if number == SMALL else 0
+
+    @property
+    def lap_start(self) -> int:
+        """Bytes at the ring's start that entries cannot use."""
+        return self._index_max and self._header[Words.INDEX_END]
 
     @property
     def slack(self) -> int:
         """Bytes kept free, so that a relocated entry stays readable throughout."""
-        return self.words[Ring.SIZE] // _SLACK_PART
+        return 0 if self._index_max else self.words[Ring.SIZE] // _SLACK_PART
 
     def test_fit(self, size: int, slack: int) -> int:
         """Return 0 if *size* bytes can be appended, else `FULL` or `RESERVE`."""
         head, tail, whole, room = self.words.tolist()
-        at = head % whole
-        gap = 0 if size <= whole - at else whole - at
+        at, rest = head % whole, -head % whole
+        if size <= rest:
+            gap, touched = 0, at + size
+        else:
+            start = self.lap_start
+            gap, touched = rest + start, max(at + UNIT, start + size)
         if head + gap + size - tail + slack > whole:
             return FULL
-        touched = max(at + UNIT, size) if gap else at + size
         return 0 if touched <= room else self._reserve
 
     def is_full(self, size: int) -> bool:
         """Return whether the tail must advance before a new record fits."""
-        return self.test_fit(size, self.words[Ring.SIZE] // _SLACK_PART) == FULL
+        return self.test_fit(size, self.slack) == FULL
 
     def check_space(self, size: int) -> int:
         """Return 0 if a new record fits, else `FULL`, `TOO_LARGE` or `RESERVE`."""
         head, tail, whole, room = self.words.tolist()
-        slack = whole // _SLACK_PART
-        if size + slack > whole:
+        slack = self.slack
+        if self.lap_start + size + slack > whole:
             return TOO_LARGE
         code = self.test_fit(size, slack)
         if code == FULL and head == tail:
             # The ring is empty, but its head is too close to the end.
             if head % whole + UNIT > room:
                 return self._reserve
-            self.words[Ring.HEAD] = self._pad(head, whole)
+            self.words[Ring.HEAD] = self._pad(head, -head % whole)
         return code
 
-    def _pad(self, head: int, whole: int) -> int:
-        """Fill the rest of the ring, and return the position after it."""
-        at, rest = self._start + head % whole, whole - head % whole
-        self._memory[at : at + UNIT] = pad(rest)
-        return head + rest
+    def _pad(self, head: int, size: int) -> int:
+        """Write *size* bytes of padding at *head*, and return the position after it."""
+        if size:
+            at = self._start + head % self.words[Ring.SIZE]
+            self._memory[at : at + UNIT] = pad(size)
+        return head + size
+
+    def is_wrapped(self) -> bool:
+        """Return whether the head is a lap ahead of the tail."""
+        head, tail, whole, _ = self.words.tolist()
+        return tail % whole + head - tail > whole
+
+    def is_vacant(self, end: int) -> bool:
+        """Return whether no record is in the first *end* bytes, or will be this lap."""
+        head, tail, whole, _ = self.words.tolist()
+        if head == tail and head % whole < end:
+            self.words[Ring.HEAD] = self._pad(head, end - head % whole)
+        return tail % whole >= end and not self.is_wrapped()
 
     def append(self, record: bytes, size: int) -> int:
         """Write *record*, which takes *size* bytes and fits; return its offset."""
         head, _, whole, _ = self.words.tolist()
-        if size > whole - head % whole:
-            head = self._pad(head, whole)
+        if size > -head % whole:
+            head = self._pad(self._pad(head, -head % whole), self.lap_start)
         at = self._start + head % whole
         self._memory[at : at + len(record)] = record
         self.words[Ring.HEAD] = head + size
@@ -96,15 +148,15 @@ class RingLog:
         return (
             tail <= head <= tail + size
             and head < 1 << 62
-            and 0 < size <= self._limit
-            and room <= size
-            and not (head | tail | size | room) % UNIT
+            and self._index_max < size <= self._limit
+            and self.lap_start <= self._index_max <= room <= size
+            and not (head | tail | size | room | self.lap_start) % UNIT
         )
 
     def reset(self) -> None:
         """Empty the ring. If its words were corrupt, it is reserved again."""
         words = self.words
-        room = words[Ring.ROOM] if self.is_sane() else 0
+        room = words[Ring.ROOM] if self.is_sane() else self._index_max
         words[Ring.HEAD] = words[Ring.TAIL] = 0
         words[Ring.SIZE] = self._limit
         words[Ring.ROOM] = room

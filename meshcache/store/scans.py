@@ -18,7 +18,15 @@ from meshcache.store.layout import CLOSED, WAYS, Ring, Words
 from meshcache.store.record import ACCOUNT_SHIFT, RETIRED, account_of, extent, hash_of
 from meshcache.store.tags import State
 
-__all__ = ["SCAN_ENTRIES", "SURVEY_ENTRIES", "scrub", "survey", "sweep"]
+__all__ = [
+    "SCAN_ENTRIES",
+    "SURVEY_ENTRIES",
+    "scrub",
+    "scrub_slot",
+    "survey",
+    "sweep",
+    "sweep_slot",
+]
 
 SURVEY_ENTRIES: Final = 64
 _SURVEY_SETS: Final = 2048
@@ -73,7 +81,7 @@ def survey(entries: Entries, now: float) -> int:
 
 def _pick_slots(entries: Entries) -> list[int]:
     """Return the occupied slots of the next sets."""
-    sets, number = entries.layout.sets, entries.words[Words.SURVEY_SET]
+    sets, number = entries.index.count_sets(), entries.words[Words.SURVEY_SET]
     slots: list[int] = []
     for _ in range(min(sets, _SURVEY_SETS)):
         number = (number + _SURVEY_STRIDE) % sets
@@ -89,7 +97,8 @@ def _pick_slots(entries: Entries) -> list[int]:
 
 def scrub(entries: Entries) -> None:
     """Check the next tagged entries against the recent tag invalidations."""
-    words, tagged = entries.words, entries.tagged
+    words, used = entries.words, entries.index.count_sets() * WAYS
+    tagged = entries.index.tagged[: used // 8]
     epoch = entries.shared.tags.state[State.EPOCH]
     if words[Words.SCRUB_EPOCH] != epoch:
         words[Words.SCRUB_SLOT] = 0
@@ -100,15 +109,15 @@ def scrub(entries: Entries) -> None:
         byte = match.start()
         checked += tagged[byte].bit_count()
         for bit in range(8):
-            if tagged[byte] >> bit & 1 and not _scrub_slot(entries, 8 * byte + bit):
+            if tagged[byte] >> bit & 1 and not scrub_slot(entries, 8 * byte + bit):
                 tagged[byte] ^= 1 << bit
         if checked >= SCAN_ENTRIES:
             end = byte + 1
             break
-    words[Words.SCRUB_SLOT] = 8 * end
+    words[Words.SCRUB_SLOT] = 8 * end if 8 * end < used else entries.layout.slots
 
 
-def _scrub_slot(entries: Entries, slot: int) -> bool:
+def scrub_slot(entries: Entries, slot: int) -> bool:
     """Retire an entry if a tag invalidated it; return whether to keep watching it."""
     offset, metas = entries.offsets[slot], entries.metas
     key = entries.key_at(offset)
@@ -131,11 +140,19 @@ def _scrub_slot(entries: Entries, slot: int) -> bool:
 
 def sweep(entries: Entries, first: int) -> int:
     """Remove entries of partitions that left this host; return the next slot."""
-    end, floors = min(first + _SCAN_SLOTS, entries.layout.slots), entries.shared.floors
+    used = entries.index.count_sets() * WAYS
+    end = min(first + _SCAN_SLOTS, used)
     for checked, slot in enumerate(compress(count(first), entries.offsets[first:end])):
         if checked == SCAN_ENTRIES:
             return slot
-        key = entries.key_at(entries.offsets[slot])
-        if key and floors[hash_of(key) >> PARTITION_SHIFT] == CLOSED:
-            entries.unlink(slot)
-    return end
+        sweep_slot(entries, slot)
+    return end if end < used else entries.layout.slots
+
+
+def sweep_slot(entries: Entries, slot: int) -> bool:
+    """Remove an entry if its partition has left this host; return whether it has."""
+    key = entries.key_at(entries.offsets[slot])
+    if key and entries.shared.floors[hash_of(key) >> PARTITION_SHIFT] == CLOSED:
+        entries.unlink(slot)
+        return True
+    return False

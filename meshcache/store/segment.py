@@ -23,6 +23,7 @@ from meshcache.store.blocks import BlockRead, read_log, read_snapshot
 from meshcache.store.entries import Entries
 from meshcache.store.eviction import BUDGET_MIN, Allocator
 from meshcache.store.history import digest_of, written_bits
+from meshcache.store.index import MOVING
 from meshcache.store.interface import (
     ANY,
     DONE,
@@ -156,6 +157,8 @@ class Segment:
             taken = self._lock.take() and not self.words[Words.MOVED]
             if taken:
                 self.words[Words.TURNS] = self.words[Words.TURNS] + 1 & _U64
+                if self.words[Words.USED_SETS] & MOVING:
+                    self._entries.index.finish_move()
         finally:
             if not taken:
                 self._lock.free()

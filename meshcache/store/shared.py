@@ -87,11 +87,12 @@ class Shared:
         self.cleared: Final = Sketch(
             self.words[Part.CLEARED : Part.CLEARED + 2], words(at.MARKS_AT, at.MARKS)
         )
+        slots = self.words[Part.TAG_SLOTS]
         self.tags: Final = Tags(
             self.words[Part.TAGGED : Part.TAGGED + 2],
-            words(at.TAGS_AT, at.TAG_SLOTS),
+            words(at.TAGS_AT, slots),
             self.words[Part.TAG_STATE : Part.TAG_STATE + 8],
-            whole[at.RECENT_TAGS_AT :].cast("Q"),
+            whole[at.TAGS_AT + 8 * slots :].cast("Q"),
         )
 
     @classmethod
@@ -105,12 +106,14 @@ class Shared:
         segments: int = SEGMENTS,
     ) -> Shared:
         """Make zeroed *memory* an empty shared part that holds no partition yet."""
+        header = memoryview(memory)[: at.PAGE].cast("Q")
+        header[Part.TAG_SLOTS] = at.count_tag_slots(max_bytes)
+        header[Part.TAG_ROWS] = at.count_tag_rows(max_bytes)
         made = cls(memory)
         made.words[Part.ID] = host
         made.words[Part.BOOT] = boot
         made.words[Part.BYTES] = max_bytes
         made.words[Part.SEGMENTS] = segments
-        made.words[Part.TAG_ROWS] = (len(memory) - at.RECENT_TAGS_AT) // 32
         made.floors[:] = array("Q", [CLOSED]) * PARTITIONS
         # The magic number comes last: a reader sees all of it or none.
         made.words[Part.MAGIC] = MAGIC
@@ -119,13 +122,15 @@ class Shared:
     @staticmethod
     def is_valid(memory: mmap, boot: int) -> bool:
         """Return whether *memory* has this layout, and dates from this boot."""
-        if len(memory) <= at.RECENT_TAGS_AT:
+        if len(memory) <= at.TAGS_AT:
             return False
         words = memoryview(memory)[: at.PAGE].cast("Q")
+        slots, rows = words[Part.TAG_SLOTS], words[Part.TAG_ROWS]
         return (
             words[Part.MAGIC] == MAGIC
             and words[Part.BOOT] == boot
-            and len(memory) == at.RECENT_TAGS_AT + 32 * words[Part.TAG_ROWS]
+            and len(memory) == at.TAGS_AT + 8 * slots + 32 * rows
+            and slots.bit_count() == 1
             and SEGMENTS <= words[Part.SEGMENTS] <= SEGMENTS_MAX
             and words[Part.SEGMENTS].bit_count() == 1
         )

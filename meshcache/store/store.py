@@ -19,6 +19,7 @@ from meshcache.store.access import SPINS, Parts, Pauses, Reserve, SegmentAccess,
 from meshcache.store.accounts import Usage, sum_usage
 from meshcache.store.blocks import Selection
 from meshcache.store.counters import SegmentCounters, StoreCounters
+from meshcache.store.cursors import Scan
 from meshcache.store.generations import Stamp
 from meshcache.store.layout import (
     ARRIVING_BIT,
@@ -28,7 +29,6 @@ from meshcache.store.layout import (
     MAIN,
     ROW_WORDS,
     SMALL,
-    Layout,
     Ring,
     Row,
     Words,
@@ -37,6 +37,7 @@ from meshcache.store.layout import Shared as Part
 from meshcache.store.maintenance import TAG_BATCH, scrub_tags, sweep_closed
 from meshcache.store.partitions import with_floor
 from meshcache.store.record import Carried, Entry
+from meshcache.store.rings import count_used_bytes
 from meshcache.store.segment import ANY, Code, Lock
 from meshcache.store.shared import Shared
 from meshcache.wire.blocks import decode_block
@@ -51,6 +52,7 @@ __all__ = [
 ]
 
 _U31: Final = 0x7FFF_FFFF
+_POSITION_BITS: Final = 40
 
 
 @final
@@ -272,18 +274,20 @@ class Store(SegmentAccess):
         Returns:
             the cursor for the next call, 0 after the last entry; and the entries.
         """
-        first, slot = divmod(cursor, 1 << 40)
+        first, position = divmod(cursor, 1 << _POSITION_BITS)
         share = len(partitions) // len(self.segments)
         found: list[Carried] = []
         for number, segment in enumerate(self.segments[first:], first):
             if any(partitions[number * share : (number + 1) * share]):
                 selection = Selection(partitions, now, most)
+                scan = Scan(self.headers[number], _POSITION_BITS, now)
+                slot = scan.decode(position) or 0
                 slot, block, _, _ = segment.read_snapshot(selection, slot, b"", 0)
                 found += [(*r[:3], now + r.ttl) for r in decode_block(block)]
                 most -= len(block)
-                if most <= 0 or slot < Layout.of(self.headers[number]).slots:
-                    return number << 40 | slot, found
-            slot = 0
+                if most <= 0 or not scan.is_complete(slot):
+                    return number << _POSITION_BITS | scan.encode(slot), found
+            position = 0
         return 0, found
 
     def sweep(self) -> Pauses[None]:
@@ -385,9 +389,9 @@ class Store(SegmentAccess):
         )
         counts = StoreCounters(**dict(zip(names, map(sum, columns), strict=True)))
         for words in self.headers:
-            for ring in (SMALL, MAIN):
-                counts.bytes += words[ring + Ring.HEAD] - words[ring + Ring.TAIL]
-                counts.reserved += words[ring + Ring.ROOM]
+            counts.bytes += count_used_bytes(words)
+            counts.reserved += words[SMALL + Ring.ROOM] + words[MAIN + Ring.ROOM]
+            counts.reserved -= words[Words.INDEX_END]
         counts.max_bytes = self.shared.words[Part.BYTES]
         counts.lock_retries = self.lock_retries
         counts.processes = processes

@@ -8,8 +8,10 @@ the log therefore has no stale entry, even if its snapshot is incomplete.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from mmap import mmap
 from typing import Final, NamedTuple, final
 from zlib import crc32
 
@@ -17,10 +19,12 @@ from meshcache.hashing import key_hash
 from meshcache.store.blocks import LOG_LOST, BlockRead, Selection
 from meshcache.store.changes import Clock
 from meshcache.store.counters import Counted
-from meshcache.store.layout import MAIN, SMALL, Layout, Ring, Words
+from meshcache.store.cursors import Scan
+from meshcache.store.index import Index
+from meshcache.store.layout import MAIN, SMALL, WAYS, Ring, Words
 from meshcache.store.layout import Shared as Part
 from meshcache.store.partitions import STATE_BITS, State
-from meshcache.store.policy import RANKS
+from meshcache.store.policy import RANK_SHIFT, RANKS
 from meshcache.store.segment import Code
 from meshcache.store.store import Pauses, Store
 from meshcache.wire.blocks import decode_block
@@ -29,19 +33,23 @@ from meshcache.wire.replication import SNAPSHOT_DONE, StreamCursor
 __all__ = ["PASS_SHIFT", "Batch", "Ranking", "StreamReader", "apply_blocks"]
 
 PASS_SHIFT: Final = 40
-"""A snapshot's position is its pass over the index, shifted by this, plus a slot."""
+"""A cursor's `scan` is its pass over the index, shifted by this, plus a position."""
 
 READS_PER_BATCH: Final = 8
 
+_RANK_OF_HIGH_BYTE: Final = bytes(byte >> RANK_SHIFT - 8 for byte in range(256))
+
 
 class Ranking(NamedTuple):
-    """A frozen copy of a segment's use bytes, to read the hottest entries first.
+    """A frozen copy of the ranks of a segment's slots, to read hot entries first.
 
-    By the live bytes, an entry whose rank changed between two passes would be missed.
+    By the live ranks, an entry that was read between two passes would be missed. Sets
+    that are added later have rank 0, whose pass is the last.
     """
 
     id: int = 0
-    uses: bytes = b""
+    ranks: bytes = b""
+    shrinks: int = 0
 
 
 UNRANKED: Final = Ranking()
@@ -150,31 +158,38 @@ class StreamReader:
         """Add live entries to *batch*, and return the next cursor."""
         if cursor.scan == SNAPSHOT_DONE:
             return cursor
-        if not cursor.scan or cursor.order not in {0, ranking.id}:
-            cursor = cursor._replace(scan=0, order=ranking.id, copied=0)
-        uses, passes = (ranking.uses, RANKS) if cursor.order else (b"", 1)
-        slots = Layout.of(self._store.headers[segment]).slots
+        scan = Scan(self._store.headers[segment], PASS_SHIFT, batch.now)
+        ranking = ranking if ranking.shrinks == scan.shrinks else UNRANKED
+        done, position = divmod(cursor.scan, 1 << PASS_SHIFT)
+        slot = scan.decode(position)
+        if slot is None or cursor.order not in {0, ranking.id}:
+            cursor, done, slot = cursor._replace(order=ranking.id, copied=0), 0, 0
+        ranks, passes = (ranking.ranks, RANKS) if cursor.order else (b"", 1)
         read = self._store.segments[segment].read_snapshot
-        done, slot = divmod(cursor.scan, 1 << PASS_SHIFT)
         before, nearly_full = batch.records, max(batch.budget, 0) // 4
         for _ in range(READS_PER_BATCH):
             if done >= passes or batch.budget <= nearly_full:
                 break
             rank = RANKS - 1 - done
-            slot = batch.add(read(batch.select(partitions), slot, uses, rank))
-            if slot >= slots:
+            slot = batch.add(read(batch.select(partitions), slot, ranks, rank))
+            if scan.is_complete(slot):
                 done, slot = done + 1, 0
                 if batch.records > before:
                     break  # Other segments may still have hotter entries.
-        scan = SNAPSHOT_DONE if done >= passes else done << PASS_SHIFT | slot
-        copied = min(cursor.copied + batch.records - before, slots)
-        return cursor._replace(scan=scan, copied=copied)
+        position = done << PASS_SHIFT | scan.encode(slot)
+        return cursor._replace(
+            scan=SNAPSHOT_DONE if done >= passes else position,
+            copied=min(cursor.copied + batch.records - before, scan.slots),
+        )
 
-    def copy_uses(self, segment: int) -> bytes:
-        """Return the use bytes of a segment's index, for a `Ranking`."""
+    def copy_ranks(self, segment: int, ranking_id: int, now: float) -> Ranking:
+        """Return the current ranks of a segment's slots."""
         header = self._store.headers[segment]
-        layout = Layout.of(header)
-        return bytes(memoryview(header.obj)[layout.uses_at : layout.tagged_at])
+        assert isinstance(header.obj, mmap)
+        scan, index = Scan(header, PASS_SHIFT, now), Index(header.obj)
+        uses = index.uses[: index.count_sets() * WAYS].tobytes()
+        ranks = uses[sys.byteorder == "little" :: 2].translate(_RANK_OF_HIGH_BYTE)
+        return Ranking(ranking_id, ranks.ljust(scan.slots, b"\0"), scan.shrinks)
 
 
 def apply_blocks(

@@ -65,9 +65,9 @@ def _apply(state: State, block: bytes) -> None:
 def _read(start: int, end: int, max_bytes: int, max_value: int, rank: int) -> None:
     for bench, _, _ in _make_stores(State.HELD):
         selection = Selection(ALL, bench.now, max_bytes, max_value)
-        uses = bytes(bench.layout.slots * (rank & 1))
+        ranks = bytes(bench.layout.slots * (rank & 1))
         for _, block, count, _ in (
-            bench.segment.read_snapshot(selection, start, uses, rank >> 1),
+            bench.segment.read_snapshot(selection, start, ranks, rank >> 1),
             bench.segment.read_log(selection, SMALL, start, end),
             bench.segment.read_log(selection, MAIN, start, end),
         ):

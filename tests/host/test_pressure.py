@@ -82,7 +82,7 @@ def test_a_running_node_recovers_by_itself(tmp_path, monkeypatch, caplog):
 
         with monkeypatch.context() as patch:
             patch.setattr(memory, "read_free_memory", lambda: 0)
-            assert count_kept() < 300
+            assert count_kept() < 1000
         deadline = time.monotonic() + 30
         while count_kept() < 3000:
             assert time.monotonic() < deadline

@@ -165,9 +165,10 @@ class Twins:
             self.do("sweep", rng.choice([0, 100]))
         if what == 4:
             some = rng.randbytes(PARTITIONS // 8)
-            uses = rng.randbytes(rng.choice([0, self.both[0].layout.slots]))
+            slots = rng.choice([0, self.both[0].layout.slots])
+            ranks = bytes(rng.choices(range(4), k=slots))
             selection = Selection(some, self.now, 10**6, 300)
-            self.do("read_snapshot", selection, 0, uses, rng.randrange(4))
+            self.do("read_snapshot", selection, 0, ranks, rng.randrange(4))
         if what == 2:
             keys = self.keys[:9]
             values = [rng.choice([self.value(), None]) for _ in keys]

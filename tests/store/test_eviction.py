@@ -20,7 +20,7 @@ from meshcache.store.segment import ANY, Code
 
 TAG = 5 | 6 << 32
 VALUE = bytes(400)
-CAPACITY = 280
+CAPACITY = 395
 """Entries with `VALUE` that fill the default segment."""
 
 
@@ -53,10 +53,10 @@ def usage(bench):
 
 @pytest.mark.parametrize("how", ["expired", "cleared", "deleted", "overwritten", "tag"])
 def test_dead_entries_are_reclaimed_before_older_live_ones(bench, how):
-    oldest = fill(bench, b"oldest", 60)
+    oldest = fill(bench, b"oldest", 85)
     tagged = Envelope(VALUE, tags=(TAG,)).wrap()
-    doomed = fill(bench, b"doomed", 190, tagged, expires=bench.now + 5)
-    assert 190 == count_stored(bench, doomed)
+    doomed = fill(bench, b"doomed", 270, tagged, expires=bench.now + 5)
+    assert 270 == count_stored(bench, doomed)
     if how == "expired":
         bench.now += 6
     elif how == "cleared":
@@ -64,11 +64,11 @@ def test_dead_entries_are_reclaimed_before_older_live_ones(bench, how):
     elif how == "tag":
         bench.shared.mark_tags([TAG], version_at(bench.wall))
     else:
-        fill(bench, b"doomed", 190, None if how == "deleted" else b"")
+        fill(bench, b"doomed", 270, None if how == "deleted" else b"")
 
-    new = fill(bench, b"new", 150)
+    new = fill(bench, b"new", 210)
 
-    assert 210 == count_stored(bench, oldest + new)
+    assert 295 == count_stored(bench, oldest + new)
     assert 0 == counter(bench, Counted.UNEXPIRED)
 
 

@@ -9,6 +9,7 @@ import sys
 from array import array
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -24,11 +25,13 @@ from meshcache.hashing import (
 from meshcache.store import segment
 from meshcache.store.blocks import LOG_LOST, Selection
 from meshcache.store.counters import SegmentCounters
+from meshcache.store.index import Index
 from meshcache.store.layout import (
     CLOSED,
     LEAVING_BIT,
     MAIN,
     PAGE,
+    ROWS,
     ROWS_AT,
     SMALL,
     Ring,
@@ -36,6 +39,7 @@ from meshcache.store.layout import (
 )
 from meshcache.store.layout import Shared as Part
 from meshcache.store.partitions import Event, apply_event, pack
+from meshcache.store.policy import RANK_SHIFT
 from meshcache.store.record import hash_of, parcel_key
 from meshcache.store.segment import (
     DONE,
@@ -388,6 +392,31 @@ def test_a_load_goes_on_until_there_is_memory_for_what_it_leaves(make):
     assert b"!why" == bench.segment.get(name, hash_of(name), bench.now).value
 
 
+def test_nearly_every_row_of_the_lease_table_is_usable(bench):
+    wanted = [b"c\0%d" % number for number in range(bench.layout.lease_rows * 3 // 4)]
+    leases = [bench.take(key) for key in wanted]
+
+    assert [lease._replace(born=0) for lease in leases] == [*map(bench.take, wanted)]
+    assert len(wanted) == len({lease.row for lease in leases} - {-1})
+
+
+@pytest.mark.parametrize("abandoned", [{"holder": DEAD}, {"until": 1.0}])
+def test_a_table_full_of_abandoned_leases_is_reused(bench, abandoned):
+    for number in range(2 * bench.layout.lease_rows):
+        bench.take(b"old\0%d" % number, **abandoned)
+
+    assert all(bench.take(b"c\0%d" % number).row >= 0 for number in range(300))
+
+
+def test_a_lease_with_a_row_beyond_the_table_stores_nothing(bench):
+    """A peer may return a lease of a larger store."""
+    for row in range(bench.layout.lease_rows, ROWS):
+        assert Code.NOTHING == bench.finish(Lease(row, 0, 1 << 60), b"c\0k")
+
+    assert bench.layout.lease_rows < ROWS
+    assert None is bench.get(b"c\0k")
+
+
 def test_loads_beyond_the_table_are_alone_and_stored_if_nobody_wrote(bench):
     number, alone = 0, None
     while alone is None or alone.row >= 0:
@@ -476,8 +505,8 @@ def test_a_copy_follows_what_it_is_a_copy_of(make):
 
 def test_a_copy_hears_of_a_value_that_was_evicted_before_it_was_read(bench):
     """Else the copy would go on with the value before."""
-    sets = bench.layout.sets
-    alike = (k for n in it.count() if key_hash(k := b"c\0%d" % n) % sets == 1)
+    find_set = partial(Index(bench.memory).find_set, used=bench.layout.sets)
+    alike = (k for n in it.count() if find_set(key_hash(k := b"c\0%d" % n)) == 1)
     key, *others = it.islice(alike, 40)
     bench.put(key, b"old")
     follower = Follower(bench)
@@ -553,7 +582,7 @@ def test_what_is_read_outlasts_what_is_not(make):
         bench.get(b"c\0%d" % (number % 20))
 
     assert 20 == sum(bench.get(b"c\0%d" % hot) is not None for hot in range(20))
-    assert None is bench.get(b"c\0%d" % 4000)
+    assert None is bench.get(b"c\0%d" % 3000)
     assert bytes(100) == bench.get(b"c\0%d" % 4999)
 
 
@@ -584,7 +613,8 @@ class Killed(BaseException):
 @contextmanager
 def killed_at(step: int) -> Iterator[list[int]]:
     """Stop whatever runs in the segment's own code at its line number *step*."""
-    names = "accounts entries eviction history policy rings scans segment tags"
+    names = "accounts entries eviction history index policy rings scans segment"
+    names += " sizing tags"
     files = {str(Path(segment.__file__).with_stem(name)) for name in names.split()}
     seen = [0]
 
@@ -741,12 +771,14 @@ def test_a_walk_has_each_living_entry_of_its_partitions_once(bench):
     bench.put(keys[0], None)
     wanted = {partition(key) for key in keys[:150]}
     found = []
-    uses = bench.memory[bench.layout.uses_at : bench.layout.tagged_at]
+    ranks = bytes(use >> RANK_SHIFT for use in Index(bench.memory).uses)
     for rank in (3, 2, 1, 0):
         slot = 0
         while slot < bench.layout.slots:
             selection = Selection(pack(wanted), bench.now, 500)
-            slot, block, _, _ = bench.segment.read_snapshot(selection, slot, uses, rank)
+            slot, block, _, _ = bench.segment.read_snapshot(
+                selection, slot, ranks, rank
+            )
             assert len(block) <= 500
             found += [record[:4] for record in decode_block(block)]
 

@@ -13,7 +13,7 @@ from meshcache.host.stores import open_private_store
 from meshcache.store.changes import Clock
 from meshcache.store.layout import Shared
 from meshcache.store.partitions import STATE_BITS, State, pack
-from meshcache.store.stream import Batch, Ranking, StreamReader, apply_blocks
+from meshcache.store.stream import Batch, StreamReader, apply_blocks
 from meshcache.wire.blocks import LOGGED, BlockRecord, decode_block
 from meshcache.wire.replication import SNAPSHOT_DONE, StreamCursor
 from tests.fuzz import stream_target
@@ -84,7 +84,7 @@ def test_a_replica_is_never_stale_and_ends_equal(source, replica, reader):
 def test_hot_entries_come_first_and_reads_meanwhile_lose_none(source, reader):
     for key in KEYS[:10]:
         source.get_left(key, 100)
-    ranking, cursor, sent = Ranking(7, reader.copy_uses(0)), StreamCursor(), []
+    ranking, cursor, sent = reader.copy_ranks(0, 7, CLOCK.now), StreamCursor(), []
     while cursor.scan != SNAPSHOT_DONE:
         batch = Batch(200, 1000, CLOCK.now)
         cursor = reader.read_snapshot(batch, 0, cursor, ALL, ranking)

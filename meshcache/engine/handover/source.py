@@ -116,8 +116,8 @@ class StreamSource:
         if core.me.weight:
             return Ranking()
         if segment not in self._rankings:
-            uses = core.stream.copy_uses(segment)
-            self._rankings[segment] = Ranking(core.rng.getrandbits(63) + 1, uses)
+            number = core.rng.getrandbits(63) + 1
+            self._rankings[segment] = core.stream.copy_ranks(segment, number, core.now)
         return self._rankings[segment]
 
     def _release(self, request: ReadStream) -> Pauses[PartitionsReleased]:

@@ -12,9 +12,10 @@ from meshcache.engine.core import Core
 from meshcache.engine.partitions.sets import States
 from meshcache.hashing import PARTITIONS
 from meshcache.store.counters import Counted
-from meshcache.store.layout import MAIN, SMALL, Ring, Words
 from meshcache.store.layout import Shared as Part
+from meshcache.store.layout import Words
 from meshcache.store.recovery.ledger import LedgerWord
+from meshcache.store.rings import count_used_bytes
 from meshcache.store.store import Store
 
 __all__ = ["count_owned_entries", "estimate_snapshot", "update_progress"]
@@ -33,7 +34,7 @@ def estimate_snapshot(
     """Estimate the entries and bytes left in *partitions* partitions of a segment."""
     words, states = store.headers[segment], _read_states(store, segment)
     stored = max(states.closed.count(0) + states.kept.count(1), partitions, 1)
-    used = sum(words[r + Ring.HEAD] - words[r + Ring.TAIL] for r in (SMALL, MAIN))
+    used = count_used_bytes(words)
     entry_bytes = max(used - words[Words.GARBAGE], 0) // max(words[_ENTRIES], 1)
     entries = max(words[_ENTRIES] * partitions // stored - copied, 0)
     return entries, entries * entry_bytes

@@ -1,0 +1,104 @@
+"""Fit the number of sets in a segment's index to the number of entries.
+
+The index lies at the start of the small ring, and begins at its full size. If entries
+are large, most of it stays empty. So while a segment evicts, it merges sparse sets into
+their parents, and the ring takes over their memory. When the sets fill up again, the
+ring vacates that memory (eviction.py) and they are split. One write does a few sets.
+
+An entry is copied to its new set before the change is published, and removed from the
+old one afterwards, so readers find it throughout. The next writer cleans up after one
+that was killed in between (`Index.finish_move`).
+
+A split moves entries to higher slots, which a scan has yet to visit. A merge could hide
+entries from a scan; cursors.py describes how that is prevented.
+
+Callers hold the segment's lock. `native/sizing.h` is the compiled version.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from meshcache.store.counters import Counted
+from meshcache.store.entries import Entries
+from meshcache.store.index import MOVING
+from meshcache.store.layout import WAYS, Words, index_end
+from meshcache.store.record import hash_of
+from meshcache.store.scans import scrub_slot, sweep_slot
+
+__all__ = ["merge_sets", "plan_growth", "split_sets"]
+
+_CROWDED: Final = 22
+_SPARSE: Final = 8
+"""Entries in four sets, above which the index doubles and below which it halves. A new
+key finds its set full about once in 5,000 times just before a doubling."""
+
+_SPLITS: Final = 8
+_MERGES_MIN: Final = 16
+_MERGES_MAX: Final = 128
+_BYTES_PER_MERGE: Final = 128
+"""Sets that one write splits or merges. A larger write merges more."""
+
+_ENTRIES: Final = Words.COUNTERS + Counted.ENTRIES
+_U64: Final = 2**64 - 1
+
+
+def plan_growth(entries: Entries) -> int:
+    """Return the number of sets to which the index must grow, or 0."""
+    index, used = entries.index, entries.index.count_sets()
+    if used == index.most:
+        return 0
+    target = index.round_up(used + 1)
+    return target if 4 * entries.words[_ENTRIES] > _CROWDED * (target // 2) else 0
+
+
+def split_sets(entries: Entries, target: int) -> None:
+    """Add a few sets, up to *target*. The ring must have vacated their memory."""
+    index, used = entries.index, entries.index.count_sets()
+    for number in range(used, min(used + _SPLITS, target)):
+        first, distance = number * WAYS, (number - index.find_parent(number)) * WAYS
+        index.tagged[first // 8 : (first + WAYS) // 8] = bytes(WAYS // 8)
+        for slot in range(first, first + WAYS):
+            index.slots[slot] = 0
+            key = entries.key_at(index.offsets[slot - distance])
+            if key and index.find_set(hash_of(key), number + 1) == number:
+                index.copy_slot(slot - distance, slot)
+        entries.words[Words.USED_SETS] = number + 1 | MOVING
+        index.finish_move()
+
+
+def merge_sets(entries: Entries, size: int, now: float) -> None:
+    """Give a few sets to the ring if the index is sparse, for a write of *size*."""
+    index, words = entries.index, entries.words
+    for _ in range(min(_MERGES_MIN + size // _BYTES_PER_MERGE, _MERGES_MAX)):
+        used = index.count_sets()
+        is_sparse = 4 * words[_ENTRIES] < _SPARSE * index.round_up(used)
+        if used == index.least or not is_sparse or now < words[Words.SCAN_UNTIL]:
+            return
+        if not _merge_last_set(entries, used - 1, now):
+            return
+
+
+def _merge_last_set(entries: Entries, number: int, now: float) -> bool:
+    """Move the last set's entries to its parent; return False if they do not fit."""
+    index, words, moving = entries.index, entries.words, []
+    for slot in range(number * WAYS, (number + 1) * WAYS):
+        # A sweep or a scrub in progress may have passed the parent already.
+        if index.offsets[slot] and not sweep_slot(entries, slot):
+            scrub_slot(entries, slot)
+            moving.append(slot)
+    words[Words.USED_SETS] = number + 1 | MOVING
+    for slot in moving:
+        target = entries.find_free_slot(index.find_parent(number) * WAYS)
+        if target < 0:
+            index.finish_move()
+            return False
+        index.copy_slot(slot, target)
+    # A scan that starts after this check sees the copies.
+    if (until := words[Words.SCAN_UNTIL]) != words[Words.SCAN_EXPIRED]:
+        words[Words.SHRINKS] = words[Words.SHRINKS] + 1 & _U64
+        if until <= now:
+            words[Words.SCAN_EXPIRED] = until
+    words[Words.USED_SETS] = number
+    words[Words.INDEX_END] = index_end(number)
+    return True

@@ -1,0 +1,306 @@
+"""The index shrinks for large entries and grows for small ones, and loses no key."""
+
+from __future__ import annotations
+
+import itertools as it
+import random
+from array import array
+from contextlib import suppress
+
+import pytest
+
+from meshcache.clock import version_at
+from meshcache.codec.envelope import Envelope
+from meshcache.hashing import PARTITIONS, key_hash, partition_of
+from meshcache.store.counters import Counted
+from meshcache.store.entries import Entries
+from meshcache.store.index import Index
+from meshcache.store.layout import CLOSED, SET_BYTES, WAYS, Words
+from meshcache.store.rings import count_used_bytes
+from meshcache.store.sizing import merge_sets, split_sets
+from meshcache.store.tags import State
+from tests.store.conftest import KINDS, Bench
+from tests.store.test_eviction import count_stored, counter, fill, header, keys
+from tests.store.test_segment import Killed, killed_at
+
+SIZE = 8_000_000
+LARGE = bytes(8000)
+TAG = 5 | 6 << 32
+
+
+def count_sets(bench):
+    return Index(bench.memory).count_sets()
+
+
+def list_indexed_keys(bench):
+    entries = Entries(bench.shared, bench.memory)
+    offsets = entries.offsets[: count_sets(bench) * WAYS]
+    return sorted(entries.key_at(offset) for offset in offsets if offset)
+
+
+def shrink(bench):
+    """Halve the index as often as its entries allow, as evicting writes would."""
+    entries, before = Entries(bench.shared, bench.memory), 0
+    while before != (before := count_sets(bench)):
+        merge_sets(entries, 10**6, bench.now)
+
+
+def test_large_entries_get_the_memory_of_the_index(make):
+    bench = make(SIZE)
+    written = fill(bench, b"large", 600, LARGE)
+
+    assert count_sets(bench) <= bench.layout.sets // 16
+    assert 0.93 * bench.layout.total < count_stored(bench, written) * len(LARGE)
+    assert count_used_bytes(header(bench)) < bench.layout.total
+
+
+def test_the_index_keeps_its_size_while_nothing_is_evicted(make):
+    bench = make(SIZE)
+    for _ in range(10):
+        fill(bench, b"large", 100, LARGE)
+
+    assert bench.layout.sets == count_sets(bench)
+
+
+@pytest.mark.parametrize("large", [400, 407, 414, 421, 428, 435])
+def test_small_entries_fit_into_a_store_that_was_full_of_large_ones(make, large):
+    """Each number of large entries leaves the small ring's head somewhere else."""
+    bench = make(SIZE)
+    fill(bench, b"large", large, LARGE, expires=bench.now + 1)
+    bench.now += 2
+    evicted = counter(bench, Counted.UNEXPIRED)
+
+    small = fill(bench, b"small", 6000, bytes(100))
+
+    assert bench.layout.sets == count_sets(bench)
+    assert counter(bench, Counted.UNEXPIRED) - evicted <= 3
+    assert 5997 <= count_stored(bench, small)
+    assert 0 == counter(bench, Counted.RESETS)
+
+
+@pytest.mark.parametrize("large", [400, 407, 414, 421, 428, 435])
+def test_a_growing_index_evicts_only_what_its_memory_held(make, large):
+    bench = make(SIZE)
+    written = fill(bench, b"large", large, LARGE)
+    before, sets = counter(bench, Counted.ENTRIES), count_sets(bench)
+
+    fill(bench, b"small", 600, b"")
+
+    taken = (count_sets(bench) - sets) * SET_BYTES + 600 * 40
+    assert sets < count_sets(bench)
+    assert before - count_stored(bench, written) <= taken // len(LARGE) + 4
+
+
+def test_a_write_moves_a_bounded_number_of_sets_and_entries(make):
+    bench, steps = make(16_000_000), []
+    for key, value in it.chain(
+        zip(keys(b"large", 1500), it.repeat(bytes(3000))),
+        zip(keys(b"small", 12_000), it.repeat(b"")),
+    ):
+        bench.put(key, value)
+        moved = counter(bench, Counted.PROMOTED) + counter(bench, Counted.REINSERTED)
+        steps.append((count_sets(bench), moved))
+    sets, moved = ([b - a for a, b in it.pairwise(c)] for c in zip(*steps, strict=True))
+
+    assert -128 <= min(sets) < 0 < max(sets) <= 8
+    assert max(moved) <= 1024
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_changing_sizes_agree_with_a_dictionary_and_in_both_implementations(make, seed):
+    rng, bench, twin = random.Random(seed), make(SIZE), Bench("pure", SIZE)
+    model, sizes = {}, set()
+    for size, count in [
+        (9000, 500),
+        (10, 4000),
+        (3000, 1500),
+        (10, 2500),
+        (20_000, 300),
+    ]:
+        for _ in range(count):
+            key = b"c\0%d" % rng.randrange(5000)
+            value = rng.randbytes(rng.randrange(size, 2 * size))
+            model[key] = None if rng.random() < 0.1 else value
+            other = b"c\0%d" % rng.randrange(5000)
+            for each in (bench, twin):
+                each.put(key, model[key])
+                assert model[key] == each.get(key)
+                assert each.get(other) in {None, model.get(other)}
+            sizes.add(count_sets(bench))
+        assert bench.memory[:] == twin.memory[:]
+        found = [key for key in model if bench.get(key) == twin.get(key) is not None]
+        assert sorted(found) == list_indexed_keys(bench)
+        assert len(found) == counter(bench, Counted.ENTRIES)
+
+    assert min(sizes) * 16 <= max(sizes)
+    assert 0 == counter(bench, Counted.RESETS)
+
+
+def test_a_lock_survives_every_change_of_size(make):
+    bench = make(SIZE)
+    locks = fill(bench, b"meshcache.locks", 30, b"held")
+    for number in range(2):
+        fill(bench, b"large%d" % number, 600, LARGE)
+        fill(bench, b"small%d" % number, 5000, b"")
+
+    assert 30 == count_stored(bench, locks)
+
+
+def test_sets_that_do_not_fit_into_one_are_not_merged(make):
+    bench = make(SIZE)
+    index, last = Index(bench.memory), bench.layout.sets - 1
+    pair = {last, index.find_parent(last)}
+    candidates = (b"meshcache.locks\0%d" % number for number in it.count())
+    alike = (k for k in candidates if index.find_set(key_hash(k), last + 1) in pair)
+    crowded = list(it.islice(alike, WAYS + 1))
+    for key in crowded:
+        bench.put(key)
+
+    fill(bench, b"large", 400, LARGE)
+
+    assert bench.layout.sets == count_sets(bench)
+    assert len(crowded) == count_stored(bench, crowded)
+    assert len(list_indexed_keys(bench)) == counter(bench, Counted.ENTRIES)
+
+
+def test_an_entry_that_moves_behind_a_scrub_stays_invalidated(make):
+    bench = make(SIZE)
+    tagged = fill(bench, b"tagged", 40, Envelope(b"v", tags=(TAG,)).wrap())
+    tags, words = bench.shared.tags, header(bench)
+    entries = Entries(bench.shared, bench.memory)
+    fill(bench, b"filler", 150, LARGE)
+    bench.shared.mark_tags([TAG], version_at(bench.wall))
+    half = bench.layout.slots // 2
+    ahead = [key for key in tagged if entries.find(key, key_hash(key))[0] >= half]
+    words[Words.SCRUB_SLOT] = half
+
+    bench.put(b"c\0huge", bytes(400_000))
+    for key in keys(b"large", 30):
+        bench.put(key, LARGE)
+    assert count_sets(bench) * WAYS <= half
+    bench.segment.scrub()
+    assert bench.layout.slots == words[Words.SCRUB_SLOT]
+    for _ in range(2):  # The exact table drops the tag, as all segments are scrubbed.
+        tags.state[State.SCRUBBED] = tags.state[State.EPOCH]
+        bench.shared.mark_tags(range(10, 10 + tags.capacity), version_at(bench.wall))
+
+    assert ahead
+    assert 0 == count_stored(bench, ahead)
+
+
+def test_an_entry_that_moves_behind_a_sweep_is_removed(make):
+    bench = make(SIZE)
+    left = fill(bench, b"left", 40)
+    entries, half = Entries(bench.shared, bench.memory), bench.layout.slots // 2
+    ahead = [key for key in left if entries.find(key, key_hash(key))[0] >= half]
+    fill(bench, b"filler", 150, LARGE)
+    for key in ahead:
+        bench.shared.floors[partition_of(key_hash(key))] = CLOSED
+
+    bench.put(b"c\0huge", bytes(400_000))
+    for key in keys(b"large", 30):
+        bench.put(key, LARGE)
+    assert count_sets(bench) * WAYS <= half
+    assert bench.layout.slots == bench.segment.sweep(half)
+    bench.shared.floors[:] = array("Q", bytes(8 * PARTITIONS))
+
+    assert ahead
+    assert 0 == count_stored(bench, ahead)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("change", ["merge", "split"])
+def test_a_kill_at_any_line_of_a_move_loses_and_duplicates_nothing(kind, change):
+    """The writer that is killed runs in Python, and the next one is of each kind."""
+    bench = Bench("pure", SIZE)
+    entries = Entries(bench.shared, bench.memory)
+    least, find_set = entries.index.least, entries.index.find_set
+    stored = [k for k in keys(b"c", 400) if not find_set(key_hash(k), least)]
+    for key in stored:
+        bench.put(key)
+    shrink(bench)
+    header(bench)[Words.INDEX_END] += SET_BYTES
+    if change == "merge":
+        split_sets(entries, least + 1)
+
+    def move():
+        if change == "merge":
+            merge_sets(entries, 0, bench.now)
+        else:
+            split_sets(entries, least + 1)
+
+    tables = slice(0, bench.layout.index_at + (least + 1) * SET_BYTES)
+    saved, offsets = bench.memory[tables], entries.offsets[: least * WAYS].tolist()
+    with killed_at(0) as lines:
+        move()
+    assert offsets != entries.offsets[: least * WAYS].tolist()
+    for step in range(1, lines[0] + 1):
+        bench.memory[tables] = saved
+        with suppress(Killed), killed_at(step):
+            move()
+        bench.segment = bench.enter(kind)
+
+        assert len(stored) == count_stored(bench, stored), step
+        bench.segment.survey(bench.now)
+        assert stored == list_indexed_keys(bench), step
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("large", [400, 414, 428])
+def test_a_kill_at_any_line_of_vacating_the_ring_keeps_the_segment(large):
+    bench = Bench("pure", SIZE)
+    fill(bench, b"large", large, LARGE)
+    locks, words = fill(bench, b"meshcache.locks", 3), header(bench)
+    end = words[Words.INDEX_END]
+    for key in keys(b"small", 1000):
+        words[Words.SURVEY_CREDIT] = 0
+        saved = bench.memory[:]
+        with killed_at(0) as lines:
+            bench.put(key, b"")
+        if end != words[Words.INDEX_END]:
+            break
+
+    for step in range(1, lines[0] + 1, 3):
+        bench.memory[:] = saved
+        with suppress(Killed), killed_at(step):
+            bench.put(key, b"")
+        bench.segment = bench.enter("pure")
+        after = fill(bench, b"after", 10, b"")
+
+        assert 13 == count_stored(bench, locks + after), step
+        assert end < words[Words.INDEX_END]
+        assert 0 == counter(bench, Counted.RESETS), step
+
+
+def test_a_reader_finds_a_key_that_moves_while_it_looks(monkeypatch):
+    bench = Bench("pure", SIZE)
+    stored, entries = fill(bench, b"c", 60), Entries(bench.shared, bench.memory)
+    shrink(bench)
+    header(bench)[Words.INDEX_END] *= 2
+    least, match, saved = count_sets(bench), Index.match, bench.memory[:]
+
+    def match_then_split(index, hashed):
+        slots = match(index, hashed)
+        while count_sets(bench) < 2 * least:
+            split_sets(entries, 2 * least)
+        return slots
+
+    monkeypatch.setattr(Index, "match", match_then_split)
+    for key in stored:
+        bench.memory[:] = saved
+        assert bench.get(key) is not None
+
+
+@pytest.mark.parametrize("word", ["USED_SETS", "INDEX_END", "TICK", "TICK_BYTES"])
+@pytest.mark.parametrize("garbage", [0, 8, 700, 2**63 + 1, 2**64 - 1])
+def test_a_corrupt_header_word_causes_no_error_and_no_stale_value(make, word, garbage):
+    bench = make(SIZE)
+    written = fill(bench, b"c", 300, LARGE)
+    header(bench)[getattr(Words, word)] = garbage
+
+    assert {bench.get(key) for key in written} <= {None, LARGE}
+    fill(bench, b"c", 300, b"new" * 2000)
+    fill(bench, b"small", 1000, b"")
+
+    assert {bench.get(key) for key in written} <= {None, b"new" * 2000}
+    assert 200 < count_stored(bench, written)
