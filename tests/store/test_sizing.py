@@ -9,9 +9,11 @@ from contextlib import suppress
 
 import pytest
 
+from meshcache import native
 from meshcache.clock import version_at
 from meshcache.codec.envelope import Envelope
 from meshcache.hashing import PARTITIONS, key_hash, partition_of
+from meshcache.host.stores import open_store
 from meshcache.store.counters import Counted
 from meshcache.store.entries import Entries
 from meshcache.store.index import Index
@@ -19,6 +21,7 @@ from meshcache.store.layout import CLOSED, SET_BYTES, WAYS, Words
 from meshcache.store.rings import count_used_bytes
 from meshcache.store.sizing import merge_sets, split_sets
 from meshcache.store.tags import State
+from tests.host.test_stores import another, read
 from tests.store.conftest import KINDS, Bench
 from tests.store.test_eviction import count_stored, counter, fill, header, keys
 from tests.store.test_segment import Killed, killed_at
@@ -304,3 +307,42 @@ def test_a_corrupt_header_word_causes_no_error_and_no_stale_value(make, word, ga
 
     assert {bench.get(key) for key in written} <= {None, b"new" * 2000}
     assert 200 < count_stored(bench, written)
+
+
+RESIZING_WRITER = r"""
+place, key = opened(place), lambda *parts: b"%s\0%d" % parts
+for number in range(200):
+    write(place, key(b"meshcache.locks", number), b"0")
+print("ready", flush=True)
+sizes = []
+for turn in range(1, 41):
+    size, count = (10, 6000) if turn % 2 else (20_000, 1000)
+    for number in range(count):
+        write(place, key(b"c%d" % (turn % 3), number), bytes(size))
+        if not number % 5:
+            write(place, key(b"meshcache.locks", number // 5 % 200), b"%d" % turn)
+    sizes.append(place.store.headers[0][Words.USED_SETS])
+assert min(sizes) * 4 <= max(sizes[1:])
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", KINDS)
+def test_another_process_reads_current_values_while_the_index_changes(
+    kind, tmp_path, monkeypatch
+):
+    if kind == "pure":
+        monkeypatch.setattr(native, "segment", lambda: None)
+    path, seen = tmp_path / "user" / "cluster", dict.fromkeys(range(200), 0)
+    body = "from meshcache.store.layout import Words" + RESIZING_WRITER
+    with another(path, body, size=SIZE) as writer:
+        place = open_store(path, SIZE)
+        while min(seen.values()) < 40:
+            assert writer.poll() is None
+            for number, newest in seen.items():
+                value = read(place, b"meshcache.locks\0%d" % number)
+                assert value is not None
+                seen[number] = int(value)
+                assert newest <= seen[number]
+        assert "ready\n" == writer.stdout.readline(), "the index kept its size"
+        place.leave()
