@@ -12,7 +12,7 @@ from array import array
 from collections.abc import Iterable, Iterator
 from enum import IntEnum
 from struct import Struct
-from typing import Final, NamedTuple, final
+from typing import Final, NamedTuple, TypeAlias, final
 
 from meshcache.wire.fields import MAX_INVALIDATED_TAGS
 from meshcache.wire.recovery import Invalidation, Scope
@@ -21,6 +21,7 @@ __all__ = ["Log", "Logged", "Progress", "record_size"]
 
 _HEADER: Final = Struct("=QdIHBB")
 """Id, time, length of the name, count of the numbers, scope and progress."""
+_Header: TypeAlias = tuple[int, float, int, int, int, int]
 
 _HEAD, _TAIL = 0, 1
 _POSITION_BYTES: Final = 16
@@ -77,7 +78,8 @@ class Log:
 
     def has_room(self, record: Invalidation) -> bool:
         """Return whether *record* can be appended."""
-        return 0 <= self.head - self.tail <= self.capacity - record_size(record)
+        used = self._words[_HEAD] - self._words[_TAIL]
+        return 0 <= used <= self.capacity - record_size(record)
 
     def append(self, record: Invalidation, now: float, progress: Progress) -> int:
         """Append a record for which there is room, and return its position."""
@@ -102,20 +104,36 @@ class Log:
 
     def get(self, position: int) -> Logged | None:
         """Return the record at *position*; None if it is gone or corrupt."""
-        available = min(self.head - position, self.capacity)
-        header = _HEADER.unpack(self._copy(position, _HEADER.size))
-        number, at, name_bytes, count, scope, progress = header
-        size = 8 * count + name_bytes
-        valid = scope < len(_SCOPES) and progress < len(_PROGRESS)
-        if not valid or count > MAX_INVALIDATED_TAGS or _HEADER.size + size > available:
+        if (header := self._read_header(position)) is None:
             return None
-        body = self._copy(position + _HEADER.size, size)
+        number, at, name_bytes, count, scope, progress = header
+        body = self._copy(position + _HEADER.size, 8 * count + name_bytes)
         if position < self.tail:
             return None
         numbers = tuple(array("Q", body[: 8 * count]))
         record = Invalidation(number, _SCOPES[scope], body[8 * count :], numbers)
         end = position + record_size(record)
         return Logged(record, position, end, at, _PROGRESS[progress])
+
+    def peek_oldest(self) -> tuple[Scope, float, int] | None:
+        """Return the oldest record's scope, time and end; None if it is corrupt.
+
+        This decodes less than `get`, and requires the lock.
+        """
+        tail = self._words[_TAIL]
+        if (header := self._read_header(tail)) is None:
+            return None
+        _, at, name_bytes, count, scope, _ = header
+        size = _HEADER.size + 8 * count + name_bytes + 7 & ~7
+        return _SCOPES[scope], at, tail + size
+
+    def _read_header(self, position: int) -> _Header | None:
+        header: _Header = _HEADER.unpack(self._copy(position, _HEADER.size))
+        _, _, name_bytes, count, scope, progress = header
+        available = min(self._words[_HEAD] - position, self.capacity)
+        fits = _HEADER.size + 8 * count + name_bytes <= available
+        is_known = scope < len(_SCOPES) and progress < len(_PROGRESS)
+        return header if fits and is_known and count <= MAX_INVALIDATED_TAGS else None
 
     def read(self, start: int = 0) -> Iterator[Logged]:
         """Yield the records from *start*, or from the tail if that has passed it."""

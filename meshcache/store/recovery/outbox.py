@@ -174,14 +174,14 @@ class Outbox:
             self.words[Word.LAST_ID] = number = xxh3_64_intdigest(b"%f" % now, seed)
             record = Invalidation(number, *record[1:])
         while not log.has_room(record):
-            oldest = log.get(log.tail)
+            oldest = log.peek_oldest()
             if oldest is None:
                 self._reset_broadcasts(now)
                 break
-            tags = oldest.record.scope is Scope.TAGS
-            word = Word.TAGS_LOST_AT if tags else Word.OTHERS_LOST_AT
-            self.times[word] = max(self.times[word], oldest.at)
-            log.truncate(oldest.end)
+            scope, at, end = oldest
+            word = Word.TAGS_LOST_AT if scope is Scope.TAGS else Word.OTHERS_LOST_AT
+            self.times[word] = max(self.times[word], at)
+            log.truncate(end)
         position = log.append(record, now, progress)
         if progress is Progress.PENDING:
             self._mark_pending(position)
