@@ -10,9 +10,11 @@ from meshcache import native
 from meshcache.clock import NEVER
 from meshcache.hashing import key_hash
 from meshcache.host.stores import open_private_store
-from meshcache.store import listing
-from meshcache.store.cursors import SCAN_SECONDS
+from meshcache.store import blocks, listing
+from meshcache.store.cursors import SCAN_SECONDS, Scan
+from meshcache.store.entries import Entries
 from meshcache.store.layout import Words
+from meshcache.store.sizing import split_sets
 from meshcache.store.stream import UNRANKED, Batch, StreamReader
 from meshcache.wire.blocks import decode_block
 from meshcache.wire.replication import SNAPSHOT_DONE, StreamCursor
@@ -66,9 +68,12 @@ def walk(host):
         yield [key for key, *_ in entries]
 
 
-def read_snapshot(host, *, ranked=False):
+def copy_ranks(host):
+    return StreamReader(host.store, always_logged=True).copy_ranks(0, 7, host.now)
+
+
+def read_snapshot(host, ranking=UNRANKED):
     reader, cursor = StreamReader(host.store, always_logged=True), StreamCursor()
-    ranking = reader.copy_ranks(0, 7, host.now) if ranked else UNRANKED
     while cursor.scan != SNAPSHOT_DONE:
         batch = Batch(500, 100, host.now)
         cursor = reader.read_snapshot(batch, 0, cursor, ALL, ranking)
@@ -76,7 +81,7 @@ def read_snapshot(host, *, ranked=False):
 
 
 def read_ranked_snapshot(host):
-    return read_snapshot(host, ranked=True)
+    return read_snapshot(host, copy_ranks(host))
 
 
 @pytest.fixture(params=KINDS)
@@ -134,3 +139,48 @@ def test_a_scan_of_a_growing_index_misses_nothing(host, scan):
 
     assert host.sets > 2 * sets
     assert found >= LASTING
+
+
+def test_ranks_from_before_a_shrink_hide_no_entry_of_a_growing_index(host):
+    ranking = copy_ranks(host)
+    # The first pass covers the slots that are about to be merged and split again.
+    ranks = bytes(3 * (slot >= 2000) for slot in range(len(ranking.ranks)))
+    host.now += SCAN_SECONDS
+    host.write_others(300, 8000)
+    pages = read_snapshot(host, ranking._replace(ranks=ranks))
+    found = next(pages)
+
+    host.write_others(3000, 0)
+
+    assert set(it.chain(found, *pages)) >= LASTING
+
+
+def test_a_scan_is_not_complete_if_the_index_shrank_during_its_last_call(host):
+    scan = Scan(host.store.headers[0], 40, host.now)
+    assert scan.is_complete(scan.slots)
+
+    host.now += SCAN_SECONDS
+    host.write_others(300, 8000)
+
+    assert not scan.is_complete(scan.slots)
+
+
+def test_a_snapshot_follows_entries_that_a_split_moves_past_its_end(monkeypatch):
+    monkeypatch.setattr(native, "segment", lambda: None)
+    host = Host()
+    host.write_others(300, 8000)
+    entries = Entries(host.store.shared, host.store.headers[0].obj)
+    target, compress = 2 * host.sets, blocks.compress
+    entries.words[Words.INDEX_END] *= 2
+
+    def split_then_compress(*arguments):
+        while host.sets < target:
+            split_sets(entries, target)
+        return compress(*arguments)
+
+    monkeypatch.setattr(blocks, "compress", split_then_compress)
+    cursor, found = host.store.walk(0, ALL, host.now, 10**8)
+    if cursor:
+        found += host.store.walk(cursor, ALL, host.now, 10**8)[1]
+
+    assert {key for key, *_ in found} >= LASTING

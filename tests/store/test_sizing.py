@@ -94,6 +94,32 @@ def test_a_growing_index_evicts_only_what_its_memory_held(make, large):
     assert before - count_stored(bench, written) <= taken // len(LARGE) + 4
 
 
+def test_large_overwrites_do_not_keep_the_index_from_growing(make):
+    bench = make(SIZE)
+    fill(bench, b"large", 400, LARGE, expires=bench.now + 1)
+    bench.now += 2
+
+    for key in keys(b"small", 3000):
+        bench.put(key, b"")
+        bench.put(b"c\0page", bytes(40_000))
+
+    assert counter(bench, Counted.CONFLICTS) <= 1
+
+
+def test_a_write_that_finds_a_corrupt_record_is_stored_in_the_right_set(make):
+    for key in keys(b"large", 400)[-5:]:
+        bench = make(SIZE)
+        fill(bench, b"large", 400, LARGE)
+        entries = Entries(bench.shared, bench.memory)
+        _, tail, size, _ = entries.small.words.tolist()
+        entries.metas[entries.small.first + tail % size // 8] = 2**64 - 1
+
+        bench.put(key, 2 * LARGE)
+
+        assert 1 == counter(bench, Counted.RESETS)
+        assert 2 * LARGE == bench.get(key)
+
+
 def test_a_write_moves_a_bounded_number_of_sets_and_entries(make):
     bench, steps = make(16_000_000), []
     for key, value in it.chain(
@@ -166,49 +192,60 @@ def test_sets_that_do_not_fit_into_one_are_not_merged(make):
     assert len(list_indexed_keys(bench)) == counter(bench, Counted.ENTRIES)
 
 
-def test_an_entry_that_moves_behind_a_scrub_stays_invalidated(make):
-    bench = make(SIZE)
-    tagged = fill(bench, b"tagged", 40, Envelope(b"v", tags=(TAG,)).wrap())
-    tags, words = bench.shared.tags, header(bench)
-    entries = Entries(bench.shared, bench.memory)
-    fill(bench, b"filler", 150, LARGE)
-    bench.shared.mark_tags([TAG], version_at(bench.wall))
-    half = bench.layout.slots // 2
-    ahead = [key for key in tagged if entries.find(key, key_hash(key))[0] >= half]
-    words[Words.SCRUB_SLOT] = half
+def store_in_upper_half(bench, value):
+    """Fill a segment without shrinking it; return new keys in the index's last half."""
+    header(bench)[Words.SCAN_UNTIL] = int(bench.now) + 1
+    fill(bench, b"filler", 300, LARGE)
+    entries, half = Entries(bench.shared, bench.memory), bench.layout.slots // 2
+    written = fill(bench, b"c", 40, value)
+    return [key for key in written if entries.find(key, key_hash(key))[0] >= half]
 
-    bench.put(b"c\0huge", bytes(400_000))
-    for key in keys(b"large", 30):
+
+def halve_by_writes(bench):
+    """Shrink the index before a survey or the ring's tail finds the newest entries."""
+    bench.now += 1
+    for key in keys(b"large", 20):
+        header(bench)[Words.SURVEY_CREDIT] = 0
         bench.put(key, LARGE)
-    assert count_sets(bench) * WAYS <= half
+    assert count_sets(bench) <= bench.layout.sets // 2
+
+
+@pytest.mark.parametrize("when", ["before", "after"])
+def test_a_scrub_covers_entries_that_move(make, when):
+    bench = make(SIZE)
+    tags, words = bench.shared.tags, header(bench)
+    moving = store_in_upper_half(bench, Envelope(b"v", tags=(TAG,)).wrap())
+    if when == "before":
+        bench.shared.mark_tags([TAG], version_at(bench.wall))
+        words[Words.SCRUB_SLOT] = bench.layout.slots // 2
+    halve_by_writes(bench)
+    if when == "after":
+        bench.shared.mark_tags([TAG], version_at(bench.wall))
+
     bench.segment.scrub()
     assert bench.layout.slots == words[Words.SCRUB_SLOT]
-    for _ in range(2):  # The exact table drops the tag, as all segments are scrubbed.
+    for first in range(10, 10 + 3 * tags.capacity, tags.capacity):
+        # The exact table drops the tag, because all segments count as scrubbed.
         tags.state[State.SCRUBBED] = tags.state[State.EPOCH]
-        bench.shared.mark_tags(range(10, 10 + tags.capacity), version_at(bench.wall))
+        others = range(first, first + tags.capacity)
+        bench.shared.mark_tags(others, version_at(bench.wall))
 
-    assert ahead
-    assert 0 == count_stored(bench, ahead)
+    assert moving
+    assert 0 == count_stored(bench, moving)
 
 
 def test_an_entry_that_moves_behind_a_sweep_is_removed(make):
     bench = make(SIZE)
-    left = fill(bench, b"left", 40)
-    entries, half = Entries(bench.shared, bench.memory), bench.layout.slots // 2
-    ahead = [key for key in left if entries.find(key, key_hash(key))[0] >= half]
-    fill(bench, b"filler", 150, LARGE)
-    for key in ahead:
+    moving = store_in_upper_half(bench, b"value")
+    for key in moving:
         bench.shared.floors[partition_of(key_hash(key))] = CLOSED
 
-    bench.put(b"c\0huge", bytes(400_000))
-    for key in keys(b"large", 30):
-        bench.put(key, LARGE)
-    assert count_sets(bench) * WAYS <= half
-    assert bench.layout.slots == bench.segment.sweep(half)
+    halve_by_writes(bench)
+    assert bench.layout.slots == bench.segment.sweep(bench.layout.slots // 2)
     bench.shared.floors[:] = array("Q", bytes(8 * PARTITIONS))
 
-    assert ahead
-    assert 0 == count_stored(bench, ahead)
+    assert moving
+    assert 0 == count_stored(bench, moving)
 
 
 @pytest.mark.parametrize("kind", KINDS)
