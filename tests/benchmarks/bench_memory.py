@@ -30,9 +30,9 @@ from rivals import Absent, memcached_process, redis_process, shared_memory
 HOLDER = Path(__file__).with_name("holder.py")
 ENTRIES = 1_000_000
 QUICK_ENTRIES = 20_000
-# 152 bytes of log, where key and value have 28 beside them and are padded, and 16 of
+# 152 bytes of log, where key and value have 28 beside them and are padded, and 18 of
 # index, tables and slack: just enough for all entries.
-ROOM_PER_ENTRY = 168
+ROOM_PER_ENTRY = 170
 FIXED_ROOM = 2 << 20
 
 

@@ -75,7 +75,19 @@ def measure_size(megabytes: int, calls: int) -> dict[str, float]:
         row["survey_ms"] = longest_ms(lambda _: segment.survey(monotonic()), steps)
         row["scrub_ms"] = longest_ms(lambda _: segment.scrub(), steps)
         row["sweep_ms"] = longest_ms(lambda step: segment.sweep(4096 * step), steps)
+        row["resizing_set_ms"] = measure_resizing(cache, store.headers[0], count)
         return row
+
+
+def measure_resizing(cache: meshcache.Cache, header: memoryview, count: int) -> float:
+    """Return the longest write while the index shrinks and then grows again."""
+    large, keys = bytes(20_000), range(2 * count, 2 * count + count // 15)
+    longest = longest_ms(lambda key: cache.set(key, large), keys)
+    sets, keys = header[Words.USED_SETS], range(3 * count, 3 * count + count // 2)
+    longest = max(longest, longest_ms(lambda key: cache.set(key, b""), keys))
+    if header[Words.USED_SETS] <= sets:
+        raise RuntimeError("the index did not change its size")
+    return longest
 
 
 def run_writer(path: Path, calls: int, barrier: Any, results: Any) -> None:

@@ -94,18 +94,6 @@ def test_a_growing_index_evicts_only_what_its_memory_held(make, large):
     assert before - count_stored(bench, written) <= taken // len(LARGE) + 4
 
 
-def test_large_overwrites_do_not_keep_the_index_from_growing(make):
-    bench = make(SIZE)
-    fill(bench, b"large", 400, LARGE, expires=bench.now + 1)
-    bench.now += 2
-
-    for key in keys(b"small", 3000):
-        bench.put(key, b"")
-        bench.put(b"c\0page", bytes(40_000))
-
-    assert counter(bench, Counted.CONFLICTS) <= 1
-
-
 def test_a_write_that_finds_a_corrupt_record_is_stored_in_the_right_set(make):
     for key in keys(b"large", 400)[-5:]:
         bench = make(SIZE)
