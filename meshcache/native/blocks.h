@@ -73,7 +73,8 @@ block_add(block_writer *block, uint64_t offset)
         return 0;
     uint64_t forgotten = load(source->shared + SHARED_FORGOTTEN);
     int64_t slot = entries_pointing(source, hashed, offset);
-    if (slot < 0 && is_superseded(source, stored, length, hashed))
+    /* A snapshot may have read the offset from memory that the index has given up. */
+    if (slot < 0 && (!block->flags || is_superseded(source, stored, length, hashed)))
         return 0;
     found entry = {.place = block_place_value, .into = block};
     block->key_size = length;

@@ -123,7 +123,8 @@ class _BlockWriter:
         forgotten = entries.shared.tags.exact_from
         slot = entries.slot_of(hashed, offset)
         entry, floor = entries.copy(offset, key), entries.floor(hashed)
-        if entry is None:
+        # A snapshot may have read the offset from memory that the index has given up.
+        if entry is None or (slot < 0 and not self._flags):
             return False
         value, version, expires = entry
         if slot < 0 and entries.version_of(key, hashed) not in {0, version}:

@@ -13,7 +13,7 @@ from meshcache.host.stores import open_private_store
 from meshcache.store import blocks, listing
 from meshcache.store.cursors import SCAN_SECONDS, Scan
 from meshcache.store.entries import Entries
-from meshcache.store.layout import Words
+from meshcache.store.layout import WAYS, Words
 from meshcache.store.sizing import split_sets
 from meshcache.store.stream import UNRANKED, Batch, StreamReader
 from meshcache.wire.blocks import decode_block
@@ -184,3 +184,13 @@ def test_a_snapshot_follows_entries_that_a_split_moves_past_its_end(monkeypatch)
         found += host.store.walk(cursor, ALL, host.now, 10**8)[1]
 
     assert {key for key, *_ in found} >= LASTING
+
+
+def test_a_stray_offset_in_the_index_revives_no_deleted_key(host):
+    """A paused scan may read the ring's bytes where a set used to be."""
+    key, entries = min(LASTING), Entries(host.store.shared, host.store.headers[0].obj)
+    slot, offset = entries.find(key, key_hash(key))
+    host.write(key, None)
+    entries.offsets[slot ^ WAYS] = offset
+
+    assert key not in set(it.chain(*walk(host)))
