@@ -11,7 +11,7 @@ from meshcache.clock import NEVER
 from meshcache.hashing import PARTITIONS, VARIANT, VARIANT_BYTES, key_hash
 from meshcache.host.stores import open_private_store
 from meshcache.store.changes import Clock
-from meshcache.store.layout import Shared
+from meshcache.store.layout import Shared, Words
 from meshcache.store.partitions import STATE_BITS, State, pack
 from meshcache.store.stream import Batch, StreamReader, apply_blocks
 from meshcache.wire.blocks import LOGGED, BlockRecord, decode_block
@@ -31,8 +31,8 @@ def finish(steps):
     return end.value.value
 
 
-def make_store(state):
-    store = open_private_store(2_000_000).store
+def make_store(state, max_bytes=2_000_000):
+    store = open_private_store(max_bytes).store
     store.shared.floors[:] = array("Q", [STATE_BITS[state]]) * PARTITIONS
     store.shared.words[Shared.COPIER] = 1
     return store
@@ -79,6 +79,38 @@ def test_a_replica_is_never_stale_and_ends_equal(source, replica, reader):
         assert all(copy in {None, entry} for entry, copy in pairs)
 
     assert all(copy == entry for entry, copy in pairs)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
+def test_a_replica_follows_a_store_whose_index_shrinks_and_grows(seed):
+    source = make_store(State.HELD, 8_000_000)
+    replica = make_store(State.PRECOPY, 64_000_000)
+    rng, reader = random.Random(seed), StreamReader(source, always_logged=False)
+    keys = [k for n in range(16_000) if not key_hash(k := b"c\0%d" % n) >> 62]
+    cursor, now, sizes, newest = StreamCursor(), CLOCK.now, set(), {}
+    for size, rounds in [(9000, 200), (10, 600), (4000, 400), (10, 600)]:
+        for _ in range(rounds):
+            now += 1
+            for key in rng.sample(keys, 5):
+                newest[key] = value = (
+                    rng.randbytes(size) if rng.random() < 0.9 else None
+                )
+                times = NEVER, now, CLOCK.wall_ns
+                finish(source.write(key, key_hash(key), value, *times))
+            batch = Batch(10**7, 10**6, now)
+            if (cursor := finish(reader.read_log(batch, 0, cursor, ALL))) is None:
+                replica = make_store(State.PRECOPY, 64_000_000)
+                cursor = finish(reader.read_log(batch, 0, StreamCursor(), ALL))
+            cursor = reader.read_snapshot(batch, 0, cursor, ALL)
+            finish(apply_blocks(replica, batch.blocks, State.PRECOPY, CLOCK))
+            sizes.add(source.headers[0][Words.USED_SETS])
+        for key, value in newest.items():
+            entry, copy = (store.get_left(key, now) for store in (source, replica))
+            assert copy is None or copy.value == value
+            assert entry in {None, copy}
+
+    assert min(sizes) * 8 <= max(sizes)
 
 
 def test_hot_entries_come_first_and_reads_meanwhile_lose_none(source, reader):
