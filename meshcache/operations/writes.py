@@ -207,7 +207,12 @@ def invalidate_tags(
         [tag] if isinstance(tag, str | bytes) or not isinstance(tag, Iterable) else tag
         for tag in tags
     )
-    names = list(dict.fromkeys(name for group in groups for name in group))
+    texts = (
+        name.decode(errors="replace") if isinstance(name, bytes) else name
+        for group in groups
+        for name in group
+    )
+    names = list(dict.fromkeys(texts))
     if runtime is None:
         _check_disabled(region, "invalidate_tags")
         return

@@ -112,6 +112,14 @@ def test_a_collection_of_tags_is_invalidated(users, collection):
     assert {"green": 1} == users.get_many(["red", "blue", "green"])
 
 
+def test_a_tag_given_as_bytes_invalidates_its_text(users):
+    users.set("k", 1, tags="red")
+
+    users.invalidate_tags(b"red")
+
+    assert None is users.get("k")
+
+
 def test_several_tags_go_in_one_call_and_none_in_none(users):
     for index, tag in enumerate(("red", "blue", "green")):
         users.set(index, index, tags=(tag,))
