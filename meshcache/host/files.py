@@ -20,6 +20,7 @@ from meshcache.host.memory import map_file, read_boot_id, read_free_memory, rese
 from meshcache.store.layout import PAGE, Shared
 
 __all__ = [
+    "BUSY_GATE_TIMEOUT",
     "GATE_TIMEOUT",
     "acquire_gate",
     "create",
@@ -34,6 +35,8 @@ __all__ = [
 
 GATE_TIMEOUT: Final = 5.0
 """Seconds to wait while other processes enter or leave a store."""
+BUSY_GATE_TIMEOUT: Final = 120.0
+"""The same limit at startup, while a running process may be migrating a large store."""
 
 _MODE: Final = stat.S_IRUSR | stat.S_IWUSR
 _OPEN: Final = os.O_RDWR | getattr(os, "O_NOFOLLOW", 0)
@@ -87,12 +90,19 @@ def map_existing(path: Path, size: int | None = None) -> mmap:
         os.close(fd)
 
 
-def acquire_gate(locks: Locks) -> bool:
-    """Acquire the lock for entering and leaving a store; False on timeout."""
-    end = time.monotonic() + GATE_TIMEOUT
+def acquire_gate(locks: Locks, busy_timeout: float = 0.0) -> bool:
+    """Acquire the lock for entering and leaving a store; False on timeout.
+
+    While the holder is running rather than paused, wait up to *busy_timeout* seconds.
+    """
+    start = active = time.monotonic()
     while not locks.take(GATE):
-        if time.monotonic() > end:
+        now = time.monotonic()
+        if now > active + GATE_TIMEOUT:
             return False
+        is_late = active + GATE_TIMEOUT / 2 < now < start + busy_timeout
+        if is_late and locks.is_slow(GATE):
+            active = now
         time.sleep(0.001)
     return True
 

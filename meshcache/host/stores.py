@@ -34,6 +34,7 @@ from meshcache.config.runtime_dir import ensure_private_path, is_secure
 from meshcache.errors import ConfigError
 from meshcache.hashing import PARTITIONS
 from meshcache.host.files import (
+    BUSY_GATE_TIMEOUT,
     GATE_TIMEOUT,
     acquire_gate,
     create,
@@ -180,7 +181,7 @@ class StoreHandle:
         """Return the segment in *memory* as this process uses it."""
         whole = memoryview(memory)
         words = whole[:PAGE].cast("Q")
-        rows = whole[ROWS_AT : Layout.of(words).lease_marks_at].cast("Q")
+        rows = whole[ROWS_AT : Layout.of(words).lease_prints_at].cast("Q")
 
         def wake(row: int, threads: bool, ports: tuple[int, ...]) -> None:  # noqa: FBT001
             if threads:
@@ -402,7 +403,8 @@ def _enter(
         except FileNotFoundError:
             continue  # The last process has just removed the directory.
         try:
-            if acquire_gate(locks) and is_same_file(path / "locks", locks.fd):
+            gated = acquire_gate(locks, BUSY_GATE_TIMEOUT)
+            if gated and is_same_file(path / "locks", locks.fd):
                 return _enter_gated(path, locks, segments, max_bytes, greenlets)
         except BaseException:
             locks.close()

@@ -32,7 +32,7 @@ typedef struct {
 
 typedef struct {
     uint64_t *rows;
-    uint8_t *marks;
+    uint8_t *prints;
     int64_t count;
     const uint64_t *processes;
     uint64_t me;
@@ -70,7 +70,7 @@ leases_first(const leases *self, uint64_t hashed)
 }
 
 static inline uint8_t
-mark_of(uint64_t hashed)
+lease_print_of(uint64_t hashed)
 {
     return (uint8_t)(hashed >> 32) ? (uint8_t)(hashed >> 32) : 1;
 }
@@ -78,11 +78,11 @@ mark_of(uint64_t hashed)
 static int64_t
 leases_find(const leases *self, uint64_t hashed)
 {
-    const uint8_t *at = self->marks + leases_first(self, hashed), *end = at + LEASE_WAYS;
-    for (; (at = memchr(at, mark_of(hashed), (size_t)(end - at))); at++) {
-        const uint64_t *words = row_at(self, at - self->marks);
+    const uint8_t *at = self->prints + leases_first(self, hashed), *end = at + LEASE_WAYS;
+    for (; (at = memchr(at, lease_print_of(hashed), (size_t)(end - at))); at++) {
+        const uint64_t *words = row_at(self, at - self->prints);
         if (words[ROW_KEY] == (hashed ? hashed : 1) && words[ROW_TOKEN])
-            return at - self->marks;
+            return at - self->prints;
     }
     return -1;
 }
@@ -100,7 +100,7 @@ leases_end(leases *self, int64_t row)
     uint64_t *words = row_at(self, row);
     store(words + ROW_KEY, 0);
     store(words + ROW_TOKEN, 0);
-    __atomic_store_n(self->marks + row, 0, __ATOMIC_RELEASE);
+    __atomic_store_n(self->prints + row, 0, __ATOMIC_RELEASE);
     if (!is_waited_for(words))
         return;
     if (self->ended < WOKEN_MAX) {
@@ -141,8 +141,8 @@ leases_join(const leases *self, int64_t row, uint64_t port)
 static int64_t
 leases_vacant(const leases *self, uint64_t hashed)
 {
-    const uint8_t *at = memchr(self->marks + leases_first(self, hashed), 0, LEASE_WAYS);
-    return at ? at - self->marks : -1;
+    const uint8_t *at = memchr(self->prints + leases_first(self, hashed), 0, LEASE_WAYS);
+    return at ? at - self->prints : -1;
 }
 
 /* The same, or one whose load is over. */

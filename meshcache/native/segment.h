@@ -513,7 +513,7 @@ segment_begin(segment *self, int64_t row, const request *of, double until, uint6
     words[ROW_BORN] = born;
     words[ROW_TAGS] = tags;
     words[ROW_CALLER] = words[ROW_REQUEST] = 0;
-    self->leases.marks[row] = mark_of(of->hashed);
+    self->leases.prints[row] = lease_print_of(of->hashed);
     store(words + ROW_KEY, of->hashed ? of->hashed : 1);
     store(words + ROW_TOKEN, token);
     return token;
@@ -856,7 +856,7 @@ segment_lay_out(segment *self)
     uint64_t rows = of->words[WORD_LEASE_ROWS];
     if (!rows || rows > ROWS || rows % LEASE_WAYS)
         return 0;
-    size_t marks_at = ROWS_AT + 8 * ROW_WORDS * rows, tagged_at = marks_at + rows;
+    size_t prints_at = ROWS_AT + 8 * ROW_WORDS * rows, tagged_at = prints_at + rows;
     of->least_sets = of->sets >> levels;
     of->group_mask = (1ULL << levels) - 1;
     of->slots = of->sets * WAYS;
@@ -887,7 +887,7 @@ segment_lay_out(segment *self)
     of->recent = (uint64_t *)(shared + self->shared.len) - 4 * of->tag_rows;
     of->tags = of->recent - of->tag_slots;
     self->leases.rows = (uint64_t *)(of->memory + ROWS_AT);
-    self->leases.marks = of->memory + marks_at;
+    self->leases.prints = of->memory + prints_at;
     self->leases.count = (int64_t)rows;
     self->leases.processes = (const uint64_t *)(shared + PROCESSES_AT);
     return 1;

@@ -338,8 +338,9 @@ class Layout(NamedTuple):
     ) -> Layout:
         """Return the largest layout with which a store fits in *max_bytes*.
 
-        A store below 4.5 MB exceeds that by up to 0.5 MB, since the fixed tables would
-        leave it little memory for entries.
+        A store below 4.2 MB exceeds that by up to 0.45 MB, since the fixed tables
+        would leave it little memory for entries. The lease table gets at least
+        *least_rows* rows.
 
         Raises:
             ConfigError: too small for any entry, or too large for 32-bit offsets.
@@ -380,14 +381,14 @@ class Layout(NamedTuple):
         return min(16 + self.sets // 40, 256)
 
     @property
-    def lease_marks_at(self) -> int:
-        """The position after the lease rows, where each row has a byte of its key."""
+    def lease_prints_at(self) -> int:
+        """The position after the lease rows, where each row has a fingerprint byte."""
         return ROWS_AT + 8 * ROW_WORDS * self.lease_rows
 
     @property
     def tagged_at(self) -> int:
         """The position of the bits that mark slots whose entry may have tags."""
-        return self.lease_marks_at + self.lease_rows
+        return self.lease_prints_at + self.lease_rows
 
     @property
     def accounts_at(self) -> int:

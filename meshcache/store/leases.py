@@ -2,8 +2,8 @@
 
 The first caller that misses a key takes its lease, a row of this table (`layout.Row`).
 Later callers wait for that row: threads sleep on its first word, and event loops
-register a port. A key can use any row of its set, and is found by the row's *mark*: a
-byte of its hash, or 0 for a free row.
+register a port. A key can use any row of its set, and is found by the row's
+fingerprint: a byte of its hash, or 0 for a free row.
 
 A delete detaches the key from the row. The load's result is then not stored and no new
 waiter joins, but earlier waiters still receive it. A lease ends when its token is
@@ -42,7 +42,7 @@ Wake: TypeAlias = Callable[[int, bool, tuple[int, ...]], None]
 """Wakes the waiters of a row, given whether threads wait, and the loops' ports."""
 
 
-def _mark_of(hashed: int) -> int:
+def _print_of(hashed: int) -> int:
     return hashed >> 32 & 0xFF or 1
 
 
@@ -61,8 +61,8 @@ class Leases:
 
     __slots__ = (
         "_alive",
-        "_marks_at",
         "_memory",
+        "_prints_at",
         "_rows",
         "_sets",
         "_shared",
@@ -78,19 +78,19 @@ class Leases:
         self._alive = alive
         self._words = whole[:PAGE].cast("Q")
         layout = Layout.of(self._words)
-        self._memory, self._marks_at = memory, layout.lease_marks_at
-        self._rows = whole[ROWS_AT : layout.lease_marks_at].cast("Q")
+        self._memory, self._prints_at = memory, layout.lease_prints_at
+        self._rows = whole[ROWS_AT : layout.lease_prints_at].cast("Q")
         self._sets = layout.lease_rows // LEASE_WAYS
         self.woken: list[tuple[int, bool, tuple[int, ...]]] = []
 
     def find(self, hashed: int) -> int:
         """Return the row of a key that is being loaded, or -1."""
-        start = self._marks_at + hashed % self._sets * LEASE_WAYS
-        rows, end, mark = self._rows, start + LEASE_WAYS, bytes([_mark_of(hashed)])
-        while (found := self._memory.find(mark, start, end)) >= 0:
-            at, start = (found - self._marks_at) * ROW_WORDS, found + 1
+        start = self._prints_at + hashed % self._sets * LEASE_WAYS
+        rows, end, wanted = self._rows, start + LEASE_WAYS, bytes([_print_of(hashed)])
+        while (found := self._memory.find(wanted, start, end)) >= 0:
+            at, start = (found - self._prints_at) * ROW_WORDS, found + 1
             if rows[at + Row.KEY] == (hashed or 1) and rows[at + Row.TOKEN]:
-                return found - self._marks_at
+                return found - self._prints_at
         return -1
 
     def is_valid(
@@ -159,7 +159,7 @@ class Leases:
         rows[at + Row.BORN] = born
         rows[at + Row.TAGS] = sum(tags) & _U64
         rows[at + Row.CALLER] = rows[at + Row.REQUEST] = 0
-        self._memory[self._marks_at + row] = _mark_of(hashed)
+        self._memory[self._prints_at + row] = _print_of(hashed)
         rows[at + Row.KEY] = hashed or 1
         rows[at + Row.TOKEN] = token
         return Lease(row, token, born)
@@ -167,9 +167,9 @@ class Leases:
     def _free_row(self, hashed: int, now_ns: int) -> int:
         """Return a row that is free or whose load is abandoned; -1 if there is none."""
         rows, first = self._rows, hashed % self._sets * LEASE_WAYS
-        start, living = self._marks_at + first, None
+        start, living = self._prints_at + first, None
         if (found := self._memory.find(b"\0", start, start + LEASE_WAYS)) >= 0:
-            return found - self._marks_at
+            return found - self._prints_at
         for row in range(first, first + LEASE_WAYS):
             at = row * ROW_WORDS
             holder = rows[at + Row.HOLDER]
@@ -223,7 +223,7 @@ class Leases:
         words = rows[at + Row.PORTS : at + Row.PORTS + PORTS].tolist()
         rows[at + Row.KEY] = 0
         rows[at + Row.TOKEN] = 0
-        self._memory[self._marks_at + row] = 0
+        self._memory[self._prints_at + row] = 0
         if waited or words[0]:
             for word in range(at + Row.WAITED, at + Row.PORTS + PORTS):
                 rows[word] = 0

@@ -381,3 +381,30 @@ def test_a_start_removes_only_this_clusters_store_of_another_layout(path):
     assert [] == remove_idle_stores(path.parent)
     open_store(path, SIZE).leave()
     assert ["neighbour.99"] == [each.name for each in path.parent.iterdir()]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells who is running")
+@pytest.mark.parametrize("is_running", [True, False])
+def test_startup_waits_for_a_slow_migration_but_not_for_a_paused_process(
+    path, monkeypatch, is_running
+):
+    for module in ("files", "stores"):
+        monkeypatch.setattr(f"meshcache.host.{module}.GATE_TIMEOUT", 0.5)
+    body = f"""
+    from meshcache.host.locks import GATE
+    assert place.locks.take(GATE)
+    print("ready", flush=True)
+    end = time.monotonic() + 2
+    while time.monotonic() < end:
+        {"pass" if is_running else "time.sleep(2)"}
+    place.locks.free(GATE)
+    """
+    with another(path, body):
+        if is_running:
+            place = open_store(path, SIZE)
+            assert not place.founder
+            place.leave()
+        else:
+            with pytest.raises(StoreUnavailable, match="paused process"):
+                open_store(path, SIZE)
