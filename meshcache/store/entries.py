@@ -9,7 +9,7 @@ none. An entry's bytes are written before the ring's head passes them and before
 points to them. A slot is emptied or redirected before the tail passes its record.
 
 **A key** keeps its slot (index.py) while it is stored, unless the index changes its
-size. Afterwards the slot is the key's ghost, until another key needs it.
+size. When the key is removed, the slot is its ghost until another key needs it.
 """
 
 from __future__ import annotations

@@ -62,7 +62,8 @@ _SURVEY_TICKS: Final = 4
 """Entries may have aged this much since a survey. In doubt the newer entry stays."""
 
 _VACATE_PACE: Final = 8
-"""The small ring vacates memory for the index within a write for this many sets."""
+"""While the index waits for memory, a write moves the small ring's tail by this many
+times the ring's size divided by the index's sets."""
 
 _EVICTIONS: Final = Words.COUNTERS + Counted.UNEXPIRED
 
@@ -262,6 +263,7 @@ class Allocator:
         end, self._budget = index_end(target), BUDGET_MIN
         due = small.words[Ring.SIZE] * _VACATE_PACE // (target // 2)
         while end > small.lap_start:
+            small.pad_if_empty(end)
             if small.is_vacant(end):
                 self._words[Words.INDEX_END] = end
                 break

@@ -125,11 +125,15 @@ class RingLog:
         head, tail, whole, _ = self.words.tolist()
         return tail % whole + head - tail > whole
 
-    def is_vacant(self, end: int) -> bool:
-        """Return whether no record is in the first *end* bytes, or will be this lap."""
+    def pad_if_empty(self, end: int) -> None:
+        """Move the head of an empty ring out of its first *end* bytes."""
         head, tail, whole, _ = self.words.tolist()
         if head == tail and head % whole < end:
             self.words[Ring.HEAD] = self._pad(head, end - head % whole)
+
+    def is_vacant(self, end: int) -> bool:
+        """Return whether the whole log lies after the ring's first *end* bytes."""
+        tail, whole = self.words[Ring.TAIL], self.words[Ring.SIZE]
         return tail % whole >= end and not self.is_wrapped()
 
     def append(self, record: bytes, size: int) -> int:

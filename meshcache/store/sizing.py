@@ -30,8 +30,7 @@ __all__ = ["merge_sets", "plan_growth", "split_sets"]
 
 _CROWDED: Final = 22
 _SPARSE: Final = 8
-"""Entries in four sets, above which the index doubles and below which it halves. A new
-key finds its set full about once in 5,000 times just before a doubling."""
+"""Entries in four sets, above which the index doubles and below which it halves."""
 
 _SPLITS: Final = 8
 _MERGES_MIN: Final = 16
