@@ -203,7 +203,7 @@ def invalidate_tags(
         PeerUnavailable, PeerTimeout: a host was not reached.
     """
     # A collection would otherwise be hashed as its text, which no entry has as a tag.
-    groups = (
+    groups: Iterable[Iterable[str | bytes]] = (
         [tag] if isinstance(tag, str | bytes) or not isinstance(tag, Iterable) else tag
         for tag in tags
     )
