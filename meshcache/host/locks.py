@@ -64,7 +64,7 @@ class Locks:
         """Lock a range of bytes; return False if another process holds any of them."""
         try:
             fcntl.lockf(self.fd, fcntl.LOCK_EX | fcntl.LOCK_NB, length, byte)
-        except OSError:
+        except (OSError, ValueError):  # ValueError: the file is closed.
             return False
         return True
 

@@ -97,6 +97,9 @@ WEIGHT_BYTES: Final = 16_000_000
 _RETIRED: Final = 2
 """The word in a process's row that is set when it begins to shut down."""
 
+_CHANGE_TIMEOUT: Final = 1.0
+"""Seconds that leaving a store waits for other threads to release its locks."""
+
 _NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.ENOMEM})
 
 _log = logging.getLogger("meshcache.store")
@@ -283,6 +286,7 @@ class StoreHandle:
         if locks is None or path is None:
             self.close()
             return
+        self._await_changes()
         slot = self._me & 0xFFFF
         gated = acquire_gate(locks)
         try:
@@ -296,11 +300,16 @@ class StoreHandle:
         finally:
             self.close()
 
+    def _await_changes(self) -> None:
+        """Let changes in progress end, because closing the file unlocks them."""
+        self.store.close()
+        end = monotonic() + _CHANGE_TIMEOUT
+        while self.store.is_locked_by_another_thread() and monotonic() < end:
+            time.sleep(0.001)
+
     def close(self) -> None:
         """Close this handle without changing the store, as a forked child must."""
-        # A thread that is late must not write without a lock.
-        for segment in self.store.segments:
-            segment.abandon()
+        self.store.close()
         self._waker.close()
         if self.locks is not None:
             self.locks.close()

@@ -27,6 +27,7 @@ typedef struct {
     Py_ssize_t torn;
     int number;  /* Of the byte that is locked. */
     int busy;    /* Whether a thread of this process is in here. */
+    int abandoned;
 } segment;
 
 static inline uint64_t
@@ -69,7 +70,8 @@ segment_enter(segment *self)
         __atomic_store_n(&self->busy, 0, __ATOMIC_RELEASE);
         return 0;
     }
-    if (self->entries.words[WORD_MOVED]) {
+    if (__atomic_load_n(&self->abandoned, __ATOMIC_SEQ_CST)
+        || self->entries.words[WORD_MOVED]) {
         segment_unlock(self);
         return 0;
     }
@@ -826,7 +828,7 @@ static PyObject *
 segment_abandon(PyObject *object, PyObject *ignored)
 {
     segment *self = (segment *)object;
-    __atomic_store_n(&self->busy, 1, __ATOMIC_RELEASE);
+    __atomic_store_n(&self->abandoned, 1, __ATOMIC_SEQ_CST);
     self->leases.fd = -1;
     Py_RETURN_NONE;
 }

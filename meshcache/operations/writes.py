@@ -103,7 +103,7 @@ def write(
                     runtime.store, verb, items[index], hashed, clock
                 )
             except Stuck:
-                done = BLOCKED
+                done = _resolve_stuck(region, runtime, verb)
         results.append(done)
     elsewhere = [index for index, done in enumerate(results) if done is NOT_OURS]
     if elsewhere:
@@ -123,6 +123,13 @@ def write(
     if elsewhere or runtime.config.replicas:
         yield from record_writes(runtime, verb, items, results)
     return tuple(results)
+
+
+def _resolve_stuck(region: Region, runtime: Runtime, verb: Verb) -> Unreached:
+    """Return the result of a write that got no lock, or report the stopped node."""
+    if runtime.store.closed:
+        _report_stopped(region, verb.name.lower())
+    return BLOCKED
 
 
 def write_one(
@@ -186,7 +193,11 @@ def clear(region: Region, runtime: Runtime | None) -> Steps[None]:
         _check_disabled(region, "clear")
         return
     cache = region.name.encode(errors="surrogatepass")
-    yield from runtime.store.clear(cache, time_ns())
+    try:
+        yield from runtime.store.clear(cache, time_ns())
+    except Stuck:
+        _report_stopped(region, "clear")
+        return
     record = Invalidation(0, Scope.CACHE, cache)
     if missed := (yield from _broadcast(region, runtime, record)):
         region.report_failed_write(
@@ -224,7 +235,11 @@ def invalidate_tags(
     if not names:
         return
     hashes = tuple(tag_hash(region.name, name) for name in names)
-    yield from runtime.store.invalidate_tags(hashes, time_ns())
+    try:
+        yield from runtime.store.invalidate_tags(hashes, time_ns())
+    except Stuck:
+        _report_stopped(region, "invalidate_tags")
+        return
     record = Invalidation(0, Scope.TAGS, numbers=hashes)
     if missed := (yield from _broadcast(region, runtime, record)):
         what = f"invalidate_tags of {redact_key(names)} in {region.name!r}"
@@ -281,12 +296,16 @@ def _check_disabled(region: Region, what: str) -> bool:
     """Return whether caching is disabled; otherwise report the stopped node."""
     if region.node.state is NodeState.DISABLED:
         return True
+    _report_stopped(region, what)
+    return False
+
+
+def _report_stopped(region: Region, what: str) -> None:
     error = (
         f"{what} in cache {region.name!r} failed because {region.node!r} is not "
         "running; call start() on the node first"
     )
     region.report_failed_write(NodeClosed(error))
-    return False
 
 
 def resolve_result(

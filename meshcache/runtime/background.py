@@ -208,12 +208,16 @@ class Background:
             start_greenlet(work)
             return
         with self._lock:
+            if self._closed:
+                # The pool is exiting, but a caller may already wait for this refresh.
+                start_thread("loader-behind-last", work)
+                return
             if self._idle:
                 self._idle -= 1
             elif self._running < self._threads:
                 self._running += 1
                 start_thread(f"loader-behind-{self._running}", self._work)
-        self._jobs.put(work)
+            self._jobs.put(work)
 
     def _work(self) -> None:
         while (work := self._jobs.get()) is not None:

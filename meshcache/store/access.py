@@ -6,6 +6,7 @@ it yields nothing.
 
 If a process is paused while it holds a segment's lock, the segment's `TURNS` word stops
 changing. Operations then raise `Stuck` instead of waiting, until the process resumes.
+They also raise it, at once, after this process has left the store.
 """
 
 from __future__ import annotations
@@ -60,6 +61,7 @@ class SegmentAccess:
     Attributes:
         shift: a key's segment is `hashed >> shift`.
         lock_retries: how often this process has retried a segment's lock.
+        closed: whether this process has left the store.
     """
 
     __slots__ = (
@@ -69,6 +71,7 @@ class SegmentAccess:
         "_reopen",
         "_reserver",
         "_stuck",
+        "closed",
         "gets",
         "headers",
         "lock_retries",
@@ -91,6 +94,7 @@ class SegmentAccess:
         self.segments = tuple(segment for segment, *_ in segments)
         self.shift: Final = 64 - (len(segments) - 1).bit_length()
         self.lock_retries = 0
+        self.closed = False
         # The items of these lists change when a segment is resized.
         self.headers: Final = [header for _, header, _, _ in segments]
         self.rows: Final = [rows for _, _, rows, _ in segments]
@@ -102,6 +106,17 @@ class SegmentAccess:
         self._guard = guard
         self._reserver = reserver
         self._stuck = [-1] * len(segments)
+
+    def close(self) -> None:
+        """Refuse all locks from now on. Changes that hold one may finish."""
+        self.closed = True
+        for segment in self.segments:
+            segment.abandon()
+
+    def is_locked_by_another_thread(self) -> bool:
+        """Return whether another thread of this process holds one of the locks."""
+        holders = {lock.holder for lock in (self._guard, *self._locks)}
+        return bool(holders - {0, get_ident()})
 
     def follow_resizes(self) -> None:
         """Switch to the replacements of resized segments, if they can be opened."""
@@ -123,6 +138,8 @@ class SegmentAccess:
             self._locks[number], others = lock, self.segments
             self.segments = (*others[:number], segment, *others[number + 1 :])
             self.gets[number], self.writes[number] = segment.get, segment.write
+            if self.closed:  # Checked last, because `close` may run at any time.
+                segment.abandon()
 
     def call(self, number: int, change: str, arguments: Sequence[Any]) -> Pauses[Any]:
         """Call a method of a segment until it is done or refused."""
@@ -159,6 +176,8 @@ class SegmentAccess:
 
     def wait(self, number: int, pauses: Iterator[float]) -> Pauses[None]:
         """Wait for a segment's lock, or switch to the segment's replacement."""
+        if self.closed:
+            raise Stuck
         self.lock_retries += 1
         if self.headers[number][Words.MOVED]:
             self._follow(number)
@@ -205,12 +224,16 @@ class SegmentAccess:
         since = monotonic()
         until = since + SLOW_HOLDER_TIMEOUT
         while not self._guard.take():
+            if self.closed:
+                raise Stuck
             if (now := monotonic()) > since + PAUSED_HOLDER_TIMEOUT:
                 if now > until or not self._guard.is_slow():
                     raise Stuck
                 since = now
             yield _PAUSES[1]
         try:
+            if self.closed:
+                raise Stuck
             change()
         finally:
             self._guard.free()

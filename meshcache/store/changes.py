@@ -64,7 +64,7 @@ def apply_write(
     """Apply one write to a key that this host owns.
 
     Raises:
-        Stuck: the write was not applied, and the old value is still there.
+        Stuck: the write was not applied, and the old value may still be there.
     """
     if item.when == When.PROGRAM:
         served = yield from serve_program(store, item.key, hashed, item.value, clock)
@@ -91,6 +91,8 @@ def apply_write(
                 raise
             # The new value cannot be stored, but the old one must not be served.
             store.invalidate_partitions((partition_of(hashed),), clock.wall_ns)
+            if store.closed and value is not None:
+                raise
             return result
         if code != Code.CHANGED:
             return {Code.AWAY: NOT_OURS, Code.TOO_LARGE: TOO_LARGE}.get(code, result)

@@ -105,6 +105,7 @@ class Segment:
     """
 
     __slots__ = (
+        "_abandoned",
         "_allocator",
         "_entries",
         "_inner",
@@ -133,6 +134,7 @@ class Segment:
         self._leases = Leases(shared, memory, alive)
         self._lock = lock
         self._inner = allocate_lock()
+        self._abandoned = False
         self._wake = wake
         self.get: Final = entries.get
         self.get_left: Final = entries.get_left
@@ -154,7 +156,9 @@ class Segment:
         # taken inside `try`.
         taken = False
         try:
-            taken = self._lock.take() and not self.words[Words.MOVED]
+            taken = self._lock.take() and not (
+                self._abandoned or self.words[Words.MOVED]
+            )
             if taken:
                 self.words[Words.TURNS] = self.words[Words.TURNS] + 1 & _U64
                 if self.words[Words.USED_SETS] & MOVING:
@@ -177,8 +181,7 @@ class Segment:
 
     def abandon(self) -> None:
         """Refuse the lock from now on, because this process has left the store."""
-        self._inner = allocate_lock()
-        self._inner.acquire()
+        self._abandoned = True
 
     # --- writing -----------------------------------------------------------------
 

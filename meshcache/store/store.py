@@ -324,10 +324,16 @@ class Store(SegmentAccess):
             yield from self._mark(partial(mark, batch))
 
     def _mark(self, mark: Callable[[], None]) -> Pauses[None]:
-        """Write a mark under the lock of the shared part."""
+        """Write a mark under the lock of the shared part.
+
+        Raises:
+            Stuck: this process has left the store.
+        """
         try:
             yield from self.with_shared_lock(mark)
         except Stuck:
+            if self.closed:
+                raise
             # The paused holder may overwrite the mark when it resumes. So invalidate
             # every entry, which needs no lock.
             version = self.new_version(time_ns())

@@ -144,6 +144,24 @@ def test_once_closed_it_starts_nothing(make):
     assert None is background.start(b"k", lambda: 2)
 
 
+@pytest.mark.parametrize("has_thread", [True, False])
+def test_a_refresh_accepted_just_before_closing_runs_and_leaves_no_thread(
+    make, monkeypatch, until, has_thread
+):
+    background, before = make(), set(threading.enumerate())
+    if has_thread:
+        ended(background.start(b"other", lambda: 1))
+
+    def close_and_copy():
+        background.close()
+        return copy_context()
+
+    monkeypatch.setattr("meshcache.runtime.background.copy_context", close_and_copy)
+
+    assert 2 == ended(background.start(b"k", lambda: 2))
+    until(lambda: set(threading.enumerate()) <= before)
+
+
 # --- failures ---------------------------------------------------------------------
 
 
