@@ -70,9 +70,11 @@ class Locks:
 
     def free(self, byte: int, length: int = 1) -> None:
         """Unlock bytes; no harm if they are not locked."""
-        fd = self.fd
-        if fd >= 0:
-            fcntl.lockf(fd, fcntl.LOCK_UN, length, byte)
+        try:
+            fcntl.lockf(self.fd, fcntl.LOCK_UN, length, byte)
+        except (OSError, ValueError):
+            if self.fd >= 0:  # Closing the file has released all its locks.
+                raise
 
     def is_taken(self, byte: int) -> bool:
         """Return whether another process has locked *byte*."""

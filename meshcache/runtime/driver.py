@@ -35,7 +35,7 @@ from meshcache.engine.effects import (
     Unreached,
 )
 from meshcache.engine.engine import Engine
-from meshcache.engine.ops import CancelRequest, Closed, Operation
+from meshcache.engine.ops import CancelRequest, Closed, Operation, Outcome
 from meshcache.engine.requests.calls import LEAVE_GRACE
 from meshcache.errors import LocalProtocolError, RemoteProtocolError
 from meshcache.host.stores import StoreHandle
@@ -98,6 +98,7 @@ class Driver:
         self._transport = transport
         self._frames = FrameCodec(config.cluster)
         self._operations: deque[tuple[Ticket | None, Operation]] = deque()
+        self._unanswered: set[object] = set()
         self._posts: deque[Post] = deque()
         self._mailbox_max = config.mailbox
         self._run_loader = run_loader
@@ -194,8 +195,7 @@ class Driver:
         """Deliver results to tasks, and release the leases of closed loops."""
         while gone := self._wakeups.flush():
             for ticket in gone:
-                cancelled = CancelRequest(ticket)
-                self._apply_effects(self._engine.request(None, cancelled, monotonic()))
+                self._start_operation(None, CancelRequest(ticket))
 
     def _poll_timeout(self) -> float:
         if self._operations or self._posts:
@@ -222,8 +222,7 @@ class Driver:
         while self._posts:
             self._apply_effects(self._posts.popleft()(engine, monotonic()))
         for _ in range(min(len(self._operations), OPERATIONS_PER_TURN)):
-            ticket, operation = self._operations.popleft()
-            self._apply_effects(engine.request(ticket, operation, monotonic()))
+            self._start_operation(*self._operations.popleft())
         now = monotonic()
         self._tick(began, now)
         if engine.awaits_writes:
@@ -231,6 +230,13 @@ class Driver:
         self._close_links(now)
         transport.close_idle_links(now)
         self._loops.check_stalls()
+
+    def _start_operation(self, ticket: Ticket | None, operation: Operation) -> None:
+        if ticket is not None:
+            self._unanswered.add(ticket)
+        elif isinstance(operation, CancelRequest):
+            self._unanswered.discard(operation.ticket)
+        self._apply_effects(self._engine.request(ticket, operation, monotonic()))
 
     def _tick(self, began: float, now: float) -> None:
         """Run the due timers at the end of a turn that started at *began*.
@@ -283,14 +289,18 @@ class Driver:
                 case Respond():
                     self._transport.respond(*effect)
                 case Complete(ticket, outcome):
-                    if type(ticket) is SyncTicket:
-                        ticket.resolve(outcome)
-                    elif type(ticket) is AsyncTicket:
-                        self._wakeups.add(ticket, outcome)
+                    self._complete(ticket, outcome)
                 case RunLoader():
                     self._run_loader(effect)
                 case Changed() | TableChanged() | MakeReport() | Outbid() | Unreached():
                     self._report_event(effect)
+
+    def _complete(self, ticket: object, outcome: Outcome) -> None:
+        self._unanswered.discard(ticket)
+        if type(ticket) is SyncTicket:
+            ticket.resolve(outcome)
+        elif type(ticket) is AsyncTicket:
+            self._wakeups.add(ticket, outcome)
 
     def _send(self, address: str, message: Message) -> None:
         frame = self._encode(message)
@@ -355,10 +365,9 @@ class Driver:
                 self._transport.close_link(address)
 
     def _abandon_waiters(self) -> None:
+        """Wake the callers of queued operations, and of those still in progress."""
         while self._operations:
-            ticket, _ = self._operations.popleft()
-            if isinstance(ticket, SyncTicket):
-                ticket.resolve(Closed(accepted=False))
-            elif isinstance(ticket, AsyncTicket):
-                self._wakeups.add(ticket, Closed(accepted=False))
+            self._complete(self._operations.popleft()[0], Closed(accepted=False))
+        for ticket in list(self._unanswered):
+            self._complete(ticket, Closed())
         self._wakeups.flush()

@@ -429,6 +429,8 @@ class Runtime:
     # --- calls into the engine ---------------------------------------------------
 
     def _timeout_of(self, operation: Awaited) -> float:
+        if self.closed:  # The I/O thread may have ended without seeing the operation.
+            return 0.0
         extra = operation.timeout if isinstance(operation, LegacyRequest) else 0.0
         return self.config.request_timeout + extra + DEADLINE_GRACE
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -11,6 +12,7 @@ import pytest
 import meshcache
 from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.hashing import key_hash
+from meshcache.host.locks import SHARED, ByteLock
 from meshcache.host.stores import open_private_store, open_store
 from meshcache.operations import writes
 from meshcache.store.access import Stuck
@@ -78,6 +80,22 @@ def test_releasing_a_lock_after_leaving_does_not_allow_writes_again(handle):
 
     assert Code.BUSY == segment.write(KEY, HASHED, b"new", NEVER, 0.0, time_ns())
     assert b"old" == read(handle, KEY)
+
+
+def test_releasing_a_lock_while_its_file_is_closed_is_harmless(tmp_path, monkeypatch):
+    handle = open_store(tmp_path / "user" / "cluster", SIZE)
+    lock, lockf = ByteLock(handle.locks, SHARED), fcntl.lockf
+    assert lock.take()
+
+    def leave_and_unlock(*arguments):
+        monkeypatch.undo()
+        handle.leave()
+        lockf(*arguments)
+
+    monkeypatch.setattr(fcntl, "lockf", leave_and_unlock)
+    lock.free()
+
+    assert not lock.take()
 
 
 def test_a_segment_that_is_reopened_after_leaving_refuses_its_lock(tmp_path):

@@ -10,10 +10,13 @@ import pytest
 
 import meshcache
 from meshcache.config import Config
+from meshcache.engine.engine import Engine
+from meshcache.engine.ops import Broadcast
 from meshcache.errors import ConfigError
 from meshcache.membership.effects import Outbid
 from meshcache.runtime import runtime
 from meshcache.runtime.runtime import Runtime
+from tests.conftest import PATIENCE
 from tests.operations.conftest import away
 
 
@@ -167,3 +170,49 @@ def test_nobody_waits_for_an_io_thread_that_stands_still(make_node):
         assert monotonic() - began < 25  # Each would wait for more than a second.
     finally:
         goes_on.set()
+
+
+@pytest.fixture
+def two_hosts(make_pair):
+    """Return a node with another host, whose callers would wait 30 s for it."""
+    return make_pair(host_lane=False, request_timeout=30)[0]
+
+
+def test_stop_wakes_a_caller_whose_operation_is_in_progress(two_hosts, monkeypatch, do):
+    started, request = threading.Event(), Engine.request
+
+    def never_answer(engine, ticket, operation, now):
+        if not isinstance(operation, Broadcast):
+            return request(engine, ticket, operation, now)
+        started.set()
+        return []
+
+    monkeypatch.setattr(Engine, "request", never_answer)
+    with ThreadPoolExecutor(1) as pool:
+        stopped = pool.submit(lambda: started.wait(PATIENCE) and two_hosts.stop())
+        began = monotonic()
+        with pytest.raises(meshcache.PeerTimeout):
+            do(two_hosts.cache("users"), "clear")
+        stopped.result()
+
+    assert monotonic() - began < 30
+
+
+def test_a_caller_does_not_wait_for_an_operation_queued_after_the_last_turn(
+    two_hosts, monkeypatch, do
+):
+    driver = two_hosts._runtime._driver
+    submit = driver.submit
+
+    def stop_and_accept(ticket, operation):
+        if not isinstance(operation, Broadcast):
+            return submit(ticket, operation)
+        two_hosts.stop()
+        return True
+
+    monkeypatch.setattr(driver, "submit", stop_and_accept)
+    began = monotonic()
+    with pytest.raises(meshcache.PeerTimeout):
+        do(two_hosts.cache("users"), "clear")
+
+    assert monotonic() - began < 30
