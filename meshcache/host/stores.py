@@ -250,7 +250,7 @@ class StoreHandle:
 
     def retire(self) -> bool:
         """Mark this process as shutting down; return whether it is the last one."""
-        if self.locks is None:
+        if self.locks is None or self.store.closed:
             return True
         gated = acquire_gate(self.locks)
         try:

@@ -98,6 +98,18 @@ def test_releasing_a_lock_while_its_file_is_closed_is_harmless(tmp_path, monkeyp
     assert not lock.take()
 
 
+def test_retiring_after_leaving_does_not_mark_the_next_user_of_the_slot(tmp_path):
+    path = tmp_path / "user" / "cluster"
+    left = opened(open_store(path, SIZE, linger=60))
+    left.leave()
+    successor = open_store(path, SIZE)
+    before = successor.store.shared.processes.tolist()
+
+    assert left.retire()
+    assert before == left.store.shared.processes.tolist()
+    successor.leave()
+
+
 def test_a_segment_that_is_reopened_after_leaving_refuses_its_lock(tmp_path):
     handle = opened(open_store(tmp_path / "user" / "cluster", SIZE, linger=60))
     store = handle.store
