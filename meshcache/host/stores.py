@@ -276,12 +276,17 @@ class StoreHandle:
 
     def leave(self) -> None:
         """Leave the store; the last one to leave removes it, unless it lingers."""
+        # Guarded throughout: closing the lock file would unlock a new handle too.
         with _guard:
             self.users -= 1
             if self.users > 0:
                 return
             if self.path is not None and _handles.get(self.path) is self:
                 del _handles[self.path]
+            self._release()
+
+    def _release(self) -> None:
+        """Give up this process's slot, and close the handle."""
         locks, path = self.locks, self.path
         if locks is None or path is None:
             self.close()
@@ -373,7 +378,7 @@ def open_store(
         segments: the number of segments of a new store.
 
     Raises:
-        NoStore: memory, permission or platform support is missing.
+        StoreUnavailable: memory, permission or platform support is missing.
     """
     path = path.with_name(f"{path.name}.{LAYOUT}")
     Layout.for_bytes(max_bytes, segments)  # Raises ConfigError for an impossible size.

@@ -169,7 +169,8 @@ class SegmentAccess:
         try:
             # The threads that wait for it see that one of them has it.
             lock.holder = get_ident()
-            return change()
+            # A process that left before the line above did not wait for this thread.
+            return Code.BUSY if self.closed else change()
         finally:
             lock.holder = 0
             segment.leave()

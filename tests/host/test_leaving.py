@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import fcntl
 import threading
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
+from types import SimpleNamespace
 
 import pytest
 
@@ -18,6 +19,7 @@ from meshcache.operations import writes
 from meshcache.store.access import Stuck
 from meshcache.store.layout import Words
 from meshcache.store.segment import Code
+from meshcache.store.store import Store
 from tests.conftest import PATIENCE
 from tests.host.test_stores import SIZE, done, opened, read, write
 
@@ -148,6 +150,46 @@ def test_leaving_keeps_the_lock_file_open_until_a_change_has_ended(
 
     assert [True] == was_open
     assert handle.locks.fd < 0
+
+
+def test_a_change_does_not_start_if_its_process_leaves_as_it_takes_the_lock(handle):
+    store, changed = handle.store, []
+    segment = store.segments[0]
+
+    def enter_and_leave_store():
+        assert segment.enter()
+        store.segments = (segment, *store.segments[1:])
+        handle.leave()
+        return True
+
+    racing = SimpleNamespace(enter=enter_and_leave_store, leave=segment.leave)
+    store.segments = (racing, *store.segments[1:])
+
+    with pytest.raises(Stuck):
+        done(store.with_segment_lock(0, lambda: changed.append(True)))
+    assert not changed
+
+
+def test_a_store_that_is_opened_during_leaving_is_not_removed(tmp_path, monkeypatch):
+    path = tmp_path / "user" / "cluster"
+    leaving = open_store(path, SIZE, linger=0)
+    close, opening = leaving.store.close, []
+
+    with ThreadPoolExecutor(1) as pool:
+
+        def open_and_close():
+            if not opening:
+                opening.append(pool.submit(open_store, path, SIZE, linger=0))
+                wait(opening, timeout=0.2)  # Long enough, if opening did not wait.
+            close()
+
+        monkeypatch.setattr(Store, "close", lambda _: open_and_close())
+        leaving.leave()
+        successor = opening[0].result(PATIENCE)
+
+    monkeypatch.undo()
+    assert successor.is_current
+    successor.leave()
 
 
 @pytest.mark.parametrize(

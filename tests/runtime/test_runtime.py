@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from time import monotonic
@@ -216,3 +217,24 @@ def test_a_caller_does_not_wait_for_an_operation_queued_after_the_last_turn(
         do(two_hosts.cache("users"), "clear")
 
     assert monotonic() - began < 30
+
+
+def test_the_driver_forgets_an_operation_whose_caller_was_cancelled(
+    two_hosts, monkeypatch, runner, until
+):
+    driver, request = two_hosts._runtime._driver, Engine.request
+
+    def never_answer(engine, ticket, operation, now):
+        is_broadcast = isinstance(operation, Broadcast)
+        return [] if is_broadcast else request(engine, ticket, operation, now)
+
+    async def cancel_clear():
+        clearing = asyncio.create_task(two_hosts.cache("users").aclear())
+        await asyncio.to_thread(until, lambda: driver._unanswered)
+        clearing.cancel()
+        await asyncio.wait([clearing])
+
+    monkeypatch.setattr(Engine, "request", never_answer)
+    runner.run(cancel_clear())
+
+    until(lambda: not driver._unanswered)
