@@ -42,6 +42,15 @@ def crash_host(fleet, hosts):
     fleet.add_hosts()
 
 
+def stop_after_crash(fleet, hosts):
+    """A host shuts down before the death of another is declared."""
+    fleet.kill(fleet.list_workers(hosts[0]))
+    time.sleep(fleet.rng.random() * 2)
+    fleet.stop(fleet.list_workers(hosts[1]))
+    fleet.settle()
+    fleet.add_hosts()
+
+
 def kill_worker(fleet, hosts):
     fleet.kill(choose_worker(fleet, hosts[0]))
     fleet.start_worker(hosts[0])
@@ -104,6 +113,7 @@ FAULTS = {
     "two": replace_two_hosts,
     "join": stop_during_join,
     "crash": crash_host,
+    "crash+stop": stop_after_crash,
     "kill": kill_worker,
     "recycle": recycle_worker,
     "reload": reload_host,

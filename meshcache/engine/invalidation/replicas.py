@@ -14,8 +14,8 @@ from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.context import Context
 from meshcache.engine.invalidation.receiver import acknowledge
 from meshcache.engine.ops import Done, InvalidateReplicas, Ticket
-from meshcache.engine.partitions.newcomers import list_newcomers
 from meshcache.engine.partitions.transitions import PartitionManager
+from meshcache.engine.partitions.turnover import list_leavers, list_newcomers
 from meshcache.engine.tasks import Gather
 from meshcache.hashing import VARIANT, key_hash, partition_of
 from meshcache.store.partitions import State
@@ -41,8 +41,9 @@ def delete_replicas(
     newcomers = list_newcomers(manager.outbox, manager.store.shared.host, context.now)
     current = manager.ownership.find_backups(partitions)
     earlier = manager.ownership.find_backups(partitions, newcomers)
+    leavers = list_leavers(manager.outbox, cluster.peers.host_ids)
     for (key, _), *backups in zip(op.keys, current, earlier, strict=True):
-        for backup in dict.fromkeys(backups):
+        for backup in dict.fromkeys(backups + leavers):
             by_backup.setdefault(backup, []).append(key)
     local, requests = by_backup.pop(context.me.host_id, []), []
     for host_id, keys in by_backup.items():

@@ -96,8 +96,9 @@ class Ownership:
         shared = self._store.shared
         if not self.hosts().keys() - {shared.host}:
             return 0
+        here = States(shared.copy_floors()).here + self._ledger.find_orphaned().count(1)
         # A partition may be on its way here, which this host has to pass on.
-        return States(shared.copy_floors()).here or int(shared.is_handing_over)
+        return here or int(shared.is_handing_over)
 
     def is_complete(self, hosts: Collection[int], replicas: int) -> bool:
         """Return whether no partition is moving, and all backups are complete.

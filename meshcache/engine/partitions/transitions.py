@@ -19,9 +19,9 @@ from typing import Final, final
 
 from meshcache.clock import version_at
 from meshcache.engine.dispatch import Signal
-from meshcache.engine.partitions.newcomers import list_newcomers
 from meshcache.engine.partitions.ownership import Ownership
 from meshcache.engine.partitions.sets import States
+from meshcache.engine.partitions.turnover import has_earlier_backups
 from meshcache.hashing import PARTITIONS
 from meshcache.model import host_id_of
 from meshcache.placement.placement import Placement
@@ -157,11 +157,11 @@ class PartitionManager:
         """Mark the backups of a host that has died, before it is taken off the list.
 
         Those that it had moved to another host lack deletes, and are dropped, unless
-        that was only just due; see `newcomers`.
+        that was only just due; see `turnover`.
         """
         ownership, ledger = self.ownership, self._ledger
         backups = members(ownership.find_backups_of([dead]))
-        is_recent = bool(list_newcomers(self.outbox, self.store.shared.host, now))
+        is_recent = has_earlier_backups(self.outbox, self.store.shared, now)
         owners, host_id = ownership.host_ids(), host_id_of(dead)
         successors = ownership.find_successors(host_id)
 

@@ -22,6 +22,7 @@ from meshcache.engine.cluster.peers import Peer
 from meshcache.engine.context import Context
 from meshcache.engine.partitions.sets import States
 from meshcache.engine.partitions.transitions import PartitionManager
+from meshcache.engine.partitions.turnover import list_leavers
 from meshcache.engine.replication.backup import Backup
 from meshcache.engine.replication.flow import Bandwidth, FlowControl
 from meshcache.engine.roles import RoleLease
@@ -144,18 +145,19 @@ class BackupSender:
             return
         shared, tenures = self._store.shared, self._recovery.ledger.copy_tenures()
         shared.keep_logging(context.now, 1)
-        state = shared.copy_floors(), tenures, shared.copy_hosts()
+        leavers = list_leavers(self._manager.outbox, self._peers.host_ids)
+        state = shared.copy_floors(), tenures, shared.copy_hosts(), leavers
         if state != self._seen:
             if state[2:] != self._seen[2:]:
                 self._hosts_changed_at = context.now
-            self._choose_hosts(resume=not self._seen)
+            self._choose_hosts(leavers, resume=not self._seen)
             self._seen = state
             self._record_progress(changed=True)
             self._recovery.ledger.backed_up_among = digest_hosts(state[2])
         for backup in list(self._backups.values()):
             self._advance(backup)
 
-    def _choose_hosts(self, *, resume: bool) -> None:
+    def _choose_hosts(self, leavers: list[bytes], *, resume: bool) -> None:
         ledger = self._recovery.ledger
         successors, wanted = (
             self._ownership.find_successors(self._context.me.host_id),
@@ -177,6 +179,7 @@ class BackupSender:
         for store in self._ownership.hosts().keys() - {self._store.shared.host}:
             if wanted:
                 wanted.setdefault(host_id_of(store), {})
+        wanted = {host_id: {} for host_id in leavers} | wanted
         segments, known = len(self._store.segments), self._backups
         self._backups = {
             host_id: known.get(host_id)

@@ -11,8 +11,8 @@ from typing import Final, final
 from meshcache.codec.envelope import is_wide
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.context import Context
-from meshcache.engine.partitions.newcomers import list_newcomers
 from meshcache.engine.partitions.transitions import PartitionManager
+from meshcache.engine.partitions.turnover import has_earlier_backups
 from meshcache.engine.replication.merging import encode_release
 from meshcache.model import host_id_of
 from meshcache.placement.sets import members
@@ -63,8 +63,7 @@ class Departures:
         owners, host_id = self._ownership.host_ids(), host_id_of(request.store)
         review = self._ownership.review()
         busy = {*review.arriving, *review.stranded}
-        me = self._store.shared.host
-        if list_newcomers(self._manager.outbox, me, context.now):
+        if has_earlier_backups(self._manager.outbox, self._store.shared, context.now):
             # The caller may know already that the sender of such a backup has died.
             senders = self._ownership.hosts().keys() - {request.store}
             busy.update(members(self._ownership.find_backups_of(senders)))

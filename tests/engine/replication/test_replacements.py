@@ -1,9 +1,10 @@
-"""Backups while a host that has died is replaced, or restarts."""
+"""Backups when a host dies while another joins or shuts down, or when it restarts."""
 
 from __future__ import annotations
 
 import pytest
 
+from meshcache.engine.partitions.turnover import NEWCOMER_SECONDS
 from meshcache.hashing import PARTITIONS
 from meshcache.store.partitions import State
 from meshcache.wire.messages import Verb
@@ -121,6 +122,97 @@ def test_a_backup_that_was_replaced_long_ago_is_not_used(world):
     settle(mesh)
 
     assert read_all(mesh, 1)[::3] == expected[::3]
+
+
+def start_long_ago(world, zones, **revisions):
+    mesh = start(world, zones, **revisions)
+    mesh.simulator.advance(NEWCOMER_SECONDS)
+    return mesh
+
+
+def list_engines(mesh, host):
+    return [seat.machine for seat in mesh.simulator.running() if seat.host == host]
+
+
+def drain_slowly(mesh):
+    """Shut host-2 down, which has to wait, because host-0 takes nothing over."""
+    for engine in list_engines(mesh, "host-0"):
+        engine._replication.arrivals._claiming = True
+    mesh.drain_host("host-2")
+    mesh.simulator.advance(0.5)
+
+
+def overwrite_some(mesh):
+    for key in KEYS[::5]:
+        mesh.do(1, mesh.write, key, b"new")
+    mesh.simulator.advance(0.5)
+
+
+@pytest.mark.parametrize(("zones", "delay"), [("---", 0.0), ("aabbcc", 2.0)])
+def test_a_host_that_stops_before_a_death_is_declared_costs_no_entry(
+    world, zones, delay
+):
+    mesh = start_long_ago(world, zones)
+    expected = delete_some(mesh, 1)
+    mesh.stop_host("host-0", silent=True)
+    mesh.simulator.advance(delay)
+    mesh.drain_host("host-2")
+    settle(mesh)
+
+    assert not list_engines(mesh, "host-2")
+    assert read_all(mesh, 1) == expected
+
+
+def test_a_stopping_host_counts_the_backups_of_a_dead_one_as_remaining(world):
+    mesh = start(world, "---")
+    mesh.stop_host("host-0")
+    for engine in list_engines(mesh, "host-1"):
+        engine._replication.arrivals._claiming = True
+    states, (leaver,) = mesh.states("host-2"), list_engines(mesh, "host-2")
+    mesh.drain_host("host-2")
+    mesh.simulator.advance(7.0)
+
+    assert leaver.remaining > states[State.HELD] + states[State.BACKUP] // 3
+
+
+def test_a_delete_right_after_a_shutdown_began_reaches_the_backup_of_before(world):
+    mesh = start_long_ago(world, "---")
+    theirs = [key for key in KEYS if mesh.host_of(key) == "host-0"][::2]
+    for engine in list_engines(mesh, "host-0"):  # As if it died before its next push.
+        engine._replication.backups._advance = lambda _backup: None
+    drain_slowly(mesh)
+    for key in theirs:
+        mesh.do(1, mesh.write, key, b"", Verb.DELETE)
+    mesh.stop_host("host-0")
+    settle(mesh)
+
+    assert read_all(mesh, 1) == [None if key in theirs else key for key in KEYS]
+
+
+def test_a_stopping_host_drops_the_backups_that_their_owner_has_moved(world):
+    mesh = start_long_ago(world, "---")
+    drain_slowly(mesh)
+    assert 0 == mesh.states("host-2")[State.BACKUP]
+    overwrite_some(mesh)
+    mesh.stop_host("host-0")
+    settle(mesh)
+
+    assert read_all(mesh, 1)[::5] == [b"new"] * len(KEYS[::5])
+
+
+def test_a_stopping_host_uses_no_backup_of_the_previous_release(world):
+    mesh = start_long_ago(world, "---", host_0=1)
+    for engine in list_engines(mesh, "host-0"):  # That release knows no leavers.
+        sender = engine._replication.backups
+        sender._choose_hosts = lambda _, choose=sender._choose_hosts, **how: choose(
+            [], **how
+        )
+    drain_slowly(mesh)
+    overwrite_some(mesh)
+    mesh.stop_host("host-0")
+    settle(mesh)
+
+    assert {*read_all(mesh, 1)[::5]} <= {b"new", None}
 
 
 def test_no_host_is_settled_before_a_restarted_one_has_its_backups_again(world):
