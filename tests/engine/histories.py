@@ -9,8 +9,8 @@ docs/explanation/consistency.md in both directions:
   includes invalidations that raised or were ignored. No value outlives its TTL, and all
   nodes agree.
 - No lost value. A key that was stored before a fault, and not changed since, is still
-  there after it, unless its only copy was on a host that crashed, or its owner has
-  evicted it.
+  there after it, unless its only copy was on a host that crashed, its owner has
+  evicted it, or the other side of a split has loaded it again.
 
 Untouched keys share their partitions with keys that change and with evicted ones, so
 any doubt that costs a whole partition is noticed.
@@ -140,7 +140,7 @@ class History:
         self.changing, self.untouched = make_keys()
         self.keys = self.changing + self.untouched
         self.draining: set[str] = set()
-        self.fault_began = NEVER
+        self.fault_began, self.is_split = NEVER, False
         self.checked_reads = self.reads_in_faults = 0
         self.excused: set[Key] = set()
 
@@ -160,6 +160,7 @@ class History:
 
         def query():
             key.loaded_at = self.simulator.now
+            key.must_survive &= not (self.in_fault and self.is_split)
             return [key.database, self.simulator.now]
 
         if load:
@@ -435,7 +436,8 @@ class History:
         self.work(1.0)
         if fault not in {"join", "leave"}:
             self.fault_began = self.simulator.now
-        is_excused = fault in SPLITS or (self.replicas and fault == "lose_messages")
+        self.is_split = fault in SPLITS
+        is_excused = self.is_split or (self.replicas and fault == "lose_messages")
         self.excused = set(self.keys if is_excused else ())
         getattr(self, fault)()
         self.simulator.heal()
