@@ -13,6 +13,8 @@ import time
 from functools import partial
 from time import monotonic
 
+from meshcache.codec.keys import full_key
+from meshcache.hashing import key_hash
 from tests.fleet.history import TAGS, Call, Hold, Value
 
 UNTOUCHED_KEYS = 600
@@ -113,6 +115,13 @@ class Client:
         self._load = aload if is_task else load
         self._load_many = aload_many if is_task else load_many
         self._memoized = self.caches["memoized"].memoize(self._load)
+
+    def hash_keys(self, cache, keys):
+        if cache != "memoized":
+            return [full_key(f"{cache}\0".encode(), key)[1] for key in keys]
+        handles = self._memoized.invalidate.__self__
+        runtime = handles._region.attached()
+        return [key_hash(*handles._encode_call(runtime, (cache, k))) for k in keys]
 
     async def sleep(self, seconds):
         await asyncio.sleep(seconds) if self.is_task else time.sleep(seconds)  # noqa: ASYNC251

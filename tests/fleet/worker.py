@@ -141,8 +141,8 @@ class Worker:
 
     async def _make_call(self, client, limit, kind, cache, keys):
         name = f"{self._name}.{next(self._numbers)}"
-        is_write = kind in {"set", "set_many", "delete", "delete_many"}
-        owners = self._find_owners(cache, keys) if is_write else []
+        is_write = kind in WRITES - {"invalidate_tags", "clear"}
+        owners = self._find_owners(client.hash_keys(cache, keys)) if is_write else []
         fields = name, self._name, kind, cache, keys, monotonic()
         self._journal.write("begin", *fields)
         try:
@@ -159,11 +159,10 @@ class Worker:
             outcome, result = "NodeClosed", None  # It is too late for the outbox.
         self._journal.write("end", name, monotonic(), outcome, result, owners)
 
-    def _find_owners(self, cache, keys):
+    def _find_owners(self, hashes):
         """Return each key's assigned host, or this one if it still holds the key."""
         with suppress(meshcache.NodeClosed):
-            members = [self._node.owner(cache, key) for key in keys]
-            hashes = (full_key(f"{cache}\0".encode(), key)[1] for key in keys)
+            members = map(self._node.table().owner_of, hashes)
             store = self._store
             return [
                 store.shared.host if store.holds(hashed) else member and member.store
@@ -218,4 +217,5 @@ class Worker:
         for _ in range(10):
             values = {key: make_value("untouched", key) for key in unstored}
             unstored = self._untouched.set_many(values)
-        return missing, self._find_owners("untouched", keys)
+        hashes = [full_key(b"untouched\0", key)[1] for key in keys]
+        return missing, self._find_owners(hashes)
