@@ -246,7 +246,7 @@ class Engine:
 
     @property
     def remaining(self) -> int:
-        """The number of partitions left to hand over; 0 if there is no other host."""
+        """The partitions left to hand over; 0 without another host. Thread-safe."""
         return self._manager.ownership.remaining
 
     @property

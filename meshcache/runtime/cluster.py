@@ -315,7 +315,7 @@ class ClusterRunner:
             stopping=stopping,
         )
         while True:
-            left = runtime.query_engine(lambda engine: engine.remaining) or 0
+            left = runtime.remaining
             if left and not self._handle.retire():
                 # A new process has started, so the host keeps its data.
                 self._meet_siblings(started + timeout)
@@ -356,8 +356,9 @@ class ClusterRunner:
 
     def _hand_over_outbox(self, timeout: float) -> None:
         ticket = SyncTicket(green=is_patched("threading"))
-        taken = self._driver.submit(ticket, HandOverOutbox())
-        if not taken or isinstance(ticket.wait(timeout / 2), Closed):
+        # Unlike `submit`, this is not refused while the I/O thread is busy.
+        self._driver.post(lambda e, now: e.request(ticket, HandOverOutbox(), now))
+        if self._driver.closed or isinstance(ticket.wait(timeout / 2), Closed):
             _log.warning(
                 "Stopping with undelivered invalidations: no other host is reachable. "
                 "Old values may be served until they expire; invalidate them again."

@@ -128,10 +128,11 @@ class Driver:
         """Queue *operation* for the engine.
 
         Returns:
-            False if the queue is full, the driver has closed, or its current turn has
-            exceeded the request timeout.
+            False if the queue is full or the driver has closed. An operation with a
+            *ticket* is also refused if the current turn has exceeded the request
+            timeout, because its caller would wait.
         """
-        late = monotonic() - self._awake_since > self._turn_max
+        late = ticket is not None and monotonic() - self._awake_since > self._turn_max
         if self.closed or late or len(self._operations) >= self._mailbox_max:
             return False
         self._operations.append((ticket, operation))

@@ -219,7 +219,12 @@ class Runtime:
     @property
     def complete(self) -> bool:
         """Whether no partition is moving, and this host's backups are complete."""
-        return bool(self.query_engine(lambda engine: engine.complete))
+        return bool(self._query_engine(lambda engine: engine.complete))
+
+    @property
+    def remaining(self) -> int:
+        """The partitions left to hand over. This does not wait for the I/O thread."""
+        return 0 if self.closed else self._engine.remaining
 
     @property
     def closed(self) -> bool:
@@ -361,16 +366,16 @@ class Runtime:
         """Run the timers that are due after a test has moved the clock."""
         self._driver.post(Engine.tick)
         self._driver.post(Engine.tick)  # For timers that the first tick has set.
-        self.query_engine(lambda _engine: 0)
+        self._query_engine(lambda _engine: 0)
 
     def end_probation(self) -> None:
         """Make a lazily started node take partitions; see `engine.handover`."""
         if self._engine.probation.weight:
             self._driver.post(Engine.end_probation)
-            self.query_engine(lambda _engine: 0)
+            self._query_engine(lambda _engine: 0)
 
-    def query_engine(self, read: Callable[[Engine], int]) -> int:
-        """Call *read* with the engine on the I/O thread, and return its result."""
+    def _query_engine(self, read: Callable[[Engine], int]) -> int:
+        """Return the result of *read* on the I/O thread; 0 if that takes too long."""
         done, found = SyncTicket(), [0]
 
         def query(engine: Engine, _now: float) -> list[Effect]:

@@ -4,20 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import ExitStack, contextmanager
 from time import monotonic
 
 import pytest
 
 import meshcache
+from meshcache.codec.keys import full_key
 from meshcache.config import Config
 from meshcache.engine.cluster.upstreams import Upstreams
 from meshcache.engine.engine import Engine
 from meshcache.engine.ops import Broadcast
 from meshcache.errors import ConfigError
 from meshcache.membership.effects import Outbid
+from meshcache.operations.invalidations import abandon_writes
 from meshcache.runtime import cluster as runners
 from meshcache.runtime.cluster import ClusterRunner
+from meshcache.wire.messages import Item, Verb
 from tests.conftest import PATIENCE
 from tests.operations.conftest import away
 
@@ -143,11 +147,8 @@ def test_both_nodes_log_an_unreachable_advertised_address(
     until(lambda: "no member has connected to this node" in caplog.text)
 
 
-@pytest.mark.slow
-def test_callers_do_not_wait_for_a_stalled_io_thread(make_node):
-    node = make_node(request_timeout=0.1)
-    cache = meshcache.Cache("users", node=node)
-    cache.set("k", "before")
+@contextmanager
+def stalled_io_thread(node):
     goes_on, stands = threading.Event(), threading.Event()
 
     def stand(_engine, _now):
@@ -158,14 +159,85 @@ def test_callers_do_not_wait_for_a_stalled_io_thread(make_node):
     node._runtime._driver.post(stand)
     assert stands.wait(10)
     try:
+        yield
+    finally:
+        goes_on.set()
+
+
+@pytest.mark.slow
+def test_callers_do_not_wait_for_a_stalled_io_thread(make_node):
+    node = make_node(request_timeout=0.1)
+    cache = meshcache.Cache("users", node=node)
+    cache.set("k", "before")
+
+    with stalled_io_thread(node):
         # Whom to ask for what is another host's now, only the engine knows.
         away(cache.region).upstreams.by_host.clear()
         began = monotonic()
         for number in range(50):
             assert number == cache.get_or_load(number, lambda n=number: n)
         assert monotonic() - began < 25  # Each would wait for more than a second.
-    finally:
-        goes_on.set()
+
+
+@pytest.fixture
+def settled_pair(make_pair, until):
+    pair = make_pair(host_lane=False, load_timeout=300)
+    until(lambda: all(node.settled for node in pair))
+    return pair
+
+
+@pytest.mark.slow
+def test_a_stalled_io_thread_does_not_pass_for_a_finished_handover(
+    settled_pair, monkeypatch, until
+):
+    leaver, other = settled_pair
+    values = {number: number for number in range(200)}
+    leaver.cache("users").set_many(values)
+    monkeypatch.setattr("meshcache.runtime.runtime.DEADLINE_GRACE", 0.05)
+    monkeypatch.setattr("meshcache.runtime.draining.OWNER_TIMEOUT", 0.05)
+
+    with ThreadPoolExecutor(1) as pool, stalled_io_thread(leaver):
+        stopped = pool.submit(leaver.stop)
+        wait([stopped], timeout=0.5)
+
+    assert 0 == stopped.result()
+    until(lambda: other.settled)
+    assert values == other.cache("users").get_many(values)
+
+
+@pytest.mark.slow
+def test_the_outbox_is_handed_over_although_the_io_thread_stalls(settled_pair, until):
+    leaver, other = settled_pair
+    other.cache("users").set("k", "old")
+    assert 0 == leaver.drain()
+
+    with ThreadPoolExecutor(1) as pool, stalled_io_thread(leaver):
+        leaver._runtime._driver._turn_max = 0.0
+        unconfirmed = Item(full_key(b"users\0", "k")[0], b"", 0)
+        abandon_writes(leaver._runtime, Verb.DELETE, [unconfirmed])
+        wait([pool.submit(leaver.stop)], timeout=0.5)
+
+    until(lambda: "k" not in other.cache("users"))
+
+
+@pytest.mark.slow
+def test_a_load_that_ends_while_the_io_thread_stalls_still_reaches_its_owner(
+    settled_pair, until
+):
+    node, owner = settled_pair
+    key = next(k for k in range(99) if node.owner("users", k).store == owner.me.store)
+
+    with ExitStack() as stack:
+
+        def load():
+            stack.enter_context(stalled_io_thread(node))
+            node._runtime._driver._turn_max = 0.0
+            node._runtime.upstreams.by_host.clear()  # Only the engine can send it.
+            return "loaded"
+
+        node.cache("users").get_or_load(key, load)
+
+    until(lambda: "loaded" == owner.cache("users").get(key))
 
 
 @pytest.fixture

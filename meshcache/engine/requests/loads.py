@@ -208,18 +208,18 @@ class LoadServer:
 
     def check_waiters(self) -> None:
         """Serve the requests whose load has ended, or whose time is up."""
-        waiting = self._waiting
+        waiting, store, now = self._waiting, self._store, self._context.now
         self._waiting = {}
         # An abandoned lease goes to the caller that has the most time left.
         for request in sorted(waiting, key=lambda request: -request.deadline):
-            if self._context.now >= request.deadline:
+            if now >= request.deadline:
                 self._reply(request, status_item(TIMED_OUT))
                 continue
-            lease, key = waiting[request], request.spec.key
-            outcome = outcomes.find_outcome(
-                self._store, lease, key, request.hashed, self._context.now
-            )
-            if outcome is None:
+            lease, key, hashed = waiting[request], request.spec.key, request.hashed
+            outcome = outcomes.find_outcome(store, lease, key, hashed, now)
+            if outcome is None and store.has_lease_expired(lease, hashed, now):
+                self._acquire(request)
+            elif outcome is None:
                 self._waiting[request] = lease
             elif outcome.kind == outcomes.VALUE:
                 self._reply(request, (LOADED, outcome.content, 0, 0, NEVER))

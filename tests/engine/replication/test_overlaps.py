@@ -105,6 +105,19 @@ def test_a_lease_that_ended_while_its_owner_was_paused_delays_no_later_load(worl
     assert simulator.now < started + 1.0
 
 
+@pytest.mark.slow
+def test_a_waiter_on_another_host_takes_over_a_lease_that_has_expired(world):
+    mesh = world()
+    mesh.start(3, hosts=3)
+    key, simulator = mesh.key_on("host-0"), mesh.simulator
+    expiry = simulator.now + mesh.config.load_timeout
+    mesh.begin(1, mesh.load, key, lambda: b"first", 100.0)
+    simulator.advance(20.0)
+
+    assert b"second" == mesh.do(2, mesh.load, key, lambda: b"second")
+    assert expiry < simulator.now < expiry + 1.0
+
+
 def test_hosts_that_redirect_to_each_other_do_not_hide_a_key(world):
     mesh = world()
     mesh.start(4, hosts=4)
