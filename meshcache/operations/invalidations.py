@@ -14,6 +14,7 @@ from meshcache.results import ReadResult, Unreached
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.changes import DONE, Clock, WriteResult
 from meshcache.store.recovery.log import Progress
+from meshcache.store.recovery.removal import remove_keys
 from meshcache.store.store import LockUnavailable, StoreSteps
 from meshcache.transport.streams import PeerRequest
 from meshcache.wire.messages import Item, Status, Verb, When
@@ -103,16 +104,8 @@ def record_writes(
         yield from outbox.log(stalled, monotonic(), Progress.CONFIRMED)
     if (keys := failed + removed) and has_backups(runtime):
         yield InvalidateReplicas(tuple((key, key_hash(key)) for key in keys))
-    yield from _delete_acquired(runtime, failed)
-
-
-def _delete_acquired(runtime: Runtime, keys: Sequence[bytes]) -> Steps[None]:
-    """Delete the queued keys that have moved here, as the outbox hides no own ones."""
-    store = runtime.store
-    with suppress(LockUnavailable):
-        for key in keys:
-            if store.accepts_writes(hashed := key_hash(key)):
-                yield from store.write(key, hashed, None, 0.0, monotonic(), time_ns())
+    with suppress(LockUnavailable):  # They may have moved here meanwhile.
+        yield from remove_keys(runtime.store, failed, Clock(monotonic(), time_ns()))
 
 
 def find_queued(

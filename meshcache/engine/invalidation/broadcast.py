@@ -20,6 +20,7 @@ from meshcache.engine.context import Context
 from meshcache.engine.invalidation.receiver import apply_record
 from meshcache.engine.ops import Broadcast, Ticket, WriteResults
 from meshcache.engine.partitions.transitions import PartitionManager
+from meshcache.engine.partitions.turnover import list_leavers
 from meshcache.engine.tasks import Gather
 from meshcache.results import Unreached
 from meshcache.store.changes import DONE
@@ -95,6 +96,8 @@ class BroadcastCall:
         """Return whether a host must confirm. One that has gone gets a backlog."""
         if any(peer.member.weight for peer in self._peers.list_on_host(host_id)):
             return True
+        if host_id in list_leavers(self._manager.outbox, self._peers.host_ids):
+            return True  # It serves the partitions that it has yet to hand over.
         return int.from_bytes(host_id[:8]) in self._ownership.hosts()
 
     def _run_round(self, done: Callable[[], None]) -> None:

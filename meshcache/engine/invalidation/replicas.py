@@ -17,8 +17,9 @@ from meshcache.engine.ops import Done, InvalidateReplicas, Ticket
 from meshcache.engine.partitions.transitions import PartitionManager
 from meshcache.engine.partitions.turnover import list_leavers, list_newcomers
 from meshcache.engine.tasks import Gather
-from meshcache.hashing import VARIANT, key_hash, partition_of
+from meshcache.hashing import key_hash, partition_of
 from meshcache.store.partitions import State
+from meshcache.store.recovery.removal import remove_replica
 from meshcache.store.store import StoreSteps
 from meshcache.wire.outgoing import Route
 from meshcache.wire.recovery import DeleteReplicas
@@ -78,11 +79,7 @@ def serve_delete(
 def _delete(
     context: Context, manager: PartitionManager, keys: Iterable[bytes]
 ) -> StoreSteps[None]:
-    """Replace each replica by a tombstone that any later write overrides."""
     store = manager.store
     for key in keys:
         if store.shared.get_state(partition_of(key_hash(key))) is State.BACKUP:
-            replica = store.get_any_state(key, context.now)
-            if replica is not None or key.startswith(VARIANT):  # Other variants go too.
-                version = 1 if replica is None else replica.version + 1
-                yield from store.merge((key, b"", version, 0.0), *context.clock)
+            yield from remove_replica(store, key, context.clock)

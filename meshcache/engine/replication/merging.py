@@ -24,6 +24,7 @@ from meshcache.store.partitions import decode_words, encode_words, pack, unpack
 from meshcache.store.record import Carried
 from meshcache.store.recovery.cursors import Cursor
 from meshcache.store.recovery.lineage import NO_WRITES, WriteHistory, widen_by_gaps
+from meshcache.store.recovery.removal import remove_queued
 from meshcache.store.shared import MAX_AHEAD
 from meshcache.store.store import StoreSteps
 from meshcache.wire.messages import GetTableEpoch, PartitionsGiven
@@ -285,6 +286,7 @@ class Merge:
 
         yield from discard(dormant)  # Before anything is read from them.
         opened = yield from self._manager.receive(release.histories, release.version)
+        yield from remove_queued(self._store, self._outbox, theirs, self._context.clock)
         yield from discard(held)
         self.receipts.update(release.make_receipts(host_id_of(self._sender)))
         self.histories.update(release.histories)

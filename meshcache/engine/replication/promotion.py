@@ -45,6 +45,7 @@ from meshcache.store.partitions import (
     split_by_segment,
     unpack,
 )
+from meshcache.store.recovery.removal import remove_queued
 from meshcache.store.store import StoreSteps
 from meshcache.wire.messages import PartitionsTaken
 from meshcache.wire.recovery import PartitionsReleased
@@ -264,6 +265,8 @@ class _Replica(Follower):
         release = histories, gaps, version = Release.decode(released, context.wall_ns)
         receipts = release.make_receipts(self.host_id)
         histories = {p: histories[p] for p in lane.release if p in histories}
+        outbox = self._manager.outbox
+        yield from remove_queued(self._store, outbox, histories, context.clock)
         taken = yield from self._manager.promote(
             histories, gaps, version, lane.state, self.is_mover, receipts=receipts
         )

@@ -10,6 +10,9 @@ import pytest
 from meshcache.codec.keys import full_key
 from meshcache.engine.invalidation.backlog import Backlogs
 from meshcache.engine.invalidation.receiver import apply_record
+from meshcache.engine.invalidation.replay import Replayer
+from meshcache.engine.replication.promotion import Promotions
+from meshcache.errors import PeerUnavailable
 from meshcache.hashing import PARTITIONS
 from meshcache.operations import writes
 from meshcache.operations.lock import LOCK_CACHE
@@ -112,3 +115,49 @@ def test_a_failed_set_is_hidden_although_its_key_has_just_moved_here(
     monkeypatch.setattr(writes, "record_writes", record_after_promotion)
 
     assert None is mesh.do(0, set_and_get)
+
+
+def store_on_leaver(mesh):
+    """Store a tagged value on host-1, and return its key and host-0's cache."""
+    store = mesh.places["host-1"].store
+    name = next(n for n in range(99) if store.holds(full_key(b"c\0", n)[1]))
+    cache = mesh.cache(mesh.simulator.seats[0], "c", near_ttl=0)
+    mesh.do(0, lambda _: cache.aset(name, "old", tags=["red"]))
+    return name, cache
+
+
+@pytest.mark.parametrize("is_replicated", [True, False])
+def test_a_queued_delete_still_hides_its_key_after_that_has_moved_here(
+    world, monkeypatch, is_replicated
+):
+    mesh = world()
+    mesh.start(2, hosts=2)
+    name, cache = store_on_leaver(mesh)
+    monkeypatch.setattr(Replayer, "_delete_keys", lambda _: None)
+    if not is_replicated:
+        monkeypatch.setattr(Promotions, "start", lambda *arguments: arguments[-1]())
+    mesh.simulator.partition([0], [1])
+    with pytest.raises(PeerUnavailable):
+        mesh.do(0, lambda _: cache.adelete(name))
+    mesh.simulator.heal()
+    mesh.drain_host("host-1")
+    mesh.simulator.advance_until(lambda: mesh.held("host-0") == PARTITIONS, within=20.0)
+
+    assert None is mesh.do(0, lambda _: cache.aget(name))
+
+
+def test_a_tag_invalidation_waits_for_a_host_that_is_shutting_down(world):
+    mesh = world()
+    mesh.start(2, hosts=2)
+    name, cache = store_on_leaver(mesh)
+    engine = mesh.simulator.seats[0].machine
+    engine._replication.arrivals._claiming = True  # It takes nothing over.
+    mesh.drain_host("host-1")
+    mesh.simulator.advance(0.5)
+    for peer in engine._cluster.peers:  # As after a timeout.
+        engine._cluster._on_timeout(peer)
+    key = full_key(b"c\0", name)[0]
+    assert mesh.do(1, mesh.read, key)
+    mesh.do(0, lambda _: cache.ainvalidate_tags("red"))
+
+    assert None is mesh.do(1, mesh.read, key)
