@@ -541,11 +541,6 @@ class Store:
         rows = self.rows[hashed >> self.shift]
         return rows[lease.row * ROW_WORDS + Row.TOKEN] != lease.token
 
-    def has_lease_expired(self, lease: Lease, hashed: int, now: float) -> bool:
-        """Return whether the next caller may take a running load over."""
-        rows = self.rows[hashed >> self.shift]
-        return rows[lease.row * ROW_WORDS + Row.UNTIL] < now * 1e9
-
     def is_waited_for(self, lease: Lease, hashed: int) -> bool:
         """Return whether a load has waiters."""
         rows, at = self.rows[hashed >> self.shift], lease.row * ROW_WORDS

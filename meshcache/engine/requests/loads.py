@@ -55,6 +55,10 @@ KEEPALIVES_PER_FRAME: Final = 1024
 POLL_INTERVAL: Final = 0.02
 """Seconds between checks for finished loads, in case a wake-up was missed."""
 
+REACQUIRE_INTERVAL: Final = 0.5
+"""Seconds between waiters' attempts to get the lease. Only such an attempt notices that
+it has expired or was invalidated, or that its holder on this host has died."""
+
 
 @final
 @dataclass(slots=True, eq=False)
@@ -100,7 +104,7 @@ class LoadServer:
         self._waiting: dict[_Request, Lease] = {}
         self._runs: dict[int, _Run] = {}
         self._is_polling = False
-        self._keepalive_at = 0.0
+        self._keepalive_at = self._reacquire_at = 0.0
         self.port = 0
         self.leases: Final = Leases(context, manager, cluster, self.check_waiters)
 
@@ -210,6 +214,8 @@ class LoadServer:
         """Serve the requests whose load has ended, or whose time is up."""
         waiting, store, now = self._waiting, self._store, self._context.now
         self._waiting = {}
+        if is_due := now >= self._reacquire_at:
+            self._reacquire_at = now + REACQUIRE_INTERVAL
         # An abandoned lease goes to the caller that has the most time left.
         for request in sorted(waiting, key=lambda request: -request.deadline):
             if now >= request.deadline:
@@ -217,7 +223,7 @@ class LoadServer:
                 continue
             lease, key, hashed = waiting[request], request.spec.key, request.hashed
             outcome = outcomes.find_outcome(store, lease, key, hashed, now)
-            if outcome is None and store.has_lease_expired(lease, hashed, now):
+            if outcome is None and is_due:
                 self._acquire(request)
             elif outcome is None:
                 self._waiting[request] = lease

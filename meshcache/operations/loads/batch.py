@@ -427,28 +427,28 @@ def _acquire_all(
     outcomes: list[ReadResult | Granted | Busy] = [UNSHARED_LOAD] * len(keys)
     remote: list[int] = []
     versions = [key.old.got.version if key.old else 0 for key in keys]
-    for index, key in enumerate(keys):
-        if runtime.store.holds(key.op.hashed):
-            op = key.op._replace(newer_than=versions[index])
-            found = yield from acquire_local(runtime, op)
-            if not isinstance(found, OwnerChanged):
-                outcomes[index] = Busy() if isinstance(found, StoreLease) else found
-                continue
-        remote.append(index)
-    if remote:
-        located = [(key.op.key, key.op.hashed) for key in keys]
-        requested = [located[index] for index in remote]
-        newer = [versions[index] for index in remote]
-        terms = batch.timeout, batch.policy.tags, newer
-        try:
+    located = [(key.op.key, key.op.hashed) for key in keys]
+    try:
+        for index, key in enumerate(keys):
+            if runtime.store.holds(key.op.hashed):
+                op = key.op._replace(newer_than=versions[index])
+                found = yield from acquire_local(runtime, op)
+                if not isinstance(found, OwnerChanged):
+                    outcomes[index] = Busy() if isinstance(found, StoreLease) else found
+                    continue
+            remote.append(index)
+        if remote:
+            requested = [located[index] for index in remote]
+            newer = [versions[index] for index in remote]
+            terms = batch.timeout, batch.policy.tags, newer
             replies = yield from try_acquire_remote(
                 runtime, requested, *terms, copy=region.near_ttl != 0
             )
-        except BaseException:
-            release_leases(runtime, located, outcomes)
-            raise
-        for index, one in zip(remote, replies, strict=True):
-            outcomes[index] = one
+            for index, one in zip(remote, replies, strict=True):
+                outcomes[index] = one
+    except BaseException:
+        release_leases(runtime, located, outcomes)
+        raise
     return outcomes
 
 

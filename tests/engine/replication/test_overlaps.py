@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import os
 import random
+from asyncio import CancelledError
 
 import pytest
 
 from meshcache.hashing import partition_of
+from meshcache.operations.loads import batch
 from meshcache.store.layout import CLOSED
 from meshcache.store.partitions import Event, State, apply_event
 from meshcache.testing.network import Conditions
+from meshcache.wire.messages import Verb
 from tests.engine.replication.test_handover import filled, values
 
 SEEDS = range(60) if os.environ.get("TESTS_LONG") else (0, 1, 3, 7, 8)
@@ -116,6 +119,42 @@ def test_a_waiter_on_another_host_takes_over_a_lease_that_has_expired(world):
 
     assert b"second" == mesh.do(2, mesh.load, key, lambda: b"second")
     assert expiry < simulator.now < expiry + 1.0
+
+
+@pytest.mark.slow
+def test_a_waiter_on_another_host_does_not_wait_for_an_invalidated_load(world):
+    mesh = world()
+    mesh.start(3, hosts=3)
+    key, simulator = mesh.key_on("host-0"), mesh.simulator
+    mesh.begin(0, mesh.load, key, lambda: b"first", 100.0)
+    waiter = mesh.begin(2, mesh.load, key, lambda: b"second")
+    simulator.advance(2.0)
+    assert [] == waiter
+    mesh.do(1, mesh.write, key, b"", Verb.DELETE)
+    simulator.advance(1.0)
+
+    assert [b"second"] == waiter
+
+
+def test_a_batch_that_is_cancelled_between_two_leases_keeps_none(world, monkeypatch):
+    mesh = world()
+    mesh.start(1, hosts=1)
+    cache, acquire = mesh.cache(mesh.simulator.seats[0], "c"), batch.acquire_local
+    asked = []
+
+    def cancel_second(runtime, op):
+        asked.append(op)
+        if len(asked) > 1:
+            raise CancelledError
+        return acquire(runtime, op)
+
+    monkeypatch.setattr(batch, "acquire_local", cancel_second)
+    with pytest.raises(CancelledError):
+        mesh.do(0, lambda _: cache.aget_or_load_many([1, 2], dict.fromkeys))
+    started = mesh.simulator.now
+
+    assert b"next" == mesh.do(0, mesh.load, asked[0].key, lambda: b"next")
+    assert mesh.simulator.now < started + 1.0
 
 
 def test_hosts_that_redirect_to_each_other_do_not_hide_a_key(world):
