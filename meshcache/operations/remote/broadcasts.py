@@ -9,6 +9,7 @@ Applying a record twice costs a miss at most. The outbox has the record througho
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 
 from meshcache.clock import monotonic, time_ns
@@ -19,14 +20,16 @@ from meshcache.engine.ops import (
     ReplaceUpstream,
     WriteResults,
 )
+from meshcache.engine.partitions.sets import States
 from meshcache.operations.invalidations import change_or_defer
 from meshcache.operations.remote.writes import await_abandoned
 from meshcache.operations.steps import Replies, SendRequests, Steps
+from meshcache.placement.sets import members
 from meshcache.results import Unreached
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.recovery.invalidator import LogEntry
 from meshcache.store.recovery.log import Progress
-from meshcache.store.store import LockUnavailable
+from meshcache.store.store import LockUnavailable, StoreSteps
 from meshcache.transport.streams import PeerRequest
 from meshcache.wire.recovery import Invalidation
 from meshcache.wire.requests import HIT, INVALIDATE, encode_invalidations
@@ -73,6 +76,9 @@ def abandon_broadcast(
     outbox = runtime.recovery.outbox
     for _, position in filter(None, entries):
         change_or_defer(outbox.finish_broadcast(position, confirmed=False))
+    if entries:  # `_apply_again` would have to wait for a lock.
+        store = runtime.store
+        store.invalidate_near(members(States(store.shared.copy_floors()).closed))
     if unapplied := tuple(records[len(entries) :]):
         change_or_defer(outbox.log(unapplied, monotonic(), Progress.PENDING))
         runtime.notify(Broadcast(unapplied, False))  # The outbox skips this host.
@@ -107,7 +113,18 @@ def _apply_everywhere(
         yield from recovery.outbox.finish_broadcast(position, confirmed=not missed)
     if missed:
         runtime.notify(DeliverOutbox())
+        with suppress(LockUnavailable):
+            yield from _apply_again(runtime, records)
     return missed
+
+
+def _apply_again(
+    runtime: Runtime, records: Sequence[Invalidation], version: int = 0
+) -> StoreSteps[None]:
+    """Invalidate what was read meanwhile from hosts that had not applied *records*."""
+    apply = runtime.recovery.invalidator.apply
+    for record in records:
+        yield from apply(record, None, version, monotonic(), time_ns())
 
 
 def _is_only_host(runtime: Runtime) -> bool:
@@ -127,9 +144,7 @@ def _send_directly(
     )
     if version is None:
         return False
-    apply = runtime.recovery.invalidator.apply
-    for record in second:
-        yield from apply(record, None, version, monotonic(), time_ns())
+    yield from _apply_again(runtime, second, version)
     return (yield from _run_round(runtime, second, version)) is not None
 
 

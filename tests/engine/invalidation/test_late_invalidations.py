@@ -17,6 +17,7 @@ from meshcache.hashing import PARTITIONS
 from meshcache.operations import writes
 from meshcache.operations.lock import LOCK_CACHE
 from meshcache.operations.remote import broadcasts
+from meshcache.results import Unreached
 from meshcache.wire.recovery import Invalidation, Scope
 from tests.engine.invalidation.test_outbox import (
     KEYS,
@@ -89,6 +90,37 @@ def test_a_copy_made_during_a_cancelled_clear_ends_with_its_delivery(
     mesh.simulator.advance(0.1)
 
     assert None is mesh.do(0, lambda _: cache.aget(name))
+
+
+@pytest.mark.parametrize("error", [CancelledError, PeerUnavailable])
+def test_a_value_read_during_an_unconfirmed_tag_invalidation_is_hidden_at_once(
+    world, monkeypatch, error
+):
+    mesh = world()
+    mesh.start(2, hosts=2)
+    store = mesh.places["host-1"].store
+    name = next(n for n in range(99) if store.holds(full_key(b"c\0", n)[1]))
+    cache = mesh.cache(mesh.simulator.seats[0], "c")
+
+    @coroutine
+    def read_and_fail(*_):
+        for _ in range(3):  # Until it is in the near cache.
+            assert "old" == (yield from cache.aget(name))
+            yield 0.01
+        if error is CancelledError:
+            raise error
+        return [Unreached("host-1", unknown=False)]
+
+    async def invalidate_and_get(_seat):
+        with pytest.raises(error):
+            await cache.ainvalidate_tags("red")
+        return await cache.aget(name)
+
+    mesh.do(0, lambda _: cache.aset(name, "old", tags=["red"]))
+    monkeypatch.setattr(broadcasts, "_send_directly", lambda *_: iter(()))
+    monkeypatch.setattr(broadcasts, "_submit", read_and_fail)
+
+    assert None is mesh.do(0, invalidate_and_get)
 
 
 def test_a_failed_set_is_hidden_although_its_key_has_just_moved_here(
