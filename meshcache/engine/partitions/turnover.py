@@ -36,7 +36,8 @@ def list_newcomers(outbox: Outbox, me: int, now: float) -> set[int]:
 
 def list_leavers(outbox: Outbox, running: Container[bytes]) -> list[bytes]:
     """Return those of the *running* hosts that were taken off the list."""
-    absent = (c.store for c in outbox.cursors.read().values() if c.absent)
+    cursors = outbox.cursors.read().values()
+    absent = (c.store for c in cursors if c.absent and c.met_at)  # Not observers.
     return [host_id for host_id in map(host_id_of, absent) if host_id in running]
 
 

@@ -63,7 +63,7 @@ OFFER_INTERVAL: Final = 0.1
 """Seconds between offers after a split, while an owner may serve stale entries."""
 
 SILENCE_TIMEOUT: Final = 10.0
-"""Seconds after which a live host that does not reply counts as empty."""
+"""Seconds of unanswered claims, one after the other, until a host counts as empty."""
 
 MEETING_TIMEOUT: Final = 10.0
 """Seconds that a new node has to meet the hosts that its siblings have listed."""
@@ -103,7 +103,7 @@ class Arrivals:
         self._settle_by = context.now + context.config.request_timeout
         self._offer_at = context.now + OFFER_DELAY
         self._merging: set[bytes] = set()
-        self._silent_since: dict[bytes, float] = {}
+        self._silences: dict[bytes, tuple[float, float]] = {}
         self._backfills: dict[bytes, Backfill] = {}
         self._promotions = Promotions(
             context, manager, cluster, self.reconcile, role=role, bandwidth=bandwidth
@@ -118,9 +118,9 @@ class Arrivals:
             return
         self._promotions.decline_abandoned()
         review = self._ownership.review()
-        self._silent_since = {
-            host_id: at
-            for host_id, at in self._silent_since.items()
+        self._silences = {
+            host_id: span
+            for host_id, span in self._silences.items()
             if self._peers.list_on_host(host_id)
         }
         self._offer()
@@ -233,15 +233,15 @@ class Arrivals:
         self, peer: Peer, wanted: set[int], done: Callable[[set[int]], None]
     ) -> None:
         """Ask a host for partitions; *done* gets those that it refuses."""
-        host_id = peer.member.host_id
+        host_id, sent_at = peer.member.host_id, self._context.now
 
         def on_answer(answer: Answer | Loss) -> None:
             if isinstance(answer, Loss):
                 # It may be slow and still serve them. Membership removes a dead host.
-                since = self._silent_since.setdefault(host_id, self._context.now)
-                done(wanted if self._context.now < since + SILENCE_TIMEOUT else set())
+                is_empty = self._extend_silence(host_id, sent_at) >= SILENCE_TIMEOUT
+                done(set() if is_empty else wanted)
                 return
-            self._silent_since.pop(host_id, None)
+            self._silences.pop(host_id, None)
             if isinstance(answer, PartitionsGiven | PartitionsReleased):
                 self._on_released(peer, answer, done)
             else:
@@ -251,6 +251,16 @@ class Arrivals:
             ClaimPartitions, store=self._store.shared.host, partitions=pack(wanted)
         )
         self._calls.request(peer, claim, on_answer, avoided_too=True)
+
+    def _extend_silence(self, host_id: bytes, sent_at: float) -> float:
+        """Record an unanswered claim; return for how long all have been."""
+        now = self._context.now
+        first, last = self._silences.get(host_id, (now, now))
+        # A retry also waits for the other claims, and for up to three `OpenStream`.
+        if sent_at > last + MAX_RETRY_DELAY + 4 * self._context.config.request_timeout:
+            first = now
+        self._silences[host_id] = first, now
+        return now - first
 
     def _on_released(
         self,

@@ -5,9 +5,11 @@ from __future__ import annotations
 import os
 import random
 from asyncio import CancelledError
+from itertools import repeat
 
 import pytest
 
+from meshcache.engine.replication.departures import Departures
 from meshcache.hashing import partition_of
 from meshcache.operations.loads import batch
 from meshcache.store.layout import CLOSED
@@ -155,6 +157,23 @@ def test_a_batch_that_is_cancelled_between_two_leases_keeps_none(world, monkeypa
 
     assert b"next" == mesh.do(0, mesh.load, asked[0].key, lambda: b"next")
     assert mesh.simulator.now < started + 1.0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("pause", "refused"), [(0.0, set()), (11.0, {7})])
+def test_a_host_counts_as_empty_only_after_unbroken_silence(
+    world, monkeypatch, pause, refused
+):
+    mesh = world()
+    mesh.start(2, hosts=2)
+    monkeypatch.setattr(Departures, "_release", lambda *_: repeat(60.0))
+    engine, answers = mesh.simulator.seats[0].machine, []
+    (peer,) = engine._cluster.peers
+    for _ in range(2 if pause else 11):
+        engine._replication.arrivals._claim(peer, {7}, answers.append)
+        mesh.simulator.advance(1.2 + pause)
+
+    assert ({7}, refused) == (answers[0], answers[-1])
 
 
 def test_hosts_that_redirect_to_each_other_do_not_hide_a_key(world):
