@@ -7,6 +7,7 @@ with the rest of its partition (`Store.invalidate_partitions`).
 
 from __future__ import annotations
 
+import logging
 from _thread import allocate_lock, get_ident
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -75,6 +76,8 @@ _SWEEP_PAUSE: Final = 0.0001
 _DONE: Final = frozenset(
     {Code.NOTHING, Code.AWAY, Code.CHANGED, Code.TOO_LARGE, Code.LATE}
 )
+_log = logging.getLogger("meshcache.store")
+
 _U31: Final = 0x7FFF_FFFF
 _POSITION_BITS: Final = 40
 
@@ -104,6 +107,7 @@ class Store:
         "_following",
         "_guard",
         "_invalidation_count",
+        "_is_mark_blocked",
         "_locks",
         "_notify",
         "_reopen",
@@ -142,7 +146,7 @@ class Store:
         self.segments = tuple(segment for segment, *_ in segments)
         self.shift: Final = 64 - (len(segments) - 1).bit_length()
         self.lock_retries = 0
-        self.closed = False
+        self.closed = self._is_mark_blocked = False
         # The items of these lists change when a segment is resized.
         self.headers: Final = [header for _, header, _, _ in segments]
         self.rows: Final = [rows for _, _, rows, _ in segments]
@@ -532,6 +536,14 @@ class Store:
             version = self.new_version(time_ns())
             self.shared.invalidate_all(version, self._number())
             self.stamps.reset_all()
+            if not self._is_mark_blocked:
+                _log.warning(
+                    "This host's store was emptied: a paused process held the lock "
+                    "that a tag invalidation or clear needed."
+                )
+            self._is_mark_blocked = True
+        else:
+            self._is_mark_blocked = False
         self.notify_watchers()
 
     # --- other callers' loads --- ------------------------------------------------

@@ -2,13 +2,17 @@ from __future__ import annotations
 
 import random
 from itertools import combinations, product
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from meshcache.clock import time_ns
 from meshcache.codec.envelope import Envelope
+from meshcache.host.stores import open_private_store
 from meshcache.store.near import Near
+from meshcache.store.store import LockUnavailable, Store
 from meshcache.store.tags import NEWEST, Sketch
 from tests.store.conftest import Generations, OneShelf
 
@@ -347,3 +351,16 @@ def test_no_interleaving_of_a_read_and_a_mark_keeps_a_stale_stamp(read, marked):
 
             assert found is None or not found.is_current, (first, one, second, two)
     assert {(True, True), (False, True)} <= ends
+
+
+def test_emptying_the_store_for_a_blocked_mark_warns_once(caplog):
+    store = open_private_store(2_000_000).store
+
+    def block(*_):
+        raise LockUnavailable
+
+    with patch.object(Store, "with_shared_lock", block):
+        for tag in (1, 2):
+            assert [] == [*store.invalidate_tags([tag], time_ns())]
+
+    assert 1 == caplog.text.count("store was emptied")
