@@ -210,9 +210,15 @@ class Worker:
     def take_census(self):
         """Return the missing untouched keys and all owners, and store those keys."""
         missing = keys = [*range(UNTOUCHED_KEYS)]
-        for _ in range(3):  # A read that times out is a miss too.
+        counters, end = self._runtime._engine._context.counters, monotonic() + 12
+        for attempt in itertools.count(1):  # A read without an answer is a miss too.
+            unanswered = counters.local
             found = self._untouched.get_many(missing)
             missing = [k for k in missing if found.get(k) != make_value("untouched", k)]
+            if counters.local != unanswered and monotonic() < end:
+                time.sleep(0.2)
+            elif attempt >= 3:
+                break
         unstored = missing
         for _ in range(10):
             values = {key: make_value("untouched", key) for key in unstored}
