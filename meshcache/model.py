@@ -8,6 +8,7 @@ from typing import Final, Literal, NamedTuple, NewType
 
 __all__ = [
     "MISSING",
+    "OLDEST_REVISION",
     "REVISION",
     "UNSET",
     "Member",
@@ -26,12 +27,13 @@ NodeId = NewType("NodeId", bytes)
 
 REVISION: Final = 2
 """The additions to wire protocol 2 that this release understands, from 0 to 15."""
+OLDEST_REVISION: Final = 2
+"""The revision of release 0.3. Members that announce an earlier one are refused."""
 
 _UUID_VERSION_BYTE: Final = 6
 _CUSTOM_UUID: Final = 0x80
 
 _LOCATION_BYTES: Final = slice(12, 16)
-_LOCATION_REVISION: Final = 2
 
 
 def make_location(zone: str | None, machine: bytes) -> int:
@@ -54,7 +56,7 @@ def make_node_id(entropy: bytes, revision: int = REVISION, location: int = 0) ->
 
     An id has the UUID version 8, followed by the revision, so every node knows a peer's
     revision as soon as it knows the peer. Release 0.1 used version 4: revision 0.
-    It ends in the *location*, which earlier releases thus pass on unchanged.
+    The id ends in the *location*.
     """
     node_id = bytearray(entropy)
     node_id[_UUID_VERSION_BYTE] = _CUSTOM_UUID | revision
@@ -109,9 +111,8 @@ class Member(NamedTuple):
 
     @property
     def location(self) -> int:
-        """A digest of the member's zone and machine; 0 if its release has none."""
-        is_known = self.revision >= _LOCATION_REVISION
-        return int.from_bytes(self.node_id[_LOCATION_BYTES]) if is_known else 0
+        """A digest of the member's zone and machine; see `make_location`."""
+        return int.from_bytes(self.node_id[_LOCATION_BYTES])
 
     @property
     def host_id(self) -> bytes:

@@ -27,7 +27,7 @@ typedef struct {
     const uint8_t *partitions, *ranks;
     Py_ssize_t partitions_size, max_bytes, max_value;
     double now;
-    int wide, flags, ring, rank, lost, failed;
+    int flags, ring, rank, lost, failed;
     unsigned long long start, position, end;
     uint8_t *buffer;
     size_t capacity, used, key_size;
@@ -97,8 +97,7 @@ block_add(block_writer *block, uint64_t offset)
     if (!live && !block->flags)
         return 0;
     block_header header = {(uint8_t)block->flags, 0, (uint16_t)length, 0, entry.version, 0.0};
-    if (live && entry.size <= (size_t)block->max_value &&
-        (block->wide || count_tags(entry.value, entry.size) <= TAGS_MAX)) {
+    if (live && entry.size <= (size_t)block->max_value) {
         header.rank = slot < 0 ? 0 : encode_use(source, source->index[slot].use);
         header.value_size = (uint32_t)entry.size;
         header.ttl = entry.expires - block->now;
@@ -203,8 +202,8 @@ segment_read_snapshot(PyObject *object, PyObject *arguments)
 {
     block_writer block = {.source = &((segment *)object)->entries};
     Py_ssize_t ranks_size = 0;
-    if (!PyArg_ParseTuple(arguments, "(y#dnnp)Ky#i", &block.partitions, &block.partitions_size,
-                          &block.now, &block.max_bytes, &block.max_value, &block.wide,
+    if (!PyArg_ParseTuple(arguments, "(y#dnn)Ky#i", &block.partitions, &block.partitions_size,
+                          &block.now, &block.max_bytes, &block.max_value,
                           &block.start, &block.ranks, &ranks_size, &block.rank))
         return NULL;
     if ((uint64_t)ranks_size != block.source->slots)
@@ -220,8 +219,8 @@ static PyObject *
 segment_read_log(PyObject *object, PyObject *arguments)
 {
     block_writer block = {.source = &((segment *)object)->entries, .flags = BLOCK_LOGGED};
-    if (!PyArg_ParseTuple(arguments, "(y#dnnp)iKK", &block.partitions, &block.partitions_size,
-                          &block.now, &block.max_bytes, &block.max_value, &block.wide,
+    if (!PyArg_ParseTuple(arguments, "(y#dnn)iKK", &block.partitions, &block.partitions_size,
+                          &block.now, &block.max_bytes, &block.max_value,
                           &block.ring, &block.start, &block.end))
         return NULL;
     block.ring = block.ring == SMALL ? SMALL : MAIN;

@@ -41,7 +41,7 @@ typedef struct {
     size_t used, room, item; /* The last item's place. */
     uint64_t counts[STATUSES]; /* Keys that were read, by what came of them. */
     int64_t reader; /* The row of the host that may copy the values, or -1. */
-    int copies, holders; /* Whether the request asks for these. */
+    int copies; /* Whether the request asks for these. */
     int tells; /* Whether somebody wants to hear of what was written. */
 } reply;
 
@@ -282,8 +282,6 @@ static void
 reply_holders(reply *to, segment *in, const request *of, size_t item)
 {
     holders found;
-    if (!to->holders)
-        return;
     readers_find_holders(&in->coherence, of->hashed, of->now, &found);
     if (!found.count)
         return;
@@ -400,16 +398,16 @@ reply_write(reply *to, const shelf *from, const char *start, size_t size, double
 {
     const char *at = start + REQUEST_HEAD, *end = start + size;
     string verb;
-    if (!request_next(&at, end, &verb) || !verb.size || (uint8_t)verb.at[0] > VERB_INCR)
+    if (!request_next(&at, end, &verb) || verb.size != 1 + sizeof(double) ||
+        (uint8_t)verb.at[0] > VERB_INCR)
         return 0;
-    to->holders = verb.size == 1 + sizeof(double);
-    double deadline = to->holders ? GET(double, verb.at + 1) : INFINITY;
+    double deadline = GET(double, verb.at + 1);
     int count = GET(uint16_t, start + 2) - 1, done = 0;
     change one;
     for (int each = 0; each < count; each++)
         if (!request_next_change(&at, end, now, &one))
             return 0;
-    if ((verb.size != 1 && !to->holders) || at != end || !reply_begin(to, start, 0))
+    if (at != end || !reply_begin(to, start, 0))
         return 0;
     if (now > deadline) {
         char *item = reply_room(to, ANSWER_ITEM);

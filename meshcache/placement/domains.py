@@ -20,8 +20,8 @@ def find_domain(locations: Mapping[int, int], host: int) -> set[int]:
     without a zone shares it with no other.
 
     Args:
-        locations: the `Member.location` of every host, by store id. If one is unknown,
-            the domain is the host alone, which is what release 0.2 assumes.
+        locations: the `Member.location` of every host, by store id. A converted
+            store starts without them, and the domain is then the host alone.
         host: a store id.
     """
     if host not in locations or not all(locations.values()):

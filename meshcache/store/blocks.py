@@ -14,7 +14,6 @@ from meshcache.store.entries import Entries
 from meshcache.store.layout import SMALL, UNIT, WAYS, Ring
 from meshcache.store.record import PAD, RELOCATED, extent
 from meshcache.wire.blocks import HEADER_BYTES, LOGGED, OVERSIZED, BlockRecord
-from meshcache.wire.fields import FEW_TAGS
 
 __all__ = ["LOG_LOST", "BlockRead", "Selection", "read_log", "read_snapshot"]
 
@@ -34,14 +33,12 @@ class Selection(NamedTuple):
         now: monotonic seconds.
         max_bytes: of the block, unless it has only one record.
         max_value: larger values are replaced by tombstones.
-        wide: if False, so are wide values; see `wire.fields.WIDE_REVISION`.
     """
 
     partitions: bytes
     now: float
     max_bytes: int
     max_value: int = 2**32 - 1
-    wide: bool = True
 
 
 def read_snapshot(
@@ -114,7 +111,7 @@ class _BlockWriter:
     def add(self, offset: int) -> bool:
         """Append the record at *offset* if it is selected and fits; return whether."""
         entries = self._entries
-        partitions, now, max_bytes, max_value, wide = self._selection
+        partitions, now, max_bytes, max_value = self._selection
         key = entries.key_at(offset)
         hashed = key_hash(key)
         partition = hashed >> PARTITION_SHIFT
@@ -145,8 +142,7 @@ class _BlockWriter:
         )
         if version < floor or not (is_live or self._flags):
             return False
-        fits = len(value) <= max_value and (wide or len(tags_of(value)) <= FEW_TAGS)
-        if is_live and fits:
+        if is_live and len(value) <= max_value:
             rank = 0 if slot < 0 else entries.policy.encode_use(entries.uses[slot])
             record = BlockRecord(key, value, version, expires - now, self._flags, rank)
         else:

@@ -73,13 +73,13 @@ class Relay:
         self.reply(route, b"")
         return None
 
-    def reply(self, route: RelayedRoute, frame: bytes) -> bool:
-        """Send *frame* back; return False if the connection is closed."""
+    def reply(self, route: RelayedRoute, frame: bytes) -> None:
+        """Send *frame* back, unless the connection is closed."""
         ports = self._ports
         envelope = route.envelope._replace(
             port=ports.address.port, data_port=ports.entry_data_port
         )
-        return self._write(route.connection, envelope.wrap(frame))
+        self._write(route.connection, envelope.wrap(frame))
 
     def _forward(self, origin: bytes, envelope: Envelope, frame: bytes) -> None:
         sockets, ports = self._sockets, self._ports

@@ -125,7 +125,11 @@ class HistoryGap(NamedTuple):
 
 
 class PartitionsReleased(NamedTuple):
-    """Replaces `PartitionsGiven`, and adds the write history of each partition.
+    """The answer to a `ClaimPartitions`, with the write history of each partition.
+
+    From now on the sender's host answers for none of the partitions in `given`, and no
+    version there is above `version`. By the sender's table those in `refused` are not
+    the caller's. The sender holds none of the other requested partitions.
 
     `horizons`, `last_writes` and `filters` have 8 bytes for each partition in `given`.
     Any key may have been written up to the horizon. After it, and up to the last write,
@@ -143,10 +147,7 @@ class PartitionsReleased(NamedTuple):
 
 
 class CheckStanding(NamedTuple):
-    """Asks what the host `store` has missed while it was paused or stopped.
-
-    Needs revision 2.
-    """
+    """Asks what the host `store` has missed while it was paused or stopped."""
 
     rid: U64
     epoch: U64

@@ -1,4 +1,4 @@
-"""Release 0.2 reads a value of the checkout as it is, or misses it; and the reverse."""
+"""The previous release reads a value of the checkout as it is, and the reverse."""
 
 from __future__ import annotations
 
@@ -13,10 +13,7 @@ KNOWN = [
     "[Point(1, (2, Decimal('1.0'))), UUID(int=7), datetime(2020, 1, 2, tzinfo=UTC)]",
     "{'text': 'x' * 70_000, 'bytes': bytes(70_000)}",
     "np.arange(9.0)",
-]
-LARGE_ARRAY = "np.arange(90_000.0)"
-NEW = [
-    LARGE_ARRAY,
+    "np.arange(90_000.0)",
     "[pd.DataFrame({'a': [1]})]",
     "pd.Timestamp(0)",
     "pl.Series([1])",
@@ -24,7 +21,7 @@ NEW = [
 ]
 
 
-def test_values_cross_releases_unchanged_or_as_misses(start, previous):
+def test_values_cross_releases_unchanged(start, previous):
     old, new = (start(each, own_host=True, near_ttl=0) for each in (previous, CHECKOUT))
     settle(old, new)
     for application in old, new:
@@ -34,10 +31,6 @@ def test_values_cross_releases_unchanged_or_as_misses(start, previous):
         writer(f"cache('values').set({source!r}, {source}, tags='t')")
         return reader(f"repr(cache('values').get({source!r}))")
 
-    for source in *KNOWN, LARGE_ARRAY:
-        assert new(f"repr({source})") == exchange(old, new, source)
     for source in KNOWN:
+        assert new(f"repr({source})") == exchange(old, new, source)
         assert old(f"repr({source})") == exchange(new, old, source)
-    for source in NEW:
-        assert "None" == exchange(new, old, source)
-        assert new(f"repr({source})") == new(f"repr(cache('values').get({source!r}))")

@@ -161,12 +161,12 @@ def seeds() -> list[bytes]:
     bodies = [
         (r.FAIL, [encode_failure(failure), r.encode_lease(lease) + cold]),
         *((kind, [key, cold]) for kind in (r.READ, r.READ_WAIT, r.READ_BACKUP)),
-        *((r.WRITE, [bytes([verb]), *changes]) for verb in m.Verb),
+        *((r.WRITE, [r.encode_verb(verb), *changes]) for verb in m.Verb),
         (r.WRITE, [b"\0", r.encode_change(item._replace(when=m.When.PROGRAM))]),
         (
             r.WRITE,
             [
-                r.encode_verb(m.Verb.INCR, 2),
+                r.encode_verb(m.Verb.INCR),
                 *[r.encode_change(item._replace(value=b"\xcd\1\2"))] * 2,
             ],
         ),
@@ -177,7 +177,7 @@ def seeds() -> list[bytes]:
         (r.LOAD, [terms, r.encode_want(cold, 0), r.encode_loader("f", 1), b""]),
         (r.READ_COPY, [key, cold, r.encode_reader(7)]),
         (r.TAKE_COPY, [terms, r.encode_want(cold, 0), r.encode_reader(7, bytes(16))]),
-        (r.WRITE, [r.encode_verb(m.Verb.SET, r.COPY_REVISION), *changes]),
+        (r.WRITE, [r.encode_verb(m.Verb.SET), *changes]),
         (r.DROP, [r.encode_records([(1, 2), (3, 4)])]),
         (r.BAR, [r.encode_reader(7)]),
         (r.FILL, [r.encode_fill(lease, 1.0), cold, b"value"]),

@@ -78,7 +78,7 @@ class Twins:
             _try_now(store.write(KEY, key_hash(KEY), value, now + 600, now, time_ns()))
 
     def send(self, verb, *items):
-        strings = [requests.encode_verb(verb, 2), *map(requests.encode_change, items)]
+        strings = [requests.encode_verb(verb), *map(requests.encode_change, items)]
         frame = requests.encode_request(requests.WRITE, 1, EPOCH, strings)
         reply = self.office.ask(frame)
         return reply and [*requests.decode_reply(reply).items]
@@ -201,7 +201,7 @@ def test_a_reply_names_the_holders_of_copies(twins, verb, when, data):
     (item,) = twins.send(verb, Item(KEY, ONE, -1, 1, when))
 
     written = requests.status_item(requests.HIT, data)
-    expected = describe_write(store, written, hashed, monotonic(), holders=True)
+    expected = describe_write(store, written, hashed, monotonic())
     assert expected[:4] == item[:4]
     assert (data, (READER,)) == requests.split_holders(item)[:2]
 

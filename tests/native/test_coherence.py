@@ -89,7 +89,7 @@ def ask(monkeypatch):
 
 def write(ask, *keys):
     changes = (r.encode_change(Item(key, b"v", -1)) for key in keys)
-    return ask(r.WRITE, r.encode_verb(Verb.SET, r.COPY_REVISION), *changes)
+    return ask(r.WRITE, r.encode_verb(Verb.SET), *changes)
 
 
 def test_random_reads_and_writes_get_the_same_replies(ask):

@@ -24,7 +24,6 @@ from meshcache.store.remote_leases import list_member_leases, list_request_lease
 from meshcache.transport.channel import Channel
 from meshcache.wire.messages import Item, Lease, Verb, When
 from meshcache.wire.requests import (
-    COPY_REVISION,
     FILL,
     HIT,
     LATE,
@@ -172,7 +171,7 @@ def bring(office, lease, key=MISSING, value=b"v", seconds=60.0):
 def put(office, key=MISSING, value=b"w", ttl=-1, **how):
     item = Item(key, value, ttl, **{"when": When.ANYTHING, **how})
     return office.ask(
-        encode_request(WRITE, 9, EPOCH, [bytes((Verb.SET,)), encode_change(item)])
+        encode_request(WRITE, 9, EPOCH, [encode_verb(Verb.SET), encode_change(item)])
     )
 
 
@@ -258,7 +257,9 @@ def test_a_load_with_waiters_falls_back_to_python(office, store, port):
 
 def put_many(office, values):
     changes = (encode_change(Item(key, value, -1)) for key, value in values.items())
-    reply = office.ask(encode_request(WRITE, 9, EPOCH, [bytes((Verb.SET,)), *changes]))
+    reply = office.ask(
+        encode_request(WRITE, 9, EPOCH, [encode_verb(Verb.SET), *changes])
+    )
     return reply and [item[0] for item in decode_reply(reply).items]
 
 
@@ -362,7 +363,7 @@ def test_no_reference_or_memory_leaks(office, check_leaks):
 @pytest.mark.parametrize(("seconds", "stored"), [(60.0, b"w"), (-0.001, None)])
 def test_a_write_is_executed_only_before_its_deadline(office, store, seconds, stored):
     before = monotonic()
-    header = encode_verb(Verb.SET, COPY_REVISION, before + seconds)
+    header = encode_verb(Verb.SET, before + seconds)
     change = encode_change(Item(MISSING, b"w", -1))
     reply = office.ask(encode_request(WRITE, 9, EPOCH, [header, change]))
     ((status, _, _, _, time),) = decode_reply(reply).items

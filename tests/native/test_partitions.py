@@ -9,7 +9,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshcache.engine.partitions.sets import changed
 from meshcache.hashing import PARTITIONS
 from meshcache.placement.choices import contest
 from meshcache.placement.sets import differing, held_by, members, tally
@@ -50,28 +49,12 @@ def test_an_out_of_range_partition_is_rejected(compiled, partitions):
         made(b"eightof8", partitions, [b""] * 5, array("Q", bytes(40)), 0)
 
 
-@given(st.sets(st.integers(0, 600)), st.integers(0, 7))
-def test_compiled_changed_matches_python(compiled, places, byte):
-    before, now = bytes(8 * 601), bytearray(8 * 601)
-    for place in places:
-        now[8 * place + byte] = 1
-
-    made = compiled.changed(plain(changed))
-    assert (
-        sorted(places) == made(before, bytes(now)) == plain(changed)(before, bytes(now))
-    )
-
-
 def test_no_reference_or_memory_leaks(compiled, check_leaks):
-    contested, found = (
-        compiled.contest(plain(contest)),
-        compiled.changed(plain(changed)),
-    )
+    contested = compiled.contest(plain(contest))
     first, best = [b""] * 100, array("Q", bytes(800))
 
     def work():
         contested(b"a node", range(100), first, best, 0)
-        found(bytes(800), b"\1" * 800)
 
     check_leaks(work, first, best)
 

@@ -142,7 +142,7 @@ class Twins:
         for ring, start in self.read.items():
             head = self.both[0].segment.words[ring + Ring.HEAD]
             most = self.rng.choice([9, 10**6])
-            selection = Selection(some, self.now, most, 500, self.rng.random() < 0.5)
+            selection = Selection(some, self.now, most, 500)
             reached, _, records, _ = self.do("read_log", selection, ring, start, head)
             self.read[ring] = head if reached == LOG_LOST else reached
             self.heard += records
@@ -182,7 +182,7 @@ class Twins:
             some = rng.randbytes(PARTITIONS // 8)
             slots = rng.choice([0, self.both[0].layout.slots])
             ranks = bytes(rng.choices(range(4), k=slots))
-            selection = Selection(some, self.now, 10**6, 500, rng.random() < 0.5)
+            selection = Selection(some, self.now, 10**6, 500)
             self.do("read_snapshot", selection, 0, ranks, rng.randrange(4))
         if what == 2:
             keys = self.keys[:9]

@@ -41,7 +41,7 @@ def test_an_owner_that_pauses_in_python_does_not_write_afterwards(
     for name in ("write", "write_many"):
         monkeypatch.setattr(Store, name, pause_before(getattr(Store, name)))
     strings = [
-        requests.encode_verb(Verb.SET, requests.COPY_REVISION, deadline),
+        requests.encode_verb(Verb.SET, deadline),
         *(requests.encode_change(Item(key, b"late", -1)) for key in KEYS[:count]),
     ]
     frame = requests.encode_request(kind, 1, node.me.epoch, strings)

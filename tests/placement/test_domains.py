@@ -12,11 +12,11 @@ from meshcache.model import Member, State, make_location, make_node_id
 from meshcache.placement.domains import find_domain
 
 
-def make_members(zones, machines, revision=2):
+def make_members(zones, machines):
     """Return a member for each letter of *zones*, where "-" is none."""
     places = enumerate(zip(zones, machines, strict=True))
     locations = {n: make_location(z.strip("-"), m.encode()) for n, (z, m) in places}
-    ids = {n: make_node_id(uuid4().bytes, revision, at) for n, at in locations.items()}
+    ids = {n: make_node_id(uuid4().bytes, location=at) for n, at in locations.items()}
     return [Member(ids[n], 1, 0, State.ALIVE, f"h:{n}", "d", "", 1, n) for n in ids]
 
 
@@ -39,10 +39,10 @@ def test_a_domain_is_the_zone_and_machine_while_a_host_is_left(zones, machines, 
     assert find_domain(locations, 0) == domain
 
 
-def test_a_host_of_the_previous_release_makes_each_host_its_own_domain():
-    members = make_members("aab", "xyz")[:2] + make_members("aab", "xyz", 1)[2:]
+def test_each_host_is_its_own_domain_while_a_location_is_unknown():
+    locations = {m.store: m.location for m in make_members("aab", "xyz")}
 
-    assert find_domain({m.store: m.location for m in members}, 0) == {0}
+    assert find_domain(locations | {2: 0}, 0) == {0}
 
 
 @pytest.mark.parametrize(

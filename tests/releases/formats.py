@@ -42,7 +42,7 @@ TAG = "recorded tag"
 
 LEASE = (7, 2**40, 2**63)
 REQUESTS = [
-    *(("encode_request", (kind, 5, 2**60, (b"ab", b""))) for kind in range(1, 10)),
+    *(("encode_request", (kind, 5, 2**60, (b"ab", b""))) for kind in range(1, 15)),
     ("encode_reply", (5, 2**60, ((1, b"value", 2**50, 9, 1.5), (0, b"", 0, 0, 0.0)))),
     ("encode_terms", (b"c" * 16, 2.5, (1, 2**64 - 1))),
     ("encode_want", (b"key", 2**50)),
@@ -50,6 +50,13 @@ REQUESTS = [
     ("encode_fill", (LEASE, 2.5)),
     ("encode_change", ((b"key", b"value", -1, -3, 2**50),)),
     ("encode_loader", ("shop.prices", 3)),
+    ("encode_verb", (1, 2.5)),
+    ("encode_reader", (2**60, b"cursor")),
+    ("encode_records", (((7, 9), (2**17 - 1, 2**32 - 1)),)),
+    ("encode_invalidations", (2**50, ((7, 2, b"pages", ()), (8, 1, b"", (1, 2**63))))),
+    ("encode_renewal", (b"cursor", b"records!")),
+    ("encode_renewal", (b"cursor", None)),
+    ("add_holders", ((1, b"41", 0, 2**50, 0.0), (5, 2**60), 9, 1.5)),
 ]
 
 
@@ -137,6 +144,11 @@ def make_plain(field):
     return int(field) if isinstance(field, enum.IntEnum) else field
 
 
+def render(result) -> str:
+    """Return what an encoder of `wire.requests` has made, as one column."""
+    return result.hex() if isinstance(result, bytes) else ascii(result)
+
+
 def record_frames() -> Iterator[tuple[str, ...]]:
     from meshcache.wire import requests
     from meshcache.wire.frames import FrameCodec
@@ -146,7 +158,7 @@ def record_frames() -> Iterator[tuple[str, ...]]:
         frame = FrameCodec(CLUSTER).encode(message)
         yield type(message).__name__, ascii(make_plain(message)), frame.hex()
     for name, arguments in REQUESTS:
-        yield name, ascii(arguments), getattr(requests, name)(*arguments).hex()
+        yield name, ascii(arguments), render(getattr(requests, name)(*arguments))
 
 
 def record_values() -> Iterator[tuple[str, ...]]:

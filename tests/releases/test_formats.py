@@ -19,7 +19,9 @@ from tests.releases import formats
 from tests.releases.formats import CACHE, CLUSTER, evaluate, make_plain, read_record
 
 HERE = Path(__file__).parent
-FRAMES = read_record(HERE / "frames" / "8fd291d.txt")
+FRAMES = [
+    row for path in sorted(HERE.glob("frames/*.txt")) for row in read_record(path)
+]
 VALUES = sorted(HERE.glob("values/*.txt"))
 CODEC = FrameCodec(CLUSTER)
 KIND_AT = len(b"MC\2\2\4shop")
@@ -28,12 +30,14 @@ RETIRED = {
     *("Load", "Filled", "Leased", "Pending", "Failed", "NotOwner", "Clear"),
     *("InvalidateTags", "WalkPartitions", "FindPartitions", "PartitionsFound"),
     *("CopyEntries", "EntriesCopied", "FetchCopies", "SubscriptionNews"),
+    *("Follow", "Followed", "Unfollow", "Invalidate", "PartitionsGiven", "KeepCopies"),
 }
-"""The messages that release 0.2 sends only to release 0.1, or within its host."""
+"""The messages that only releases 0.1 and 0.2 need."""
 
 
 def select_frames(wanted):
-    return [pytest.param(*row, id=row[0]) for row in FRAMES if wanted(row[0])]
+    rows = dict.fromkeys(tuple(row) for row in FRAMES if wanted(row[0]))
+    return [pytest.param(*row, id=row[0]) for row in rows]
 
 
 @pytest.mark.parametrize(
@@ -61,7 +65,7 @@ def test_the_numbers_of_retired_messages_are_not_reused():
     ("name", "arguments", "result"), select_frames(lambda name: name[0].islower())
 )
 def test_a_recorded_request_is_encoded_identically(name, arguments, result):
-    assert result == getattr(requests, name)(*literal_eval(arguments)).hex()
+    assert result == formats.render(getattr(requests, name)(*literal_eval(arguments)))
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,8 @@ import pytest
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 CHECKOUT = Path(__file__).parents[2]
-PREVIOUS = "8fd291d"
+PREVIOUS = "f58f664"
+RELEASE_0_2 = "8fd291d"
 RELEASE_0_1 = "164860c"
 PROTOCOL_1 = "4b2a38f"
 SECRET = "0123456789abcdef0123"
@@ -52,7 +53,7 @@ def previous(pytestconfig):
     return install_cached(PREVIOUS, pytestconfig)
 
 
-@pytest.fixture(scope="module", params=[RELEASE_0_1, PREVIOUS])
+@pytest.fixture(scope="module", params=[RELEASE_0_1, RELEASE_0_2, PREVIOUS])
 def earlier(request, pytestconfig):
     """Each release whose stores the checkout can open."""
     return install_cached(request.param, pytestconfig)
@@ -226,7 +227,7 @@ def test_a_lingering_store_opens_with_its_entries_ttls_and_tags(start, earlier, 
 
 @pytest.mark.parametrize(
     ("earlier", "overlap"),
-    [(RELEASE_0_1, False), (PREVIOUS, False), (PREVIOUS, True)],
+    [(RELEASE_0_1, False), (RELEASE_0_2, False), (PREVIOUS, False), (PREVIOUS, True)],
     indirect=["earlier"],
 )
 @pytest.mark.parametrize("direction", [1, -1], ids=["back", "forward again"])
@@ -266,15 +267,19 @@ def test_a_peer_that_is_too_old_is_named_in_the_log(
     until(lambda: reason in new.log.read_text(), 30)
 
 
-@pytest.mark.parametrize(("own_host", "old_first"), [(False, True), (True, False)])
-def test_a_member_of_release_0_1_is_refused_with_advice(
-    start, pytestconfig, until, own_host, old_first
+@pytest.mark.parametrize("own_host", [False, True])
+@pytest.mark.parametrize(
+    ("commit", "advice"),
+    [(RELEASE_0_1, "through 0.2 and 0.3"), (RELEASE_0_2, "upgrade through 0.3")],
+)
+def test_an_outdated_member_is_refused_with_advice(  # noqa: PLR0917
+    start, pytestconfig, until, own_host, commit, advice
 ):
-    releases = [CHECKOUT, install_cached(RELEASE_0_1, pytestconfig)]
-    order = -1 if old_first else 1
+    releases = [CHECKOUT, install_cached(commit, pytestconfig)]
+    order = 1 if own_host else -1
     new, old = [start(each, own_host=own_host) for each in releases[::order]][::order]
 
-    until(lambda: "upgrade through 0.2" in new.log.read_text(), 30)
+    until(lambda: advice in new.log.read_text(), 30)
 
     assert old("node.me.address") in new.log.read_text()
     assert [new("node.me.name")] == new("[member.name for member in node.members()]")

@@ -2,16 +2,10 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-
 import pytest
 
 from meshcache import native
 from meshcache.clock import NEVER, time_ns
-from meshcache.engine.invalidation.publisher import (
-    MAX_MESSAGE_PARTITIONS,
-    Subscribers,
-)
 from meshcache.hashing import PARTITION_SHIFT
 from meshcache.host.stores import open_private_store
 from meshcache.store.history import (
@@ -100,27 +94,3 @@ def test_a_value_cached_or_read_halfway_through_a_write_is_dropped(store, step, 
     write(store, OTHER)
 
     assert [False, False] == [is_served() for is_served in entries]
-
-
-def test_invalidations_name_their_keys_unless_too_many_were_written(store):
-    readers = Subscribers(SimpleNamespace(node_id=b"id", epoch=1), store.shared)
-    readers.add(b"route", 0.0)
-
-    def sent_keys():
-        ((_, message),) = readers.collect_invalidations()
-        assert (PARTITION,) == message.partitions
-        assert store.shared.generations[PARTITION] == message.generations[0]
-        return message.generations[1]
-
-    write(store, OWN, OTHER)
-    assert 2 << 40 | 0x0102 == sent_keys()
-    write(store, *[OTHER] * (DEPTH + 1))
-    assert 0 == sent_keys()
-    write(store, OTHER)
-    assert 1 << 40 | 2 == sent_keys()
-    write(store, *(p << PARTITION_SHIFT for p in range(MAX_MESSAGE_PARTITIONS + 1)))
-    sent = [
-        (message.number, len(message.partitions))
-        for _, message in readers.collect_invalidations()
-    ]
-    assert [(4, MAX_MESSAGE_PARTITIONS), (5, 1)] == sent

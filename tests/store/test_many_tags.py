@@ -69,13 +69,12 @@ def test_a_load_is_shared_and_is_not_stored_after_its_last_tag_is_invalidated(be
     assert 0 == bench.segment_words[Words.COUNTERS + Counted.ENTRIES]
 
 
-@pytest.mark.parametrize("wide", [True, False])
-def test_a_stream_sends_a_tombstone_to_a_host_that_cannot_see_the_tags(make, wide):
+def test_a_stream_sends_values_with_any_number_of_tags(make):
     bench = make(8_000_000)
     few = Envelope(b"value", tags=TAGS[:16]).wrap()
     bench.put(KEY, WIDE)
     bench.put(b"c\0few", few)
-    selection = Selection(pack(range(PARTITIONS)), bench.now, 10**6, wide=wide)
+    selection = Selection(pack(range(PARTITIONS)), bench.now, 10**6)
     head = bench.segment_words[SMALL + Ring.HEAD]
 
     for _, block, _, _ in (
@@ -83,7 +82,7 @@ def test_a_stream_sends_a_tombstone_to_a_host_that_cannot_see_the_tags(make, wid
         bench.segment.read_log(selection, SMALL, 0, head),
     ):
         sent = {each.key: (each.value, each.ttl > 0) for each in decode_block(block)}
-        assert {KEY: (WIDE * wide, wide), b"c\0few": (few, True)} == sent
+        assert {KEY: (WIDE, True), b"c\0few": (few, True)} == sent
 
 
 def test_a_near_hit_reads_the_slots_only_after_an_invalidation():

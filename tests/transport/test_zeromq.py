@@ -52,7 +52,6 @@ class Peer:
         self.arrived: list[Any] = []
         self.lost: list[str] = []
         self.made: list[str] = []
-        self.dead: list[Any] = []
         self.open = True
 
     def turn(self, seconds: float = 0.005) -> None:
@@ -60,7 +59,6 @@ class Peer:
         self.arrived += self.transport.receive()
         self.lost += self.transport.pop_lost()
         self.made += self.transport.pop_made()
-        self.dead += self.transport.pop_dead_routes()
 
     def send(self, address: str, frame: bytes, plane: str = "control") -> None:
         self.transport.send(address, frame, getattr(self.transport, plane))
@@ -242,8 +240,6 @@ def test_a_reply_to_a_closed_peer_is_counted_and_its_route_is_dead(pair):
         return bob.count("unroutable") > 0
 
     until(told, bob)
-    bob.turn()
-    assert [route] == bob.dead
     assert 1 == bob.count("unroutable")
 
 

@@ -44,7 +44,7 @@ This page describes protocol {PROTOCOL}. Nodes exchange *messages* over ZeroMQ, 
 each single-part frame. Their docstrings in `wire/` explain the fields.
 
 A node's id announces its *revision* of the protocol: byte 6 is 0x80 plus the revision,
-and any other value means release 0.1, whose members are refused. From revision 2, its
+and any other value means revision 0. Members below revision 2 are refused. The id's
 last four bytes are a CRC-16 of the zone (0 for none) and one of the machine.
 
 Reads, writes and loads are *requests*, whose layout is in `wire/requests.py`. They use

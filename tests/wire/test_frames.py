@@ -10,7 +10,7 @@ from typing import Annotated, get_args, get_origin
 
 import msgpack
 import pytest
-from hypothesis import example, given
+from hypothesis import given
 from hypothesis import strategies as st
 
 from meshcache.errors import LocalProtocolError, RemoteProtocolError
@@ -23,7 +23,6 @@ from meshcache.wire.messages import (
     DATA,
     WRONG_CLUSTER,
     Cancel,
-    Invalidate,
     WrongCluster,
 )
 
@@ -80,11 +79,6 @@ messages = st.one_of(*(records(message) for message in KINDS.values()))
 
 
 @given(messages)
-@example(
-    Invalidate(
-        b"a" * 16, 1, 1, everything=False, partitions=tuple(range(4096)), generations=()
-    )
-)
 def test_every_message_round_trips(message):
     found = CODEC.decode(CODEC.encode(message))
 
@@ -307,13 +301,12 @@ def test_lists_of_the_maximum_length_are_accepted():
         pytest.param(39, (1, -1), id="no such reason below"),
         pytest.param(39, (1, False), id="a boolean for an enum"),
         pytest.param(28, (1, 1, []), id="an empty list where one is wanted"),
-        pytest.param(16, (1, 1, 1, [b"k"]), id="a key of one byte"),
-        pytest.param(16, (1, 1, 1, ["c\0k"]), id="text for bytes"),
+        pytest.param(28, (1, 1, [b"k"]), id="a key of one byte"),
+        pytest.param(28, (1, 1, ["c\0k"]), id="text for bytes"),
         pytest.param(20, (1, (0, 1, 1), b"ck", b"v", -2), id="a ttl below never"),
         pytest.param(72, (1, 1, 1, 1), id="an integer for a boolean"),
         pytest.param(20, (1, (0, 1, 1), b"ck", "v", 1), id="text for a value"),
-        pytest.param(49, (b"a" * 16, 1, 1, False, [16384]), id="no such partition"),
-        pytest.param(49, (b"a" * 17, 1, 1, False, []), id="an id too long"),
+        pytest.param(5, ((b"a" * 17, *ANN[1:]), [], []), id="an id too long"),
         pytest.param(5, ((b"a" * 15, *ANN[1:]), [], []), id="a member's id too short"),
         pytest.param(5, ((*ANN[:3], 9, *ANN[4:]), [], []), id="no such state"),
         pytest.param(5, ((*ANN[:7], -1, 0), [], []), id="no such weight"),

@@ -43,7 +43,5 @@ def list_leavers(outbox: Outbox, running: Container[bytes]) -> list[bytes]:
 
 def has_earlier_backups(outbox: Outbox, shared: Shared, now: float) -> bool:
     """Return whether backups here are valid, even if they are due on another host."""
-    locations = shared.list_locations()
-    # Release 0.2, which has no locations, tells a leaver nothing.
-    is_leaver = shared.host not in locations and all(locations.values())
+    is_leaver = shared.host not in shared.list_locations()
     return is_leaver or bool(list_newcomers(outbox, shared.host, now))

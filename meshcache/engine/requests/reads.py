@@ -62,7 +62,6 @@ from meshcache.wire.requests import (
     Item,
     Request,
     add_holders,
-    asks_for_holders,
     check_key,
     decode_deadline,
     decode_fill,
@@ -164,12 +163,10 @@ def encode_entry(entry: Entry | None, now: float, generation: int = 0) -> Item:
     return HIT, entry.value, entry.version, generation, entry.expires - now
 
 
-def describe_write(
-    store: Store, item: Item, hashed: int, now: float, *, holders: bool
-) -> Item:
-    """Add the key's generation to a write's item, and if asked, its holders."""
+def describe_write(store: Store, item: Item, hashed: int, now: float) -> Item:
+    """Add the key's generation, and the holders of its copies, to a write's item."""
     item = item[0], item[1], 0, store.shared.get_generation(hashed), 0.0
-    found = store.readers.find_holders(hashed, now) if holders else None
+    found = store.readers.find_holders(hashed, now)
     return item if found is None else add_holders(item, *found)
 
 
@@ -402,7 +399,6 @@ class RequestHandler:
             yield LATE, b"", 0, 0, now
             return
         deadline = self._context.pass_deadline(deadline)
-        holders = asks_for_holders(request.strings)
         max_bytes = self._context.config.max_value_bytes
         done: list[WriteResult | None] | None = None
         if len(items) > 1 and all(len(item.value) <= max_bytes for item in items):
@@ -417,7 +413,7 @@ class RequestHandler:
                 yield redirect(self._context, self._manager, self._cluster, hashed)
             else:
                 written = status_item(status, number)
-                yield describe_write(self._store, written, hashed, now, holders=holders)
+                yield describe_write(self._store, written, hashed, now)
 
     def _write_one(
         self, verb: Verb, item: Change, hashed: int, clock: Clock, deadline: float

@@ -26,7 +26,6 @@ from meshcache.wire.requests import (
     LOAD,
     READ_WAIT,
     Request,
-    asks_for_holders,
     check_key,
     decode_deadline,
     decode_load,
@@ -100,7 +99,6 @@ class RequestServer:
                     self.waiting.write,
                     *decode_write(strings),
                     done,
-                    holders=asks_for_holders(strings),
                     deadline=decode_deadline(strings),
                 )
         except (struct.error, ValueError):

@@ -10,8 +10,8 @@ A *reader* host keeps copies of an *owner's* entries under a *lease* from that o
 
 So a writer that cannot reach a reader only has to wait until the reader's lease ends:
 by then the reader has either stopped using its copies, or has read the log. The same
-rule covers writers that die, do not wait, or run release 0.2. These are volume leases
-with delayed invalidations (Yin et al., IEEE TKDE 11(4), 1999).
+rule covers writers that die or do not wait. These are volume leases with delayed
+invalidations (Yin et al., IEEE TKDE 11(4), 1999).
 
 `native/coherence.h` is the compiled version of the owner's side and of the stamps.
 """

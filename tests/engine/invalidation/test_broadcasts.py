@@ -47,17 +47,6 @@ def test_healthy_hosts_get_two_direct_requests_and_log_one(world, by_engine, kin
     assert [(number, Progress.RECEIVED)] == read_log(mesh, 1) == read_log(mesh, 2)
 
 
-def test_a_host_of_an_earlier_release_gets_only_messages(world, by_engine, kind):
-    mesh = world()
-    mesh.revisions["host-2"] = 1
-    fill(mesh, 3, 3)
-
-    call(mesh, 0, *INVALIDATIONS[kind], mode="raise")
-
-    assert (1, 0) == (len(by_engine), mesh.requests[INVALIDATE])
-    assert [0, 0, 0] == [count_old(mesh, node) for node in range(3)]
-
-
 def test_only_the_first_call_after_a_quiet_time_needs_the_engine(
     world, by_engine, kind
 ):

@@ -124,8 +124,8 @@ def test_a_backup_that_was_replaced_long_ago_is_not_used(world):
     assert read_all(mesh, 1)[::3] == expected[::3]
 
 
-def start_long_ago(world, zones, **revisions):
-    mesh = start(world, zones, **revisions)
+def start_long_ago(world, zones):
+    mesh = start(world, zones)
     mesh.simulator.advance(NEWCOMER_SECONDS)
     return mesh
 
@@ -198,21 +198,6 @@ def test_a_stopping_host_drops_the_backups_that_their_owner_has_moved(world):
     settle(mesh)
 
     assert read_all(mesh, 1)[::5] == [b"new"] * len(KEYS[::5])
-
-
-def test_a_stopping_host_uses_no_backup_of_the_previous_release(world):
-    mesh = start_long_ago(world, "---", host_0=1)
-    for engine in list_engines(mesh, "host-0"):  # That release knows no leavers.
-        sender = engine._replication.backups
-        sender._choose_hosts = lambda _, choose=sender._choose_hosts, **how: choose(
-            [], **how
-        )
-    drain_slowly(mesh)
-    overwrite_some(mesh)
-    mesh.stop_host("host-0")
-    settle(mesh)
-
-    assert {*read_all(mesh, 1)[::5]} <= {b"new", None}
 
 
 def test_no_host_is_settled_before_a_restarted_one_has_its_backups_again(world):

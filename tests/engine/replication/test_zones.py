@@ -16,13 +16,12 @@ KEYS = [b"c\0%d" % number for number in range(300)]
 pytestmark = pytest.mark.slow
 
 
-def start(world, zones, machines="", **revisions):
+def start(world, zones, machines=""):
     """Start a host for each letter of *zones*, where "-" is none, and fill them."""
     mesh = world(replicas=1)
     hosts = [f"host-{number}" for number in range(len(zones))]
     mesh.zones = {h: zone for h, zone in zip(hosts, zones, strict=True) if zone != "-"}
     mesh.machines = dict(zip(hosts, machines, strict=False))
-    mesh.revisions = {host.replace("_", "-"): old for host, old in revisions.items()}
     mesh.start(len(hosts) + 1, hosts=len(hosts))
     for key in KEYS:
         mesh.do(0, mesh.write, key, key)
@@ -148,17 +147,6 @@ def test_a_reload_with_a_zone_moves_the_backups(world):
     settle(mesh)
 
     assert find_pairs(mesh) == list_pairs("aab")
-
-
-def test_zones_apply_once_the_last_host_of_the_previous_release_has_left(world):
-    mesh = start(world, "aabb", host_3=1)
-    assert find_pairs(mesh) == list_pairs("abcd")
-
-    mesh.drain_host("host-3")
-    mesh.simulator.advance(1.0)
-    settle(mesh)
-    assert find_pairs(mesh) == list_pairs("aab")
-    assert read_all(mesh, 0) == KEYS
 
 
 @pytest.mark.parametrize("seed", range(60 if os.environ.get("TESTS_LONG") else 1))

@@ -28,6 +28,7 @@ from meshcache.wire.requests import (
     encode_fill,
     encode_request,
     encode_terms,
+    encode_verb,
     encode_want,
 )
 from tests.native.office import Office
@@ -70,7 +71,7 @@ class Host:
     def write(self, verb, *items):
         results = []
         while rest := items[len(results) :]:  # A reply may end before the last item.
-            reply = self.ask(WRITE, bytes((verb,)), *map(encode_change, rest))
+            reply = self.ask(WRITE, encode_verb(verb), *map(encode_change, rest))
             assert reply
             results += [(Status(status), number) for status, number, *_ in reply]
         return results
