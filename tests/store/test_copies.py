@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from meshcache.codec.envelope import Envelope
 from meshcache.hashing import key_hash
 from meshcache.host import coherence
 from meshcache.host.stores import open_private_store, open_store
@@ -58,6 +59,17 @@ def test_a_record_that_arrives_twice_spares_the_copy_made_in_between(store):
     store.stamps.invalidate(key_hash(b"c\0k"), 6)
     store.stamps.invalidate(key_hash(b"c\0k"), 5)
     assert get(store, b"c\0k") is None
+
+
+def test_a_value_whose_tag_was_invalidated_in_flight_is_not_copied(store):
+    key, value = b"c\0k", Envelope(b"v", tags=(5,)).wrap()
+    stamp = store.copies.make_stamp(key_hash(key))
+    list(store.invalidate_tags([5], 10**18))
+    store.copies.put(key, key_hash(key), Entry(value, 1, NEVER), stamp, (0, TOKEN))
+    assert get(store, key) is None
+
+    put(store, key, value)
+    assert get(store, key) == value
 
 
 def test_a_full_ring_keeps_what_is_read_and_never_returns_another_value(store):

@@ -1,0 +1,27 @@
+"""Call the methods of a cache on simulated hosts."""
+
+from __future__ import annotations
+
+KEYS = range(40)
+OLD = dict.fromkeys(KEYS, "old")
+
+
+def start(world, **settings):
+    """Return three hosts that have settled, and that grant copies."""
+    mesh = world(**settings)
+    mesh.start(3, hosts=3)
+    mesh.simulator.advance(2.5)  # The leases from before the handovers end.
+    return mesh
+
+
+def bind(mesh, method, *args, **keywords):
+    """Return an operation for `World.begin` that calls an async method."""
+    return lambda seat: getattr(mesh.cache(seat, "c"), method)(*args, **keywords)
+
+
+def call(mesh, host, method, *args, **keywords):
+    return mesh.do(mesh.node_on(host), bind(mesh, method, *args, **keywords))
+
+
+def settle(mesh):
+    mesh.simulator.advance_until(mesh.settled, within=60.0, every=0.2)
