@@ -33,6 +33,10 @@ settings.register_profile("ci", settings.get_profile("quick"), derandomize=True)
 settings.load_profile("ci" if os.environ.get("CI") else "quick")
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "release: a slow test for `.ci/run release`")
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--worlds",

@@ -13,6 +13,7 @@ RUN = Path(__file__).parents[2] / "demos" / "shops" / "run.py"
 
 
 @pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.processes
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("shop", ["django", "fastapi"])

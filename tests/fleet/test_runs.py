@@ -45,6 +45,7 @@ def test_a_fleet_keeps_its_promises_under_faults(tmp_path):
     assert 2 == done.stdout.count("KEPT")
 
 
+@pytest.mark.release
 def test_planted_defects_are_reported(tmp_path):
     defects = ",".join(FOUND_BY)
 

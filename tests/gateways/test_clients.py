@@ -46,6 +46,7 @@ def test_python_libraries(compare, parser):
     compare(sys.executable, "scenarios.py", parser)
 
 
+@pytest.mark.release
 @pytest.mark.skipif("NODE_PATH" not in os.environ, reason="needs NODE_PATH")
 def test_node_libraries(compare):
     compare("node", "scenarios.js")

@@ -13,7 +13,12 @@ from tests.hosts.test_faults import Clients, FaultRun
 NEW_SECRET = "the next secret of the shop"
 WRITES_PER_STEP = 10
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(900)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.release,
+    pytest.mark.processes,
+    pytest.mark.timeout(900),
+]
 
 
 def test_rotation_loses_no_key_or_invalidation(deployment):

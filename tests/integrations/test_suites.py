@@ -18,7 +18,12 @@ import pytest
 
 ADAPTERS = Path(__file__).parent / "suites"
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(400)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.release,
+    pytest.mark.processes,
+    pytest.mark.timeout(400),
+]
 
 
 @pytest.fixture

@@ -10,7 +10,12 @@ import pytest
 
 from meshcache import native
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.release,
+    pytest.mark.processes,
+    pytest.mark.timeout(600),
+]
 
 ROOT = Path(__file__).parents[2]
 OFFLINE = ["--no-index", "--no-deps", "--no-build-isolation", "--no-cache-dir"]

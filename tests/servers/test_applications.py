@@ -20,7 +20,12 @@ import pytest
 
 requests = pytest.importorskip("requests")
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(900)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.release,
+    pytest.mark.processes,
+    pytest.mark.timeout(900),
+]
 
 APPLICATIONS = Path(__file__).parent / "applications"
 PATIENCE = 120

@@ -67,6 +67,8 @@ WAYS = {
     "uvicorn-reload": Way(UVICORN + "--reload fastapi_app:app", edit),
     "uwsgi": Way(UWSGI + "--module flask_app:app"),
 }
+COMMON_WAYS = {"gunicorn", "gunicorn-preload", "uvicorn-workers", "uwsgi"}
+"""Every change is tested with these, and a release with all."""
 
 
 def check(
@@ -113,7 +115,13 @@ def replace_workers(
     clients.until(lambda: server.descriptors() <= had)  # Once the old are reaped.
 
 
-@pytest.mark.parametrize("name", WAYS)
+@pytest.mark.parametrize(
+    "name",
+    [
+        name if name in COMMON_WAYS else pytest.param(name, marks=pytest.mark.release)
+        for name in WAYS
+    ],
+)
 def test_replacing_web_workers_keeps_the_cache(shop, web, visitors, name):
     way = WAYS[name]
     command = shlex.split(way.command.format(port=shop.port))
