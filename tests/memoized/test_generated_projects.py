@@ -26,6 +26,14 @@ SOURCES = [
         "import pathlib, tomllib\nF = pathlib.Path('config/shop.toml')\n"
         "C = tomllib.loads(F.read_text())\ndef get(): return C['rate'] + {n}"
     ),
+    "import taxes\ndef get(): return taxes.rate() + {n}",
+    "from taxes import Table\ndef get(): return Table().rate() + {n}",
+    "def get():\n import taxes\n return taxes.rate() + {n}",
+    "def get():\n with open('{etc}/shop.ini') as file: return int(file.read()) + {n}",
+    (
+        "import pathlib\nFILE = pathlib.Path('{etc}/shop.ini')\n"
+        "def get(): return int(FILE.read_text()) + {n}"
+    ),
 ]
 IMPORTS = [
     "from {previous} import get as below\n",
@@ -57,20 +65,29 @@ LINKS = [
     ),
     "import enum\nclass E(enum.Enum):\n N = below() + {n}\ndef get(): return E.N.value",
 ]
-SETTINGS = "variable", ".env", "config/shop.toml"
+SETTINGS = "variable", ".env", "config/shop.toml", "taxes", "rates", "mounted"
+TAXES = """
+import rates
+def rate(): return rates.RATE + {}
+class Table:
+    def rate(self): return rate()
+"""
 
 links = st.tuples(st.sampled_from(IMPORTS), st.sampled_from(LINKS)).map("".join)
 chains = st.tuples(st.sampled_from(SOURCES), st.lists(links, min_size=1, max_size=4))
 versions = count()
 
 
-def render(modules, numbers):
+def render(modules, numbers, etc):
     files = {
-        f"store/m{at}.py": text.format(previous=f"store.m{at - 1}", n=numbers[at])
+        f"store/m{at}.py": text.format(
+            previous=f"store.m{at - 1}", n=numbers[at], etc=etc
+        )
         for at, text in enumerate(modules)
     }
     return files | {
         "billing.py": f"from store.m{len(modules) - 1} import get\nvat = lambda: get()",
+        f"{etc}/shop.ini": str(numbers["mounted"]),
         ".env": f"RATE={numbers['.env']}",
         "config/shop.toml": f"rate = {numbers['config/shop.toml']}",
     }
@@ -89,7 +106,9 @@ def test_no_edit_leaves_an_old_result(project, monkeypatch, chain, data):
 
     def deploy():
         monkeypatch.setenv("SHOP_RATE", str(numbers["variable"]))
-        project.write(render(modules, numbers))
+        project.install("rates", f"RATE = {numbers['rates']}")
+        project.install("taxes", TAXES.format(numbers["taxes"]), requires="py-rates")
+        project.write(render(modules, numbers, project.root.parent / "etc"))
         expected = project.load().vat()
         assert expected == project.run(**options)[0]
         return expected

@@ -1,7 +1,7 @@
 """The plain functions and plain data that a function uses.
 
 The walk starts at the loaded function and follows its variables through the project. A
-function counts by its bytecode, data by its value, and a library by its version.
+function counts by its bytecode, data by its value, and a library by what is installed.
 Anything else is *untracked*: the walk stops there, and the release counts instead.
 
 Code typed at a prompt is in no release, so there the walk also visits classes.
@@ -38,6 +38,7 @@ from meshcache.memoized.identity.project import (
     Namespace,
     describe_package,
     is_config_file,
+    is_installed_file,
     is_library_file,
     list_loaded_modules,
 )
@@ -57,6 +58,7 @@ _DYNAMIC_IMPORTS: Final = {
     *("import_module", "__import__", "import_string", "__subclasses__"),
     *("modules", "get_model", "get_user_model"),
 }
+_FILE_READERS: Final = {"open", "read_text", "read_bytes"}
 _LIBRARY_INPUTS: Final = {"argv", "conf", "settings", "current_app"}
 """Attributes of library modules that hold the application's data."""
 _MODULE_ATTRIBUTES: Final = {"__name__", "__file__", "__annotations__"}
@@ -72,11 +74,19 @@ class Dependencies:
         parts: the name of each thing that counts, and text that identifies it.
         untracked: the names of the things for which the release must count.
         modules: the project's modules in which the walk found them, by file.
+        libraries: the names of the installed modules that are used, by file.
+        texts: the strings and paths that were seen, which may lead to files.
+        folders: those of the functions that were visited.
+        readers: the functions that open files.
     """
 
     parts: list[tuple[str, str]] = field(default_factory=list)
     untracked: dict[str, None] = field(default_factory=dict)
     modules: dict[str, str] = field(default_factory=dict)
+    libraries: dict[str, str] = field(default_factory=dict)
+    texts: set[str] = field(default_factory=set)
+    folders: dict[str, None] = field(default_factory=dict)
+    readers: dict[str, None] = field(default_factory=dict)
 
 
 class _Scope(NamedTuple):
@@ -183,18 +193,22 @@ class Walk:
 
     def _note_module(self, namespace: Namespace) -> None:
         file = namespace.get("__file__")
-        if type(file) is str and self._is_project(namespace):
+        if type(file) is not str:
+            return
+        if self._is_project(namespace):
             self._found.modules[file] = namespace.get("__package__") or ""
+        elif is_installed_file(file):
+            self._found.libraries[file] = str(namespace.get("__name__"))
 
     # --- code --------------------------------------------------------------------
 
     def _describe_definition(self, value: Any) -> str:
         """Queue a function or class for a visit, and return a label for it."""
         namespace, is_class = self._find_module(value), has_type(value, type)
+        self._note_module(namespace)
         if value is not self._inner and not self._is_project(namespace):
             self._is_plain &= bool(namespace) and not inspection.hides_arguments(value)
             return inspection.name_library_object(value)
-        self._note_module(namespace)
         if id(value) not in self._numbers:
             self._numbers[id(value)] = len(self._numbers), value
             if len(self._numbers) > MAX_DEFINITIONS:
@@ -229,6 +243,7 @@ class Walk:
         scope = _Scope(function.__globals__, cells)
         self._record(label, summary.digest)
         self._add_inputs(label, summary)
+        self._found.folders[code.co_filename.rpartition(os.sep)[0]] = None
         self._assigned.update(self._follow(scope, r).place for r in summary.assigned)
         mutated = (self._follow(scope, each).value for each in summary.mutated)
         self._mutated.update(id(v) for v in mutated if not has_type(v, ModuleType))
@@ -254,6 +269,9 @@ class Walk:
             self._add_setting("argv", repr(sys.argv[1:]))
         if summary.imports or names & _DYNAMIC_IMPORTS:
             self._give_up(f"an import in {label}")
+        self._found.texts |= summary.strings
+        if names & _FILE_READERS:
+            self._found.readers[label] = None
         if any(map(is_config_file, summary.strings)):
             self._give_up(f"a configuration file in {label}")
         if "django.conf" in summary.imports:
@@ -420,6 +438,7 @@ class Walk:
             if type(value) is str and (names := variables.match_literals([value])):
                 self._data_queue.append(partial(self._add_variables, names))
             if has_type(value, str, PurePath):
+                self._found.texts.add(str(value))
                 self._is_plain &= not is_config_file(str(value))
             return text.replace(self._root, "<root>")
         if _has_no_effect(value):

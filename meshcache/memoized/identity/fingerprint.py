@@ -21,11 +21,18 @@ from meshcache.codec.retry import is_reproducible
 from meshcache.hashing import VARIANT
 from meshcache.memoized.arguments import RECEIVER_NAMES
 from meshcache.memoized.identity.bytecode import summarize_code
+from meshcache.memoized.identity.configuration import (
+    digest_files,
+    find_files,
+    list_folders,
+)
 from meshcache.memoized.identity.dependencies import Dependencies, Walk
 from meshcache.memoized.identity.inspection import get_namespace
-from meshcache.memoized.identity.project import (
-    find_root,
+from meshcache.memoized.identity.installed import (
+    describe_installation,
+    describe_libraries,
 )
+from meshcache.memoized.identity.project import find_root, is_config_file
 from meshcache.memoized.identity.release import find_release
 from meshcache.model import Unset
 from meshcache.operations.options import Settings
@@ -35,35 +42,45 @@ from meshcache.runtime.lifecycle import Lifecycle as Node
 
 __all__ = ["Fingerprint", "FunctionIdentity", "Identity"]
 
+INSTALLATION: Final = "site-packages"
+"""The name under which all installed packages count, whenever the release does."""
+
 _log: Final = logging.getLogger("meshcache.fingerprint")
 
 
-class Identity(NamedTuple):
-    """What counts for a memoized function in this process. It holds no values.
-
-    Attributes:
-        fingerprint: processes share the function's results if theirs are equal.
-        counted: the names of the functions, constants, settings and environment
-            variables (`$NAME`) that count.
-        release: the `release` setting or the digest of the project's files; None if
-            the release does not count.
-        reasons: the classes, objects and imports because of which it counts.
-    """
-
+class _IdentityFields(NamedTuple):
     fingerprint: str
     counted: tuple[str, ...]
     release: str | None
     reasons: tuple[str, ...]
 
+
+class Identity(_IdentityFields):
+    """What counts for a memoized function in this process. It holds no values.
+
+    Attributes:
+        fingerprint: processes share the function's results if theirs are equal.
+        counted: the names of the functions, constants, settings, libraries, files and
+            environment variables (`$NAME`) that count.
+        release: the `release` setting or the digest of the project's files; None if
+            the release does not count.
+        reasons: the classes, objects and imports because of which it counts.
+        uncovered: the files that the function seems to read, but that were not found.
+            A change to one of them keeps the old results.
+    """
+
+    uncovered: tuple[str, ...] = ()  # Not a field, as programs may unpack the four.
+
     def __str__(self) -> str:
         release = "does not count"
         if self.release is not None:
             release = f"{self.release}, because of {', '.join(self.reasons)}"
+        uncovered = ", ".join(self.uncovered)
         return (
             f"fingerprint: {self.fingerprint}\n"
             f"counted: {', '.join(self.counted)}\n"
             f"release: {release}"
-        )
+        ) + (uncovered and f"\nnot covered: {uncovered}")
 
 
 class Fingerprint(NamedTuple):
@@ -76,6 +93,7 @@ class Fingerprint(NamedTuple):
     parts: dict[str, bytes]
     release: str | None = None
     reasons: tuple[str, ...] = ()
+    uncovered: tuple[str, ...] = ()
 
 
 @final
@@ -131,8 +149,10 @@ class FunctionIdentity:
 
     def explain(self) -> Identity:
         """Return what counts for calls whose arguments are plain data."""
-        variant, parts, release, reasons = self.get(has_objects=False)
-        return Identity(variant[1:].hex(), tuple(sorted(parts)), release, reasons)
+        variant, parts, release, reasons, uncovered = self.get(has_objects=False)
+        identity = Identity(variant[1:].hex(), tuple(sorted(parts)), release, reasons)
+        identity.uncovered = uncovered
+        return identity
 
     def name_release(self, node: Node) -> str:
         """Return the release that this process runs, whether or not it counts.
@@ -159,6 +179,10 @@ class FunctionIdentity:
         # Symbolic links stay unresolved, so `current/` is one place across releases.
         return os.path.abspath(file) if file else None  # noqa: PTH100
 
+    @property
+    def _module(self) -> str:
+        return str(get_namespace(self._inner).get("__name__"))
+
     @cached_property
     def _root(self) -> str:
         package = get_namespace(self._inner).get("__package__") or ""
@@ -169,13 +193,18 @@ class FunctionIdentity:
 
         def compute() -> Fingerprint | None:
             found = self._find_dependencies(has_objects=has_objects)
-            if not found.untracked:
-                return self._combine(node, found, None)
-            if node.config.release:
-                return self._combine(node, found, node.config.release)
-            if not may_read_files:
+            names = sorted(filter(is_config_file, found.texts))
+            if not may_read_files and (found.untracked or found.libraries):
                 return None
-            return self._combine(node, found, self._add_release(node, found))
+            found.parts += describe_libraries(found.libraries, node.find_store_folder)
+            release = None
+            if found.untracked:
+                release = node.config.release or self._add_release(node, found)
+                if INSTALLATION not in node.config.per_worker:
+                    digest = describe_installation(node.find_store_folder)
+                    found.parts.append((INSTALLATION, digest))
+            uncovered = self._add_configuration(node, found, names)
+            return self._combine(node, found, release)._replace(uncovered=uncovered)
 
         try:
             fingerprint = compute()
@@ -234,9 +263,30 @@ class FunctionIdentity:
         """Return the project's digest; add what else belongs to the release."""
         release = find_release(self._root, self._defined, node.find_store_folder)
         release = release.extend(found.modules, node.find_store_folder)
-        module = str(get_namespace(self._inner).get("__name__"))
-        found.parts += release.list_parts(module)
+        found.parts += release.list_parts(self._module)
+        for file in release.list_mounted_files():
+            self._add_files(node, found, file, [file])
         return release.digest
+
+    def _add_configuration(
+        self, node: Node, found: Dependencies, names: list[str]
+    ) -> tuple[str, ...]:
+        """Count the configuration files of these names; return what is not covered."""
+        if not names:
+            return tuple(f"any file that {name} opens" for name in found.readers)
+        known = str(Path.cwd()), self._root, *found.folders
+        folders = list_folders(known, found.texts)
+        files = {name: find_files(name, folders) for name in names}
+        for name in names:
+            self._add_files(node, found, name, files[name])
+        return tuple(Path(name).name for name in names if not files[name])
+
+    def _add_files(
+        self, node: Node, found: Dependencies, path: str, files: list[str]
+    ) -> None:
+        name = Path(path).name
+        if files and name not in node.config.per_worker:
+            found.parts.append((name, digest_files(files, self._module)))
 
     def _combine(
         self, node: Node, found: Dependencies, release: str | None

@@ -25,11 +25,15 @@ def _read_process_age() -> float:
 
 @final
 class ImportTimes:
-    """Lower bounds for the Unix time at which each module was imported."""
+    """Lower bounds for the Unix time at which each module was imported.
+
+    Attributes:
+        started: the time at which this process, or its oldest ancestor by fork, began.
+    """
 
     def __init__(self) -> None:
         age = _read_process_age()
-        self._checkpoint = time.time() - age
+        self.started = self._checkpoint = time.time() - age
         self._earlier_modules: dict[str, float] = {}
         self.advance()
 
@@ -42,6 +46,16 @@ class ImportTimes:
     def get_earliest(self, module: str) -> float:
         """Return the earliest time at which *module* may have been imported."""
         return self._earlier_modules.get(module, self._checkpoint)
+
+    def check_unchanged(
+        self, changed: float, file: str, module: str, remedy: str = ""
+    ) -> None:
+        """Raise ValueError if *file* changed after *module* may have been imported."""
+        if changed > self.get_earliest(module):
+            other = remedy and f", or {remedy} if the application writes that file"
+            raise ValueError(
+                f"{file} changed after this process started; restart the process{other}"
+            )
 
 
 import_times: Final = ImportTimes()

@@ -18,12 +18,14 @@ from types import ModuleType
 from typing import Any, Final, NamedTuple, TypeAlias
 
 __all__ = [
+    "MAX_NAME_LENGTH",
     "ModuleLocation",
     "Namespace",
     "describe_package",
     "find_root",
     "is_code_file",
     "is_config_file",
+    "is_installed_file",
     "is_library_file",
     "is_release_path",
     "list_files",
@@ -90,18 +92,27 @@ def locate_module(file: Path) -> ModuleLocation:
 
 
 def describe_package(module: str) -> Namespace:
-    """Return `__file__` and `__package__` of a module's top-level package, if known."""
+    """Return the globals that locate a module's top-level package, if known."""
     with suppress(ImportError, ValueError):  # `__main__` may have no spec.
         spec = find_spec(module.partition(".")[0])
         if spec is not None and spec.has_location:
-            return {"__file__": spec.origin, "__package__": spec.parent}
+            return {
+                "__file__": spec.origin,
+                "__name__": spec.name,
+                "__package__": spec.parent,
+            }
     return {}
 
 
 def is_library_file(file: str) -> bool:
     """Return whether *file* belongs to Python, meshcache or an installed package."""
+    return is_installed_file(file) or file.startswith(_LIBRARY_FOLDERS)
+
+
+def is_installed_file(file: str) -> bool:
+    """Return whether *file* belongs to an installed package other than meshcache."""
     installed = "site-packages" in file or "dist-packages" in file
-    return installed or file.startswith(_LIBRARY_FOLDERS)
+    return installed and not file.startswith(_LIBRARY_FOLDERS[1])
 
 
 @lru_cache(maxsize=1024)

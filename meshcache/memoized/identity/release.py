@@ -20,9 +20,11 @@ from meshcache.clock import monotonic
 from meshcache.memoized.identity import variables
 from meshcache.memoized.identity.imports import import_times
 from meshcache.memoized.identity.inspection import get_namespace
+from meshcache.memoized.identity.installed import forget_installations
 from meshcache.memoized.identity.project import (
     find_root,
     is_code_file,
+    is_config_file,
     is_library_file,
     list_import_folders,
     list_loaded_modules,
@@ -113,6 +115,13 @@ class Release:
             *zip(map("${}".format, names), values, strict=True),
         ]
 
+    def list_mounted_files(self) -> list[str]:
+        """Return other configuration files that the code or its variables name."""
+        values = map(os.environ.__getitem__, variables.match_release(self._variables))
+        paths = filter(os.path.isabs, {*self._variables, *values})
+        named = (p for p in paths if is_config_file(p) and p not in self._changed)
+        return sorted(filter(os.path.isfile, named))
+
     def _list_imports(self) -> list[object]:
         specs = map(dict.get, self._namespaces, repeat("__spec__"))
         return [*map(sys.modules.get, self._names), *specs]
@@ -170,6 +179,7 @@ def forget_releases() -> None:
     """Start afresh, as a forked worker must: the files may be newer than its master."""
     _releases.clear()
     snapshots.reset()
+    forget_installations()
     import_times.advance()
 
 
@@ -191,8 +201,4 @@ def _get_last_import() -> object:
 
 
 def _check_unchanged(changed: float, file: str, module: str) -> None:
-    if changed > import_times.get_earliest(module):
-        raise ValueError(
-            f"{file} changed after this process started; restart the process, or set "
-            "release= if the application writes that file"
-        )
+    import_times.check_unchanged(changed, file, module, "set release=")

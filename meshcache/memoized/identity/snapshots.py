@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import marshal
 import os
+import re
 import time
 from array import array
 from collections.abc import Callable, Iterable, Iterator
@@ -29,7 +30,7 @@ from meshcache.memoized.identity.project import (
 )
 from meshcache.transport.threads import allocate_lock
 
-__all__ = ["FindFolder", "Snapshot", "snapshots"]
+__all__ = ["FindFolder", "Snapshot", "recall", "snapshots"]
 
 FindFolder: TypeAlias = Callable[[], Path | None]
 """Returns a folder that the processes of this host share, if there is one."""
@@ -40,6 +41,7 @@ TIMESTAMP_RESOLUTION: Final = 0.05
 """Seconds within which a second write may leave a file's times unchanged."""
 
 _PYC_HEADER_BYTES: Final = 16
+_ABSOLUTE_PATH: Final = re.compile(rb"""/(?<=["']/)[\w/-]*+\.[\w./-]++(?=["'])""")
 
 
 class _Status(NamedTuple):
@@ -54,7 +56,8 @@ class Snapshot:
 
     Attributes:
         digest: of their relative paths and contents.
-        variables: the names and prefixes of environment variables in their code.
+        variables: the names and prefixes of environment variables in their code, and
+            its absolute paths.
         files: the status of each when it was read.
         is_reusable: whether any later write would change that status.
     """
@@ -113,31 +116,54 @@ def _take_snapshot(root: str, folder: Path | None) -> Snapshot:
     limit = time.time() - TIMESTAMP_RESOLUTION
     files = _read_statuses(list_files(root))
     is_reusable = all(status.changed < limit for status in files.values())
-    if folder is None or not is_reusable:
-        return Snapshot(*_read_files(root, files), files, is_reusable)
-    slot = xxh3_64_intdigest(os.fsencode(root)) % MAX_SAVED_SNAPSHOTS
+    times = chain.from_iterable(files.values())
+    digest, *names = recall(
+        folder if is_reusable else None,
+        root,
+        times,
+        lambda: _read_files(root, files),
+        "\0".join(files),
+    )
+    return Snapshot(digest, frozenset(names), files, is_reusable)
+
+
+def recall(
+    folder: Path | None,
+    subject: str,
+    times: Iterable[float],
+    compute: Callable[[], list[str]],
+    details: str = "",
+) -> list[str]:
+    """Return the result of *compute*, which the processes of a host save in *folder*.
+
+    A saved result is used if the other arguments are the same as when it was computed.
+    """
+    if folder is None:
+        return compute()
+    slot = xxh3_64_intdigest(os.fsencode(subject)) % MAX_SAVED_SNAPSHOTS
     saved = folder / f"release-{slot}"
-    numbers = array("d", chain.from_iterable(files.values()))
-    signature = xxh3_64_hexdigest(os.fsencode("\0".join(files)) + numbers.tobytes())
+    numbers = array("d", times).tobytes()
+    signature = xxh3_64_hexdigest(os.fsencode(f"{subject}\0{details}") + numbers)
     with suppress(OSError, ValueError):
         match json.loads(saved.read_bytes()):
-            case [known, str(digest), str(names)] if known == signature:
-                return Snapshot(digest, frozenset(names.split()), files, is_reusable)
-    digest, found = _read_files(root, files)
+            case [known, str(text)] if known == signature:
+                return text.split(" ")
+    words = compute()
     with suppress(OSError):  # A partial or interleaved write is not valid JSON.
         descriptor = os.open(saved, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
         with os.fdopen(descriptor, "wb") as file:
-            file.write(json.dumps([signature, digest, " ".join(found)]).encode())
-    return Snapshot(digest, found, files, is_reusable)
+            file.write(json.dumps([signature, " ".join(words)]).encode())
+    return words
 
 
-def _read_files(root: str, files: Iterable[str]) -> tuple[str, frozenset[str]]:
-    """Return the digest of *files*, and the variables that they name."""
+def _read_files(root: str, files: Iterable[str]) -> list[str]:
+    """Return the digest of *files*, then the variables and paths that they name."""
     digest, names = xxh3_128(), set[str]()
     for name, whole in _read_contents(root, files):
         content = whole
         if name.endswith(".py"):
             names |= variables.find_in_source(content)
+            names.update(path.decode() for path in _ABSOLUTE_PATH.findall(content))
         elif name.endswith(".pyc"):
             content = whole[_PYC_HEADER_BYTES:]  # The header has the time of the build.
             if whole.startswith(MAGIC_NUMBER):
@@ -146,7 +172,7 @@ def _read_files(root: str, files: Iterable[str]) -> tuple[str, frozenset[str]]:
                     names |= variables.find_in_bytecode(code)
         digest.update(b"%b\0%d\0" % (os.fsencode(name), len(content)))
         digest.update(content)
-    return digest.hexdigest(), frozenset(names)
+    return [digest.hexdigest(), *names]
 
 
 def _read_contents(root: str, files: Iterable[str]) -> Iterator[tuple[str, bytes]]:
