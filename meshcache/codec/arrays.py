@@ -4,19 +4,23 @@ from __future__ import annotations
 
 from functools import lru_cache
 from importlib import import_module
-from typing import Any
+from typing import Any, Final
 
 from meshcache.codec.blocks import LARGE, make_block, read_block
 
 __all__ = ["dump_array", "dump_scalar", "load_array", "load_scalar"]
 
+_OBJECTS: Final = "|O"
+
 
 def dump_array(value: Any) -> object:
     """Return the dtype, shape, order and data of an array."""
+    order = "F" if value.flags.f_contiguous and not value.flags.c_contiguous else "C"
+    if value.dtype.kind == "O":  # As in the list columns of a frame from Parquet.
+        return [_OBJECTS, list(value.shape), order, value.ravel(order).tolist()]
     described = _describe_dtype(value.dtype)
     if value.size and not value.itemsize:
         raise ValueError(f"the numpy dtype {value.dtype} has no size; use .tolist()")
-    order = "F" if value.flags.f_contiguous and not value.flags.c_contiguous else "C"
     if value.nbytes < LARGE:
         return [described, list(value.shape), order, value.tobytes(order)]
     # Dates have no buffer interface, but a view of their bytes has.
@@ -27,9 +31,12 @@ def dump_array(value: Any) -> object:
 def load_array(cls: type[Any], parts: Any) -> object:
     """Return a writable array, which keeps a block's memory if it may."""
     described, shape, order, block = parts
-    data = read_block(block)
-    if type(shape) is not list or -1 in shape:
+    if type(shape) is not list or min(shape, default=0) < 0:
         raise ValueError("the stored numpy shape is malformed")
+    if described == _OBJECTS and type(block) is list:
+        items = import_module("numpy").fromiter(block, object, len(block))
+        return items.reshape(shape, order=order)
+    data = read_block(block)
     value = cls(shape, _parse_dtype(described), data, order=order)
     if value.nbytes != len(data) or (value.size and not value.itemsize):
         raise ValueError("the stored numpy data does not match the array's shape")

@@ -58,9 +58,19 @@ def dump_table(table: Any) -> object:
             "an Arrow extension type would be lost; register it with "
             "pyarrow.register_extension_type"
         )
+    try:
+        table.validate(full=True)  # As `load_table` does.
+    except ValueError as error:
+        raise ValueError(
+            f"the Arrow data is not valid ({error}); cast that column to a type that "
+            "holds its values"
+        ) from None
     with ipc.new_stream(sink, schema) as writer:
         writer.write(table)
-    return _make_payload(table.num_rows, sink)
+    payload = _make_payload(table.num_rows, sink)
+    if isinstance(payload[1], bytes):  # Little data is cheap to read back.
+        load_table(type(table), payload)
+    return payload
 
 
 def load_table(cls: type[Any], parts: Any) -> object:
@@ -111,7 +121,7 @@ def load_polars_series(cls: object, parts: Any) -> object:
     return load_polars_frame(cls, parts).to_series()
 
 
-def _make_payload(rows: int, sink: _Sink) -> object:
+def _make_payload(rows: int, sink: _Sink) -> list[object]:
     block = make_block(sink.buffers)
     if isinstance(block, bytes):  # Only so little data can be too little for its rows.
         check_stream(memoryview(block))

@@ -69,7 +69,7 @@ def parse_compression(name: object) -> Compression:
     """
     if name is None:
         return Compression.NONE
-    if name not in {"zlib", "zstd"}:
+    if name not in ("zlib", "zstd"):
         raise ConfigError(
             f'compress={name!r} is not supported; use "zlib", "zstd" or None'
         )

@@ -1,7 +1,8 @@
 """Conversion between instances of a class and payloads of supported types.
 
 Decoding runs neither `__init__` nor `__new__` of the class, because they may validate,
-count or derive different values. An instance with state outside its payload is refused.
+count or derive different values. An instance with state outside its payload is refused,
+unless `keep_attributes` adds that state.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from meshcache.codec.classes import get_class_name
+from meshcache.codec.rows import ROW_STATE, dump_row, load_row
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -27,6 +29,8 @@ __all__ = [
     "enum_token",
     "is_frozen_model",
     "is_named_tuple",
+    "keep_attributes",
+    "list_cached_properties",
     "list_dataclass_fields",
     "list_record_fields",
     "make_enum_converter",
@@ -146,7 +150,9 @@ def list_record_fields(cls: type[Any]) -> tuple[str, ...] | None:
     return list_dataclass_fields(cls)
 
 
-def make_record_converter(cls: type[Any], name: str) -> Converter | None:
+def make_record_converter(
+    cls: type[Any], name: str, *, as_key: bool = False
+) -> Converter | None:
     """Return the converter for a dataclass, attrs class or model, else None.
 
     Raises:
@@ -156,9 +162,58 @@ def make_record_converter(cls: type[Any], name: str) -> Converter | None:
     if fields is None:
         return None
     if _is_model(cls):
-        return _make_model_converter(cls, name, frozenset(fields))
-    object.__new__(cls)
-    return _make_attribute_converter(cls, name, fields)
+        converter = _make_model_converter(cls, name, frozenset(fields), as_key=as_key)
+    else:
+        object.__new__(cls)
+        converter = _make_attribute_converter(cls, name, fields)
+    return converter if as_key else keep_attributes(converter)
+
+
+def keep_attributes(converter: Converter) -> Converter:
+    """Extend a converter by what an instance may have besides its fields.
+
+    That is the value of a `cached_property`, which may have been assigned, and any
+    attribute of a pydantic model. Such an instance's payload is a pair, which earlier
+    releases reject. Keys leave it out, or reading a property would change the key.
+    """
+    cls, layout = converter.cls, converter.layout
+    fields, is_model = frozenset(list_record_fields(cls) or ()), _is_model(cls)
+    cached = list_cached_properties(cls).keys() - fields
+    if not is_model and not cached:
+        return converter
+
+    def is_kept(name: object) -> bool:
+        return (
+            name not in fields and name != "__orig_class__"
+            if is_model
+            else name in cached
+        )
+
+    def to_payload(instance: Any) -> object:
+        state = getattr(instance, "__dict__", {})
+        kept = {name: value for name, value in state.copy().items() if is_kept(name)}
+        if ROW_STATE in kept:
+            dump_row(instance, kept)
+        payload = converter.to_payload(instance)
+        return (payload, kept) if kept else payload
+
+    def from_payload(payload: Any) -> object:
+        if type(payload) is not tuple:
+            return converter.from_payload(payload)
+        content, kept = payload
+        if type(kept) is not dict or not all(map(is_kept, kept)):
+            raise ValueError(f"the stored state does not match {get_class_name(cls)}")
+        instance = converter.from_payload(content)
+        vars(instance).update(kept)
+        if ROW_STATE in kept:
+            load_row(instance)
+        return instance
+
+    if layout is not None:
+        layout = layout._replace(table=frozenset(map(str, layout.table)) - cached)
+    return Converter(
+        cls, converter.name, converter.kind, to_payload, from_payload, layout
+    )
 
 
 def _make_attribute_converter(
@@ -214,13 +269,13 @@ def _make_layout(
 
 
 def _list_allowed_attributes(cls: type[Any], names: Iterable[str]) -> frozenset[str]:
-    return _IGNORED_ATTRIBUTES.union(names, _cached_properties(cls))
+    return _IGNORED_ATTRIBUTES.union(names, list_cached_properties(cls))
 
 
 def _make_state_check(cls: type[Any], names: Iterable[str]) -> Callable[[Any], None]:
     """Return a check that rejects instances with attributes other than *names*.
 
-    A `cached_property` is allowed, since it can be computed again.
+    A `cached_property` is allowed; see `keep_attributes`.
     """
     kept = _list_allowed_attributes(cls, names)
     slots = _list_slots(cls) - kept
@@ -230,24 +285,27 @@ def _make_state_check(cls: type[Any], names: Iterable[str]) -> Callable[[Any], N
     def check(instance: Any) -> None:
         attributes = getattr(instance, "__dict__", {})
         extra = {"__dict__"} if attributes is instance else attributes.keys() - kept
-        extra |= {slot for slot in slots if hasattr(instance, slot)}
-        if extra:
-            raise ValueError(
-                f"the attribute {min(extra)!r} is not a field and would be "
-                "lost; declare it as a field, or register the class with "
-                "encode= and decode="
-            )
+        _refuse_attributes(extra | {slot for slot in slots if hasattr(instance, slot)})
 
     return check
 
 
-def _cached_properties(cls: type[Any]) -> frozenset[str]:
-    return frozenset(
-        name
-        for base in cls.__mro__
+def _refuse_attributes(names: set[str]) -> None:
+    if names:
+        raise ValueError(
+            f"the attribute {min(names)!r} is not a field and would be lost; register "
+            'the class with encode= and decode=, or use codec="pickle"'
+        )
+
+
+def list_cached_properties(cls: type[Any]) -> dict[str, Callable[[Any], object]]:
+    """Return the function of each `functools.cached_property` of *cls*."""
+    return {
+        name: value.func
+        for base in reversed(cls.__mro__)
         for name, value in vars(base).items()
         if isinstance(value, cached_property)
-    )
+    }
 
 
 def _list_slots(cls: type[Any]) -> frozenset[str]:
@@ -284,10 +342,11 @@ def is_frozen_model(cls: type[Any]) -> bool:
 
 
 def _make_model_converter(
-    cls: type[Any], name: str, fields: frozenset[str]
+    cls: type[Any], name: str, fields: frozenset[str], *, as_key: bool
 ) -> Converter:
     """Return the converter for a model: the state that pydantic pickles."""
-    cached, order = _cached_properties(cls), tuple(cls.__pydantic_fields__)
+    order, slots = tuple(cls.__pydantic_fields__), _list_slots(cls) - {*_MODEL_STATE}
+    allowed = fields.union(list_cached_properties(cls))
     base = sys.modules["pydantic"].BaseModel
     is_root = cls.__pydantic_root_model__  # It has no slots for the last two.
     attributes = _MODEL_STATE[:2] if is_root else _MODEL_STATE
@@ -295,11 +354,8 @@ def _make_model_converter(
     def to_payload(instance: Any) -> object:
         state = base.__getstate__(instance)
         values = state["__dict__"]
-        if extra := values.keys() - fields - cached:
-            raise ValueError(
-                f"the attribute {min(extra)!r} is not a field and would be lost; "
-                "declare it as a field of the model"
-            )
+        extra = {slot for slot in slots if hasattr(instance, slot)}
+        _refuse_attributes(extra | (values.keys() - allowed) if as_key else extra)
         if missing := fields - values.keys():
             raise ValueError(f"the field {min(missing)!r} is not set on the instance")
         given = state["__pydantic_fields_set__"]
@@ -322,7 +378,7 @@ def _make_model_converter(
             object.__setattr__(instance, attribute, part)
         return instance
 
-    layout = None if is_root else Layout(Form.MODEL, order, fields, attributes)
+    layout = None if is_root or slots else Layout(Form.MODEL, order, fields, attributes)
     return Converter(cls, name, Kind.DATACLASS, to_payload, from_payload, layout)
 
 

@@ -198,7 +198,22 @@ def dump_index(index: Any) -> object:
                 f"the frequency {index.freq!r} has no exact name; set the index's "
                 "freq to None"
             )
+        _check_frequency(index, frequency)
     return [_dump_column(index), index.name, frequency]
+
+
+def _check_frequency(index: Any, frequency: str) -> None:
+    """Refuse a frequency that pandas would not let `load_index` set again.
+
+    A daily index has one, for example, where daylight saving time skips a midnight.
+    """
+    try:
+        load_index(type(index), [_dump_column(index), None, frequency])
+    except ValueError:
+        raise ValueError(
+            f"the index does not conform to its frequency {frequency}; set its freq to "
+            "None"
+        ) from None
 
 
 def load_index(cls: type[Any], parts: Any) -> object:

@@ -108,7 +108,10 @@ def _explain_by_kind(cls: type[Any]) -> tuple[str, str]:
         why, remedy = "which is not registered", _ANNOTATE_ADVICE.format(cls.__name__)
     elif make_implicit_converter(cls) is not None:
         why = "which other processes cannot find by its name"
-        remedy = "Define the class at the top level of a module, under that name."
+        remedy = (
+            "Convert it to a built-in type or, if the class is yours, define it at the "
+            "top level of a module, under that name."
+        )
     elif base is not None:
         why = f"which would be decoded as a plain {base.__name__}"
         remedy = f"Convert it to {base.__name__}, or {_REGISTER_ADVICE}"
@@ -141,8 +144,8 @@ _CONVERT_ADVICE: Final = (
     f"Return the data as a dict or a dataclass, or {_REGISTER_ADVICE}"
 )
 _ANNOTATE_ADVICE: Final = (
-    "Put @meshcache.register above the class, or annotate the memoized "
-    "function's return type: `-> {}`."
+    "Call meshcache.register({0}) at import time, or annotate the memoized "
+    "function's return type: `-> {0}`."
 )
 
 
@@ -163,7 +166,9 @@ def _find_path(root: object, culprit: object) -> str:
 def _iter_children(value: Any) -> Iterator[tuple[str, object]]:
     """Yield the direct children of *value*, each with its path step."""
     names = list_record_fields(type(value)) or ()
-    yield from ((f".{name}", getattr(value, name, None)) for name in names)
+    state = getattr(value, "__dict__", {}) if names else {}
+    for name in dict.fromkeys(names) | state:
+        yield f".{name}", state[name] if name in state else getattr(value, name, None)
     if isinstance(value, dict):
         yield from ((".keys()", key) for key in value)
         yield from ((f"[{format_value(key)}]", item) for key, item in value.items())

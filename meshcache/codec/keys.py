@@ -266,7 +266,7 @@ def _find_immutable_converter(cls: type[Any]) -> Converter | None:
     if is_named_tuple(cls):
         return make_subclass_converter(cls, _get_key_name(cls))
     if is_frozen_model(cls):
-        return make_record_converter(cls, _get_key_name(cls))
+        return make_record_converter(cls, _get_key_name(cls), as_key=True)
     converter = find_library_converter(cls)
     return converter if converter is not None and is_immutable(converter.name) else None
 

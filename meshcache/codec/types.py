@@ -29,6 +29,7 @@ from meshcache.codec.classes import (
 from meshcache.codec.converters import (
     Converter,
     Kind,
+    keep_attributes,
     make_enum_converter,
     make_record_converter,
     make_subclass_converter,
@@ -184,7 +185,8 @@ def make_implicit_converter(cls: type[Any]) -> Converter | None:
         return None
     if issubclass(cls, Enum):
         return make_enum_converter(cls, get_class_name(cls))
-    return make_subclass_converter(cls, get_class_name(cls))
+    converter = make_subclass_converter(cls, get_class_name(cls))
+    return converter and keep_attributes(converter)
 
 
 def key_name(cls: type[Any]) -> str | None:

@@ -35,10 +35,12 @@ from typing import (
 from meshcache.codec.classes import find_class, get_class_name, is_resolvable
 from meshcache.codec.converters import (
     Converter,
+    list_cached_properties,
     list_record_fields,
     make_record_converter,
 )
 from meshcache.codec.retry import is_reproducible
+from meshcache.codec.rows import list_related_classes
 from meshcache.codec.types import make_implicit_converter
 from meshcache.codec.values import Codec, MsgpackCodec
 
@@ -67,7 +69,12 @@ class AnnotatedTypes:
     def find_by_class(self, cls: type[Any]) -> Converter | None:
         """Return the converter for *cls*, if the function may return it."""
         name = get_class_name(cls)
-        if self._find_class(name) is not cls:
+        found = self._find_class(name)
+        if found is None and (origin := _get_generic_origin(cls)) is not None:
+            # pydantic creates `Page[User]` at its first use, perhaps after the search.
+            is_allowed = self._find_class(get_class_name(origin)) is origin
+            found = self._classes.setdefault(name, cls) if is_allowed else None
+        if found is not cls:
             return None
         if cls not in self._known:
             self._known[cls] = _make_converter(cls, name)
@@ -85,6 +92,11 @@ class AnnotatedTypes:
             self._classes = _collect_classes(_read_return_hint(self._function))
             self._modules = modules
         return self._classes.get(name)
+
+
+def _get_generic_origin(cls: type[Any]) -> Any:
+    """Return `Page` for a pydantic model such as `Page[User]`, else None."""
+    return getattr(cls, "__pydantic_generic_metadata__", {}).get("origin")
 
 
 def _make_converter(cls: type[Any], name: str) -> Converter | None:
@@ -161,8 +173,10 @@ def _collect_classes(hints: Iterable[object]) -> dict[str, type[Any]]:
             name = get_class_name(hint)
             if name not in found or is_resolvable(hint):
                 found[name] = hint
-            todo += type.__subclasses__(hint)
+            todo += *type.__subclasses__(hint), _get_generic_origin(hint)
             todo += _read_field_hints(hint)
+            for function in list_cached_properties(hint).values():
+                todo += _read_return_hint(function)
         else:
             todo += get_args(hint)  # list[User] is a class as well
     return found
@@ -194,7 +208,7 @@ def _read_field_hints(cls: type[Any]) -> Iterable[object]:
     """Return the field annotations of *cls*."""
     models = getattr(cls, "__pydantic_fields__", None)
     if models is not None:
-        return [field.annotation for field in models.values()]
+        return [*(f.annotation for f in models.values()), *list_related_classes(cls)]
     if (
         list_record_fields(cls) is None
         and not is_typeddict(cls)

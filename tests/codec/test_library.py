@@ -259,11 +259,11 @@ def test_numpy_scalar_keeps_its_type(kind):
     assert value == back
 
 
-def test_object_array_is_rejected_with_a_remedy():
+def test_structured_array_of_objects_is_rejected_with_a_remedy():
     np = pytest.importorskip("numpy")
 
     with pytest.raises(SerializationError, match=r"holds Python objects.*tolist"):
-        MSGPACK.encode(np.array([{}, None]))
+        MSGPACK.encode(np.zeros(1, [("a", object)]))
     with pytest.raises(SerializationError, match=r"plain|does not support"):
         MSGPACK.encode(np.ma.array([1, 2], mask=[0, 1]))
 

@@ -320,14 +320,13 @@ def test_dataclass_is_rebuilt_from_its_fields(instance, fingerprint):
     assert fingerprint(instance) == fingerprint(made)
 
 
-def test_cached_property_is_not_stored():
+def test_cached_property_keeps_its_value():
     known = find_converter(register(Checked))
     instance = Checked(1)
-    expected = instance.square
+    instance.square = 7
     made = known.from_payload(known.to_payload(instance))
 
-    assert "square" not in vars(made)
-    assert expected == made.square
+    assert 7 == made.square
 
 
 @dataclass
