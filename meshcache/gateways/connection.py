@@ -171,6 +171,11 @@ class Connection(asyncio.Protocol):
         if not self.transport.is_closing():
             self.transport.set_write_buffer_limits(MAX_OUTPUT_BYTES)
 
+    def run_next(self, requests: list[Request]) -> None:
+        """Replace the request that is being executed with *requests*."""
+        self.counters.requests -= 1
+        self._requests.extendleft(reversed(requests))
+
     def push(self, message: bytes) -> None:
         """Send an out-of-band message, after the replies that are ready."""
         if self.transport.is_closing():

@@ -7,7 +7,7 @@ yielding if this host owns the key.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from hashlib import blake2b
 from random import random
 from typing import Any, Final, final
@@ -17,7 +17,13 @@ from meshcache.atomic.record import Context, Record, decode_value, encode_value
 from meshcache.cache import Cache
 from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.codec.envelope import MARK, Envelope
-from meshcache.errors import NodeClosed, PeerTimeout, PeerUnavailable, ValueTooLarge
+from meshcache.errors import (
+    MeshCacheError,
+    NodeClosed,
+    PeerTimeout,
+    PeerUnavailable,
+    ValueTooLarge,
+)
 from meshcache.gateways.parsing import Request
 from meshcache.hashing import key_hash
 from meshcache.nodes import Node
@@ -35,14 +41,43 @@ from meshcache.store.programs import run_program
 from meshcache.store.store import LockUnavailable
 from meshcache.wire.fields import ttl_of
 from meshcache.wire.messages import Item, Status, Verb, When
+from meshcache.wire.requests import Item as ReplyItem
 
-__all__ = ["NEEDS_READ", "Keyspace", "wall_ms"]
+__all__ = ["NEEDS_READ", "Keyspace", "ReplyBudget", "ReplyTooLarge", "wall_ms"]
 
 NEEDS_READ: Final[Any] = object()
 """Returned by `Keyspace.peek` when only `Keyspace.read` can give the answer."""
 
+_MIN_MESSAGE_LIMIT: Final = 64 * 2**20
 _CONTENTION_TIMEOUT: Final = 10.0
 _MAX_RETRY_DELAY: Final = 0.01
+
+
+class ReplyTooLarge(MeshCacheError):
+    """The values that one command reads would take too much memory."""
+
+
+@final
+class ReplyBudget:
+    """The bytes that one reply may still take."""
+
+    def __init__(self, limit: int) -> None:
+        self._limit = self._left = limit
+
+    def spend(self, size: int) -> None:
+        """Count *size* bytes; raise `ReplyTooLarge` if the limit is passed."""
+        self._left -= size
+        if self._left < 0:
+            raise ReplyTooLarge(
+                f"the reply would exceed {self._limit} bytes; ask for less at a time"
+            )
+
+    def spend_on_items(
+        self, indexes: list[int], items: Sequence[ReplyItem]
+    ) -> Iterable[tuple[int, ReplyItem]]:
+        """Count another host's reply as it arrives; a `Consumer` that uses nothing."""
+        self.spend(sum(len(item[1]) for item in items))
+        return zip(indexes, items, strict=False)
 
 
 def wall_ms() -> int:
@@ -52,7 +87,12 @@ def wall_ms() -> int:
 
 @final
 class Keyspace:
-    """The operations of a gateway on one cache. Confined to the gateway's loop."""
+    """The operations of a gateway on one cache. Confined to the gateway's loop.
+
+    Attributes:
+        max_argument_bytes: the limit for one argument, such as a published message.
+        max_message_bytes: the limit for a request, a transaction or a reply.
+    """
 
     def __init__(self, name: str, node: Node) -> None:
         # Clients choose their own TTLs and keep their own near caches.
@@ -62,6 +102,8 @@ class Keyspace:
         self._bytes_prefix: Final = self._region.prefix + b"b"
         self._max_key_bytes: Final = node.config.max_key_bytes - len(self._str_prefix)
         self._max_value_bytes: Final = node.config.max_value_bytes or 0
+        self.max_argument_bytes: Final = max(2**20, 2 * self._max_value_bytes)
+        self.max_message_bytes: Final = max(_MIN_MESSAGE_LIMIT, self.max_argument_bytes)
 
     @property
     def runtime(self) -> Runtime:
@@ -90,7 +132,7 @@ class Keyspace:
 
     # --- reads: a key whose owner is unreachable is a miss -----------------------
 
-    def peek(self, key: bytes) -> Any:
+    def peek(self, key: bytes, budget: ReplyBudget | None = None) -> Any:
         """Return a local value that has no metadata, None, or else `NEEDS_READ`."""
         runtime = self._region.runtime or self.runtime
         hashed = key_hash(full_key := self._encode_key(key))
@@ -103,11 +145,18 @@ class Keyspace:
             return None
         if entry is None or entry.value[:1] == MARK:
             return NEEDS_READ
+        if budget is not None:
+            budget.spend(len(entry.value))
         self._region.counters.host()
         return decode_value(entry.value)
 
     def read(self, keys: Sequence[bytes], protocol: int) -> Steps[list[Record]]:
-        """Return the record of each key, with one request to each other owner."""
+        """Return the record of each key, with one request to each other owner.
+
+        Raises:
+            ReplyTooLarge: their values exceed `max_message_bytes`.
+        """
+        budget = ReplyBudget(self.max_message_bytes)
         runtime, counters, now = self.runtime, self._region.counters, monotonic()
         is_trusted = now < runtime.store.shared.trusted_until
         is_trusted = is_trusted or (yield from await_trust(runtime))
@@ -118,6 +167,7 @@ class Keyspace:
             entry = entry if is_trusted else None
             if entry is not None:
                 counters.host()
+                budget.spend(len(entry.value))
             elif runtime.store.holds(hashed):
                 counters.miss()
             else:
@@ -125,7 +175,9 @@ class Keyspace:
             entries.append(entry)
         if remote:
             located = list(remote.values())
-            results = yield from read_remote(runtime, located, ask_owner=True)
+            results = yield from read_remote(
+                runtime, located, consume=budget.spend_on_items, ask_owner=True
+            )
             for index, got in zip(remote, results, strict=True):
                 if got is None:
                     counters.miss()

@@ -3,9 +3,16 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import Final, TypeAlias
+from typing import Final, TypeAlias, final
 
-__all__ = ["BATCH_BYTES", "MAX_LINE_BYTES", "Parser", "ProtocolError", "Request"]
+__all__ = [
+    "BATCH_BYTES",
+    "MAX_LINE_BYTES",
+    "Parser",
+    "ProtocolError",
+    "RejectedData",
+    "Request",
+]
 
 Request: TypeAlias = list[bytes]
 """A command name and its arguments."""
@@ -18,6 +25,15 @@ MAX_LINE_BYTES: Final = 65_536
 
 class ProtocolError(Exception):
     """The input is not a valid request, and the connection must be closed."""
+
+
+@final
+class RejectedData(list[bytes]):
+    """The words of a request whose data was discarded, and the reason."""
+
+    def __init__(self, words: Request, reason: str) -> None:
+        super().__init__(words)
+        self.reason = reason
 
 
 class Parser(ABC):
@@ -33,6 +49,7 @@ class Parser(ABC):
         self.buffer = bytearray()
         self.authenticated = authenticated
         self._error: ProtocolError | None = None
+        self._discard_bytes = 0
 
     def parse(self) -> list[Request]:
         """Return the next batch of requests, or an empty list if input is needed.
@@ -45,7 +62,11 @@ class Parser(ABC):
         buffer = self.buffer
         batch_end = len(buffer) - BATCH_BYTES
         try:
-            while buffer and self._error is None and self._consume(requests):
+            while (
+                buffer
+                and self._error is None
+                and (self._discard() or self._consume(requests))
+            ):
                 if requests and (len(buffer) < batch_end or not self.authenticated):
                     break
         except ProtocolError as error:
@@ -53,6 +74,13 @@ class Parser(ABC):
         if self._error is not None and not requests:
             raise self._error
         return requests
+
+    def _discard(self) -> bool:
+        """Drop the data of a rejected request; return whether there was any."""
+        count = min(self._discard_bytes, len(self.buffer))
+        self._discard_bytes -= count
+        del self.buffer[:count]
+        return count > 0
 
     @abstractmethod
     def _consume(self, requests: list[Request]) -> bool:

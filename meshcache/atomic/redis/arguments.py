@@ -19,11 +19,14 @@ __all__ = [
     "add_integers",
     "arity_error",
     "check_float",
+    "check_pattern",
     "parse_cursor",
     "parse_integer",
     "parse_scan_options",
     "parse_ttl",
 ]
+
+_MAX_PATTERN_BYTES: Final = 16_384
 
 SYNTAX_ERROR: Final = "ERR syntax error"
 WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
@@ -109,4 +112,14 @@ def parse_scan_options(
             raise CommandError(SYNTAX_ERROR)
     if len(options) % 2:
         raise CommandError(SYNTAX_ERROR)
-    return compile_glob(pattern).fullmatch, type_name
+    return compile_glob(check_pattern(pattern)).fullmatch, type_name
+
+
+def check_pattern(pattern: bytes) -> bytes:
+    """Return a glob pattern, unless compiling it would hold up other clients."""
+    if len(pattern) > _MAX_PATTERN_BYTES:
+        raise CommandError(
+            f"ERR the pattern has {len(pattern)} bytes, and the limit is "
+            f"{_MAX_PATTERN_BYTES}; shorten it with *"
+        )
+    return pattern

@@ -15,7 +15,7 @@ from meshcache.atomic.record import CommandError
 from meshcache.clock import monotonic
 from meshcache.errors import ValueTooLarge
 from meshcache.gateways.connection import Response
-from meshcache.gateways.keyspace import wall_ms
+from meshcache.gateways.keyspace import ReplyBudget, wall_ms
 from meshcache.gateways.memcached.session import ERROR, Session, command
 from meshcache.gateways.parsing import Request
 from meshcache.operations.steps import Steps
@@ -60,8 +60,11 @@ def get_and_touch(session: Session, request: Request) -> Steps[bytes]:
     name, exptime, *keys = request
     text.parse_exptime(exptime, wall_ms())
     items = dict.fromkeys(map(text.check_key, keys), b"")
+    budget = ReplyBudget(session.keyspace.max_message_bytes)
     for key in items:
         items[key] = yield from _run_at_owner(session, key, [name, key, exptime])
+        budget.spend(len(items[key]))
+    budget.spend(sum(len(items[key]) for key in keys) - sum(map(len, items.values())))
     return b"".join(items[key] for key in keys) + _END
 
 

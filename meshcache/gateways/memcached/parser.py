@@ -8,7 +8,13 @@ from __future__ import annotations
 
 from typing import Final, final
 
-from meshcache.gateways.parsing import MAX_LINE_BYTES, Parser, ProtocolError, Request
+from meshcache.gateways.parsing import (
+    MAX_LINE_BYTES,
+    Parser,
+    ProtocolError,
+    RejectedData,
+    Request,
+)
 
 __all__ = [
     "BAD_CHUNK",
@@ -17,7 +23,6 @@ __all__ = [
     "TOO_LARGE",
     "BinaryProtocolError",
     "MemcachedParser",
-    "RejectedData",
 ]
 
 LENGTH_POSITIONS: Final = {
@@ -30,19 +35,10 @@ BAD_CHUNK: Final = "CLIENT_ERROR bad data chunk"
 BAD_LENGTH: Final = "CLIENT_ERROR bad command line format"
 TOO_LARGE: Final = "SERVER_ERROR object too large for cache"
 
-_MAX_GET_LINE_BYTES: Final = 2**30
+_MAX_GET_LINE_BYTES: Final = 2**24
 _MAX_LENGTH_DIGITS: Final = 10
 _BINARY_MAGIC: Final = b"\x80"
 _BINARY_HEADER_BYTES: Final = 24
-
-
-@final
-class RejectedData(list[bytes]):
-    """The words of a storage command whose data was discarded, and the reason."""
-
-    def __init__(self, words: Request, reason: str) -> None:
-        super().__init__(words)
-        self.reason = reason
 
 
 class BinaryProtocolError(ProtocolError):
@@ -63,18 +59,13 @@ class MemcachedParser(Parser):
         self._first_line = True
         self._scanned_bytes = 0
         self._awaiting_data: tuple[Request, int] | None = None
-        self._discard_bytes = 0
         self._discard_line = False
 
     def _consume(self, requests: list[Request]) -> bool:
         buffer = self.buffer
         if self._awaiting_data is not None:
             return self._consume_data(requests, *self._awaiting_data)
-        if self._discard_bytes:
-            count = min(self._discard_bytes, len(buffer))
-            self._discard_bytes -= count
-            del buffer[:count]
-        elif self._discard_line:
+        if self._discard_line:
             end = buffer.find(b"\n")
             self._discard_line = end < 0
             del buffer[: end + 1 or len(buffer)]

@@ -19,9 +19,8 @@ from meshcache.gateways.memcached.parser import (
     TOO_LARGE,
     BinaryProtocolError,
     MemcachedParser,
-    RejectedData,
 )
-from meshcache.gateways.parsing import ProtocolError, Request
+from meshcache.gateways.parsing import ProtocolError, RejectedData, Request
 from meshcache.nodes import Node
 from meshcache.operations.steps import Steps
 

@@ -12,6 +12,7 @@ from meshcache.atomic.redis import resp
 from meshcache.atomic.redis.arguments import (
     SYNTAX_ERROR,
     arity_error,
+    check_pattern,
     parse_integer,
 )
 from meshcache.clock import time_ns
@@ -224,7 +225,7 @@ def info(session: Session, request: Request) -> Response:
 def config(session: Session, request: Request) -> Response:
     match request[1].upper(), request[2:]:
         case b"GET", [_, *_] as names:
-            patterns = [compile_glob(name.lower()) for name in names]
+            patterns = [compile_glob(check_pattern(name.lower())) for name in names]
             settings = {
                 name.encode(): resp.bulk(value.encode())
                 for name, value in session.gateway.get_settings().items()

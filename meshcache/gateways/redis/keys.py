@@ -15,11 +15,11 @@ from meshcache.atomic.redis import resp
 from meshcache.atomic.redis.arguments import (
     SYNTAX_ERROR,
     arity_error,
+    check_pattern,
     parse_cursor,
     parse_scan_options,
     parse_ttl,
 )
-from meshcache.atomic.redis.keys import get_type_name
 from meshcache.atomic.redis.scripts import RELEASE_LOCK
 from meshcache.gateways.connection import Response
 from meshcache.gateways.keyspace import NEEDS_READ, wall_ms
@@ -128,8 +128,8 @@ def mget(session: Session, request: Request) -> Steps[bytes]:
 
 @command("exists touch", -2, "readonly fast", ALL_KEYS)
 def exists(session: Session, request: Request) -> Steps[bytes]:
-    values = yield from session.read_values(request[1:])
-    return resp.integer(sum(value is not None for value in values))
+    types = yield from session.read_types(request[1:])
+    return resp.integer(len(types) - types.count("none"))
 
 
 @command("del unlink", -2, "write", ALL_KEYS)
@@ -158,8 +158,8 @@ def msetnx(session: Session, request: Request) -> Steps[bytes]:
     """
     pairs = sorted(_parse_pairs(request).items())
     if len(pairs) > 1:
-        values = yield from session.read_values([key for key, _ in pairs])
-        if any(value is not None for value in values):
+        types = yield from session.read_types([key for key, _ in pairs])
+        if types.count("none") < len(types):
             return resp.ZERO
     for index, pair in enumerate(pairs):
         reply = yield from session.capture_reply(run_at_owner, [b"setnx", *pair])
@@ -192,8 +192,9 @@ def _filter_by_shard(session: Session, keys: list[bytes]) -> list[bytes]:
 
 
 def _find_matching(session: Session, pattern: bytes) -> Steps[list[bytes]]:
+    matches = compile_glob(check_pattern(pattern)).fullmatch
     keys = _filter_by_shard(session, (yield from session.keyspace.list_keys()))
-    return list(filter(compile_glob(pattern).fullmatch, keys))
+    return list(filter(matches, keys))
 
 
 def delete_matching(session: Session, pattern: bytes) -> Steps[int]:
@@ -219,6 +220,6 @@ def scan(session: Session, request: Request) -> Steps[bytes]:
     cursor, page = yield from session.keyspace.scan(cursor)
     keys = list(filter(matches, _filter_by_shard(session, page)))
     if type_name is not None:
-        pairs = zip(keys, (yield from session.read_values(keys)), strict=True)
-        keys = [key for key, v in pairs if get_type_name(v).encode() == type_name]
+        pairs = zip(keys, (yield from session.read_types(keys)), strict=True)
+        keys = [key for key, name in pairs if name.encode() == type_name]
     return resp.array([resp.bulk(b"%d" % cursor), resp.bulk_array(keys)])

@@ -14,6 +14,7 @@ from meshcache.gateways.parsing import (
     MAX_LINE_BYTES,
     Parser,
     ProtocolError,
+    RejectedData,
     Request,
 )
 
@@ -35,6 +36,14 @@ _UNAUTHENTICATED_LIMITS: Final = Limits(10, 16_384, 2**20)
 ARGUMENT_OVERHEAD: Final = 48
 """Bytes of memory that an argument takes in addition to its content."""
 
+_ARGUMENT_TOO_LARGE: Final = (
+    "ERR the command was not run: an argument exceeds max_value_bytes; raise that "
+    "setting or store less under one key"
+)
+_REQUEST_TOO_LARGE: Final = (
+    "ERR the command was not run: it exceeds {} bytes; split it into several"
+)
+
 _MAX_HEADER_BYTES: Final = 24
 _ARRAY_LENGTHS: Final = {b"*%d" % count: count for count in range(1, 1000)}
 _BULK_HEADERS: Final = {length: b"$%d" % length for length in range(1000)}
@@ -48,17 +57,30 @@ _CONTROL_ESCAPES: Final = bytes.maketrans(b"nrtba", b"\n\r\t\b\a")
 
 @final
 class RespParser(Parser):
-    """Parses the requests of one Redis client."""
+    """Parses the requests of one Redis client.
 
-    def __init__(self, *, authenticated: bool) -> None:
+    A request is discarded as it arrives, and becomes a `RejectedData`, if one argument
+    exceeds *argument_bytes* or all of them exceed *request_bytes*.
+    """
+
+    def __init__(
+        self,
+        argument_bytes: int = LIMITS.argument_bytes,
+        request_bytes: int = LIMITS.request_bytes,
+        *,
+        authenticated: bool,
+    ) -> None:
         super().__init__(authenticated=authenticated)
+        self._max_argument_bytes = argument_bytes
+        self._max_request_bytes = request_bytes
         self._arguments: Request = []
         self._missing_arguments = 0
         self._request_bytes = 0
 
     def parse(self) -> list[Request]:
         """Return the next batch of requests; see `Parser.parse`."""
-        if self.authenticated and not self._missing_arguments and self._error is None:
+        is_inside = self._missing_arguments or self._discard_bytes
+        if self.authenticated and not is_inside and self._error is None:
             return self._parse_short_requests() or super().parse()
         return super().parse()
 
@@ -113,10 +135,18 @@ class RespParser(Parser):
             raise ProtocolError("invalid bulk length")
         if self._request_bytes + length > limits.request_bytes:
             raise ProtocolError("request too large")
-        if start + length + 2 > len(buffer):
+        if length > self._max_argument_bytes:
+            self._arguments = RejectedData([], _ARGUMENT_TOO_LARGE)
+        elif self._request_bytes + length > self._max_request_bytes:
+            reason = _REQUEST_TOO_LARGE.format(self._max_request_bytes)
+            self._arguments = RejectedData([], reason)
+        if type(self._arguments) is RejectedData:
+            self._discard_bytes = start + length + 2
+        elif start + length + 2 > len(buffer):
             return False
-        self._arguments.append(bytes(buffer[start : start + length]))
-        del buffer[: start + length + 2]
+        else:
+            self._arguments.append(bytes(buffer[start : start + length]))
+            del buffer[: start + length + 2]
         self._request_bytes += length + ARGUMENT_OVERHEAD
         self._missing_arguments -= 1
         if not self._missing_arguments:

@@ -6,6 +6,7 @@ from typing import Final
 
 from meshcache.atomic.record import CommandError
 from meshcache.atomic.redis import resp
+from meshcache.atomic.redis.arguments import check_pattern
 from meshcache.gateways.connection import Response
 from meshcache.gateways.parsing import Request
 from meshcache.gateways.redis.commands import (
@@ -35,6 +36,8 @@ def subscribe(session: Session, request: Request) -> Response:
         raise CommandError(
             f"ERR a connection can have at most {_MAX_SUBSCRIPTIONS} subscriptions"
         )
+    if kind == b"psubscribe":
+        check_pattern(max(names, key=len))
     replies = []
     for name in names:
         session.gateway.channels.subscribe(session, name, pattern=kind == b"psubscribe")
@@ -67,7 +70,8 @@ def pubsub(session: Session, request: Request) -> Response:
     channels = session.gateway.channels
     match request[1].upper(), request[2:]:
         case b"CHANNELS", [] | [_] as patterns:
-            matches = compile_glob(patterns[0] if patterns else b"*").fullmatch
+            pattern = check_pattern(patterns[0]) if patterns else b"*"
+            matches = compile_glob(pattern).fullmatch
             return resp.bulk_array(filter(matches, channels.by_name))
         case b"NUMSUB", names:
             replies = []

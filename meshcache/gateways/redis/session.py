@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final, final
 
 from meshcache.atomic.record import CommandError, Record, as_bytes
 from meshcache.atomic.redis import resp
 from meshcache.atomic.redis.arguments import WRONG_TYPE, arity_error
+from meshcache.atomic.redis.keys import get_type_name
 from meshcache.atomic.table import matches_arity
 from meshcache.errors import MeshCacheError
 from meshcache.gateways.connection import Connection, Response
-from meshcache.gateways.keyspace import NEEDS_READ, Keyspace
-from meshcache.gateways.parsing import ProtocolError, Request
+from meshcache.gateways.keyspace import NEEDS_READ, Keyspace, ReplyBudget, ReplyTooLarge
+from meshcache.gateways.parsing import ProtocolError, RejectedData, Request
 from meshcache.gateways.redis.commands import COMMANDS, Command, Handler, quote
 from meshcache.gateways.redis.gateway import Gateway
-from meshcache.gateways.redis.parser import ARGUMENT_OVERHEAD, LIMITS, RespParser
+from meshcache.gateways.redis.parser import ARGUMENT_OVERHEAD, RespParser
 from meshcache.gateways.redis.slots import hash_slot
 from meshcache.operations.steps import Steps
 
@@ -36,10 +38,10 @@ class Transaction:
     size: int = 0
     aborted: bool = False
 
-    def enqueue(self, request: Request) -> bytes:
+    def enqueue(self, request: Request, max_bytes: int) -> bytes:
         """Queue a request, and return its reply."""
         self.size += sum(map(len, request)) + ARGUMENT_OVERHEAD * len(request)
-        if self.size > LIMITS.request_bytes:
+        if self.size > max_bytes:
             self.aborted = True
             raise CommandError("ERR transaction is too large; split it into several")
         self.requests.append(request)
@@ -64,8 +66,10 @@ class Session(Connection):
     TOO_MANY_CLIENTS = resp.error("ERR max number of clients reached")
 
     def __init__(self, gateway: Gateway, *, clustered: bool = False) -> None:
-        parser = RespParser(authenticated=gateway.password is None)
-        super().__init__(gateway.clients, parser, gateway.get_keyspace(0))
+        keyspace = gateway.get_keyspace(0)
+        limits = keyspace.max_argument_bytes, keyspace.max_message_bytes
+        parser = RespParser(*limits, authenticated=gateway.password is None)
+        super().__init__(gateway.clients, parser, keyspace)
         self.gateway = gateway
         self.id = next(gateway.client_ids)
         self.name = b""
@@ -136,13 +140,23 @@ class Session(Connection):
 
     def read_values(self, keys: Sequence[bytes]) -> Steps[list[object]]:
         """Read only the values of keys, which is faster for local ones."""
-        peek = self.keyspace.peek
-        values = [NEEDS_READ] * len(keys) if self.watched else [*map(peek, keys)]
+        peek, budget = self.keyspace.peek, ReplyBudget(self.keyspace.max_message_bytes)
+        values = [NEEDS_READ if self.watched else peek(key, budget) for key in keys]
         if indexes := [i for i, value in enumerate(values) if value is NEEDS_READ]:
             records = yield from self.read([keys[index] for index in indexes])
             for index, record in zip(indexes, records, strict=True):
                 values[index] = record.value
         return values
+
+    def read_types(self, keys: Sequence[bytes]) -> Steps[list[str]]:
+        """Return the type of each key, or "none", however large their values are."""
+        with suppress(ReplyTooLarge):
+            return [*map(get_type_name, (yield from self.read_values(keys)))]
+        types: list[str] = []
+        for key in keys:
+            types += map(get_type_name, (yield from self.read_values([key])))
+            yield 0.0
+        return types
 
     def encode_value(self, value: object) -> bytes:
         """Return the reply to a GET that found *value*."""
@@ -181,7 +195,7 @@ class Session(Connection):
             raise
         request[0] = command.name
         if transaction is not None and not command.immediate:
-            return transaction.enqueue(request)
+            return transaction.enqueue(request, self.keyspace.max_message_bytes)
         if self.topology_epoch is not None and transaction is None:
             self._redirect_if_outdated(command.keys.extract(request))
         if self.tracking:
@@ -189,6 +203,8 @@ class Session(Connection):
         return command.run(self, request)
 
     def _find_command(self, request: Request) -> Command:
+        if type(request) is RejectedData:
+            raise CommandError(request.reason)
         command = COMMANDS.get(request[0].lower())
         if not self.parser.authenticated and (
             command is None or "no_auth" not in command.flags
@@ -211,19 +227,21 @@ class Session(Connection):
         return command
 
     def _execute_gets(self, keys: _GetBatch) -> Steps[bytes]:
-        self.counters.requests += len(keys) - 1
         special = self.transaction is not None or self.tracking or self.subscriber_mode
-        if special or not self.parser.authenticated:
-            replies = []
-            for key in keys:
-                reply = yield from self.capture_reply(Session.execute, [b"get", key])
-                replies.append(reply)
-            return b"".join(replies)
-        try:
-            values = yield from self.read_values(keys)
-        except MeshCacheError as error:
-            return self.encode_error(error) * len(keys)
-        return b"".join(map(self.encode_value, values))
+        if not special and self.parser.authenticated:
+            try:
+                values = yield from self.read_values(keys)
+                reply = b"".join(map(self.encode_value, values))
+            except ReplyTooLarge:
+                reply = b""
+            except MeshCacheError as error:
+                reply = self.encode_error(error) * len(keys)
+            if reply:
+                self.counters.requests += len(keys) - 1
+                return reply
+        # One by one, the pace at which the client reads limits the output.
+        self.run_next([[b"get", key] for key in keys])
+        return b""
 
     def capture_reply(self, run: Handler, request: Request) -> Steps[bytes]:
         """Run a handler to completion, and return its reply or encoded error."""
