@@ -11,7 +11,6 @@ import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime, timedelta
-from functools import partial
 from hashlib import sha256
 from itertools import islice
 from pickle import PicklingError
@@ -34,7 +33,7 @@ from meshcache.integrations.django_lock import RedisStyleLock
 from meshcache.integrations.django_options import open_caches, open_reserving_caches
 from meshcache.integrations.django_orm import depends_on
 from meshcache.integrations.keys import escape_glob, find_keys, shorten_key
-from meshcache.operations.ttl import MAX_TTL, Seconds
+from meshcache.operations.ttl import MAX_TTL
 from meshcache.redaction import redact_key
 
 __all__ = ["MeshCache", "depends_on"]
@@ -399,10 +398,18 @@ class MeshCache(BaseCache):
     ) -> RedisStyleLock:
         """Return a lock that expires after *timeout* seconds; *sleep* is ignored."""
         # Hashed, because lock names have the same size limit as keys.
-        full = str(self.make_key(key, version)).encode(errors="surrogatepass")
-        name, ttl = sha256(full).digest(), timeout or None
-        make_lock = partial(self._cache.lock, name, ttl, timeout=blocking_timeout)
-        return RedisStyleLock(make_lock, blocking=blocking, thread_local=thread_local)
+        name = str(self.make_key(key, version))
+        hashed = sha256(name.encode(errors="surrogatepass")).digest()
+        lock: RedisStyleLock = RedisStyleLock(
+            lambda: self._cache.lock(
+                hashed, lock.timeout or None, timeout=blocking_timeout
+            ),
+            blocking=blocking,
+            thread_local=thread_local,
+            name=name,
+            timeout=timeout,
+        )
+        return lock
 
     def ttl(self, key: Any, version: int | None = None) -> int | None:
         """Return the seconds until *key* expires: 0 if missing, None for never."""
@@ -422,9 +429,9 @@ class MeshCache(BaseCache):
             timeout = timeout.total_seconds()
         return self.touch(key, timeout, version)
 
-    def pexpire(self, key: Any, timeout: Seconds, version: int | None = None) -> bool:
+    def pexpire(self, key: Any, timeout: Timeout, version: int | None = None) -> bool:
         """Expire *key* after milliseconds or a `timedelta`; see `expire`."""
-        if not isinstance(timeout, timedelta):
+        if timeout is not DEFAULT_TIMEOUT and not isinstance(timeout, timedelta):
             timeout /= 1000
         return self.expire(key, timeout, version)
 

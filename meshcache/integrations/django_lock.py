@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -12,30 +13,57 @@ from typing import Self, final
 
 from meshcache.errors import LockError, LockNotHeld, LockTimeout
 from meshcache.model import UNSET
-from meshcache.operations.lock import Lock
+from meshcache.operations.lock import Lock, assign_holder
 
 __all__ = ["RedisStyleLock"]
+
+
+class _Local(threading.local):
+    token: object = None
+
+
+def _encode_token(token: object) -> bytes:
+    return (
+        bytes(token) if isinstance(token, bytes | memoryview) else str(token).encode()
+    )
 
 
 @final
 class RedisStyleLock:
     """A lock with the methods of `redis.lock.Lock`. Thread-safe.
 
+    As in redis-py, the lock belongs to whoever has its token, so another process can
+    release it with `do_release(token)`, or take it over by setting `local.token`.
+
     Args:
-        make_lock: returns a new `Lock` for each acquisition.
-        thread_local: whether only the thread that acquired the lock can release it.
+        make_lock: returns a new `Lock` for each operation.
+        thread_local: whether each thread has its own `local.token`.
     """
 
     def __init__(
-        self, make_lock: Callable[[], Lock], *, blocking: bool, thread_local: bool
+        self,
+        make_lock: Callable[[], Lock],
+        *,
+        blocking: bool,
+        thread_local: bool,
+        name: str = "",
+        timeout: float | None = None,
     ) -> None:
         self._make_lock = make_lock
-        self._blocking = blocking
-        self._state = threading.local() if thread_local else SimpleNamespace()
+        self.name = name
+        self.timeout = timeout
+        self.blocking = blocking
+        self.local = _Local() if thread_local else SimpleNamespace(token=None)
+
+    def _open(self, token: object, *, is_held: bool = True) -> Lock:
+        lock = self._make_lock()
+        if token is not None:
+            assign_holder(lock, _encode_token(token), is_held=is_held)
+        return lock
 
     @property
     def _lock(self) -> Lock:
-        return getattr(self._state, "lock", None) or self._make_lock()
+        return self._open(self.local.token)
 
     def acquire(
         self,
@@ -44,20 +72,28 @@ class RedisStyleLock:
         blocking_timeout: float | None = None,
         token: object = None,
     ) -> bool:
-        """Acquire the lock and return whether that worked; ignore *sleep*, *token*."""
-        lock = self._make_lock()
-        acquired = lock.acquire(
-            blocking=self._blocking if blocking is None else blocking,
+        """Acquire the lock and return whether that worked; *sleep* is ignored."""
+        token = _encode_token(os.urandom(16).hex() if token is None else token)
+        acquired = self._open(token, is_held=False).acquire(
+            blocking=self.blocking if blocking is None else blocking,
             timeout=UNSET if blocking_timeout is None else blocking_timeout,
         )
         if acquired:
-            self._state.lock = lock
+            self.local.token = token
         return acquired
+
+    def do_release(self, expected_token: object) -> None:
+        """Release the lock if it was acquired with this token, in any process."""
+        with _raise_as_redis_errors():
+            self._open(expected_token).release()
 
     def release(self, *, force: bool = False) -> None:
         """Release the lock. With *force*, release it for any holder."""
+        token = self.local.token
         with _raise_as_redis_errors():
-            self._lock.release(force=force)
+            self._open(token).release(force=force)
+        if self.local.token == token:  # Another thread may have acquired it by now.
+            self.local.token = None
 
     def extend(self, additional_time: float, replace_ttl: bool = False) -> bool:  # noqa: FBT001, FBT002
         """Add seconds to the lock's remaining time, or replace that time."""

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, Final
 
 from meshcache.cache import Cache
+from meshcache.config.config import Config
 from meshcache.errors import ConfigError
 from meshcache.integrations.backends import create_cache
 from meshcache.integrations.redis_settings import (
+    advise_variable,
     describe_server,
     drop_redis_options,
+    find_advice,
     warn_once,
 )
+from meshcache.operations.options import Options
 
 __all__ = ["open_caches", "open_reserving_caches"]
 
@@ -22,6 +26,15 @@ _DEFAULT_NAME: Final = "django"
 _MAX_CACHES: Final = 64
 _CULLING: Final = {"MAX_ENTRIES", "CULL_FREQUENCY"}
 """Options that every Django backend accepts; here `max_bytes` limits the cache."""
+
+_ACCEPTED: Final = {*Options.__annotations__, "node"} - {"ttl"}
+"""Django passes a timeout with each write, so the cache's own `ttl` is never used."""
+_BESIDE_BACKEND: Final = {
+    **dict.fromkeys(["ttl", "timeout", "default_timeout"], "TIMEOUT"),
+    **dict.fromkeys(["name", "location"], "LOCATION"),
+    **{name: name.upper() for name in ("key_prefix", "key_function", "version")},
+}
+_SIMILARITY: Final = 0.85
 
 _NEXT_URL: Final = re.compile(r"[,;]\s*(?=\w+://)")
 
@@ -31,12 +44,51 @@ def open_caches(
 ) -> tuple[Cache, Cache]:
     """Return the cache for ordinary keys, and a view of it without a near cache.
 
+    Options that have no effect here are dropped with a warning.
+
     Raises:
-        ConfigError: `LOCATION` is not a name, or an option is unknown or invalid.
+        ConfigError: `LOCATION` is not a name, or the value of an option is invalid.
     """
-    chosen = drop_redis_options(options, "CACHES")
-    pairs = tuple((key, chosen[key]) for key in sorted(chosen.keys() - _CULLING))
-    return _open(_choose_name(location, options), pairs)
+    _warn_about_ignored(tuple(str(key) for key in options if key not in _ACCEPTED))
+    pairs = tuple((key, options[key]) for key in sorted(options.keys() & _ACCEPTED))
+    is_hashable = all(isinstance(value, Hashable) for _, value in pairs)
+    return (_open if is_hashable else _open.__wrapped__)(
+        _choose_name(location, options), pairs
+    )
+
+
+@lru_cache(maxsize=_MAX_CACHES)
+def _warn_about_ignored(options: tuple[str, ...]) -> None:
+    """Name the remedy for each option that was meant for us, and list the others."""
+    foreign = []
+    for option in options:
+        if remedy := _find_remedy(option):
+            warn_once(f"{option} in the OPTIONS of CACHES is ignored: {remedy}")
+        elif drop_redis_options({option: None}, "CACHES") and option not in _CULLING:
+            foreign.append(option)
+    if foreign:
+        warn_once(
+            f"meshcache ignores {', '.join(foreign)} in the OPTIONS of CACHES; remove "
+            "them, unless the application reads them itself"
+        )
+
+
+def _find_remedy(option: str) -> str | None:
+    """Return what to write instead of a misplaced or misspelt option, if it is one."""
+    from difflib import get_close_matches  # noqa: PLC0415 - only warnings need it
+
+    name = option.lower().removeprefix("meshcache_")
+    settings = [*Config.__dataclass_fields__, "preset"]
+    known = [*_ACCEPTED, *_BESIDE_BACKEND, *settings]
+    if option == "timeout":  # For Redis and Memcached clients, that of a socket.
+        return "set MESHCACHE_REQUEST_TIMEOUT, or TIMEOUT beside BACKEND for expiry"
+    if name not in known and not find_advice(option) and option not in _CULLING:
+        name = next(iter(get_close_matches(name, known, 1, _SIMILARITY)), name)
+    if name in _ACCEPTED:
+        return f'write "{name}"'
+    if name in _BESIDE_BACKEND:
+        return f'set "{_BESIDE_BACKEND[name]}" beside "BACKEND"'
+    return advise_variable(name) if name in settings else None
 
 
 def open_reserving_caches(aliases: Mapping[str, Mapping[str, Any]]) -> None:

@@ -12,7 +12,15 @@ from functools import lru_cache
 from typing import Any, Final
 from urllib.parse import parse_qs, urlsplit
 
-__all__ = ["describe_server", "drop_redis_options", "warn_once"]
+from meshcache.config.config import PREFIX, Config
+
+__all__ = [
+    "advise_variable",
+    "describe_server",
+    "drop_redis_options",
+    "find_advice",
+    "warn_once",
+]
 
 _NO_SERVER: Final = "there is no Redis server to connect to"
 _ADVICE: Final = {
@@ -39,7 +47,8 @@ _ADVICE: Final = {
 _log = logging.getLogger("meshcache.integrations")
 
 
-def _find_advice(option: str) -> str | None:
+def find_advice(option: str) -> str | None:
+    """Return what to do about an option of a Redis client; None for other options."""
     for starts, advice in _ADVICE.items():
         if option.lower().startswith(tuple(starts.split())):
             return advice
@@ -48,11 +57,21 @@ def _find_advice(option: str) -> str | None:
 
 def drop_redis_options(options: Mapping[str, Any], setting: str) -> dict[str, Any]:
     """Return *options* without those of Redis clients, and warn about each of those."""
-    for option in filter(_find_advice, options):
-        warn_once(
-            f"the Redis option {option} in {setting} is ignored: {_find_advice(option)}"
-        )
-    return {k: value for k, value in options.items() if not _find_advice(k)}
+    for option in filter(find_advice, options):
+        if option.lower() in Config.__dataclass_fields__:  # Such as `cluster`.
+            warn_once(f"{option} in {setting} is ignored: {advise_variable(option)}")
+        else:
+            advice = find_advice(option)
+            warn_once(f"the Redis option {option} in {setting} is ignored: {advice}")
+    return {k: value for k, value in options.items() if not find_advice(k)}
+
+
+def advise_variable(name: str) -> str:
+    """Return the remedy for a setting of the node that was given to one cache."""
+    return (
+        "it applies to the whole process, so set the environment variable "
+        f"{PREFIX}{name.upper()}"
+    )
 
 
 def describe_server(url: str, database: object = None) -> str:

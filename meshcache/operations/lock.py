@@ -34,7 +34,7 @@ from meshcache.runtime.fork import watch_forks
 from meshcache.runtime.runtime import Runtime
 from meshcache.wire.messages import Status, Verb, When
 
-__all__ = ["Lock", "make_lock_region"]
+__all__ = ["Lock", "assign_holder", "make_lock_region"]
 
 LOCK_CACHE: Final = "meshcache.locks"
 FIRST_RETRY_DELAY: Final = 0.002
@@ -79,6 +79,7 @@ class Lock:
         self._key = key
         self._ttl = _check_ttl(ttl)
         self._timeout = checked_ttl(timeout, "timeout")
+        self._holder: bytes | None = None
         self._in_use = threading.Lock()
         self._grant: _Grant | None = None
         self._unreleased: _Grant | None = None
@@ -215,7 +216,7 @@ class Lock:
             yield delay
         if not self._in_use.acquire(blocking=False):
             return False
-        holder, grant = os.urandom(16), None
+        holder, grant = os.urandom(16) if self._holder is None else self._holder, None
         try:
             self._grant = grant = yield from self._request_grant(runtime, holder)
         except BaseException as error:
@@ -308,6 +309,14 @@ class Lock:
             region, runtime, verb, item._replace(when=when), may_overtake=may_overtake
         )
         return result.status is Status.HIT
+
+
+def assign_holder(lock: Lock, holder: bytes, *, is_held: bool) -> None:
+    """Make a new *lock* act for *holder*, who may have acquired it in any process."""
+    lock._holder = holder  # noqa: SLF001
+    if is_held:
+        lock._in_use.acquire()  # noqa: SLF001
+        lock._grant = _Grant(holder, 0)  # noqa: SLF001
 
 
 def _check_ttl(ttl: Seconds | None) -> float | None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 from contextlib import suppress
+from functools import lru_cache
 from typing import Final
 
 from meshcache.store.accounts import hash_cache
@@ -47,6 +48,12 @@ def renew_reservations(store: Store, now: float) -> None:
     """
     table = store.shared.words[SharedHeader.RESERVATIONS :][: 3 * RESERVATIONS]
     second = int(max(now, 0))
+    reserved, size = (
+        sum(_declared.copy().values()),
+        store.shared.words[SharedHeader.BYTES],
+    )
+    if 2 * reserved > size:
+        _warn_about_excess(reserved, size)
 
     def write_rows() -> None:
         for at, row in _plan_changes(table.tolist(), second).items():
@@ -55,6 +62,18 @@ def renew_reservations(store: Store, now: float) -> None:
     if (_declared or any(table[::3])) and _plan_changes(table.tolist(), second):
         with suppress(LockUnavailable):
             next(store.with_shared_lock(write_rows), None)
+
+
+@lru_cache(maxsize=16)  # Each is logged once.
+def _warn_about_excess(reserved: int, size: int) -> None:
+    _log.warning(
+        "reserve= asks for %d bytes in all, but caches can keep only half of this "
+        "host's store of %d bytes; raise max_bytes (MESHCACHE_MAX_BYTES) to at least "
+        "%d, or reserve less",
+        reserved,
+        size,
+        2 * reserved,
+    )
 
 
 def _plan_changes(table: list[int], now: int) -> dict[int, tuple[int, int, int]]:

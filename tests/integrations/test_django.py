@@ -118,8 +118,39 @@ def test_options_are_passed_to_the_cache(node):
     plain.set("a", {"b": 1})
 
     assert b'{"b":1}' in node.cache("plain", codec="bytes").get(":1:a")
-    with pytest.raises(meshcache.ConfigError, match="nonsense"):
-        MeshCache("", {"OPTIONS": {"nonsense": 1}})
+    with pytest.raises(meshcache.ConfigError, match="compress"):
+        MeshCache("", {"OPTIONS": {"compress": ["zlib"]}})
+
+
+@pytest.mark.parametrize(
+    ("options", "said"),
+    [
+        ({"no_delay": True, "use_pooling": True}, "ignores no_delay, use_pooling"),
+        ({"binary": True, "behaviors": {"ketama": True}}, "ignores binary, behaviors"),
+        ({"CUSTOM_HEALTH_CHECK_CLASS": "", "MAX_ENTRIES": 1}, "CHECK_CLASS in"),
+        ({"cluster": "shop"}, "MESHCACHE_CLUSTER"),
+        ({"HOST_LANE": False}, "MESHCACHE_HOST_LANE"),
+        ({"secret": "hunter2"}, "MESHCACHE_SECRET"),
+        ({"max_byte": "1GB"}, "MESHCACHE_MAX_BYTES"),
+        ({"ttl": 30}, 'set "TIMEOUT" beside'),
+        ({"TIMEOUT": 30}, 'set "TIMEOUT" beside'),
+        ({"key_prefix": "a"}, 'set "KEY_PREFIX" beside'),
+        ({"RESERVE": "1MB"}, 'write "reserve"'),
+        ({"compres": "zlib"}, 'write "compress"'),
+        ({"reserve": "1GB"}, "raise max_bytes (MESHCACHE_MAX_BYTES)"),
+    ],
+)
+def test_an_option_without_effect_gets_one_warning(
+    node, monkeypatch, caplog, options, said
+):
+    monkeypatch.setattr("meshcache.store.reserves._declared", {})
+    for _ in range(2):
+        backend = MeshCache("leftovers", {"OPTIONS": options})
+        backend.set("a", 1)
+
+    assert 1 == backend.get("a")
+    assert [True] == [said in message for message in caplog.messages]
+    assert "hunter2" not in caplog.text
 
 
 def test_unpicklable_value_raises_pickle_error(cache):

@@ -9,12 +9,13 @@ from socket import create_server
 
 import pytest
 
-from meshcache import PeerUnavailable
+from meshcache import LockNotHeld, PeerUnavailable
 
 pytest.importorskip("django_redis")
 
 import redis
 from django.conf import UserSettingsHolder, global_settings, settings
+from django.core.cache.backends.base import DEFAULT_TIMEOUT
 from django_redis.cache import RedisCache
 from redis.exceptions import LockError
 
@@ -111,6 +112,33 @@ def test_keys_are_listed_through_the_reverse_key_function(pair, name):
     backend.set("user:1", 1)
 
     assert ["user:1"] == backend.keys("user:*")
+
+
+def test_a_lock_is_released_by_its_token_on_another_host(backend, pair, name):
+    other = MeshCache(name, PARAMS | {"OPTIONS": {"node": pair[1]}})
+    lock, twin = backend.lock("job", timeout=3000), other.lock("job", timeout=3000)
+
+    assert (backend.make_key("job"), 3000) == (lock.name, lock.timeout)
+    assert lock.acquire(token="task-1")
+    assert not twin.acquire(blocking=False, token="task-1")
+    with pytest.raises(LockNotHeld):
+        twin.do_release("task-2")
+    twin.do_release("task-1")
+    assert not lock.locked()
+
+    assert lock.acquire()
+    twin.local.token = lock.local.token
+    assert twin.owned()
+    assert twin.extend(10)
+    twin.release()
+    assert (None, False) == (twin.local.token, lock.locked())
+
+
+def test_pexpire_takes_the_default_timeout(backend):
+    backend.set("a", 1, None)
+
+    assert backend.pexpire("a", DEFAULT_TIMEOUT)
+    assert backend.default_timeout == pytest.approx(backend.ttl("a"), abs=30)
 
 
 def test_a_pattern_is_not_deleted_before_a_seed_has_answered(make_node):
