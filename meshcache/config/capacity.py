@@ -127,15 +127,18 @@ class Capacity(Membership):
         10_000,
         1,
         1_000_000,
-        "The maximum number of callers that wait for one load.",
-        "Further callers run the loader themselves.",
+        "The maximum number of other hosts' callers that wait at this node for loads, "
+        "over all keys.",
+        "Further ones run the loader themselves. Callers of the same host always wait.",
     )
     max_requests: int = count(
         10_000,
         1,
         1_000_000,
-        "The maximum number of this node's requests that await a reply.",
-        "Over the limit, a read is a miss and its loader runs locally.",
+        "The maximum number of the I/O thread's messages that await a reply, such as "
+        "those of tag invalidations and handovers.",
+        "A further one counts as unanswered. Reads and writes of keys are not limited, "
+        "because each caller sends its own.",
     )
     mailbox: int = count(
         100_000,

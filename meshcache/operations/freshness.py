@@ -12,10 +12,11 @@ applies its own windows.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterable
 from enum import Enum
+from itertools import islice
 from math import exp, log
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from meshcache.codec.envelope import Envelope
 from meshcache.errors import ConfigError
@@ -31,7 +32,12 @@ __all__ = [
     "TtlOf",
     "checked_early",
     "checked_seconds",
+    "limit_tags",
 ]
+
+T = TypeVar("T")
+
+MAX_ITERATED_TAGS: Final = 100_000
 
 TtlOf: TypeAlias = Ttl | Callable[[Any], Ttl]
 """A TTL, or a function that computes it from the loaded value."""
@@ -153,6 +159,23 @@ class StorePolicy(NamedTuple):
     def caches_error(self, error: BaseException) -> bool:
         """Return whether *error* is cached."""
         return self.error_ttl != 0 and isinstance(error, self.errors)
+
+
+def limit_tags(tags: Iterable[T]) -> Collection[T]:
+    """Return *tags* as a collection, without exhausting memory if they never end.
+
+    Raises:
+        ConfigError: they are an iterator that yields too many.
+    """
+    if isinstance(tags, Collection):
+        return tags
+    listed = list(islice(tags, MAX_ITERATED_TAGS + 1))
+    if len(listed) > MAX_ITERATED_TAGS:
+        raise ConfigError(
+            f"more than {MAX_ITERATED_TAGS} tags were given; check that the iterable "
+            "ends, and use fewer, broader tags"
+        )
+    return listed
 
 
 def checked_seconds(seconds: object, what: str) -> float:

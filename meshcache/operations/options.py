@@ -16,6 +16,7 @@ from meshcache.operations.freshness import (
     TtlOf,
     checked_early,
     checked_seconds,
+    limit_tags,
 )
 from meshcache.operations.ttl import Seconds, Ttl, checked_timeout, checked_ttl
 
@@ -143,7 +144,9 @@ def settings_of(
         ignore=(ignore,) if isinstance(ignore, str) else tuple(ignore),
         name=options.get("name"),
         version=_checked_version(options.get("version", 1)),
-        tags=tags if callable(tags) or isinstance(tags, str) else tuple(tags),
+        tags=tags
+        if callable(tags) or isinstance(tags, str)
+        else tuple(limit_tags(tags)),
         fill=fill,
         load_timeout=checked_timeout(options.get("load_timeout")),
         freshness=freshness_of(dict(options), freshness),

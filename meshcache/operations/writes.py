@@ -24,6 +24,7 @@ from meshcache.errors import (
 )
 from meshcache.hashing import key_hash
 from meshcache.operations.founding import await_cluster
+from meshcache.operations.freshness import limit_tags
 from meshcache.operations.invalidations import (
     abandon_writes,
     cancel_queued,
@@ -279,7 +280,9 @@ def invalidate_tags(
     """
     # A collection would otherwise be hashed as its text, which no entry has as a tag.
     groups: Iterable[Iterable[object]] = (
-        [tag] if isinstance(tag, str | bytes) or not isinstance(tag, Iterable) else tag
+        [tag]
+        if isinstance(tag, str | bytes) or not isinstance(tag, Iterable)
+        else limit_tags(tag)
         for tag in tags
     )
     names = list(dict.fromkeys(_tag_text(tag) for group in groups for tag in group))
