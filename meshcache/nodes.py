@@ -148,7 +148,7 @@ class Node(Lifecycle):
         stays true until the node drains or stops. A disabled node is always ready.
         """
         runtime = self._running()
-        return self._disabled if runtime is None else self._readiness.check(runtime)
+        return self._disabled if runtime is None else self._check_ready(runtime)
 
     @property
     def settled(self) -> bool:

@@ -29,7 +29,7 @@ _log = logging.getLogger("meshcache.store")
 
 def _read_free_bytes(directory: Path) -> int:
     usage = os.statvfs(directory)
-    return min(usage.f_bavail * usage.f_frsize, read_free_memory())
+    return min(usage.f_bavail * usage.f_frsize, read_free_memory(directory))
 
 
 def create_coherence(directory: Path, copy_bytes: int, store_bytes: int) -> None:

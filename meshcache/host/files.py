@@ -54,7 +54,7 @@ def create(path: Path, size: int, reserved: int) -> mmap:
     fd = os.open(path, _OPEN | os.O_CREAT | os.O_EXCL, _MODE)
     try:
         os.fchmod(fd, _MODE)  # The umask may have removed bits.
-        reserve(fd, 0, reserved, read_free_memory())
+        reserve(fd, 0, reserved, read_free_memory(path.parent))
         os.ftruncate(fd, size)
         return map_file(fd, size)
     finally:

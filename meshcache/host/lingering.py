@@ -1,4 +1,4 @@
-"""Find a store that has outlived its processes, without opening or locking it.
+"""Find a store that has outlived its processes, and the server that will reuse it.
 
 A server may replace its workers long before a new one uses the cache. So a store keeps
 lingering for as long as the server that started its workers runs.
@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import sys
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -17,9 +18,16 @@ from meshcache.config.runtime_dir import is_secure
 from meshcache.host.memory import is_this_boot
 from meshcache.store.layout import LAYOUT, MAGIC, PAGE, RELEASED_LAYOUTS, SharedHeader
 
-__all__ = ["LingeringStore", "find_expiry", "find_lingering", "identify_server"]
+__all__ = [
+    "LingeringStore",
+    "find_expiry",
+    "find_lingering",
+    "identify_server",
+    "list_workers",
+    "read_store_size",
+]
 
-_STATE, _FLAGS, _STARTED = 0, 6, 19
+_STATE, _PARENT, _FLAGS, _STARTED = 0, 1, 6, 19
 """Fields of /proc/PID/stat, counted from the one after the process's name."""
 _FORKED_WITHOUT_EXEC: Final = 0x40
 _PID_BITS: Final = 22
@@ -38,6 +46,23 @@ def find_lingering(path: Path) -> LingeringStore | None:
 
     The store may still be in use. One of an earlier layout counts, as it is migrated.
     """
+    for words in _read_headers(path):
+        left = int(find_expiry(words)) - int(time.time())
+        was_alone = words[SharedHeader.OPENED] and words[SharedHeader.HOSTS] <= 1
+        if left > 0 and was_alone:
+            segments = words[SharedHeader.SEGMENTS]  # 0 in layout 7.
+            return LingeringStore(words[SharedHeader.BYTES], segments, left)
+    return None
+
+
+def read_store_size(path: Path) -> int | None:
+    """Return the `max_bytes` of the store at *path*, unless it has expired."""
+    kept = (words for words in _read_headers(path) if find_expiry(words) > time.time())
+    return next((words[SharedHeader.BYTES] for words in kept), None)
+
+
+def _read_headers(path: Path) -> Iterator[memoryview[int]]:
+    """Yield the shared header of each layout's store, without opening or locking it."""
     for layout in (LAYOUT, *RELEASED_LAYOUTS):
         folder = path.with_name(f"{path.name}.{layout}")
         with suppress(OSError, TypeError, IndexError):
@@ -45,12 +70,8 @@ def find_lingering(path: Path) -> LingeringStore | None:
                 continue
             with (folder / "shared").open("rb") as file:
                 words = memoryview(file.read(PAGE)).cast("Q")
-            left = int(find_expiry(words)) - int(time.time())
-            was_alone = words[SharedHeader.OPENED] and words[SharedHeader.HOSTS] <= 1
-            if left > 0 and was_alone and is_this_boot(words[SharedHeader.BOOT]):
-                segments = words[SharedHeader.SEGMENTS]  # 0 in layout 7.
-                return LingeringStore(words[SharedHeader.BYTES], segments, left)
-    return None
+            if words.nbytes == PAGE and is_this_boot(words[SharedHeader.BOOT]):
+                yield words
 
 
 def find_expiry(words: memoryview[int]) -> float:
@@ -73,6 +94,21 @@ def identify_server() -> int:
         if (is_spawned or is_forked) and program.samefile("/proc/self/exe"):
             return _identify(os.getppid())
     return 0
+
+
+def list_workers() -> dict[int, float]:
+    """Return the other workers of this process's server: their ages by their pids."""
+    if not identify_server():
+        return {}
+    now, tick = time.clock_gettime(time.CLOCK_BOOTTIME), os.sysconf("SC_CLK_TCK")
+    ages: dict[int, float] = {}
+    for process in filter(str.isdigit, os.listdir("/proc")):  # noqa: PTH208 - names
+        with suppress(OSError, ValueError, IndexError):
+            status = _read_status(process)
+            if int(status[_PARENT]) == os.getppid() and status[_STATE] != b"Z":
+                ages[int(process)] = now - int(status[_STARTED]) / tick
+    ages.pop(os.getpid(), None)
+    return ages
 
 
 def _identify(pid: int) -> int:

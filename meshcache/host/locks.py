@@ -90,7 +90,7 @@ class Locks:
         If no other process holds it, a thread of this one does, such as the compiled
         request server. Only Linux provides this information.
         """
-        pid = self._find_holder(byte)
+        pid = self.find_holder(byte)
         with suppress(OSError):
             return pid is None or b"R" in map(
                 _read_state, Path(f"/proc/{pid}/task").iterdir()
@@ -104,12 +104,12 @@ class Locks:
         """
         if monotonic() < self._running.get(byte, 0.0):
             return False
-        pid = self._find_holder(byte)
+        pid = self.find_holder(byte)
         stopped = bool(pid) and _read_state(Path(f"/proc/{pid}")) == b"T"
         self._running[byte] = 0.0 if stopped else monotonic() + _STATE_CACHE_SECONDS
         return stopped
 
-    def _find_holder(self, byte: int) -> int | None:
+    def find_holder(self, byte: int) -> int | None:
         """Return the pid of the other process holding *byte*; None, or 0 if unknown."""
         if sys.platform.startswith("linux") and self.fd >= 0:
             asked = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, byte, 1, 0)

@@ -39,6 +39,7 @@ _PROCESS: Final = Path("/proc/self")
 _HOST_TIME_NAMESPACE: Final = 0xEFFFFFFA
 """The inode of Linux's initial time namespace, PROC_TIME_INIT_INO."""
 _GROUPS: Final = Path("/proc/self/cgroup")
+_MOUNTS: Final = Path("/proc/self/mountinfo")
 _CGROUP: Final = Path("/sys/fs/cgroup")
 _CHUNK: Final = 1 << 20
 _UNLIMITED: Final = 1 << 60
@@ -151,7 +152,7 @@ def make_reserver(
 
     The function runs under a lock, so the container's limit is read beforehand.
     """
-    left = read_free_memory()
+    left = read_free_memory(path.parent)
 
     def take(start: int, end: int) -> bool:
         try:
@@ -210,28 +211,61 @@ def _populate(memory: mmap.mmap, start: int, end: int) -> bool:
     return True
 
 
-def read_free_memory() -> int:
-    """Return how many bytes this process's container may still use."""
+def read_free_memory(store: Path) -> int:
+    """Return how many bytes the container may still use for the store in this folder.
+
+    A store that survives a restart of its container stays charged to the pod, whose
+    cgroup a container cannot see. So a container counts all of the store as its own.
+    """
     least = _UNLIMITED
     for folder, most, used in _limits():
         with suppress(OSError, ValueError):
             limit = int((folder / most).read_text())
-            taken = int((folder / used).read_text()) - _reclaimable_bytes(folder)
+            sizes = _read_memory_stat(folder)
+            taken = int((folder / used).read_text()) - _count_reclaimable(sizes)
+            is_container = (
+                folder in {_CGROUP, _CGROUP / "memory"} and limit < _UNLIMITED
+            )
+            if is_container and "shmem" in sizes:
+                taken += max(0, _measure_store(store) - sizes["shmem"])
             least = min(least, limit - limit // _KEPT_FREE - max(0, taken))
     return max(0, least)
 
 
-def _reclaimable_bytes(folder: Path) -> int:
+def _measure_store(store: Path) -> int:
+    """Return the memory that the files of a store take, with those of older layouts."""
+    total = 0
+    with suppress(OSError):
+        if _is_in_memory(store.stat().st_dev):
+            for folder in store.parent.iterdir():
+                if folder.stem == store.stem and folder.is_dir():
+                    for file in folder.iterdir():
+                        with suppress(FileNotFoundError):
+                            total += 512 * file.stat().st_blocks
+    return total
+
+
+@lru_cache(maxsize=8)
+def _is_in_memory(device: int) -> bool:
+    number = f" {os.major(device)}:{os.minor(device)} "
+    mounts = _MOUNTS.read_text(errors="replace").splitlines()
+    return any(number in line and " - tmpfs " in line for line in mounts)
+
+
+def _read_memory_stat(folder: Path) -> dict[str, int]:
+    try:
+        stat = dict(map(str.split, (folder / "memory.stat").read_text().splitlines()))
+        # cgroup v1 reports the sums over all children as "total_".
+        return {name.removeprefix("total_"): int(size) for name, size in stat.items()}
+    except (OSError, ValueError):
+        return {}
+
+
+def _count_reclaimable(sizes: dict[str, int]) -> int:
     """Return the clean page cache of a cgroup, which the kernel frees on demand.
 
     The file lists exclude shared memory, and therefore the store itself.
     """
-    try:
-        stat = dict(map(str.split, (folder / "memory.stat").read_text().splitlines()))
-        # cgroup v1 reports the sums over all children as "total_".
-        sizes = {name.removeprefix("total_"): int(size) for name, size in stat.items()}
-    except (OSError, ValueError):
-        return 0
     cached = sizes.get("inactive_file", 0) + sizes.get("active_file", 0)
     unwritten = "file_dirty", "file_writeback", "dirty", "writeback"
     return max(0, cached - sum(sizes.get(name, 0) for name in unwritten))

@@ -277,15 +277,20 @@ class StoreHandle:
             return True
         gated = acquire_gate(self.locks)
         try:
-            rows = self.store.shared.processes
-            rows[4 * (self._me & 0xFFFF) + _RETIRED] = 1
-            return not any(
-                rows[at] and self._alive(rows[at]) and not rows[at + _RETIRED]
-                for at in range(0, 4 * PROCESSES, 4)
-            )
+            self.store.shared.processes[4 * (self._me & 0xFFFF) + _RETIRED] = 1
+            return not self.list_staying()
         finally:
             if gated:
                 self.locks.free(GATE)
+
+    def list_staying(self) -> list[int | None]:
+        """Return the pids, where known, of the processes that are not shutting down."""
+        rows, locks = self.store.shared.processes, self.locks
+        return [
+            locks and locks.find_holder(PROCESSES_AT + at // 4)
+            for at in range(0, 4 * PROCESSES, 4)
+            if rows[at] and self._alive(rows[at]) and not rows[at + _RETIRED]
+        ]
 
     def record_heartbeat(self, linger: float) -> None:
         """Record that this store is in use, and supersedes those of other layouts."""

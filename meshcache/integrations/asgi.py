@@ -35,7 +35,7 @@ from meshcache.integrations.responses.rules import (
     Send,
 )
 from meshcache.nodes import start
-from meshcache.runtime.default import stop
+from meshcache.runtime.default import stop_with_worker
 
 __all__ = ["MAX_BODY", "ResponseCache", "cached", "lifespan"]
 
@@ -57,7 +57,7 @@ def lifespan(
         try:
             yield
         finally:
-            await asyncio.to_thread(stop)
+            await asyncio.to_thread(stop_with_worker)
 
     return run
 

@@ -135,6 +135,8 @@ class Region:
         self.lenient: Final = lenient
         self.waits_for_readers: Final = waits_for_readers
         self._next_warning_at = 0.0
+        if node_source is None and name != "memoize":  # Importing creates that one.
+            default.start_with_worker()
 
     def __reduce__(self) -> tuple[Callable[[], Region], tuple[()]]:
         """Pickle how the region was made. Its entries stay in the cluster."""

@@ -18,11 +18,12 @@ from meshcache.engine.effects import Outbid
 from meshcache.engine.engine import Engine
 from meshcache.engine.ops import Closed, HandOverOutbox
 from meshcache.errors import ConfigError
+from meshcache.host.lingering import list_workers
 from meshcache.host.recovery import map_recovery
 from meshcache.host.resize import resize_if_needed
 from meshcache.model import State
 from meshcache.runtime.discovery import DiscoveryThread
-from meshcache.runtime.draining import STALL_TIMEOUT, Drain
+from meshcache.runtime.draining import STALL_TIMEOUT, Drain, warn_of_stranded_entries
 from meshcache.runtime.driver import Driver, EventCallback
 from meshcache.runtime.fork import close_inherited
 from meshcache.runtime.notifier import ChangeNotifier
@@ -41,6 +42,11 @@ CLOSE_TIMEOUT: Final = 1.0
 
 DRAIN_POLL_INTERVAL: Final = 0.02
 """Seconds between checks of how many partitions are left to hand over."""
+
+LOADING_TIMEOUT: Final = 15.0
+"""Seconds that a new worker may take to load the application and start its node."""
+
+WORKER_POLL_INTERVAL: Final = 0.1
 
 UNREACHABLE_TIMEOUT: Final = 15.0
 """Seconds after which a process leaves a store whose other processes are unreachable.
@@ -87,7 +93,7 @@ class ClusterRunner:
         self._started = False
         self._moving = False
         self._relieved = False
-        self._siblings_seen_at = monotonic()
+        self._siblings_seen_at = self._started_at = monotonic()
         self._handle = open_host_store(config)
         try:
             self._discovery = DiscoveryThread(
@@ -253,12 +259,19 @@ class ClusterRunner:
 
     def _handle_event(self, event: EventCallback) -> None:
         self.runtime.record_event(event)
+        if not self._discovery.has_met_host and not self.runtime.alone:
+            self._discovery.has_met_host = True
         if isinstance(event, Outbid):
             self._request_restart(
                 "another node uses this id; rejoining as a new member"
             )
         else:
             self._on_event(event)
+
+    @property
+    def may_be_apart(self) -> bool:
+        """Whether this host is alone, perhaps only because DNS is behind."""
+        return self._discovery.is_in_doubt
 
     def stats(self) -> dict[str, Any]:
         """Return the runtime's counters, and those of the transport."""
@@ -277,18 +290,33 @@ class ClusterRunner:
         """Keep serving until another node of this host has joined.
 
         A server may replace all its workers at once, which the last one must not
-        mistake for the host's shutdown. A node without recent siblings does not wait.
+        mistake for the host's shutdown. It waits *timeout* seconds if it has had
+        siblings lately, and for as long as a new worker is loading the application.
         """
         runtime = self.runtime
-        me, end = runtime.me, monotonic() + timeout
-        while me.weight and not runtime.alone and monotonic() < end:
+        me, began = runtime.me, monotonic()
+        while me.weight and not runtime.alone and monotonic() < began + LOADING_TIMEOUT:
             others = (m for m in runtime.members() if m.node_id != me.node_id)
             siblings = [m for m in others if m.host_id == me.host_id]
             stays = not self._handle.retire()
             self._relieved = stays and any(m.routable for m in siblings)
-            if self._relieved or not siblings:
+            is_expected = bool(siblings) and monotonic() < began + timeout
+            if self._relieved or not (is_expected or self._has_new_worker()):
                 return
-            runtime.changes.wait(DRAIN_POLL_INTERVAL)
+            runtime.changes.wait(WORKER_POLL_INTERVAL)
+
+    def _has_new_worker(self) -> bool:
+        """Return whether the server has lately started a worker, after this node."""
+        limit = min(LOADING_TIMEOUT, monotonic() - self._started_at)
+        return any(age < limit for age in list_workers().values())
+
+    def await_workers(self, timeout: float) -> None:
+        """Wait until the server's other workers stop, so that all wait in `drain`."""
+        runtime, handle, end = self.runtime, self._handle, monotonic() + timeout
+        while not runtime.alone and not handle.retire() and monotonic() < end:
+            if list_workers().keys().isdisjoint(handle.list_staying()):
+                return
+            runtime.changes.wait(WORKER_POLL_INTERVAL)
 
     def drain(self, timeout: float, *, stopping: bool = False) -> int:
         """Hand this host's partitions over, if this is its last process.
@@ -300,6 +328,12 @@ class ClusterRunner:
         runtime = self.runtime
         last = self._handle.retire() and not self._relieved
         if runtime.alone:
+            if (
+                last
+                and stopping
+                and (self._config.seeds or self._discovery.has_met_host)
+            ):
+                warn_of_stranded_entries(runtime.store, self._config.linger)
             return 0
         started = monotonic()
         if not last:
@@ -323,6 +357,8 @@ class ClusterRunner:
             if not drain.should_wait(left, is_alone=runtime.alone):
                 break
             runtime.changes.wait(DRAIN_POLL_INTERVAL)
+        if stopping and not left and self._handle.retire():
+            warn_of_stranded_entries(runtime.store, self._config.linger)
         return drain.finish(left)
 
     def _meet_siblings(self, deadline: float) -> None:

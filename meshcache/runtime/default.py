@@ -1,7 +1,13 @@
-"""The default node, behind `meshcache.start`, `stop` and `node`."""
+"""The default node, behind `meshcache.start`, `stop` and `node`.
+
+In a server's worker it starts as soon as the application is loaded. The application may
+still call `start` with other settings after that, so such a node is *provisional* until
+the application first asks for the default node.
+"""
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -13,15 +19,32 @@ from meshcache.config import Config, Keywords
 from meshcache.config.config import preset_values
 from meshcache.config.setting import Setting
 from meshcache.errors import ConfigError
+from meshcache.host.lingering import read_store_size
 from meshcache.runtime.attached import Attached
 from meshcache.runtime.fork import watch_forks
 from meshcache.runtime.lifecycle import STOP_TIMEOUT
 from meshcache.runtime.lifecycle import Lifecycle as Node
 from meshcache.runtime.loading.loaders import Loader
+from meshcache.runtime.servers import IsLoaded, watch_loading
 from meshcache.runtime.standalone import STANDALONE, is_django_test_run
+from meshcache.runtime.stores import store_path
+from meshcache.transport.threads import pause, start_thread
 from meshcache.wire.messages import LoaderName
 
-__all__ = ["node", "override", "register", "start", "stop"]
+__all__ = [
+    "node",
+    "override",
+    "register",
+    "start",
+    "start_with_worker",
+    "stop",
+    "stop_with_worker",
+]
+
+START_DELAY: Final = 0.2
+"""Seconds from loading the application to the start. A lifespan may come first."""
+
+_log = logging.getLogger("meshcache.node")
 
 
 @final
@@ -32,6 +55,8 @@ class _Default:
         self.lock = Lock()
         self.make: type[Node] = Node
         self.node: Node | None = None
+        self.provisional: Node | None = None
+        self.was_created = self.has_caches = False
         self.is_overridden = False
         self.overrides: Keywords = {}
         self.loaders: dict[LoaderName, Loader] = {}
@@ -40,14 +65,26 @@ class _Default:
     def after_fork_in_child(self) -> None:
         """Replace the lock, which a thread of the parent may hold."""
         self.lock = Lock()
+        if self.has_caches and not Node.starts_with_worker:
+            watch_loading(_start_when_loaded)  # A preloading master has forked.
+
+    def create(self, settings: Keywords) -> Node:
+        self.overrides = STANDALONE if is_django_test_run() else {}
+        self.was_created = True
+        return self.make(**(settings | self.overrides))
 
     def ensure(self, settings: Keywords) -> Node:
         with self.lock:
             if self.node is None:
-                self.overrides = STANDALONE if is_django_test_run() else {}
-                self.node = self.make(**(settings | self.overrides))
+                made = self.create(settings)
+                early, self.provisional = self.provisional, None
+                if early is not None and early.config == made.config:
+                    made = early
+                elif early is not None:
+                    early.stop()
+                self.node = made
                 for loader in self.loaders.values():
-                    self.node.register(loader)
+                    made.register(loader)
             elif settings and not self.is_overridden:
                 _check_same(self.node.config, dict(settings | self.overrides))
             return self.node
@@ -66,6 +103,44 @@ def start(**settings: Unpack[Keywords]) -> Node:
     return _default.ensure(settings).start()
 
 
+def start_with_worker() -> None:
+    """Have the default node start with each worker of a server that is loading now."""
+    _default.has_caches = True
+    if not Node.starts_with_worker:
+        watch_loading(_start_when_loaded)
+
+
+def _start_when_loaded(is_loaded: IsLoaded) -> None:
+    def wait_and_start() -> None:
+        while not is_loaded():
+            pause(START_DELAY / 4)
+        pause(START_DELAY)
+        try:
+            _start_unasked()
+        except ConfigError as error:  # The application may have the missing settings.
+            _log.info("the node will start on first use instead of now: %s", error)
+
+    if not Node.starts_with_worker:
+        Node.starts_with_worker = True
+        start_thread("start", wait_and_start)
+
+
+def _start_unasked() -> None:
+    with _default.lock:
+        found = _default.node
+        if not _default.was_created:
+            found = _default.create({})
+            # Another size would discard a store whose size the application will give.
+            size = read_store_size(store_path(found.config))
+            if size not in {None, found.config.max_bytes}:
+                return
+            _default.provisional = found
+            for loader in _default.loaders.values():
+                found.register(loader)
+    if found is not None:
+        found.start_lazily()
+
+
 def node() -> Node:
     """Return the default node; see `meshcache.node`."""
     found = _default.node
@@ -78,14 +153,20 @@ def stop(timeout: float = STOP_TIMEOUT) -> int:
     Return the number of partitions that were not handed over; see `Node.stop`.
     """
     with _default.lock:
-        found, stands_in = _default.node, _default.is_overridden
+        found, stands_in = _default.node or _default.provisional, _default.is_overridden
         if not stands_in:
-            _default.node = None
+            _default.node = _default.provisional = None
     if found is not None and stands_in:
         found.renew(timeout)
     elif found is not None:
         return found.stop(timeout)
     return 0
+
+
+def stop_with_worker() -> None:
+    """Stop the default node as an exit would, so that a new worker can relieve it."""
+    found = _default.node
+    stop(STOP_TIMEOUT if found is None else found.await_successor())
 
 
 def register(loader: Loader) -> None:

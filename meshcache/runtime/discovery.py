@@ -2,6 +2,10 @@
 
 It scans the same-host directory often, and resolves the seeds every `seed_interval`. A
 failing seed is logged once, counted, and retried forever.
+
+Pods that start together may look up their Service before it lists them, and a name
+server caches that answer. So until a host has met another, or its seeds name only
+itself, the answer is *in doubt*: lookups are frequent, and the host is not ready.
 """
 
 from __future__ import annotations
@@ -12,11 +16,12 @@ import socket
 from collections.abc import Callable, Iterable
 from typing import Final, final
 
-from meshcache.clock import monotonic
+from meshcache.clock import NEVER, monotonic
 from meshcache.config import Config, Seed
+from meshcache.config.address import parse
+from meshcache.config.seed import DNS
 from meshcache.discovery.directory import Directories, Record
 from meshcache.discovery.seeds import addresses_of
-from meshcache.engine.cluster.joining import FOUNDING_TIMEOUT
 from meshcache.errors import ConfigError
 from meshcache.model import Member
 from meshcache.transport.threads import allocate_lock, start_thread
@@ -24,11 +29,18 @@ from meshcache.transport.threads import allocate_lock, start_thread
 __all__ = ["DiscoveryThread"]
 
 LOOKUP_RETRY_DELAY: Final = 1.0
-"""Seconds between lookups of a seed that has never been resolved."""
+"""Seconds between lookups of the seeds while the answer is in doubt."""
+
+STALE_ANSWER_TIMEOUT: Final = 40.0
+"""Seconds until an answer is believed. Kubernetes' name server caches one for 30."""
 
 _NO_SUCH_NAME: Final = {socket.EAI_NONAME, getattr(socket, "EAI_NODATA", None)}
 
 _log = logging.getLogger("meshcache.discovery")
+
+
+def _is_numeric(seed: Seed) -> bool:
+    return isinstance(seed, str) and parse(seed.removeprefix(DNS)).numeric
 
 
 @final
@@ -44,6 +56,7 @@ class DiscoveryThread:
         on_scan: called after each scan.
 
     Attributes:
+        has_met_host: whether the node has ever known another host. Its owner sets it.
         siblings: the control addresses of this machine's other live nodes; None before
             the first scan. Any thread may read it.
     """
@@ -63,12 +76,16 @@ class DiscoveryThread:
         self._interval = config.directory_interval
         self._seed_interval = config.seed_interval
         self._seeds = config.seeds
+        self._port = config.bind_address.port
+        self._has_names = not all(map(_is_numeric, config.seeds))
+        self._lists_only_me = False
+        self.has_met_host = False
         self._known: dict[int, list[str]] = {}
         self.siblings: frozenset[str] | None = None
         self._sharing: set[str] = set()
         self._me: Member | None = None
         self._registered = False
-        self._next_lookup = 0.0
+        self._looked_up_at = -NEVER
         self._began = monotonic()
         self._last: tuple[set[str], bool] | None = None
         self._failing: set[object] = set()
@@ -82,6 +99,12 @@ class DiscoveryThread:
     def resolved(self) -> bool:
         """Whether the lookup of every seed has finished, even with "no such name"."""
         return len(self._known) == len(self._seeds)
+
+    @property
+    def is_in_doubt(self) -> bool:
+        """Whether the seeds may soon name hosts that this one does not know of."""
+        is_sure = self.has_met_host or self._lists_only_me or not self._has_names
+        return not is_sure and monotonic() < self._began + STALE_ANSWER_TIMEOUT
 
     @property
     def is_looking_up(self) -> bool:
@@ -187,13 +210,18 @@ class DiscoveryThread:
     def _resolve_seeds(self) -> set[str]:
         """Return the addresses of all seeds, resolving them again if that is due."""
         now = monotonic()
-        if now >= self._next_lookup:
-            self._next_lookup = now + self._seed_interval
+        is_early = now < self._began + STALE_ANSWER_TIMEOUT
+        is_urgent = self.is_in_doubt or (is_early and not self.resolved)
+        interval = min(self._seed_interval, LOOKUP_RETRY_DELAY if is_urgent else NEVER)
+        if now >= self._looked_up_at + interval:
             for number, seed in enumerate(self._seeds):
                 self._resolve_seed(number, seed)
-            if not self.resolved and now < self._began + FOUNDING_TIMEOUT:
-                self._next_lookup = min(self._next_lookup, now + LOOKUP_RETRY_DELAY)
-        return {address for known in self._known.values() for address in known}
+            self._looked_up_at = now
+        found = {address for known in self._known.values() for address in known}
+        mine = "" if self._me is None else self._me.address
+        own = {mine, f"{mine.rpartition(':')[0]}:{self._port}"}
+        self._lists_only_me = self.resolved and bool(found) and found <= own
+        return found
 
     def _resolve_seed(self, number: int, seed: Seed) -> None:
         try:

@@ -10,7 +10,7 @@ from meshcache.engine.replication.progress import count_owned_entries
 from meshcache.store.recovery.ledger import ReplicationState
 from meshcache.store.store import Store
 
-__all__ = ["STALL_TIMEOUT", "Drain"]
+__all__ = ["STALL_TIMEOUT", "Drain", "warn_of_stranded_entries"]
 
 OWNER_TIMEOUT: Final = 2.0
 """Seconds to wait for a host that can take the entries, while there is none."""
@@ -26,6 +26,18 @@ SWITCH_SECONDS: Final = 3.0
 """The time kept for switching owners, or half of the timeout if that is less."""
 
 _log = logging.getLogger("meshcache.node")
+
+
+def warn_of_stranded_entries(store: Store, linger: float) -> None:
+    """Warn if a host stops with entries that no other host was there to take."""
+    if entries := count_owned_entries(store):
+        _log.warning(
+            "This host is stopping with about %d entries, and no other host is there "
+            "to take them over. They are lost unless it restarts with the same shared "
+            "memory within %.0f s (linger).",
+            entries,
+            linger,
+        )
 
 
 @final

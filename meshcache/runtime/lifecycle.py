@@ -15,7 +15,7 @@ from dataclasses import replace
 from enum import Enum
 from pathlib import Path
 from threading import RLock
-from typing import Any, Final, Self, Unpack
+from typing import Any, ClassVar, Final, Self, Unpack
 from weakref import WeakSet
 
 from meshcache import native
@@ -47,7 +47,12 @@ from meshcache.runtime.metrics.totals import (
 from meshcache.runtime.platforms import create_runner
 from meshcache.runtime.readiness import Readiness
 from meshcache.runtime.runtime import Runner, Runtime
-from meshcache.runtime.uvicorn import stop_with_uvicorn
+from meshcache.runtime.servers import (
+    describe_late_start,
+    hold_off_sigterm,
+    is_server_stopping,
+    stop_with_uvicorn,
+)
 from meshcache.store.accounts import Usage
 from meshcache.transport.threads import start_thread
 from meshcache.wire.messages import LoaderName, Publish
@@ -63,7 +68,7 @@ CLOSE_TIMEOUT: Final = 5.0
 """The most that a shutdown takes after the handover."""
 
 SUCCESSOR_TIMEOUT: Final = 3.0
-"""Seconds that a host's last process waits at exit for a replacement worker."""
+"""Seconds that a host's last process waits at exit for a new worker to appear."""
 
 LEAVE_TIMEOUT: Final = 1.0
 """Seconds of a shutdown that are reserved for announcing the leave."""
@@ -87,6 +92,9 @@ class Lifecycle:
 
     make_monitor: Callable[[Lifecycle, Runtime], Monitor] | None = None
     """Creates the monitor of memoized functions, which belong to a higher layer."""
+
+    starts_with_worker: ClassVar[bool] = False
+    """Whether this process is a server's worker that starts its node unasked."""
 
     def __init__(self, **settings: Unpack[Keywords]) -> None:
         self.config: Final = Config.load(os.environ, **settings)
@@ -137,6 +145,10 @@ class Lifecycle:
             self._running()
         return self
 
+    def start_lazily(self) -> None:
+        """Start this node as the first use of a cache would."""
+        self._running(lazy=True)
+
     def _running(self, *, lazy: bool = False) -> Runtime | None:
         """Return the runtime, started if need be; None when disabled or stopped.
 
@@ -151,6 +163,11 @@ class Lifecycle:
         if runtime is not None and not lazy:
             runtime.end_probation()
         return runtime
+
+    def _check_ready(self, runtime: Runtime) -> bool:
+        runner = self._runner
+        is_apart = isinstance(runner, ClusterRunner) and runner.may_be_apart
+        return self._readiness.check(runtime, may_be_apart=is_apart)
 
     def _launch(self, *, lazy: bool) -> None:
         if self._forked:
@@ -175,9 +192,19 @@ class Lifecycle:
             raise
         _running.add(self)
         _stop_before_exit()
+        is_late = lazy and not self.starts_with_worker and runtime.handle.founder
+        if is_late and config.seeds and (advice := describe_late_start()):
+            _log.warning(
+                "This worker joined the cluster only when it first used a cache. While "
+                "no worker has done so, as after a reload, the other hosts cannot read "
+                "this host's entries or hand theirs over to it. %s.",
+                advice,
+            )
 
     def _do_housekeeping(self) -> None:
-        stop_with_uvicorn(_stop_all)  # The server may have started after this node.
+        stop_with_uvicorn(
+            _stop_before_sigterm
+        )  # The server may have started after this node.
         if (runtime := self._runtime) is not None:
             upstreams = runtime.upstreams
             self._incidents.check_links(upstreams.reachability.broken)
@@ -312,7 +339,10 @@ class Lifecycle:
         if runner is None:
             return 0
         self._readiness.mark_draining()
-        return runner.drain(timeout, stopping=stopping)
+        end = monotonic() + timeout
+        if stopping and isinstance(runner, ClusterRunner) and is_server_stopping():
+            runner.await_workers(timeout / 2)
+        return runner.drain(max(0.0, end - monotonic()), stopping=stopping)
 
     def stop(self, timeout: float = STOP_TIMEOUT) -> int:
         """Shut down gracefully within *timeout* seconds.
@@ -343,12 +373,16 @@ class Lifecycle:
         self._events.wait_delivered(until=end)
         return left
 
+    def await_successor(self) -> float:
+        """Give a replacement worker time to start; return the time left for `stop`."""
+        runner, end = self._runner, monotonic() + SUCCESSOR_TIMEOUT + STOP_TIMEOUT
+        if runner is not None and not is_server_stopping():
+            runner.await_successor(SUCCESSOR_TIMEOUT)
+        return max(CLOSE_TIMEOUT, min(STOP_TIMEOUT, end - monotonic()))
+
     def stop_at_exit(self) -> None:
         """Stop at process exit, after giving a replacement worker time to start."""
-        runner = self._runner
-        if runner is not None:
-            runner.await_successor(SUCCESSOR_TIMEOUT)
-        self.stop()
+        self.stop(self.await_successor())
 
     def renew(self, timeout: float = STOP_TIMEOUT) -> None:
         """Stop this node, and let its next use start it again, as a new member."""
@@ -434,7 +468,21 @@ def running() -> list[Lifecycle]:
 def _stop_all() -> None:
     """Leave gracefully at exit, so that peers need not detect a failure."""
     for node in list(_running):
-        node.stop_at_exit()
+        with hold_off_sigterm():
+            node.stop_at_exit()
+
+
+def _stop_before_sigterm(is_fatal: bool) -> None:  # noqa: FBT001
+    """Hand over before uvicorn passes SIGTERM on.
+
+    The application's handler may end the process at once, or let it go on using caches.
+    """
+    if is_fatal:
+        _stop_all()
+    for node in list(_running):
+        if (runtime := node._runtime) is not None and not runtime.alone:  # noqa: SLF001
+            with hold_off_sigterm():
+                node.renew(node.await_successor())
 
 
 def _stop_before_exit() -> None:
@@ -443,7 +491,8 @@ def _stop_before_exit() -> None:
     Those end with `os._exit`, which skips `atexit`. The former run finalizers first,
     and the latter send a Celery signal.
     """
-    stop_with_uvicorn(_stop_all)
+    stop_with_uvicorn(_stop_before_sigterm)
+    is_server_stopping()  # If it will not be able to tell, it says so now.
     for name in ("multiprocessing.util", "billiard.util"):
         util = sys.modules.get(name)
         if util is not None:

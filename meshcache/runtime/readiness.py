@@ -29,14 +29,17 @@ class Readiness:
         self._ready = False
         self._draining = False
 
-    def check(self, runtime: Runtime) -> bool:
-        """Return whether the node should receive traffic."""
+    def check(self, runtime: Runtime, *, may_be_apart: bool = False) -> bool:
+        """Return whether the node should receive traffic.
+
+        A host *may be apart* if it is alone, and DNS may be hiding others from it.
+        """
         if self._ready or self._draining:
             return not self._draining
         shared = runtime.store.shared
         if shared.is_ready:
             runtime.changes.wait_for(lambda: has_joined(runtime), JOIN_TIMEOUT)
-        elif is_settled(runtime):
+        elif not may_be_apart and is_settled(runtime):
             shared.mark_opened(ready=True)
         else:
             return False

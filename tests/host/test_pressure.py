@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 
 import pytest
@@ -37,7 +38,29 @@ def test_only_clean_page_cache_is_available(
     (tmp_path / "cgroup").write_text(line)
     monkeypatch.setattr(memory, "_GROUPS", tmp_path / "cgroup")
     monkeypatch.setattr(memory, "_CGROUP", tmp_path)
-    assert available == memory.read_free_memory()
+    assert available == memory.read_free_memory(tmp_path)
+
+
+@pytest.mark.parametrize("version", [V1, V2])
+@pytest.mark.parametrize(("charged", "is_tmpfs"), [(0, True), (3, True), (0, False)])
+def test_a_surviving_store_counts_once_against_the_limit(
+    tmp_path, monkeypatch, version, charged, is_tmpfs
+):
+    line, folder, limit, usage = version
+    store, mib = tmp_path / "user" / "shop.10", 2**20
+    store.mkdir(parents=True)
+    (store / "0").write_bytes(os.urandom(4 * mib))
+    (tmp_path / folder).mkdir(exist_ok=True)
+    stat = f"shmem {charged * mib}"
+    files = {limit: 10 * mib, usage: (1 + charged) * mib, "memory.stat": stat}
+    for name, text in files.items():
+        (tmp_path / folder / name).write_text(str(text))
+    (tmp_path / "cgroup").write_text(line)
+    monkeypatch.setattr(memory, "_GROUPS", tmp_path / "cgroup")
+    monkeypatch.setattr(memory, "_CGROUP", tmp_path)
+    monkeypatch.setattr(memory, "_is_in_memory", lambda _: is_tmpfs)
+
+    assert (4 if is_tmpfs else 8) == round(memory.read_free_memory(store) / mib)
 
 
 def fill(place, name, count):
@@ -57,7 +80,7 @@ def test_a_cap_is_lifted_without_loss_each_time_pressure_ends(tmp_path, monkeypa
     header = place.store.headers[0]
     for name, count in (b"a", 500), (b"b", 3000):
         with monkeypatch.context() as patch:
-            patch.setattr(memory, "read_free_memory", lambda: 0)
+            patch.setattr(memory, "read_free_memory", lambda _: 0)
             survivors = stored(place, fill(place, name, count))
             assert 0 < len(survivors) < count
             head, size = header[MAIN + Ring.HEAD], header[MAIN + Ring.SIZE]
@@ -82,7 +105,7 @@ def test_a_running_node_recovers_by_itself(tmp_path, monkeypatch, caplog):
             return len(cache.get_many(range(3000)))
 
         with monkeypatch.context() as patch:
-            patch.setattr(memory, "read_free_memory", lambda: 0)
+            patch.setattr(memory, "read_free_memory", lambda _: 0)
             assert count_kept() < 1000
         deadline = time.monotonic() + 30
         while count_kept() < 3000:

@@ -284,7 +284,7 @@ def test_full_file_system_raises_and_a_later_open_succeeds(path, monkeypatch):
 @pytest.mark.slow
 def test_store_that_cannot_grow_keeps_the_newest_entries(path, monkeypatch):
     place = opened(open_store(path, SIZE))
-    monkeypatch.setattr(memory, "read_free_memory", lambda: 0)
+    monkeypatch.setattr(memory, "read_free_memory", lambda _: 0)
     keys = [b"c\0%d" % number for number in range(2000)]
 
     assert all(write(place, key, bytes(1000)) >= Code.VERSION for key in keys)
@@ -295,7 +295,7 @@ def test_store_that_cannot_grow_keeps_the_newest_entries(path, monkeypatch):
 @pytest.mark.parametrize("value", [bytes(100_000), None])
 def test_lease_is_released_when_the_result_does_not_fit(path, monkeypatch, value):
     place = opened(open_store(path, SIZE))
-    monkeypatch.setattr(memory, "read_free_memory", lambda: 0)
+    monkeypatch.setattr(memory, "read_free_memory", lambda _: 0)
     key, now = b"c\0k", monotonic()
     hashed = key_hash(key)
 

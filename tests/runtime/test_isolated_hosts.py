@@ -16,6 +16,7 @@ import pytest
 from meshcache import Cache, Node
 from meshcache.cli.checks import list_broken_links
 from meshcache.engine.cluster import joining
+from meshcache.runtime import discovery
 from meshcache.transport.binding import choose_wildcard
 from meshcache.transport.greeting import is_greeted
 
@@ -153,3 +154,45 @@ def test_uvicorn_hands_over_on_sigterm(make_host, tmp_path, program):
     assert -signal.SIGTERM == server.returncode
     wait_until(lambda: node.settled)
     assert 100 == len(Cache("c", node=node).get_many(range(100)))
+
+
+def test_host_is_not_ready_until_dns_lists_the_others(make_host):
+    other, answer = make_host().start(), []
+
+    def look_up():
+        if not answer:
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return answer
+
+    node = make_host(seeds=look_up, seed_interval=600)
+    wait_until(lambda: node.settled)
+    assert Cache("c", node=node).set("works", "as on a laptop")
+    assert not node.ready
+
+    answer.append(other.me.address)
+
+    wait_until(lambda: node.ready)
+    assert 2 == len(node.members())
+
+
+def test_first_host_is_ready_once_dns_lists_it_or_cannot_be_stale(
+    make_host, monkeypatch
+):
+    answer = []
+    listed, unlisted = make_host(seeds=lambda: answer), make_host(seeds=list)
+    answer.append(listed.me.address)
+
+    wait_until(lambda: listed.ready and unlisted.settled)
+    assert not unlisted.ready
+    monkeypatch.setattr(discovery, "STALE_ANSWER_TIMEOUT", 0.0)
+    wait_until(lambda: unlisted.ready)
+
+
+@pytest.mark.parametrize(("seeds", "warnings"), [((), 0), (list, 1)])
+def test_last_host_warns_unless_meant_to_be_alone(make_host, caplog, seeds, warnings):
+    node = make_host(seeds=seeds).start()
+    Cache("c", node=node).set_many(dict.fromkeys(range(50), 1))
+
+    node.stop()
+
+    assert warnings == caplog.text.count("stopping with about 50 entries")

@@ -25,7 +25,7 @@ def describe_environment(config: Config, store: Path | None) -> dict[str, Any]:
             allocated = sum(512 * file.stat().st_blocks for file in store.iterdir())
             capacity = {
                 "shared memory": allocated + shutil.disk_usage(store).free,
-                "container": allocated + read_free_memory(),
+                "container": allocated + read_free_memory(store),
             }
     wants_shared = config.host_lane and bool(config.directory or config.seeds)
     return {

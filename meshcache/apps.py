@@ -1,0 +1,26 @@
+"""The Django app: add `"meshcache"` to `INSTALLED_APPS`.
+
+Django imports a cache backend on its first use, which in a new or quiet worker may be
+much later. Until then that worker could not serve its host's entries to other hosts.
+"""
+
+from __future__ import annotations
+
+from django.apps import AppConfig
+from django.conf import settings
+
+from meshcache.integrations.django_options import open_reserving_caches
+from meshcache.runtime.default import start_with_worker
+
+__all__ = ["MeshCacheConfig"]
+
+
+class MeshCacheConfig(AppConfig):
+    """Starts the node with each worker of a server, but not in management commands."""
+
+    name = "meshcache"
+
+    def ready(self) -> None:
+        """Declare the caches to the host."""
+        open_reserving_caches(settings.CACHES)
+        start_with_worker()
