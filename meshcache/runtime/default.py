@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import os
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import fields
@@ -28,7 +29,7 @@ from meshcache.runtime.loading.loaders import Loader
 from meshcache.runtime.servers import IsLoaded, watch_loading
 from meshcache.runtime.standalone import STANDALONE, is_django_test_run
 from meshcache.runtime.stores import store_path
-from meshcache.transport.threads import pause, start_thread
+from meshcache.transport.threads import start_greenlet
 from meshcache.wire.messages import LoaderName
 
 __all__ = [
@@ -113,8 +114,8 @@ def start_with_worker() -> None:
 def _start_when_loaded(is_loaded: IsLoaded) -> None:
     def wait_and_start() -> None:
         while not is_loaded():
-            pause(START_DELAY / 4)
-        pause(START_DELAY)
+            time.sleep(START_DELAY / 4)
+        time.sleep(START_DELAY)
         try:
             _start_unasked()
         except ConfigError as error:  # The application may have the missing settings.
@@ -122,7 +123,7 @@ def _start_when_loaded(is_loaded: IsLoaded) -> None:
 
     if not Node.starts_with_worker:
         Node.starts_with_worker = True
-        start_thread("start", wait_and_start)
+        start_greenlet(wait_and_start)  # gevent's locks do not work across threads.
 
 
 def _start_unasked() -> None:

@@ -83,23 +83,21 @@ def watch_loading(on_worker: Callable[[IsLoaded], None]) -> None:
     """Call *on_worker* if a server's worker is loading the application in this thread.
 
     It gets a function that returns whether the loading has finished. In the main
-    process of Celery or uWSGI, *on_worker* is called later, in each worker.
+    process of Celery or uWSGI, and under gunicorn, each worker calls it later.
     """
     stack = list(_walk_stack(sys._getframe()))  # noqa: SLF001
     imports = [frame for module, _, frame in stack if module.startswith("importlib")]
     is_imported = partial(_has_returned, imports[-1]) if imports else lambda: True
+    on_loaded = partial(on_worker, lambda: True)
     for module, function, frame in stack:
         if (module, function) == ("gunicorn.arbiter", "spawn_worker"):
-            # Until it has booted, a worker may change its user or apply gevent.
-            worker: Any = frame.f_locals.get("worker")
-            if not getattr(worker, "booted", True):
-                on_worker(partial(getattr, worker, "booted"))
+            _call_once_booted(frame.f_locals.get("worker"), on_loaded)
             return
     if any(call[:2] in _LOADERS for call in stack) and not _is_serving(stack):
         on_worker(is_imported)
     elif (uwsgi := sys.modules.get("uwsgi")) and hasattr(uwsgi, "worker_id"):
         if not uwsgi.worker_id():
-            _call_after_uwsgi_fork(uwsgi, partial(on_worker, lambda: True))
+            _call_after_uwsgi_fork(uwsgi, on_loaded)
         elif stack[-1][1] == "<module>" or stack[-1][2] in imports:
             on_worker(is_imported)
     elif sys.argv[1:2] == ["rqworker"] and not _is_serving(stack):  # django-rq
@@ -112,6 +110,13 @@ def _is_serving(stack: list[tuple[str, str, FrameType]]) -> bool:
     """Return whether these calls come from a request or a job."""
     handlers = "django.core.handlers.base", "rq.worker", "hypercorn.app_wrappers"
     return any(module.startswith(handlers) for module, _, _ in stack)
+
+
+def _call_once_booted(worker: Any, call: Callable[[], None]) -> None:
+    """Wait for a gunicorn worker, which may yet change its user or apply gevent."""
+    if not getattr(worker, "booted", True) and "run" not in vars(worker):
+        run = worker.run
+        worker.run = lambda: (call(), run())
 
 
 def _call_after_uwsgi_fork(uwsgi: Any, call: Callable[[], None]) -> None:
