@@ -116,7 +116,12 @@ def _call_once_booted(worker: Any, call: Callable[[], None]) -> None:
     """Wait for a gunicorn worker, which may yet change its user or apply gevent."""
     if not getattr(worker, "booted", True) and "run" not in vars(worker):
         run = worker.run
-        worker.run = lambda: (call(), run())
+
+        def call_and_run() -> None:
+            call()
+            run()
+
+        worker.run = call_and_run
 
 
 def _call_after_uwsgi_fork(uwsgi: Any, call: Callable[[], None]) -> None:
