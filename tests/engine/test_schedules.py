@@ -178,9 +178,9 @@ def test_the_checker_notices_a_stale_value(world):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("replicas", [0, pytest.param(1, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("replicas", [0, 1])
 @pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(s, marks=pytest.mark.slow) for s in range(1, SEEDS))]
+    "seed", [0, *(pytest.param(s, marks=pytest.mark.release) for s in range(1, SEEDS))]
 )
 def test_no_read_is_stale_during_a_rolling_replacement(world, seed, replicas):
     mesh = world(seed, ROUGH[replicas], replicas=replicas)

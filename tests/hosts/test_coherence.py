@@ -37,7 +37,12 @@ def pause_the_reader(mesh):
 
 @pytest.mark.parametrize(
     ("disturb", "replicas"),
-    [(wait, 1), (join_and_leave, 0), (join_and_leave, 1), (pause_the_reader, 0)],
+    [
+        (wait, 1),
+        (join_and_leave, 0),
+        pytest.param(join_and_leave, 1, marks=pytest.mark.release),
+        (pause_the_reader, 0),
+    ],
 )
 def test_no_host_reads_the_old_value_once_a_write_has_returned(
     lab, tmp_path, disturb, replicas

@@ -137,12 +137,14 @@ def follow_page(page: Path, shell: Shell, until) -> None:
         ("tutorial", ""),
         ("how-to/django", "django gunicorn"),
         ("how-to/dogpile", "dogpile"),
-        ("how-to/fastapi", "fastapi uvicorn"),
-        ("how-to/flask", "flask_caching gunicorn"),
-        ("how-to/litestar", "litestar uvicorn"),
+        pytest.param("how-to/fastapi", "fastapi uvicorn", marks=pytest.mark.release),
+        pytest.param(
+            "how-to/flask", "flask_caching gunicorn", marks=pytest.mark.release
+        ),
+        pytest.param("how-to/litestar", "litestar uvicorn", marks=pytest.mark.release),
         ("how-to/orm-invalidation", "sqlalchemy"),
         ("how-to/tracing", "opentelemetry.sdk"),
-        ("how-to/workers", "celery rq"),
+        pytest.param("how-to/workers", "celery rq", marks=pytest.mark.release),
     ],
 )
 def test_guide_commands_work_as_written_twice(page, needs, shell, until):

@@ -73,7 +73,7 @@ def work(folder: Path, callers: str, fatal: int) -> None:
         assert orders == list(pool.map(lambda keys: [-load(k) for k in keys], orders))
 
 
-@pytest.fixture(params=["threads", "tasks"])
+@pytest.fixture(params=["threads", pytest.param("tasks", marks=pytest.mark.release)])
 def start(request, tmp_path):
     """Return what starts processes together, one for each key that is to be fatal."""
     with ExitStack() as stack:

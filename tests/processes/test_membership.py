@@ -220,6 +220,7 @@ def test_a_process_paused_for_three_seconds_keeps_its_links_and_stays_alive(
     assert 0 == lost
 
 
+@pytest.mark.release
 def test_24_processes_learn_of_a_kill_before_any_suspicion_expires(many, crowd):
     cluster = running(many)
     crowd.watch(cluster)

@@ -20,7 +20,15 @@ TIMEOUT = 3.0
 """Seconds of a time-out that has to be waited for."""
 
 
-@pytest.mark.parametrize("fill", ["by_owner", "by_caller", "aby_owner", "aby_caller"])
+@pytest.mark.parametrize(
+    "fill",
+    [
+        "by_caller",
+        "aby_owner",
+        pytest.param("by_owner", marks=pytest.mark.release),
+        pytest.param("aby_caller", marks=pytest.mark.release),
+    ],
+)
 def test_400_callers_of_200_cold_keys_cause_200_loads(agents, fill):
     # 400 threads on few cores can stall a node for longer than a time-out, and then
     # a caller rightly loads by itself; here it is the sharing that is tested.

@@ -26,6 +26,7 @@ def test_no_process_waits_long_for_a_paused_one():
     assert [] == found["first faults"]
 
 
+@pytest.mark.release
 def test_continuous_resizing_loses_no_write():
     found = turmoil(sizes=100)
 

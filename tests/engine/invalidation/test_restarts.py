@@ -211,6 +211,7 @@ def test_the_deletes_of_a_host_that_died_meanwhile_are_not_undone(world, seconds
 
 
 @pytest.mark.slow
+@pytest.mark.release
 def test_a_new_host_gets_no_entries_that_may_be_discarded(world):
     fleet = lose_host(world, "host-1", hosts=2)
     fleet.crash("host-0")
