@@ -24,6 +24,7 @@ from meshcache.integrations.responses.routes import WRAPPER_ATTRIBUTE
 from meshcache.integrations.responses.rules import Headers
 from meshcache.operations.freshness import checked_seconds
 from meshcache.redaction import describe_callable
+from meshcache.runtime.default import start_with_worker
 
 __all__ = ["cached", "has_opted_in_endpoints"]
 
@@ -70,6 +71,7 @@ def cached(
         raise ConfigError(
             "cached() needs a function as key=, and cannot combine it with public=True"
         )
+    start_with_worker()  # The middleware creates its cache only later.
 
     def decorate(function: Callable[P, R]) -> Callable[P, R]:
         endpoint = _Endpoint(function, seconds, browser_seconds, key, public=public)
