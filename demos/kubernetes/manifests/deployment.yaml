@@ -37,7 +37,7 @@ spec:
           image: meshcache-shop:1
           command:
             - gunicorn
-            - --config=gunicorn_config.py
+            - --graceful-timeout=50  # For running requests and the handover.
             - --workers=2
             - --bind=0.0.0.0:8000
             - app

@@ -16,7 +16,8 @@ settings.configure(
     ALLOWED_HOSTS=["*"],
     ROOT_URLCONF="tests.hosts.shop.views",
     INSTALLED_APPS=[
-        f"django.contrib.{app}" for app in ("auth", "contenttypes", "sessions")
+        *(f"django.contrib.{app}" for app in ("auth", "contenttypes", "sessions")),
+        "meshcache",
     ],
     MIDDLEWARE=[
         "django.contrib.sessions.middleware.SessionMiddleware",
