@@ -17,6 +17,7 @@ from unittest.mock import Mock
 import pytest
 import zmq
 
+from meshcache import ConfigError
 from meshcache.config import Config
 from meshcache.engine.cluster.calls import Calls
 from meshcache.engine.ops import CancelRequest
@@ -156,3 +157,23 @@ def test_the_near_cache_keeps_to_its_bounds(settings, kept):
             cache.get(key)
 
         assert 0 < len(get_runtime(node).near) <= kept
+
+
+@pytest.mark.parametrize("make_tag", [str, lambda _: "same"])
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda cache, tags: cache.set("k", 1, tags=tags),
+        lambda cache, tags: cache.set_many({"k": 1}, tags=tags),
+        lambda cache, tags: cache.get_or_load("k", int, tags=tags),
+        lambda cache, tags: cache.invalidate_tags(tags),
+        lambda cache, tags: cache.memoize(name="f", tags=tags)(lambda: 1),
+        lambda cache, tags: cache.memoize(name="f", tags=lambda: tags)(lambda: 1)(),
+    ],
+)
+def test_endless_tags_are_refused(use, make_tag):
+    numbers = iter(range(10**6))
+    with isolated() as node, pytest.raises(ConfigError, match="iterable ends"):
+        use(node.cache("c"), map(make_tag, numbers))
+
+    assert next(numbers) < 200_000

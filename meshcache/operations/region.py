@@ -38,7 +38,7 @@ from meshcache.hashing import (
 )
 from meshcache.model import UNSET
 from meshcache.operations.bypass import is_bypassed, must_unbind
-from meshcache.operations.freshness import PLAIN, Freshness, StorePolicy
+from meshcache.operations.freshness import PLAIN, Freshness, StorePolicy, limit_tags
 from meshcache.operations.ttl import Ttl, checked_entry_ttl
 from meshcache.redaction import redact_key
 from meshcache.runtime import default
@@ -481,8 +481,8 @@ class Region:
         Raises:
             ConfigError: a tag is not a string, or there are too many.
         """
-        names = [tags] if isinstance(tags, str) else list(tags)
-        names = sorted(set(map(_checked_tag, names)))
+        given = [tags] if isinstance(tags, str) else limit_tags(tags)
+        names = sorted(set(map(_checked_tag, given)))
         if len(names) > MAX_TAGS:
             raise ConfigError(
                 f"{len(names)} tags were given, but a value can have at most "
