@@ -45,6 +45,11 @@ __all__ = [
 START_DELAY: Final = 0.2
 """Seconds from loading the application to the start. A lifespan may come first."""
 
+LONE_START_DELAY: Final = 2.0
+"""The same if the environment names no other host, so the settings may be in code."""
+
+_NETWORK_VARIABLES: Final = {"MESHCACHE_SEEDS", "MESHCACHE_BIND", "MESHCACHE_PRESET"}
+
 _log = logging.getLogger("meshcache.node")
 
 
@@ -115,7 +120,8 @@ def _start_when_loaded(is_loaded: IsLoaded) -> None:
     def wait_and_start() -> None:
         while not is_loaded():
             time.sleep(START_DELAY / 4)
-        time.sleep(START_DELAY)
+        is_lone = _NETWORK_VARIABLES.isdisjoint(os.environ)
+        time.sleep(LONE_START_DELAY if is_lone else START_DELAY)
         try:
             _start_unasked()
         except ConfigError as error:  # The application may have the missing settings.

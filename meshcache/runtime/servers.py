@@ -102,7 +102,7 @@ def watch_loading(on_worker: Callable[[IsLoaded], None]) -> None:
             on_worker(is_imported)
     elif sys.argv[1:2] == ["rqworker"] and not _is_serving(stack):  # django-rq
         on_worker(is_imported)
-    elif "celery" in sys.modules:
+    elif "celery.signals" in sys.modules:
         _call_in_celery_workers(on_worker)
 
 
@@ -141,7 +141,7 @@ def _call_after_uwsgi_fork(uwsgi: Any, call: Callable[[], None]) -> None:
 
 @cache
 def _call_in_celery_workers(on_worker: Callable[[IsLoaded], None]) -> None:
-    signals = __import__("celery.signals").signals
+    signals = sys.modules["celery.signals"]
 
     def on_child_start(**_: object) -> None:
         on_worker(lambda: True)
