@@ -105,7 +105,10 @@ def _explain_by_kind(cls: type[Any]) -> tuple[str, str]:
     elif cls is memoryview:
         why, remedy = "which would be decoded as bytes", "Convert it to bytes."
     elif list_record_fields(cls) is not None:
-        why, remedy = "which is not registered", _ANNOTATE_ADVICE.format(cls.__name__)
+        name, is_generic, _ = cls.__name__.partition("[")  # As pydantic's `Page[T]`.
+        why, remedy = "which is not registered", _ANNOTATE_ADVICE.format(name)
+        if is_generic:
+            remedy = f"Annotate the memoized function's return type: `-> {name}[...]`."
     elif make_implicit_converter(cls) is not None:
         why = "which other processes cannot find by its name"
         remedy = (
