@@ -7,9 +7,15 @@ import os
 import pytest
 
 from meshcache.memoized.identity import snapshots
+from meshcache.memoized.identity.project import locate_module
+from meshcache.memoized.identity.variables import find_in_bytecode
 
 SOURCES = {
     "keyword-only default": "def rate(*, n=19): return n\ndef vat(): return rate()",
+    "function attribute": "def rate(): pass\nrate.n = 19\n"
+    "def read(f): return f.n\ndef vat(): return read(rate)",
+    "closure": "def make(n): return lambda: n\nrate = make(19)\n"
+    "def vat(): return rate()",
 }
 
 
@@ -39,3 +45,30 @@ def test_an_edit_that_keeps_the_size_and_modification_time_counts(
     project.write({"README": ""})  # Makes the restart wait for the change time.
 
     assert (21, "load") == project.run()
+
+
+def test_configuration_above_a_namespace_package_counts(project, monkeypatch):
+    monkeypatch.chdir(project.root)  # As a folder of `sys.path`, it does not count.
+    project.write(
+        {
+            "billing.py": "from store.a.b import vat",
+            "store/a/b.py": "def vat():\n"
+            " with open('rates.ini') as file: return int(file.read())",
+        }
+    )
+    for rate in 19, 21:
+        project.write({"rates.ini": str(rate)})
+        assert (rate, "load") == project.run()
+
+
+def test_a_package_has_the_module_name_that_other_releases_invalidate(project):
+    project.write({"store/__init__.py": "", "store/rates.py": ""})
+    files = project.root / "store/__init__.py", project.root / "store/rates.py"
+
+    assert ["store", "store.rates"] == [locate_module(file).module for file in files]
+
+
+def test_environment_variables_are_found_in_modules_without_source():
+    code = compile("def f(): return [getenv(n) for n in ('A_B', 'C_D')]", "", "exec")
+
+    assert {"A_B", "C_D"} == find_in_bytecode(code)

@@ -35,3 +35,15 @@ def test_a_partition_that_was_arriving_lacks_the_history_of_its_previous_owner()
 
     assert may_have_lost_writes(state, 1)
     assert not may_have_lost_writes(state, 2)
+
+
+def test_replicas_are_dropped_because_they_may_lack_deletes():
+    shared, state = stop_store()
+    shared.floors[1] = STATE_BITS[State.BACKUP]
+    shared.floors[2] = STATE_BITS[State.PRECOPY]
+    shared.floors[3] = STATE_BITS[State.HELD]
+    prepare_restart(shared, state, RESTARTED)
+
+    assert [State.AWAY, State.AWAY, State.LEAVING] == [
+        *map(shared.get_state, (1, 2, 3))
+    ]

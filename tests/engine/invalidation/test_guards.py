@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
+from meshcache.engine.cluster.upstreams import Upstreams
+from meshcache.engine.invalidation.backlog import Backlogs
+from meshcache.errors import PeerTimeout, PeerUnavailable
 from meshcache.operations.remote import copies
+from meshcache.store.store import Store
 from tests.engine.calls import KEYS, OLD, call, start
 
 
@@ -14,3 +20,77 @@ def test_a_write_drops_more_copies_than_fit_in_one_request(world, monkeypatch):
     call(mesh, "host-0", "aset_many", new)
 
     assert new == call(mesh, "host-1", "aget_many", KEYS)
+
+
+def test_a_reader_keeps_no_copy_that_the_owner_has_not_granted(world, monkeypatch):
+    mesh, new = start(world), dict.fromkeys(KEYS, "new")
+    call(mesh, "host-0", "aset_many", OLD)
+    monkeypatch.setattr(Store, "grant_copy", lambda *_: False)
+    assert OLD == call(mesh, "host-1", "aget_many", KEYS)
+    call(mesh, "host-0", "aset_many", new)
+
+    assert new == call(mesh, "host-1", "aget_many", KEYS)
+
+
+def test_a_host_that_may_have_missed_invalidations_reads_no_copy(world):
+    mesh = start(world)
+    key = mesh.key_on("host-0")
+    mesh.do(0, mesh.write, key, b"old")
+    assert b"old" == mesh.do(1, mesh.read, key)
+
+    async def read_copy(seat):
+        return copies.read_copy(mesh.runtime(seat), key, mesh.hash(key))
+
+    assert b"old" == mesh.do(1, read_copy).value
+    mesh.places["host-1"].store.shared.trusted_until = 1.0
+    assert mesh.do(1, read_copy) is None
+
+
+def clear_during_an_outage(mesh):
+    """Clear on host-0 while it cannot reach host-2, and then end the outage."""
+
+    async def clear(seat):
+        with pytest.raises((PeerTimeout, PeerUnavailable)):
+            await mesh.cache(seat, "c", on_unreachable="raise").aclear()
+
+    call(mesh, "host-0", "aset_many", OLD)
+    mesh.simulator.partition([0, 1], [2])
+    mesh.do(0, clear)
+    mesh.simulator.heal()
+
+
+@pytest.mark.slow
+def test_copies_made_before_a_late_clear_arrives_end_with_it(world, monkeypatch):
+    mesh = start(world)
+    with monkeypatch.context() as patch:
+        patch.setattr(Backlogs, "send_all", lambda *_: None)
+        clear_during_an_outage(mesh)
+        mesh.simulator.advance(3.0)
+        assert call(mesh, "host-2", "aget_many", KEYS), "the clear has arrived"
+        assert {} == call(mesh, "host-0", "aget_many", KEYS)
+    pending = mesh.runtime(mesh.simulator.seats[0]).recovery.pending
+    mesh.simulator.advance_until(lambda: not pending, within=5.0, every=0.001)
+
+    assert {} == call(mesh, "host-0", "aget_many", KEYS)
+
+
+@pytest.mark.slow
+def test_delivering_a_late_clear_keeps_the_backups(world):
+    mesh = start(world, replicas=1)
+    before = mesh.states("host-0")
+    clear_during_an_outage(mesh)
+    for _ in range(100):
+        mesh.simulator.advance(0.02)
+        assert before == mesh.states("host-0")
+
+    assert {} == call(mesh, "host-2", "aget_many", KEYS)
+
+
+def test_an_engine_invalidates_up_to_the_fastest_clock(world, monkeypatch):
+    mesh = start(world, skew={"host-2": 30.0})
+    call(mesh, "host-0", "aset_many", OLD, tags=["tag"])
+    newest = mesh.places["host-2"].store.new_version(0)
+    monkeypatch.setattr(Upstreams, "find_all", lambda _: None)  # No direct requests.
+    call(mesh, "host-0", "ainvalidate_tags", "tag")
+
+    assert all(each.store.shared.tag_version > newest for each in mesh.places.values())

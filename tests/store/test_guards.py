@@ -1,0 +1,34 @@
+"""Rules of the copies and the outbox that few simulated histories depend on."""
+
+from __future__ import annotations
+
+from meshcache.hashing import key_hash
+from meshcache.host.recovery import map_recovery
+from meshcache.host.stores import open_private_store
+from meshcache.store.changes import Clock
+from meshcache.store.recovery.log import Progress
+from meshcache.store.recovery.state import RecoveryState
+from meshcache.wire.recovery import Invalidation, Scope
+
+OTHER_HOST, CLOCK = 7, Clock(1.0, 10**18)
+
+
+def test_resetting_all_stamps_ends_every_copy():
+    store = open_private_store(2_000_000).store
+    store.track_hosts({store.shared.host, OTHER_HOST}, 0.0)
+    stamps = [store.copies.make_stamp(key_hash(b"c\0%d" % n)) for n in range(20)]
+    assert all(stamp.is_current for stamp in stamps)
+    store.stamps.reset_all()
+
+    assert not any(stamp.is_current for stamp in stamps)
+
+
+def test_a_clear_stays_pending_when_the_queued_keys_have_been_delivered():
+    store = open_private_store(2_000_000).store
+    state = RecoveryState(store, map_recovery(store, None), CLOCK.now)
+    outbox = state.outbox
+    list(outbox.log([Invalidation(1, Scope.CACHE, b"c")], CLOCK.now, Progress.PENDING))
+    list(outbox.queue_keys([b"other\0key"], CLOCK))
+    list(outbox.confirm_keys([*state.pending.find_key(b"other\0key")]))
+
+    assert (True, 1) == (bool(state.pending), state.pending.count())
