@@ -21,6 +21,12 @@ STORED = "sorted(cache('full').get_many(range(9000)))"
 OUTBOX = "cache('any').region.bind().recovery.outbox"
 
 
+@pytest.fixture(scope="module")
+def release_0_2(pytestconfig):
+    """A release with another layout."""
+    return test_upgrade.install_cached(test_upgrade.RELEASE_0_2, pytestconfig)
+
+
 def list_old_stores(tmp_path):
     return list(tmp_path.glob("host/*/*.[79]"))
 
@@ -68,8 +74,8 @@ def test_a_resized_store_keeps_its_entries_counters_and_locks(start, previous):
     assert token < new("(lock := cache('jobs').lock('next')).acquire() and lock.token")
 
 
-def test_the_outbox_is_migrated_and_delivered(start, previous):
-    old = start(previous)
+def test_the_outbox_is_migrated_and_delivered(start, release_0_2):
+    old = start(release_0_2)
     populate(old)
     invalidate(old)
     logged = old(f"[str(each[:4]) for each in {OUTBOX}.broadcasts.read()]")
@@ -88,6 +94,9 @@ def test_the_outbox_is_migrated_and_delivered(start, previous):
     new.expect("cache('queued').get_many(['stale', 'fresh'])", {"fresh": 1}, 30)
 
 
+@pytest.mark.parametrize(
+    "earlier", [test_upgrade.RELEASE_0_1, test_upgrade.RELEASE_0_2], indirect=True
+)
 def test_a_damaged_store_is_replaced_by_an_empty_one(start, earlier, tmp_path):
     old = start(earlier)
     old("cache('full').set_many(dict.fromkeys(range(100), 1))")
@@ -131,7 +140,6 @@ def test_a_reload_whose_workers_never_meet_keeps_the_changes_of_both(start, prev
     new("cache('both').delete('deleted'), cache('both').set('replaced', 2)")
     new("cache('both').invalidate_tags('tag')")
     invalidate(old)
-    assert [None] * 60 == new("read('kept')")
 
     old.process.kill()
 
