@@ -11,6 +11,7 @@ from meshcache.store.generations import Stamp
 from meshcache.wire.messages import Lease
 
 __all__ = [
+    "UNANSWERED",
     "UNSHARED_LOAD",
     "Busy",
     "Granted",
@@ -20,6 +21,7 @@ __all__ = [
     "ReadResult",
     "Tier",
     "TimedOut",
+    "Unanswered",
     "Unreached",
 ]
 
@@ -102,6 +104,13 @@ class TimedOut(NamedTuple):
 
 class Busy(NamedTuple):
     """A key of a batch is being loaded. Complete all leases before waiting for it."""
+
+
+class Unanswered(NamedTuple):
+    """No host has said whether a key exists. Like None for a miss, this is false."""
+
+
+UNANSWERED: Final = Unanswered()
 
 
 class Unreached(NamedTuple):

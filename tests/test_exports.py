@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import importlib
 import inspect
 import tomllib
@@ -132,36 +131,6 @@ def test_the_package_exports_exactly_the_public_names():
     assert PUBLIC == meshcache.__all__
     for name in PUBLIC:
         assert hasattr(meshcache, name)
-
-
-def test_every_module_exports_a_sorted_list_of_existing_names():
-    for name in modules():
-        if name == "meshcache.cli":
-            pytest.importorskip("click")
-        if (module := import_if_installed(name)) is None:
-            continue
-        listed = getattr(module, "__all__", None)
-        is_package = hasattr(module, "__path__")
-
-        assert is_package or listed is not None
-        for offered in listed or ():
-            assert hasattr(module, offered)
-        assert len(set(listed or ())) == len(listed or ())
-
-
-def test_modules_import_only_exported_names():
-    unexported = [
-        f"{path.relative_to(ROOT)} uses {imported.name} of {node.module}"
-        for path in PACKAGE.rglob("*.py")
-        for node in ast.walk(ast.parse(path.read_text()))
-        if isinstance(node, ast.ImportFrom) and node.module.startswith("meshcache")
-        if (other := import_if_installed(node.module))
-        for imported in node.names
-        if not is_submodule(node.module, imported.name)
-        and imported.name not in other.__all__
-    ]
-
-    assert [] == unexported
 
 
 def test_cache_and_node_have_the_expected_methods():

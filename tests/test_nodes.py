@@ -28,6 +28,7 @@ PARTS = {
     "events",
     "store",
     "waited",
+    "unanswered",
     "unstored",
     "undecodable",
     "unwritten",

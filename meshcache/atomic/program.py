@@ -2,8 +2,7 @@
 
 A program travels as the value of a write whose condition is `When.PROGRAM`, and its
 result as that write's result. Both are msgpack arrays of their fields. An owner that
-cannot run the program answers "condition not met" without changing anything. Releases
-that predate programs do the same, because they take the condition for a version.
+cannot run the program answers "condition not met" without changing anything.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from meshcache.config.membership import Membership
-from meshcache.config.setting import count, seconds, size
+from meshcache.config.setting import SECONDS, count, seconds, setting, size
 
 __all__ = ["Capacity"]
 
@@ -78,6 +78,17 @@ class Capacity(Membership):
         60,
         "How long a request waits for an unresponsive peer.",
         "Allow several round trips. After a read times out, the loader runs locally.",
+    )
+    outage_timeout: float = setting(
+        None,
+        unit=SECONDS,
+        low=0,
+        high=600,
+        none="10 times request_timeout",
+        meaning="How long a write, or a read without a loader, waits for a host that "
+        "is reloading, joining, handing over or silent.",
+        choose="Set it above the time that a worker needs to start. 0s gives up after "
+        "request_timeout, which logs users out if their sessions are in the cache.",
     )
     load_timeout: float = seconds(
         30.0,

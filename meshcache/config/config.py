@@ -345,6 +345,8 @@ class Config(Deprecated):
         if values["heartbeat_interval"] is None:
             timeout = values["heartbeat_timeout"]
             values["heartbeat_interval"] = 1.0 if timeout > 1 else timeout / 2
+        if values["outage_timeout"] is None:
+            values["outage_timeout"] = 10 * values["request_timeout"]
         if values["max_value_bytes"] is None:
             share = values["max_bytes"] // _MAX_VALUE_SHARE
             values["max_value_bytes"] = min(share, _MAX_VALUE_BYTES)

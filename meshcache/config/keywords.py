@@ -34,6 +34,7 @@ class Keywords(TypedDict, total=False):
     near_bytes: int | str
     near_ttl: float | str
     request_timeout: float | str
+    outage_timeout: float | str
     load_timeout: float | str
     loader_threads: int
     loader_tasks: int

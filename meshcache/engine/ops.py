@@ -107,11 +107,13 @@ class FindBackups(NamedTuple):
 class Broadcast(NamedTuple):
     """Apply clears and tag invalidations on every other host.
 
-    Unless `patient`, do not wait for a host that is known to be unresponsive.
+    A host that does not answer is asked again up to the time `until`. If `patient`, it
+    gets one request timeout at least, even if it is known to be unresponsive.
     """
 
     records: tuple[Invalidation, ...]
     patient: bool = True
+    until: float = 0.0
 
 
 class InvalidateReplicas(NamedTuple):

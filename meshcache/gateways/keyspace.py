@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from hashlib import blake2b
-from random import random
 from typing import Any, Final, final
 
 from meshcache.atomic.program import Program, Result
@@ -30,16 +29,15 @@ from meshcache.nodes import Node
 from meshcache.operations import writes
 from meshcache.operations.invalidations import record_writes
 from meshcache.operations.listing import scan_keys
+from meshcache.operations.outages import await_trust
 from meshcache.operations.remote.copies import StaleCopies, drop_copies, list_outdated
-from meshcache.operations.remote.reads import read_one, read_remote
-from meshcache.operations.standing import await_trust
+from meshcache.operations.remote.reads import read_remote
 from meshcache.operations.steps import Steps
 from meshcache.redaction import redact_key
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.changes import DONE
 from meshcache.store.programs import run_program
 from meshcache.store.store import LockUnavailable
-from meshcache.wire.fields import ttl_of
 from meshcache.wire.messages import Item, Status, Verb, When
 from meshcache.wire.requests import Item as ReplyItem
 
@@ -49,8 +47,6 @@ NEEDS_READ: Final[Any] = object()
 """Returned by `Keyspace.peek` when only `Keyspace.read` can give the answer."""
 
 _MIN_MESSAGE_LIMIT: Final = 64 * 2**20
-_CONTENTION_TIMEOUT: Final = 10.0
-_MAX_RETRY_DELAY: Final = 0.01
 
 
 class ReplyTooLarge(MeshCacheError):
@@ -140,7 +136,7 @@ class Keyspace:
         if now >= store.shared.trusted_until:
             return NEEDS_READ
         entry = runtime.gets[hashed >> store.shift](full_key, hashed, now)
-        if entry is None and store.holds(hashed):
+        if entry is None and store.holds(hashed) and store.lacks(full_key, hashed, now):
             self._region.counters.miss()
             return None
         if entry is None or entry.value[:1] == MARK:
@@ -168,7 +164,7 @@ class Keyspace:
             if entry is not None:
                 counters.host()
                 budget.spend(len(entry.value))
-            elif runtime.store.holds(hashed):
+            elif is_trusted and runtime.store.lacks(full_key, hashed, now):
                 counters.miss()
             else:
                 remote[len(entries)] = full_key, hashed
@@ -179,8 +175,8 @@ class Keyspace:
                 runtime, located, consume=budget.spend_on_items, ask_owner=True
             )
             for index, got in zip(remote, results, strict=True):
-                if got is None:
-                    counters.miss()
+                if not got:
+                    counters.count("miss" if got is None else "unanswered")
                 else:
                     counters.peer()
                     entries[index] = got.value, got.version, got.expires
@@ -302,7 +298,7 @@ class Keyspace:
         if not isinstance(result, Result):
             if result is Status.TOO_LARGE:
                 raise self._size_error(full_key)
-            result = yield from self._send_program(full_key, hashed, program)
+            result = yield from self._send_program(full_key, program)
         elif outdated := list_outdated(runtime, [hashed]):
             yield from drop_copies(runtime, outdated)
         if result.deleted:  # As after DEL, the replica must not bring the key back.
@@ -310,7 +306,7 @@ class Keyspace:
             yield from record_writes(runtime, Verb.DELETE, [item], [DONE])
         return result
 
-    def _send_program(self, key: bytes, hashed: int, program: Program) -> Steps[Result]:
+    def _send_program(self, key: bytes, program: Program) -> Steps[Result]:
         item = Item(key, program.encode(), 0, when=When.PROGRAM)
         if len(item.value) > self._max_value_bytes:
             raise self._size_error(key)
@@ -321,7 +317,10 @@ class Keyspace:
         except ValueTooLarge:
             raise self._size_error(key) from None
         if written.status is not Status.HIT:
-            return (yield from self._compare_and_swap(key, hashed, program))
+            raise PeerUnavailable(
+                f"key {redact_key(key)} was not written: its owner runs a release that "
+                "lacks this command; finish the upgrade"
+            )
         result = Result.decode(written.number)
         if result is None:
             raise PeerTimeout(
@@ -329,39 +328,6 @@ class Keyspace:
                 "key to see whether the command ran"
             )
         return result
-
-    def _compare_and_swap(
-        self, key: bytes, hashed: int, program: Program
-    ) -> Steps[Result]:
-        """Run a program here for an owner whose release cannot run it.
-
-        This is atomic too, but each write moves the expiry by up to a round trip.
-        """
-        runtime, deadline = self.runtime, monotonic() + _CONTENTION_TIMEOUT
-        while monotonic() < deadline:
-            got = yield from read_one(runtime, key, hashed, ask_owner=True)
-            entry = None if got is None else (got.value, got.version, got.expires)
-            record = Record(entry, monotonic(), program.context)
-            revision = record.version if record.exists else -record.version
-            replies = program.apply(record, revision)
-            # A miss may be a failed read, so the owner has to confirm it.
-            if got is not None and not record.changed:
-                return Result.render(record, revision, replies)
-            body, expires = record.encode()
-            ttl_ms = ttl_of(expires, monotonic())
-            item = Item(key, body or b"", ttl_ms, when=record.version)
-            written = yield from writes.write_one(self._region, runtime, Verb.SET, item)
-            if written.status is Status.HIT:
-                if any(map(callable, replies)):  # A reply includes the new CAS token.
-                    got = yield from read_one(runtime, key, hashed, ask_owner=True)
-                    if got is not None and got.value == body:
-                        record.version = got.version
-                return Result.render(record, revision, replies)
-            yield random() * _MAX_RETRY_DELAY
-        raise PeerUnavailable(
-            f"key {redact_key(key)} was not written: other clients keep changing it, "
-            "and its owner runs an older meshcache; retry, and finish the upgrade"
-        )
 
 
 def _is_utf8(key: bytes) -> bool:

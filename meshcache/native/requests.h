@@ -116,6 +116,15 @@ reply_grant(const reply *to, segment *in, const request *of, uint64_t version)
     return granted;
 }
 
+/* Whether a key that was not found does not exist, as `look_in_segment`. FLOOR and TORN
+ * date from before the look. */
+static int
+absence_is_known(segment *in, uint64_t partition, uint64_t floor, uint64_t torn)
+{
+    return !((floor | load(in->entries.floors + partition)) & (LEAVING | ARRIVING)) &&
+           !load(in->entries.words + WORD_MOVED) && torn == (uint64_t)in->torn;
+}
+
 /* Append what is stored of a key; its size, or -1 without memory. */
 static Py_ssize_t
 reply_key(reply *to, segment *in, const request *of)
@@ -123,6 +132,7 @@ reply_key(reply *to, segment *in, const request *of)
     uint64_t partition = of->hashed >> PARTITION_SHIFT;
     /* Before the value: a write in between shows by another generation. */
     uint64_t generation = to->copies ? 0 : load(in->entries.generations + partition);
+    uint64_t floor = load(in->entries.floors + partition), torn = (uint64_t)in->torn;
     to->item = to->used;
     found one = {.place = place_reply, .into = to};
     enum look look = segment_look(in, of, 0, &one);
@@ -139,7 +149,7 @@ reply_key(reply *to, segment *in, const request *of)
                    one.expires - of->now);
         return (Py_ssize_t)one.size;
     }
-    if (load(in->entries.floors + partition) & (LEAVING | ARRIVING))
+    if (!absence_is_known(in, partition, floor, torn))
         reply_item(item, STATUS_AWAY, 0, 0, 0, 0.0);
     else
         reply_item(item, STATUS_MISS, 0, 0, generation, 0.0);
@@ -659,15 +669,15 @@ find_one(PyObject *segments, PyObject *prefix, PyObject *key, double now, long l
         unsigned long long hashed = of.hashed, partition = hashed >> PARTITION_SHIFT;
         unsigned long long generation = load(in->entries.generations + partition);
         unsigned long long moves = load(in->entries.shared + SHARED_TAG_MOVES);
-        const uint64_t *floor = in->entries.floors + partition;
+        uint64_t floor = load(in->entries.floors + partition), torn = (uint64_t)in->torn;
         found one;
         /* Of a closed partition nothing is here, so what is cold is left alone. */
-        int closed = load(floor) == UINT64_MAX;
+        int closed = floor == UINT64_MAX;
         uint64_t trusted = load(in->entries.shared + SHARED_TRUSTED_UNTIL);
         closed |= trusted && now >= (double)trusted / 1000;
         enum look look = closed ? LOOK_NONE : segment_look_up(in, &of, 0, &one, &answer);
         if (look == LOOK_NONE)
-            answer = closed || load(floor) & (LEAVING | ARRIVING)
+            answer = closed || !absence_is_known(in, partition, floor, torn)
                          ? Py_BuildValue("(NK)", key_written(&writer), hashed)
                          : Py_NewRef(Py_None);
         else if (answer && ((one.size && *one.value == ENVELOPE) ||

@@ -1033,12 +1033,25 @@ static PyMemberDef segment_members[] = {
     {NULL, 0, 0, 0, NULL},
 };
 
+static PyObject *
+segment_has_moved(PyObject *self, void *ignored)
+{
+    (void)ignored;
+    return PyBool_FromLong(load(((segment *)self)->entries.words + WORD_MOVED) != 0);
+}
+
+static PyGetSetDef segment_values[] = {
+    {"moved", segment_has_moved, NULL, "Whether a resize has replaced it.", NULL},
+    {NULL, NULL, NULL, NULL, NULL},
+};
+
 static PyType_Slot segment_slots[] = {
     {Py_tp_doc, "One segment of a host's store, as store/segment.py has it."},
     {Py_tp_new, segment_new},
     {Py_tp_traverse, segment_traverse},
     {Py_tp_dealloc, segment_dealloc},
     {Py_tp_members, segment_members},
+    {Py_tp_getset, segment_values},
     {Py_tp_methods, segment_methods},
     {0, NULL},
 };

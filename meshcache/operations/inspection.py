@@ -41,6 +41,7 @@ def find_stored(
                 None if ask_owner else read_copy(runtime, each, hashed, renews=False)
             )
             if result is None:
-                result = yield from read_one(runtime, each, hashed, ask_owner=True)
+                read = read_one(runtime, each, hashed, ask_owner=True, waits=False)
+                result = (yield from read) or None
             found += [] if result is None else [result]
     return max(found, key=lambda result: result.version, default=None)

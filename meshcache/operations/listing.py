@@ -14,6 +14,8 @@ from xxhash import xxh3_64_intdigest
 from meshcache.clock import monotonic
 from meshcache.engine.ops import FindKeys, Listing
 from meshcache.errors import PeerUnavailable
+from meshcache.model import State
+from meshcache.operations.outages import OutageWait
 from meshcache.operations.steps import Steps
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.listing import list_keys
@@ -87,9 +89,14 @@ def _scan_host(
                 "cannot list keys: a paused process on this host holds a store lock; "
                 "retry when it has resumed or exited"
             ) from None
-    outcome = yield FindKeys(host_id, prefix, position)
-    if not isinstance(outcome, Listing):
-        raise PeerUnavailable(
-            "cannot list keys: a host did not respond; retry when it is reachable"
-        )
+    wait, op = OutageWait(runtime, monotonic()), FindKeys(host_id, prefix, position)
+    while not isinstance(outcome := (yield op), Listing):
+        members = (each for each in runtime.members() if each.host_id == host_id)
+        if all(member.state > State.SUSPECT for member in members):
+            return 0, []  # Its keys have moved or are lost.
+        if not (yield from wait.pause()):
+            raise PeerUnavailable(
+                "cannot list keys: a host did not respond; retry when it is reachable"
+            )
+    wait.record_success()
     return outcome.cursor, list(outcome.keys)

@@ -12,10 +12,9 @@ from meshcache.codec.keys import encode_key, full_key
 from meshcache.errors import SerializationError
 from meshcache.hashing import PARTITION_SHIFT, key_hash
 from meshcache.operations.region import key_too_long
-from meshcache.store.layout import INCOMPLETE
 from meshcache.store.near import should_admit
 from meshcache.store.record import Entry
-from meshcache.store.segment import Segment
+from meshcache.store.segment import Segment, look_in_segment
 from meshcache.store.shared import Shared
 from meshcache.wire.requests import HIT, Item
 
@@ -76,9 +75,9 @@ def find_one(  # noqa: PLR0917 - as the compiled one
     generation, moves = shared.generations[partition], shared.tags.moves
     if now >= shared.trusted_until:
         return full, hashed
-    entry = segments[hashed * len(segments) >> 64].get(full, hashed, now)
-    if entry is None:
-        return (full, hashed) if shared.floors[partition] & INCOMPLETE else None
+    entry = look_in_segment(segments, shared, full, hashed, now)
+    if not entry:
+        return None if entry is None else (full, hashed)
     candidate = hashed, generation, len(entry.value)
     if entry.value[:1] == MARK or (
         doorkeeper is not None and should_admit(doorkeeper, *candidate)

@@ -24,14 +24,14 @@ from meshcache.operations.lookups import (
     find_many,
     find_one,
 )
+from meshcache.operations.outages import await_trust
 from meshcache.operations.region import Region
 from meshcache.operations.remote.copies import read_copy
 from meshcache.operations.remote.reads import read_one, read_remote
 from meshcache.operations.remote.retry import IndexedItem
-from meshcache.operations.standing import await_trust
 from meshcache.operations.steps import Steps
 from meshcache.redaction import redact_key
-from meshcache.results import ReadResult, Tier
+from meshcache.results import UNANSWERED, ReadResult, Tier
 from meshcache.runtime.loading.chain import inherit_tags
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.changes import filter_fresh
@@ -342,19 +342,28 @@ def look_up(
     if runtime is not None:
         if monotonic() >= runtime.store.shared.trusted_until:
             yield from await_trust(runtime)
-        if runtime.store.holds(hashed):
+        if is_here := runtime.store.holds(hashed):
             cached = host_value(region, runtime, near_key, full, hashed)
-        else:
+        if not is_here or (cached is None and not _is_absent(runtime, full, hashed)):
             got = yield from read_one(
                 runtime, full, hashed, ask_owner=region.near_ttl == 0
             )
-            if got is not None:
+            if got:
                 cached = classify(region, runtime, near_key, got, owned=True)
+            elif got is not None:
+                region.counters.unanswered()
+                return None
     if cached is None or not cached.fresh:
         region.counters.miss()
     else:
         region.counters.count(cached.got.tier)
     return cached
+
+
+def _is_absent(runtime: Runtime, full: bytes, hashed: int) -> bool:
+    """Return whether this host knows that a key does not exist."""
+    store, now = runtime.store, monotonic()
+    return now < store.shared.trusted_until and store.lacks(full, hashed, now)
 
 
 def read_many(
@@ -367,6 +376,7 @@ def read_many(
     """
     check_distinct(region, keys)
     values: dict[Any, Any] = {}
+    unanswered = 0
     if runtime is None:
         region.encode_keys(None, keys)  # Invalid keys raise even without a node.
     else:
@@ -382,12 +392,13 @@ def read_many(
                 region.counters.host()
                 values[key] = cached.value
         if names:
-            yield from _read_remote_values(region, runtime, values, names, located)
+            unanswered = yield from _read_remote_values(
+                region, runtime, values, names, located
+            )
     if len(values) == len(keys):
         return values if [*values] == keys else {key: values[key] for key in keys}
-    for key in keys:
-        if key not in values:
-            region.counters.miss()
+    region.counters.add("unanswered", unanswered)
+    region.counters.add("miss", max(len({*keys}) - len(values) - unanswered, 0))
     return {key: values[key] for key in keys if key in values}
 
 
@@ -444,20 +455,21 @@ def _read_remote_values(
     values: dict[Any, Any],
     names: list[object],
     located: list[tuple[bytes, int]],
-) -> Steps[None]:
-    """Add the values of remote keys to *values*."""
+) -> Steps[int]:
+    """Add the values of remote keys to *values*; return how many had no answer."""
     consume = partial(_consume_plain, region, values, names)
     found = yield from read_remote(
         runtime, located, consume, ask_owner=region.near_ttl == 0
     )
     rows = zip(names, located, found, strict=True) if any(found) else ()
     for key, (_, hashed), got in rows:
-        if got is not None:
+        if got:
             near_key = region.near_key(key)
             cached = classify(region, runtime, near_key, got, hashed=hashed)
             if cached is not None and cached.fresh:
                 values[key] = cached.value
                 region.counters.count(cached.got.tier)
+    return found.count(UNANSWERED)
 
 
 def _consume_plain(
@@ -495,7 +507,8 @@ def contains(region: Region, runtime: Runtime | None, key: object) -> Steps[bool
         return False
     is_trusted = yield from await_trust(runtime)
     found = runtime.store.get(full, hashed, monotonic()) if is_trusted else None
-    if found is None and not runtime.store.holds(hashed):
+    if found is None and not _is_absent(runtime, full, hashed):
         got = yield from read_one(runtime, full, hashed, ask_owner=region.near_ttl == 0)
-        found = None if got is None else Entry(got.value, got.version, got.expires)
+        found = Entry(got.value, got.version, got.expires) if got else None
+        region.counters.add("unanswered", got is UNANSWERED)
     return filter_fresh(found, monotonic()) is not None

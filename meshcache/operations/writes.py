@@ -33,11 +33,11 @@ from meshcache.operations.invalidations import (
     record_writes,
 )
 from meshcache.operations.lookups import Keys
+from meshcache.operations.outages import await_trust
 from meshcache.operations.region import Region
 from meshcache.operations.remote.broadcasts import abandon_broadcast, broadcast
 from meshcache.operations.remote.copies import StaleCopies, drop_copies, list_outdated
 from meshcache.operations.remote.writes import BLOCKED, await_abandoned, write_remote
-from meshcache.operations.standing import await_trust
 from meshcache.operations.steps import Steps
 from meshcache.redaction import redact_key
 from meshcache.results import Unreached

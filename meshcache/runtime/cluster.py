@@ -228,6 +228,7 @@ class ClusterRunner:
         handle.record_heartbeat(self._config.linger)
         resize_if_needed(handle)
         runtime.store.follow_resizes()
+        self._transport.update_server()
         self.on_housekeeping()
         runtime.connections.sweep(runtime.upstreams.list_addresses())
         self._transport.check_port_holder(has_siblings=bool(runtime.siblings))
@@ -275,6 +276,7 @@ class ClusterRunner:
 
     def stats(self) -> dict[str, Any]:
         """Return the runtime's counters, and those of the transport."""
+        self._transport.update_server()
         traffic = self._transport.traffic
         traffic.errors = self._driver.errors
         traffic.discovery_failures = self._discovery.failures

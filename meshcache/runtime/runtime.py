@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any, Final, Protocol, final
 from uuid import uuid4
 
@@ -26,6 +27,7 @@ from meshcache.engine.ops import (
     EndLoad,
     Operation,
     Outcome,
+    ReplaceUpstream,
 )
 from meshcache.host.memory import identify_kernel
 from meshcache.host.stores import StoreHandle
@@ -92,6 +94,20 @@ class Runner(Protocol):
 
 
 @final
+@dataclass(slots=True)
+class Outage:
+    """When calls began to get no answer, and last did; see `operations.outages`."""
+
+    began_at: float = -NEVER
+    seen_at: float = -NEVER
+    logged_at: float = -NEVER
+
+    def end(self) -> None:
+        """Let the next call that gets no answer wait for the whole timeout."""
+        self.seen_at = -NEVER
+
+
+@final
 class Runtime:
     """The parts of a running node that operations use. Thread-safe.
 
@@ -141,6 +157,9 @@ class Runtime:
         self.background = Background(config, self.loops)
         self.waiters = Waiters()
         self.changes = ChangeNotifier()
+        self.outage: Final = Outage()
+        self.started_at: Final = engine.started_at
+        self.upstreams.report_silence = lambda host: self.notify(ReplaceUpstream(host))
         self._loaders = Loaders(config, self.loops, self.notify)
         self._writes = self.store.writes
         self._coherence = self.store.coherence.header
@@ -239,6 +258,11 @@ class Runtime:
             m.host_id == host_id or m.state > State.SUSPECT for m in self._members
         )
 
+    def has_left(self, store: int) -> bool:
+        """Return whether a host has shut down, and has not been heard of since."""
+        states = {member.state for member in self._members if member.store == store}
+        return states == {State.LEFT} and store not in self.store.shared.list_hosts()
+
     def members(self) -> tuple[Member, ...]:
         """Return all known members, in any state."""
         return self._members
@@ -311,7 +335,8 @@ class Runtime:
     def _compute_timeout(self) -> float:
         if self.closed:  # The I/O thread may have ended without seeing the operation.
             return 0.0
-        return self.config.request_timeout + DEADLINE_GRACE
+        config = self.config
+        return config.request_timeout + config.outage_timeout + DEADLINE_GRACE
 
     def call(self, operation: Awaited) -> Outcome:
         """Submit *operation* to the engine, and wait for its outcome."""

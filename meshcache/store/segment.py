@@ -13,7 +13,7 @@ from __future__ import annotations
 from _thread import allocate_lock
 from collections.abc import Callable, Sequence
 from mmap import mmap
-from typing import Any, Final, TypeVar, cast, final
+from typing import Any, Final, Literal, TypeVar, cast, final
 
 from meshcache.clock import NEVER, monotonic, version_at
 from meshcache.codec.envelope import MARK, is_error
@@ -37,6 +37,7 @@ from meshcache.store.interface import (
 )
 from meshcache.store.layout import (
     ARRIVING_BIT,
+    INCOMPLETE,
     LEAVING_BIT,
     SharedHeader,
     Words,
@@ -62,6 +63,7 @@ __all__ = [
     "Segment",
     "Taken",
     "format_segment",
+    "look_in_segment",
 ]
 
 Change = TypeVar("Change", bound=Callable[..., Any])
@@ -150,6 +152,11 @@ class Segment:
     def torn(self) -> int:
         """Reads of this process that missed because writers disturbed every try."""
         return self._entries.torn
+
+    @property
+    def moved(self) -> bool:
+        """Whether a resize has replaced this segment, which now reads as empty."""
+        return bool(self.words[Words.MOVED])
 
     # --- the lock ----------------------------------------------------------------
 
@@ -570,3 +577,22 @@ class Segment:
             if code != TOO_LARGE:
                 break
         return code
+
+
+def look_in_segment(
+    segments: Sequence[Segment], shared: Shared, key: bytes, hashed: int, now: float
+) -> Entry | Literal[False] | None:
+    """Return a key's entry; None if it does not exist, and False if that is unknown.
+
+    It is unknown if the partition is not wholly here during the read, if the segment
+    has been resized, or if writers disturb every try.
+    """
+    segment, partition = (
+        segments[hashed * len(segments) >> 64],
+        hashed >> PARTITION_SHIFT,
+    )
+    floor, torn = shared.floors[partition], segment.torn
+    if (entry := segment.get(key, hashed, now)) is not None:
+        return entry
+    is_moving = (floor | shared.floors[partition]) & INCOMPLETE
+    return False if is_moving or segment.moved or segment.torn != torn else None

@@ -52,7 +52,7 @@ from meshcache.store.partitions import split_by_segment, with_floor
 from meshcache.store.record import Carried, Entry
 from meshcache.store.reservation import grow
 from meshcache.store.rings import count_used_bytes
-from meshcache.store.segment import ANY, Code, Lock
+from meshcache.store.segment import ANY, Code, Lock, look_in_segment
 from meshcache.store.shared import Shared
 from meshcache.store.tags import State
 from meshcache.wire.blocks import decode_block
@@ -175,6 +175,20 @@ class Store:
     def holds(self, hashed: int) -> bool:
         """Return whether this host has all of the key's partition."""
         return not self.shared.floors[hashed >> PARTITION_SHIFT] & INCOMPLETE
+
+    def lacks(
+        self, key: bytes, hashed: int, now: float, *, is_fetched: bool = False
+    ) -> bool:
+        """Return whether a key that `get` did not find exists on no host.
+
+        It *is_fetched* if the host that is handing it over has just been asked for it.
+        """
+        if self.headers[hashed >> self.shift][Words.MOVED]:
+            self.follow_resizes()
+        found = look_in_segment(self.segments, self.shared, key, hashed, now)
+        if found is False and is_fetched:
+            return self.accepts_writes(hashed)
+        return found is None
 
     def accepts_writes(self, hashed: int) -> bool:
         """Return whether this host owns the key, even if entries are still arriving."""

@@ -23,7 +23,6 @@ from weakref import WeakKeyDictionary, finalize
 
 from meshcache.clock import monotonic
 from meshcache.transport.abandoned import AbandonedWrites
-from meshcache.transport.interfaces import Upstream
 from meshcache.transport.keyring import Keyring
 from meshcache.transport.streams import (
     POLL_INTERVAL,
@@ -159,7 +158,7 @@ class Connections:
         while not is_new:
             is_new = not self._idle.get(address)
             try:
-                socket = self._acquire(address, deadline)
+                socket = self._acquire(part, deadline)
             except OSError:  # The node is down, or descriptors have run out.
                 break
             try:
@@ -167,17 +166,17 @@ class Connections:
             except OSError:  # It may have been closed while it was idle.
                 socket.close()
             else:
+                part.is_idle = False
                 return part, socket, number
+        part.is_idle = True
         return part, None, number
 
     def _finish(
         self, part: PeerRequest, socket: TcpSocket | None, number: int, deadline: float
     ) -> Sequence[Item] | None:
         while socket is None:
-            if self._closed or monotonic() >= deadline:
-                return None
-            if part.upstream.gone:
-                return []
+            if self._closed or part.is_overdue(deadline, monotonic()):
+                return _reply_if_unsent(part, deadline)
             time.sleep(RECONNECT_DELAY)
             _, socket, number = self._send(part, deadline)
         try:
@@ -190,7 +189,7 @@ class Connections:
             raise
         if items is None:
             self._abandon(part, socket, number)
-        else:
+        elif not socket.closed:
             part.is_idle = True
             self._release(part.upstream.address, socket)
         return items
@@ -203,7 +202,9 @@ class Connections:
             try:
                 reply = parse_reply(socket.recv(self._greenlets))
             except BlockingIOError:
-                is_stopping = self._closed and part.kind == LOAD
+                is_stopping = self._closed and (
+                    part.kind == LOAD or monotonic() >= deadline
+                )
                 if is_stopping or part.is_overdue(deadline, monotonic()):
                     return None
                 if self._greenlets:
@@ -213,6 +214,9 @@ class Connections:
             if reply is None:
                 continue
             replied_to, epoch, items = reply
+            if not epoch:
+                socket.close()
+                return part.accept_goodbye()
             if part.kind == LOAD and items and items[0][0] == PENDING:
                 deadline = part.extend_deadline(items[0], monotonic())
             elif replied_to == number:
@@ -234,27 +238,48 @@ class Connections:
 
     # --- the pool ----------------------------------------------------------------
 
-    def _acquire(self, address: str, deadline: float) -> TcpSocket:
+    def _acquire(self, part: PeerRequest, deadline: float) -> TcpSocket:
         """Return an idle connection or a new one, or raise OSError."""
+        address = part.upstream.address
         try:
             return self._idle[address].pop()
         except (KeyError, IndexError):
-            if not self._greenlets:
-                return self._connect(address, deadline - monotonic())
-        start_thread("connect", lambda: self.prepare(address))(deadline - monotonic())
+            part.is_idle = True
+
+        def is_unwanted() -> bool:
+            # The handshake needs the other process's GIL, but requests do not.
+            return bool(self._idle.get(address)) or part.is_overdue(
+                deadline, monotonic()
+            )
+
+        if not self._greenlets:
+            return self._connect(address, deadline - monotonic(), is_unwanted)
+        join = start_thread("connect", lambda: self.prepare(address))
+        while not join(POLL_INTERVAL) and not is_unwanted():
+            pass
         try:
             return self._idle[address].pop()
         except (KeyError, IndexError):
             raise OSError(errno.EHOSTUNREACH, address) from None
 
-    def _connect(self, address: str, seconds: float = CONNECT_TIMEOUT) -> TcpSocket:
+    def _connect(
+        self,
+        address: str,
+        seconds: float = CONNECT_TIMEOUT,
+        is_unwanted: Callable[[], bool] = bool,
+    ) -> TcpSocket:
         if self._closed:
             raise OSError(errno.ESHUTDOWN, "the node has stopped")
         if self._lacks_descriptors():
             self._close_idle(())
         timeout = max(MIN_CONNECT_TIMEOUT, min(seconds, CONNECT_TIMEOUT))
         return connect_with_keyring(
-            address, self._keyring, self._max_frame, POLL_INTERVAL, timeout
+            address,
+            self._keyring,
+            self._max_frame,
+            POLL_INTERVAL,
+            timeout,
+            is_unwanted=is_unwanted,
         )
 
     def _release(self, address: str, socket: TcpSocket) -> None:
@@ -328,9 +353,9 @@ class Connections:
         part: PeerRequest,
         deadline: float,
     ) -> NumberedReply | None:
-        stream = await self._get_stream(loop, streams, part.upstream, deadline)
+        stream = await self._get_stream(loop, streams, part, deadline)
         if stream is None:
-            return (0, []) if part.upstream.gone and monotonic() < deadline else None
+            return None if _reply_if_unsent(part, deadline) is None else (0, [])
         future = stream.submit(loop, part, deadline)
         try:
             return await future
@@ -342,13 +367,13 @@ class Connections:
         self,
         loop: asyncio.AbstractEventLoop,
         streams: dict[str, Stream],
-        upstream: Upstream,
+        part: PeerRequest,
         deadline: float,
     ) -> Stream | None:
         """Return this loop's connection to a node; None if there is none in time."""
         import asyncio  # noqa: PLC0415 - only tasks need it
 
-        address = upstream.address
+        address = part.upstream.address
         while True:
             stream = streams.get(address)
             if stream is not None and not stream.closed:
@@ -358,14 +383,18 @@ class Connections:
             except (KeyError, IndexError):
                 if await self._aprepare(loop, address):
                     continue
-                if upstream.gone or self._closed or monotonic() >= deadline:
+                if self._closed or part.is_overdue(deadline, monotonic()):
                     return None
                 await asyncio.sleep(RECONNECT_DELAY)
             else:
                 streams[address] = self._open_stream(loop, socket, address)
 
     async def _aprepare(self, loop: asyncio.AbstractEventLoop, address: str) -> bool:
-        """Run `prepare` in a thread, once for all tasks of a loop."""
+        """Run `prepare` in a thread, once for all tasks of a loop.
+
+        Returns:
+            False also if it is still running after `POLL_INTERVAL`.
+        """
         import asyncio  # noqa: PLC0415 - only tasks need it
 
         key = loop, address
@@ -374,7 +403,8 @@ class Connections:
             connecting = asyncio.ensure_future(asyncio.to_thread(self.prepare, address))
             self._connecting[key] = connecting
             connecting.add_done_callback(lambda _: self._connecting.pop(key))
-        return await asyncio.shield(connecting)
+        done, _ = await asyncio.wait([connecting], timeout=POLL_INTERVAL)
+        return bool(done) and connecting.result()
 
     def _open_stream(
         self, loop: asyncio.AbstractEventLoop, socket: TcpSocket, address: str
@@ -438,3 +468,7 @@ def _close_on_loop(loop: asyncio.AbstractEventLoop, stream: Stream) -> None:
         loop.call_soon_threadsafe(stream.close, loop)
     except RuntimeError:
         stream.close(None)
+
+
+def _reply_if_unsent(part: PeerRequest, deadline: float) -> Sequence[Item] | None:
+    return [] if part.upstream.gone and monotonic() < deadline else None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Protocol
 
 __all__ = ["RequestHandler", "Upstream"]
@@ -15,12 +16,24 @@ class Upstream(Protocol):
         epoch: identifies the process.
         used: set at every request.
         gone: whether callers should stop waiting for its replies.
+        patience: seconds of silence after which callers call `report_silence`.
+        is_replaced: whether a sibling has taken its place.
     """
 
     address: str
     epoch: int
     used: bool
     gone: bool
+    patience: float
+    is_replaced: bool
+
+    @property
+    def report_silence(self) -> Callable[[], None]:
+        """Has a sibling selected in its place, if it has one."""
+
+    @property
+    def is_dead(self) -> bool:
+        """Whether it was declared dead."""
 
 
 class RequestHandler(Protocol):
@@ -29,7 +42,5 @@ class RequestHandler(Protocol):
     def get_context(self) -> tuple[Any, ...]:
         """Return the arguments with which compiled code serves requests."""
 
-    def record_served(
-        self, hits: int, misses: int, away: int, leases: int, watched_writes: int
-    ) -> None:
+    def record_served(self, hits: int, misses: int, leases: int) -> None:
         """Count what compiled code has served."""

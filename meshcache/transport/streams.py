@@ -22,6 +22,8 @@ from meshcache.wire.requests import (
     PENDING,
     READ,
     U32_MAX,
+    WAITING_KINDS,
+    WRITE_WAIT,
     WRITING_KINDS,
     Item,
     encode_request,
@@ -48,7 +50,9 @@ class PeerRequest:
 
     Keep-alives can extend the deadline of a `LOAD` up to `wait_until`. A write may be
     executed until it `expires`, so its caller waits at least that long for a reply.
-    It `is_idle` while it is known to be unsent or answered.
+    One that must not be sent twice waits on, up to `wait_until`, unless its node dies.
+    A request `is_idle` while it is known to be unsent or answered. If it `may_switch`,
+    its caller stops waiting for a silent node once a sibling has answered.
     """
 
     upstream: Upstream
@@ -57,19 +61,38 @@ class PeerRequest:
     wait_until: float = 0.0
     expires: float = 0.0
     is_idle: bool = False
+    may_switch: bool = True
+    silent_since: float = 0.0
 
     def may_run(self, now: float) -> bool:
         """Return whether this is a write that its owner may still execute."""
         return not self.is_idle and now < self.expires
 
     def is_overdue(self, deadline: float, now: float) -> bool:
-        """Return whether to stop waiting for the reply."""
-        return (self.upstream.gone or now >= deadline) and now >= self.expires
+        """Return whether to stop waiting. Call it every `POLL_INTERVAL` of silence."""
+        upstream, self.silent_since = self.upstream, self.silent_since or now
+        is_slow = now >= self.silent_since + upstream.patience and (
+            self.is_idle or self.kind not in WAITING_KINDS
+        )
+        if is_slow and not upstream.is_replaced:
+            upstream.report_silence()
+        if self.may_run(now):
+            return False
+        if self.expires and not self.is_idle and now < self.wait_until:
+            return upstream.is_dead
+        switches = is_slow and self.may_switch and upstream.is_replaced
+        return switches or upstream.gone or now >= deadline
 
     @property
     def reply_if_lost(self) -> Sequence[Item] | None:
         """The reply if the connection breaks: empty to retry, None if in doubt."""
         return None if self.kind in WRITING_KINDS else []
+
+    def accept_goodbye(self) -> Sequence[Item] | None:
+        """Return the reply if the node closes the connection in an orderly way."""
+        self.upstream.gone = True
+        self.is_idle = self.kind != WRITE_WAIT
+        return [] if self.is_idle else None
 
     def extend_deadline(self, keepalive: Item, now: float) -> float:
         """Return the deadline that follows from a keep-alive."""
@@ -143,9 +166,11 @@ class Stream:
         """Send a request; return a future of its reply, or of None after a timeout."""
         future: ReplyFuture = loop.create_future()
         waiter = part, deadline, future
+        part.is_idle = False
         if part.kind != READ:
-            self.busy_until = max(self.busy_until, part.expires)
-            part.is_idle = False
+            self.busy_until = max(
+                self.busy_until, part.expires and part.wait_until, part.expires
+            )
             self._send(_InFlight({}, [waiter]))
         else:
             self._queued.append(waiter)
@@ -180,9 +205,11 @@ class Stream:
         try:
             self._socket.channel.send(frame, 1)
         except OSError:  # The connection was already broken, so nothing was executed.
-            for _, _, future in sent.waiters:
+            for unsent, _, future in sent.waiters:
+                unsent.is_idle = True
                 if not future.done():
                     future.set_result((number, []))
+            self._receive()  # Replies and a goodbye may have arrived before.
             self._on_connection_lost()
             return
         self._in_flight[number] = sent
@@ -202,7 +229,9 @@ class Stream:
             if reply is None:
                 continue
             number, epoch, items = reply
-            if items and items[0][0] == PENDING:
+            if not epoch:
+                self._on_connection_lost(is_orderly=True)
+            elif items and items[0][0] == PENDING:
                 self._extend_deadlines(items)
             elif sent := self._in_flight.pop(number, None):
                 self._deliver(sent, number, epoch, items)
@@ -238,11 +267,11 @@ class Stream:
                 future.set_result((number, [*map(get_item, served)]))
         self._leasing.pop(sent.waiters[0][2], None)
 
-    def _on_connection_lost(self) -> None:
+    def _on_connection_lost(self, *, is_orderly: bool = False) -> None:
         import asyncio  # noqa: PLC0415 - only tasks need it
 
         for part, _, future in self._list_waiters():
-            items = part.reply_if_lost
+            items = part.accept_goodbye() if is_orderly else part.reply_if_lost
             if not future.done():
                 future.set_result(None if items is None else (0, items))
         self._is_broken = True

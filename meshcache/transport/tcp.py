@@ -11,7 +11,9 @@ import os
 import socket as network
 import struct
 from _socket import socket as Socket  # noqa: N812 - not patched by gevent
+from collections.abc import Callable
 from contextlib import suppress
+from math import ceil
 from typing import Final, Protocol, final
 from weakref import WeakSet
 
@@ -105,6 +107,8 @@ def connect(
     max_frame: int,
     patience: float,
     within: float = CONNECT_TIMEOUT,
+    *,
+    is_unwanted: Callable[[], bool] = bool,
 ) -> TcpSocket:
     """Connect to *address*, and complete the TLS handshake if there is a key.
 
@@ -114,6 +118,7 @@ def connect(
         max_frame: the size of the largest frame that is accepted.
         patience: seconds that `recv` waits.
         within: seconds for each step.
+        is_unwanted: asked while the handshake is silent; ends it if it returns True.
 
     Raises:
         PermissionError: the handshake failed, as it does with another key.
@@ -129,10 +134,10 @@ def connect(
         socket.settimeout(within)
         socket.connect(found[4])
         socket.settimeout(None)
-        _set_timeout(socket, within, network.SO_SNDTIMEO, network.SO_RCVTIMEO)
-        connection = TcpSocket(socket, key, max_frame, server=False)
-        connection.channel.shake()
         _set_timeout(socket, SEND_TIMEOUT, network.SO_SNDTIMEO)
+        _set_timeout(socket, min(patience, within), network.SO_RCVTIMEO)
+        connection = TcpSocket(socket, key, max_frame, server=False)
+        _shake_hands(connection, ceil(within / patience), is_unwanted)
         _set_timeout(socket, patience, network.SO_RCVTIMEO)
     except (OSError, ValueError) as error:
         if socket is not None:
@@ -144,15 +149,35 @@ def connect(
     return connection
 
 
+def _shake_hands(
+    connection: TcpSocket, polls: int, is_unwanted: Callable[[], bool]
+) -> None:
+    while True:
+        try:
+            return connection.channel.shake()
+        except BlockingIOError:
+            polls -= 1
+            if polls <= 0 or is_unwanted():
+                raise
+
+
 def connect_with_keyring(
-    address: str, keyring: Keyring, max_frame: int, patience: float, within: float
+    address: str,
+    keyring: Keyring,
+    max_frame: int,
+    patience: float,
+    within: float,
+    *,
+    is_unwanted: Callable[[], bool],
 ) -> TcpSocket:
     """Call `connect` with each key until a handshake succeeds."""
     keys = keyring.list_keys(address)
     while True:
         key = keys.pop(0)
         try:
-            socket = connect(address, key, max_frame, patience, within)
+            socket = connect(
+                address, key, max_frame, patience, within, is_unwanted=is_unwanted
+            )
         except PermissionError:
             if not keys:
                 raise

@@ -1,8 +1,11 @@
-"""The server of the request path: one thread that polls all TCP connections.
+"""The server of the request path, which answers other hosts over TCP.
 
 It replies to each request from this host's store (`wire.requests`). Requests that have
-to wait go to the engine, whose replies come back through `send_later`. Compiled code
-serves the common requests without the GIL, so a busy application does not delay them.
+to wait go to the engine, whose replies come back through `send_later`.
+
+One thread accepts connections. After the handshake it passes them to a compiled thread
+that never takes the GIL, so a busy application does not delay them. That thread queues
+the frames that it cannot answer for the first one, and goes on with the next.
 
 A client without the cluster key gets no further than the handshake, and the oldest
 handshakes are dropped when there are too many. Without a key every client is untrusted,
@@ -11,11 +14,13 @@ so the total size of partial frames is limited, as in `inflow`.
 
 from __future__ import annotations
 
+import errno
 import logging
 import os
 from _socket import socket as Socket  # noqa: N812 - not patched by gevent
 from collections import deque
 from collections.abc import Callable, Hashable
+from contextlib import suppress
 from itertools import count
 from typing import Any, Final, NamedTuple, TypeAlias, final
 
@@ -27,6 +32,7 @@ from meshcache.transport.tcp import TcpSocket, close_in_child
 from meshcache.transport.threads import new_poller, pause, start_thread
 from meshcache.transport.traffic import Traffic
 from meshcache.transport.waker import create_waker, drain, wake
+from meshcache.wire.requests import GOODBYE
 
 __all__ = ["FrameHandler", "TcpServer"]
 
@@ -98,7 +104,10 @@ class TcpServer:
         self._waker, self._wake_fd = create_waker()
         self._poller = new_poller()
         self._poller.register(self._waker, _READABLE)
-        self._compiled = native.desk(self._poller)
+        self._compiled: Any = None
+        self._compiled_poller: Any = None
+        self._compiled_clients: set[int] = set()
+        self._join_compiled: Callable[[float], bool] = lambda _timeout: True
         self._join = start_thread("tcp", self._run)
 
     def add_listener(self, listener: Socket) -> int:
@@ -118,17 +127,43 @@ class TcpServer:
         if len(self._late_replies) <= 1:  # Otherwise the thread has been woken.
             wake(self._wake_fd)
 
+    def update_compiled(self) -> None:
+        """Give the compiled thread the current store, and take its counts.
+
+        Any thread may call this.
+        """
+        compiled, handler = self._compiled, self._get_handler()
+        if compiled is None or handler is None:
+            return
+        compiled.configure(*handler.get_context())
+        if (counts := compiled.counted()) is not None:
+            frames, received, sent, *keys = counts
+            self._traffic.frames_received += frames
+            self._traffic.frames_sent += frames
+            self._traffic.bytes_received += received
+            self._traffic.bytes_sent += sent
+            handler.record_served(*keys)
+
     def close(self) -> None:
-        """Stop the thread and close all connections."""
+        """Stop the threads, and close all connections after a goodbye."""
         if self._closing:
             return
         self._closing = True
         wake(self._wake_fd)
         while not self._join(1.0):
             pass
+        if self._compiled is not None:
+            self._compiled_poller.register(self._wake_fd, _WRITABLE)
+        while not self._join_compiled(1.0):
+            pass
         self._send_late_replies()
-        for fd in list(self._clients):
+        for fd, client in list(self._clients.items()):
+            if fd not in self._handshaking:
+                with suppress(OSError):
+                    self._send(client, GOODBYE)
             self._drop(fd)
+        self.update_compiled()
+        self._compiled = self._compiled_poller = None
         for listener in self._listeners.values():
             listener.close()
         for fd in {self._waker, self._wake_fd}:
@@ -138,39 +173,60 @@ class TcpServer:
 
     def _run(self) -> None:
         while not self._closing:
-            for fd, events in self._poll():
-                try:
-                    if fd in self._clients:
-                        self._serve(fd, events)
-                    elif fd in self._listeners:
-                        self._accept(self._listeners[fd])
-                    elif fd == self._waker:
-                        drain(fd)
-                        self._send_late_replies()
-                except Exception:  # noqa: BLE001 - other clients still need the thread
-                    self._traffic.errors += 1
-                    _log.exception(
-                        "unexpected error while serving a request from another host; "
-                        "closing its connection. Please report this as a bug."
-                    )
-                    self._drop(fd)
+            for fd, events in self._poller.poll():
+                if fd in self._clients:
+                    self._guard(fd, self._serve, fd, events)
+                elif fd in self._listeners:
+                    self._guard(fd, self._accept, self._listeners[fd])
+                elif fd == self._waker:
+                    drain(fd)
+                    self._guard(fd, self._send_late_replies)
+                    self._guard(fd, self._serve_queued)
 
-    def _poll(self) -> list[tuple[int, int]]:
-        """Return the next events that compiled code cannot handle."""
+    def _guard(self, fd: int, action: Callable[..., None], *arguments: object) -> None:
+        try:
+            action(*arguments)
+        except Exception:  # noqa: BLE001 - other clients still need the thread
+            self._traffic.errors += 1
+            _log.exception(
+                "unexpected error while serving a request from another host; "
+                "closing its connection. Please report this as a bug."
+            )
+            self._drop(fd)
+
+    def _pass_to_compiled(self, fd: int, client: _Client) -> None:
+        """Let the compiled thread serve a connection from now on, if there is one."""
         if self._compiled is None:
-            return [*self._poller.poll()]
-        handler = self._get_handler()
-        limits = () if handler is None else handler.get_context()
-        events = [*self._compiled.poll(*limits)]
-        counts = self._compiled.counted()
-        if counts is not None and handler is not None:
-            frames, received, sent, *keys = counts
-            self._traffic.frames_received += frames
-            self._traffic.frames_sent += frames
-            self._traffic.bytes_received += received
-            self._traffic.bytes_sent += sent
-            handler.record_served(*keys)
-        return events
+            if (kind := native.desk()) is None:
+                return
+            self._compiled_poller = poller = new_poller()
+            max_partial_bytes = MAX_PARTIAL_MESSAGES * self._max_frame
+            compiled = kind(poller.fileno(), self._wake_fd, max_partial_bytes)
+            self._join_compiled = start_thread("requests", compiled.run)
+            self._compiled = compiled
+        self.update_compiled()
+        if self._compiled.trust(fd, client.socket.channel, hash(client.name)):
+            self._poller.unregister(fd)
+            self._compiled_clients.add(fd)
+
+    def _serve_queued(self) -> None:
+        """Handle the frames and the errors that the compiled thread has queued."""
+        for fd, route, frame in self._compiled.take() if self._compiled else ():
+            client = self._clients.get(fd)
+            if client is None or hash(client.name) != route:
+                continue
+            if isinstance(frame, bytes):
+                self._guard(fd, self._answer, client, frame)
+            else:
+                self._traffic.endless += frame == errno.ENOBUFS
+                self._drop(fd)
+        self.update_compiled()  # A segment may have been resized.
+
+    def _answer(self, client: _Client, frame: bytes) -> None:
+        self._traffic.frames_received += 1
+        self._traffic.bytes_received += len(frame)
+        if (reply := self._handle_frame(client.name, frame)) is not None:
+            self._send(client, reply)
 
     def _accept(self, listener: Any) -> None:
         try:
@@ -201,6 +257,10 @@ class TcpServer:
                 reply.on_lost()
                 continue
             client = self._clients[fd]
+            if fd in self._compiled_clients:
+                if not self._send(client, reply.frame):
+                    reply.on_lost()
+                continue
             client.backlog.append(reply)
             try:
                 self._send_backlog(client)
@@ -214,10 +274,14 @@ class TcpServer:
             self._send(client, client.backlog[0].frame)
             client.backlog.popleft()
 
-    def _send(self, client: _Client, frame: bytes) -> None:
+    def _send(self, client: _Client, frame: bytes) -> bool:
+        """Send a frame; False if the compiled thread has found the connection lost."""
         self._traffic.frames_sent += 1
         self._traffic.bytes_sent += len(frame)
+        if (fd := client.socket.fileno()) in self._compiled_clients:
+            return bool(self._compiled.send(fd, frame))
         client.socket.channel.send(frame, 1)
+        return True
 
     def _serve(self, fd: int, events: int) -> None:
         """Serve a client's requests for as long as it reads the replies."""
@@ -226,25 +290,21 @@ class TcpServer:
         try:
             frame = self._read_first_frame(client, events)
             while frame is not None:
-                self._traffic.frames_received += 1
-                self._traffic.bytes_received += len(frame)
-                reply = self._handle_frame(client.name, frame)
-                if reply is not None:
-                    self._send(client, reply)
+                self._answer(client, frame)
                 frame = None if channel.unsent else channel.next()
         except BlockingIOError:
             pass
         except OSError:
             self._drop(fd)
             return
-        if fd in self._handshaking and channel.open:
-            del self._handshaking[fd]
-            if self._compiled is not None:
-                self._compiled.trust(fd, channel, hash(client.name))
+        if channel.open:
+            self._handshaking.pop(fd, None)
         if channel.unsent or events & _WRITABLE:
             self._poller.modify(fd, _WRITABLE if channel.unsent else _READABLE)
         if self._key is None and channel.begun > SMALL_FRAME_BYTES:
             self._enforce_buffer_limit()
+        elif channel.open and not (channel.begun or channel.unsent or client.backlog):
+            self._pass_to_compiled(fd, client)
 
     def _read_first_frame(self, client: _Client, events: int) -> bytes | None:
         channel = client.socket.channel
@@ -272,9 +332,11 @@ class TcpServer:
         del self._by_name[client.name]
         self._handshaking.pop(fd, None)
         self._traffic.refused_keys += not client.socket.channel.open
-        self._poller.unregister(fd)
-        if self._compiled is not None:
+        if fd in self._compiled_clients:
+            self._compiled_clients.remove(fd)
             self._compiled.forget(fd)
+        else:
+            self._poller.unregister(fd)
         client.socket.close()
         for reply in client.backlog:
             reply.on_lost()

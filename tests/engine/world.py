@@ -505,6 +505,7 @@ class World:
                 return
             del self._waiting[number]
             upstream.gone |= answer.epoch != upstream.epoch
+            part.is_idle = True
             done(answer.items)
 
         def check_timeout() -> None:
@@ -522,6 +523,7 @@ class World:
             was_refused = closed and not connected and self._now(seat) < until
             done([] if was_refused else part.reply_if_lost if reset else None)
 
+        part.is_idle = not connected and upstream.address not in network._dark
         self.requests[part.kind] += 1
         self._waiting[number] = receive
         frame = encode_request(part.kind, number, upstream.epoch, part.strings)

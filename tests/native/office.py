@@ -31,44 +31,42 @@ def expect_wakeup(store: Store) -> Iterator[None]:
 
 
 class Office:
-    """A desk, a caller, and something that is always to be done."""
+    """A desk that takes one turn at a time, and a caller."""
 
     def __init__(self, shelf: ServingContext) -> None:
-        self.shelf = shelf
         self.sockets = [Socket(fileno=one.detach()) for one in socket.socketpair()]
         ends = zip(self.sockets, (False, True), strict=True)
         self.caller, self.end = (
             create_channel(one, None, 10**6, server=server) for one, server in ends
         )
         self.poller = select.epoll()
-        self.always = os.eventfd(1)
+        self.waker = os.eventfd(1)
         self.fd = self.sockets[1].fileno()
-        for fd in (self.always, self.fd):
-            self.poller.register(fd, select.EPOLLIN)
-        self.desk = native.desk(self.poller)
+        self.poller.register(self.waker, select.EPOLLIN)
+        self.desk = native.desk()(self.poller.fileno(), self.waker, 10**7)
+        self.desk.configure(*shelf)
         self.desk.trust(self.fd, self.end, 0)
 
-    def turn(self) -> bool:
-        """Let the desk work, and return whether something came that is not for it."""
-        found = self.desk.poll(*self.shelf)
-        assert (self.always, select.EPOLLIN) in found
-        return self.fd in dict(found)
+    def turn(self) -> list[bytes | int]:
+        """Let the desk work; return the frames and errors that it leaves to Python."""
+        self.desk.run()
+        return [frame for _, _, frame in self.desk.take()]
 
     def ask(self, frame: bytes, by: bytes = b"") -> bytes | None:
         """Return the answer to a request; None if it is left to Python."""
+        self.desk.forget(self.fd)
         self.desk.trust(self.fd, self.end, hash(by))
         self.caller.send(frame, 1)
-        while not self.turn():
+        while not (left := self.turn()):
+            self.caller.flush(1)
             with suppress(BlockingIOError):  # A large frame takes some turns.
-                return self.caller.take(1)
-        left = self.end.next()
-        while left is None:
-            left = self.end.take(1)
-        assert frame == left
+                if (reply := self.caller.take(1)) is not None:
+                    return reply
+        assert [frame] == left
         return None
 
     def close(self) -> None:
         self.poller.close()
-        os.close(self.always)
+        os.close(self.waker)
         for each in self.sockets:
             each.close()

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 from array import array
+from contextlib import suppress
 
 import pytest
 
@@ -88,7 +90,7 @@ def test_replies_to_reads_match_python(office, store):
         assert {HIT, MISS} == {item[0] for item in items}
     sizes = sum(map(len, frames)), sum(map(len, answers))
 
-    assert (len(frames), *sizes, *counts, 0, 0) == office.desk.counted()
+    assert (len(frames), *sizes, *counts) == office.desk.counted()
     assert office.desk.counted() is None
 
 
@@ -101,43 +103,66 @@ def test_replies_to_reads_match_python(office, store):
         b"",
     ],
 )
-def test_an_unsupported_request_and_later_ones_fall_back_to_python(office, frame):
+def test_an_unsupported_request_is_left_to_python_and_delays_no_later_one(
+    office, frame
+):
     plain = encode_request(READ, 2, EPOCH, KEYS)
     office.caller.send(frame, 1)
     office.caller.send(plain, 1)
 
-    assert office.turn()
-    assert (frame, plain, None) == tuple(office.end.next() for _ in range(3))
+    assert [frame] == office.turn()
+    assert 2 == decode_reply(office.caller.take(1)).number
 
 
-def test_a_client_that_does_not_read_falls_back_to_python(office):
-    office.desk.trust(office.fd, office.end, 0)
-    frame = encode_request(READ, 1, EPOCH, KEYS * 50)
-    while not office.turn():
-        office.caller.send(frame, 1)
+def test_a_client_that_does_not_read_is_not_read_until_it_does(office):
+    sent = 0
+    while not office.end.unsent:
+        office.caller.send(encode_request(READ, sent, EPOCH, KEYS * 50), 1)
+        sent += 1
+        assert not office.turn()
+    unsent = office.end.unsent
+    office.caller.send(encode_request(READ, sent, EPOCH, KEYS), 1)
+    office.turn()
+    assert unsent == office.end.unsent
 
-    assert office.end.unsent
+    numbers = []
+    for _ in range(10_000):
+        office.turn()
+        with suppress(BlockingIOError):
+            if frame := office.caller.next() or office.caller.take(1):
+                numbers.append(decode_reply(frame).number)
+
+    assert [*range(sent + 1)] == numbers
 
 
-def test_a_closed_connection_falls_back_to_python(office):
+def test_the_queue_for_python_is_bounded_and_loses_no_frame(office):
+    for _ in range(100):
+        office.caller.send(bytes(50_000), 1)
+    batches = []
+    for _ in range(10):
+        for _ in range(200):
+            office.caller.flush(1)
+            office.desk.run()
+        batches.append(len(office.desk.take()))
+
+    assert (21, 100) == (max(batches), sum(batches))
+
+
+def test_a_closed_connection_is_reported_once(office):
     office.sockets[0].close()
 
-    assert office.turn()
-    with pytest.raises(OSError, match="reset"):
-        office.end.take(1)
+    assert [[errno.ECONNRESET], []] == [office.turn(), office.turn()]
+    assert not office.desk.send(office.fd, b"late")
 
 
-def test_an_untrusted_connection_falls_back_to_python(office):
+def test_a_channel_in_python_is_not_served(office):
     frame = encode_request(READ, 1, EPOCH, KEYS)
     office.desk.forget(office.fd)
     office.caller.send(frame, 1)
-
-    assert office.turn()
-
     in_python = Channel(office.sockets[1], None, 9, server=True)
-    office.desk.trust(office.fd, in_python, 0)
 
-    assert office.turn()
+    assert not office.desk.trust(office.fd, in_python, 0)
+    assert not office.turn()
     assert frame == office.end.take(1)
 
 
@@ -146,8 +171,7 @@ def test_a_resized_segment_answers_no_request(office, store):
     store.headers[1][Words.MOVED] = 1
     office.caller.send(frame, 1)
 
-    assert office.turn()
-    assert frame == office.end.take(1)
+    assert [frame] == office.turn()
 
 
 # --- writes and leases ---------------------------------------------------------------
@@ -219,7 +243,7 @@ def test_fills_and_sets_are_stored_and_acknowledged(office, store):
 
     assert (HIT, b"", 0, generation, 0.0) == written
     assert b"w" == held(store)
-    assert (1, 1) == office.desk.counted()[4:7:2]
+    assert (1, 1) == office.desk.counted()[4:]
 
 
 def test_a_write_reports_that_watchers_must_be_notified(office, store):
@@ -344,18 +368,20 @@ def test_a_malformed_request_falls_back_to_python(office, store):
 
 
 @pytest.mark.slow
-def test_no_reference_or_memory_leaks(office, check_leaks):
+def test_no_reference_or_memory_leaks(office, store, check_leaks):
     frame = encode_request(READ, 1, EPOCH, KEYS)
 
+    shelf = store.segments, EPOCH, MOST, MOST, None
+
     def talk():
-        office.desk.trust(office.fd, office.end, 0)
         office.caller.send(frame, 1)
         office.turn()
         office.caller.take(1)
         ((_, lent),) = take(office, MISSING)
         bring(office, decode_lease(lent), seconds=1e-9)
         office.desk.counted()
-        office.desk.forget(office.fd)
+        office.ask(b"for Python")
+        office.desk.configure(*shelf)
 
     check_leaks(talk)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from array import array
+from dataclasses import replace
 from typing import Any
 
 from meshcache.engine.cluster.peers import Peer
@@ -18,6 +19,7 @@ from meshcache.store.layout import CLOSED
 def away(region: Region) -> Any:
     """Return its runtime, in which another host holds everything."""
     runtime: Any = region.bind()
+    runtime.config = replace(runtime.config, outage_timeout=0)
     runtime.store.shared.floors[:] = array("Q", [CLOSED]) * PARTITIONS
     other = runtime.me._replace(node_id=make_node_id(b"o" * 16), store=1)
     engine = runtime._engine

@@ -24,6 +24,7 @@ from meshcache.transport.inflow import MAX_PARTIAL_MESSAGES
 from meshcache.transport.tcp import TcpSocket, connect, drop_inherited
 from meshcache.transport.tcp_server import TcpServer
 from meshcache.transport.traffic import Traffic
+from meshcache.wire.requests import GOODBYE
 
 KEY = b"k" * 32
 MOST = 20_000_000
@@ -139,6 +140,7 @@ def test_recv_detects_a_closed_server(echo):
     caller = echo.caller()
     assert b"hello" == asked(caller, b"hello")
     echo.server.close()
+    assert GOODBYE == caller.recv()
     with pytest.raises(Lost) as raised:
         caller.recv()
 

@@ -29,7 +29,7 @@ __all__ = ["Cluster"]
 
 MAX_TOLD: Final = 128
 MAX_TOLD_SIBLINGS: Final = 16
-"""The peers that learn directly that this host drains, and the records sent."""
+"""The peers that learn directly that this node retires, and the records sent."""
 
 
 @final
@@ -61,6 +61,7 @@ class Cluster:
         withheld: int,
     ) -> None:
         self._context = context
+        self._store = manager.store
         self._releases = ReleaseFilter()
         self.member_changed: Final = Signal[[Member]]()
         self.member_gone: Final = Signal[[Member]]()
@@ -100,17 +101,28 @@ class Cluster:
         me = self.swim.me._replace(weight=weight)
         self.apply(self.swim.announce(me, self._context.now))
         siblings = [peer.member for peer in self.peers.list_on_host(me.host_id)]
-        if not weight and not any(sibling.weight for sibling in siblings):
-            # The host drains, and its handover may finish before gossip does.
-            gossip = Gossip(self.swim.me, tuple(siblings[:MAX_TOLD_SIBLINGS]))
-            readers = [p.member for p in self.peers if p.member not in siblings]
-            self._context.out += [Send(m.address, gossip) for m in readers[:MAX_TOLD]]
+        if not weight:
+            # Either the host drains, and its handover may finish before gossip does.
+            # Or it stays, and a node that lacks its other nodes would drop it.
+            self._tell_other_hosts(siblings)
+
+    def _tell_other_hosts(self, siblings: list[Member]) -> None:
+        staying = sorted(siblings, key=lambda member: -member.weight)
+        gossip = Gossip(self.swim.me, tuple(staying[:MAX_TOLD_SIBLINGS]))
+        others = [p.member for p in self.peers if p.member not in siblings]
+        self._context.out += [Send(m.address, gossip) for m in others[:MAX_TOLD]]
 
     def leave(self) -> None:
         """Announce the leave, and fail all outstanding calls."""
         for peer in self.peers:
             self.calls.fail_all(peer)
-        self.member_gone.emit(self._context.me)
+        me = self._context.me
+        self.member_gone.emit(me)
+        siblings = [peer.member for peer in self.peers.list_on_host(me.host_id)]
+        if not any(sibling.weight for sibling in siblings):
+            self._store.stamps.reset_all()  # Writers do not wait for a host that left.
+        elif me.weight:
+            self._tell_other_hosts(siblings)
         self.apply(self.swim.leave(self._context.now))
 
     def lose_connection(self, address: str) -> None:

@@ -58,6 +58,7 @@ class BroadcastCall:
         self._upstreams = cluster.upstreams
         self._ticket = ticket
         self._patient = op.patient
+        self._until = op.until
         self._records = op.records
         self._delivery = Delivery.LIVE
         self._version = manager.store.new_version(context.wall_ns)
@@ -129,11 +130,11 @@ class BroadcastCall:
                 self._peers.list_on_host(host_id),
             )
             waits = self._patient or not peers or not all(p.avoided for p in peers)
-            if (
-                waits
-                and context.now + RETRY_DELAY < self._deadline
-                and self._is_owner(host_id)
-            ):
+            end = max(
+                self._deadline if waits else 0.0,
+                0.0 if self._upstreams.is_cut_off(host_id) else self._until,
+            )
+            if context.now + RETRY_DELAY < end and self._is_owner(host_id):
                 retry = partial(self._send, host_id, done, unsure=unknown)
                 context.timers.at(context.now + RETRY_DELAY, lambda _now: retry())
                 return
@@ -144,7 +145,8 @@ class BroadcastCall:
         if peer is None:
             lost(Loss.AVOIDED)
         else:
-            timeout = self._deadline - context.now
+            left = max(self._deadline, self._until) - context.now
+            timeout = min(left, context.config.request_timeout)
             self._calls.request(peer, self._make_message, answered, timeout=timeout)
 
     def _make_message(self, rid: int, epoch: int) -> Data:

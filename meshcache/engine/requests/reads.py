@@ -28,13 +28,13 @@ from meshcache.store.changes import (
     apply_write,
     apply_writes,
 )
-from meshcache.store.layout import INCOMPLETE, ROWS
+from meshcache.store.layout import ROWS
 from meshcache.store.outcomes import FAILED, VALUE, encode_outcome
 from meshcache.store.partitions import State
 from meshcache.store.record import MAX_KEY_BYTES, Entry
 from meshcache.store.recovery.log import Progress
 from meshcache.store.remote_leases import record_holder
-from meshcache.store.segment import Segment
+from meshcache.store.segment import Segment, look_in_segment
 from meshcache.store.shared import Shared
 from meshcache.store.store import LockUnavailable, Store, StoreSteps
 from meshcache.wire.messages import Item as Change
@@ -134,10 +134,10 @@ def serve_read(  # noqa: PLR0917 - as the compiled one
         partition = hashed >> PARTITION_SHIFT
         # Read before the value, so that a write in between changes the generation.
         generation = shared.generations[partition]
-        entry = segments[hashed * len(segments) >> 64].get(key, hashed, now)
-        if is_take and (entry is None or entry.version <= decode_want(string)[0]):
+        entry = look_in_segment(segments, shared, key, hashed, now)
+        if is_take and (not entry or entry.version <= decode_want(string)[0]):
             return None
-        if entry is None and shared.floors[partition] & INCOMPLETE:
+        if entry is False:
             items.append(status_item(AWAY))
             away += 1
         else:
@@ -228,7 +228,7 @@ class RequestHandler:
         served = serve_read(store.segments, store.shared, frame, epoch, now, max_bytes)
         if served is not None:
             reply, hits, misses, away = served
-            self.record_served(hits, misses, 0, 0, 0)
+            self.record_served(hits, misses, 0)
             return self._add_redirects(frame, reply) if away else reply
         head = decode_head(frame)
         if head is None:
@@ -252,17 +252,12 @@ class RequestHandler:
         compiled = self._manager.recovery.invalidator.compiled
         return self._store.segments, self._context.me.epoch, *limits, compiled
 
-    def record_served(
-        self, hits: int, misses: int, away: int, leases: int, watched_writes: int
-    ) -> None:
-        """Count served keys, and wake the engines that watch for writes."""
+    def record_served(self, hits: int, misses: int, leases: int) -> None:
+        """Count served keys."""
         counters = self._context.counters
         counters.served_hits += hits
         counters.served_misses += misses
-        counters.not_owner_sent += away
         counters.leases += leases
-        if watched_writes:
-            self._store.notify_watchers()
 
     def _add_redirects(self, frame: bytes, encoded: bytes) -> bytes:
         """Add the owners to the `AWAY` items of the reply to a `READ`."""
@@ -287,7 +282,7 @@ class RequestHandler:
         for key in map(check_key, request.strings):
             hashed = key_hash(key)
             entry = store.get(key, hashed, now)
-            if entry is None and not store.holds(hashed):
+            if entry is None and not store.lacks(key, hashed, now):
                 yield redirect(self._context, self._manager, self._cluster, hashed)
             else:
                 counters.served_hits += entry is not None

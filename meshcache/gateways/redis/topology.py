@@ -125,10 +125,10 @@ class Topology:
                 bodies[node_id] = entry.value
         if remote:
             results = yield from read_remote(
-                runtime, [*remote.values()], ask_owner=True
+                runtime, [*remote.values()], ask_owner=True, waits=False
             )
             pairs = zip(remote, results, strict=True)
-            bodies |= {node_id: got.value for node_id, got in pairs if got is not None}
+            bodies |= {node_id: got.value for node_id, got in pairs if got}
         return {
             node_id: parse(str(region.codec.decode(unwrap(body).decompress().body)))
             for node_id, body in bodies.items()

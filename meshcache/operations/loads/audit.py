@@ -89,7 +89,8 @@ def _read(runtime: Runtime, op: LoadKey) -> Steps[Entry | ReadResult | None]:
     """Return the owner's entry, without counting a read."""
     if runtime.store.holds(op.hashed):
         return runtime.store.get(op.key, op.hashed, monotonic())
-    return (yield from read_one(runtime, op.key, op.hashed, ask_owner=True))
+    got = yield from read_one(runtime, op.key, op.hashed, ask_owner=True, waits=False)
+    return got or None
 
 
 def _audit(

@@ -71,7 +71,8 @@ def _override_earlier_loads(
         if runtime.store.holds(op.hashed):
             entry = runtime.store.get(op.key, op.hashed, monotonic())
         else:
-            entry = yield from read_one(runtime, op.key, op.hashed, ask_owner=True)
+            read = read_one(runtime, op.key, op.hashed, ask_owner=True, waits=False)
+            entry = (yield from read) or None
         if entry is None:
             break
         ttl_ms = ttl_of(entry.expires, monotonic())

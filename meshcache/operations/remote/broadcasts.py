@@ -22,6 +22,7 @@ from meshcache.engine.ops import (
 )
 from meshcache.engine.partitions.sets import States
 from meshcache.operations.invalidations import change_or_defer
+from meshcache.operations.outages import OutageWait
 from meshcache.operations.remote.writes import await_abandoned
 from meshcache.operations.steps import Replies, SendRequests, Steps
 from meshcache.placement.sets import members
@@ -106,9 +107,17 @@ def _apply_everywhere(
     )
     if runtime.connections.abandoned:
         yield from await_abandoned(runtime, None)
-    missed = []
+    missed, wait = [], OutageWait(runtime, monotonic())
     if not (yield from _send_directly(runtime, numbered, records)):
-        missed = yield from _submit(runtime, Broadcast(numbered, patient))
+        while not runtime.upstreams.has_cluster and (yield from wait.pause()):
+            pass
+        missed = yield from _submit(
+            runtime, Broadcast(numbered, patient, wait.find_end())
+        )
+        if missed:
+            wait.record_failure()
+        else:
+            wait.record_success()
     for _, position in filter(None, entries):
         yield from recovery.outbox.finish_broadcast(position, confirmed=not missed)
     if missed:

@@ -1,7 +1,7 @@
 """Read keys that other hosts own.
 
 A copy on this host is used first. If the owner does not reply, the key is read from its
-backup. A key that cannot be read in time is a miss.
+backup. A read without a loader waits out an outage, and is `UNANSWERED` if that lasts.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from meshcache.engine.ops import Backups, FindBackups
 from meshcache.engine.requests.reads import read_backup
 from meshcache.operations.invalidations import is_invalidated, watch_outbox
 from meshcache.operations.lookups import Keys, KeysByHost
+from meshcache.operations.outages import report_unanswered
 from meshcache.operations.remote.copies import CopyRequest, read_copy
 from meshcache.operations.remote.retry import (
     Attempt,
@@ -23,7 +24,7 @@ from meshcache.operations.remote.retry import (
     find_upstream,
 )
 from meshcache.operations.steps import Replies, SendRequests, Steps
-from meshcache.results import ReadResult, Tier
+from meshcache.results import UNANSWERED, ReadResult, Tier, Unanswered
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.generations import Stamp
 from meshcache.store.record import Entry
@@ -48,11 +49,17 @@ It is given the keys' positions, and the items, which may be fewer."""
 
 
 def read_one(
-    runtime: Runtime, key: bytes, hashed: int, *, ask_owner: bool = False
-) -> Steps[ReadResult | None]:
-    """Read one key of another host; None for a miss or a failure.
+    runtime: Runtime,
+    key: bytes,
+    hashed: int,
+    *,
+    ask_owner: bool = False,
+    waits: bool = True,
+) -> Steps[ReadResult | Unanswered | None]:
+    """Read a key that this host's store cannot answer for; None for a miss.
 
-    With *ask_owner*, neither use a copy nor keep one.
+    With *ask_owner*, neither use a copy nor keep one. Unless it *waits*, the read gives
+    up after `request_timeout`.
     """
     if not ask_owner and (copy := read_copy(runtime, key, hashed)):
         return copy
@@ -65,8 +72,7 @@ def read_one(
         if found is not None or (first.items and first.items[0][0] == MISS):
             return found
     call = _Read(runtime, ((key, hashed),), copy=not ask_owner)
-    (found,) = yield from call.look_up([0], first)
-    return found
+    return (yield from call.read([0], first, waits=waits))[0]
 
 
 def ask_once(
@@ -97,11 +103,12 @@ def read_remote(
     consume: Consumer | None = None,
     *,
     ask_owner: bool = False,
-) -> Steps[list[ReadResult | None]]:
-    """Read keys of other hosts; None for misses, failures and consumed items."""
+    waits: bool = True,
+) -> Steps[list[ReadResult | Unanswered | None]]:
+    """Read keys of other hosts; None for misses and consumed items."""
     is_bulk = ask_owner and not runtime.recovery.pending
     call = _Read(runtime, keys, consume if is_bulk else None, copy=not ask_owner)
-    return call.look_up(call.read_copies())
+    return call.read(call.read_copies(), waits=waits)
 
 
 def read_backups(runtime: Runtime, keys: Keys) -> Steps[list[ReadResult | None]]:
@@ -152,21 +159,28 @@ class Lookup(RemoteCall[ReadResult | Other]):
         self, indexes: list[int], first: Attempt | None = None
     ) -> Steps[list[ReadResult | Other]]:
         """Run the call, fall back on the backups, and return the results."""
+        unanswered = yield from self.try_once(self.run(indexes, first))
+        self.runtime.upstreams.count_unserved(len(unanswered))
+        return self.results
+
+    def try_once(self, attempts: Steps[None]) -> Steps[list[int]]:
+        """Make *attempts*, and ask the backups; return the keys without an answer."""
         runtime, keys, results = self.runtime, self.keys, self.results
         find_doubtful = watch_outbox(runtime, keys) if runtime.recovery.pending else set
-        yield from self.run(indexes, first)
-        if missing := self.abandoned:
-            if runtime.config.replicas:
-                found = yield from read_backups(runtime, [keys[i] for i in missing])
-                missing = self._use(missing, found)
-            runtime.upstreams.count_unserved(len(missing))
+        yield from attempts
+        missing = self.abandoned
+        if missing and runtime.config.replicas:
+            found = yield from read_backups(runtime, [keys[i] for i in missing])
+            missing = self._use(missing, found)
         for index, key in enumerate(keys) if runtime.recovery.pending else ():
             if is_invalidated(runtime, *key, results[index]):
                 results[index] = self._default
         for index in find_doubtful():
             if isinstance(results[index], ReadResult):
                 results[index] = self._default
-        return results
+                missing.append(index)
+                self.cause = "invalidations are being delivered to its host"
+        return missing
 
     def read_copies(self) -> list[int]:
         """Use this host's copies; return the positions of the remaining keys."""
@@ -213,7 +227,7 @@ class Lookup(RemoteCall[ReadResult | Other]):
 
 
 @final
-class _Read(Lookup[None]):
+class _Read(Lookup[Unanswered | None]):
     def __init__(
         self,
         runtime: Runtime,
@@ -224,6 +238,30 @@ class _Read(Lookup[None]):
     ) -> None:
         super().__init__(runtime, READ, keys, None, copy=copy)
         self._consume = consume
+
+    def read(
+        self, indexes: list[int], first: Attempt | None = None, *, waits: bool = True
+    ) -> Steps[list[ReadResult | Unanswered | None]]:
+        """Run the call until each key has an answer, or the outage has lasted."""
+        wait, keys = self.begin_wait(first), self.keys
+        missing = yield from self.try_once(self.run(indexes, first))
+        while (
+            missing and waits and (yield from wait.pause(keys[i][1] for i in missing))
+        ):
+            self.kind = READ
+            missing = yield from self.try_once(self.start_over(missing))
+        wait.record_success()
+        for index in missing:
+            self.results[index] = UNANSWERED
+        self.runtime.upstreams.count_unserved(len(missing))
+        if missing and waits:
+            report_unanswered(self.runtime, self.cause)
+        return self.results
+
+    def on_not_fetched(self, index: int) -> Steps[None]:
+        self.cause = "the host that is handing it over does not answer"
+        self.abandoned.append(index)
+        yield from ()
 
     def accept(
         self, part: PeerRequest, indexes: list[int], items: Sequence[Item]
@@ -240,8 +278,13 @@ class _Read(Lookup[None]):
     def serve_locally(self, index: int) -> Steps[None]:
         store, (key, hashed) = self.runtime.store, self.keys[index]
         stamp, now = store.stamp(hashed), monotonic()
-        entry = store.get(key, hashed, now) if now < stamp.until else None
-        self.results[index] = _from_entry(entry, stamp)
+        if now >= stamp.until:
+            self.cause = "this host was paused, and has not caught up"
+            self.abandoned.append(index)
+        elif (entry := store.get(key, hashed, now)) is not None:
+            self.results[index] = _from_entry(entry, stamp)
+        elif not store.lacks(key, hashed, now, is_fetched=key in self.fetched):
+            self.retry([index])
         yield from ()
 
 

@@ -7,11 +7,15 @@ Each key then has a result, or is in one of these cases:
     redirected                   sent to the new owner at once
     not served yet               sent again after a growing delay
     connection lost              sent again, unless that could apply a write twice
+    a sibling answered first     sent to that one, with the same exception
     no reply in time             abandoned; the node is avoided and probed
 
-Retries end after one `request_timeout`. The first attempts use a request that the owner
-answers immediately. If the owner has to wait, for a lock, a load or an entry that is
-still being handed over, the call switches to the waiting form of the same request.
+Retries end after one `request_timeout`. Writes, and reads without a loader, then start
+over for as long as `operations.outages` allows.
+
+The first attempts use a request that the owner answers immediately. If the owner has to
+wait, for a lock, a load or an entry that is still being handed over, the call switches
+to the waiting form of the same request.
 """
 
 from __future__ import annotations
@@ -31,6 +35,7 @@ from meshcache.engine.ops import (
 from meshcache.engine.requests.waiting import may_arrive
 from meshcache.hashing import PARTITION_SHIFT
 from meshcache.operations.lookups import Keys, KeysByHost, group_keys
+from meshcache.operations.outages import OutageWait
 from meshcache.operations.steps import Replies, SendRequests, Steps
 from meshcache.runtime.runtime import Runtime
 from meshcache.transport.streams import PeerRequest
@@ -52,6 +57,8 @@ IndexedItem: TypeAlias = tuple[int, Item]
 
 HostKeys: TypeAlias = tuple[list[int], list[bytes]]
 """The positions of the keys that go to one host, and those keys."""
+
+NO_OWNER: Final = "no host serves its partition yet"
 
 MIN_RETRY_DELAY: Final = 0.0005
 MAX_RETRY_DELAY: Final = 0.02
@@ -90,6 +97,7 @@ class RemoteCall(ABC, Generic[Result]):
         kind: the kind of request that the next attempt sends.
         results: one for each key; *default* until it is served.
         abandoned: the positions of the keys that no host has served.
+        cause: why the last of those was abandoned.
         fetched: the keys that this attempt has asked their previous owner for.
     """
 
@@ -104,12 +112,14 @@ class RemoteCall(ABC, Generic[Result]):
         self.keys = keys
         self.results = [default] * len(keys)
         self.abandoned: list[int] = []
+        self.cause = NO_OWNER
         self.fetched: Container[bytes] = ()
         self.deadline = monotonic() + runtime.config.request_timeout
         self._pending: list[int] = []
         self._redirected: set[tuple[int, int]] = set()
         self._must_pause = False
         self._is_retrying = False
+        self._has_switched = False
 
     # --- for subclasses ----------------------------------------------------------
 
@@ -150,6 +160,7 @@ class RemoteCall(ABC, Generic[Result]):
         """
         runtime, hashed = self.runtime, self.keys[indexes[0]][1]
         has_route = runtime.routes[hashed >> PARTITION_SHIFT]
+        self.cause = f"{address} does not answer" if address else NO_OWNER
         if address is not None or has_route or runtime.upstreams.is_orphaned(hashed):
             self.abandoned += indexes
         else:
@@ -158,13 +169,21 @@ class RemoteCall(ABC, Generic[Result]):
 
     def on_no_reply(self, attempt: Attempt, indexes: list[int]) -> None:
         """Handle a request that may or may not have been executed."""
-        upstream = attempt.upstream
-        can_retry = upstream.gone and monotonic() < attempt.deadline
-        self.runtime.report_timeout(upstream)
-        if can_retry:
+        if self.report_no_reply(attempt):
             self.retry(indexes)
         else:
             self.abandoned += indexes
+
+    def report_no_reply(self, attempt: Attempt) -> bool:
+        """Report a silent node; return whether the attempt ended early, for another."""
+        upstream, is_early = attempt.upstream, monotonic() < attempt.deadline
+        self.cause = f"{upstream.address} does not answer"
+        if is_early and upstream.is_replaced:
+            self._has_switched = True  # Every node of an overloaded host is slow.
+            return True
+        is_gone = upstream.gone
+        self.runtime.report_timeout(upstream)
+        return is_early and is_gone
 
     def on_not_fetched(self, index: int) -> Steps[None]:
         """Handle a key of this host that its previous owner may still have."""
@@ -210,6 +229,18 @@ class RemoteCall(ABC, Generic[Result]):
                 delay, self._must_pause = min(2 * delay, MAX_RETRY_DELAY), False
             if indexes := (yield from self._serve_local_keys(indexes)):
                 yield from self.send(indexes)
+
+    def start_over(self, indexes: list[int]) -> Steps[None]:
+        """Run the call again for keys that it has abandoned."""
+        self.abandoned, self._is_retrying = [], False
+        self._redirected.clear()
+        self.deadline = monotonic() + self.runtime.config.request_timeout
+        return self.run(indexes)
+
+    def begin_wait(self, first: Attempt | None) -> OutageWait:
+        """Return the wait for this call. Call this before `run`."""
+        deadline = self.deadline if first is None else first.deadline
+        return OutageWait(self.runtime, deadline - self.runtime.config.request_timeout)
 
     def send(self, indexes: list[int]) -> Steps[None]:
         """Make one attempt."""
@@ -336,6 +367,7 @@ class RemoteCall(ABC, Generic[Result]):
             strings = self.encode(indexes, keys)
             for batch in _split(strings, max_keys, config.max_batch_bytes):
                 part = self.build_request(upstream, strings[batch])
+                part.may_switch = not self._has_switched
                 requests.append((part, indexes[batch]))
         return requests
 

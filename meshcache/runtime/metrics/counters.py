@@ -38,6 +38,10 @@ class Outcomes(Counters):
     )
     stale: int = counter("reads that were served an expired value")
     waited: int = counter("reads that waited for another caller's load on this host")
+    unanswered: int = counter(
+        "reads without a loader that gave up waiting for their key's host; they "
+        "return the default, but do not count as misses"
+    )
     unstored: int = counter(
         "loaded values that were too large to store, or that the codec rejected"
     )
@@ -74,6 +78,7 @@ class ReadCounters:
     raised: Callable[[], int]
     stale: Callable[[], int]
     waited: Callable[[], int]
+    unanswered: Callable[[], int]
     unstored: Callable[[], int]
     undecodable: Callable[[], int]
     unwritten: Callable[[], int]

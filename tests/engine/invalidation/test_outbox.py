@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 from meshcache.codec.keys import full_key
@@ -22,6 +24,12 @@ INVALIDATIONS = {
 }
 every_kind = pytest.mark.parametrize("kind", INVALIDATIONS)
 slow = pytest.mark.slow
+
+
+@pytest.fixture
+def world(world):
+    """Calls give up after one timeout, so that the outbox gets their records."""
+    return partial(world, outage_timeout=0)
 
 
 def operation(mesh, method, *args, name="c", mode="ignore", **options):

@@ -120,7 +120,7 @@ def test_only_idempotent_writes_are_resent_when_in_doubt(world, verb, result, le
 
 
 def test_a_lenient_cache_does_not_wait_for_a_silent_owner(world):
-    mesh = world()
+    mesh = world(outage_timeout=0)
     mesh.start(2, hosts=2)
     key = mesh.key_on("host-1")
     mesh.stop_host("host-1")

@@ -14,7 +14,7 @@ from meshcache.operations.remote.reads import (
     read_remote,
 )
 from meshcache.operations.steps import SendRequests
-from meshcache.results import UNSHARED_LOAD, Granted, LoadKey, OwnerChanged
+from meshcache.results import UNANSWERED, UNSHARED_LOAD, Granted, LoadKey, OwnerChanged
 from meshcache.testing import isolated, time_travel
 from meshcache.transport.streams import PeerRequest
 from meshcache.wire.requests import AWAY, HIT, MISS, READ, READ_WAIT
@@ -46,7 +46,7 @@ def hit(value, generation=1):
 def end(steps, answer):
     with pytest.raises(StopIteration) as done:
         steps.send(answer)
-    return [got and got.value for got in done.value.value]
+    return [got.value if got else None for got in done.value.value]
 
 
 def upstream(runtime):
@@ -123,7 +123,7 @@ def test_a_host_that_times_out_is_not_asked_again(runtime):
 @pytest.mark.parametrize(
     ("ask", "lost"),
     [
-        (read_one, None),
+        (read_one, UNANSWERED),
         (acquire, UNSHARED_LOAD),
     ],
 )
