@@ -308,7 +308,7 @@ class Cache:
             value: the value to store.
             ttl: seconds or a `timedelta`; by default the cache's TTL. None never
                 expires, and 0 or less deletes the key.
-            tags: up to 16 labels for `invalidate_tags`.
+            tags: up to 1,024 labels for `invalidate_tags`.
             if_version: store only if the entry has this version, as returned by
                 `get_entry`. 0 requires that the key does not exist.
 
@@ -664,7 +664,7 @@ class Cache:
             loader: a function without arguments that returns the value.
             ttl: seconds, or a function of the value that returns them; by default the
                 cache's TTL. None never expires, and 0 does not store.
-            tags: up to 16 labels for `invalidate_tags`.
+            tags: up to 1,024 labels for `invalidate_tags`.
             load_timeout: seconds to wait for another caller's load; None uses the
                 node's setting.
 
@@ -847,7 +847,7 @@ class Cache:
           [the rule](../explanation/memoize.md#code-changes). With "code", only this
           function's own code and `version` count, so results outlive deploys. With
           "release", every release starts afresh.
-        - `tags`: up to 16 labels for `invalidate_tags`, or a function of the arguments
+        - `tags`: up to 1,024 for `invalidate_tags`, or a function of the arguments
           that returns them.
         - `fill`: "caller" runs the function in the caller's context. "owner" runs it on
           the key's host if a process there has it, which suits expensive functions that

@@ -23,6 +23,8 @@ from meshcache.engine.cluster.calls import Calls
 from meshcache.engine.ops import CancelRequest
 from meshcache.testing import isolated
 from meshcache.transport.sockets import Sockets
+from meshcache.wire.messages import Gossip
+from tests.membership.conftest import Story, make_member, sent
 
 pytestmark = pytest.mark.slow
 
@@ -132,6 +134,15 @@ def test_loader_tasks_bounds_the_loaders_that_run_for_peers(make_hosts):
     asyncio.run(call_all())
 
     assert 2 == ran[2:].count(nodes[1])
+
+
+def test_max_updates_bounds_the_updates_on_one_message():
+    others = [make_member(f"m{number}") for number in range(9)]
+    story = Story(*others, max_updates=3)
+
+    messages = sent(story.until(story.now + 1), Gossip)
+
+    assert 3 == max(len(message.updates) for message in messages)
 
 
 def test_the_high_water_marks_bound_the_queues_of_connections(make_node, free_port):
