@@ -257,6 +257,7 @@ def test_a_build_can_omit_the_extension(tmp_path):
 
 @needs_a_compiler
 @pytest.mark.slow
+@pytest.mark.release
 def test_a_build_puts_the_extension_into_a_platform_wheel(tmp_path):
     data, made, _ = build(tmp_path, MESHCACHE_NATIVE="")
     (source, target), *others = data.pop("force_include").items()
@@ -286,6 +287,7 @@ print(source_digest(root / FOLDER).encode() in made.read_bytes())
 
 @needs_a_compiler
 @pytest.mark.slow
+@pytest.mark.release
 def test_changing_any_c_file_triggers_a_rebuild(tmp_path):
     copy = tmp_path / "meshcache" / "native"
     copy.mkdir(parents=True)

@@ -32,3 +32,13 @@ def test_a_clear_stays_pending_when_the_queued_keys_have_been_delivered():
     list(outbox.confirm_keys([*state.pending.find_key(b"other\0key")]))
 
     assert (True, 1) == (bool(state.pending), state.pending.count())
+
+
+def test_a_host_that_stays_present_is_not_taken_for_lost():
+    store = open_private_store(2_000_000).store
+    outbox = RecoveryState(store, map_recovery(store, None), CLOCK.now).outbox
+    outbox.track_hosts([OTHER_HOST, 8], lambda _: 1.0, 1.0)
+    outbox.track_hosts([OTHER_HOST], lambda _: 2.0, 2.0)
+
+    absent = {host: cursor.absent for host, cursor in outbox.cursors.read().items()}
+    assert {OTHER_HOST: False, 8: True} == absent

@@ -645,7 +645,7 @@ def do_much(bench: Bench, values: dict[bytes, list[bytes | None]]) -> None:
     values[b"c\0l"] = [b"loaded"]
 
 
-@pytest.mark.parametrize("others", [0, pytest.param(3000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("others", [0, pytest.param(3000, marks=pytest.mark.release)])
 @pytest.mark.slow
 def test_a_writer_killed_at_any_line_leaves_a_consistent_segment(others):
     """With as many others the segment is full, so each write evicts."""

@@ -8,7 +8,10 @@ from meshcache.engine.cluster.upstreams import Upstreams
 from meshcache.engine.invalidation.backlog import Backlogs
 from meshcache.errors import PeerTimeout, PeerUnavailable
 from meshcache.operations.remote import copies
+from meshcache.operations.remote.leases import try_acquire_remote
+from meshcache.results import Granted
 from meshcache.store.store import Store
+from meshcache.wire.messages import Verb
 from tests.engine.calls import KEYS, OLD, call, start
 
 
@@ -94,3 +97,34 @@ def test_an_engine_invalidates_up_to_the_fastest_clock(world, monkeypatch):
     call(mesh, "host-0", "ainvalidate_tags", "tag")
 
     assert all(each.store.shared.tag_version > newest for each in mesh.places.values())
+
+
+def test_a_batch_that_refreshes_a_value_does_not_accept_its_copy(world):
+    mesh = start(world)
+    key = mesh.key_on("host-0")
+    mesh.do(0, mesh.write, key, b"old")
+    assert b"old" == mesh.do(1, mesh.read, key)
+
+    def refresh(seat):
+        runtime, located = mesh.runtime(seat), (key, mesh.hash(key))
+        version = copies.read_copy(runtime, *located).version
+        return (yield from try_acquire_remote(runtime, [located], 5.0, (), [version]))
+
+    assert [Granted] == [*map(type, mesh.do(1, refresh))]
+
+
+@pytest.mark.slow
+def test_an_increment_whose_connection_breaks_is_not_repeated(world, monkeypatch):
+    mesh = start(world)
+    key = mesh.key_on("host-0")
+    mesh.do(1, mesh.write, key, b"old")
+    ask_host, sent = mesh._ask_host, []
+
+    def lose_reply(seat, part, until, done):
+        sent.append(part)
+        ask_host(seat, part, until, lambda _: done(part.reply_if_lost))
+
+    monkeypatch.setattr(mesh, "_ask_host", lose_reply)
+    result = mesh.do(1, mesh.write, key, b"", Verb.INCR)
+
+    assert (1, True) == (len(sent), result.unknown)
