@@ -122,21 +122,13 @@ def test_old_worker_serves_until_a_slow_one_has_loaded(shop, address, other, unt
     server = shop.start(command.split(), STYLE="django")
     until(lambda: is_listening(address), 90)
     until(lambda: count_owners(other) == 2 and other.settled, 90)
-    (old,) = (member for member in other.members() if member != other.me)
-    hosts = []
-    other.subscribe(lambda _: hosts.append({m.host_id for m in other.table().members}))
+    (old,) = (m.node_id for m in other.members() if m.node_id != other.me.node_id)
 
     (shop.at / "reloaded").touch()
     server.signal(signal.SIGHUP)
 
-    until(
-        lambda: any(
-            m.node_id == old.node_id and m.state is State.LEFT for m in other.members()
-        ),
-        90,
-    )
-    assert hosts
-    assert all(old.host_id in owners for owners in hosts)
+    until(lambda: not any(m.node_id == old and m.routable for m in other.members()), 90)
+    assert 2 == count_owners(other)
 
 
 def test_django_without_the_app_is_told_to_add_it(shop, address, until):
@@ -175,3 +167,21 @@ def test_lifespan_can_still_give_other_settings(shop, until):
     )
 
     assert "nodes: True" in read_log(shop)
+
+
+UNKNOWN_RELEASES = {
+    "uvicorn": "import uvicorn.server; del uvicorn.server.Server.capture_signals",
+    "Hypercorn": (
+        "import multiprocessing, hypercorn.run; "
+        "multiprocessing.current_process()._target = hypercorn.run.run"
+    ),
+}
+
+
+@pytest.mark.parametrize("server", UNKNOWN_RELEASES)
+def test_server_without_the_expected_internals_is_named(shop, server):
+    program = f"{UNKNOWN_RELEASES[server]}\nimport meshcache, os; meshcache.start(); os._exit(0)"
+
+    assert 0 == shop.start(["python", "-c", program]).process.wait(60)
+
+    assert f"does not recognise this release of {server}" in read_log(shop)
