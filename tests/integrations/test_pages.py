@@ -49,8 +49,9 @@ class Shell:
         """Write a block to the file that its first line names."""
         title = text.partition("\n")[0].removeprefix("# ")
         name = title.removeprefix("at the end of ")
-        with (self.folder / name).open("w" if name == title else "a") as file:
-            file.write(self.replace_ports(text))
+        file, text = self.folder / name, self.replace_ports(text)
+        start = "" if name == title else file.read_text().removesuffix(text)
+        file.write_text(start + text)
 
     def start_server(self, command: str) -> None:
         with self.server_log.open("ab") as log:

@@ -180,7 +180,8 @@ UNKNOWN_RELEASES = {
 
 @pytest.mark.parametrize("server", UNKNOWN_RELEASES)
 def test_server_without_the_expected_internals_is_named(shop, server):
-    program = f"{UNKNOWN_RELEASES[server]}\nimport meshcache, os; meshcache.start(); os._exit(0)"
+    start = "import meshcache, os; meshcache.start(); os._exit(0)"
+    program = f"{UNKNOWN_RELEASES[server]}; {start}"
 
     assert 0 == shop.start(["python", "-c", program]).process.wait(60)
 
