@@ -6,13 +6,15 @@ import pytest
 
 from meshcache.engine.cluster.upstreams import Upstreams
 from meshcache.engine.invalidation.backlog import Backlogs
+from meshcache.engine.invalidation.restart import RestartCheck
 from meshcache.errors import PeerTimeout, PeerUnavailable
 from meshcache.operations.remote import copies
 from meshcache.operations.remote.leases import try_acquire_remote
 from meshcache.results import Granted
 from meshcache.store.store import Store
 from meshcache.wire.messages import Verb
-from tests.engine.calls import KEYS, OLD, call, start
+from meshcache.wire.recovery import Standing
+from tests.engine.calls import KEYS, OLD, call, settle, start
 
 
 def test_a_write_drops_more_copies_than_fit_in_one_request(world, monkeypatch):
@@ -128,3 +130,36 @@ def test_an_increment_whose_connection_breaks_is_not_repeated(world, monkeypatch
     result = mesh.do(1, mesh.write, key, b"", Verb.INCR)
 
     assert (1, True) == (len(sent), result.unknown)
+
+
+@pytest.mark.slow
+def test_a_host_that_wakes_from_a_long_pause_serves_no_replaced_value(world):
+    mesh = start(world)
+    call(mesh, "host-0", "aset_many", OLD)
+    mesh.simulator.pause(2, 15.0)
+    wakes_at = mesh.simulator.now + 15.0
+    mesh.simulator.advance(13.0)
+    assert not call(mesh, "host-0", "aset_many", dict.fromkeys(KEYS, "new"))
+    mesh.simulator.advance(wakes_at - mesh.simulator.now)
+
+    assert "old" not in call(mesh, "host-2", "aget_many", KEYS).values()
+
+
+@pytest.mark.slow
+def test_a_late_verdict_does_not_discard_what_a_sibling_has_kept(world, monkeypatch):
+    mesh, checks, decide = start(world), [], RestartCheck._decide
+    call(mesh, "host-0", "aset_many", OLD)
+    mesh.stop_host("host-2")
+    settle(mesh)
+    monkeypatch.setattr(
+        RestartCheck, "_decide", lambda *args: checks.append(args[0]) or decide(*args)
+    )
+    mesh.add_worker("host-2")
+    shared = mesh.places["host-2"].store.shared
+    mesh.simulator.advance_until(lambda: not shared.is_restarting, within=5, every=1e-4)
+
+    # On its own, this reply of an unknown host would discard the store.
+    decide(checks[0], {1: Standing(0, 0, True, True, True, 0, 0, 0)})
+    settle(mesh)
+
+    assert OLD == call(mesh, "host-2", "aget_many", KEYS)
