@@ -25,7 +25,7 @@ __all__ = [
 NodeId = NewType("NodeId", bytes)
 """16 bytes, made when a node starts and never used again; see `make_node_id`."""
 
-REVISION: Final = 2
+REVISION: Final = 3
 """The additions to wire protocol 2 that this release understands, from 0 to 15."""
 OLDEST_REVISION: Final = 2
 """The revision of release 0.3. Members that announce an earlier one are refused."""

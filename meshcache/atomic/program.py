@@ -38,21 +38,24 @@ class Result(NamedTuple):
         revision: identifies the key's state before the program ran.
         replies: one for each command; none if the revision was not the expected one.
         deleted: whether the program removed the key.
+        version: that of its change, or 0. It is not part of the encoding.
     """
 
     revision: int
     replies: list[bytes]
     deleted: bool
+    version: int = 0
 
     @staticmethod
     def render(record: Record, revision: int, replies: list[Reply]) -> Result:
         """Build the result, after the record has been given its new version."""
         encoded = [r if isinstance(r, bytes) else r() for r in replies]
-        return Result(revision, encoded, record.changed and record.value is None)
+        is_deleted = record.changed and record.value is None
+        return Result(revision, encoded, is_deleted, record.changed and record.version)
 
     def encode(self) -> bytes:
         """Return this tuple as a msgpack array, for sending to another node."""
-        return bytes(packb(self))
+        return bytes(packb(self[:3]))
 
     @staticmethod
     def decode(data: bytes) -> Result | None:
@@ -75,6 +78,12 @@ class Program(NamedTuple):
     context: Context
     commands: Sequence[list[bytes]]
     expected: int | None = None
+
+    @property
+    def is_readonly(self) -> bool:
+        """Whether none of its commands can change a key."""
+        table = _TABLES[self.context.protocol]
+        return all(table[request[0]].readonly for request in self.commands)
 
     def apply(self, record: Record, revision: int) -> list[Reply]:
         """Run the commands on *record*. One that fails does not stop the others."""

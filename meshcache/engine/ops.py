@@ -20,11 +20,12 @@ from meshcache.results import (
     Unreached,
 )
 from meshcache.store.changes import WriteResult
-from meshcache.wire.messages import Lease, LoaderName
+from meshcache.wire.messages import Item, Lease, LoaderName
 from meshcache.wire.recovery import Invalidation
 
 __all__ = [
     "Awaited",
+    "BackupChanges",
     "Backups",
     "Broadcast",
     "CancelRequest",
@@ -39,7 +40,6 @@ __all__ = [
     "GetReports",
     "GetTables",
     "HandOverOutbox",
-    "InvalidateReplicas",
     "Listing",
     "Notification",
     "Operation",
@@ -48,6 +48,7 @@ __all__ = [
     "ReplaceUpstream",
     "ReportMade",
     "Reports",
+    "RouteToBackups",
     "RunEnded",
     "SelectLoader",
     "SelectUpstreams",
@@ -116,10 +117,14 @@ class Broadcast(NamedTuple):
     until: float = 0.0
 
 
-class InvalidateReplicas(NamedTuple):
-    """Delete these full keys, given with their hashes, from their backups."""
+class RouteToBackups(NamedTuple):
+    """Find the hosts with backups of these changes' keys; see `update_backup`.
 
-    keys: tuple[tuple[bytes, int], ...]
+    The outcome is `BackupChanges`. This host, and those of release 0.3, have had theirs
+    by then.
+    """
+
+    changes: tuple[Item, ...]
 
 
 class DeliverOutbox(NamedTuple):
@@ -133,12 +138,14 @@ class HandOverOutbox(NamedTuple):
 class FindKeys(NamedTuple):
     """List a batch of the full keys with `prefix` on the host `host_id`.
 
-    `cursor` is 0 at first, and then that of the last `Listing`.
+    `cursor` is 0 at first, and then that of the last `Listing`. With `any_state`, the
+    keys of backups and handovers are listed too.
     """
 
     host_id: bytes
     prefix: bytes
     cursor: int
+    any_state: bool = False
 
 
 class GetTables(NamedTuple):
@@ -201,7 +208,7 @@ Awaited: TypeAlias = (
     | FetchArriving
     | FindBackups
     | Broadcast
-    | InvalidateReplicas
+    | RouteToBackups
     | HandOverOutbox
     | FindKeys
     | GetTables
@@ -234,6 +241,12 @@ class Backups(NamedTuple):
     """The outcome of `FindBackups`: each key's first choice, then each one's second."""
 
     candidates: tuple[list[bytes], list[bytes]]
+
+
+class BackupChanges(NamedTuple):
+    """The outcome of `RouteToBackups`: the changes to send to each reachable host."""
+
+    by_host: dict[bytes, list[Item]]
 
 
 class WriteResults(NamedTuple):
@@ -275,6 +288,7 @@ Outcome: TypeAlias = (
     | Unresponsive
     | Selected
     | Backups
+    | BackupChanges
     | Done
     | ReadResult
     | Granted

@@ -27,17 +27,17 @@ from meshcache.gateways.parsing import Request
 from meshcache.hashing import key_hash
 from meshcache.nodes import Node
 from meshcache.operations import writes
-from meshcache.operations.invalidations import record_writes
 from meshcache.operations.listing import scan_keys
 from meshcache.operations.outages import await_trust
+from meshcache.operations.remote.backups import has_backups
 from meshcache.operations.remote.copies import StaleCopies, drop_copies, list_outdated
-from meshcache.operations.remote.reads import read_remote
+from meshcache.operations.remote.reads import read_one, read_remote
 from meshcache.operations.steps import Steps
 from meshcache.redaction import redact_key
 from meshcache.runtime.runtime import Runtime
-from meshcache.store.changes import DONE
 from meshcache.store.programs import run_program
 from meshcache.store.store import LockUnavailable
+from meshcache.wire.fields import ttl_of
 from meshcache.wire.messages import Item, Status, Verb, When
 from meshcache.wire.requests import Item as ReplyItem
 
@@ -295,16 +295,38 @@ class Keyspace:
                     f"key {redact_key(full_key)} was not written: a paused process on "
                     "this host holds a store lock; retry when it has resumed or exited"
                 ) from None
-        if not isinstance(result, Result):
-            if result is Status.TOO_LARGE:
-                raise self._size_error(full_key)
+        outdated = []
+        if isinstance(result, Result):
+            outdated = list_outdated(runtime, [hashed])
+        elif result is Status.TOO_LARGE:
+            raise self._size_error(full_key)
+        else:
             result = yield from self._send_program(full_key, program)
-        elif outdated := list_outdated(runtime, [hashed]):
-            yield from drop_copies(runtime, outdated)
-        if result.deleted:  # As after DEL, the replica must not bring the key back.
-            item = Item(full_key, b"", 0)
-            yield from record_writes(runtime, Verb.DELETE, [item], [DONE])
+        changes, written_at = [], monotonic()
+        if runtime.config.replicas:
+            changes = yield from self._list_backup_changes(full_key, hashed, result)
+        if outdated or changes:
+            yield from writes.spread_changes(
+                self._region, runtime, outdated, changes, written_at
+            )
         return result
+
+    def _list_backup_changes(
+        self, key: bytes, hashed: int, result: Result
+    ) -> Steps[list[Item]]:
+        """Return what a program has removed or created, as `delete` and `add` do."""
+        if result.deleted:
+            return [Item(key, b"", 0, when=result.version)]
+        if not result.version or result.revision > 0 or not has_backups(self.runtime):
+            return []
+        got = self.runtime.store.get(key, hashed, monotonic()) or (
+            yield from read_one(self.runtime, key, hashed, ask_owner=True, waits=False)
+        )
+        if not got:
+            return []
+        return [
+            Item(key, got.value, ttl_of(got.expires, monotonic()), when=got.version)
+        ]
 
     def _send_program(self, key: bytes, program: Program) -> Steps[Result]:
         item = Item(key, program.encode(), 0, when=When.PROGRAM)
@@ -327,7 +349,7 @@ class Keyspace:
                 f"the owner of key {redact_key(key)} sent a malformed reply; read the "
                 "key to see whether the command ran"
             )
-        return result
+        return result._replace(version=written.version)
 
 
 def _is_utf8(key: bytes) -> bool:

@@ -12,7 +12,6 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime, timedelta
 from hashlib import sha256
-from itertools import islice
 from pickle import PicklingError
 from typing import Any, Final, TypeAlias
 
@@ -32,7 +31,7 @@ from meshcache.integrations.backends import (
 from meshcache.integrations.django_lock import RedisStyleLock
 from meshcache.integrations.django_options import open_caches, open_reserving_caches
 from meshcache.integrations.django_orm import depends_on
-from meshcache.integrations.keys import escape_glob, find_keys, shorten_key
+from meshcache.integrations.keys import delete_keys, escape_glob, find_keys, shorten_key
 from meshcache.operations.ttl import MAX_TTL
 from meshcache.redaction import redact_key
 
@@ -46,7 +45,6 @@ _SESSION_PREFIX: Final = "django.contrib.sessions.cache"
 """The start of the keys of both the `cache` and the `cached_db` session engines."""
 
 _MAX_SESSION_FAILURES: Final = 16
-_DELETE_BATCH: Final = 1000
 
 
 class MeshCache(BaseCache):
@@ -484,14 +482,7 @@ class MeshCache(BaseCache):
         Raises:
             PeerUnavailable: a host did not respond, so some keys may remain.
         """
-        full, deleted = self._make_pattern(pattern, version, prefix), 0
-        runtime = self._cache.region.attached()
-        # One scan misses a key that moves to a host which it has already passed.
-        for _ in range(1 if runtime is None or runtime.alone else 2):
-            keys = find_keys(self._cache, full, include_shortened=True)
-            while batch := list(islice(keys, _DELETE_BATCH)):
-                deleted += self._cache.delete_many(batch)
-        return deleted
+        return delete_keys(self._cache, self._make_pattern(pattern, version, prefix))
 
     def _make_pattern(
         self, pattern: str, version: int | None, prefix: str | None = None

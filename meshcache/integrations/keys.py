@@ -10,9 +10,10 @@ from typing import Final
 from meshcache.cache import Cache
 from meshcache.operations.listing import scan_keys
 from meshcache.operations.steps import run
+from meshcache.operations.writes import delete_matching
 from meshcache.patterns import compile_glob
 
-__all__ = ["escape_glob", "find_keys", "shorten_key"]
+__all__ = ["delete_keys", "escape_glob", "find_keys", "shorten_key"]
 
 _STR: Final = b"s"
 """The type letter that starts an encoded `str` key."""
@@ -53,20 +54,37 @@ def find_keys(
     runtime, prefix = cache.region.attached(), cache.region.prefix + _STR
     if runtime is None:
         return
-    matches = compile_glob(pattern.encode(errors="surrogatepass")).fullmatch
-    literal = re.sub(r"\\(.)|[*?\[].*", r"\1", pattern, flags=re.DOTALL)
-    cursor = None
+    globs = _make_globs(cache, pattern)[: 1 + include_shortened]
+    patterns, cursor = [*map(compile_glob, globs)], None
     while cursor != 0:
         cursor, page = run(runtime, scan_keys(runtime, prefix, cursor or 0))
         for full in page:
-            encoded = full[len(prefix) :]
-            key = encoded.decode(errors="surrogatepass")
-            if matches(encoded) or (
-                include_shortened and _may_start_with(key, literal)
-            ):
-                yield key
+            if any(each.fullmatch(full) for each in patterns):
+                yield full[len(prefix) :].decode(errors="surrogatepass")
 
 
-def _may_start_with(key: str, literal: str) -> bool:
-    head, shortened, _ = key.rpartition(_DIGEST_MARK)
-    return bool(shortened) and head.startswith(literal[: len(head)])
+def delete_keys(cache: Cache, pattern: str) -> int:
+    """Delete what `find_keys` finds with *include_shortened*; return how many keys.
+
+    Raises:
+        PeerUnavailable: a host did not respond, or no seed has answered yet.
+    """
+    region, globs = cache.region, _make_globs(cache, pattern)
+    runtime = region.attached()
+    return run(runtime, delete_matching(region, runtime, region.prefix + _STR, globs))
+
+
+def _make_globs(cache: Cache, pattern: str) -> list[bytes]:
+    """Return globs for the full keys that match, and the shortened ones that may."""
+    prefix = cache.region.prefix + _STR
+    literal = re.sub(r"\\(.)|[*?\[].*", r"\1", pattern, flags=re.DOTALL)
+    # A key is cut between characters, so it may keep three bytes less.
+    kept = max(cache.node.config.max_key_bytes - _DIGEST_BYTES - 3, len(prefix))
+    head = (prefix + literal.encode(errors="surrogatepass"))[:kept]
+    start, head = (
+        escape_glob(each.decode("latin-1")).encode("latin-1") for each in (prefix, head)
+    )
+    return [
+        start + pattern.encode(errors="surrogatepass"),
+        head + f"*{_DIGEST_MARK}*".encode(),
+    ]

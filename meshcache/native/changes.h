@@ -33,6 +33,7 @@ typedef struct {
     int is_hit;
     uint8_t number[NUMBER_BYTES]; /* The counter after an incr. */
     size_t number_size;
+    uint64_t version; /* 0 if nothing was changed. */
 } change;
 
 /* The entry that a change finds. Its copy has room to become any counter. */
@@ -181,8 +182,10 @@ change_plan(change *self, old_value *old)
     request *of = &self->of;
     if (old->is_compressed && (self->when == WHEN_SAME || self->verb == VERB_INCR))
         return PLAN_PYTHON;
-    if (!change_is_allowed(self, old) || (self->verb == VERB_TOUCH && !old->is_fresh))
-        return PLAN_SKIP;
+    if (!change_is_allowed(self, old) || (self->verb == VERB_TOUCH && !old->is_fresh)) {
+        of->value = NULL; /* An absent key is removed, for those who may still have it. */
+        return old->exists ? PLAN_SKIP : PLAN_WRITE;
+    }
     self->is_hit = self->verb != VERB_DELETE || old->is_fresh;
     of->expires = self->ttl_ms < 0 ? INFINITY : of->now + (double)self->ttl_ms / 1000;
     if (self->verb == VERB_INCR)
@@ -211,7 +214,8 @@ change_apply(change *self, segment *in)
     if (plan == PLAN_WRITE) {
         int64_t row = leases_find(&in->leases, of->hashed);
         if ((row >= 0 && is_waited_for(row_at(&in->leases, row))) ||
-            segment_change(in, of, self->deadline != 0 ? self->deadline : INFINITY) < VERSION)
+            (self->version = segment_change(
+                 in, of, self->deadline != 0 ? self->deadline : INFINITY)) < VERSION)
             plan = PLAN_PYTHON;
         else if (!is_blind && of->value)
             entries_set_rank(&in->entries, of, RANKS - 1);

@@ -284,14 +284,17 @@ outbox_make_room(const invalidator *self, uint64_t size)
     return used <= self->capacity;
 }
 
+static uint64_t
+outbox_draw_id(const invalidator *self, uint64_t host, uint64_t wall)
+{
+    uint64_t *words = self->header.buf, seed[] = {words[OUTBOX_LAST_ID], host, wall};
+    return words[OUTBOX_LAST_ID] = xxh3((const uint8_t *)seed, sizeof seed);
+}
+
 static void
-outbox_append(const invalidator *self, invalidation *of, uint64_t host)
+outbox_append(const invalidator *self, invalidation *of)
 {
     uint64_t *words = self->header.buf, *ends = self->log.buf;
-    if (!of->id) {
-        uint64_t seed[] = {words[OUTBOX_LAST_ID], host, of->wall};
-        words[OUTBOX_LAST_ID] = of->id = xxh3((const uint8_t *)seed, sizeof seed);
-    }
     int has_tags = of->scope == SCOPE_TAGS;
     outbox_record record = {.id = of->id,
                             .at = of->now,
@@ -362,6 +365,67 @@ invalidator_accepts(const invalidator *self, const entries *in, const invalidati
            in->tag_rows >= 2 && in->written + PARTITIONS + PARTITIONS / 2 <= in->tags;
 }
 
+/* --- closures, as store/closures.py has them ------------------------------------------- */
+
+enum { SHARED_CLOSED_UNTIL = 128, CLOSURE_ROWS = 40, CLOSURE_MS = 3100 };
+enum { CLOSURE_IDS = 1, CLOSURE_FILTERS = 41, CLOSURE_ENDS = 81 };
+
+static inline uint64_t
+closure_bits(uint64_t hashed)
+{
+    return 1ULL << hashed % 63 | 1ULL << (hashed >> 32) % 63;
+}
+
+static uint64_t
+closure_filter(const invalidation *of)
+{
+    if (of->scope != SCOPE_TAGS)
+        return closure_bits(xxh3(of->body, of->size)) | 1ULL << 63;
+    uint64_t filter = 0, tag;
+    for (size_t at = 0; at < of->size; at += sizeof tag) {
+        memcpy(&tag, of->body + at, sizeof tag);
+        filter |= closure_bits(tag);
+    }
+    return filter;
+}
+
+static void
+closures_close(uint64_t *words, const invalidation *of)
+{
+    uint64_t *ends = words + CLOSURE_ENDS;
+    size_t row = 0;
+    for (size_t each = 0; each < CLOSURE_ROWS; each++) {
+        if (words[CLOSURE_IDS + each] == of->id) {
+            row = each;
+            break;
+        }
+        row = ends[each] < ends[row] ? each : row;
+    }
+    store(words + CLOSURE_IDS + row, of->id);
+    store(words + CLOSURE_FILTERS + row, closure_filter(of));
+    store(ends + row, to_millis(of->now) + CLOSURE_MS);
+    store(words, ends[row]);
+}
+
+static void
+closures_open(uint64_t *words, const invalidation *of)
+{
+    uint64_t *ends = words + CLOSURE_ENDS, filter = closure_filter(of), latest = 0;
+    uint64_t now = to_millis(of->now), newest = now;
+    size_t row = CLOSURE_ROWS;
+    for (size_t each = 0; each < CLOSURE_ROWS; each++)
+        if (words[CLOSURE_FILTERS + each] == filter && ends[each] > newest &&
+            ends[each] - now <= 2ULL * CLOSURE_MS)
+            newest = ends[row = each];
+    if (row < CLOSURE_ROWS) {
+        store(words + CLOSURE_IDS + row, 0);
+        store(ends + row, 0);
+    }
+    for (size_t each = 0; each < CLOSURE_ROWS; each++)
+        latest = ends[each] > latest ? ends[each] : latest;
+    store(words, latest);
+}
+
 /* Apply a record, and log it unless it has no progress; 0 if neither was done. */
 static int
 invalidator_apply(const invalidator *self, PyObject *segments, invalidation *of, int tries)
@@ -378,13 +442,21 @@ invalidator_apply(const invalidator *self, PyObject *segments, invalidation *of,
         uint64_t least = version_at(of->wall);
         if (least < of->version && of->version < least + MAX_AHEAD / 2)
             least = of->version;
+        uint64_t *closures = any->entries.shared + SHARED_CLOSED_UNTIL;
+        if (is_logged && !of->id)
+            of->id = outbox_draw_id(self, any->entries.shared[SHARED_ID], of->wall);
+        if (is_logged && of->progress != PROGRESS_CONFIRMED)
+            closures_close(closures, of);
+        __atomic_thread_fence(__ATOMIC_SEQ_CST); /* Later loads must see the closure. */
         uint64_t version = marks_new_version(segments, least);
         if (of->scope == SCOPE_TAGS)
             marks_invalidate_tags(&any->entries, of, version);
         else
             marks_clear(any, of, version);
         if (is_logged)
-            outbox_append(self, of, any->entries.shared[SHARED_ID]);
+            outbox_append(self, of);
+        else
+            closures_open(closures, of);
     }
     lock_shared_byte(any, F_UNLCK);
     mutex_unlock(self->mutex);

@@ -19,7 +19,7 @@ enum { REQUEST_READ_COPY = 10, REQUEST_TAKE_COPY, REQUEST_DROP, REQUEST_INVALIDA
 enum { STATUS_RENEWED = 12, STATUS_RESTARTED, STATUS_LATE };
 enum { REQUEST_HEAD = 16, REQUEST_LENGTH = 4, ANSWER_ITEM = 32, WANT_HEAD = 8 };
 enum { TERMS_HEAD = 24, LEASE_BYTES = 24, FILL_BYTES = 32, CHANGE_HEAD = 26 };
-enum { INVALIDATION_HEAD = 9 };
+enum { INVALIDATION_HEAD = 9, SHARED_HOST_COUNT = 14 };
 enum { KEY_MOST = 0xFFFF, LEASE_SECONDS = 86400 };
 enum { STATUS_MISS = 0, STATUS_HIT = 1, STATUS_AWAY = 4, STATUS_LEASED = 6, STATUSES = 8 };
 
@@ -332,6 +332,8 @@ reply_fill(reply *to, const shelf *from, const char *start, size_t size, double 
     lease by = {GET(int64_t, of[0].at), GET(uint64_t, of[0].at + 8),
                 GET(uint64_t, of[0].at + 16)};
     double seconds = GET(double, of[0].at + LEASE_BYTES);
+    if (load(segment_at(from->segments, 0)->entries.shared + SHARED_CLOSED_UNTIL) > to_millis(now))
+        return 0;
     request load = {.key = (const uint8_t *)of[1].at,
                     .length = of[1].size,
                     .value = (const uint8_t *)of[2].at,
@@ -393,7 +395,8 @@ reply_change(reply *to, const shelf *from, change *one)
     if (!item || (long long)of->valued > from->most_value || !change_apply(one, in))
         return 0;
     uint64_t after = load(generation);
-    reply_item(item, one->is_hit ? STATUS_HIT : STATUS_MISS, one->number_size, 0, after, 0.0);
+    reply_item(item, one->is_hit ? STATUS_HIT : STATUS_MISS, one->number_size, 0, one->version,
+               0.0);
     memcpy(item + ANSWER_ITEM, one->number, one->number_size);
     to->used += ANSWER_ITEM + one->number_size;
     reply_holders(to, in, of, used);
@@ -469,7 +472,7 @@ reply_invalidate(reply *to, const shelf *from, const char *start, size_t size, d
             return 0;
     if (at != end || count < 1 || !reply_begin(to, start, 0))
         return 0;
-    char *items = reply_room(to, (size_t)count * ANSWER_ITEM);
+    char *items = reply_room(to, (size_t)count * ANSWER_ITEM + 16 * HOSTS);
     at = version.at + version.size;
     while (items && request_next_invalidation(&at, end, &one) &&
            invalidator_apply(from->invalidator, from->segments, &one, SERVER_LOCK_TRIES))
@@ -477,7 +480,14 @@ reply_invalidate(reply *to, const shelf *from, const char *start, size_t size, d
                    marks_new_version(from->segments, version_at(one.wall)), 0, 0.0);
     to->used = REQUEST_HEAD + (size_t)done * ANSWER_ITEM;
     PUT(uint16_t, to->start + 2, (uint16_t)done);
-    to->tells = load(segment_at(from->segments, 0)->entries.shared + SHARED_WATCHED) != 0;
+    const entries *in = &segment_at(from->segments, 0)->entries;
+    if (done == count) {
+        size_t listed = 16 * smaller(load(in->shared + SHARED_HOST_COUNT), HOSTS);
+        memcpy(to->start + to->used, in->generations - WATCHERS - 2 * HOSTS, listed);
+        PUT(uint32_t, to->start + to->used - ANSWER_ITEM + 4, (uint32_t)listed);
+        to->used += listed;
+    }
+    to->tells = load(in->shared + SHARED_WATCHED) != 0;
     return done > 0;
 }
 

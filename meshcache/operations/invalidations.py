@@ -6,7 +6,7 @@ from collections.abc import Callable, Container, Sequence
 from contextlib import suppress
 
 from meshcache.clock import monotonic, time_ns
-from meshcache.engine.ops import DeliverOutbox, InvalidateReplicas
+from meshcache.engine.ops import DeliverOutbox
 from meshcache.hashing import key_hash, partition_of
 from meshcache.model import host_id_of
 from meshcache.operations.steps import Steps
@@ -25,9 +25,9 @@ __all__ = [
     "cancel_queued",
     "change_or_defer",
     "find_queued",
-    "has_backups",
     "is_invalidated",
-    "record_writes",
+    "list_backup_changes",
+    "record_failures",
     "watch_outbox",
 ]
 
@@ -77,22 +77,35 @@ def _removes(verb: Verb, item: Item) -> bool:
     return verb is Verb.DELETE or (verb is not Verb.INCR and not item.ttl_ms)
 
 
-def record_writes(
+def list_backup_changes(
+    verb: Verb, items: Sequence[Item], results: Sequence[WriteResult | Unreached]
+) -> list[Item]:
+    """Return the removals and the added values among writes, for `update_backups`."""
+    changes = []
+    for item, result in zip(items, results, strict=True):
+        if isinstance(result, Unreached):
+            changes += [Item(item.key, b"", 0, when=0)] * _supersedes(verb, item)
+            continue
+        is_done, version = result.status is Status.HIT, result.version
+        if is_done and verb is Verb.SET and item.when == When.NOTHING and item.ttl_ms:
+            changes += [item._replace(when=version)] if version else []
+        elif (version and result.status is Status.MISS) or (
+            _removes(verb, item) and (is_done or item.when == When.ANYTHING)
+        ):
+            changes.append(Item(item.key, b"", 0, when=version))
+    return changes
+
+
+def record_failures(
     runtime: Runtime,
     verb: Verb,
     items: Sequence[Item],
     results: Sequence[WriteResult | Unreached],
 ) -> Steps[None]:
-    """Queue a delete for each unconfirmed set or delete, and update the backups."""
-    if not runtime.config.replicas and Unreached not in map(type, results):
-        return
-    outbox, failed, removed, stalled = runtime.recovery.outbox, [], [], []
+    """Queue a delete for each unconfirmed set or delete."""
+    outbox, failed, stalled = runtime.recovery.outbox, [], []
     for item, result in zip(items, results, strict=True):
-        if isinstance(result, WriteResult):
-            done = result.status is Status.HIT or item.when == When.ANYTHING
-            if done and _removes(verb, item):
-                removed.append(item.key)
-        elif _supersedes(verb, item):
+        if isinstance(result, Unreached) and _supersedes(verb, item):
             failed.append(item.key)
             if result.unknown and result.store and not _removes(verb, item):
                 # A paused owner executes the set when it resumes, however late.
@@ -102,8 +115,6 @@ def record_writes(
         runtime.notify(DeliverOutbox())
     if stalled:
         yield from outbox.log(stalled, monotonic(), Progress.CONFIRMED)
-    if (keys := failed + removed) and has_backups(runtime):
-        yield InvalidateReplicas(tuple((key, key_hash(key)) for key in keys))
     with suppress(LockUnavailable):  # They may have moved here meanwhile.
         yield from remove_keys(runtime.store, failed, Clock(monotonic(), time_ns()))
 
@@ -172,8 +183,3 @@ def change_or_defer(steps: StoreSteps[object]) -> None:
         next(steps)
         while True:
             steps.throw(LockUnavailable())
-
-
-def has_backups(runtime: Runtime) -> bool:
-    """Return whether keys are replicated to other hosts."""
-    return runtime.config.replicas > 0 and not runtime.alone

@@ -30,25 +30,29 @@ _HOST_HASH_BITS: Final = 18
 
 
 def scan_keys(
-    runtime: Runtime, prefix: bytes, cursor: int
+    runtime: Runtime, prefix: bytes, cursor: int, *, any_state: bool = False
 ) -> Steps[tuple[int, list[bytes]]]:
     """Return the next cursor and a page of the full keys that start with *prefix*.
 
     A scan starts and ends with cursor 0, and a page may be empty. It finds every key
-    that exists on the same host throughout the scan.
+    that exists on the same host throughout the scan. With *any_state*, it also finds
+    those in backups and handovers, which their owner may no longer have.
 
     Raises:
         PeerUnavailable: a host did not respond, or no seed has answered yet.
     """
     yield from _wait_for_cluster(runtime)
-    hosts = _number_hosts(m.host_id for m in runtime.members() if m.routable)
+    live = (member for member in runtime.members() if member.state <= State.SUSPECT)
+    hosts = _number_hosts(m.host_id for m in live if any_state or m.routable)
     first, position = divmod(cursor, 1 << _POSITION_BITS)
     remaining = [number for number in hosts if number >= first]
     if not remaining:
         return 0, []
     host = remaining[0]
     position = position if host == first else 0
-    position, keys = yield from _scan_host(runtime, hosts[host], prefix, position)
+    position, keys = yield from _scan_host(
+        runtime, FindKeys(hosts[host], prefix, position, any_state)
+    )
     if position:
         return host << _POSITION_BITS | position, keys
     return (host + 1 << _POSITION_BITS if remaining[1:] else 0), keys
@@ -78,22 +82,25 @@ def _number_hosts(host_ids: Iterable[bytes]) -> dict[int, bytes]:
     return numbered
 
 
-def _scan_host(
-    runtime: Runtime, host_id: bytes, prefix: bytes, position: int
-) -> Steps[tuple[int, list[bytes]]]:
+def _scan_host(runtime: Runtime, op: FindKeys) -> Steps[tuple[int, list[bytes]]]:
+    host_id, prefix, position, any_state = op
     if host_id == runtime.me.host_id:
         try:
-            return (yield from list_keys(runtime.store, prefix, position, monotonic()))
+            return (
+                yield from list_keys(
+                    runtime.store, prefix, position, monotonic(), any_state=any_state
+                )
+            )
         except LockUnavailable:
             raise PeerUnavailable(
                 "cannot list keys: a paused process on this host holds a store lock; "
                 "retry when it has resumed or exited"
             ) from None
-    wait, op = OutageWait(runtime, monotonic()), FindKeys(host_id, prefix, position)
+    wait = OutageWait(runtime, monotonic())
     while not isinstance(outcome := (yield op), Listing):
         members = (each for each in runtime.members() if each.host_id == host_id)
-        if all(member.state > State.SUSPECT for member in members):
-            return 0, []  # Its keys have moved or are lost.
+        if all(m.state > State.SUSPECT or not m.weight for m in members):
+            return 0, []  # It has no keys, or they are moving or lost.
         if not (yield from wait.pause()):
             raise PeerUnavailable(
                 "cannot list keys: a host did not respond; retry when it is reachable"

@@ -32,6 +32,7 @@ from meshcache.operations.writes import write_one
 from meshcache.redaction import redact_key
 from meshcache.runtime.fork import watch_forks
 from meshcache.runtime.runtime import Runtime
+from meshcache.store.changes import DONE, WriteResult
 from meshcache.wire.messages import Status, Verb, When
 
 __all__ = ["Lock", "assign_holder", "make_lock_region"]
@@ -236,18 +237,20 @@ class Lock:
         The first is sent at once, because anyio also cancels every later wait.
         """
         delete = runtime, Verb.DELETE, When.SAME, holder
-        if not (yield from self._write(*delete, may_overtake=True)):
+        if (yield from self._write(*delete, may_overtake=True)) != DONE:
             yield from self._write(*delete)
 
     def _request_grant(
         self, runtime: Runtime | None, holder: bytes
     ) -> Steps[_Grant | None]:
         add = self._write(runtime, Verb.SET, When.NOTHING, holder, self._ttl)
-        if not (yield from add):
+        if (result := (yield from add)).status is not Status.HIT:
             return None
+        if result.version:
+            return _Grant(holder, result.version)
         if runtime is None:  # MESHCACHE_DISABLE is set.
             return _Grant(holder, version_at(time_ns()))
-        found = yield from self._read(runtime)
+        found = yield from self._read(runtime)  # Release 0.3 does not name the version.
         if found is not None and found.value == holder:
             return _Grant(holder, found.version)
         # The lock has expired already, or the read failed.
@@ -283,7 +286,7 @@ class Lock:
         if grant is None:
             raise LockNotHeld(f"{self!r} is not acquired; call acquire() first")
         held = yield from self._write(runtime, verb, When.SAME, grant.holder, ttl)
-        if not held and runtime is not None:
+        if held != DONE and runtime is not None:
             raise LockNotHeld(
                 f"{self!r} expired or was lost with its host, and another caller may "
                 "have acquired it; use a longer ttl, or call extend() sooner"
@@ -301,14 +304,13 @@ class Lock:
         ttl: float | None = 0,
         *,
         may_overtake: bool = False,
-    ) -> Steps[bool]:
+    ) -> Steps[WriteResult]:
         region = self._region
         value = region.codec.encode(holder)
         item = region.make_item(runtime, self._key, value, region.ttl_ms(ttl))
-        result = yield from write_one(
+        return write_one(
             region, runtime, verb, item._replace(when=when), may_overtake=may_overtake
         )
-        return result.status is Status.HIT
 
 
 def assign_holder(lock: Lock, holder: bytes, *, is_held: bool) -> None:

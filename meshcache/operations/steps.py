@@ -11,9 +11,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from inspect import isawaitable, iscoroutine, iscoroutinefunction
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from meshcache.clock import monotonic
@@ -43,6 +45,7 @@ __all__ = [
     "arun",
     "require_asyncio",
     "run",
+    "run_together",
 ]
 
 Result = TypeVar("Result")
@@ -138,6 +141,27 @@ def run(runtime: Runtime | None, steps: Steps[Result]) -> Result:
         if isinstance(stop, StopIteration) and error is not raised:
             raise stop from None
         raise
+
+
+def run_together(first: Steps[None], second: Steps[None]) -> Steps[None]:
+    """Run two operations, so that their requests share their round trips."""
+    answers: dict[Steps[None], Any] = {first: None, second: None}
+    while answers:
+        waiting: dict[Steps[None], SendRequests] = {}
+        for steps, answer in answers.items():
+            with suppress(StopIteration):
+                step = steps.send(answer)
+                while not isinstance(step, SendRequests):
+                    step = steps.send((yield step))
+                waiting[steps] = step
+        if not waiting:
+            return
+        parts = [part for step in waiting.values() for part in step.parts]
+        until = max(step.until for step in waiting.values())
+        replies = iter([*(yield SendRequests(parts, until))])
+        answers = {
+            s: [*islice(replies, len(step.parts))] for s, step in waiting.items()
+        }
 
 
 def _run_step(runtime: Runtime | None, step: Step) -> Any:

@@ -7,7 +7,9 @@ outbox and delivered later.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Container, Iterable, Sequence
+from contextlib import suppress
 from itertools import compress
 from typing import NamedTuple, TypeAlias
 
@@ -29,16 +31,19 @@ from meshcache.operations.invalidations import (
     abandon_writes,
     cancel_queued,
     find_queued,
-    has_backups,
-    record_writes,
+    list_backup_changes,
+    record_failures,
 )
+from meshcache.operations.listing import scan_keys
 from meshcache.operations.lookups import Keys
 from meshcache.operations.outages import await_trust
 from meshcache.operations.region import Region
+from meshcache.operations.remote.backups import has_backups, update_backups
 from meshcache.operations.remote.broadcasts import abandon_broadcast, broadcast
 from meshcache.operations.remote.copies import StaleCopies, drop_copies, list_outdated
 from meshcache.operations.remote.writes import BLOCKED, await_abandoned, write_remote
-from meshcache.operations.steps import Steps
+from meshcache.operations.steps import Steps, run_together
+from meshcache.patterns import compile_glob
 from meshcache.redaction import redact_key
 from meshcache.results import Unreached
 from meshcache.runtime.lifecycle import NodeState
@@ -56,14 +61,16 @@ from meshcache.store.store import LockUnavailable
 from meshcache.transport.streams import PeerRequest
 from meshcache.wire.fields import MAX_INVALIDATED_TAGS, ttl_of
 from meshcache.wire.messages import Item, Status, Verb, When
-from meshcache.wire.recovery import Invalidation, Scope
+from meshcache.wire.recovery import Invalidation, Scope, make_pattern_record
 
 __all__ = [
     "check_result",
     "clear",
     "delete_many",
+    "delete_matching",
     "invalidate_tags",
     "resolve_result",
+    "spread_changes",
     "write",
     "write_many",
     "write_one",
@@ -108,7 +115,7 @@ def write(
     keys = [(item.key, key_hash(item.key)) for item in items]
     batch = _Batch(verb, items, keys, [], [*earlier], [])
     awaited: Container[float] = ()
-    results, outdated = batch.results, batch.outdated
+    results, outdated, started = batch.results, batch.outdated, monotonic()
     try:
         if runtime.connections.abandoned and not may_overtake:
             awaited = yield from await_abandoned(runtime, (key[1] for key in keys))
@@ -117,24 +124,45 @@ def write(
         pending = runtime.recovery.pending
         queued = find_queued(runtime, verb, items, awaited) if pending else None
         yield from _write_locally(region, runtime, batch)
-        if is_remote := NOT_OURS in results:
+        if NOT_OURS in results:
             yield from _write_elsewhere(region, runtime, batch)
     except BaseException:
         results += [NOT_OURS] * (len(items) - len(results))
         unconfirmed = compress(items, (done is NOT_OURS for done in results))
         abandon_writes(runtime, verb, [*unconfirmed], batch.sent)
         raise
-    # Failures reach the outbox before any wait for readers, which a crash could end.
-    has_failed = bool(outdated) and Unreached in map(type, results)
-    wait = region.waits_for_readers
-    if outdated:
-        yield from drop_copies(runtime, outdated, wait=wait and not has_failed)
+    if Unreached in map(type, results):
+        # Before any wait for readers, which a crash could end.
+        yield from drop_copies(runtime, outdated, wait=False)
+        yield from record_failures(runtime, verb, items, results)
     if queued:
         yield from cancel_queued(runtime, queued, results)
-    if is_remote or runtime.config.replicas:
-        yield from record_writes(runtime, verb, items, results)
-    yield from drop_copies(runtime, outdated, wait=wait) if has_failed else ()
+    changes = (
+        list_backup_changes(verb, items, results) if runtime.config.replicas else ()
+    )
+    if changes or outdated:
+        written_at = max(
+            [
+                started,
+                *(part.expires - runtime.config.request_timeout for part in batch.sent),
+            ]
+        )
+        yield from spread_changes(region, runtime, outdated, changes, written_at)
     return tuple(results)
+
+
+def spread_changes(
+    region: Region,
+    runtime: Runtime,
+    outdated: Sequence[StaleCopies],
+    changes: Sequence[Item],
+    written_at: float,
+) -> Steps[None]:
+    """Tell the hosts with copies, and the backups, about writes that were executed."""
+    drops = drop_copies(runtime, outdated, wait=region.waits_for_readers)
+    if changes and has_backups(runtime):
+        return run_together(drops, update_backups(runtime, changes, written_at))
+    return drops
 
 
 def _write_locally(region: Region, runtime: Runtime, batch: _Batch) -> Steps[None]:
@@ -268,6 +296,47 @@ def clear(region: Region, runtime: Runtime | None, *others: Region) -> Steps[Non
     if missed:
         what = f"clear of {', '.join(map(repr, names))}"
         region.report_failed_write(_broadcast_error(what, missed))
+
+
+def delete_matching(
+    region: Region, runtime: Runtime | None, prefix: bytes, globs: Sequence[bytes]
+) -> Steps[int]:
+    """Delete the keys that start with *prefix* and match a glob; return how many.
+
+    A scan finds what the running hosts store. A broadcast then ends their near entries,
+    copies and loads in progress, and goes to absent hosts when they return. A second
+    scan finds the keys that were moving during the first, or were being loaded.
+
+    Raises:
+        PeerUnavailable, PeerTimeout: a host was not reached.
+    """
+    if runtime is None:
+        return 0
+    records, patterns = [*map(make_pattern_record, globs)], [*map(compile_glob, globs)]
+    deleted = 0
+    with suppress(PeerUnavailable):  # The second scan reports a lasting failure.
+        deleted += yield from _scan_and_delete(region, runtime, prefix, patterns)
+    try:
+        missed = yield from _broadcast(region, runtime, records)
+    except LockUnavailable:
+        _report_stopped(region, "delete_pattern")
+        return deleted
+    if missed:
+        raise _broadcast_error(f"delete_pattern in {region.name!r}", missed)
+    return deleted + (yield from _scan_and_delete(region, runtime, prefix, patterns))
+
+
+def _scan_and_delete(
+    region: Region, runtime: Runtime, prefix: bytes, patterns: list[re.Pattern[bytes]]
+) -> Steps[int]:
+    deleted, cursor = 0, None
+    while cursor != 0:
+        cursor, page = yield from scan_keys(
+            runtime, prefix, cursor or 0, any_state=True
+        )
+        if keys := [key for key in page if any(p.fullmatch(key) for p in patterns)]:
+            deleted += yield from delete_many(region, runtime, keys)
+    return deleted
 
 
 def invalidate_tags(

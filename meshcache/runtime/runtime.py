@@ -152,7 +152,8 @@ class Runtime:
         self.connections = connections or Connections(
             Keyring(None), 0, lambda _: b"", lambda: False
         )
-        self.near = Near(config.near_entries, config.near_bytes)
+        self.note_read: Final = engine.uses.noted.append
+        self.near = Near(config.near_entries, config.near_bytes, self.note_read)
         self.loops = Loops()
         self.background = Background(config, self.loops)
         self.waiters = Waiters()
@@ -320,10 +321,12 @@ class Runtime:
 
     def end_load(self, done: EndLoad, outcome: bytes | None) -> None:
         """End a load without waiting: at once if possible, else on the I/O thread."""
-        if done.store != self.store.shared.host:
+        shared, value, now = self.store.shared, done.value, monotonic()
+        is_closed = value is not None and shared.closures.covers(done.key, value, now)
+        if done.store != shared.host or is_closed:
             self.notify(done)
             return
-        value, now = done.value if done.ttl_ms else None, monotonic()
+        value = value if done.ttl_ms else None
         expires = expiry_of(done.ttl_ms, now)
         finish = self.store.segments[done.hashed >> self.store.shift].finish
         arguments = done.lease, done.key, done.hashed, value, expires, now, time_ns()

@@ -2,11 +2,16 @@
 
 Each reads the entry, computes the result, and writes it if the entry's version is
 unchanged; otherwise it retries. So no value is decoded under the lock.
+
+**A write that finds no entry, and stores none, removes the key.** A near cache, a copy,
+a backup or an absent host may still have it, and the caller has been told that it is
+gone. Gateway commands follow the same rule (programs.py), as does `native/changes.h`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from meshcache.clock import NEVER
@@ -16,8 +21,7 @@ from meshcache.errors import SerializationError
 from meshcache.hashing import partition_of
 from meshcache.store.programs import is_absence_known, read_for_write, serve_program
 from meshcache.store.record import Entry
-from meshcache.store.segment import ANY, LEFT, REMOVED, Code
-from meshcache.store.segment import DONE as APPLIED
+from meshcache.store.segment import ANY, LEFT, Code
 from meshcache.store.store import LockUnavailable, Store, StoreSteps
 from meshcache.wire.fields import expiry_of
 from meshcache.wire.messages import Item, Status, Verb, When
@@ -30,17 +34,24 @@ __all__ = [
     "TOO_LARGE",
     "Clock",
     "WriteResult",
+    "apply_sets",
     "apply_write",
-    "apply_writes",
     "filter_fresh",
 ]
 
 
-class WriteResult(NamedTuple):
-    """The result of writing one key. `number` is the encoded result of INCR."""
+@dataclass(slots=True)
+class WriteResult:
+    """The result of writing one key.
+
+    Attributes:
+        number: the encoded result of INCR or of a program.
+        version: that of the change; 0 if there was none, or if it is unknown.
+    """
 
     status: Status
     number: bytes
+    version: int = field(default=0, compare=False)
 
 
 class Clock(NamedTuple):
@@ -61,7 +72,6 @@ _REFUSALS: Final = {
     Code.TOO_LARGE: TOO_LARGE,
     Code.LATE: WriteResult(Status.BUSY, b""),
 }
-_PLAIN: Final = frozenset({Verb.SET, Verb.DELETE})
 
 
 def apply_write(
@@ -92,10 +102,6 @@ def apply_write(
             is_fetched=is_fetched,
         )
         return WriteResult(*served)
-    is_cleanup = item.when == When.SAME and verb is Verb.DELETE
-    yield from (
-        _await_running_write(store, item.key, hashed, clock) if is_cleanup else ()
-    )
     blind = verb is Verb.SET and item.when == When.ANYTHING
     while True:
         entry = None if blind else read_for_write(store, item.key, hashed, clock.now)
@@ -103,11 +109,12 @@ def apply_write(
         if is_absent and not is_absence_known(store, hashed, is_fetched=is_fetched):
             return NOT_OURS
         found = filter_fresh(entry, clock.now)
-        if not _meets_condition(item, entry, found):
-            return NOTHING
-        wanted = _plan_write(verb, item, found, clock.now)
+        is_allowed = _meets_condition(item, entry, found)
+        wanted = _plan_write(verb, item, found, clock.now) if is_allowed else NOTHING
         if isinstance(wanted, WriteResult):
-            return wanted
+            if entry is not None:
+                return wanted
+            wanted = None, 0.0, wanted
         value, expires, result = wanted
         expected = ANY if blind else entry.version if entry else 0
         try:
@@ -123,46 +130,25 @@ def apply_write(
                 raise
             return result
         if code != Code.CHANGED:
-            return _REFUSALS.get(code, result)
+            return _REFUSALS.get(code) or WriteResult(
+                result.status, result.number, code
+            )
 
 
-def _await_running_write(
-    store: Store, key: bytes, hashed: int, clock: Clock
-) -> StoreSteps[None]:
-    """Let a write that is adding an absent key end, or invalidate it if it is paused.
-
-    This is how the cleanup after a failed attempt to acquire a lock meets that attempt.
-    """
-    if store.accepts_writes(hashed) and store.get(key, hashed, clock.now) is None:
-        try:
-            yield from store.with_segment_lock(hashed >> store.shift, lambda: None)
-        except LockUnavailable:
-            store.invalidate_partitions((partition_of(hashed),), clock.wall_ns)
-
-
-def apply_writes(
-    store: Store,
-    verb: Verb,
-    items: Sequence[Item],
-    clock: Clock,
-    deadline: float = NEVER,
+def apply_sets(
+    store: Store, items: Sequence[Item], clock: Clock, deadline: float = NEVER
 ) -> StoreSteps[list[WriteResult | None]]:
-    """Apply a batch of writes; None marks an item that needs `apply_write`."""
-    if verb not in _PLAIN or any(item.when != When.ANYTHING for item in items):
+    """Store a batch of values; None marks an item that needs `apply_write`."""
+    if any(item.when != When.ANYTHING or not item.ttl_ms for item in items):
         return [None] * len(items)
     outcomes = yield from store.write_many(
         [item.key for item in items],
-        [item.value if item.ttl_ms and verb is Verb.SET else None for item in items],
+        [item.value for item in items],
         [expiry_of(item.ttl_ms, clock.now) for item in items],
         *clock,
         deadline,
     )
-    results = {
-        LEFT: None,
-        REMOVED: DONE,
-        APPLIED: DONE if verb is Verb.SET else NOTHING,
-    }
-    return [*map(results.__getitem__, outcomes)]
+    return [None if outcome == LEFT else DONE for outcome in outcomes]
 
 
 def _meets_condition(item: Item, entry: Entry | None, found: Entry | None) -> bool:

@@ -244,6 +244,13 @@ class Entries:
                     break
         return ghost, 0
 
+    def count_read(self, hashed: int) -> None:
+        """Record a read of the key with this hash, without a lock."""
+        for slot in self.index.match(hashed):
+            offset, use = self.offsets[slot], self.policy.promote(self.uses[slot])
+            if offset and slot < self.index.count_sets() * WAYS:
+                self.uses[slot] = use
+
     def slot_of(self, hashed: int, offset: int) -> int:
         """Return the slot in the hash's set that points to *offset*, or -1."""
         for slot in self.index.match(hashed):

@@ -37,7 +37,7 @@ def _matches(key: bytes, prefix: bytes) -> bool:
 
 
 def list_keys(
-    store: Store, prefix: bytes, cursor: int, now: float
+    store: Store, prefix: bytes, cursor: int, now: float, *, any_state: bool = False
 ) -> StoreSteps[tuple[int, list[bytes]]]:
     """Return some of the keys that begin with *prefix*.
 
@@ -46,6 +46,7 @@ def list_keys(
         prefix: of full keys without their variant, or `ALL_KEYS`.
         cursor: 0, or the cursor from the previous call.
         now: monotonic seconds.
+        any_state: whether to include partitions that this host does not serve.
 
     Returns:
         the next cursor, 0 after the last key; and the keys.
@@ -71,7 +72,10 @@ def list_keys(
         end = taken[ENTRIES_PER_STEP] if len(taken) > ENTRIES_PER_STEP else len(offsets)
         for at in taken[:ENTRIES_PER_STEP]:
             key = entries.key_at(offsets[at])
-            if _matches(key, prefix) and entries.live_version(key, key_hash(key), now):
+            if _matches(key, prefix) and (
+                entries.live_version(key, hashed := key_hash(key), now)
+                or (any_state and entries.get_left(key, hashed, now))
+            ):
                 found.append(key)
         position = step.encode(slot + end) if slot + end < used else 0
 

@@ -19,7 +19,7 @@ from __future__ import annotations
 from _thread import RLock
 from array import array
 from collections import OrderedDict
-from collections.abc import Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, final
 from weakref import WeakValueDictionary
@@ -40,6 +40,9 @@ __all__ = [
 
 VISITED_MAX: Final = 3
 """The limit of `visited`. A higher one would keep once-popular entries too long."""
+
+NOTE_INTERVAL: Final = 1.0
+"""Seconds between two reads of an entry that count at its key's owner."""
 
 _SMALL_SHARE: Final = 0.10
 """The small queue's share of the capacity."""
@@ -76,7 +79,8 @@ class NearEntry:
     is outdated, so readers must check the generation first. They increment `visited`
     without a lock; a lost count is harmless.
 
-    With several hosts it `expires` with a lease, and can be extended up to `limit`.
+    It `expires` after `NOTE_INTERVAL`, or earlier with a lease, and a read then extends
+    it, up to `limit`.
     """
 
     key: Hashable
@@ -102,14 +106,16 @@ class NearEntry:
         return self.table[self.partition] == self.generation or self.revalidate()
 
     def extend(self, now: float) -> bool:
-        """Follow a lease that has been renewed; return whether the entry is valid."""
+        """Note the read, and follow a renewed lease; return whether it is valid."""
         if self.limit <= now or self.stamp.read_until is None:
             return False
         # A renewal applies its invalidations first, so they are checked afterwards.
         until = min(self.limit, self.stamp.read_until())
         if until <= now or not self._is_current():
             return False
-        self.expires = until
+        self.expires = min(until, now + NOTE_INTERVAL)
+        if (near := self.shelf.near) is not None:
+            near.note_read(self.stamp.hashed)
         return True
 
     def revalidate(self) -> bool:
@@ -162,11 +168,15 @@ class Near:
     An entry's weight is the length of its encoded value.
 
     Attributes:
+        note_read: called with the hash of a key whose entry is in use.
         doorkeeper: the hashes of recently requested keys; empty until the cache is
             full.
     """
 
-    def __init__(self, max_entries: int, max_bytes: int) -> None:
+    def __init__(
+        self, max_entries: int, max_bytes: int, note_read: Callable[[int], object] = id
+    ) -> None:
+        self.note_read: Final = note_read
         self._max_entries = max_entries
         # With a negative limit, every entry is refused.
         self._max_bytes = max_bytes if max_entries else -1
@@ -226,9 +236,10 @@ class Near:
         """Cache *value*, unless its *stamp* is outdated."""
         table, partition, generation = stamp.table, stamp.partition, stamp.generation
         checkpoint = stamp.history.checkpoint(partition) if stamp.history else None
-        limit = 0.0
-        if stamp.until < expires:
-            expires, limit = stamp.until, expires
+        limit = expires
+        if stamp.read_until is not None and now + NOTE_INTERVAL < expires:
+            expires = now + NOTE_INTERVAL
+        expires = min(expires, stamp.until)
         with self._lock:
             if self._busy or table[partition] != generation:
                 return
@@ -239,11 +250,11 @@ class Near:
                     shelf = self.shelf(shelf.name)
                 old = shelf.entries.get(key)
                 alike = old is not None and old.table is table and old.weight == weight
-                alike = alike and not (limit or old is None or old.limit)
+                alike = alike and stamp.history is not None  # A copy has its own lease.
                 if old is not None and alike and old.generation != generation:
                     # Reuse the entry. It becomes valid after its value is set.
                     old.value = value
-                    old.expires = expires
+                    old.expires, old.limit = expires, limit
                     old.tags = tags
                     old.generation = generation
                     old.checkpoint = checkpoint

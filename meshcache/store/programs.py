@@ -84,6 +84,10 @@ def run_program(
             len(reply) for reply in replies if isinstance(reply, bytes)
         ):
             return Status.TOO_LARGE
+        if entry is None and replies and not program.is_readonly:
+            record.changed = (
+                True  # A write of an absent key removes it; see changes.py.
+            )
         if record.changed:
             value, expires = record.encode()
             if value is not None and len(value) > program.context.max_bytes:
@@ -108,11 +112,11 @@ def serve_program(
     *,
     deadline: float = NEVER,
     is_fetched: bool = False,
-) -> StoreSteps[tuple[Status, bytes]]:
+) -> StoreSteps[tuple[Status, bytes, int]]:
     """Run another host's program. `MISS` means that this release cannot run it."""
     program = Program.decode(encoded)
     if program is None:
-        return Status.MISS, b""
+        return Status.MISS, b"", 0
     limit = program.context.max_bytes + _REPLY_OVERHEAD_BYTES  # It must fit a frame.
     result = yield from run_program(
         store,
@@ -124,6 +128,6 @@ def serve_program(
         deadline=deadline,
         is_fetched=is_fetched,
     )
-    return (
-        (Status.HIT, result.encode()) if isinstance(result, Result) else (result, b"")
-    )
+    if isinstance(result, Result):
+        return Status.HIT, result.encode(), result.version
+    return result, b"", 0

@@ -29,6 +29,7 @@ from meshcache.codec.envelope import tags_of
 from meshcache.hashing import PARTITION_SHIFT, PARTITIONS, strip_variant
 from meshcache.native import view_shared
 from meshcache.store import layout as at
+from meshcache.store.closures import CLOSURE_WORDS, Closures
 from meshcache.store.history import History
 from meshcache.store.layout import (
     CLOSED,
@@ -72,6 +73,7 @@ class Shared:
 
     __slots__ = (
         "cleared",
+        "closures",
         "floors",
         "generations",
         "history",
@@ -122,6 +124,9 @@ class Shared:
         self.cleared: Final = Sketch(
             self.words[SharedHeader.CLEARED : SharedHeader.CLEARED + 2],
             words(at.MARKS_AT, at.MARKS),
+        )
+        self.closures: Final = Closures(
+            self.words[SharedHeader.CLOSED_UNTIL :][:CLOSURE_WORDS]
         )
         slots = self.words[SharedHeader.TAG_SLOTS]
         self.tags: Final = Tags(
@@ -209,6 +214,10 @@ class Shared:
         """Return a word for each host that changes with its weight or location."""
         words = self.hosts[: 2 * self.host_count].tolist()
         return dict(zip(words[::2], words[1::2], strict=True))
+
+    def encode_hosts(self) -> bytes:
+        """Return the list of hosts, with 16 bytes for each, that start with its id."""
+        return self.hosts[: 2 * self.host_count].tobytes()
 
     def write_hosts(
         self, weights: Mapping[int, int], locations: Mapping[int, int] | None = None

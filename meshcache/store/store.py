@@ -13,7 +13,8 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import count, repeat
-from typing import Any, Final, final
+from mmap import mmap
+from typing import Any, Final, cast, final
 
 from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.hashing import PARTITION_SHIFT, key_hash
@@ -35,6 +36,7 @@ from meshcache.store.coherence.stamps import Stamps
 from meshcache.store.coherence.tables import Tables
 from meshcache.store.counters import Counted, SegmentCounters, StoreCounters
 from meshcache.store.cursors import Scan
+from meshcache.store.entries import Entries
 from meshcache.store.generations import Stamp
 from meshcache.store.layout import (
     INCOMPLETE,
@@ -190,6 +192,15 @@ class Store:
             return self.accepts_writes(hashed)
         return found is None
 
+    def count_reads(self, hashes: Iterable[int]) -> None:
+        """Count reads of these keys, which were answered elsewhere, for eviction."""
+        views: dict[int, Entries] = {}
+        for hashed in hashes:
+            if (entries := views.get(number := hashed >> self.shift)) is None:
+                memory = cast("mmap", self.headers[number].obj)
+                entries = views[number] = Entries(self.shared, memory)
+            entries.count_read(hashed)
+
     def accepts_writes(self, hashed: int) -> bool:
         """Return whether this host owns the key, even if entries are still arriving."""
         return self.shared.floors[hashed >> PARTITION_SHIFT] < LEAVING_BIT
@@ -328,6 +339,8 @@ class Store:
         """
         partition = hashed >> PARTITION_SHIFT
         generation = self.shared.generations[partition]
+        if end[0] is not None and self.shared.closures.covers(key, end[0], end[2]):
+            end = None, 0.0, *end[2:4], None  # A waiter loads next.
         code: int = yield from self.call(
             hashed >> self.shift, "finish", (lease, key, hashed, *end)
         )

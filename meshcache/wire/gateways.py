@@ -6,11 +6,20 @@ from typing import Annotated, Final, NamedTuple, TypeAlias
 
 from meshcache.wire.fields import MAX_ITEMS, U64, Blob, Bound, Key
 
-__all__ = ["GATEWAYS", "Gateway", "ListKeys", "Listed", "Publish"]
+__all__ = ["GATEWAYS", "Gateway", "ListKeys", "ListStoredKeys", "Listed", "Publish"]
 
 
 class ListKeys(NamedTuple):
     """Requests a page of the keys that start with `prefix`. Answered by `Listed`."""
+
+    rid: U64
+    epoch: U64
+    prefix: Key
+    cursor: U64
+
+
+class ListStoredKeys(NamedTuple):
+    """As `ListKeys`, but also lists backups and handovers. Needs revision 3."""
 
     rid: U64
     epoch: U64
@@ -33,6 +42,11 @@ class Publish(NamedTuple):
     message: Blob
 
 
-Gateway: TypeAlias = ListKeys | Listed | Publish
+Gateway: TypeAlias = ListKeys | ListStoredKeys | Listed | Publish
 
-GATEWAYS: Final[dict[int, type[Gateway]]] = {26: ListKeys, 42: Listed, 48: Publish}
+GATEWAYS: Final[dict[int, type[Gateway]]] = {
+    26: ListKeys,
+    60: ListStoredKeys,
+    42: Listed,
+    48: Publish,
+}

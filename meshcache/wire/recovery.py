@@ -7,31 +7,19 @@ owner ----- ClaimPartitions ----> host ---- PartitionsReleased ---> owner
 
 from __future__ import annotations
 
+from array import array
 from enum import IntEnum
 from typing import Annotated, Any, Final, NamedTuple, TypeAlias
 
+from meshcache.errors import ConfigError
 from meshcache.wire.fields import MAX_INVALIDATED_TAGS, MAX_ITEMS, U64, Blob, Bound, Key
 from meshcache.wire.handover import PartitionSet
 
-__all__ = [
-    "MAX_BATCH_RECORDS",
-    "MAX_GAPS",
-    "RECOVERY",
-    "ApplyInvalidations",
-    "CheckStanding",
-    "DeleteReplicas",
-    "Delivery",
-    "HistoryGap",
-    "Invalidation",
-    "InvalidationsApplied",
-    "PartitionsReleased",
-    "Recovery",
-    "Scope",
-    "Standing",
-]
-
 MAX_BATCH_RECORDS: Final = 512
 MAX_GAPS: Final = 32
+
+
+_PATTERNS: Final = b"\0"
 
 
 class Scope(IntEnum):
@@ -76,6 +64,27 @@ class Invalidation(NamedTuple):
     numbers: Annotated[tuple[U64, ...], Bound(0, MAX_INVALIDATED_TAGS)] = ()
 
 
+def make_pattern_record(glob: bytes) -> Invalidation:
+    """Return the record for the full keys that match *glob*.
+
+    It clears a cache that cannot exist, which ends all near entries and copies, and has
+    the glob in its `numbers`. So hosts of release 0.3 log it and pass it on too.
+    """
+    words = [len(glob), *memoryview(glob + bytes(-len(glob) % 8)).cast("Q")]
+    if len(words) > MAX_INVALIDATED_TAGS:
+        raise ConfigError(
+            f"a pattern of {len(glob)} bytes is too long; use a shorter one"
+        )
+    return Invalidation(0, Scope.CACHE, _PATTERNS, tuple(words))
+
+
+def read_pattern(record: Invalidation) -> bytes | None:
+    """Return the glob of a record from `make_pattern_record`; None for any other."""
+    if record.scope is not Scope.CACHE or not record.numbers:
+        return None
+    return array("Q", record.numbers[1:]).tobytes()[: record.numbers[0]]
+
+
 class ApplyInvalidations(NamedTuple):
     """Invalidates stored entries, and incoming ones up to `version`.
 
@@ -88,6 +97,30 @@ class ApplyInvalidations(NamedTuple):
     delivery: Delivery
     version: U64
     records: Annotated[tuple[Invalidation, ...], Bound(0, MAX_BATCH_RECORDS)]
+
+
+class ApplyBroadcast(NamedTuple):
+    """As `ApplyInvalidations`, but answered by `BroadcastApplied`. Needs revision 3."""
+
+    rid: U64
+    epoch: U64
+    store: U64
+    delivery: Delivery
+    version: U64
+    records: Annotated[tuple[Invalidation, ...], Bound(0, MAX_BATCH_RECORDS)]
+
+
+class BroadcastApplied(NamedTuple):
+    """The reply to `ApplyBroadcast`, with the other hosts that must have it too.
+
+    No entry of the host is newer than `version`. By its list, the stores in `listed`
+    share the partitions, and those in `draining` are handing theirs over.
+    """
+
+    rid: U64
+    version: U64
+    listed: Annotated[tuple[U64, ...], Bound(0, 1024)]
+    draining: Annotated[tuple[U64, ...], Bound(0, 1024)]
 
 
 class DeleteReplicas(NamedTuple):
@@ -178,6 +211,8 @@ Recovery: TypeAlias = (
     CheckStanding
     | Standing
     | ApplyInvalidations
+    | ApplyBroadcast
+    | BroadcastApplied
     | DeleteReplicas
     | InvalidationsApplied
     | PartitionsReleased
@@ -189,4 +224,6 @@ RECOVERY: Final[dict[int, type[Any]]] = {
     73: PartitionsReleased,
     74: CheckStanding,
     75: Standing,
+    76: ApplyBroadcast,
+    77: BroadcastApplied,
 }

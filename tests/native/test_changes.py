@@ -15,9 +15,9 @@ from meshcache.codec.envelope import Envelope, Kind
 from meshcache.engine.requests.reads import _try_now, describe_write
 from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.host.stores import open_private_store
-from meshcache.store.changes import Clock, apply_write
+from meshcache.store.changes import Clock, WriteResult, apply_write
 from meshcache.wire import requests
-from meshcache.wire.messages import Item, Verb, When
+from meshcache.wire.messages import Item, Status, Verb, When
 from tests.native.office import Office
 
 EPOCH, MAX_BYTES, READER = 8, 100_000, 77
@@ -101,7 +101,9 @@ class Twins:
         expected = _try_now(apply_write(reference, verb, second, key_hash(KEY), clock))
         found, wanted = map(read, self.stores)
 
-        assert [expected] == [result[:2] for result in reply], (verb, item)
+        (result,) = reply
+        assert (expected.status, expected.number) == result[:2], (verb, item)
+        assert bool(expected.version) == bool(result[3]), (verb, item)
         assert (found == entries[0]) == (wanted == entries[1]), (verb, item)
         assert (found and found.value) == (wanted and wanted.value), (verb, item)
         assert not found or found.expires == pytest.approx(wanted.expires, abs=2)
@@ -200,7 +202,7 @@ def test_a_reply_names_the_holders_of_copies(twins, verb, when, data):
 
     (item,) = twins.send(verb, Item(KEY, ONE, -1, 1, when))
 
-    written = requests.status_item(requests.HIT, data)
+    written = WriteResult(Status.HIT, data, item[3])
     expected = describe_write(store, written, hashed, monotonic())
     assert expected[:4] == item[:4]
     assert (data, (READER,)) == requests.split_holders(item)[:2]

@@ -41,6 +41,8 @@ class Owner:
         store.track_hosts([ME, *READERS], 0.0)
         tables = store.coherence
         tables.header[Header.EPOCH] = 0
+        for segment in range(tables.segments):
+            tables.header[Header.HEADS + segment] = 2**31 - 5
         tables.rows[Row.SERIAL :: ROW_WORDS][: len(READERS)] = tables.rows[
             Row.STORE :: ROW_WORDS
         ][: len(READERS)]

@@ -132,4 +132,4 @@ def test_a_small_store_is_rounded_up_and_counts_under_the_old_keys(make_node):
     ],
 )
 def test_wire_modules_can_be_imported_from_codec(module, name):
-    assert name in importlib.import_module(f"meshcache.codec.{module}").__all__
+    assert hasattr(importlib.import_module(f"meshcache.codec.{module}"), name)

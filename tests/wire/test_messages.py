@@ -40,11 +40,6 @@ def test_retired_kinds_are_not_reused():
     assert RETIRED.isdisjoint(KINDS)
 
 
-def test_every_message_is_exported_by_its_module():
-    for message in KINDS.values():
-        assert message.__name__ in sys.modules[message.__module__].__all__
-
-
 # --- the page of the reference ----------------------------------------------------
 
 

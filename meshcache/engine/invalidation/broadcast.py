@@ -1,11 +1,13 @@
 """Send clears and tag invalidations to every host while the caller waits.
 
 Callers come here when direct requests cannot do it (`operations/remote/broadcasts.py`).
-There are two rounds. During the first, a host that has applied the invalidation may
-still read a stale value from one that has not, and cache it. The second round removes
-those copies. It carries the greatest version of any host, so that it also covers
-entries on their way from a host whose clock is ahead. If the first round missed a host,
-the second asks the others to deliver the record too.
+There are two rounds. The first invalidates and closes (`store.closures`), and the
+second invalidates again and opens. It carries the greatest version of any host, so that
+it also covers entries on their way from a host whose clock is ahead. If the first round
+missed a host, the second asks the others to deliver the record too.
+
+This node may not have heard of a host that has just joined. So each reply names the
+hosts that its sender knows, and a round ends when all of those have confirmed it.
 """
 
 from __future__ import annotations
@@ -22,12 +24,15 @@ from meshcache.engine.ops import Broadcast, Ticket, WriteResults
 from meshcache.engine.partitions.transitions import PartitionManager
 from meshcache.engine.partitions.turnover import list_leavers
 from meshcache.engine.tasks import Gather
+from meshcache.model import OLDEST_REVISION, host_id_of
 from meshcache.results import Unreached
 from meshcache.store.changes import DONE
+from meshcache.store.closures import CLOSURE_SECONDS
 from meshcache.store.store import StoreSteps
-from meshcache.wire.messages import Data
 from meshcache.wire.recovery import (
+    ApplyBroadcast,
     ApplyInvalidations,
+    BroadcastApplied,
     Delivery,
     InvalidationsApplied,
 )
@@ -35,6 +40,7 @@ from meshcache.wire.recovery import (
 __all__ = ["BroadcastCall"]
 
 RETRY_DELAY: Final = 0.02
+UNKNOWN_HOST_DELAY: Final = 0.1
 
 
 @final
@@ -59,96 +65,146 @@ class BroadcastCall:
         self._ticket = ticket
         self._patient = op.patient
         self._until = op.until
-        self._records = op.records
+        self._numbered = self._records = op.records
         self._delivery = Delivery.LIVE
         self._version = manager.store.new_version(context.wall_ns)
-        self._deadline = 0.0
+        self._started_at = self._deadline = 0.0
+        self._is_repeated = False
         self._missed: dict[bytes, Unreached] = {}
+        self._confirmed: set[bytes] = set()
+        self._listed_by: dict[bytes, set[bytes]] = {}
+        self._draining: set[bytes] = set()
 
     def start(self) -> None:
         """Run both rounds, and complete the ticket with the hosts that were missed."""
-        if self._ownership.has_cluster:
-            self._upstreams.connect_all()  # The next call can then do without this one.
-            self._run_round(self._start_second_round)
-        else:
+        if not self._ownership.has_cluster:
             unknown = Unreached("the cluster (no seed has answered)", unknown=False)
             self._context.complete(self._ticket, WriteResults((unknown,)))
+            return
+        self._upstreams.connect_all()  # The next call can then do without this one.
+        self._records, self._started_at = self._numbered, self._context.now
+        self._context.run(
+            self._apply_here(closes=True),
+            lambda _: self._run_round(self._start_second_round),
+        )
+
+    def _apply_here(self, *, closes: bool) -> StoreSteps[None]:
+        context, invalidator = self._context, self._manager.recovery.invalidator
+        for record in self._numbered:
+            yield from invalidator.close(record, context.now) if closes else ()
+            yield from apply_record(context, self._manager, record, self._version)
+            yield from () if closes else invalidator.open(record, context.now)
 
     def _start_second_round(self) -> None:
         if self._list_failures():
             self._delivery = Delivery.RELAY
         else:
             self._records = tuple(record._replace(id=0) for record in self._records)
-        self._context.run(self._apply_again(), lambda _: self._run_round(self._finish))
-
-    def _apply_again(self) -> StoreSteps[None]:
-        for record in self._records:
-            yield from apply_record(self._context, self._manager, record, self._version)
-
-    def _finish(self) -> None:
-        self._context.complete(
-            self._ticket, WriteResults((*self._list_failures(), DONE))
+        self._context.run(
+            self._apply_here(closes=False), lambda _: self._run_round(self._finish)
         )
 
-    def _list_failures(self) -> list[Unreached]:
-        return [why for host_id, why in self._missed.items() if self._is_owner(host_id)]
+    def _finish(self) -> None:
+        context, failures = self._context, self._list_failures()
+        is_overdue = context.now >= self._started_at + CLOSURE_SECONDS
+        if is_overdue and not failures and not self._is_repeated:
+            self._is_repeated = True
+            self.start()
+        else:
+            context.complete(self._ticket, WriteResults((*failures, DONE)))
 
-    def _is_owner(self, host_id: bytes) -> bool:
+    def _list_failures(self) -> list[Unreached]:
+        return [why for host, why in self._missed.items() if self._can_serve(host)]
+
+    def _can_serve(self, host_id: bytes) -> bool:
         """Return whether a host must confirm. One that has gone gets a backlog."""
-        if any(peer.member.weight for peer in self._peers.list_on_host(host_id)):
+        if int.from_bytes(host_id[:8]) in self._ownership.hosts():
             return True
-        if host_id in list_leavers(self._manager.outbox, self._peers.host_ids):
-            return True  # It serves the partitions that it has yet to hand over.
-        return int.from_bytes(host_id[:8]) in self._ownership.hosts()
+        if any(host_id in listed for listed in self._listed_by.values()):
+            return True
+        # One that is draining serves the partitions that it has yet to hand over.
+        peers = self._peers.list_on_host(host_id)
+        return bool(peers) and bool(
+            any(peer.member.weight for peer in peers)
+            or host_id in self._draining
+            or host_id in list_leavers(self._manager.outbox, self._peers.host_ids)
+            or self._ownership.review().missing
+        )
 
     def _run_round(self, done: Callable[[], None]) -> None:
         context = self._context
-        host_ids = self._upstreams.list_other_hosts() - self._missed.keys()
-        if not host_ids:
-            done()
-            return
-        gather = Gather[None](len(host_ids), None, lambda _: done())
         self._deadline = context.now + context.config.request_timeout
-        for index, host_id in enumerate(sorted(host_ids)):
-            self._send(host_id, partial(gather.put, index, None), unsure=False)
+        self._confirmed = set()
+        skipped = frozenset(self._missed)
 
-    def _send(self, host_id: bytes, done: Callable[[], None], *, unsure: bool) -> None:
-        """Send to one node of a host, and retry with any of them until the deadline."""
-        context = self._context
-        peer = self._peers.choose(host_id)
+        def send(host_ids: set[bytes]) -> None:
+            gather = Gather[None](len(host_ids) + 1, None, lambda _: review())
+            for index, host_id in enumerate(sorted(host_ids), 1):
+                self._send(host_id, partial(gather.put, index, None))
+            gather.put(0, None)
+
+        def review() -> None:
+            lacking = self._list_hosts() - self._confirmed - skipped
+            for host_id in lacking:
+                self._missed.setdefault(host_id, Unreached("", unknown=False))
+            awaited = {host_id for host_id in lacking if self._is_awaited(host_id)}
+            if not awaited:
+                done()
+                return
+            # A host that this node has no peer of may be one that has died since.
+            unknown = awaited - self._peers.host_ids.keys()
+            awaited |= {by for by, hosts in self._listed_by.items() if hosts & unknown}
+            delay = UNKNOWN_HOST_DELAY if unknown else RETRY_DELAY
+            context.timers.at(context.now + delay, lambda _now: send(awaited))
+
+        send(self._list_hosts() - skipped)
+
+    def _list_hosts(self) -> set[bytes]:
+        hosts = self._upstreams.list_other_hosts().union(*self._listed_by.values())
+        return hosts - {self._context.me.host_id}
+
+    def _is_awaited(self, host_id: bytes) -> bool:
+        """Return whether to ask a host again that has not confirmed this round."""
+        peers = self._peers.list_on_host(host_id)
+        waits = self._patient or not peers or not all(peer.avoided for peer in peers)
+        end = max(
+            self._deadline if waits else 0.0,
+            0.0 if self._upstreams.is_cut_off(host_id) else self._until,
+        )
+        return self._context.now + RETRY_DELAY < end and self._can_serve(host_id)
+
+    def _send(self, host_id: bytes, done: Callable[[], None]) -> None:
+        """Send the round to one node of a host."""
+        context, peer = self._context, self._peers.choose(host_id)
+        self._listed_by.pop(host_id, None)
 
         def answered(answer: Answer | Loss) -> None:
-            if isinstance(answer, InvalidationsApplied):
+            if isinstance(answer, BroadcastApplied):
+                self._listed_by[host_id] = {*map(host_id_of, answer.listed)}
+                self._draining.update(map(host_id_of, answer.draining))
+            if isinstance(answer, InvalidationsApplied | BroadcastApplied):
                 self._version = max(self._version, answer.version)
-                done()
-            else:
-                lost(answer if isinstance(answer, Loss) else Loss.AVOIDED)
-
-        def lost(why: Loss) -> None:
-            unknown, peers = (
-                unsure or why is not Loss.AVOIDED,
-                self._peers.list_on_host(host_id),
-            )
-            waits = self._patient or not peers or not all(p.avoided for p in peers)
-            end = max(
-                self._deadline if waits else 0.0,
-                0.0 if self._upstreams.is_cut_off(host_id) else self._until,
-            )
-            if context.now + RETRY_DELAY < end and self._is_owner(host_id):
-                retry = partial(self._send, host_id, done, unsure=unknown)
-                context.timers.at(context.now + RETRY_DELAY, lambda _now: retry())
-                return
-            address = "" if peer is None else peer.member.data_address
-            self._missed[host_id] = Unreached(address, unknown)
+                self._confirmed.add(host_id)
+                self._missed.pop(host_id, None)
+            elif host_id not in self._confirmed:
+                before = self._missed.get(host_id)
+                was_sent = isinstance(answer, Loss) and answer is not Loss.AVOIDED
+                self._missed[host_id] = Unreached(
+                    "" if peer is None else peer.member.data_address,
+                    was_sent or (before is not None and before.unknown),
+                )
             done()
 
         if peer is None:
-            lost(Loss.AVOIDED)
-        else:
-            left = max(self._deadline, self._until) - context.now
-            timeout = min(left, context.config.request_timeout)
-            self._calls.request(peer, self._make_message, answered, timeout=timeout)
-
-    def _make_message(self, rid: int, epoch: int) -> Data:
-        terms = self._store.shared.host, self._delivery, self._version
-        return ApplyInvalidations(rid, epoch, *terms, self._records)
+            answered(Loss.AVOIDED)
+            return
+        has_kind = peer.member.revision > OLDEST_REVISION
+        terms = self._store.shared.host, self._delivery, self._version, self._records
+        kind = ApplyBroadcast if has_kind else ApplyInvalidations
+        left = max(self._deadline, self._until) - context.now
+        self._calls.request(
+            peer,
+            lambda rid, epoch: kind(rid, epoch, *terms),
+            answered,
+            timeout=min(max(left, RETRY_DELAY), context.config.request_timeout),
+        )

@@ -9,7 +9,9 @@ from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.context import Context
 from meshcache.engine.ops import Closed, FindKeys, Listing, Ticket
 from meshcache.engine.partitions.transitions import PartitionManager
+from meshcache.model import OLDEST_REVISION
 from meshcache.store.listing import list_keys
+from meshcache.wire.gateways import ListStoredKeys
 from meshcache.wire.messages import Listed, ListKeys, Reason, Refused
 from meshcache.wire.outgoing import Route
 
@@ -31,14 +33,17 @@ def request_listing(
     if peer is None:
         done(Loss.GONE)
     else:
-        where = op.prefix, op.cursor
-        cluster.calls.request(
-            peer, lambda rid, epoch: ListKeys(rid, epoch, *where), done
-        )
+        has_kind = op.any_state and peer.member.revision > OLDEST_REVISION
+        kind = ListStoredKeys if has_kind else ListKeys
+        build = partial(kind, prefix=op.prefix, cursor=op.cursor)
+        cluster.calls.request(peer, build, done)
 
 
 def serve_listing(
-    context: Context, manager: PartitionManager, route: Route, message: ListKeys
+    context: Context,
+    manager: PartitionManager,
+    route: Route,
+    message: ListKeys | ListStoredKeys,
 ) -> None:
     """Reply with a page of this host's keys."""
 
@@ -46,6 +51,12 @@ def serve_listing(
         cursor, keys = found
         context.reply(route, Listed(message.rid, cursor, tuple(keys)))
 
-    steps = list_keys(manager.store, message.prefix, message.cursor, context.now)
+    steps = list_keys(
+        manager.store,
+        message.prefix,
+        message.cursor,
+        context.now,
+        any_state=isinstance(message, ListStoredKeys),
+    )
     on_blocked = partial(context.reply, route, Refused(message.rid, Reason.OVERLOADED))
     context.run(steps, done, on_blocked)

@@ -25,20 +25,21 @@ from meshcache.store.changes import (
     TOO_LARGE,
     Clock,
     WriteResult,
+    apply_sets,
     apply_write,
-    apply_writes,
 )
 from meshcache.store.layout import ROWS
 from meshcache.store.outcomes import FAILED, VALUE, encode_outcome
 from meshcache.store.partitions import State
 from meshcache.store.record import MAX_KEY_BYTES, Entry
 from meshcache.store.recovery.log import Progress
+from meshcache.store.recovery.removal import update_backup
 from meshcache.store.remote_leases import record_holder
 from meshcache.store.segment import Segment, look_in_segment
 from meshcache.store.shared import Shared
 from meshcache.store.store import LockUnavailable, Store, StoreSteps
 from meshcache.wire.messages import Item as Change
-from meshcache.wire.messages import Lease, Verb
+from meshcache.wire.messages import Lease, Status, Verb
 from meshcache.wire.outgoing import Route
 from meshcache.wire.recovery import Invalidation
 from meshcache.wire.requests import (
@@ -55,6 +56,7 @@ from meshcache.wire.requests import (
     MISS,
     READ_BACKUP,
     READ_COPY,
+    REPLICATE,
     TAKE,
     TAKE_COPY,
     WANT_BYTES,
@@ -163,9 +165,12 @@ def encode_entry(entry: Entry | None, now: float, generation: int = 0) -> Item:
     return HIT, entry.value, entry.version, generation, entry.expires - now
 
 
-def describe_write(store: Store, item: Item, hashed: int, now: float) -> Item:
-    """Add the key's generation, and the holders of its copies, to a write's item."""
-    item = item[0], item[1], 0, store.shared.get_generation(hashed), 0.0
+def describe_write(store: Store, result: WriteResult, hashed: int, now: float) -> Item:
+    """Return the item for an executed write, with the holders of its key's copies."""
+    version = result.version
+    if result.status == HIT and not (version or result.number):
+        version = store.shared.get_generation(hashed)  # A later one, for a bulk set.
+    item = result.status, result.number, 0, version, 0.0
     found = store.readers.find_holders(hashed, now)
     return item if found is None else add_holders(item, *found)
 
@@ -216,6 +221,7 @@ class RequestHandler:
             DROP: self._drop,
             BAR: self._bar,
             INVALIDATE: self._invalidate,
+            REPLICATE: self._replicate,
         }
 
     def answer(self, route: Route, frame: bytes, now: float) -> bytes | None:
@@ -396,29 +402,39 @@ class RequestHandler:
         deadline = self._context.pass_deadline(deadline)
         max_bytes = self._context.config.max_value_bytes
         done: list[WriteResult | None] | None = None
-        if len(items) > 1 and all(len(item.value) <= max_bytes for item in items):
-            steps = apply_writes(self._store, verb, items, clock, deadline)
+        fits = all(len(item.value) <= max_bytes for item in items)
+        if len(items) > 1 and verb is Verb.SET and fits:
+            steps = apply_sets(self._store, items, clock, deadline)
             done = _try_now(steps, partial=True)
-        for item, result in zip(items, done or repeat(None), strict=False):
+        for item, bulk in zip(items, done or repeat(None), strict=False):
             hashed = key_hash(item.key)
-            status, number = result or self._write_one(
-                verb, item, hashed, clock, deadline
-            )
-            if status == AWAY:
+            result = bulk or self._write_one(verb, item, hashed, clock, deadline)
+            if result.status == AWAY:
                 yield redirect(self._context, self._manager, self._cluster, hashed)
             else:
-                written = status_item(status, number)
-                yield describe_write(self._store, written, hashed, now)
+                yield describe_write(self._store, result, hashed, now)
 
     def _write_one(
         self, verb: Verb, item: Change, hashed: int, clock: Clock, deadline: float
-    ) -> tuple[int, bytes]:
+    ) -> WriteResult:
         if not self._store.holds(hashed):
             return NOT_OURS
         if len(item.value) > self._context.config.max_value_bytes:
             return TOO_LARGE
         steps = apply_write(self._store, verb, item, hashed, clock, deadline=deadline)
-        return _try_now(steps) or (BUSY, b"")
+        return _try_now(steps) or WriteResult(Status.BUSY, b"")
+
+    def _replicate(self, _: Route, request: Request, now: float) -> Iterator[Item]:
+        is_late, clock = now > decode_deadline(request.strings), self._clock(now)
+
+        def apply() -> StoreSteps[bool]:
+            for change in decode_write(request.strings)[1]:
+                if not (is_late and change.ttl_ms):
+                    yield from update_backup(self._store, change, clock)
+            return True
+
+        status = BUSY if not _try_now(apply()) else LATE if is_late else HIT
+        yield status, b"", 0, 0, now
 
     def _invalidate(self, _: Route, request: Request, now: float) -> Iterator[Item]:
         version, records = decode_invalidations(request.strings)
@@ -429,10 +445,16 @@ class RequestHandler:
             yield from invalidator.apply(record, progress, version, *clock)
             return self._store.new_version(clock.wall_ns)
 
-        for record in records:
+        for left, record in enumerate(records, 1 - len(records)):
             if (newest := _try_now(apply(record))) is None:
                 return
-            yield HIT, b"", newest, 0, 0.0
+            yield (
+                HIT,
+                b"" if left else self._store.shared.encode_hosts(),
+                newest,
+                0,
+                0.0,
+            )
 
     def _clock(self, now: float) -> Clock:
         return Clock(now, int(now * 1e9) + self._context.wall_offset_ns)

@@ -17,7 +17,7 @@ from meshcache.engine.requests.loads import LoadServer
 from meshcache.engine.requests.reads import RequestHandler
 from meshcache.engine.requests.reports import Reports
 from meshcache.engine.requests.waiting import Fetch, WaitingRequests
-from meshcache.wire.gateways import ListKeys
+from meshcache.wire.gateways import ListKeys, ListStoredKeys
 from meshcache.wire.handover import FetchKeys, KeysFetched
 from meshcache.wire.messages import Cancel, LeaseRelease, LeaseSet
 from meshcache.wire.outgoing import Route
@@ -69,6 +69,7 @@ class RequestServer:
 
         dispatch.on_request(FetchKeys, self._fetch_keys)
         dispatch.on_request(ListKeys, partial(serve_listing, context, manager))
+        dispatch.on_request(ListStoredKeys, partial(serve_listing, context, manager))
         dispatch.on_request(GetReport, reports.serve)
         dispatch.on_message(Cancel, lambda route, m: loads.cancel(route, m.rid))
         dispatch.on_message(LeaseSet, lambda _, m: loads.leases.receive(m))

@@ -2,8 +2,9 @@
 
 The caller sends both rounds (`engine/invalidation/broadcast.py`) as direct requests,
 which need no other host's engine or GIL. If any host cannot be asked that way, or does
-not confirm at once, the engine runs both rounds again, with its retries and relays.
-Applying a record twice costs a miss at most. The outbox has the record throughout.
+not confirm at once, or names a host that was not asked, the engine runs both rounds
+again, with its retries and relays. Applying a record twice costs a miss at most. The
+outbox has the record throughout.
 """
 
 from __future__ import annotations
@@ -17,7 +18,6 @@ from meshcache.engine.ops import (
     Broadcast,
     Closed,
     DeliverOutbox,
-    ReplaceUpstream,
     WriteResults,
 )
 from meshcache.engine.partitions.sets import States
@@ -28,12 +28,13 @@ from meshcache.operations.steps import Replies, SendRequests, Steps
 from meshcache.placement.sets import members
 from meshcache.results import Unreached
 from meshcache.runtime.runtime import Runtime
+from meshcache.store.closures import CLOSURE_SECONDS
 from meshcache.store.recovery.invalidator import LogEntry
 from meshcache.store.recovery.log import Progress
-from meshcache.store.store import LockUnavailable, StoreSteps
+from meshcache.store.store import LockUnavailable
 from meshcache.transport.streams import PeerRequest
-from meshcache.wire.recovery import Invalidation
-from meshcache.wire.requests import HIT, INVALIDATE, encode_invalidations
+from meshcache.wire.recovery import Invalidation, read_pattern
+from meshcache.wire.requests import HIT, INVALIDATE, decode_hosts, encode_invalidations
 
 __all__ = ["MAX_BROADCAST_RECORDS", "abandon_broadcast", "broadcast"]
 
@@ -77,7 +78,7 @@ def abandon_broadcast(
     outbox = runtime.recovery.outbox
     for _, position in filter(None, entries):
         change_or_defer(outbox.finish_broadcast(position, confirmed=False))
-    if entries:  # `_apply_again` would have to wait for a lock.
+    if entries:  # Marking them again would have to wait for a lock.
         store = runtime.store
         store.invalidate_near(members(States(store.shared.copy_floors()).closed))
     if unapplied := tuple(records[len(entries) :]):
@@ -95,7 +96,7 @@ def _apply_everywhere(
 ) -> Steps[list[Unreached]]:
     recovery, is_only_host = runtime.recovery, _is_only_host(runtime)
     progress = Progress.CONFIRMED if is_only_host else Progress.SENDING
-    apply = recovery.invalidator.apply
+    apply, started = recovery.invalidator.apply, monotonic()
     for record in records:
         entry = yield from apply(record, progress, 0, monotonic(), time_ns())
         entries.append(entry)
@@ -108,7 +109,7 @@ def _apply_everywhere(
     if runtime.connections.abandoned:
         yield from await_abandoned(runtime, None)
     missed, wait = [], OutageWait(runtime, monotonic())
-    if not (yield from _send_directly(runtime, numbered, records)):
+    if not (yield from _send_directly(runtime, numbered, records, started)):
         while not runtime.upstreams.has_cluster and (yield from wait.pause()):
             pass
         missed = yield from _submit(
@@ -123,17 +124,9 @@ def _apply_everywhere(
     if missed:
         runtime.notify(DeliverOutbox())
         with suppress(LockUnavailable):
-            yield from _apply_again(runtime, records)
+            for record in records:  # For what was read from those hosts meanwhile.
+                yield from recovery.invalidator.mark(record, 0, time_ns())
     return missed
-
-
-def _apply_again(
-    runtime: Runtime, records: Sequence[Invalidation], version: int = 0
-) -> StoreSteps[None]:
-    """Invalidate what was read meanwhile from hosts that had not applied *records*."""
-    apply = runtime.recovery.invalidator.apply
-    for record in records:
-        yield from apply(record, None, version, monotonic(), time_ns())
 
 
 def _is_only_host(runtime: Runtime) -> bool:
@@ -142,19 +135,27 @@ def _is_only_host(runtime: Runtime) -> bool:
 
 
 def _send_directly(
-    runtime: Runtime, first: Sequence[Invalidation], second: Sequence[Invalidation]
+    runtime: Runtime,
+    first: Sequence[Invalidation],
+    second: Sequence[Invalidation],
+    started: float,
 ) -> Steps[bool]:
     """Run both rounds; return whether every host has confirmed them.
 
     The records of the *second* have no ids, so that they are logged once.
     """
+    if read_pattern(first[0]) is not None:
+        return False  # It does not fit a direct request.
     version = yield from _run_round(
         runtime, first, runtime.store.new_version(time_ns())
     )
     if version is None:
         return False
-    yield from _apply_again(runtime, second, version)
-    return (yield from _run_round(runtime, second, version)) is not None
+    apply = runtime.recovery.invalidator.apply
+    for record in second:
+        yield from apply(record, None, version, monotonic(), time_ns())
+    is_confirmed = (yield from _run_round(runtime, second, version)) is not None
+    return is_confirmed and monotonic() < started + CLOSURE_SECONDS
 
 
 def _run_round(
@@ -169,12 +170,12 @@ def _run_round(
     timeout = DIRECT_TIMEOUT_SHARE * runtime.config.request_timeout
     replies: Replies = yield SendRequests(parts, monotonic() + timeout)
     is_confirmed = True
-    for upstream, items in zip(upstreams, replies, strict=True):
-        if items is None:
-            runtime.notify(ReplaceUpstream(upstream.peer.member.host_id))
+    asked = {runtime.me.store, *(each.peer.member.store for each in upstreams)}
+    for items in replies:
         # A reply ends before the first record that was not applied.
         if items and len(items) == len(records) and (last := items[-1])[0] == HIT:
             version = max(version, last[2])
+            is_confirmed &= asked.issuperset(decode_hosts(last[1]))
         else:
             is_confirmed = False
     return version if is_confirmed else None

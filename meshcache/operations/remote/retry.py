@@ -25,6 +25,7 @@ from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import ClassVar, Final, Generic, NamedTuple, TypeAlias, TypeVar, cast
 
 from meshcache.clock import monotonic
+from meshcache.config import Config
 from meshcache.engine.cluster.upstreams import Upstream
 from meshcache.engine.ops import (
     FetchArriving,
@@ -48,6 +49,7 @@ __all__ = [
     "IndexedItem",
     "RemoteCall",
     "find_upstream",
+    "split_batches",
 ]
 
 Result = TypeVar("Result")
@@ -362,18 +364,19 @@ class RemoteCall(ABC, Generic[Result]):
         self, routed: list[tuple[Upstream, HostKeys]]
     ) -> list[tuple[PeerRequest, list[int]]]:
         config, requests = self.runtime.config, []
-        max_keys = min(config.max_batch_keys, MAX_STRINGS - 2)
         for upstream, (indexes, keys) in routed:
             strings = self.encode(indexes, keys)
-            for batch in _split(strings, max_keys, config.max_batch_bytes):
+            for batch in split_batches(config, strings):
                 part = self.build_request(upstream, strings[batch])
                 part.may_switch = not self._has_switched
                 requests.append((part, indexes[batch]))
         return requests
 
 
-def _split(strings: list[bytes], max_count: int, max_bytes: int) -> list[slice]:
-    """Divide strings into batches within both limits, of at least one string each."""
+def split_batches(config: Config, strings: list[bytes]) -> list[slice]:
+    """Divide strings into batches within the limits, of at least one string each."""
+    max_count = min(config.max_batch_keys, MAX_STRINGS - 2)
+    max_bytes = config.max_batch_bytes
     if len(strings) <= max_count and sum(map(len, strings)) <= max_bytes:
         return [slice(None)]
     batches, first, remaining = [], 0, max_bytes

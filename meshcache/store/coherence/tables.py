@@ -62,7 +62,7 @@ class Header:
     COPIES_HEAD: Final = 5
     COPIES_ROOM: Final = 6
     COPIES_WRAPPED: Final = 7  # Whether copies have been overwritten yet.
-    HEADS: Final = 32  # For each segment, the number of records ever logged.
+    HEADS: Final = 32  # For each segment, the position of its next record.
 
 
 class Row:
@@ -153,6 +153,9 @@ class Tables:
             end = _LOGS_AT + _LOG_BYTES * self.segments
             if not others or not self._reserve(PAGE, end):
                 return
+            # Other hosts remember the ids of this host's records from before a restart.
+            for segment in range(self.segments):
+                self.header[Header.HEADS + segment] = draw_number() % 2**31
         for row in self.list_rows():
             rows[row + Row.IS_LISTED] = rows[row + Row.STORE] in listed
         for store in others:

@@ -6,15 +6,18 @@ hosts without the GIL. It leaves a record to this code if it would have to wait.
 
 from __future__ import annotations
 
+from contextlib import suppress
+from functools import partial
 from typing import Final, TypeAlias, final
 
 from meshcache import native
 from meshcache.clock import time_of, version_at
+from meshcache.hashing import PARTITIONS
 from meshcache.store.recovery.log import Progress
 from meshcache.store.recovery.outbox import Outbox
 from meshcache.store.shared import MAX_AHEAD
-from meshcache.store.store import Store, StoreSteps
-from meshcache.wire.recovery import Invalidation, Scope
+from meshcache.store.store import LockUnavailable, Store, StoreSteps
+from meshcache.wire.recovery import Invalidation, Scope, read_pattern
 
 __all__ = ["Invalidator", "LogEntry", "advance_clock"]
 
@@ -57,6 +60,9 @@ class Invalidator:
     ) -> StoreSteps[LogEntry | None]:
         """Apply *record* to stored entries, and to incoming ones up to *version*.
 
+        The first round of a broadcast logs it as `SENDING` or `RECEIVED`, and closes
+        what it covers. The second has no *progress*, and opens that again.
+
         Returns:
             its entry in the log; None if it has no *progress*, or is logged later.
 
@@ -64,19 +70,45 @@ class Invalidator:
             LockUnavailable: this process has left the store.
         """
         store = self._store
-        if self.compiled is not None:
+        if self.compiled is not None and read_pattern(record) is None:
             entry: LogEntry | None = self.compiled.apply(
                 store.segments, record, progress, version, now, wall_ns
             )
             if entry is not None:
                 store.notify_watchers()
                 return None if progress is None else entry
-        wall_ns = advance_clock(wall_ns, version)
-        if record.scope is Scope.TAGS:
-            yield from store.invalidate_tags(record.numbers, wall_ns)
-        else:
-            yield from store.clear(record.name, wall_ns)
         if progress is None:
+            yield from self.mark(record, version, wall_ns)
+            yield from self.open(record, now)
             return None
+        if progress is not Progress.CONFIRMED:
+            record = record._replace(id=record.id or self._outbox.draw_id(now))
+            yield from self.close(record, now)
+        yield from self.mark(record, version, wall_ns)
         logged = yield from self._outbox.log([record], now, progress)
         return (logged[0][0].id, logged[0][1]) if logged else None
+
+    def mark(
+        self, record: Invalidation, version: int, wall_ns: int
+    ) -> StoreSteps[None]:
+        """Invalidate what *record* covers. A pattern's keys are left to its caller."""
+        store, wall_ns = self._store, advance_clock(wall_ns, version)
+        if record.scope is Scope.TAGS:
+            yield from store.invalidate_tags(record.numbers, wall_ns)
+            return
+        yield from store.clear(record.name, wall_ns)
+        if read_pattern(record) is not None:
+            with suppress(LockUnavailable):
+                yield from store.detach_loads(range(PARTITIONS))
+
+    def close(self, record: Invalidation, now: float) -> StoreSteps[None]:
+        """Close what *record* covers; see `store.closures`."""
+        with suppress(LockUnavailable):  # Its mark then empties the store.
+            change = partial(self._store.shared.closures.close, record, now)
+            yield from self._store.with_shared_lock(change)
+
+    def open(self, record: Invalidation, now: float) -> StoreSteps[None]:
+        """End a closure, or leave it to expire if the lock is stuck."""
+        with suppress(LockUnavailable):
+            change = partial(self._store.shared.closures.open, record, now)
+            yield from self._store.with_shared_lock(change)

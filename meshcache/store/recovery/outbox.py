@@ -66,6 +66,8 @@ class Word:
     DISCARD_ALL: Final = 10  # and all entries up to this one.
     OVERFLOWS: Final = 11
     LAST_ID: Final = 12
+    PATTERNS_FROM: Final = 13  # The log's patterns from this position must be applied,
+    PATTERNS_TO: Final = 14  # up to this one.
 
 
 @final
@@ -77,6 +79,8 @@ class Outbox:
     pending_to = SharedWord[int](Word.PENDING_TO)
     discard_tagged = SharedWord[int](Word.DISCARD_TAGGED)
     discard_all = SharedWord[int](Word.DISCARD_ALL)
+    patterns_from = SharedWord[int](Word.PATTERNS_FROM)
+    patterns_to = SharedWord[int](Word.PATTERNS_TO)
     overflows = SharedWord[int](Word.OVERFLOWS)
     created_at = SharedWord[float](Word.CREATED_AT, "times")
     gap_at = SharedWord[float](Word.GAP_AT, "times")
@@ -97,8 +101,19 @@ class Outbox:
 
     @property
     def must_discard(self) -> bool:
-        """Whether this host has entries that lost invalidations may have covered."""
-        return bool(self.words[Word.DISCARD_TAGGED] or self.words[Word.DISCARD_ALL])
+        """Whether this host has entries that missed invalidations may cover."""
+        has_patterns = self.patterns_from < self.patterns_to
+        return bool(self.discard_tagged or self.discard_all or has_patterns)
+
+    def queue_patterns(self, start: int) -> StoreSteps[None]:
+        """Record that this host has missed the patterns in its log from *start*."""
+
+        def queue() -> None:
+            if self.patterns_from >= self.patterns_to:
+                self.patterns_from = start
+            self.patterns_to = self.broadcasts.head
+
+        return self._change(queue)
 
     @property
     def has_pending(self) -> bool:
@@ -173,14 +188,18 @@ class Outbox:
         yield from self._change(lambda: logged.extend(appends))
         return logged
 
+    def draw_id(self, now: float) -> int:
+        """Return an id for a new broadcast."""
+        seed = self.words[Word.LAST_ID] ^ self._store.shared.host
+        self.words[Word.LAST_ID] = number = xxh3_64_intdigest(b"%f" % now, seed)
+        return number
+
     def _append(
         self, record: Invalidation, now: float, progress: Progress
     ) -> tuple[Invalidation, int]:
         log = self.broadcasts
         if not record.id:
-            seed = self.words[Word.LAST_ID] ^ self._store.shared.host
-            self.words[Word.LAST_ID] = number = xxh3_64_intdigest(b"%f" % now, seed)
-            record = Invalidation(number, *record[1:])
+            record = Invalidation(self.draw_id(now), *record[1:])
         while not log.has_room(record):
             oldest = log.peek_oldest()
             if oldest is None:

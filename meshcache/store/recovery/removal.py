@@ -13,7 +13,10 @@ from meshcache.store.changes import Clock
 from meshcache.store.partitions import State
 from meshcache.store.recovery.log import Progress
 from meshcache.store.recovery.outbox import Outbox
+from meshcache.store.segment import Code
 from meshcache.store.store import Store, StoreSteps
+from meshcache.wire.fields import expiry_of
+from meshcache.wire.messages import Item
 
 __all__ = ["remove_keys", "remove_queued", "remove_replica"]
 
@@ -24,6 +27,21 @@ def remove_replica(store: Store, key: bytes, clock: Clock) -> StoreSteps[None]:
     if replica is not None or key.startswith(VARIANT):  # Other variants go too.
         version = 1 if replica is None else replica.version + 1
         yield from store.merge((key, b"", version, 0.0), *clock)
+
+
+def update_backup(store: Store, change: Item, clock: Clock) -> StoreSteps[None]:
+    """Apply a write to its key's backup, if that is here, ahead of the owner's stream.
+
+    Its `when` is its version, or 0 for a removal whose version is unknown.
+    """
+    key, value, ttl_ms, _, version = change
+    if store.shared.get_state(partition_of(key_hash(key))) is not State.BACKUP:
+        return
+    if version >= Code.VERSION:
+        expires = expiry_of(ttl_ms, clock.now) if ttl_ms else 0.0
+        yield from store.merge((key, value, version, expires), *clock)
+    else:
+        yield from remove_replica(store, key, clock)
 
 
 def remove_keys(store: Store, keys: Iterable[bytes], clock: Clock) -> StoreSteps[None]:

@@ -5,6 +5,7 @@ import random
 import pytest
 
 from meshcache.testing.network import Conditions
+from tests.engine.invalidation.test_outbox import call, count_old
 
 HOSTS, NODES, KEYS = 4, 16, 400
 READS_PER_SECOND, SECONDS = 150, 3
@@ -33,3 +34,20 @@ def test_at_most_two_percent_of_reads_leave_the_host(world, delay):
 
     assert reads == [[bytes(200)]] * len(reads)
     assert mesh.requests.total() - before <= 0.02 * len(reads)
+
+
+@pytest.mark.parametrize("near_entries", [0, 1000])
+def test_entries_that_are_read_through_copies_and_near_caches_stay(world, near_entries):
+    mesh, hot = world(near_entries=near_entries), range(40)
+    mesh.start(2, hosts=2)
+    call(mesh, 0, "aset_many", dict.fromkeys(hot, "old"))
+    for second in range(30):
+        assert len(hot) == count_old(mesh, 0)
+        pages = {f"{second}:{number}": bytes(3000) for number in range(100)}
+        call(mesh, 1, "aset_many", pages)
+        mesh.simulator.advance(0.5)
+        count_old(mesh, 0)
+        mesh.simulator.advance(0.5)
+
+    assert mesh.places["host-1"].store.stats(1)["evicted_unexpired"] > 500
+    assert len(hot) == count_old(mesh, 1)

@@ -12,6 +12,8 @@ from itertools import count
 import pytest
 
 from meshcache.codec.keys import full_key
+from meshcache.engine.replication.arrivals import Arrivals
+from meshcache.engine.replication.promotion import Promotions
 from meshcache.store.partitions import State
 
 SEEDS = range(100) if os.environ.get("TESTS_LONG") else (3, 5)
@@ -131,3 +133,43 @@ def test_overlapping_events_on_busy_hosts_lose_nothing(world, seed, replicas):
         deploy.settle()
 
     assert 0 == deploy.count_lost()
+
+
+def test_a_mover_that_was_paused_leaves_the_join_to_its_sibling(world, monkeypatch):
+    """It handles the answers to its claims after a sibling has taken over."""
+    monkeypatch.setattr(
+        Promotions, "start", lambda _self, _missing, _peers, then: then()
+    )
+    deploy = Deploy(world, 1, replicas=0)
+    mesh, simulator = deploy.mesh, deploy.simulator
+    for seat in simulator.running():
+        simulator.slow(seat.index, 0.1)
+    workers = [mesh.add_worker("host-3") for _ in range(2)]
+    late, handle = [], Arrivals._on_claims_answered
+
+    def hold_first(*answers):
+        if late or not mesh.states("host-3")[State.ARRIVING]:
+            handle(*answers)
+        else:
+            late.append(answers)
+
+    monkeypatch.setattr(Arrivals, "_on_claims_answered", hold_first)
+
+    def find_mover():
+        return [s for s in workers if s.machine._replication.arrivals._role.is_held]
+
+    simulator.advance_until(lambda: bool(late), within=10.0, every=0.002)
+    (mover,) = find_mover()
+    simulator.pause(mover.index, 60.0)
+    simulator.advance_until(lambda: find_mover() != [mover], within=10.0, every=0.002)
+    mover.paused_until = simulator.now
+    simulator.pause(mover.index, 0.001)
+    backfills = mover.machine._replication.arrivals._backfills
+    simulator.advance_until(lambda: not backfills, within=10.0, every=0.002)
+    handle(*late[0])
+    simulator.advance(6.0)
+    simulator.heal()
+    simulator.advance_until(mesh.settled, within=60.0)
+
+    stores = [place.store for place in mesh.places.values()]
+    assert len(KEYS) == sum(any(s.get(*key, 0.0) for s in stores) for key in KEYS)

@@ -7,7 +7,7 @@ import pytest
 from meshcache.hashing import key_hash, partition_of
 from meshcache.operations.remote.reads import read_backups
 from meshcache.store.layout import ARRIVING_BIT
-from meshcache.wire.messages import Status, Verb
+from meshcache.wire.messages import Verb
 from meshcache.wire.requests import LOAD, READ_BACKUP, READ_WAIT, WRITE_WAIT
 
 
@@ -66,7 +66,7 @@ def test_reads_and_counters_wait_for_an_arriving_entry(mesh, monkeypatch):
     store.shared.floors[partition_of(hashed)] |= ARRIVING_BIT
 
     assert mesh.do(0, mesh.read, key) == b"\7"
-    assert mesh.do(0, mesh.write, key, b"\0", Verb.INCR) == (Status.HIT, b"\x08")
+    assert mesh.do(0, mesh.write, key, b"\0", Verb.INCR).number == b"\x08"
     assert (mesh.requests[READ_WAIT], mesh.requests[WRITE_WAIT]) == (1, 1)
 
 

@@ -1,0 +1,54 @@
+"""Count the reads of near entries and copies at their key's owner.
+
+The owner's store does not see those reads, so it would evict the most-read entries
+first. Each process notes the hashes of such keys, a near entry once a second, and its
+engine passes the latest of them on with every heartbeat.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final, final
+
+from meshcache.engine.cluster.cluster import Cluster
+from meshcache.engine.context import HEARTBEAT_INTERVAL, Context
+from meshcache.engine.dispatch import Dispatch
+from meshcache.hashing import PARTITION_SHIFT
+from meshcache.model import OLDEST_REVISION
+from meshcache.store.store import Store
+from meshcache.wire.messages import MAX_REPORTED_READS, KeysRead
+
+
+@final
+class UseReports:
+    """Sends and receives the reports. Confined to the I/O thread.
+
+    Attributes:
+        noted: the hashes of keys that were read. Any thread may append to it.
+    """
+
+    def __init__(
+        self, context: Context, store: Store, cluster: Cluster, dispatch: Dispatch
+    ) -> None:
+        self._context = context
+        self._store = store
+        self._cluster = cluster
+        self.noted: Final = deque[int](maxlen=MAX_REPORTED_READS)
+        dispatch.on_message(KeysRead, lambda _, read: store.count_reads(read.hashes))
+        context.repeat(HEARTBEAT_INTERVAL, self._report)
+
+    def _report(self) -> None:
+        routes, noted = self._cluster.router.routes.host_ids, self.noted
+        me = self._context.me.host_id
+        by_host: dict[bytes, list[int]] = {}
+        for hashed in {noted.popleft() for _ in range(len(noted))}:
+            host_id = (
+                me if self._store.holds(hashed) else routes[hashed >> PARTITION_SHIFT]
+            )
+            by_host.setdefault(host_id, []).append(hashed)
+        self._store.count_reads(by_host.pop(me, ()))
+        for host_id, hashes in by_host.items():
+            peers = self._cluster.peers.list_usable(host_id)
+            peer = self._context.rng.choice(peers) if peers else None
+            if peer is not None and peer.member.revision > OLDEST_REVISION:
+                self._context.send(peer.member, KeysRead(tuple(hashes)))

@@ -1,0 +1,97 @@
+"""The tags and caches that are *closed*, because their invalidation is under way.
+
+Hosts apply an invalidation at different moments. Meanwhile a loader can read an old
+value from one host and store its result on another, from where the next loader reads
+it, and so on for as long as calls are nested. So the first round of a broadcast closes
+its tags or its cache on each host: no load that it covers is stored, and no copy is
+kept. The second round starts when all hosts have had the first, and opens them again.
+
+A closure is a lease. It ends by itself if its caller dies, and a caller that has been
+too slow starts over.
+
+A row has a record's id, a Bloom filter of its tags or its cache, and its end. Rows with
+one filter are interchangeable. `native/invalidator.h` changes them in the same way.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import reduce
+from operator import or_
+from typing import Final, final
+
+from xxhash import xxh3_64_intdigest
+
+from meshcache.codec.envelope import tags_of
+from meshcache.hashing import strip_variant
+from meshcache.wire.recovery import Invalidation, Scope
+
+CLOSURE_SECONDS: Final = 3.0
+_MARGIN_MS: Final = 100
+_LIFETIME_MS: Final = int(1000 * CLOSURE_SECONDS) + _MARGIN_MS
+_ROWS: Final = 40
+"""With more invalidations at once, the oldest are opened early."""
+CLOSURE_WORDS: Final = 1 + 3 * _ROWS
+_IDS, _FILTERS, _ENDS = 1, 1 + _ROWS, 1 + 2 * _ROWS
+_IS_CACHE: Final = 1 << 63
+"""The bit of a filter that tells a cache from tags."""
+
+
+def _make_bits(hashed: int) -> int:
+    return 1 << hashed % 63 | 1 << (hashed >> 32) % 63
+
+
+def _make_filter(record: Invalidation) -> int:
+    if record.scope is Scope.CACHE:
+        return _make_bits(xxh3_64_intdigest(record.name)) | _IS_CACHE
+    return reduce(or_, map(_make_bits, record.numbers), 0)
+
+
+@final
+class Closures:
+    """The closures of a host. Writers hold the lock of the shared part.
+
+    Args:
+        words: the latest end of any row, and then the rows, column by column. Times are
+            monotonic milliseconds.
+    """
+
+    __slots__ = ("_words",)
+
+    def __init__(self, words: memoryview[int]) -> None:
+        self._words = words
+
+    def _list_open_rows(self, now: float) -> Iterable[int]:
+        ends, now_ms = self._words[_ENDS:].tolist(), int(now * 1000)
+        return (r for r, end in enumerate(ends) if 0 < end - now_ms <= 2 * _LIFETIME_MS)
+
+    def close(self, record: Invalidation, now: float) -> None:
+        """Close what *record* invalidates. Call this before it is applied."""
+        words, ids = self._words, self._words[_IDS:_FILTERS].tolist()
+        ends = words[_ENDS:].tolist()
+        row = ids.index(record.id) if record.id in ids else ends.index(min(ends))
+        words[_IDS + row], words[_FILTERS + row] = record.id, _make_filter(record)
+        words[0] = words[_ENDS + row] = max(int(now * 1000), 0) + _LIFETIME_MS
+
+    def open(self, record: Invalidation, now: float) -> None:
+        """End the newest closure for *record*, once that has been applied again."""
+        words, wanted = self._words, _make_filter(record)
+        rows = [r for r in self._list_open_rows(now) if words[_FILTERS + r] == wanted]
+        if rows:
+            row = max(rows, key=lambda row: words[_ENDS + row])
+            words[_IDS + row] = words[_ENDS + row] = 0
+        words[0] = max(words[_ENDS:].tolist())
+
+    def covers(self, key: bytes, value: bytes, now: float) -> bool:
+        """Return whether the cache of a full key, or a tag of its value, is closed."""
+        if self._words[0] <= now * 1000:
+            return False
+        cache = strip_variant(key).partition(b"\0")[0]
+        names = map(xxh3_64_intdigest, (cache, cache.partition(b"|")[0]))
+        caches, tags = [*map(_make_bits, names)], [*map(_make_bits, tags_of(value))]
+        filters = (self._words[_FILTERS + row] for row in self._list_open_rows(now))
+        return any(
+            bits & closed == bits
+            for closed in filters
+            for bits in (caches if closed & _IS_CACHE else tags)
+        )
