@@ -82,14 +82,15 @@ def _standing_nodes() -> Iterator[None]:
 def _no_thread_is_left() -> Iterator[None]:
     """Fail a test that leaves a thread of meshcache behind.
 
-    A standing node starts the threads of its loaders during some test, so that those
-    are not looked at while there is one.
+    A standing node starts its loaders' threads and its compiled server during some
+    test, so those are not looked at while there is one.
     """
     before = _our_threads()
     yield
     left = _our_threads() - before - _standing
     if _standing:
-        left = {t for t in left if not t.name.startswith(f"{STACK_NAME}-loader")}
+        late = f"{STACK_NAME}-loader", f"{STACK_NAME}-requests"
+        left = {t for t in left if not t.name.startswith(late)}
     # Not `join`, which raises for a thread that is still starting.
     end = monotonic() + PATIENCE / 2
     while left & _our_threads() and monotonic() < end:

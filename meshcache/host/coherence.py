@@ -5,6 +5,8 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from mmap import mmap
 from pathlib import Path
 from typing import Final
@@ -12,6 +14,7 @@ from typing import Final
 from meshcache.host.files import create, map_existing
 from meshcache.host.memory import allocate_private, make_reserver, read_free_memory
 from meshcache.store.coherence.copies import CopySpace
+from meshcache.store.coherence.scores import SCORES_BYTES, CopyScores
 from meshcache.store.coherence.tables import COPIES_AT, Tables
 from meshcache.store.layout import PAGE
 
@@ -84,10 +87,33 @@ def open_coherence(
     tables = Tables(memory, segments, reserve_tables)
     if len(memory) == COPIES_AT:
         return tables, _allocate_private_space(min(copy_bytes, MAX_PRIVATE_BYTES))
-    return tables, CopySpace(memory, COPIES_AT, tables.header, reserve_spare)
+    return tables, CopySpace(
+        memory,
+        COPIES_AT,
+        tables.header,
+        reserve_spare,
+        CopyScores(partial(_map_scores, directory)),
+    )
 
 
 def _allocate_private_space(size: int) -> CopySpace:
     memory: mmap = allocate_private(PAGE + size)
     header = memoryview(memory)[:PAGE].cast("Q")
-    return CopySpace(memory, PAGE, header, lambda _start, _end: True)
+    return CopySpace(
+        memory,
+        PAGE,
+        header,
+        lambda _start, _end: True,
+        CopyScores(partial(_map_scores, None)),
+    )
+
+
+def _map_scores(directory: Path | None) -> memoryview[int]:
+    """Map the host's table of scores, or else return a private one."""
+    if directory is not None:
+        with suppress(OSError, ValueError), (directory / "scores").open("ab+") as file:
+            if os.fstat(file.fileno()).st_size < SCORES_BYTES:
+                file.write(bytes(SCORES_BYTES))  # This reserves the memory.
+                file.flush()
+            return memoryview(mmap(file.fileno(), SCORES_BYTES)).cast("I")
+    return memoryview(bytearray(SCORES_BYTES)).cast("I")

@@ -281,6 +281,13 @@ channel_pull(channel *self, int flags, const char *frame, size_t length)
     (void)frame, (void)length;
     if (channel_pull_chunk(self, flags) < 0)
         return -1;
+    if (self->route && !self->large && channel_awaits_more(self)) {
+        uint32_t whole; /* Room for all of it at once, as growing would copy it again. */
+        memcpy(&whole, self->came.start + self->came.at, FRAME_HEAD);
+        if (!queue_room(&self->came, FRAME_HEAD + (size_t)whole + RECORD -
+                                         (self->came.end - self->came.at)))
+            return -1;
+    }
     for (int chunks = 1; chunks < PULLED_CHUNKS && channel_awaits_more(self); chunks++)
         if (channel_pull_chunk(self, MSG_DONTWAIT) < 0)
             return errno == EAGAIN || errno == EINTR ? 0 : -1;

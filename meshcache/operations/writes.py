@@ -8,10 +8,10 @@ outbox and delivered later.
 from __future__ import annotations
 
 import re
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from itertools import compress
-from typing import NamedTuple, TypeAlias
+from typing import TypeAlias
 
 from meshcache.clock import monotonic, time_ns
 from meshcache.codec.counters import increment_counter
@@ -35,7 +35,6 @@ from meshcache.operations.invalidations import (
     record_failures,
 )
 from meshcache.operations.listing import scan_keys
-from meshcache.operations.lookups import Keys
 from meshcache.operations.outages import await_trust
 from meshcache.operations.region import Region
 from meshcache.operations.remote.backups import has_backups, update_backups
@@ -80,18 +79,7 @@ IndexedResult: TypeAlias = tuple[int, Item, WriteResult | Unreached]
 """A write's position in its batch, the write, and its result."""
 
 
-class _Batch(NamedTuple):
-    """The writes of one call, and lists that are filled as they are executed."""
-
-    verb: Verb
-    items: Sequence[Item]
-    keys: Keys
-    results: list[WriteResult | Unreached]
-    outdated: list[StaleCopies]
-    sent: list[PeerRequest]
-
-
-def write(
+def write(  # noqa: C901, PLR0912 - one write from start to end
     region: Region,
     runtime: Runtime | None,
     verb: Verb,
@@ -112,24 +100,37 @@ def write(
         is_disabled = _check_disabled(region, verb.name.lower())
         get_result = _result_when_disabled if is_disabled else _result_when_ignored
         return tuple(get_result(verb, item) for item in items)
+    store, started = runtime.store, monotonic()
     keys = [(item.key, key_hash(item.key)) for item in items]
-    batch = _Batch(verb, items, keys, [], [*earlier], [])
-    awaited: Container[float] = ()
-    results, outdated, started = batch.results, batch.outdated, monotonic()
+    results: list[WriteResult | Unreached] = [NOT_OURS] * len(items)
+    outdated, sent, awaited = [*earlier], list[PeerRequest](), set[float]()
     try:
         if runtime.connections.abandoned and not may_overtake:
             awaited = yield from await_abandoned(runtime, (key[1] for key in keys))
-        if runtime.store.coherence.is_active:
+        if started >= store.shared.trusted_until:
             yield from await_trust(runtime)
         pending = runtime.recovery.pending
         queued = find_queued(runtime, verb, items, awaited) if pending else None
-        yield from _write_locally(region, runtime, batch)
-        if NOT_OURS in results:
-            yield from _write_elsewhere(region, runtime, batch)
+        remote = []
+        for index, (_, hashed) in enumerate(keys):
+            if store.holds(hashed):
+                steps = _write_here(region, runtime, verb, items[index], hashed)
+                results[index] = yield from steps
+            if results[index] is NOT_OURS:
+                remote.append(index)
+            elif holders := store.readers.find_holders(hashed, monotonic()):
+                outdated.append(StaleCopies(hashed, store.shared.host, holders))
+        if remote:
+            yield from () if store.shared.is_opened else await_cluster(region, runtime)
+            theirs = [*map(items.__getitem__, remote)], [*map(keys.__getitem__, remote)]
+            replies = yield from write_remote(
+                runtime, verb, *theirs, outdated, patient=not region.lenient, sent=sent
+            )
+            for index, result in zip(remote, replies, strict=True):
+                results[index] = result
     except BaseException:
-        results += [NOT_OURS] * (len(items) - len(results))
         unconfirmed = compress(items, (done is NOT_OURS for done in results))
-        abandon_writes(runtime, verb, [*unconfirmed], batch.sent)
+        abandon_writes(runtime, verb, [*unconfirmed], sent)
         raise
     if Unreached in map(type, results):
         # Before any wait for readers, which a crash could end.
@@ -144,7 +145,7 @@ def write(
         written_at = max(
             [
                 started,
-                *(part.expires - runtime.config.request_timeout for part in batch.sent),
+                *(part.expires - runtime.config.request_timeout for part in sent),
             ]
         )
         yield from spread_changes(region, runtime, outdated, changes, written_at)
@@ -165,42 +166,17 @@ def spread_changes(
     return drops
 
 
-def _write_locally(region: Region, runtime: Runtime, batch: _Batch) -> Steps[None]:
-    """Execute the items that this host owns; the others' result is `NOT_OURS`."""
-    verb, items, keys, results, outdated, _ = batch
-    for item, (_, hashed) in zip(items, keys, strict=True):
-        done: WriteResult | Unreached = NOT_OURS
-        if runtime.store.holds(hashed):
-            clock = Clock(monotonic(), time_ns())
-            try:
-                done = yield from apply_write(runtime.store, verb, item, hashed, clock)
-            except LockUnavailable:
-                done = _resolve_stuck(region, runtime, verb)
-        results.append(done)
-    if runtime.store.coherence.is_active:
-        pairs = zip(keys, results, strict=True)
-        local = (key[1] for key, done in pairs if done is not NOT_OURS)
-        outdated += list_outdated(runtime, local)
-
-
-def _write_elsewhere(region: Region, runtime: Runtime, batch: _Batch) -> Steps[None]:
-    """Send the items whose result is `NOT_OURS` to their owners."""
-    verb, items, keys, results, outdated, sent = batch
-    indexes = [index for index, done in enumerate(results) if done is NOT_OURS]
-    theirs = [items[index] for index in indexes], [keys[index] for index in indexes]
-    yield from await_cluster(region, runtime)
-    replies = yield from write_remote(
-        runtime, verb, *theirs, outdated, patient=not region.lenient, sent=sent
-    )
-    for index, result in zip(indexes, replies, strict=True):
-        results[index] = result
-
-
-def _resolve_stuck(region: Region, runtime: Runtime, verb: Verb) -> Unreached:
-    """Return the result of a write that got no lock, or report the stopped node."""
-    if runtime.store.closed:
-        _report_stopped(region, verb.name.lower())
-    return BLOCKED
+def _write_here(
+    region: Region, runtime: Runtime, verb: Verb, item: Item, hashed: int
+) -> Steps[WriteResult | Unreached]:
+    """Execute an item in this host's store; `NOT_OURS` if its key has just moved."""
+    try:
+        clock = Clock(monotonic(), time_ns())
+        return (yield from apply_write(runtime.store, verb, item, hashed, clock))
+    except LockUnavailable:
+        if runtime.store.closed:
+            _report_stopped(region, verb.name.lower())
+        return BLOCKED
 
 
 def write_one(
@@ -213,7 +189,9 @@ def write_one(
 ) -> Steps[WriteResult]:
     """Execute one item, and raise if it fails."""
     results = yield from write(region, runtime, verb, [item], may_overtake=may_overtake)
-    return resolve_result(region, verb, item, results[0])
+    if type(result := results[0]) is WriteResult and result.status <= Status.HIT:
+        return result
+    return resolve_result(region, verb, item, result)
 
 
 def write_many(  # noqa: PLR0917 - columns of one table
@@ -235,7 +213,7 @@ def write_many(  # noqa: PLR0917 - columns of one table
     # Removals that must also reach backups take the general path.
     if runtime is not None and not (has_backups(runtime) and None in values):
         try:
-            if runtime.store.coherence.is_active:
+            if now >= runtime.store.shared.trusted_until:
                 yield from await_trust(runtime)
             columns = keys, values, expires, now, time_ns()
             outcomes = yield from runtime.store.write_many(*columns)

@@ -158,6 +158,7 @@ class Runtime:
         self.background = Background(config, self.loops)
         self.waiters = Waiters()
         self.changes = ChangeNotifier()
+        self.router: Final = engine.router
         self.outage: Final = Outage()
         self.started_at: Final = engine.started_at
         self.upstreams.report_silence = lambda host: self.notify(ReplaceUpstream(host))
@@ -208,7 +209,7 @@ class Runtime:
     @property
     def routes(self) -> list[bytes]:
         """The host to ask for each partition; the old owner during a handover."""
-        return self._engine.routes
+        return self.router.routes.host_ids
 
     def follow_redirect(self, hashed: int, host_id: bytes, holder: int = 0) -> bool:
         """Record that a host does not own a key; return whether the route changed."""

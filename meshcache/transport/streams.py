@@ -63,6 +63,7 @@ class PeerRequest:
     is_idle: bool = False
     may_switch: bool = True
     silent_since: float = 0.0
+    is_slow: bool = False
 
     def may_run(self, now: float) -> bool:
         """Return whether this is a write that its owner may still execute."""
@@ -71,16 +72,16 @@ class PeerRequest:
     def is_overdue(self, deadline: float, now: float) -> bool:
         """Return whether to stop waiting. Call it every `POLL_INTERVAL` of silence."""
         upstream, self.silent_since = self.upstream, self.silent_since or now
-        is_slow = now >= self.silent_since + upstream.patience and (
+        self.is_slow = now >= self.silent_since + upstream.patience and (
             self.is_idle or self.kind not in WAITING_KINDS
         )
-        if is_slow and not upstream.is_replaced:
+        if self.is_slow and not upstream.is_replaced:
             upstream.report_silence()
         if self.may_run(now):
             return False
         if self.expires and not self.is_idle and now < self.wait_until:
             return upstream.is_dead
-        switches = is_slow and self.may_switch and upstream.is_replaced
+        switches = self.is_slow and self.may_switch and upstream.is_replaced
         return switches or upstream.gone or now >= deadline
 
     @property

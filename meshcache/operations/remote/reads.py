@@ -82,18 +82,19 @@ def ask_once(
 
     That attempt nearly always succeeds, and needs none of a batch's lists.
     """
-    request = (
-        CopyRequest.start(runtime, cast("Upstream", part.upstream)) if copy else None
-    )
+    copies, request, found = runtime.store.copies, None, None
+    if copy and copies.scores.is_worth_copying(key[1]):
+        request = CopyRequest.start(runtime, cast("Upstream", part.upstream))
     deadline = monotonic() + runtime.config.request_timeout
     if request is None:
         (items,) = yield SendRequests([part], deadline)
-        return Attempt(part, deadline, items), decode_hit(items[0]) if items else None
-    stamp = runtime.store.copies.make_stamp(key[1])
-    (items,) = yield SendRequests([request.wrap(part)], deadline)
-    items, found = request.unwrap(items), None
-    if items and items[0][0] == HIT:
-        found = request.keep(key, items[0], stamp)
+        if items and (found := decode_hit(items[0])) and copy:
+            copies.scores.record_read(key[1], found.version)
+    else:
+        stamp = copies.make_stamp(key[1])
+        (items,) = yield SendRequests([request.wrap(part)], deadline)
+        if (items := request.unwrap(items)) and items[0][0] == HIT:
+            found = request.keep(key, items[0], stamp)
     return Attempt(part, deadline, items), found
 
 
@@ -210,20 +211,28 @@ class Lookup(RemoteCall[ReadResult | Other]):
         leases: dict[object, CopyRequest | None] = {
             upstream: CopyRequest.start(runtime, upstream) for upstream in upstreams
         }
-        make_stamp, parts, stamps = runtime.store.copies.make_stamp, [], {}
+        copies, parts, stamps = runtime.store.copies, [], dict[int, Stamp]()
+        chosen: list[CopyRequest | None] = []
         for part, indexes in requests:
-            lease = leases[part.upstream]
+            hashes = [keys[index][1] for index in indexes]
+            is_worth = 2 * sum(map(copies.scores.is_worth_copying, hashes)) >= len(
+                hashes
+            )
+            chosen.append(lease := leases[part.upstream] if is_worth else None)
             parts.append(part if lease is None else lease.wrap(part))
             if lease is not None:
-                stamps.update({index: make_stamp(keys[index][1]) for index in indexes})
+                stamps.update(zip(indexes, map(copies.make_stamp, hashes), strict=True))
         replies: Replies = yield SendRequests(parts, deadline)
-        for (part, indexes), reply in zip(requests, replies, strict=True):
-            lease = leases[part.upstream]
+        for (part, indexes), lease, reply in zip(
+            requests, chosen, replies, strict=True
+        ):
             items = reply if lease is None else lease.unwrap(reply)
             self.handle_reply(Attempt(part, deadline, items), indexes)
-            for index, item in zip(indexes, items or (), strict=False) if lease else ():
+            for index, item in zip(indexes, items or (), strict=False):
                 if item[0] == HIT and lease is not None:
                     self.results[index] = lease.keep(keys[index], item, stamps[index])
+                elif item[0] == HIT:
+                    copies.scores.record_read(keys[index][1], item[2])
 
 
 @final

@@ -85,7 +85,8 @@ class Attempt(NamedTuple):
 
 def find_upstream(runtime: Runtime, hashed: int) -> Upstream | None:
     """Return the node that serves a remote key, if one is already selected."""
-    upstream = runtime.upstreams.by_host.get(runtime.routes[hashed >> PARTITION_SHIFT])
+    host_id = runtime.router.routes.host_ids[hashed >> PARTITION_SHIFT]
+    upstream = runtime.upstreams.by_host.get(host_id)
     if upstream is None or upstream.gone:
         return None
     upstream.used = True

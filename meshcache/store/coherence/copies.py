@@ -22,6 +22,7 @@ from xxhash import xxh3_64_intdigest
 from meshcache.codec.envelope import MARK, tags_of
 from meshcache.native import view_shared
 from meshcache.store.coherence.leases import RENEW_AHEAD_SECONDS, HeldLeases
+from meshcache.store.coherence.scores import CopyScores
 from meshcache.store.coherence.tables import BUCKET_SHIFT, Header, Tables
 from meshcache.store.generations import Stamp
 from meshcache.store.record import Entry
@@ -50,12 +51,14 @@ class CopySpace(NamedTuple):
         memory: has them from the offset `start` to its end.
         header: has the ring's positions; see `Header`.
         reserve: allocates a range of the memory, or returns False.
+        scores: say which keys to copy.
     """
 
     memory: mmap
     start: int
     header: memoryview[int]
     reserve: Callable[[int, int], bool]
+    scores: CopyScores
 
 
 @final
@@ -76,7 +79,8 @@ class Copies:
         space: CopySpace,
         read_trusted_until: Callable[[], float],
     ) -> None:
-        memory, start, self._header, self._reserve = space
+        memory, start, self._header, self._reserve, scores = space
+        self.scores: Final = scores
         self.leases: Final = HeldLeases(tables)
         self._stamps = tables.stamps
         self._tags = tags
@@ -128,14 +132,19 @@ class Copies:
         self, at: int, key: bytes, hashed: int, now: float, *, renews: bool
     ) -> tuple[Entry, Stamp] | None:
         memory, value_at = self._memory, at + _FIXED_BYTES + len(key)
-        room, stamp = self._header[Header.COPIES_ROOM], self.make_stamp(hashed)
+        room = self._header[Header.COPIES_ROOM]
         if value_at > room:
             return None
         body = memory[at + _HEAD.size : value_at]
         total, token, version, expires, row, length = _BODY.unpack_from(body)
-        if value_at + length > room or expires <= now or not body.endswith(key):
+        # Most copies end by a write, and their value need not be read to see that.
+        is_plain = memory[value_at : value_at + 1] != MARK
+        is_ended = expires <= now or (
+            is_plain and total != self._stamps[hashed >> BUCKET_SHIFT]
+        )
+        if is_ended or value_at + length > room or not body.endswith(key):
             return None
-        value = memory[value_at : value_at + length]
+        stamp, value = self.make_stamp(hashed), memory[value_at : value_at + length]
         if self._words[at // 8 + 1] != _checksum(body, value):
             return None
         stamp.until = self.leases.read_end(row, token)

@@ -50,19 +50,16 @@ class HeldLeases:
         until = rows[row + _UNTIL]
         return until / 1000 if rows[row + _CHECK] == token ^ until else 0.0
 
-    def start_renewal(self, row: int) -> None:
-        """Record that a request to the owner is about to renew the current lease."""
-        self._rows[row + Row.RENEWING] = self._rows[row + _UNTIL]
-
     def is_renewing(self, row: int) -> bool:
         """Return whether a request has been sent to renew the current lease."""
         return self._rows[row + Row.RENEWING] == self._rows[row + _UNTIL]
 
-    def read(self, row: int) -> HeldLease:
-        """Return the lease from an owner, even if it has ended."""
+    def start_renewal(self, row: int) -> HeldLease:
+        """Return the lease from an owner, even an ended one, for a request to renew."""
         rows = self._rows
+        rows[row + Row.RENEWING] = rows[row + _UNTIL]
         token, size = rows[row + _TOKEN], rows[row + _CURSOR_BYTES]
-        cursor = rows[row + _CURSOR : row + ROW_WORDS].tobytes()[:size]
+        cursor = rows[row + _CURSOR : row + ROW_WORDS][: size // 8].tobytes()
         is_whole = rows[row + _CURSOR_CHECK] == xxh3_64_intdigest(cursor, token)
         return HeldLease(token, cursor if is_whole else b"")
 

@@ -9,9 +9,11 @@ from meshcache.errors import PeerUnavailable
 from meshcache.hashing import partition_of
 from meshcache.model import MISSING
 from meshcache.operations.reads import near_value
+from meshcache.store.coherence.readers import BAR_SECONDS
 from meshcache.store.coherence.tables import LEASE_SECONDS, LOG_RECORDS
 from meshcache.testing.network import Conditions
-from meshcache.wire.requests import BAR, DROP, READ_COPY
+from meshcache.wire.requests import BAR, DROP, READ, READ_COPY
+from tests.engine.invalidation.test_outbox import call, fill, key_on
 from tests.engine.world import Loader
 
 OWNER, READER, WRITER = 0, 1, 2
@@ -355,3 +357,43 @@ def test_a_near_entry_is_not_extended_past_a_write_that_it_has_missed(hosts):
 
     hosts.call(READER, "aget", hosts.others[0])
     assert read_near(hosts, READER, hosts.key) is None
+
+
+def count_requests(mesh, rounds, reads):
+    """Write a key, and read it on a third host; return the reads and drops sent."""
+    key, before = key_on(mesh, "host-1"), mesh.requests.copy()
+    for number in range(rounds):
+        call(mesh, 0, "aset", key, number)
+        assert [number] * reads == [call(mesh, 2, "aget", key) for _ in range(reads)]
+    sent = mesh.requests - before
+    return sent[READ] + sent[READ_COPY], sent[DROP]
+
+
+def test_a_key_has_copies_only_while_it_is_read_more_often_than_it_changes(world):
+    mesh = fill(world(), 3, 3)
+    mesh.simulator.advance(1.5)
+
+    count_requests(mesh, rounds=5, reads=1)
+    assert (20, 0) == count_requests(mesh, rounds=20, reads=1)
+
+    count_requests(mesh, rounds=2, reads=6)
+    reads, drops = count_requests(mesh, rounds=20, reads=6)
+    assert 20 == drops
+    assert reads <= 22  # A lease is renewed now and then.
+
+    count_requests(mesh, rounds=5, reads=1)
+    assert (20, 0) == count_requests(mesh, rounds=20, reads=1)
+
+
+def test_a_slow_reader_loses_its_copies_until_it_recovers(world):
+    mesh = fill(world(), 3, 3)
+    mesh.simulator.advance(1.5)
+    mesh.simulator.slow(2, 0.1)
+    count_requests(mesh, rounds=6, reads=4)
+
+    assert (20, 0) == count_requests(mesh, rounds=5, reads=4)
+
+    mesh.simulator.slow(2, 0.0)
+    mesh.simulator.advance(BAR_SECONDS)
+    count_requests(mesh, rounds=5, reads=4)
+    assert 5 == count_requests(mesh, rounds=5, reads=4)[1]
