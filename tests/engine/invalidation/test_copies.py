@@ -241,7 +241,7 @@ def test_a_cancelled_write_hides_the_old_value_on_its_own_host(hosts):
 
 @pytest.mark.slow
 def test_a_backup_does_not_undo_a_confirmed_write_of_the_reader(world):
-    hosts = Hosts(world, replicas=1)
+    hosts = Hosts(world, replicas=1, outage_timeout=0)
     hosts.call(OWNER, "aset_many", {hosts.key: 1, hosts.others[0]: 1})
     hosts.simulator.advance(0.5)
     hosts.simulator.seats[OWNER].machine._replication.backups._advance = lambda _: None

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from functools import partial
+
 import pytest
 
 from meshcache.engine.cluster.upstreams import Upstreams
@@ -15,6 +18,12 @@ from meshcache.store.store import Store
 from meshcache.wire.messages import Verb
 from meshcache.wire.recovery import Standing
 from tests.engine.calls import KEYS, OLD, call, settle, start
+
+
+@pytest.fixture
+def world(world):
+    """Calls give up after one timeout, so that the outbox gets their records."""
+    return partial(world, outage_timeout=0)
 
 
 def test_a_write_drops_more_copies_than_fit_in_one_request(world, monkeypatch):
@@ -124,7 +133,8 @@ def test_an_increment_whose_connection_breaks_is_not_repeated(world, monkeypatch
 
     def lose_reply(seat, part, until, done):
         sent.append(part)
-        ask_host(seat, part, until, lambda _: done(part.reply_if_lost))
+        unanswered = replace(part)
+        ask_host(seat, unanswered, until, lambda _: done(part.reply_if_lost))
 
     monkeypatch.setattr(mesh, "_ask_host", lose_reply)
     result = mesh.do(1, mesh.write, key, b"", Verb.INCR)

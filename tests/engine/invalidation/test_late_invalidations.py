@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from asyncio import CancelledError
+from functools import partial
 from types import coroutine
 
 import pytest
@@ -29,6 +30,12 @@ from tests.engine.invalidation.test_outbox import (
 )
 
 pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def world(world):
+    """Calls give up after one timeout, so that the outbox gets their records."""
+    return partial(world, outage_timeout=0)
 
 
 def test_a_late_tag_covers_values_derived_while_it_was_pending(world, monkeypatch):
@@ -128,7 +135,7 @@ def test_a_failed_set_is_hidden_although_its_key_has_just_moved_here(
 ):
     mesh = world(replicas=1)
     mesh.start(2, hosts=2)
-    store, record = mesh.places["host-1"].store, writes.record_writes
+    store, record = mesh.places["host-1"].store, writes.record_failures
     name = next(n for n in range(99) if store.holds(full_key(b"c\0", n)[1]))
     cache = mesh.cache(mesh.simulator.seats[0], "c", on_unreachable="ignore")
 
@@ -144,7 +151,7 @@ def test_a_failed_set_is_hidden_although_its_key_has_just_moved_here(
     mesh.do(0, lambda _: cache.aset(name, "old"))
     mesh.simulator.advance(0.5)
     mesh.stop_host("host-1", silent=True)
-    monkeypatch.setattr(writes, "record_writes", record_after_promotion)
+    monkeypatch.setattr(writes, "record_failures", record_after_promotion)
 
     assert None is mesh.do(0, set_and_get)
 
