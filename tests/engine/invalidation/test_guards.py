@@ -16,8 +16,8 @@ from meshcache.operations.remote.leases import try_acquire_remote
 from meshcache.results import Granted
 from meshcache.store.store import Store
 from meshcache.wire.messages import Verb
-from meshcache.wire.recovery import Standing
 from tests.engine.calls import KEYS, OLD, call, settle, start
+from tests.engine.world import EPOCH_NS
 
 
 @pytest.fixture
@@ -103,7 +103,10 @@ def test_delivering_a_late_clear_keeps_the_backups(world):
 def test_an_engine_invalidates_up_to_the_fastest_clock(world, monkeypatch):
     mesh = start(world, skew={"host-2": 30.0})
     call(mesh, "host-0", "aset_many", OLD, tags=["tag"])
-    newest = mesh.places["host-2"].store.new_version(0)
+    mesh.simulator.advance(1.0)
+    newest = mesh.places["host-2"].store.new_version(
+        EPOCH_NS + int(1e9 * (mesh.simulator.now + 30))
+    )
     monkeypatch.setattr(Upstreams, "find_all", lambda _: None)  # No direct requests.
     call(mesh, "host-0", "ainvalidate_tags", "tag")
 
@@ -168,8 +171,9 @@ def test_a_late_verdict_does_not_discard_what_a_sibling_has_kept(world, monkeypa
     shared = mesh.places["host-2"].store.shared
     mesh.simulator.advance_until(lambda: not shared.is_restarting, within=5, every=1e-4)
 
-    # On its own, this reply of an unknown host would discard the store.
-    decide(checks[0], {1: Standing(0, 0, True, True, True, 0, 0, 0)})
+    # A worker that gets no replies discards the store when it gives up.
+    monkeypatch.setattr("meshcache.engine.invalidation.restart.GIVE_UP_SECONDS", 0.0)
+    decide(checks[0], None)
     settle(mesh)
 
     assert OLD == call(mesh, "host-2", "aget_many", KEYS)
