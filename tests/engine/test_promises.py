@@ -30,22 +30,25 @@ def test_all_hosts_together_load_a_key_once(world):
 
 def test_no_host_reads_the_old_value_once_a_write_has_returned(world):
     mesh = start(world)
-    writes = [
-        (("aset_many", dict.fromkeys(KEYS, "new")), dict.fromkeys(KEYS, "new")),
-        (("adelete_many", KEYS), {}),
-        (("ainvalidate_tags", "tag"), {}),
-        (("aclear",), {}),
-    ]
-    for write, expected in writes:
-        call(mesh, "host-0", "aset_many", OLD, tags=["tag"])
-        assert all(OLD == call(mesh, h, "aget_many", KEYS) for h in mesh.places)
+    # A host that sees values change asks for fewer copies, so new values come last.
+    for method in "adelete_many", "ainvalidate_tags", "aclear", "aset_many":
+        old = {f"{method} {key}": "old" for key in KEYS}
+        keys, new = [*old], dict.fromkeys(old, "new")
+        call(mesh, "host-0", "aset_many", old, tags=["tag"])
+        assert all(old == call(mesh, host, "aget_many", keys) for host in mesh.places)
         requests = mesh.requests.total()
-        assert OLD == call(mesh, "host-2", "aget_many", KEYS)
+        assert old == call(mesh, "host-2", "aget_many", keys)
         assert requests == mesh.requests.total(), "the reader has no copies"
 
-        call(mesh, "host-1", *write)
+        arguments = {
+            "aset_many": [new],
+            "adelete_many": [keys],
+            "ainvalidate_tags": ["tag"],
+        }
+        call(mesh, "host-1", method, *arguments.get(method, ()))
+        expected = new if method == "aset_many" else {}
         for host in ("host-2", "host-1", "host-0"):
-            assert expected == call(mesh, host, "aget_many", KEYS), write[0]
+            assert expected == call(mesh, host, "aget_many", keys), method
 
 
 def test_a_host_that_shuts_down_hands_its_entries_over(world):

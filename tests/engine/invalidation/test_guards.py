@@ -174,6 +174,7 @@ def test_a_late_verdict_does_not_discard_what_a_sibling_has_kept(world, monkeypa
     # A worker that gets no replies discards the store when it gives up.
     monkeypatch.setattr("meshcache.engine.invalidation.restart.GIVE_UP_SECONDS", 0.0)
     decide(checks[0], None)
+    assert not mesh.simulator.seats[-1].machine.recovery.outbox.gap_at
     settle(mesh)
 
     assert OLD == call(mesh, "host-2", "aget_many", KEYS)
