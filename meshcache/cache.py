@@ -379,9 +379,10 @@ class Cache:
         # Fast path: most writes complete at once and need no generator.
         if when == When.ANYTHING and runtime is not None:
             done = runtime.set_now(full, hashed, parts, ttl_ms)
-            if done is True:
-                return None
             if done is not False:
+                region.counters.writes()
+                if done is True:
+                    return None
                 return self._drop_copies(
                     runtime, StaleCopies(hashed, runtime.me.store, done)
                 )

@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+import threading
 from pathlib import Path
 from uuid import uuid4
 
@@ -87,6 +88,8 @@ def test_help_names_the_options_that_find_a_cluster(meshcache, command):
         ("set", "users", "7", "x", "--ttl", "soon"),
         ("get", "users", "7", "--codec", "pickle"),
         ("status", "--timeout", "0"),
+        ("status", "--timeout", "soon"),
+        ("keys", "--hottest", "--locks"),
         ("status", "--seed", "::::"),
         ("node", "--bind", "nonsense"),
         ("node", "--bind", "0.0.0.0:0"),
@@ -227,3 +230,64 @@ def test_caches_sums_the_hosts_and_prints_names_literally(
     rows = [line.split()[:2] for line in table.splitlines()[1:]]
     assert [[f"{name}|f", "75.0"], ["a", "0.0"]] == rows
     assert (10, 2) == (found["a"]["misses"], found[f"{name}|f"]["loads"])
+
+
+@pytest.fixture
+def running(meshcache, make_node):
+    """A node in the cluster of the command line."""
+    return make_node(cluster=os.environ["MESHCACHE_CLUSTER"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [(), ("--tag", "all")])
+def test_clear_suggests_a_name_for_an_unknown_cache(meshcache, running, options):
+    pages = running.cache("pages")
+    pages.set("home", "text", tags=["all"])
+
+    for _ in range(2):  # The first attempt does not make the name known.
+        result = meshcache("clear", "page", *options, "--timeout", "0m5s")
+        assert 1 == result.exit_code
+        assert "no cache named 'page' is in use; did you mean 'pages'?" in result.output
+    assert "home" in pages
+    for _ in range(2):  # It is still known when it is empty.
+        assert 0 == meshcache("clear", "pages", *options).exit_code
+    assert "home" not in pages
+
+
+@pytest.mark.slow
+def test_held_locks_are_listed_and_can_be_released(meshcache, running):
+    jobs = running.cache("jobs")
+    report, export = jobs.lock("report", ttl=None), jobs.lock(("export", 7), ttl=600)
+    assert report.acquire()
+    assert export.acquire()
+
+    held = json.loads(meshcache("keys", "--locks", "--json").stdout)
+    ttls = {(each["cache"], each["key"]): each["ttl"] for each in held}
+    assert {
+        ("jobs", "'report'"): None,
+        ("jobs", "('export', 7)"): pytest.approx(600, abs=60),
+    } == ttls
+    assert "No lock is held.\n" == meshcache("keys", "job", "--locks").output
+    assert 0 == meshcache("delete", "--lock", "jobs", "report").exit_code
+    assert (False, True) == (report.locked(), export.locked())
+    assert 1 == meshcache("delete", "--lock", "jobs", "report").exit_code
+
+
+@pytest.mark.slow
+def test_the_hottest_keys_come_first(meshcache, running):
+    pages, stop = running.cache("pages"), threading.Event()
+    pages.set_many({"home": 1, "about": 2, "unread": 3})
+
+    def read():
+        while not stop.wait(0.001):
+            for key in ["home"] * 5 + ["about"]:
+                pages.get(key)
+
+    reader = threading.Thread(target=read)
+    reader.start()
+    table = meshcache("keys", "--hottest").stdout
+    stop.set()
+    reader.join()
+
+    rows = [line.split()[:2] for line in table.splitlines()[1:]]
+    assert [["pages", "'home'"], ["pages", "'about'"]] == rows

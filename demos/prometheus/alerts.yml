@@ -64,6 +64,22 @@ groups:
         annotations:
           summary: This host cannot reach another that is alive. Run meshcache doctor.
 
+      - alert: MeshcacheCallsWaiting
+        expr: |
+          rate(meshcache_slow_owner_total[5m]) + rate(meshcache_slow_reader_total[5m])
+            + rate(meshcache_slow_backup_total[5m]) > 0.05
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Calls keep waiting over 0.1 s for another host. meshcache doctor names it.
+
+      - alert: MeshcacheReadsUnanswered
+        expr: rate(meshcache_unanswered_total[2m]) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Reads give up on their key's host, which can log users out. Run meshcache doctor.
+
       - alert: MeshcacheWritesIgnored
         expr: rate(meshcache_unwritten_total[2m]) > 0
         for: 5m

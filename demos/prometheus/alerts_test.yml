@@ -37,8 +37,16 @@ tests:
       - {series: 'meshcache_engine_seeds_unanswered{job="faulty"}', values: 1+0x60}
       - {series: 'meshcache_engine_hosts_unreachable{job="healthy"}', values: 0+0x58 1 1}
       - {series: 'meshcache_engine_hosts_unreachable{job="faulty"}', values: 1+0x60}
+      - {series: 'meshcache_slow_owner_total{job="healthy"}', values: 0+1x60}
+      - {series: 'meshcache_slow_owner_total{job="faulty"}', values: 0+1x60}
+      - {series: 'meshcache_slow_reader_total{job="healthy"}', values: 0+0x60}
+      - {series: 'meshcache_slow_reader_total{job="faulty"}', values: 0+9x60}
+      - {series: 'meshcache_slow_backup_total{job="healthy"}', values: 0+0x60}
+      - {series: 'meshcache_slow_backup_total{job="faulty"}', values: 0+0x60}
+      - {series: 'meshcache_unanswered_total{job="healthy"}', values: 0+0x58 5 5}
+      - {series: 'meshcache_unanswered_total{job="faulty"}', values: 0+5x60}
     promql_expr_test:
       - expr: count by (job) (ALERTS{alertstate="firing"})
         eval_time: 1h
         exp_samples:
-          - {labels: '{job="faulty"}', value: 11}
+          - {labels: '{job="faulty"}', value: 13}

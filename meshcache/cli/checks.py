@@ -37,6 +37,8 @@ REMEDIES: Final = {
     "NetworkPolicy.",
     "link": "Open both ports between these two hosts. Where ports are mapped, set "
     "MESHCACHE_ADVERTISE and MESHCACHE_ADVERTISE_DATA_PORT.",
+    "slow host": "Check that host for pauses, CPU throttling and packet loss. "
+    "`meshcache status --slow` lists the calls that waited.",
     "tls": "Allow TLS 1.3 with Ed25519 in the OpenSSL policy of both hosts, and "
     "exempt the data port from any proxy.",
     "secret": "Use the same MESHCACHE_SECRET and MESHCACHE_CLUSTER on all hosts.",

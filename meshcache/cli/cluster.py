@@ -20,10 +20,11 @@ from meshcache.cli.options import (
     join_options,
     json_option,
 )
-from meshcache.cli.output import escape, print_table
+from meshcache.cli.output import escape, print_records, print_table
 from meshcache.cli.session import open_observer
 from meshcache.hashing import PARTITIONS
 from meshcache.model import Member
+from meshcache.runtime.metrics.calls import collect_slow_calls
 from meshcache.runtime.metrics.figures import (
     CacheFigures,
     collect_host_counts,
@@ -39,12 +40,21 @@ __all__ = ["COMMANDS"]
 @click.command()
 @join_options
 @json_option
-def status(*, as_json: bool, **options: Any) -> None:
+@click.option(
+    "--slow",
+    is_flag=True,
+    help="Show the members' slow calls instead, and what each waited for.",
+)
+def status(*, as_json: bool, slow: bool, **options: Any) -> None:
     """Show the members of the cluster and their shares of the keys."""
     with open_observer(**options) as observer:
         name, table = observer.config.cluster, observer.table()
         others = [m for m in observer.members() if m.node_id != observer.me.node_id]
         reports = observer.reports()
+    if slow:
+        calls = [*map(_build_slow_row, collect_slow_calls(reports.values()))]
+        print_records(calls, "No running member has had a slow call.", as_json=as_json)
+        return
     others.sort(key=lambda m: (m.state, -m.weight, m.host, m.address))
     rows = [_build_row(member, table.count(member.node_id)) for member in others]
     by_host: dict[bytes, list[dict[str, Any]]] = {}
@@ -76,8 +86,13 @@ def status(*, as_json: bool, **options: Any) -> None:
         *(p.message for p in check_zones(others, reports.values())),
     ):
         click.echo(f"Warning: {escape(warning)}")
-    if slow := ", ".join(row["name"] for row in rows if row["native"] is False):
-        click.echo(f"Running in pure Python, without the compiled extension: {slow}")
+    if pure := ", ".join(row["name"] for row in rows if row["native"] is False):
+        click.echo(f"Running in pure Python, without the compiled extension: {pure}")
+
+
+def _build_slow_row(call: dict[str, Any]) -> dict[str, Any]:
+    row = {name: value for name, value in call.items() if name != "host_id"}
+    return row | {"age": round(call["age"]), "seconds": round(call["seconds"], 3)}
 
 
 def _build_row(member: Member, partitions: int) -> dict[str, Any]:
@@ -101,13 +116,18 @@ _CACHE_COLUMNS: Final = {
     "host_hits": "host",
     "peer_hits": "peer",
     "misses": "misses",
+    "unanswered": "unanswered",
+    "writes": "writes",
+    "deletes": "deletes",
+    "invalidations": "invalidations",
+    "expiries": "expired",
+    "evictions": "evicted",
     "loads": "loads",
     "load_seconds": "load s",
     "saved_seconds": "saved s",
     "errors": "errors",
     "entries": "entries",
     "bytes": "bytes",
-    "evictions": "evicted",
     "audit_mismatches": "outdated",
 }
 
@@ -123,7 +143,7 @@ _CACHE_COLUMNS: Final = {
     help="The figure to sort by, greatest first.",
 )
 def caches(*, as_json: bool, sort: str, **options: Any) -> None:
-    """Show the hits, loads and memory of each cache and memoized function."""
+    """Show the hits, changes, loads and memory of each cache and memoized function."""
     with open_observer(**options) as observer:
         reports, members = observer.reports(), observer.members()
     hosts = collect_host_counts(members, reports)

@@ -27,6 +27,7 @@ from meshcache.config import Config
 from meshcache.discovery.seeds import addresses_of
 from meshcache.model import Member, State
 from meshcache.nodes import Node
+from meshcache.runtime.metrics.calls import collect_slow_calls, describe_delays
 from meshcache.transport.keys import ClusterKey
 
 __all__ = ["COMMANDS"]
@@ -40,9 +41,9 @@ _PARALLEL_PROBES: Final = 32
 def doctor(*, as_json: bool, timeout: float, **settings: Any) -> None:
     """Check a running cluster for common faults; exit with 1 if any is found.
 
-    It checks seeds, ports, TLS, secrets, releases, replicas, clocks, memory limits and
-    the compiled extension. Connections are tested from this machine, so run it where
-    the application runs.
+    It checks seeds, ports, TLS, secrets, releases, replicas, clocks, memory limits, the
+    compiled extension, and whether a host keeps others waiting. Connections are tested
+    from this machine, so run it where the application runs.
     """
     settings = drop_unset(**settings)
     data_port = Config.load(os.environ, **settings).data_port
@@ -91,6 +92,9 @@ def _check_nodes(node: Node, hosts: list[list[Member]]) -> Iterator[Problem]:
             )
     yield from check_reports(by_address, started, ended)
     yield from check_zones(node.members(), reports.values())
+    live = (members[0].host_id for members in hosts)
+    for delay in describe_delays(collect_slow_calls(reports.values()), live).values():
+        yield Problem("slow host", delay)
 
 
 def _check_network(

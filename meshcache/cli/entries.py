@@ -10,7 +10,9 @@ import ast
 import json
 import os
 import re
+from collections import Counter
 from collections.abc import Iterator
+from difflib import get_close_matches
 from fnmatch import fnmatchcase
 from itertools import islice
 from typing import Any, Final
@@ -24,7 +26,7 @@ from meshcache.cli.options import (
     join_options,
     json_option,
 )
-from meshcache.cli.output import describe_member, escape, print_table
+from meshcache.cli.output import describe_member, escape, print_records, print_table
 from meshcache.cli.session import open_data
 from meshcache.clock import monotonic
 from meshcache.codec.envelope import Kind, unwrap
@@ -40,14 +42,19 @@ from meshcache.nodes import Node
 from meshcache.operations import writes
 from meshcache.operations.inspection import find_stored
 from meshcache.operations.listing import scan_keys
+from meshcache.operations.lock import LOCK_CACHE
 from meshcache.operations.region import Region
 from meshcache.operations.steps import run
 from meshcache.operations.ttl import Ttl
+from meshcache.runtime.metrics.figures import shorten_name
 from meshcache.runtime.runtime import Runtime
 from meshcache.runtime.stores import store_path
 from meshcache.store.listing import ALL_KEYS
 
 __all__ = ["COMMANDS"]
+
+_HOT_KEY_SAMPLES: Final = 10
+_HOT_KEYS_SHOWN: Final = 20
 
 _literal_option = click.option(
     "--literal",
@@ -149,17 +156,43 @@ def _matches_key(shown: str, pattern: str) -> bool:
     help="List only the keys that match, as in 'user:*'.",
 )
 @click.option("--limit", type=click.IntRange(1), help="Stop after this many keys.")
+@click.option(
+    "--hottest",
+    is_flag=True,
+    help="List the keys that are read most, from a second's sample of the near caches.",
+)
+@click.option("--locks", is_flag=True, help="List the locks that are held.")
 @join_options
 @json_option
 def keys(
-    *, cache: str | None, match: str, limit: int | None, as_json: bool, **options: Any
+    *,
+    cache: str | None,
+    match: str,
+    limit: int | None,
+    hottest: bool,
+    locks: bool,
+    as_json: bool,
+    **options: Any,
 ) -> None:
     """List the keys of CACHE and its memoized functions, or of all caches.
 
     Each line has a cache name and a key, as get, delete and explain take them with
     --literal.
     """
+    if hottest and locks:
+        raise click.UsageError("choose one of --hottest and --locks")
     with open_data(**options) as node:
+        if hottest or locks:
+            records = [
+                record
+                for record in (_sample_hot_keys if hottest else _list_locks)(node)
+                if (not cache or f"{record['cache']}|".startswith(f"{cache}|"))
+                and _matches_key(record["key"], match)
+            ]
+            limit = limit or (_HOT_KEYS_SHOWN if hottest else None)
+            if_empty = "No near cache was read." if hottest else "No lock is held."
+            print_records(records[:limit], if_empty, as_json=as_json)
+            return
         found = ((name, _format_key(key)) for name, key in _scan(node, cache))
         rows = islice((row for row in found if _matches_key(row[1], match)), limit)
         if as_json:
@@ -167,6 +200,48 @@ def keys(
         else:
             for row in rows:
                 click.echo("\t".join(map(escape, row)))
+
+
+def _sample_hot_keys(node: Node) -> Iterator[dict[str, Any]]:
+    reads: Counter[tuple[str, str]] = Counter()
+    for _ in range(_HOT_KEY_SAMPLES):
+        for report in node.reports().values():
+            for hot in report["hottest"]:
+                reads[hot["cache"], hot["key"]] += hot["reads"]
+    for (cache, key), total in reads.most_common():
+        rate = round(total / _HOT_KEY_SAMPLES)
+        yield {"cache": cache, "key": key, "reads_per_second": rate}
+
+
+def _list_locks(node: Node) -> Iterator[dict[str, Any]]:
+    locks = Cache(LOCK_CACHE, node=node, near_ttl=0)
+    for _, encoded in sorted(set(_scan(node, LOCK_CACHE))):
+        try:
+            key: Any = decode_key(encoded)
+        except KeyRefused:  # Its name contains one of the application's classes.
+            cache, shown, age, ttl = None, _format_key(encoded), None, None
+        else:
+            if (entry := locks.get_entry(key)) is None:
+                continue
+            cache, shown, age = key[0], repr(key[1]), round(entry.age, 1)
+            ttl = entry.ttl and round(entry.ttl, 1)
+        yield {"cache": cache, "key": shown, "age": age, "ttl": ttl}
+
+
+def _describe_unknown(node: Node, cache: str) -> str | None:
+    """Return an error that suggests a name, if no member or entry knows *cache*."""
+    known = {
+        each
+        for report in node.reports().values()
+        for name, counts in report.get("caches", {}).items()
+        if counts.keys() - {"invalidations", "deletes"}  # A mistyped command's.
+        for each in (name, name.partition("|")[0])
+    }
+    if shorten_name(cache) in known or any(_scan(node, cache)):
+        return None
+    close = get_close_matches(cache, known, 1)
+    advice = f"did you mean {close[0]!r}? " if close else ""
+    return f"no cache named {cache!r} is in use; {advice}`meshcache caches` lists them"
 
 
 @click.command(short_help="Invalidate a cache, tag or function, or everything.")
@@ -204,18 +279,24 @@ def clear(
             "CACHE --tag TAG, [CACHE] --function NAME, or --all"
         )
     with open_data(**options) as node:
+        # An unknown cache is invalidated too: a host that is away may have entries.
+        unknown = cache and _describe_unknown(node, cache)
         if cache and tags:
             Cache(cache, node=node).invalidate_tags(*tags)
-            click.echo(f"invalidated {', '.join(map(repr, tags))} in {cache!r}")
-            return
-        # `cache|function` without a version stands for all stored versions.
-        exact = cache if cache and not function and cache.count("|") != 1 else None
-        names = {exact} if exact else _find_names(node, cache, function)
-        for name in sorted(names):
-            region, runtime = _open_region(node, name)
-            run(runtime, writes.clear(region, runtime))
-            click.echo(f"cleared {name!r}")
-    if not names and not everything:
+            done = [f"invalidated {', '.join(map(repr, tags))} in {cache!r}"]
+        else:
+            # `cache|function` without a version stands for all stored versions.
+            exact = cache if cache and not function and cache.count("|") != 1 else None
+            names = sorted({exact} if exact else _find_names(node, cache, function))
+            for name in names:
+                region, runtime = _open_region(node, name)
+                run(runtime, writes.clear(region, runtime))
+            done = [f"cleared {name!r}" for name in names]
+    if unknown:
+        raise click.ClickException(f"nothing was cleared: {unknown}")
+    for line in done:
+        click.echo(line)
+    if not done and not everything:
         raise click.ClickException(
             f"nothing was cleared: no result of {function or cache!r} is stored; "
             "`meshcache caches` lists the names of memoized functions"
@@ -363,10 +444,18 @@ def set_(
 
 @click.command()
 @_key_arguments
-def delete(*, cache: str, key: str, literal: bool, **options: Any) -> None:
+@click.option(
+    "--lock",
+    is_flag=True,
+    help="Release the lock named KEY instead, although its holder may still run.",
+)
+def delete(*, cache: str, key: str, literal: bool, lock: bool, **options: Any) -> None:
     """Delete KEY from CACHE; exit with 1 if it was not stored."""
     parsed = _parse_argument(key, literal=literal)
     with open_data(**options) as node:
+        if lock:
+            _release_lock(node, cache, parsed)
+            return
         cache = _add_version(node, cache)
         region, runtime = _open_region(node, cache)
         stored = run(runtime, find_stored(runtime, cache, parsed))
@@ -377,6 +466,17 @@ def delete(*, cache: str, key: str, literal: bool, **options: Any) -> None:
         if not deleted and stored is None:
             _confirm_miss(node)
             raise click.ClickException(_describe_missing(cache, parsed))
+
+
+def _release_lock(node: Node, cache: str, name: object) -> None:
+    lock = Cache(cache, node=node).lock(name)
+    if not lock.locked():
+        _confirm_miss(node)
+        raise click.ClickException(
+            f"no lock {name!r} is held in {cache!r}; if its name is not text, pass "
+            "--literal. `meshcache keys --locks` lists the held locks"
+        )
+    lock.release(force=True)
 
 
 @click.command("clean")

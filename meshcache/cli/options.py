@@ -4,17 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from importlib.metadata import version
-from typing import Any, TypeAlias, final
+from typing import Any, Final, TypeAlias, final
 
 import click
 
 from meshcache.cli.output import escape
+from meshcache.config.units import seconds
 from meshcache.errors import ConfigError, MeshCacheError
 from meshcache.runtime.platforms import describe_extension
 
 __all__ = ["cluster_options", "combine_options", "join_options", "json_option", "main"]
 
 Command: TypeAlias = Callable[..., None]
+
+_MIN_TIMEOUT: Final = 0.1
+_MAX_TIMEOUT: Final = 3600.0
 
 
 @final
@@ -68,6 +72,16 @@ def combine_options(
     return add
 
 
+def _parse_timeout(_context: click.Context, _option: object, text: str) -> float:
+    try:
+        timeout = seconds(text)
+    except ValueError as error:
+        raise click.BadParameter(f"{text!r} is {error}") from error
+    if not _MIN_TIMEOUT <= timeout <= _MAX_TIMEOUT:
+        raise click.BadParameter(f"{text!r} is not between 100ms and 1h")
+    return timeout
+
+
 cluster_options = combine_options(
     click.option(
         "--cluster",
@@ -86,10 +100,10 @@ join_options = combine_options(
     cluster_options,
     click.option(
         "--timeout",
-        default=5.0,
+        default="5s",
         show_default=True,
-        metavar="SECONDS",
-        type=click.FloatRange(0.1, 3600),
+        metavar="DURATION",
+        callback=_parse_timeout,
         help="How long to wait for the cluster.",
     ),
 )

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import json
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
+import click
 from rich.console import Console
 from rich.table import Table
 
 from meshcache.model import Member
 
-__all__ = ["describe_member", "escape", "print_table"]
+__all__ = ["describe_member", "escape", "print_records", "print_table"]
 
 _MAX_TABLE_WIDTH: Final = 10_000
 """Wider than any table, so that no name or number is truncated."""
@@ -26,6 +28,20 @@ def print_table(table: Table, rows: Iterable[Iterable[object]]) -> None:
     for row in rows:
         table.add_row(*("-" if cell is None else escape(str(cell)) for cell in row))
     Console(width=_MAX_TABLE_WIDTH, markup=False, emoji=False).print(table)
+
+
+def print_records(
+    records: Sequence[Mapping[str, object]], if_empty: str, *, as_json: bool
+) -> None:
+    """Print records that have the same fields, as JSON or as a table."""
+    if as_json:
+        click.echo(json.dumps(records))
+    elif records:
+        headings = (name.replace("_", " ") for name in records[0])
+        table = Table(*headings, box=None, pad_edge=False)
+        print_table(table, (record.values() for record in records))
+    else:
+        click.echo(if_empty, err=True)
 
 
 def describe_member(member: Member | None) -> str | None:

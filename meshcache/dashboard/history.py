@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple, TypeAlias, final
 from meshcache.hashing import PARTITIONS
 from meshcache.model import Member, NodeId, State
 from meshcache.placement.table import Table, find_moved
+from meshcache.runtime.metrics.calls import collect_slow_calls, describe_delays
 from meshcache.runtime.metrics.counters import TIERS
 from meshcache.runtime.metrics.figures import (
     Counts,
@@ -31,6 +32,7 @@ MAX_MOMENTS: Final = 1200
 MAX_MEMBERS: Final = 4096
 """With more members than this in the history, departed ones are dropped early."""
 MAX_HOT_KEYS: Final = 12
+MAX_SLOW_CALLS: Final = 30
 _DECAY: Final = 0.7
 """The weight of a key's earlier read rate in its moving average."""
 
@@ -106,6 +108,8 @@ class History:
         self._moments: deque[tuple[float, ...]] = deque(maxlen=MAX_MOMENTS)
         self._hot_keys: dict[tuple[str, str], dict[str, Any]] = {}
         self._caches: dict[bytes, Counts] = {}
+        self._slow: list[dict[str, Any]] = []
+        self._delays: dict[str, str] = {}
         self._begun = False
         self._moved: tuple[float, int] | None = None
         self._table: Table | None = None
@@ -160,6 +164,11 @@ class History:
             member.host_id for member in members if member.state <= State.SUSPECT
         }
         self._caches = {host_id: known[host_id] for host_id in host_ids & known.keys()}
+        slow = collect_slow_calls(reports.values())
+        self._delays = describe_delays(slow, host_ids)
+        # Waits for a load are usual, so they come last.
+        slow.sort(key=lambda call: call["waited_for"] == "load")
+        self._slow = slow[:MAX_SLOW_CALLS]
 
     def _drop_departed(self, now: float, known: set[tuple[NodeId, int]]) -> None:
         """Drop members that departed before the window."""
@@ -222,6 +231,8 @@ class History:
             "moments": [moment for moment in self._moments if moment[0] > after],
             "hottest": hottest,
             "caches": compute_figures({k: used for k, used in counts.items() if used}),
+            "slow": self._slow,
+            "delays": self._delays,
             "moved": self._moved,
             "table": _encode_owners(table, epoch),
         }

@@ -31,9 +31,10 @@ from opentelemetry.trace import (
 )
 
 from meshcache.clock import monotonic
-from meshcache.exporters.series import Series, list_series
+from meshcache.exporters.series import CALLS_MEANING, Series, list_series
 from meshcache.nodes import Node, node
 from meshcache.redaction import are_keys_shown
+from meshcache.runtime.metrics.calls import BOUNDS, OPERATIONS, CallLog
 from meshcache.runtime.metrics.tracing import title, trace_with
 
 __all__ = ["observe", "trace"]
@@ -46,6 +47,7 @@ def observe(
     of: Callable[[], Node] = node,
     *,
     per_process: bool = True,
+    histogram: bool = True,
 ) -> None:
     """Register every metric as `meshcache.<section>.<name>`.
 
@@ -54,6 +56,8 @@ def observe(
         of: returns the node; by default this process's node.
         per_process: export this process's counters, for a backend that sums what each
             process pushes. Pass False for the host's totals if one worker is scraped.
+        histogram: record this process's calls to other hosts in `meshcache.call`.
+            OpenTelemetry cannot observe a histogram, so each such call pays for it.
     """
     meter = (provider or get_meter_provider()).get_meter("meshcache")
     snapshot = _Snapshot(lambda: of().stats() if per_process else of().host_stats())
@@ -65,6 +69,14 @@ def observe(
             meter.create_observable_counter(name, callbacks, unit, metric.meaning)
         else:
             meter.create_observable_gauge(name, callbacks, unit, metric.meaning)
+    if histogram:
+        create = partial(meter.create_histogram, "meshcache.call", "s", CALLS_MEANING)
+        try:
+            record = create(explicit_bucket_boundaries_advisory=BOUNDS).record
+        except TypeError:  # Before OpenTelemetry 1.30, only a view can set the buckets.
+            record = create().record
+        labels = {operation: {"operation": operation} for operation in OPERATIONS}
+        CallLog.listener = lambda operation, seconds: record(seconds, labels[operation])
 
 
 @final

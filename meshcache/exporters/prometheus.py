@@ -9,13 +9,20 @@ Counters cover the whole host, so it does not matter which worker answers a scra
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from itertools import accumulate
 from typing import final
 
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.core import (
+    CounterMetricFamily,
+    GaugeMetricFamily,
+    HistogramMetricFamily,
+    Metric,
+)
 from prometheus_client.registry import Collector
 
-from meshcache.exporters.series import list_series
+from meshcache.exporters.series import CALLS_MEANING, list_series
 from meshcache.nodes import Node, node
+from meshcache.runtime.metrics.calls import BUCKETS, HISTOGRAM_KEYS
 
 __all__ = ["MeshCacheCollector"]
 
@@ -54,3 +61,12 @@ class MeshCacheCollector(Collector):
                 family.add_metric(labels, value)
             if family.samples:
                 yield family
+        if calls := stats.get("calls"):
+            histogram = HistogramMetricFamily(
+                "meshcache_call", CALLS_MEANING, labels=["operation"], unit="seconds"
+            )
+            for operation, keys in HISTOGRAM_KEYS.items():
+                *counts, micros = (calls[key] for key in keys)
+                buckets = [*zip(BUCKETS, accumulate(counts), strict=True)]
+                histogram.add_metric([operation], buckets, micros / 1e6)
+            yield histogram

@@ -10,10 +10,12 @@ from meshcache.counters import Metric
 from meshcache.runtime.metrics.figures import CacheFigures
 from meshcache.runtime.metrics.sections import READS, SECTIONS
 
-__all__ = ["Series", "list_series"]
+__all__ = ["CALLS_MEANING", "Series", "list_series"]
 
 Stats: TypeAlias = Mapping[str, Any]
 Points: TypeAlias = Iterator[tuple[tuple[str, ...], float]]
+
+CALLS_MEANING: Final = "time that a call waited for other hosts, or for another's load"
 
 _HITS: Final = {"near_hits": "near", "host_hits": "host", "peer_hits": "peer"}
 _CACHE_LABELS: Final = "cache", "function"

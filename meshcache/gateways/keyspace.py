@@ -208,10 +208,11 @@ class Keyspace:
         hashed = key_hash(full_key := self._encode_key(key))
         body = self._encode(full_key, value, flags)
         done = self.runtime.set_now(full_key, hashed, body, ttl_ms)
-        if done is True:
-            return reply
         if done is False:
             return self._set_at_owner(Item(full_key, body, ttl_ms), reply)
+        self._region.counters.writes()
+        if done is True:
+            return reply
         return self._drop_copies(
             StaleCopies(hashed, self.runtime.me.store, done), reply
         )
@@ -297,6 +298,7 @@ class Keyspace:
                 ) from None
         outdated = []
         if isinstance(result, Result):
+            self._region.counters.add("writes", bool(commands))
             outdated = list_outdated(runtime, [hashed])
         elif result is Status.TOO_LARGE:
             raise self._size_error(full_key)

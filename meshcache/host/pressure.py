@@ -16,7 +16,7 @@ from meshcache.store.counters import Counted
 from meshcache.store.displaced import count_displaced, count_evictions, take_displaced
 from meshcache.store.entries import Entries
 from meshcache.store.eviction import Allocator
-from meshcache.store.layout import MAIN, SMALL, Ring, SharedHeader, Words
+from meshcache.store.layout import MAIN, SMALL, Layout, Ring, SharedHeader, Words
 from meshcache.store.reservation import is_capped, lift_cap
 from meshcache.store.reserves import renew_reservations
 from meshcache.store.store import LockUnavailable, Store
@@ -67,7 +67,11 @@ def warn_if_too_small(store: Store, now: float) -> None:
     """Warn, once a day for the host, if many live entries are evicted."""
     state = store.shared.words[SharedHeader.PRESSURE :]
     held = sum(header[Words.COUNTERS + Counted.ENTRIES] for header in store.headers)
-    evicted = max(count_evictions(store) - count_displaced(store), 0)
+    evicted = count_evictions(store) - count_displaced(store)
+    if 2 * held < sum(Layout.of(header).slots for header in store.headers):
+        # The variants of one call share a set of the index, however empty the store is.
+        evicted -= sum(h[Words.COUNTERS + Counted.CONFLICTS] for h in store.headers)
+    evicted = max(evicted, 0)
     recent, second = evicted - state[_EVICTED_BEFORE], int(max(now, 0))
     if second >= state[_WINDOW_END] or recent < 0:  # A resize resets the counters.
         state[_WINDOW_END], state[_EVICTED_BEFORE] = second + WINDOW_SECONDS, evicted

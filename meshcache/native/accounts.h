@@ -7,6 +7,12 @@
 enum { ACCOUNT_PROBES = 32, NAME_BYTES = 8 * (ACCOUNT_WORDS - ACCOUNT_NAME) };
 #define PINNED_CACHE "meshcache.locks"
 
+static inline uint32_t *
+expiries_at(const entries *self, uint64_t row)
+{
+    return (uint32_t *)(self->words + WORD_EXPIRIES) + (row < self->account_rows ? row : ACCOUNT_OTHER);
+}
+
 /* The account row of a key's cache, which is opened if needed. */
 static uint64_t
 open_account(entries *self, const uint8_t *key, size_t length)
@@ -35,6 +41,8 @@ open_account(entries *self, const uint8_t *key, size_t length)
         uint64_t *account = self->accounts + vacant * ACCOUNT_WORDS;
         self->accounts[ACCOUNT_OTHER * ACCOUNT_WORDS + ACCOUNT_EVICTIONS] +=
             account[ACCOUNT_EVICTIONS];
+        *expiries_at(self, ACCOUNT_OTHER) += *expiries_at(self, vacant);
+        *expiries_at(self, vacant) = 0;
         memset(account, 0, ACCOUNT_WORDS * sizeof *account);
         memcpy(account + ACCOUNT_NAME, name, smaller(size, NAME_BYTES));
         const uint8_t *bar = memchr(name, '|', size);
@@ -65,6 +73,19 @@ count_entry(entries *self, uint64_t meta)
 {
     account_at(self, meta)[ACCOUNT_ENTRIES]++;
     account_at(self, meta)[ACCOUNT_BYTES] += extent(meta);
+}
+
+/* Count an expiry if the entry that is about to go has passed its time. */
+static inline void
+count_if_expired(entries *self, uint64_t offset, double now)
+{
+    uint64_t meta = offset && offset < self->end ? meta_at(self, offset) : RETIRED;
+    if (meta & RETIRED)
+        return;
+    double expires = 0;
+    memcpy(&expires, self->units + UNIT * offset + STAMP_AT + sizeof(uint64_t), sizeof expires);
+    if (expires <= now)
+        ++*expiries_at(self, account_of(meta));
 }
 
 #endif

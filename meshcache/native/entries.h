@@ -80,6 +80,7 @@ enum {
     WORD_SCAN_UNTIL,
     WORD_SCAN_EXPIRED,
     WORD_SHRINKS,
+    WORD_EXPIRIES = 64,
     WORD_MISSES = 256,
 };
 enum { HEAD, TAIL, SIZE, ROOM };

@@ -76,6 +76,7 @@ vacate_slot(entries *self, size_t first, double now)
     for (size_t slot = first; slot < first + WAYS; slot++) {
         if (!is_live_at(self, self->index[slot].offset, now)) {
             entries_count(self, DEAD, 1);
+            count_if_expired(self, self->index[slot].offset, now);
             entries_free(self, slot);
             return (int64_t)slot;
         }
@@ -162,6 +163,7 @@ inspect_tail(entries *self, int number, double now)
         if (number == MAIN && !(meta & RETIRED))
             subtract(self->words + WORD_HIDDEN, size);
         entries_count(self, DEAD, 1);
+        count_if_expired(self, offset, now);
         entries_free(self, (size_t)slot);
     }
     if (number == MAIN && length)
@@ -451,6 +453,7 @@ entries_put(entries *self, const request *of, uint64_t version, int origin)
     if (slot < 0)
         return TOO_LARGE;
     uint32_t old = self->index[slot].offset;
+    count_if_expired(self, old, of->now);
     uint32_t placed = append_record(self, ring, of, version, row << ACCOUNT_SHIFT);
     if (ring == MAIN && origin < FROM_BACKLOG)
         store(self->words + WORD_MAIN_LOGGED, self->words[MAIN + HEAD]);

@@ -85,6 +85,7 @@ scan_survey(entries *self, double now)
         if (meta & RETIRED)
             continue;
         if (!is_live_at(self, offset, now)) {
+            count_if_expired(self, offset, now);
             retire_entry(self, offset);
             retired++;
             dead += size;

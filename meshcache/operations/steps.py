@@ -2,7 +2,7 @@
 
 An operation is a generator. It yields steps, such as a request, a loader call or a
 delay, and is sent their results. `run` blocks on each step and `arun` awaits it, so the
-sync and async APIs share all their logic.
+sync and async APIs share all their logic. Both time the steps (`timing`).
 
 Steps on hot paths are classes with slots, because named tuples are twice as slow.
 """
@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 from meshcache.clock import monotonic
 from meshcache.engine.ops import Awaited
 from meshcache.errors import ConfigError, LoadTimeout
+from meshcache.operations.timing import CallTimer
 from meshcache.redaction import describe_callable
 from meshcache.runtime.loading.chain import loading
 from meshcache.runtime.loading.context import CallerState
@@ -114,6 +115,9 @@ Step: TypeAlias = Awaited | SendRequests | CallLoader | Refresh | WaitForLease |
 
 Steps: TypeAlias = Generator[Step, Any, Result]
 
+_OWN_LOADS: Final = frozenset({CallLoader, Refresh})
+"""The steps that are the caller's own work, and so are not timed as waits."""
+
 
 def run(runtime: Runtime | None, steps: Steps[Result]) -> Result:
     """Run *steps* on the calling thread.
@@ -122,11 +126,20 @@ def run(runtime: Runtime | None, steps: Steps[Result]) -> Result:
         TypeError: a loader turned out to be asynchronous.
     """
     raised: BaseException | None = None
+    timer = None
     try:
         step = next(steps)
         while True:
             try:
-                answer = _run_step(runtime, step)
+                if type(step) in _OWN_LOADS or runtime is None:
+                    answer = _run_step(runtime, step)
+                else:
+                    timer = timer or CallTimer(runtime, steps)
+                    answer, timer.began = None, monotonic()
+                    try:
+                        answer = _run_step(runtime, step)
+                    finally:
+                        answer = timer.add(step, answer)
             except BaseException as error:  # noqa: BLE001 - the operation decides
                 raised = error
                 step = steps.throw(error)
@@ -141,6 +154,9 @@ def run(runtime: Runtime | None, steps: Steps[Result]) -> Result:
         if isinstance(stop, StopIteration) and error is not raised:
             raise stop from None
         raise
+    finally:
+        if timer is not None:
+            timer.finish()
 
 
 def run_together(first: Steps[None], second: Steps[None]) -> Steps[None]:
@@ -225,12 +241,21 @@ async def arun(
     runtime: Runtime | None, steps: Steps[Result], step: Step | None = None
 ) -> Result:
     """Run *steps* on the event loop. Pass *step* if the first is already yielded."""
+    timer = None
     try:
         if step is None:
             step = next(steps)
         while True:
             try:
-                answer = await _arun_step(runtime, step)
+                if type(step) in _OWN_LOADS or runtime is None:
+                    answer = await _arun_step(runtime, step)
+                else:
+                    timer = timer or CallTimer(runtime, steps)
+                    answer, timer.began = None, monotonic()
+                    try:
+                        answer = await _arun_step(runtime, step)
+                    finally:
+                        timer.add(step, answer)
             except BaseException as error:  # noqa: BLE001 - the operation decides
                 step = steps.throw(error)
             else:
@@ -238,6 +263,9 @@ async def arun(
     except StopIteration as done:
         result: Result = done.value
         return result
+    finally:
+        if timer is not None:
+            timer.finish()
 
 
 def _arun_step(runtime: Runtime | None, step: Step) -> Awaitable[Any]:

@@ -188,6 +188,8 @@ def write_one(
     may_overtake: bool = False,
 ) -> Steps[WriteResult]:
     """Execute one item, and raise if it fails."""
+    is_write = item.ttl_ms or verb is Verb.INCR or item.when == When.PROGRAM
+    (region.counters.writes if is_write else region.counters.deletes)()
     results = yield from write(region, runtime, verb, [item], may_overtake=may_overtake)
     if type(result := results[0]) is WriteResult and result.status <= Status.HIT:
         return result
@@ -208,6 +210,7 @@ def write_many(  # noqa: PLR0917 - columns of one table
         the number of values removed in bulk, and the results that the caller must
             check.
     """
+    region.counters.add("deletes" if None in values[:1] else "writes", len(keys))
     now, outcomes = monotonic(), bytearray(len(keys))
     outdated: list[StaleCopies] = []
     # Removals that must also reach backups take the general path.
@@ -262,6 +265,8 @@ def clear(region: Region, runtime: Runtime | None, *others: Region) -> Steps[Non
         _check_disabled(region, "clear")
         return
     names = [each.name for each in (region, *others)]
+    for each in others:
+        each.counters.invalidations()
     records = [
         Invalidation(0, Scope.CACHE, name.encode(errors="surrogatepass"))
         for name in names
@@ -358,6 +363,8 @@ def invalidate_tags(
 def _broadcast(
     region: Region, runtime: Runtime, records: list[Invalidation]
 ) -> Steps[list[Unreached]]:
+    _, scope, _, tags = records[0]
+    region.counters.add("invalidations", len(tags) if scope is Scope.TAGS else 1)
     try:
         yield from await_cluster(region, runtime)
     except BaseException:

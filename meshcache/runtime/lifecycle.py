@@ -317,9 +317,8 @@ class Lifecycle:
             facts = environment.describe_environment(self.config, runtime.handle.path)
             facts["splits"] = self._monitor.describe() if self._monitor else {}
             facts["unreachable"] = [*runtime.upstreams.reachability.broken.values()]
-            body = report.encode_report(
-                stats, keys, runtime.store.shared.floors, caches, facts
-            )
+            floors, slow = runtime.store.shared.floors, runtime.calls.list_slow()
+            body = report.encode_report(stats, keys, floors, caches, facts, slow=slow)
             runtime.notify(ReportMade(body))
 
     def drain(self, timeout: float = STOP_TIMEOUT) -> int:

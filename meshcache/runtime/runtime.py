@@ -38,6 +38,7 @@ from meshcache.runtime.loading.background import Background
 from meshcache.runtime.loading.loaders import Loader, Loaders
 from meshcache.runtime.loading.loops import Loops
 from meshcache.runtime.loading.waiters import Waiters
+from meshcache.runtime.metrics.calls import CallLog
 from meshcache.runtime.metrics.member_log import log_change
 from meshcache.runtime.notifier import ChangeNotifier
 from meshcache.runtime.tickets import AsyncTicket, SyncTicket, Ticket
@@ -160,6 +161,7 @@ class Runtime:
         self.changes = ChangeNotifier()
         self.router: Final = engine.router
         self.outage: Final = Outage()
+        self.calls: Final = CallLog()
         self.started_at: Final = engine.started_at
         self.upstreams.report_silence = lambda host: self.notify(ReplaceUpstream(host))
         self._loaders = Loaders(config, self.loops, self.notify)
@@ -281,6 +283,7 @@ class Runtime:
             "store": self.store.stats(len(self.handle.processes())),
             "near": self.near.stats(),
             "refreshes": self.background.stats(),
+            **self.calls.stats(),
         }
 
     # --- this host's store -------------------------------------------------------

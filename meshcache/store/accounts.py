@@ -1,4 +1,4 @@
-"""Entries, bytes and evictions of each cache and memoized function.
+"""Entries, bytes, evictions and expiries of each cache and memoized function.
 
 Each segment has a fixed table with a row for each name, and each entry records its row.
 When the table is crowded, a new name takes the row of a name that has no entries left,
@@ -17,7 +17,7 @@ from typing import Final, NamedTuple, final
 from xxhash import xxh3_64_intdigest
 
 from meshcache.hashing import strip_variant
-from meshcache.store.layout import ACCOUNT_WORDS, PAGE, Layout
+from meshcache.store.layout import ACCOUNT_WORDS, PAGE, Layout, Words
 from meshcache.store.record import account_of, extent
 
 __all__ = [
@@ -51,6 +51,7 @@ _HASH, _ENTRIES, _BYTES, _EVICTIONS, _CACHE, _WRITTEN, _KEPT, _NAME = range(8)
 _SHARE_SCALE: Final = 1024
 _NAME_BYTES: Final = 8 * (ACCOUNT_WORDS - _NAME)
 _PROBES: Final = 32
+_U32: Final = 2**32 - 1
 _U64: Final = 2**64 - 1
 
 
@@ -61,11 +62,13 @@ class Usage(NamedTuple):
         entries: including replicas, and dead entries that no scan has found yet.
         bytes: of those entries, with their keys and headers.
         evictions: live entries that were removed to free memory.
+        expiries: entries that a write or a scan has found expired.
     """
 
     entries: int
     bytes: int
     evictions: int
+    expiries: int
 
 
 class CacheUse(NamedTuple):
@@ -90,12 +93,13 @@ def hash_cache(name: bytes) -> int:
 class Accounts:
     """The table of one segment. Changes require the segment's lock."""
 
-    __slots__ = ("_rows", "_total", "_words")
+    __slots__ = ("_expiries", "_rows", "_total", "_words")
 
     def __init__(self, segment: memoryview[int], layout: Layout | None = None) -> None:
         layout = layout or Layout.of(segment[:PAGE].cast("Q"))
         self._rows, self._total = layout.account_rows, layout.total
         self._words = segment[layout.accounts_at : layout.accounts_end].cast("Q")
+        self._expiries = segment[8 * Words.EXPIRIES : PAGE].cast("I")[: self._rows]
 
     @property
     def pinned_bytes(self) -> int:
@@ -122,6 +126,8 @@ class Accounts:
             return _OTHER
         at = vacant * ACCOUNT_WORDS
         self._add(_OTHER, _EVICTIONS, words[at + _EVICTIONS])
+        self._expiries[_OTHER] = self._expiries[_OTHER] + self._expiries[vacant] & _U32
+        self._expiries[vacant] = 0
         fresh = bytes(8 * _NAME) + name[:_NAME_BYTES].ljust(_NAME_BYTES, b"\0")
         words[at : at + ACCOUNT_WORDS] = memoryview(fresh).cast("Q")
         words[at + _CACHE] = hash_cache(name)
@@ -129,7 +135,7 @@ class Accounts:
         return vacant
 
     def restore(self, row: int, counts: memoryview[int], name: bytes) -> None:
-        """Fill a row from an earlier layout: its hash and `Usage`, and its name."""
+        """Fill a row from an earlier layout: its hash, counts and name."""
         at = row * ACCOUNT_WORDS
         self._words[at : at + _CACHE] = counts
         self._words[at + _CACHE] = hash_cache(name.rstrip(b"\0")) if counts[0] else 0
@@ -149,6 +155,11 @@ class Accounts:
         """Count the eviction of the live entry that has this *meta*."""
         self._add(account_of(meta), _EVICTIONS, 1)
         self._words[self._locate(account_of(meta)) + _WRITTEN] |= 1
+
+    def count_expiry(self, meta: int) -> None:
+        """Count the expiry of the entry that has this *meta*."""
+        row = self._locate(account_of(meta)) // ACCOUNT_WORDS
+        self._expiries[row] = self._expiries[row] + 1 & _U32
 
     def is_protected(self, meta: int) -> bool:
         """Return whether an entry's cache is within its share of the segment."""
@@ -201,9 +212,13 @@ class Accounts:
         fixed = {_OTHER: OTHER_NAME, PINNED: PINNED_CACHE.decode()}
         for row in (*fixed, *range(_FIRST, self._rows)):
             words = self._words[row * ACCOUNT_WORDS : (row + 1) * ACCOUNT_WORDS]
-            if words[_ENTRIES] or words[_EVICTIONS]:
+            expiries = self._expiries[row]
+            if words[_ENTRIES] or words[_EVICTIONS] or expiries:
                 name = words[_NAME:].tobytes().rstrip(b"\0").decode(errors="replace")
-                yield fixed.get(row, name), Usage(*words[_ENTRIES:_CACHE])
+                yield (
+                    fixed.get(row, name),
+                    Usage._make([*words[_ENTRIES:_CACHE], expiries]),
+                )
 
 
 def sum_usage(headers: Iterable[memoryview[int]]) -> dict[str, Usage]:

@@ -334,6 +334,12 @@ class Entries:
         if removed[partition] < version < LEAVING_BIT:
             removed[partition] = version
 
+    def count_if_expired(self, offset: int, now: float) -> None:
+        """Count an expiry if the entry that is about to go has passed its time."""
+        meta = self.metas[offset] if 0 < offset < self.end else RETIRED
+        if not meta & RETIRED and self.stamp_at(offset)[1] <= now:
+            self.accounts.count_expiry(meta)
+
     def retire(self, offset: int) -> None:
         """Flag an entry as dead for good. It keeps its slot and its version."""
         self.discount(offset)

@@ -146,6 +146,7 @@ class Allocator:
         use = self._choose_use(hashed, slot, offset)
         if slot < 0 and (slot := self._claim_slot(hashed, now)) < 0:
             return TOO_LARGE
+        entries.count_if_expired(entries.offsets[slot], now)
         placed = ring.append(record, size)
         if ring is self._main and not bulk:
             self._words[Words.MAIN_LOGGED] = ring.words[Ring.HEAD]
@@ -234,6 +235,7 @@ class Allocator:
         for slot in range(first, first + WAYS):
             if not entries.is_live_at(entries.offsets[slot], now):
                 entries.count(Counted.DEAD)
+                entries.count_if_expired(entries.offsets[slot], now)
                 entries.unlink(slot)
                 return slot
             score = entries.policy.score(entries.uses[slot])
@@ -405,6 +407,7 @@ class Allocator:
             if ring is self._main and not meta & RETIRED:
                 entries.adjust(Words.HIDDEN, -size)
             entries.count(Counted.DEAD)
+            entries.count_if_expired(offset, now)
             entries.unlink(slot)
         self._drop_tail(ring, size)
         return -1, 0

@@ -281,6 +281,7 @@ class Words:
     SCAN_UNTIL: Final = 59  # The monotonic second until which the index stays as large.
     SCAN_EXPIRED: Final = 60  # That word, when the index last shrank after it.
     SHRINKS: Final = 61  # See cursors.py.
+    EXPIRIES: Final = 64  # 32 bits for each of 256 accounts; release 0.3 ignores them.
     MISSES: Final = 256  # Fingerprints of recently missed keys, to the header's end.
 
 

@@ -63,6 +63,7 @@ def survey(entries: Entries, now: float) -> int:
         if meta & RETIRED:
             continue
         if not entries.is_live_at(offset, now):
+            entries.count_if_expired(offset, now)
             entries.retire(offset)
             retired, dead = retired + 1, dead + size
         elif entries.accounts.is_protected(meta):

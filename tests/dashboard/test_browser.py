@@ -6,6 +6,8 @@ import shutil
 
 import pytest
 
+from meshcache.runtime.metrics.calls import SlowCall
+
 playwright = pytest.importorskip("playwright.sync_api")
 
 pytestmark = pytest.mark.slow
@@ -125,3 +127,30 @@ def test_caches_are_summed_over_hosts_and_sortable(open_page, pair):
     page.keyboard.press("Enter")
     ratios.to_have_text(["80.0 %", "0.0 %"])
     assert "Loads" == page.inner_text("[aria-sort=ascending]")
+
+
+@pytest.mark.parametrize("width", [360, 1400])
+def test_the_reads_chart_ends_above_its_legend_when_first_drawn(open_page, width):
+    page = open_page(viewport={"width": width, "height": 900})
+
+    assert page.evaluate("""() => {
+        $("tiers").replaceChildren();  // As before the first poll.
+        draw();
+        const bottom = $("reads").lastChild.getBoundingClientRect().bottom;
+        return bottom <= $("tiers").getBoundingClientRect().top;
+    }""")
+
+
+def test_changes_and_slow_calls_fit_a_phone_with_a_long_name(open_page, pair):
+    cache, slow = pair[0].cache("<i>" + "x" * 120), pair[1].me
+    cache.delete_many(range(77))
+    call = 0.9, "set", cache.name, None, "reader", "<web-2>", slow.host_id.hex()
+    cache.region.bind().calls.add_slow(SlowCall(*call))
+    page = open_page(viewport={"width": 360, "height": 740})
+
+    row = page.locator("#changes tr", has_text=cache.name)
+    playwright.expect(row.locator("td").nth(4)).to_have_text("77")
+    playwright.expect(page.locator("#delays")).to_contain_text("<web-2> has kept 1")
+    assert "kept others waiting" in page.inner_text("#news")
+    assert cache.name in page.inner_text("#slow")
+    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")

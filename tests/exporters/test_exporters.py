@@ -91,3 +91,37 @@ def test_counters_cover_the_host_or_the_process(make_pair, per_process, expected
     labels = {"cache": 'a "b"', "function": "f"}
     assert expected == registry.get_sample_value("meshcache_cache_loads_total", labels)
     assert expected == registry.get_sample_value("meshcache_loads_total")
+
+
+def test_only_calls_to_other_hosts_are_in_the_histograms(make_pair, owned_by, until):
+    from opentelemetry.sdk.metrics.export import InMemoryMetricReader
+
+    from meshcache.exporters.opentelemetry import observe
+    from meshcache.exporters.prometheus import MeshCacheCollector
+
+    one, two = make_pair(host_lane=False)
+    until(lambda: one.settled and two.settled)
+    registry, reader = prometheus.CollectorRegistry(), InMemoryMetricReader()
+    registry.register(MeshCacheCollector(lambda: one))
+    observe(sdk.MeterProvider([reader], shutdown_on_exit=False), lambda: one)
+    cache = one.cache("users", near_ttl=0)
+    for owner in one, two:
+        key = owned_by(owner, "users")
+        cache.get_or_load(key, int)
+        cache.get(key)
+    cache.set(key, 1)
+    cache.incr(key)
+    cache.clear()
+
+    metrics = reader.get_metrics_data().resource_metrics[0].scope_metrics[0].metrics
+    (points,) = (m.data.data_points for m in metrics if m.name == "meshcache.call")
+    counts = {point.attributes["operation"]: point.count for point in points}
+    assert {"load": 1, "write": 2, "read": 1, "invalidate": 1} == counts
+    for point in points:
+        labels, read = dict(point.attributes), registry.get_sample_value
+        assert read("meshcache_call_seconds_sum", labels) == pytest.approx(
+            point.sum, abs=1e-5
+        )
+        for place, bound in enumerate((*point.explicit_bounds, "+Inf"), 1):
+            found = read("meshcache_call_seconds_bucket", labels | {"le": str(bound)})
+            assert sum(point.bucket_counts[:place]) == found

@@ -71,7 +71,7 @@ def test_accounts_follow_a_clear_without_further_writes(path):
 
     retire_dead(place.store, monotonic() + 1)
 
-    assert {"kept": (1, 40, 0)} == place.store.usage()
+    assert {"kept": (1, 40, 0, 0)} == place.store.usage()
     place.leave()
 
 

@@ -7,6 +7,7 @@ import logging
 import pytest
 
 from meshcache import Cache, ConfigError
+from meshcache.clock import monotonic
 from meshcache.host.pressure import warn_if_too_small
 from meshcache.host.stores import open_private_store
 from meshcache.store import reserves
@@ -219,3 +220,19 @@ def test_a_store_that_evicts_much_warns_once_a_day_with_the_remedy(caplog):
     assert 2 == count_warnings(100, now=90_001)
     for text in ("'pages'", "max_bytes (now 2MB)", "reserve="):
         assert text in caplog.messages[0]
+
+
+def test_many_variants_of_one_call_do_not_make_an_empty_store_full(make_node, caplog):
+    node = make_node(directory=False)
+    cache = node.cache("prices")
+    store = cache.region.bind().store
+    warn_if_too_small(store, monotonic())
+    for variant in range(40):
+        other = node.cache("prices")
+        other.region.prefix = b"\x01%08dprices\0" % variant
+        other.region.id = f"variant {variant}"
+        other.get_or_load("call", int)
+    warn_if_too_small(store, monotonic())
+
+    assert store.usage()["prices"].evictions >= 20
+    assert [] == caplog.messages

@@ -1,4 +1,4 @@
-"""Lock-free counters of reads, by the tier that answered."""
+"""Lock-free counters of a cache: reads by the tier that answered, and changes."""
 
 from __future__ import annotations
 
@@ -56,6 +56,7 @@ class Outcomes(Counters):
 TIERS: Final = tuple(metric.name for metric in Tiers.metrics())
 OTHERS: Final = tuple(metric.name for metric in Outcomes.metrics())
 _AUDITS: Final = "audits", "audit_errors", "audit_mismatches"
+_CHANGES: Final = "writes", "deletes", "invalidations"
 _SUMS: Final = "loaded_keys", "load_micros", "mismatch_age_micros"
 
 
@@ -66,7 +67,15 @@ class ReadCounters:
     `next` on an `itertools.count` is atomic, unlike `+= 1`, and just as fast.
     """
 
-    __slots__ = ("__weakref__", "_counts", "_start", "_sums", *TIERS, *OTHERS)
+    __slots__ = (
+        "__weakref__",
+        "_counts",
+        "_start",
+        "_sums",
+        *TIERS,
+        *OTHERS,
+        *_CHANGES,
+    )
 
     near: Callable[[], int]
     host: Callable[[], int]
@@ -82,12 +91,16 @@ class ReadCounters:
     unstored: Callable[[], int]
     undecodable: Callable[[], int]
     unwritten: Callable[[], int]
+    writes: Callable[[], int]
+    deletes: Callable[[], int]
+    invalidations: Callable[[], int]
 
     def __init__(self) -> None:
-        self._counts = {name: count() for name in (*TIERS, *OTHERS, *_AUDITS)}
+        names = *TIERS, *OTHERS, *_CHANGES
+        self._counts = {name: count() for name in (*names, *_AUDITS)}
         self._sums = dict.fromkeys(_SUMS, 0)
         self._start = dict.fromkeys((*TIERS, *OTHERS), 0)
-        for name in self._start:
+        for name in names:
             setattr(self, name, self._counts[name].__next__)
 
     def count(self, tier: str) -> None:
@@ -95,7 +108,7 @@ class ReadCounters:
         next(self._counts[tier])
 
     def add(self, tier: str, reads: int) -> None:
-        """Count several *reads* that *tier* answered."""
+        """Count several *reads* that *tier* answered, or other events by their name."""
         next(islice(self._counts[tier], reads, reads), None)
 
     def record_load_time(self, started: float, keys: int = 1) -> None:

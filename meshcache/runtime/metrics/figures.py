@@ -32,8 +32,9 @@ COLUMNS: Final = (
     *("near", "host", "peer", "fill", "local", "miss"),
     *("loads", "loaded_keys", "load_micros", "raised", "stale", "unstored"),
     *("audits", "audit_errors", "audit_mismatches", "mismatch_age_micros"),
+    *("writes", "deletes", "invalidations", "unanswered"),
 )
-"""The raw counts in a row of the host's file. Releases share it, so only append."""
+"""The raw counts in a row of the host's file. Releases share it, and it is full."""
 
 
 @dataclass(slots=True)
@@ -44,6 +45,11 @@ class CacheFigures(Counters):
     host_hits: int = counter("hits in this host's store or copies")
     peer_hits: int = counter("hits on another host")
     misses: int = counter("reads that found nothing, or were answered by a load")
+    unanswered: int = counter("reads that gave up waiting for their key's host")
+    writes: int = counter("keys that were set, added, incremented or touched")
+    deletes: int = counter("keys that the application deleted, stored or not")
+    invalidations: int = counter("tags and patterns that it invalidated, and clears")
+    expiries: int = counter("entries that the host's store has found expired")
     stale: int = counter("hits that were served an expired value")
     loads: int = counter("loader calls, without those of audits")
     load_seconds: float = counter("time spent in those loader calls", "seconds")

@@ -7,6 +7,7 @@
       "caches": the host's raw counts by cache; see `figures`,
       "environment": the facts for `meshcache doctor`; see `environment`,
       "hottest": [{"cache", "hash", "key", "partition", "reads"}, ...],
+      "slow": the slow log; see `calls.SlowCall`,
       "arriving": "", "leaving": ""
     }
 
@@ -120,6 +121,8 @@ def encode_report(
     floors: Sequence[int],
     caches: Counts,
     environment: Mapping[str, Any] | None = None,
+    *,
+    slow: Sequence[Mapping[str, Any]] = (),
 ) -> bytes:
     """Return the report as JSON."""
     report = {
@@ -129,6 +132,7 @@ def encode_report(
         "caches": caches,
         "environment": environment or {},
         "hottest": keys,
+        "slow": slow,
         **describe_moves(floors),
     }
     return json.dumps(report).encode()

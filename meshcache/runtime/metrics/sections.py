@@ -10,6 +10,7 @@ from meshcache.membership.counters import MembershipCounters
 from meshcache.runtime.events import EventCounters
 from meshcache.runtime.gateways import ClientCounters
 from meshcache.runtime.loading.background import RefreshCounters
+from meshcache.runtime.metrics.calls import HISTOGRAM_KEYS, SlowCounters
 from meshcache.runtime.metrics.counters import Outcomes, Tiers
 from meshcache.store.counters import SegmentCounters, StoreCounters
 from meshcache.store.near import NearCounters
@@ -27,6 +28,7 @@ SECTIONS: Final[dict[str, type[Counters]]] = {
     "gateways": ClientCounters,
     "near": NearCounters,
     "refreshes": RefreshCounters,
+    "slow": SlowCounters,
     "store": StoreCounters,
     "engine": EngineCounters,
     "membership": MembershipCounters,
@@ -45,5 +47,5 @@ PROCESS_COUNTERS: Final = {
     for section, counters in SECTIONS.items()
     for metric in counters.metrics()
     if metric.kind == "counter" and (section, metric.name) not in _KEPT_BY_THE_STORE
-}
+} | {f"calls.{key}": ("calls", key) for row in HISTOGRAM_KEYS.values() for key in row}
 """The section and key of each counter that is summed over a host's processes."""

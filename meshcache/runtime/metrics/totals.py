@@ -184,7 +184,7 @@ def read_counts(file: CounterFile | None) -> Counts:
 
 
 def add_usage(counts: Counts, store: Store | None) -> Counts:
-    """Return *counts* with each name's entries, bytes and evictions in *store*."""
+    """Return *counts* with each name's `Usage` in *store*."""
     usage = {} if store is None else store.usage()
     usage.pop(IDENTITY_CACHE, None)
     parts = [{shorten_name(name): each._asdict()} for name, each in usage.items()]

@@ -35,6 +35,12 @@ counters end in `_total`, and as `meshcache.store.max_bytes` to OpenTelemetry.
 These are exported as `meshcache_cache_<key>` with the labels `cache` and `function`.
 The three hit counters are one metric, `meshcache_cache_hits`, with the label `tier`.
 
+`calls` has a histogram of how long calls waited for other hosts or for another caller's
+load, for each of the operations `read`, `write`, `load` and `invalidate`. For example,
+`write_0.001` counts the writes that took between the previous bound and 0.001 s, and
+`write_micros` is the time of all writes. It is exported as `meshcache_call_seconds` and
+as `meshcache.call`, with the label `operation`.
+
 At the top level, `state` is the node's state as text, and `native` says whether the
 compiled functions are in use.
 """

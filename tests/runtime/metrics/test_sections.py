@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from meshcache.runtime.metrics.calls import HISTOGRAM_KEYS
 from meshcache.runtime.metrics.deprecated import DEPRECATED_STATS
 from meshcache.runtime.metrics.sections import SECTIONS
 from tests.runtime.metrics.describe import page
@@ -25,6 +26,7 @@ def test_every_metric_of_a_running_node_is_declared(solo):
     }
     for name, keys in (DEPRECATED_STATS | {"transport": ["garbage"]}).items():
         declared.setdefault(name, set()).update(keys)
+    declared["calls"] = {key for row in HISTOGRAM_KEYS.values() for key in row}
     top = {name for name, value in stats.items() if isinstance(value, int)}
 
     assert top - {"native"} == declared.pop("")

@@ -1,0 +1,150 @@
+"""How long a node's calls have waited: histograms, and a log of the slow ones.
+
+`operations/timing.py` measures the calls, and finds out what they waited for.
+"""
+
+from __future__ import annotations
+
+import logging
+from bisect import bisect_left
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any, ClassVar, Final, NamedTuple, final
+
+from meshcache.clock import NEVER, monotonic
+from meshcache.counters import Counters, counter
+
+OPERATIONS: Final = "read", "write", "load", "invalidate"
+BOUNDS: Final = 0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.01, 0.025, 0.1, 0.5, 2.5
+"""The upper bounds of the histograms' buckets, in seconds."""
+
+BUCKETS: Final = *map(str, BOUNDS), "+Inf"
+HISTOGRAM_KEYS: Final = {
+    operation: [f"{operation}_{column}" for column in (*BUCKETS, "micros")]
+    for operation in OPERATIONS
+}
+"""The keys in `stats()["calls"]`: the calls in each bucket, and their total time."""
+
+SLOW_SECONDS: Final = 0.1
+MAX_SLOW_CALLS: Final = 16
+"""The log keeps this many for each cause, so that slow loads push out no others."""
+
+DELAY_SECONDS: Final = 0.5
+DELAY_WINDOW: Final = 300.0
+"""A host keeps others waiting if it has cost them that much within this window."""
+
+WARNING_INTERVAL: Final = 60.0
+_HOST_CAUSES: Final = frozenset({"owner", "reader", "backup"})
+
+_log = logging.getLogger("meshcache.slow")
+
+
+@dataclass(slots=True)
+class SlowCounters(Counters):
+    """Calls that waited for 0.1 s or more, by what they waited for longest."""
+
+    owner: int = counter("slow calls that waited for the host that owns their key")
+    reader: int = counter("slow writes that waited for a host to drop its copy")
+    backup: int = counter("slow calls that waited for the host with the key's backup")
+    handover: int = counter("slow calls that waited for their key to change hosts")
+    load: int = counter("slow calls that waited for another caller's load")
+    local: int = counter(
+        "slow calls that waited for their own process or host, which was stalled"
+    )
+
+
+class SlowCall(NamedTuple):
+    """An entry of the slow log. *waited_for* is a field of `SlowCounters`."""
+
+    seconds: float
+    operation: str
+    cache: str
+    hash: str | None
+    waited_for: str
+    host: str | None
+    host_id: str | None
+
+
+@final
+class CallLog:
+    """The calls of one running node. Thread-safe.
+
+    Attributes:
+        listener: receives the operation and the seconds of each call of this process.
+    """
+
+    listener: ClassVar[Callable[[str, float], None] | None] = None
+
+    def __init__(self) -> None:
+        self._histograms = {name: [0] * (len(BUCKETS) + 1) for name in OPERATIONS}
+        self._counts = SlowCounters().as_dict()
+        self._slow: dict[str, deque[tuple[float, SlowCall]]] = {
+            cause: deque(maxlen=MAX_SLOW_CALLS) for cause in self._counts
+        }
+        self._warned_at = -NEVER
+
+    def count(self, operation: str, seconds: float) -> None:
+        """Add a call to the histogram of its operation."""
+        row = self._histograms[operation]
+        # The GIL is not released within an addition that calls nothing.
+        bucket, micros = bisect_left(BOUNDS, seconds), int(seconds * 1e6)
+        row[bucket] += 1
+        row[-1] += micros
+        if CallLog.listener is not None:
+            CallLog.listener(operation, seconds)
+
+    def add_slow(self, call: SlowCall) -> None:
+        """Add a call to the slow log, and warn now and then of one that a host held."""
+        cause, now = call.waited_for, monotonic()
+        self._counts[cause] += 1
+        self._slow[cause].append((now, call))
+        is_due = now >= self._warned_at + WARNING_INTERVAL
+        if is_due and call.seconds >= DELAY_SECONDS and cause in _HOST_CAUSES:
+            self._warned_at = now
+            _log.warning(
+                "A call (%s in %r) waited %.1f s for its key's %s, host %r. This is "
+                "logged at most once a minute; `meshcache status --slow` lists others.",
+                *(call.operation, call.cache, call.seconds, cause, call.host),
+            )
+
+    def list_slow(self) -> list[dict[str, Any]]:
+        """Return the slow log, with the age of each entry in seconds."""
+        calls = [each for kept in self._slow.values() for each in kept.copy()]
+        return [{"age": monotonic() - at, **call._asdict()} for at, call in calls]
+
+    def stats(self) -> dict[str, dict[str, int]]:
+        """Return the sections `calls` and `slow` of `Node.stats`."""
+        calls: dict[str, int] = {}
+        for operation, row in self._histograms.items():
+            calls.update(zip(HISTOGRAM_KEYS[operation], row, strict=True))
+        return {"calls": calls, "slow": self._counts.copy()}
+
+
+def collect_slow_calls(reports: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
+    """Return the slow logs in members' reports as one, newest first."""
+    calls = [
+        call | {"process": report["process"]}
+        for report in reports
+        for call in report.get("slow", ())
+    ]
+    return sorted(calls, key=lambda call: call["age"])
+
+
+def describe_delays(
+    calls: Iterable[Mapping[str, Any]], live_hosts: Iterable[bytes]
+) -> dict[str, str]:
+    """Return a sentence about each live host that keeps others waiting, by its id."""
+    by_host: dict[str, list[Mapping[str, Any]]] = {h.hex(): [] for h in live_hosts}
+    for call in calls:
+        if call["waited_for"] in _HOST_CAUSES and call["age"] < DELAY_WINDOW:
+            by_host.get(call["host_id"], []).append(call)
+    found = {}
+    for host_id, held in by_host.items():
+        if (seconds := sum(call["seconds"] for call in held)) >= DELAY_SECONDS:
+            ((role, _),) = Counter(call["waited_for"] for call in held).most_common(1)
+            found[host_id] = (
+                f"{held[0]['host']} has kept {len(held)} call(s) waiting for "
+                f"{seconds:.1f} s in the last five minutes, as their key's {role}"
+            )
+    return found
