@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, TypeVar, final
@@ -24,6 +25,9 @@ __all__ = ["HEARTBEAT_INTERVAL", "Context"]
 
 HEARTBEAT_INTERVAL: Final = 1.0
 """Seconds between the periodic checks of all parts, which share one wake-up."""
+
+MAX_PAUSES: Final = 32
+"""The pauses that a node remembers. Together they are longer than any timeout."""
 Result = TypeVar("Result")
 
 
@@ -38,6 +42,7 @@ class Context:
         wall_offset_ns: wall time minus monotonic time.
         leaving: whether the node has announced its leave.
         is_real_time: whether `now` is the machine's clock, which the store reads.
+        pauses: when the latest pauses of this process began and ended.
         out: collects the effects of the current input.
     """
 
@@ -51,7 +56,25 @@ class Context:
     is_real_time: bool = False
     timers: Timers = field(default_factory=Timers)
     counters: EngineCounters = field(default_factory=EngineCounters)
+    pauses: deque[tuple[float, float]] = field(
+        default_factory=lambda: deque(maxlen=MAX_PAUSES)
+    )
     out: list[Effect] = field(default_factory=list)
+
+    def advance(self, now: float) -> None:
+        """Set the time of an input. A gap of over two heartbeats was a pause."""
+        if now > self.now + 2 * HEARTBEAT_INTERVAL:
+            self.pauses.append((self.now, now))
+        self.now = now
+
+    def count_waited(self, since: float) -> float:
+        """Return the seconds after *since* in which this node ran.
+
+        A timeout that concludes something from silence must use this. A process that
+        was paused has heard nothing, whatever the others have sent.
+        """
+        paused = (end - max(start, since) for start, end in self.pauses if end > since)
+        return self.now - since - sum(paused)
 
     def send(self, member: Member, message: Data) -> None:
         """Send *message* to *member* on the data plane."""

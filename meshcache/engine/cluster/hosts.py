@@ -110,14 +110,14 @@ class Hosts:
             return
         hosts, known = self.weights(), self._ownership.hosts()
         gone = {store for store in self._seen if store not in hosts}
-        if context.now - context.started_at > UNSEEN_HOST_TIMEOUT:
+        if context.count_waited(context.started_at) > UNSEEN_HOST_TIMEOUT:
             # A sibling may have listed a host that this node is about to meet.
             cursors = self._outbox.cursors.read()
             gone |= {
                 s
                 for s in known.keys() - hosts.keys()
                 if s not in cursors
-                or context.now > cursors[s].met_at + UNSEEN_HOST_TIMEOUT
+                or context.count_waited(cursors[s].met_at) > UNSEEN_HOST_TIMEOUT
             }
         # Listing a host again that a sibling has dropped would abort its handover.
         dropped = (self._seen & hosts.keys()) - known.keys()
@@ -126,7 +126,7 @@ class Hosts:
         }
         self._seen = set(hosts)
         for store, since in self._dropped.items():
-            if context.now < since + SIBLING_LAG:
+            if context.count_waited(since) < SIBLING_LAG:
                 del hosts[store]
         for store in self._peers.contacts.keys() - known.keys() - self._seen:
             del self._peers.contacts[store]

@@ -130,7 +130,8 @@ class Joining:
 
     def _knows_cluster(self) -> bool:
         context = self._context
-        age, timeout = context.now - context.started_at, context.config.request_timeout
+        age = context.count_waited(context.started_at)
+        timeout = context.config.request_timeout
         others = (
             peer.member
             for peer in self._peers
@@ -150,4 +151,4 @@ class Joining:
             self.is_refused and all(map(self._is_on_this_machine, silent))
         ):
             return age >= timeout
-        return context.now >= self._met_at + timeout or age >= FOUNDING_TIMEOUT
+        return context.count_waited(self._met_at) >= timeout or age >= FOUNDING_TIMEOUT

@@ -239,7 +239,8 @@ class Follower(ABC):
         now, failures = self._context.now, lane.failures
         lane.busy, lane.retry_at = False, now + RETRY_DELAY
         failures.append(now)
-        if len(failures) >= MAX_FAILURES and now > failures[0] + FAILURE_TIMEOUT:
+        waited = self._context.count_waited(failures[0])
+        if len(failures) >= MAX_FAILURES and waited > FAILURE_TIMEOUT:
             self._close(lane)
 
     def _close(self, lane: Lane) -> None:
