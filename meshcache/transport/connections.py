@@ -190,7 +190,7 @@ class Connections:
         if items is None:
             self._abandon(part, socket, number)
         elif not socket.closed:
-            part.is_idle = True
+            part.is_idle = part.is_answered = True
             self._release(part.upstream.address, socket)
         return items
 

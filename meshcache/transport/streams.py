@@ -51,8 +51,9 @@ class PeerRequest:
     Keep-alives can extend the deadline of a `LOAD` up to `wait_until`. A write may be
     executed until it `expires`, so its caller waits at least that long for a reply.
     One that must not be sent twice waits on, up to `wait_until`, unless its node dies.
-    A request `is_idle` while it is known to be unsent or answered. If it `may_switch`,
-    its caller stops waiting for a silent node once a sibling has answered.
+    A request `is_idle` while it is known to be unsent or answered. It `is_answered`
+    also if the reply came after its caller had stopped waiting. If it `may_switch`, its
+    caller stops waiting for a silent node once a sibling has answered.
     """
 
     upstream: Upstream
@@ -61,6 +62,7 @@ class PeerRequest:
     wait_until: float = 0.0
     expires: float = 0.0
     is_idle: bool = False
+    is_answered: bool = False
     may_switch: bool = True
     silent_since: float = 0.0
     is_slow: bool = False
@@ -254,7 +256,7 @@ class Stream:
         by_key = dict(zip(sent.keys, items, strict=False))
         get_item, is_complete = by_key.__getitem__, len(by_key) == len(sent.keys)
         for part, _, future in sent.waiters:
-            part.is_idle = True
+            part.is_idle = part.is_answered = True
             if future.done():
                 self._abandon(future)
             elif part.upstream.epoch != epoch:

@@ -505,7 +505,7 @@ class World:
                 return
             del self._waiting[number]
             upstream.gone |= answer.epoch != upstream.epoch
-            part.is_idle = True
+            part.is_idle = part.is_answered = True
             done(answer.items)
 
         def check_timeout() -> None:

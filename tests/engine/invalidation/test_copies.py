@@ -52,10 +52,12 @@ class Hosts:
     def copy(self, value=1, reader=READER, **keywords):
         """Store a value, and have the reader keep a copy and a near entry of it."""
         self.call(OWNER, "aset", self.key, value, **keywords)
-        assert self.call(reader, "aget", self.key) == value
-        before = self.mesh.requests.total()
-        assert self.call(reader, "aget", self.key) == value
-        assert self.mesh.requests.total() == before
+        for _ in range(8):  # A key that has changed must be read a few times first.
+            before = self.mesh.requests.total()
+            assert self.call(reader, "aget", self.key) == value
+            if self.mesh.requests.total() == before:
+                return
+        pytest.fail("the reader has no copy")
 
 
 WRITES = {

@@ -229,7 +229,7 @@ def test_a_replayed_delete_is_not_executed_after_it_was_repeated(scene):
 def test_a_slow_reply_does_not_outlive_the_outbox_record_that_hides_it(
     world, monkeypatch, write, read
 ):
-    mesh = fill(world())
+    mesh = fill(world(outage_timeout=0))
     key, runtime = key_on(mesh, "host-1"), mesh.runtime(mesh.simulator.seats[0])
     monkeypatch.setattr(Replayer, "_delete_keys", lambda _: None)
     monkeypatch.setattr(Backlogs, "send_all", lambda *_: None)
