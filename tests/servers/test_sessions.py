@@ -68,6 +68,7 @@ class Site:
         self._environ = environ | {
             "MESHCACHE_SEEDS": ",".join(addresses),
             "MESHCACHE_SECRET": "a secret of this test only",
+            "MESHCACHE_LINGER": "10m",  # The default, which the other tests turn off.
         }
         self._balancer = threading.Lock()
         self.has_ended = threading.Event()
