@@ -84,6 +84,7 @@ def test_generated_requests_get_the_decisions_of_redis(  # noqa: PLR0917
             if method == "clear":
                 ask_both("clear", item, user)
             elif method == "stats":
+                advance(1)  # In its first millisecond, a window in Redis reads as over.
                 expected, found = ask_both("get_window_stats", item, user)
                 assert expected.remaining == found.remaining, (seed, step)
                 assert abs(expected.reset_time - found.reset_time) < 5, (seed, step)
