@@ -12,6 +12,10 @@ saves the servers' results, and reuses them while a workload is unchanged.
 The near cache is off.
 The store's memory includes all of its tables. Redis gets that much on top of its idle
 usage, and Memcached gets it for items alone. Only the store is aged.
+
+With `--hosts 3`, three new hosts divide that memory and take turns at the requests, at
+full speed on the real clock. Their copies take half as much again, as with the default
+sizes, and their near caches hold 100 entries.
 """
 
 from __future__ import annotations
@@ -25,12 +29,14 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from getpass import getuser
+from itertools import cycle
 from mmap import mmap
 from pathlib import Path
 from statistics import mean
 from typing import Any
+from uuid import uuid4
 
 from rivals import running
 from workloads import (
@@ -54,11 +60,12 @@ SERVERS = {
 }
 MAX_RATIO = 1.02
 SERVER_TIMEOUT = 60
+SECRET = uuid4().hex
 
 
 class Store:
-    def __init__(self) -> None:
-        self.cache = meshcache.Cache("c", codec="bytes", near_ttl=0, jitter=0)
+    def __init__(self, cache: meshcache.Cache) -> None:
+        self.cache = cache
 
     def find_missing(self, items: Sequence[Item]) -> list[Item]:
         get = self.cache.get
@@ -226,11 +233,35 @@ def replay_on_store(workload: Workload, seconds: float, *, aged: bool) -> int:
     with isolated(max_bytes=workload.memory), time_travel() as clock:
         if aged:
             age_store(workload.memory, clock)
-        store, loads = Store(), 0
+        store = Store(meshcache.Cache("c", codec="bytes", near_ttl=0, jitter=0))
+        loads = 0
         start, interval = clock.monotonic(), seconds / len(workload.batches)
         for index, batch in enumerate(workload.batches):
             clock.advance(max(0.0, start + index * interval - clock.monotonic()))
             loads += count_loads(store, batch)
+        return loads
+
+
+def replay_on_hosts(workload: Workload, hosts: int) -> int:
+    with ExitStack() as stack:
+        nodes: list[meshcache.Node] = []
+        for _ in range(hosts):
+            node = meshcache.Node(
+                runtime_dir=stack.enter_context(tempfile.TemporaryDirectory()),
+                bind="127.0.0.1:0",
+                seeds=[first.members()[0].address for first in nodes[:1]],
+                secret=SECRET,
+                max_bytes=workload.memory // hosts,
+                copy_bytes=workload.memory // hosts // 2,
+                near_entries=100,
+            )
+            nodes.append(stack.enter_context(node))
+        for node in nodes:
+            node.wait_ready(peers=hosts - 1, timeout=SERVER_TIMEOUT)
+        time.sleep(3)  # Until the first handovers and their leases end.
+        stores = [Store(node.cache("c", codec="bytes", jitter=0)) for node in nodes]
+        loads = sum(map(count_loads, cycle(stores), workload.batches))
+        stores[0].cache.clear()  # Nothing needs to be handed over.
         return loads
 
 
@@ -258,7 +289,10 @@ def run(workloads: list[Workload], options: argparse.Namespace) -> dict[str, Any
     rows = {}
     for workload in workloads:
         results = measure_servers(workload, options)
-        loads = replay_on_store(workload, options.seconds, aged=not options.fresh)
+        if options.hosts > 1:
+            loads = replay_on_hosts(workload, options.hosts)
+        else:
+            loads = replay_on_store(workload, options.seconds, aged=not options.fresh)
         rows[workload.name] = {
             "memory": workload.memory,
             "reads": sum(len(batch.reads) for batch in workload.batches),
@@ -299,6 +333,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=600.0, help="of each replay")
     parser.add_argument("--baseline", type=Path, help="a file for the servers' results")
     parser.add_argument("--servers", nargs="*", choices=SERVERS, default=list(SERVERS))
+    parser.add_argument("--hosts", type=int, default=1, help="that divide the memory")
     parser.add_argument("--real-time", action="store_true")
     parser.add_argument("--fresh", action="store_true", help="do not age the store")
     parser.add_argument("--quick", action="store_true", help="only check that it runs")

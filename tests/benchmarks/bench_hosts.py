@@ -1,13 +1,16 @@
 """What ordinary traffic costs on several hosts with default settings, beside one Redis.
 
     python tests/benchmarks/bench_hosts.py [traffic] [sessions] [copies] [--quick]
+        [--plot FILE]
 
 A host is a group of worker processes with a store of its own, on loopback. Hosts
 encrypt their traffic, and Redis does not. CPU time is that of all processes.
 
 traffic   4 hosts of 2 workers read and write 50,000 keys (Zipf 0.95), after a warm-up.
           Each worker makes 150 calls a second. meshcache's time includes its background
-          threads, and Redis's only the server and the calling threads.
+          threads, and Redis's only the server and the calling threads. The share of
+          writes rises from 0 to 50 %, and a cache with `near_ttl=0`, which makes no
+          copies, gets the same calls. `--plot` draws the result as SVG.
 sessions  One of 6 or 16 hosts writes 40 sessions a second, which nobody has a copy of.
           The time that the processes use when idle is subtracted on both sides.
 copies    4 hosts of 4 workers read 50,000 values of 200 bytes at random, after each
@@ -27,6 +30,8 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from itertools import accumulate
+from math import ceil
+from pathlib import Path
 from random import Random
 from statistics import median
 from typing import Any, NamedTuple
@@ -41,6 +46,7 @@ USER = {"id": 7, "name": "Ada Lovelace " * 6, "groups": [1, 2, 3]}
 PAGE = bytes(range(200))
 CALLS_PER_SECOND = 150
 CALLS_PER_REQUEST = 5
+WRITE_SHARES = (0.0, 0.05, 0.1, 0.2, 0.3, 0.5)
 SESSIONS_PER_SECOND = 40
 MAX_REMOTE_PERCENT = 2.0
 
@@ -66,6 +72,7 @@ class Application:
     def __init__(self) -> None:
         self.node = meshcache.Node().__enter__()
         self.cache = self.node.cache("bench")
+        self.uncopied = self.node.cache("uncopied", near_ttl=0)
         self.sessions = self.node.cache("sessions", near_ttl=0)
         self.random = Random()
         self.redis: Any = None
@@ -87,6 +94,7 @@ class Application:
             batch = range(start, min(start + 500, keys))
             self.cache.set_many(dict.fromkeys(batch, PAGE if pages else USER))
             if self.redis is not None:
+                self.uncopied.set_many(dict.fromkeys(batch, USER))
                 self.redis.mset(dict.fromkeys(batch, pickle.dumps(USER)))
 
     def read_all(self, keys: int) -> int:
@@ -100,6 +108,7 @@ class Application:
         cache, redis, random = self.cache, self.redis, self.random
         read, write = {
             "meshcache": (cache.get, lambda key: cache.set(key, USER)),
+            "uncopied": (self.uncopied.get, lambda key: self.uncopied.set(key, USER)),
             "redis": (
                 lambda key: pickle.loads(redis.get(key)),
                 lambda key: redis.set(key, pickle.dumps(USER), ex=300),
@@ -208,16 +217,20 @@ def measure_traffic(scale: Scale) -> Iterator[tuple[str, dict[str, float]]]:
             return [threads, read_cpu(counted) - before]
 
         loop, _ = run("idle", 0, ())
-        for writes in (0.05, 0.3):
+        for writes in WRITE_SHARES:
             run("meshcache", writes, ())
             rounds = [
                 (
                     (run("meshcache", writes, pids)[1] - loop) / calls,
+                    (run("uncopied", writes, pids)[1] - loop) / calls,
                     (sum(run("redis", writes, [server])) - loop) / calls,
                 )
                 for _ in range(scale.rounds)
             ]
-            yield f"call, {writes:.0%} writes", summarize(rounds)
+            row = summarize([(ours, theirs) for ours, _, theirs in rounds])
+            row["uncopied_ratio"] = median(plain / redis for _, plain, redis in rounds)
+            row["by_uncopied"] = median(ours / plain for ours, plain, _ in rounds)
+            yield f"call, {writes:.0%} writes", row
 
 
 def measure_sessions(scale: Scale) -> Iterator[tuple[str, dict[str, float]]]:
@@ -272,6 +285,46 @@ def measure_copies(scale: Scale) -> Iterator[tuple[str, dict[str, float]]]:
     )
 
 
+def draw_sweep(results: dict[str, dict[str, float]]) -> str:
+    """Return the traffic series as an SVG plot."""
+    rows = [results[f"call, {writes:.0%} writes"] for writes in WRITE_SHARES]
+    lines = {
+        "meshcache": ("#0b62c4", [row["ratio"] for row in rows]),
+        "without copies": ("#b45309", [row["uncopied_ratio"] for row in rows]),
+        "Redis": ("#555", [1.0] * len(rows)),
+    }
+    top = ceil(2 * max(max(ratios) for _, ratios in lines.values())) / 2
+    xs = [60 + 900 * writes for writes in WRITE_SHARES]
+
+    def find_y(ratio: float) -> float:
+        return round(290 - 230 * ratio / top, 1)
+
+    parts = [
+        (
+            '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 560 340" '
+            'font-family="sans-serif" font-size="13" text-anchor="middle">'
+        ),
+        '<rect width="560" height="340" fill="white"/>',
+        '<text x="285" y="20">CPU time per call, divided by that of Redis</text>',
+        '<text x="285" y="330">share of calls that are writes</text>',
+    ]
+    for step in range(int(4 * top) + 1):
+        y = find_y(step / 4)
+        parts.append(f'<path d="M60 {y}H510" stroke="#ddd"/>')
+        parts.append(f'<text x="35" y="{y + 4}">{step / 4:.2f}</text>')
+    for x, writes in zip(xs, WRITE_SHARES, strict=True):
+        parts.append(f'<text x="{x:.0f}" y="308">{100 * writes:.0f} %</text>')
+    for number, (name, (colour, ratios)) in enumerate(lines.items()):
+        pairs = zip(xs, map(find_y, ratios), strict=True)
+        points = " ".join(f"{x:.0f},{y}" for x, y in pairs)
+        stroke = f'fill="none" stroke="{colour}" stroke-width="2"'
+        parts.append(f'<polyline points="{points}" {stroke}/>')
+        parts.append(f'<path d="M{90 + 150 * number} 40h20" {stroke}/>')
+        label = f'x="{115 + 150 * number}" y="44" text-anchor="start"'
+        parts.append(f"<text {label}>{name}</text>")
+    return "\n".join([*parts, "</svg>\n"])
+
+
 SERIES = {
     "traffic": measure_traffic,
     "sessions": measure_sessions,
@@ -284,6 +337,7 @@ def main() -> int:
     parser.add_argument("series", nargs="*", help=", ".join(SERIES))
     parser.add_argument("--quick", action="store_true", help="two small hosts")
     parser.add_argument("--json", action="store_true")
+    parser.add_argument("--plot", type=Path, metavar="FILE", help="of `traffic`")
     parser.add_argument("--worker", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.worker:
@@ -298,6 +352,8 @@ def main() -> int:
             if not options.json:
                 cells = (f"{label} {value:.2f}" for label, value in row.items())
                 print(f"{name:26}", *cells, sep="  ", flush=True)
+    if options.plot:
+        options.plot.write_text(draw_sweep(results))
     if options.json:
         print(json.dumps(results, indent=2))
     remote_percent = results.get("read-only", {}).get("remote_percent", 0)

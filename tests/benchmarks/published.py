@@ -1,0 +1,62 @@
+"""Measure every figure that the manual publishes, one benchmark after the other.
+
+    python tests/benchmarks/published.py [--traces DIR] [NAME...]
+
+Run it as root on a quiet machine. It prints each table under its command, and redraws
+the plot in `docs/explanation/`. Without `--traces`, the recorded traces are left out.
+"""
+
+from __future__ import annotations
+
+import argparse
+import shlex
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+COMMANDS = {
+    "hosts": "bench_hosts.py --plot docs/explanation/write-share.svg",
+    "shops": "../../demos/shops/run.py --seconds 3",
+    "operations": "bench_operations.py",
+    "reads": "bench_reads.py",
+    "remote": "bench_remote.py --lab",
+    "values": "bench_values.py",
+    "handover": "bench_replication.py sync --entries 1000000 --size 100",
+    "gateways": "bench_gateways.py",
+    "store": "bench_store.py --only sizes --megabytes 64 640",
+    "identity": "bench_identity.py",
+    "memory": "bench_memory.py",
+    "scale": "bench_scale.py",
+    "hit_ratio": "bench_hit_ratio.py {traces}",
+    "three_hosts": "bench_hit_ratio.py {traces} --hosts 3 --only multi3 sprite web07",
+}
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("names", nargs="*", help=", ".join(COMMANDS))
+    parser.add_argument("--traces", type=Path, help="a directory of .txt.gz traces")
+    options = parser.parse_args()
+    if unknown := set(options.names) - set(COMMANDS):
+        parser.error(f"unknown names: {', '.join(sorted(unknown))}")
+    traces = f"--traces {shlex.quote(str(options.traces))}" if options.traces else ""
+    failed = []
+    for name in options.names or COMMANDS:
+        if name == "three_hosts" and not traces:
+            continue
+        script, *arguments = shlex.split(COMMANDS[name].format(traces=traces))
+        print(f"\n== {name}: {script}", *arguments, flush=True)
+        command = [sys.executable, Path(__file__).parent / script, *arguments]
+        started = time.monotonic()
+        if subprocess.run(command, cwd=ROOT, check=False).returncode:
+            failed.append(name)
+        print(f"({time.monotonic() - started:.0f} s)", flush=True)
+    if failed:
+        print("\nfailed:", *failed)
+    return int(bool(failed))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
