@@ -135,11 +135,11 @@ def run(runtime: Runtime | None, steps: Steps[Result]) -> Result:
                     answer = _run_step(runtime, step)
                 else:
                     timer = timer or CallTimer(runtime, steps)
-                    answer, timer.began = None, monotonic()
+                    answer, began = None, time.perf_counter()
                     try:
                         answer = _run_step(runtime, step)
                     finally:
-                        answer = timer.add(step, answer)
+                        answer = timer.add(step, answer, time.perf_counter() - began)
             except BaseException as error:  # noqa: BLE001 - the operation decides
                 raised = error
                 step = steps.throw(error)
@@ -251,11 +251,11 @@ async def arun(
                     answer = await _arun_step(runtime, step)
                 else:
                     timer = timer or CallTimer(runtime, steps)
-                    answer, timer.began = None, monotonic()
+                    answer, began = None, time.perf_counter()
                     try:
                         answer = await _arun_step(runtime, step)
                     finally:
-                        timer.add(step, answer)
+                        timer.add(step, answer, time.perf_counter() - began)
             except BaseException as error:  # noqa: BLE001 - the operation decides
                 step = steps.throw(error)
             else:

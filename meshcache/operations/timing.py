@@ -12,10 +12,10 @@ from __future__ import annotations
 import sys
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from time import perf_counter
 from types import FrameType, GeneratorType
 from typing import Any, Final, NamedTuple, TypeAlias, cast, final
 
-from meshcache.clock import monotonic
 from meshcache.engine import ops
 from meshcache.engine.cluster.upstreams import Upstream
 from meshcache.hashing import partition_of
@@ -68,22 +68,31 @@ class _Subject(NamedTuple):
 
 @final
 class CallTimer:
-    """The waits of one call. Set `began` before each step."""
+    """The waits of one call. `_last` and `_waits` are set along with `_subject`."""
 
-    began: float
-    _seconds = 0.0
-    _operation = ""
-    _last: _Wait | None = None
-    _subject: _Subject | None = None
+    __slots__ = (
+        "_last",
+        "_operation",
+        "_runtime",
+        "_seconds",
+        "_steps",
+        "_subject",
+        "_waits",
+    )
+
+    _last: _Wait | None
     _waits: defaultdict[_Wait, float]
 
     def __init__(self, runtime: Runtime, steps: Any) -> None:
         self._runtime = runtime
         self._steps = steps
+        self._seconds = 0.0
+        self._operation = ""
+        self._subject: _Subject | None = None
 
-    def add(self, step: object, answer: Any) -> Any:
+    def add(self, step: object, answer: Any, seconds: float) -> Any:
         """Count a step that has ended, and return its *answer* for the operation."""
-        seconds, parts = monotonic() - self.began, getattr(step, "parts", None)
+        parts = getattr(step, "parts", None)
         if parts is None:
             self._add_other(step, answer, seconds)
         elif parts:
@@ -100,8 +109,8 @@ class CallTimer:
     ) -> Iterator[object]:
         """Time replies that a thread waits for one by one, while it uses them."""
         for part in parts:
-            began, reply = monotonic(), next(replies)
-            seconds = monotonic() - began
+            began, reply = perf_counter(), next(replies)
+            seconds = perf_counter() - began
             self._seconds += seconds
             if seconds >= NOTABLE_SECONDS:
                 self._charge(self._blame_request([part], seconds), seconds)
@@ -149,7 +158,7 @@ class CallTimer:
 
     def _get_subject(self) -> _Subject:
         if self._subject is None:
-            self._waits = defaultdict(float)
+            self._waits, self._last = defaultdict(float), None
             self._subject = _find_subject(_list_frames(self._steps))
         return self._subject
 
@@ -177,7 +186,7 @@ class CallTimer:
         if isinstance(step, ops.FindKeys):
             return "owner", step.host_id
         if isinstance(step, ops.Broadcast):
-            return self._last or ("owner", None)
+            return (self._subject and self._last) or ("owner", None)
         causes = {
             ops.FetchArriving: ("handover", self._runtime.me.host_id),
             ops.RouteToBackups: ("backup", None),
@@ -216,6 +225,11 @@ def _list_frames(steps: Any) -> list[FrameType]:
     return frames
 
 
+def _as_list(value: Any) -> Sequence[Any]:
+    """Return the items of a variable, without consuming an application's iterator."""
+    return value if type(value) in {list, tuple} else [value]
+
+
 def _find_subject(frames: list[FrameType]) -> _Subject:
     """Read the variables `region`, `verb`, `keys`, `hashed`, `op` and `outdated`."""
     names: dict[str, Any] = {}
@@ -223,9 +237,9 @@ def _find_subject(frames: list[FrameType]) -> _Subject:
         if frame.f_globals["__name__"] != __name__:
             own = frame.f_locals
             names = {**getattr(own.get("self"), "__dict__", {}), **own, **names}
-    outdated = names.get("outdated") or []
-    outdated = outdated if isinstance(outdated, list) else [outdated]
-    located = [key[-1] for key in names.get("keys", ()) if type(key) is tuple and key]
+    outdated = [x for x in _as_list(names.get("outdated")) if hasattr(x, "holders")]
+    pairs = (key for key in _as_list(names.get("keys")) if type(key) is tuple and key)
+    located = [pair[-1] for pair in pairs if type(pair[0]) is bytes]
     others = names.get("hashed"), getattr(names.get("op"), "hashed", None)
     hashes = [each.hashed for each in outdated] or [*located, *others]
     region, verb = names.get("region") or names.get("_region"), names.get("verb")

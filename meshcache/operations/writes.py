@@ -142,12 +142,8 @@ def write(  # noqa: C901, PLR0912 - one write from start to end
         list_backup_changes(verb, items, results) if runtime.config.replicas else ()
     )
     if changes or outdated:
-        written_at = max(
-            [
-                started,
-                *(part.expires - runtime.config.request_timeout for part in sent),
-            ]
-        )
+        timeout = runtime.config.request_timeout
+        written_at = max([started, *(part.expires - timeout for part in sent)])
         yield from spread_changes(region, runtime, outdated, changes, written_at)
     return tuple(results)
 
