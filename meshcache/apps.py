@@ -12,8 +12,6 @@ from django.conf import settings
 from meshcache.integrations.django_options import open_reserving_caches
 from meshcache.runtime.default import start_with_worker
 
-__all__ = ["MeshCacheConfig"]
-
 
 class MeshCacheConfig(AppConfig):
     """Starts the node with each worker of a server, but not in management commands."""

@@ -15,8 +15,6 @@ from dataclasses import field, fields
 from functools import cache
 from typing import Any, Literal, NamedTuple
 
-__all__ = ["Counters", "Metric", "counter", "gauge"]
-
 
 class Metric(NamedTuple):
     """The description of a metric.

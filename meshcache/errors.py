@@ -26,29 +26,6 @@ Reads do not raise when the cluster fails: they become a miss or a local load.
 
 from __future__ import annotations
 
-__all__ = [
-    "ConfigError",
-    "KeyMissing",
-    "KeyRefused",
-    "LoadError",
-    "LoadTimeout",
-    "LocalProtocolError",
-    "LockError",
-    "LockNotHeld",
-    "LockTimeout",
-    "MeshCacheError",
-    "NodeClosed",
-    "NotANumber",
-    "NotReady",
-    "PeerTimeout",
-    "PeerUnavailable",
-    "ProtocolError",
-    "RecursiveLoad",
-    "RemoteProtocolError",
-    "SerializationError",
-    "ValueTooLarge",
-]
-
 
 class MeshCacheError(Exception):
     """The base class of all meshcache errors."""

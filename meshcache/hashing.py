@@ -16,18 +16,6 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
-__all__ = [
-    "PARTITIONS",
-    "PARTITION_BITS",
-    "PARTITION_SHIFT",
-    "VARIANT",
-    "VARIANT_BYTES",
-    "key_hash",
-    "partition_of",
-    "set_hash",
-    "strip_variant",
-]
-
 PARTITION_BITS: Final = 14
 PARTITIONS: Final = 1 << PARTITION_BITS
 """The number of equal slices of the hash space. With 16,384, the fullest of 64 hosts is

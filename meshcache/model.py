@@ -6,22 +6,6 @@ from binascii import crc_hqx
 from enum import Enum, IntEnum
 from typing import Final, Literal, NamedTuple, NewType
 
-__all__ = [
-    "MISSING",
-    "OLDEST_REVISION",
-    "REVISION",
-    "UNSET",
-    "Member",
-    "Missing",
-    "NodeId",
-    "State",
-    "Unset",
-    "host_id_of",
-    "make_location",
-    "make_node_id",
-    "split_location",
-]
-
 NodeId = NewType("NodeId", bytes)
 """16 bytes, made when a node starts and never used again; see `make_node_id`."""
 

@@ -6,8 +6,6 @@ import re
 from itertools import groupby
 from typing import Final
 
-__all__ = ["compile_glob"]
-
 _TOKEN: Final = rb"(?s)\\.|\[(?:\\.|[^\]])*\]?|."
 _CLASS_ITEM: Final = rb"(?s)\\.|.-.|."
 

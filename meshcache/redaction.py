@@ -10,8 +10,6 @@ import os
 from functools import partial
 from typing import Final
 
-__all__ = ["are_keys_shown", "describe_callable", "redact_key", "show_keys"]
-
 _MAX_SHOWN_CHARS: Final = 200
 _DIGEST_BYTES: Final = 8
 _SECRET: Final = os.urandom(32)

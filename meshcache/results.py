@@ -10,21 +10,6 @@ from meshcache.codec.failure import Failure
 from meshcache.store.generations import Stamp
 from meshcache.wire.messages import Lease
 
-__all__ = [
-    "UNANSWERED",
-    "UNSHARED_LOAD",
-    "Busy",
-    "Granted",
-    "LoadFailed",
-    "LoadKey",
-    "OwnerChanged",
-    "ReadResult",
-    "Tier",
-    "TimedOut",
-    "Unanswered",
-    "Unreached",
-]
-
 
 class Tier(StrEnum):
     """Where a read was answered, nearest first."""

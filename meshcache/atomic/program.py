@@ -18,8 +18,6 @@ from meshcache.atomic.redis import hashes, keys, resp, scripts, sets, strings
 from meshcache.atomic.table import CommandTable, matches_arity
 from meshcache.wire.lengths import check_lengths
 
-__all__ = ["MEMCACHED", "MEMCACHED_COMMANDS", "REDIS_COMMANDS", "Program", "Result"]
-
 MEMCACHED: Final = 0
 """The `Context.protocol` of Memcached clients."""
 

@@ -16,17 +16,6 @@ from meshcache.codec.msgpacked import MsgpackCodec
 from meshcache.errors import SerializationError
 from meshcache.wire.fields import NO_EXPIRY, expiry_of
 
-__all__ = [
-    "MAX_TTL_MS",
-    "CommandError",
-    "Context",
-    "Record",
-    "Reply",
-    "as_bytes",
-    "decode_value",
-    "encode_value",
-]
-
 MAX_TTL_MS: Final = 2**52
 """Longer TTLs are shortened to this (140,000 years), which fits the wire protocol."""
 

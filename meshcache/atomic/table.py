@@ -7,8 +7,6 @@ from typing import NamedTuple, TypeAlias
 
 from meshcache.atomic.record import Record, Reply
 
-__all__ = ["CommandTable", "KeyCommand", "Request", "matches_arity"]
-
 Request: TypeAlias = list[bytes]
 """The lowercase command name, the key and the arguments."""
 

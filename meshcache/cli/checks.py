@@ -14,18 +14,6 @@ from meshcache.transport.channel import is_key_mismatch
 from meshcache.transport.greeting import is_greeted
 from meshcache.transport.tcp import connect
 
-__all__ = [
-    "REMEDIES",
-    "Problem",
-    "check_host",
-    "check_reports",
-    "check_seed",
-    "check_zones",
-    "collect_splits",
-    "describe_split",
-    "list_broken_links",
-]
-
 REMEDIES: Final = {
     "dns": "Correct MESHCACHE_SEEDS. In Kubernetes, use a headless Service with "
     "publishNotReadyAddresses.",

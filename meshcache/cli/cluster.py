@@ -34,8 +34,6 @@ from meshcache.runtime.metrics.figures import (
 )
 from meshcache.runtime.metrics.replication import describe_progress, read_progress
 
-__all__ = ["COMMANDS"]
-
 
 @click.command()
 @join_options

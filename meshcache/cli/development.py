@@ -15,8 +15,6 @@ from meshcache.cli.options import (
     json_option,
 )
 
-__all__ = ["COMMANDS"]
-
 _PACKAGE: Final = Path(__file__).resolve().parents[1]
 
 

@@ -30,8 +30,6 @@ from meshcache.nodes import Node
 from meshcache.runtime.metrics.calls import collect_slow_calls, describe_delays
 from meshcache.transport.keys import ClusterKey
 
-__all__ = ["COMMANDS"]
-
 _PARALLEL_PROBES: Final = 32
 
 

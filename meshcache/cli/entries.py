@@ -51,8 +51,6 @@ from meshcache.runtime.runtime import Runtime
 from meshcache.runtime.stores import store_path
 from meshcache.store.listing import ALL_KEYS
 
-__all__ = ["COMMANDS"]
-
 _HOT_KEY_SAMPLES: Final = 10
 _HOT_KEYS_SHOWN: Final = 20
 

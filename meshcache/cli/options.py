@@ -13,8 +13,6 @@ from meshcache.config.units import seconds
 from meshcache.errors import ConfigError, MeshCacheError
 from meshcache.runtime.platforms import describe_extension
 
-__all__ = ["cluster_options", "combine_options", "join_options", "json_option", "main"]
-
 Command: TypeAlias = Callable[..., None]
 
 _MIN_TIMEOUT: Final = 0.1

@@ -12,8 +12,6 @@ from rich.table import Table
 
 from meshcache.model import Member
 
-__all__ = ["describe_member", "escape", "print_records", "print_table"]
-
 _MAX_TABLE_WIDTH: Final = 10_000
 """Wider than any table, so that no name or number is truncated."""
 

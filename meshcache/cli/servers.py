@@ -18,8 +18,6 @@ from meshcache.config.address import Address, parse
 from meshcache.model import State
 from meshcache.nodes import Node
 
-__all__ = ["COMMANDS"]
-
 _POLL_INTERVAL: Final = 0.2
 
 

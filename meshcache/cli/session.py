@@ -17,14 +17,6 @@ from meshcache.nodes import Node, NodeState
 from meshcache.runtime.stores import store_path
 from meshcache.store.layout import count_segments
 
-__all__ = [
-    "create_node",
-    "drop_unset",
-    "open_data",
-    "open_observer",
-    "wait_for_cluster",
-]
-
 _POLL_INTERVAL: Final = 0.02
 
 _STABLE_SECONDS: Final = 0.25

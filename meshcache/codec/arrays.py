@@ -8,8 +8,6 @@ from typing import Any, Final
 
 from meshcache.codec.blocks import LARGE, make_block, read_block
 
-__all__ = ["dump_array", "dump_scalar", "load_array", "load_scalar"]
-
 _OBJECTS: Final = "|O"
 
 

@@ -11,15 +11,6 @@ from meshcache.codec.blocks import make_block, read_block
 from meshcache.codec.classes import get_imported
 from meshcache.codec.ipc import check_stream
 
-__all__ = [
-    "dump_polars_frame",
-    "dump_polars_series",
-    "dump_table",
-    "load_polars_frame",
-    "load_polars_series",
-    "load_table",
-]
-
 _OLDEST_PYARROW: Final = 15
 """Up to release 14.0.0, reading a stream can unpickle it (CVE-2023-47248)."""
 

@@ -13,19 +13,6 @@ from collections.abc import Sequence
 from struct import Struct
 from typing import Final, TypeAlias, final
 
-__all__ = [
-    "BLOCK_CODE",
-    "LARGE",
-    "Block",
-    "LimitExceeded",
-    "Parts",
-    "join_parts",
-    "make_block",
-    "pack_block_header",
-    "read_block",
-    "unpack_block",
-]
-
 Parts: TypeAlias = bytes | tuple[bytes | memoryview, ...]
 """An encoded value. Its parts may be the caller's memory, so they must not be kept."""
 

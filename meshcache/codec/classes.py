@@ -13,15 +13,6 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Final
 
-__all__ = [
-    "find_class",
-    "get_class_name",
-    "get_imported",
-    "get_main_module_name",
-    "has_unique_name",
-    "is_resolvable",
-]
-
 _MAIN: Final = "__main__"
 _MAINS: Final = frozenset({_MAIN, "__mp_main__"})
 """The names of the main module in a script and in a `multiprocessing` child."""

@@ -10,8 +10,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
-__all__ = ["have_same_content"]
-
 _COMPARABLE: Final = frozenset({str, bytes, bytearray, int, bool, type})
 
 

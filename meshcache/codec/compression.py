@@ -15,15 +15,6 @@ from typing import Any, Final, NamedTuple
 from meshcache.codec.retry import is_reproducible
 from meshcache.errors import ConfigError, SerializationError
 
-__all__ = [
-    "COMPRESS_ABOVE",
-    "MAX_EXPANDED",
-    "Compression",
-    "compress",
-    "decompress",
-    "parse_compression",
-]
-
 COMPRESS_ABOVE: Final = 1024
 """Values up to this many bytes are not worth compressing."""
 

@@ -20,24 +20,6 @@ from meshcache.codec.rows import ROW_STATE, dump_row, load_row
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-__all__ = [
-    "Converter",
-    "Form",
-    "Kind",
-    "Layout",
-    "enum_member",
-    "enum_token",
-    "is_frozen_model",
-    "is_named_tuple",
-    "keep_attributes",
-    "list_cached_properties",
-    "list_dataclass_fields",
-    "list_record_fields",
-    "make_enum_converter",
-    "make_record_converter",
-    "make_subclass_converter",
-]
-
 
 class Kind(Enum):
     """How instances of a class become a payload."""

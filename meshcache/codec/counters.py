@@ -16,16 +16,6 @@ from meshcache.codec.pickled import PickleCodec
 from meshcache.codec.values import BytesCodec, Codec, JsonCodec, StoreCodec
 from meshcache.errors import SerializationError
 
-__all__ = [
-    "MAX_COUNTER",
-    "NUMBERS",
-    "CounterCodec",
-    "Increment",
-    "add_counter_support",
-    "encode_counter",
-    "increment_counter",
-]
-
 NUMBERS: Final = MsgpackCodec()
 """The codec of every counter."""
 

@@ -13,25 +13,6 @@ from typing import Any, Final
 
 from meshcache.codec.classes import get_imported
 
-__all__ = [
-    "dump_frame",
-    "dump_index",
-    "dump_multi_index",
-    "dump_period",
-    "dump_range_index",
-    "dump_series",
-    "dump_timedelta",
-    "dump_timestamp",
-    "load_frame",
-    "load_index",
-    "load_multi_index",
-    "load_period",
-    "load_range_index",
-    "load_series",
-    "load_timedelta",
-    "load_timestamp",
-]
-
 _MAX_SEPARATE_COLUMNS: Final = 100
 """pandas warns about a frame with more blocks, so a wider one is consolidated."""
 

@@ -19,14 +19,6 @@ from meshcache.errors import SerializationError
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-__all__ = [
-    "UnsupportedValue",
-    "explain_unsupported",
-    "format_class",
-    "format_error",
-    "format_value",
-    "make_decode_error",
-]
 
 _MAX_ERROR_LENGTH: Final = 200
 """Characters to quote from another error, whose text may contain the whole value."""

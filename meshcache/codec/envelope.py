@@ -29,21 +29,6 @@ from meshcache.codec.compression import Compression, decompress
 from meshcache.errors import SerializationError
 from meshcache.wire.fields import FEW_TAGS, MAX_TAGS
 
-__all__ = [
-    "MARK",
-    "MAX_COST_MS",
-    "MAX_HEAD",
-    "MAX_WIDE_HEAD",
-    "Envelope",
-    "Kind",
-    "is_error",
-    "is_wide",
-    "read_metadata",
-    "tag_hash",
-    "tags_of",
-    "unwrap",
-]
-
 MARK: Final = b"\xc1"
 MAX_COST_MS: Final = 2**32 - 1
 _HEAD: Final = Struct("<BBQIB")

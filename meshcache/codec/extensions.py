@@ -34,15 +34,6 @@ from meshcache.errors import SerializationError
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-__all__ = [
-    "CONTAINER_MARKS",
-    "MARK_HEADER",
-    "Extensions",
-    "Marks",
-    "Reduced",
-    "decode_scalar",
-    "pack_zone_if_possible",
-]
 
 T = TypeVar("T")
 

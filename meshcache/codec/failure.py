@@ -7,8 +7,6 @@ from typing import Final, NamedTuple
 from meshcache.codec.values import MsgpackCodec
 from meshcache.errors import SerializationError
 
-__all__ = ["Failure", "decode_failure", "encode_failure"]
-
 _codec: Final = MsgpackCodec()
 
 

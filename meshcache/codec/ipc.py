@@ -9,8 +9,6 @@ from __future__ import annotations
 from struct import calcsize, iter_unpack, unpack_from
 from typing import Final
 
-__all__ = ["check_stream"]
-
 _SCHEMA, _DICTIONARY, _BATCH = 1, 2, 3
 _MAX_ROWS_WITHOUT_DATA: Final = 1 << 27
 """A column of nulls takes no bytes, but a reader may allocate a bit for each row."""

@@ -58,7 +58,6 @@ from meshcache.redaction import redact_key
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-__all__ = ["MAX_KEY_BYTES", "MAX_KEY_DEPTH", "decode_key", "encode_key", "full_key"]
 
 MAX_KEY_DEPTH: Final = 32
 """How deep containers may nest in a key. Deeper ones are refused, as are cycles."""

@@ -23,13 +23,6 @@ from meshcache.codec.zones import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-__all__ = [
-    "find_library_converter",
-    "find_library_converter_by_name",
-    "import_allowed_module",
-    "is_immutable",
-    "mentions_arrays",
-]
 
 _IMPORTABLE_MODULES: Final = frozenset({"http", "markupsafe"})
 """Modules that decoding may import for their subclasses of built-in types."""

@@ -36,8 +36,6 @@ from meshcache.codec.types import ReturnTypes
 from meshcache.errors import SerializationError
 from meshcache.wire.lengths import check_lengths
 
-__all__ = ["MsgpackCodec", "Support"]
-
 _AS_FLOAT: Final = 1
 """Decode msgpack timestamps, which this codec never writes, as plain floats."""
 

@@ -15,8 +15,6 @@ from msgpack import Packer
 from meshcache.codec.blocks import LARGE, Block, LimitExceeded, pack_block_header
 from meshcache.codec.extensions import CONTAINER_MARKS, Reduced
 
-__all__ = ["MAX_DEPTH", "pack_value"]
-
 MAX_DEPTH: Final = 1024
 """The levels of arrays and maps that msgpack can decode."""
 

@@ -18,8 +18,6 @@ from meshcache.codec.retry import is_reproducible
 from meshcache.codec.types import SENTINEL_TYPES
 from meshcache.errors import SerializationError
 
-__all__ = ["PickleCodec"]
-
 _PROTOCOL: Final = 5
 """The newest pickle protocol that every supported Python can read."""
 _HEADER: Final = b"\x80"

@@ -11,8 +11,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-__all__ = ["is_reproducible"]
-
 
 def is_reproducible(
     error: Exception, operation: Callable[..., object], *args: Any

@@ -10,8 +10,6 @@ from typing import Any, Final
 
 from meshcache.codec.classes import get_imported
 
-__all__ = ["ROW_STATE", "dump_row", "list_related_classes", "load_row"]
-
 ROW_STATE: Final = "_sa_instance_state"
 
 

@@ -27,8 +27,6 @@ from meshcache.codec.zones import (
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-__all__ = ["SCALARS", "Scalar", "pack_zone", "unpack_zone"]
-
 
 class Scalar(NamedTuple):
     """The type code and the pack and unpack functions of one scalar class."""

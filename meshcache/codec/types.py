@@ -45,18 +45,6 @@ from meshcache.model import Missing, Unset
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-__all__ = [
-    "CONTAINER_TYPES",
-    "MAX_NAME",
-    "NATIVE_TYPES",
-    "SENTINEL_TYPES",
-    "ReturnTypes",
-    "find_converter",
-    "find_converter_by_name",
-    "key_name",
-    "make_implicit_converter",
-    "register",
-]
 
 T = TypeVar("T")
 

@@ -13,8 +13,6 @@ from datetime import tzinfo
 from importlib import import_module
 from typing import Any, Final
 
-__all__ = ["ZONE_NAME", "is_library_zone", "pack_library_zone", "unpack_library_zone"]
-
 ZONE_NAME: Final = re.compile(r"(?=.{1,255}\Z)[A-Za-z0-9_+-]+(/[A-Za-z0-9_+-]+)*")
 """An IANA zone name. Libraries open a file of that name, so it must have no dots."""
 

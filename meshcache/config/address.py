@@ -11,8 +11,6 @@ from collections.abc import Container
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Final, NamedTuple
 
-__all__ = ["DEFAULT_PORT", "Address", "host_name", "normalize", "parse"]
-
 DEFAULT_PORT: Final = 7946
 """The port of the preset `lan`, and of a seed that names none."""
 

@@ -7,8 +7,6 @@ from dataclasses import dataclass
 from meshcache.config.membership import Membership
 from meshcache.config.setting import SECONDS, count, seconds, setting, size
 
-__all__ = ["Capacity"]
-
 
 # A base class of `Config`; see `membership`.
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -10,8 +10,6 @@ from typing import Final
 from meshcache.config.gateways import Gateways
 from meshcache.config.setting import Setting, count, seconds, size
 
-__all__ = ["Deprecated", "warn_about_deprecated"]
-
 _ADVICE: Final = "Remove it."
 _INTERNAL_PACKAGES: Final = frozenset({"meshcache", "contextlib", "dataclasses"})
 

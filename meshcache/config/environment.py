@@ -14,8 +14,6 @@ from typing import Final
 
 from meshcache.errors import ConfigError
 
-__all__ = ["PREFIX", "read_variable", "suggest_name", "warn_about_unknown"]
-
 PREFIX: Final = "MESHCACHE_"
 
 # Kubernetes injects these for each Service named meshcache or meshcache-something.

@@ -10,8 +10,6 @@ from meshcache.config import address, units
 from meshcache.config.protocol import Transport
 from meshcache.config.setting import Unit, make_error, setting
 
-__all__ = ["Gateways", "check_gateways", "is_for_clients", "read_secret"]
-
 _LOOPBACK: Final = "127.0.0.1"
 
 

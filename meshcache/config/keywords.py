@@ -11,8 +11,6 @@ from typing import TypedDict
 
 from meshcache.config.seed import Seed
 
-__all__ = ["Keywords"]
-
 
 class Keywords(TypedDict, total=False):
     """The keyword arguments of `meshcache.start` and `Node`; see `Config`.

@@ -6,8 +6,6 @@ from dataclasses import dataclass
 
 from meshcache.config.setting import count, seconds
 
-__all__ = ["Membership"]
-
 
 # Sections are base classes so that one flat `Config` has all the fields while each
 # table of the reference has a class to come from. They are not used on their own.

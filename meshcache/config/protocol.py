@@ -7,8 +7,6 @@ from dataclasses import dataclass
 from meshcache.config.capacity import Capacity
 from meshcache.config.setting import SECONDS, count, seconds, setting
 
-__all__ = ["Transport"]
-
 
 # A base class of `Config`; see `membership`.
 @dataclass(frozen=True, slots=True, kw_only=True)

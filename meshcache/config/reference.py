@@ -15,8 +15,6 @@ from meshcache.config.membership import Membership
 from meshcache.config.protocol import Transport
 from meshcache.config.setting import Setting
 
-__all__ = ["reference"]
-
 _ESSENTIALS: Final = (
     *("cluster", "max_bytes", "linger", "load_timeout"),
     *("bind", "data_port", "advertise", "seeds", "secret", "replicas"),

@@ -14,14 +14,6 @@ from typing import Final
 
 from meshcache.errors import ConfigError
 
-__all__ = [
-    "directory_path",
-    "ensure_private_dir",
-    "ensure_private_path",
-    "is_secure",
-    "list_directories",
-]
-
 _SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - see _check_private
 _TMP: Final = "/tmp"  # noqa: S108 - likewise
 

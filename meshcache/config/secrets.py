@@ -10,15 +10,6 @@ from meshcache.config.gateways import read_secret
 from meshcache.config.setting import check_expanded, make_error
 from meshcache.errors import ConfigError
 
-__all__ = [
-    "MAX_ACCEPTED",
-    "MAX_LENGTH",
-    "MIN_LENGTH",
-    "choose_source",
-    "read_secrets",
-    "resolve_secrets",
-]
-
 MIN_LENGTH: Final = 16
 MAX_LENGTH: Final = 1024
 MAX_ACCEPTED: Final = 3

@@ -12,8 +12,6 @@ from typing import Final, TypeAlias
 
 from meshcache.config import address
 
-__all__ = ["DNS", "SEEDS_MAX", "Seed", "canonical", "read", "show"]
-
 Seed: TypeAlias = str | Callable[[], Iterable[str]]
 
 DNS: Final = "dns://"

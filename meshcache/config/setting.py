@@ -15,19 +15,6 @@ from typing import Any, Final, NamedTuple, final
 from meshcache.config import units
 from meshcache.errors import ConfigError
 
-__all__ = [
-    "SECONDS",
-    "Setting",
-    "Unit",
-    "check_expanded",
-    "count",
-    "flag",
-    "make_error",
-    "seconds",
-    "setting",
-    "size",
-]
-
 _KEY: Final = "setting"
 _MAX_SHOWN_LENGTH: Final = 80
 """The number of characters of an invalid value that its error message shows."""

@@ -14,8 +14,6 @@ from fractions import Fraction
 from math import inf
 from typing import Final
 
-__all__ = ["count", "flag", "seconds", "show_seconds", "show_size", "size", "text"]
-
 # A bare letter is decimal, as in Kubernetes and Redis. Docker reads it as binary, so
 # a value copied from there errs towards less memory.
 _SIZES: Final = {"": 1, "b": 1} | {

@@ -24,8 +24,6 @@ from meshcache.runtime.metrics.figures import (
 )
 from meshcache.runtime.metrics.replication import read_progress
 
-__all__ = ["COUNTED", "RETENTION", "History"]
-
 RETENTION: Final = 600.0
 """Seconds of history on the page."""
 MAX_MOMENTS: Final = 1200

@@ -20,8 +20,6 @@ from urllib.parse import parse_qs
 from meshcache.config.address import parse
 from meshcache.dashboard.watch import Watch
 
-__all__ = ["Answer", "Pages", "is_local"]
-
 _PAGE: Final = Path(__file__).with_name("page.html")
 _FORWARDED: Final = frozenset({"forwarded", "x-forwarded-for", "x-real-ip", "via"})
 _READ_METHODS: Final = frozenset({"GET", "HEAD"})

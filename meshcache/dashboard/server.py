@@ -11,8 +11,6 @@ from meshcache.config.address import Address
 from meshcache.dashboard.pages import Pages
 from meshcache.errors import ConfigError
 
-__all__ = ["Server"]
-
 MAX_THREADS: Final = 64
 """New connections are closed while the process has this many threads."""
 

@@ -14,8 +14,6 @@ from meshcache.errors import NodeClosed
 from meshcache.nodes import Node, NodeState
 from meshcache.transport.threads import start_thread
 
-__all__ = ["POLL_INTERVAL", "Watch"]
-
 POLL_INTERVAL: Final = 1.0
 
 _log = logging.getLogger("meshcache.dashboard")

@@ -40,7 +40,6 @@ except ImportError:  # pragma: no cover - Windows, where the directory is off
 else:
     SUPPORTED = True
 
-__all__ = ["Directories", "Directory", "Record", "Scan"]
 
 FILES_MAX: Final = 1024
 """The maximum number of files that one scan examines."""

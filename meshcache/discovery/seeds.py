@@ -17,8 +17,6 @@ from meshcache.config import Address, Seed, seed
 from meshcache.config.address import parse
 from meshcache.errors import ConfigError
 
-__all__ = ["ADDRESSES_MAX", "Resolver", "addresses_of", "system_resolver"]
-
 ADDRESSES_MAX: Final = 1024
 """The maximum addresses used from one answer. Any of them is enough to join."""
 

@@ -21,8 +21,6 @@ from meshcache.wire.messages import Data
 from meshcache.wire.outgoing import Reply, Route, Send
 from meshcache.wire.requests import Item, encode_reply
 
-__all__ = ["HEARTBEAT_INTERVAL", "Context"]
-
 HEARTBEAT_INTERVAL: Final = 1.0
 """Seconds between the periodic checks of all parts, which share one wake-up."""
 

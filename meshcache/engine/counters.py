@@ -7,8 +7,6 @@ from typing import final
 
 from meshcache.counters import Counters, counter, gauge
 
-__all__ = ["EngineCounters"]
-
 
 @final
 @dataclass(slots=True)

@@ -10,8 +10,6 @@ from meshcache.engine.ops import Ticket
 from meshcache.wire.messages import Reason, Refused
 from meshcache.wire.outgoing import Route
 
-__all__ = ["Dispatch", "Signal"]
-
 Arguments = ParamSpec("Arguments")
 Input = TypeVar("Input")
 

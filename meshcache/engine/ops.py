@@ -23,42 +23,6 @@ from meshcache.store.changes import WriteResult
 from meshcache.wire.messages import Item, Lease, LoaderName
 from meshcache.wire.recovery import Invalidation
 
-__all__ = [
-    "Awaited",
-    "BackupChanges",
-    "Backups",
-    "Broadcast",
-    "CancelRequest",
-    "Closed",
-    "DeliverOutbox",
-    "Done",
-    "EndLoad",
-    "FetchArriving",
-    "Fetched",
-    "FindBackups",
-    "FindKeys",
-    "GetReports",
-    "GetTables",
-    "HandOverOutbox",
-    "Listing",
-    "Notification",
-    "Operation",
-    "Outcome",
-    "Register",
-    "ReplaceUpstream",
-    "ReportMade",
-    "Reports",
-    "RouteToBackups",
-    "RunEnded",
-    "SelectLoader",
-    "SelectUpstreams",
-    "Selected",
-    "Tables",
-    "Ticket",
-    "Unresponsive",
-    "WriteResults",
-]
-
 Ticket: TypeAlias = Hashable
 
 

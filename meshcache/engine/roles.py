@@ -16,8 +16,6 @@ from meshcache.engine.context import Context
 from meshcache.model import Member
 from meshcache.store.shared import Role, Shared
 
-__all__ = ["RoleLease"]
-
 LEASE_SECONDS: Final = {Role.HANDOVER: 4.0, Role.BACKUP: 1.5, Role.OUTBOX: 1.0}
 """A successor repeats a whole handover, so that role tolerates the longest stall."""
 RENEWALS_PER_LEASE: Final = 3

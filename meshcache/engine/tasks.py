@@ -10,8 +10,6 @@ from collections.abc import Callable, Iterator
 from heapq import heappop, heappush
 from typing import Generic, TypeAlias, TypeVar, final
 
-__all__ = ["Gather", "Timers"]
-
 Result = TypeVar("Result")
 Action: TypeAlias = Callable[[float], None]
 

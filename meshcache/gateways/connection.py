@@ -24,8 +24,6 @@ from meshcache.gateways.tls import TlsSession
 from meshcache.operations.steps import Step, Steps, arun
 from meshcache.runtime.gateways import ClientCounters
 
-__all__ = ["MAX_CLIENTS", "MAX_OUTPUT_BYTES", "Clients", "Connection", "Response"]
-
 MAX_CLIENTS: Final = 10_000
 
 MAX_OUTPUT_BYTES: Final = 64 * 2**20

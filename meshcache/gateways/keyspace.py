@@ -41,8 +41,6 @@ from meshcache.wire.fields import ttl_of
 from meshcache.wire.messages import Item, Status, Verb, When
 from meshcache.wire.requests import Item as ReplyItem
 
-__all__ = ["NEEDS_READ", "Keyspace", "ReplyBudget", "ReplyTooLarge", "wall_ms"]
-
 NEEDS_READ: Final[Any] = object()
 """Returned by `Keyspace.peek` when only `Keyspace.read` can give the answer."""
 

@@ -5,15 +5,6 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from typing import Final, TypeAlias, final
 
-__all__ = [
-    "BATCH_BYTES",
-    "MAX_LINE_BYTES",
-    "Parser",
-    "ProtocolError",
-    "RejectedData",
-    "Request",
-]
-
 Request: TypeAlias = list[bytes]
 """A command name and its arguments."""
 

@@ -23,7 +23,6 @@ try:
 except ImportError:  # On Windows, each process needs its own port.
     fcntl = None  # type: ignore[assignment]
 
-__all__ = ["BACKLOG", "Port", "open_listener"]
 
 BACKLOG: Final = 1024
 

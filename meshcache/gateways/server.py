@@ -22,8 +22,6 @@ from meshcache.runtime.fork import close_inherited
 from meshcache.runtime.gateways import ClientCounters
 from meshcache.transport.threads import allocate_lock, start_thread
 
-__all__ = ["Listen", "Server", "Service"]
-
 _START_TIMEOUT: Final = 10.0
 
 _TAKEOVER_INTERVAL: Final = 0.1

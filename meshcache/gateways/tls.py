@@ -13,8 +13,6 @@ from typing import Final, final
 from meshcache.config import Config
 from meshcache.errors import ConfigError
 
-__all__ = ["TlsSession", "create_context"]
-
 _RECORD_BYTES: Final = 16_384
 
 

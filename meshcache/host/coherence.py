@@ -18,8 +18,6 @@ from meshcache.store.coherence.scores import SCORES_BYTES, CopyScores
 from meshcache.store.coherence.tables import COPIES_AT, Tables
 from meshcache.store.layout import PAGE
 
-__all__ = ["COPY_BYTES", "create_coherence", "open_coherence"]
-
 COPY_BYTES: Final = 32_000_000
 """The default of the setting `copy_bytes`."""
 FILE_NAME: Final = "coherence"

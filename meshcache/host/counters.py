@@ -19,8 +19,6 @@ from meshcache.native import view_shared
 from meshcache.store.accounts import OTHER_NAME
 from meshcache.store.layout import PROCESSES
 
-__all__ = ["LOCK_BYTE", "MAX_NAMES", "NAME_BYTES", "CounterFile", "CounterTable"]
-
 LOCK_BYTE: Final = PROCESSES_AT + PROCESSES
 """The first byte of the store's lock file after those of the processes."""
 

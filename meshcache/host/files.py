@@ -20,20 +20,6 @@ from meshcache.host.locks import GATE, Locks
 from meshcache.host.memory import is_this_boot, map_file, read_free_memory, reserve
 from meshcache.store.layout import PAGE, RELEASED_LAYOUTS, SharedHeader
 
-__all__ = [
-    "BUSY_GATE_TIMEOUT",
-    "GATE_TIMEOUT",
-    "acquire_gate",
-    "create",
-    "create_once",
-    "is_same_file",
-    "map_existing",
-    "open_locks",
-    "remove_if_unused",
-    "remove_other_layouts",
-    "remove_store",
-]
-
 GATE_TIMEOUT: Final = 5.0
 """Seconds to wait while other processes enter or leave a store."""
 BUSY_GATE_TIMEOUT: Final = 120.0

@@ -16,8 +16,6 @@ from meshcache.config.runtime_dir import is_secure
 from meshcache.host.files import map_existing
 from meshcache.store.layout import PAGE, SharedHeader
 
-__all__ = ["find_store", "label_store"]
-
 _LABEL_FILE: Final = "label"
 _PADDING: Final = "+"
 

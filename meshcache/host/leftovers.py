@@ -37,8 +37,6 @@ from meshcache.store.recovery.state import RecoveryState
 from meshcache.store.store import LockUnavailable, Store, StoreSteps
 from meshcache.wire.recovery import Invalidation, Scope
 
-__all__ = ["absorb_leftovers"]
-
 MERGE_SECONDS: Final = 20.0
 """Entries that are not copied within this time are lost."""
 STEP_BYTES: Final = 64_000

@@ -18,15 +18,6 @@ from meshcache.config.runtime_dir import is_secure
 from meshcache.host.memory import is_this_boot
 from meshcache.store.layout import LAYOUT, MAGIC, PAGE, RELEASED_LAYOUTS, SharedHeader
 
-__all__ = [
-    "LingeringStore",
-    "find_expiry",
-    "find_lingering",
-    "identify_server",
-    "list_workers",
-    "read_store_size",
-]
-
 _STATE, _PARENT, _FLAGS, _STARTED = 0, 1, 6, 19
 """Fields of /proc/PID/stat, counted from the one after the process's name."""
 _FORKED_WITHOUT_EXEC: Final = 0x40

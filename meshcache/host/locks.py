@@ -31,15 +31,6 @@ except ImportError:  # pragma: no cover - Windows: each process is a host of its
 else:
     SUPPORTED = True
 
-__all__ = [
-    "GATE",
-    "PROCESSES_AT",
-    "SEGMENTS_AT",
-    "SHARED",
-    "SUPPORTED",
-    "ByteLock",
-    "Locks",
-]
 
 SHARED: Final = 4
 GATE: Final = 5

@@ -20,17 +20,6 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
-__all__ = [
-    "allocate_private",
-    "identify_kernel",
-    "is_this_boot",
-    "make_reserver",
-    "map_file",
-    "read_boot_id",
-    "read_free_memory",
-    "reserve",
-]
-
 _KEPT_FREE: Final = 10
 """The store leaves this fraction, 1/N, of a container's memory to the application."""
 

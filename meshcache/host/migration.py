@@ -60,16 +60,6 @@ from meshcache.store.shared import Shared
 from meshcache.store.store import Store
 from meshcache.store.tags import State
 
-__all__ = [
-    "DAMAGED",
-    "OpenStore",
-    "convert",
-    "list_earlier_stores",
-    "lock_if_unused",
-    "migrate",
-    "supersede",
-]
-
 OpenStore: TypeAlias = Callable[[mmap, list[mmap]], Store]
 """Opens a store that no other process can reach, given its shared part and segments."""
 

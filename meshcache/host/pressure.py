@@ -21,8 +21,6 @@ from meshcache.store.reservation import is_capped, lift_cap
 from meshcache.store.reserves import renew_reservations
 from meshcache.store.store import LockUnavailable, Store
 
-__all__ = ["lift_caps", "manage_memory", "warn_if_displaced", "warn_if_too_small"]
-
 RECORDS_PER_STEP: Final = 128
 """Records to compact while the segment's lock is held."""
 MAX_STEPS: Final = 512

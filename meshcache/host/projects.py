@@ -15,8 +15,6 @@ from typing import Final
 
 from xxhash import xxh3_64_hexdigest
 
-__all__ = ["find_project", "register_project"]
-
 MAX_PROJECTS: Final = 16
 """Marker files for one store."""
 

@@ -12,8 +12,6 @@ from meshcache.store.layout import SharedHeader
 from meshcache.store.recovery.state import recovery_bytes
 from meshcache.store.store import Store
 
-__all__ = ["map_recovery"]
-
 _log = logging.getLogger("meshcache.store")
 
 

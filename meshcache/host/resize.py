@@ -41,8 +41,6 @@ from meshcache.store.record import hash_of
 from meshcache.store.segment import Code, format_segment
 from meshcache.store.store import LockUnavailable
 
-__all__ = ["resize_if_needed"]
-
 COPY_SECONDS: Final = 0.2
 """Seconds for copying one segment. Entries that are not copied by then are lost."""
 

@@ -90,14 +90,6 @@ from meshcache.store.shared import Shared
 from meshcache.store.store import Parts, Reserve, Store
 from meshcache.wire.messages import Lease
 
-__all__ = [
-    "StoreHandle",
-    "StoreUnavailable",
-    "open_private_store",
-    "open_store",
-    "remove_idle_stores",
-]
-
 WEIGHT_BYTES: Final = 16_000_000
 """Bytes of a store for each unit of a host's weight."""
 

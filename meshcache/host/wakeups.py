@@ -21,8 +21,6 @@ from functools import cache
 from mmap import mmap
 from typing import Any, Final, final
 
-__all__ = ["Port", "Sleepers", "Waker"]
-
 _FUTEX_SYSCALLS: Final = {"x86_64": 202, "aarch64": 98}
 """The system call `futex` of Linux."""
 _WAIT, _WAKE = 0, 1

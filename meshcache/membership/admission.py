@@ -16,8 +16,6 @@ from meshcache.membership.effects import Unreached
 from meshcache.model import Member
 from meshcache.wire.messages import Control, Gossip, PushPull
 
-__all__ = ["Admission", "Reachability", "strip_updates"]
-
 MAX_VERIFICATIONS: Final = 32
 """Concurrent verifications. Further nodes are verified when they send again."""
 

@@ -15,8 +15,6 @@ from typing import Generic, TypeVar, final
 from meshcache.model import Member, NodeId, State
 from meshcache.wire.messages import Accusation
 
-__all__ = ["Broadcasts", "Queue"]
-
 K = TypeVar("K", bound=Hashable)
 V = TypeVar("V")
 

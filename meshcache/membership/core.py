@@ -17,8 +17,6 @@ from meshcache.model import Member, NodeId, State
 from meshcache.wire.messages import Accusation, Ack, Ping
 from meshcache.wire.outgoing import Reply, Route, Send
 
-__all__ = ["Core"]
-
 MAX_CONTACTS: Final = 256
 
 

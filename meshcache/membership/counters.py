@@ -7,8 +7,6 @@ from typing import final
 
 from meshcache.counters import Counters, counter
 
-__all__ = ["MembershipCounters"]
-
 
 @final
 @dataclass(slots=True)

@@ -17,8 +17,6 @@ from meshcache.model import Member, NodeId
 from meshcache.wire.messages import Ack, Nack, PingReq
 from meshcache.wire.outgoing import Reply, Route, Send
 
-__all__ = ["Detector"]
-
 MAX_PROBES: Final = 256
 """Concurrent probes. A node that is cut off loses all its connections at once."""
 

@@ -7,8 +7,6 @@ from typing import NamedTuple, TypeAlias
 from meshcache.model import Member, State
 from meshcache.wire.outgoing import Reply, Send
 
-__all__ = ["Changed", "Effect", "Outbid", "Reached", "Unreached"]
-
 
 class Changed(NamedTuple):
     """A member is new, or its state, epoch, addresses, host or weight has changed.

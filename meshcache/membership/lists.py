@@ -6,8 +6,6 @@ from typing import Final
 
 from meshcache.model import Member
 
-__all__ = ["MAX_MEMBER_BYTES", "size_of", "split_members"]
-
 MAX_MEMBER_BYTES: Final = 640
 """Bytes of one member, so that `Settings.max_updates` of them fit in a frame."""
 

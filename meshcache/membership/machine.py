@@ -66,8 +66,6 @@ from meshcache.wire.messages import (
 )
 from meshcache.wire.outgoing import Reply, Route, Send
 
-__all__ = ["Swim"]
-
 LEAVE_ROUNDS: Final = 3
 """Rounds of leave announcements; each reaches `gossip_fanout` members."""
 

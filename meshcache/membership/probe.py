@@ -13,8 +13,6 @@ from typing import Final, final
 from meshcache.model import NodeId
 from meshcache.wire.outgoing import Route
 
-__all__ = ["NACK_FRACTION", "Probe", "Relay"]
-
 NACK_FRACTION: Final = 0.8
 """The fraction of its time budget after which a helper sends a nack."""
 

@@ -14,8 +14,6 @@ from xxhash import xxh3_64_intdigest
 
 from meshcache.model import Member, NodeId, State
 
-__all__ = ["Record", "Roster"]
-
 
 @final
 class Record:

@@ -12,8 +12,6 @@ from __future__ import annotations
 
 from meshcache.model import Member
 
-__all__ = ["accuses", "supersedes"]
-
 
 def supersedes(new: Member, known: Member) -> bool:
     """Return whether *new* replaces *known*. Both must name the same member.

@@ -12,8 +12,6 @@ from typing import Final, final
 
 from meshcache.model import NodeId
 
-__all__ = ["MAX_SEEDS", "Seeds"]
-
 MAX_SEEDS: Final = 256
 """Discovery may return thousands of addresses, and any few are enough."""
 

@@ -14,8 +14,6 @@ from meshcache.config.membership import Membership
 from meshcache.config.setting import Setting, make_error
 from meshcache.errors import ConfigError
 
-__all__ = ["Settings"]
-
 _QUICK_LIVE: Final = 3
 _SCALE_FROM: Final = 32
 

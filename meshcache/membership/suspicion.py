@@ -20,8 +20,6 @@ from typing import final
 
 from meshcache.model import NodeId
 
-__all__ = ["Suspicion", "Suspicions"]
-
 
 @final
 class Suspicion:

@@ -18,8 +18,6 @@ from meshcache.membership.suspicion import Suspicion, Suspicions
 from meshcache.model import Member, NodeId, State
 from meshcache.wire.messages import Accusation
 
-__all__ = ["INCARNATION_MAX", "View"]
-
 INCARNATION_MAX: Final = 2**32 - 1
 
 MAX_PROOFS: Final = 1024

@@ -15,8 +15,6 @@ from typing import final
 from meshcache.membership.roster import Roster
 from meshcache.model import Member, NodeId, State
 
-__all__ = ["Watch"]
-
 
 @final
 class Watch:

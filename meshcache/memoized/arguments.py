@@ -18,15 +18,6 @@ from meshcache.clock import register_generated
 from meshcache.codec.keys import encode_key
 from meshcache.errors import ConfigError, KeyRefused
 
-__all__ = [
-    "POSITIONAL",
-    "RECEIVER_NAMES",
-    "RESERVED_PREFIX",
-    "Binder",
-    "Bound",
-    "signature_of",
-]
-
 RESERVED_PREFIX: Final = "_mesh_"
 """The prefix of the names that generated functions use internally."""
 

@@ -31,8 +31,6 @@ from meshcache.operations.steps import Steps, arun, run
 from meshcache.operations.writes import delete_many
 from meshcache.runtime.runtime import Runtime
 
-__all__ = ["AsyncManyMemoized", "ManyMemoized", "memoized_many"]
-
 K = TypeVar("K")
 V = TypeVar("V")
 

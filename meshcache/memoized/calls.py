@@ -29,8 +29,6 @@ from meshcache.memoized.contents import list_dict_orders, snapshot
 from meshcache.operations.loads.objects import contains_objects
 from meshcache.operations.options import Settings
 
-__all__ = ["NO_KEY_METHOD", "Call", "CallKeys", "are_plain"]
-
 Spelling: TypeAlias = tuple[int | str | bytes, ...]
 
 PLAIN_TYPES: Final = frozenset({int, str, type(None)})

@@ -8,8 +8,6 @@ from typing import Any, Final
 from meshcache.codec.converters import list_dataclass_fields
 from meshcache.codec.keys import MAX_KEY_DEPTH, encode_key
 
-__all__ = ["is_mutable", "list_dict_orders", "snapshot"]
-
 _SCALARS: Final = frozenset({int, str, float, bool, bytes, type(None)})
 _MUTABLE: Final = frozenset({dict, list, set, bytearray})
 

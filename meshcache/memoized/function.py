@@ -36,8 +36,6 @@ from meshcache.operations.steps import Steps, arun, run
 from meshcache.operations.writes import clear
 from meshcache.runtime.runtime import Runtime
 
-__all__ = ["RegionHandles", "RegionRecipe", "memoized"]
-
 Operation: TypeAlias = Callable[[Runtime | None, Call], Steps[Any]]
 
 

@@ -22,15 +22,6 @@ from typing import (
 from meshcache.memoized.identity.fingerprint import Identity
 from meshcache.model import Missing
 
-__all__ = [
-    "AsyncBoundMemoized",
-    "AsyncMemoized",
-    "BoundMemoized",
-    "CacheInfo",
-    "CacheParameters",
-    "Memoized",
-]
-
 P = ParamSpec("P")
 Q = ParamSpec("Q")
 S = TypeVar("S")
@@ -127,7 +118,8 @@ class OnClass(_Handles[P, R_co, C_co], Protocol[P, R_co, C_co]):
     Calls are untyped, because a type checker cannot tell whether it is a class method.
     """
 
-    def __call__(self, *args: Any, **kwargs: Any) -> C_co: ...
+    def __call__(self, *args: Any, **kwargs: Any) -> C_co:
+        """Return the cached result, or run the method."""
 
 
 class BoundFunction(_Handles[P, R_co, C_co], Protocol[P, R_co, C_co]):

@@ -13,8 +13,6 @@ from meshcache.operations.steps import run
 from meshcache.operations.writes import clear, delete_many
 from meshcache.runtime.runtime import Runtime
 
-__all__ = ["InvalidationBatch"]
-
 
 class _Group(NamedTuple):
     """The invalidations for one node. *region* reports their failures."""

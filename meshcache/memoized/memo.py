@@ -47,7 +47,6 @@ from meshcache.wire.messages import Item, LoaderName, Verb
 if TYPE_CHECKING:
     import asyncio
 
-__all__ = ["Memo"]
 
 _codec: Final = MsgpackCodec()
 

@@ -17,15 +17,6 @@ from weakref import WeakValueDictionary
 
 from meshcache.memoized.arguments import POSITIONAL, RECEIVER_NAMES, signature_of
 
-__all__ = [
-    "CALL_HELPERS",
-    "SETTER_HELPERS",
-    "Method",
-    "Wrapped",
-    "rewrap",
-    "wrap_if_method",
-]
-
 CALL_HELPERS: Final = frozenset(
     {"ainvalidate", "apeek", "invalidate", "key_for", "peek", "refresh", "uncached"}
 )

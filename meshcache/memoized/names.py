@@ -25,13 +25,6 @@ from meshcache.memoized.identity.project import locate_module
 from meshcache.memoized.methods import Wrapped
 from meshcache.operations.options import Settings
 
-__all__ = [
-    "check_memoizable",
-    "get_call_target",
-    "loader_name",
-    "should_unwrap",
-]
-
 MAX_NAME: Final = 400
 _COMPILED: Final = tuple(EXTENSION_SUFFIXES)
 

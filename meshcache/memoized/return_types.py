@@ -44,8 +44,6 @@ from meshcache.codec.rows import list_related_classes
 from meshcache.codec.types import make_implicit_converter
 from meshcache.codec.values import Codec, MsgpackCodec
 
-__all__ = ["AnnotatedTypes", "codec_for"]
-
 _WORD: Final = re.compile(r"[^\W\d]\w*")
 
 

@@ -23,8 +23,6 @@ from meshcache.operations.reads import near_value, read_host
 from meshcache.runtime.loading.chain import inherit_tags
 from meshcache.store.near import VISITED_MAX
 
-__all__ = ["build_wrapper"]
-
 _IS_PLAIN: Final = (
     "((_mesh_type := _mesh_type_of({name})) is _mesh_int or _mesh_type is _mesh_str"
     " or {name} is None)"

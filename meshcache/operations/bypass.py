@@ -16,8 +16,6 @@ from weakref import WeakSet
 from meshcache.runtime.attached import Attached
 from meshcache.runtime.fork import watch_forks
 
-__all__ = ["bypass", "is_bypassed", "must_unbind"]
-
 
 @final
 class _State:

@@ -12,8 +12,6 @@ from meshcache.operations.region import Region
 from meshcache.operations.steps import Steps
 from meshcache.runtime.runtime import Runtime
 
-__all__ = ["CacheEntry", "read_entry"]
-
 
 class CacheEntry(NamedTuple):
     """A stored value and its metadata.

@@ -10,8 +10,6 @@ from meshcache.operations.region import Region
 from meshcache.operations.steps import Steps
 from meshcache.runtime.runtime import Runtime
 
-__all__ = ["await_cluster"]
-
 POLL_INTERVAL: Final = 0.02
 
 

@@ -23,18 +23,6 @@ from meshcache.errors import ConfigError
 from meshcache.model import UNSET, Unset
 from meshcache.operations.ttl import Ttl, checked_ttl
 
-__all__ = [
-    "EARLIEST_DRAW",
-    "PLAIN",
-    "Age",
-    "Freshness",
-    "StorePolicy",
-    "TtlOf",
-    "checked_early",
-    "checked_seconds",
-    "limit_tags",
-]
-
 T = TypeVar("T")
 
 MAX_ITERATED_TAGS: Final = 100_000

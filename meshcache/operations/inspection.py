@@ -12,8 +12,6 @@ from meshcache.operations.steps import Steps
 from meshcache.results import ReadResult, Tier
 from meshcache.runtime.runtime import Runtime
 
-__all__ = ["find_stored"]
-
 
 def find_stored(
     runtime: Runtime, name: str, key: object, *, ask_owner: bool = True

@@ -20,17 +20,6 @@ from meshcache.transport.streams import PeerRequest
 from meshcache.wire.messages import Item, Status, Verb, When
 from meshcache.wire.recovery import Invalidation, Scope
 
-__all__ = [
-    "abandon_writes",
-    "cancel_queued",
-    "change_or_defer",
-    "find_queued",
-    "is_invalidated",
-    "list_backup_changes",
-    "record_failures",
-    "watch_outbox",
-]
-
 
 def is_invalidated(runtime: Runtime, key: bytes, hashed: int, found: object) -> bool:
     """Return whether *found* is a value that a pending invalidation covers."""

@@ -21,8 +21,6 @@ from meshcache.runtime.runtime import Runtime
 from meshcache.store.listing import list_keys
 from meshcache.store.store import LockUnavailable
 
-__all__ = ["scan_keys"]
-
 _POLL_INTERVAL: Final = 0.02
 _POSITION_BITS: Final = 34
 _HOST_HASH_BITS: Final = 18

@@ -35,8 +35,6 @@ from meshcache.runtime.runtime import Runtime
 from meshcache.store.changes import DONE, WriteResult
 from meshcache.wire.messages import Status, Verb, When
 
-__all__ = ["Lock", "assign_holder", "make_lock_region"]
-
 LOCK_CACHE: Final = "meshcache.locks"
 FIRST_RETRY_DELAY: Final = 0.002
 MAX_RETRY_DELAY: Final = 0.1

@@ -18,16 +18,6 @@ from meshcache.store.segment import Segment, look_in_segment
 from meshcache.store.shared import Shared
 from meshcache.wire.requests import HIT, Item
 
-__all__ = [
-    "Keys",
-    "KeysByHost",
-    "Stamped",
-    "decode_plain_items",
-    "find_many",
-    "find_one",
-    "group_keys",
-]
-
 Keys: TypeAlias = Sequence[tuple[bytes, int]]
 """Full keys with their hashes."""
 

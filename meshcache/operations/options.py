@@ -20,20 +20,6 @@ from meshcache.operations.freshness import (
 )
 from meshcache.operations.ttl import Seconds, Ttl, checked_timeout, checked_ttl
 
-__all__ = [
-    "Errors",
-    "ManyOptions",
-    "MemoizeOptions",
-    "Options",
-    "Settings",
-    "Tags",
-    "TagsOf",
-    "check_option_names",
-    "copy_of",
-    "freshness_of",
-    "settings_of",
-]
-
 Tags: TypeAlias = str | Iterable[str]
 """Labels by which entries can be invalidated."""
 TagsOf: TypeAlias = Tags | Callable[..., Tags]

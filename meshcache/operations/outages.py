@@ -17,8 +17,6 @@ from meshcache.hashing import PARTITION_SHIFT
 from meshcache.operations.steps import Steps
 from meshcache.runtime.runtime import Runtime
 
-__all__ = ["OutageWait", "await_trust", "report_unanswered"]
-
 RETRY_DELAY: Final = 0.02
 TRUST_POLL_INTERVAL: Final = 0.005
 LOG_INTERVAL: Final = 60.0

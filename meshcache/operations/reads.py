@@ -40,24 +40,6 @@ from meshcache.store.near import VISITED_MAX, should_admit
 from meshcache.store.record import Entry
 from meshcache.wire.requests import Item
 
-__all__ = [
-    "ABSENT",
-    "UNSTORED",
-    "CachedValue",
-    "cache_near",
-    "check_distinct",
-    "classify",
-    "contains",
-    "host_value",
-    "look_up",
-    "near_value",
-    "read",
-    "read_host",
-    "read_local",
-    "read_local_many",
-    "read_many",
-]
-
 ABSENT: Final[Any] = object()
 """Returned by `read_local` for a miss on a key that this host owns."""
 

@@ -51,8 +51,6 @@ from meshcache.store.reserves import renew_reservations
 from meshcache.wire.fields import MAX_TAGS, NO_EXPIRY, expiry_of
 from meshcache.wire.messages import Item
 
-__all__ = ["MAX_KEY", "NodeSource", "Region", "key_too_long"]
-
 NodeSource: TypeAlias = Node | Callable[[], Node] | None
 """The node of a region: itself, a callable that returns it, or None, the default."""
 

@@ -34,20 +34,6 @@ from meshcache.wire.requests import Item
 if TYPE_CHECKING:
     import asyncio
 
-__all__ = [
-    "PENDING",
-    "CallLoader",
-    "Refresh",
-    "Replies",
-    "SendRequests",
-    "Step",
-    "Steps",
-    "WaitForLease",
-    "arun",
-    "require_asyncio",
-    "run",
-    "run_together",
-]
 
 Result = TypeVar("Result")
 

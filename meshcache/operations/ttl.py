@@ -8,16 +8,6 @@ from typing import Final, TypeAlias
 from meshcache.errors import ConfigError
 from meshcache.model import Unset
 
-__all__ = [
-    "MAX_LOAD_TIMEOUT",
-    "MAX_TTL",
-    "Seconds",
-    "Ttl",
-    "checked_entry_ttl",
-    "checked_timeout",
-    "checked_ttl",
-]
-
 Seconds: TypeAlias = float | timedelta
 """A time, as a number of seconds or as a `timedelta`."""
 

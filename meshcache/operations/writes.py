@@ -62,19 +62,6 @@ from meshcache.wire.fields import MAX_INVALIDATED_TAGS, ttl_of
 from meshcache.wire.messages import Item, Status, Verb, When
 from meshcache.wire.recovery import Invalidation, Scope, make_pattern_record
 
-__all__ = [
-    "check_result",
-    "clear",
-    "delete_many",
-    "delete_matching",
-    "invalidate_tags",
-    "resolve_result",
-    "spread_changes",
-    "write",
-    "write_many",
-    "write_one",
-]
-
 IndexedResult: TypeAlias = tuple[int, Item, WriteResult | Unreached]
 """A write's position in its batch, the write, and its result."""
 

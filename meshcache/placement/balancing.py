@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from meshcache.model import NodeId
     from meshcache.placement.choices import Choices
 
-__all__ = ["NODES_MAX", "balance", "capacities", "capacity"]
 
 NODES_MAX: Final = PARTITIONS // 2
 """The maximum number of owners. Equal shares need at least two partitions each."""

@@ -23,7 +23,6 @@ from meshcache.placement.sets import EVERY, held_by, members
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-__all__ = ["Choices", "contest"]
 
 _NO_NODE: Final = NodeId(b"")
 

@@ -10,8 +10,6 @@ from collections.abc import Mapping
 
 from meshcache.model import split_location
 
-__all__ = ["find_domain"]
-
 
 def find_domain(locations: Mapping[int, int], host: int) -> set[int]:
     """Return the hosts that must not keep the backups of *host*, including itself.

@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 
     from meshcache.model import Member
 
-__all__ = ["Placement"]
 
 HOSTS_PER_STEP: Final = 4
 """The approximate number of hosts that `ready` scores in one call."""

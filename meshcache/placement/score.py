@@ -11,8 +11,6 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
-__all__ = ["score"]
-
 score: Final = xxh3_64_intdigest
 """`score(node_id, partition)`: xxh3-64 of the id, seeded with the partition.
 

@@ -18,18 +18,6 @@ from typing import Final
 from meshcache import native
 from meshcache.hashing import PARTITIONS
 
-__all__ = [
-    "ALL",
-    "EVERY",
-    "NONE",
-    "both",
-    "differing",
-    "held_by",
-    "members",
-    "tally",
-    "without",
-]
-
 NONE: Final = bytes(PARTITIONS)
 ALL: Final = b"\1" * PARTITIONS
 

@@ -10,8 +10,6 @@ from meshcache.placement.sets import differing, members
 if TYPE_CHECKING:
     from meshcache.model import Member, NodeId
 
-__all__ = ["NO_HOST", "Table", "find_moved"]
-
 
 NO_HOST: Final = b""
 

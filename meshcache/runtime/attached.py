@@ -11,8 +11,6 @@ from meshcache.store.near import NearEntry
 if TYPE_CHECKING:
     from meshcache.runtime.runtime import Runtime
 
-__all__ = ["Attached", "Monitor"]
-
 
 class Attached(Protocol):
     """A cache that is rebound whenever its node restarts."""

@@ -34,8 +34,6 @@ from meshcache.transport.tcp import drop_inherited
 from meshcache.transport.threads import is_patched, start_thread
 from meshcache.transport.zeromq import ZmqTransport
 
-__all__ = ["ClusterRunner", "StoreChanged"]
-
 START_TIMEOUT: Final = 10.0
 CLOSE_TIMEOUT: Final = 1.0
 """Seconds for closing the sockets after the leave has been announced."""

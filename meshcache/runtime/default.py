@@ -32,16 +32,6 @@ from meshcache.runtime.stores import store_path
 from meshcache.transport.threads import start_greenlet
 from meshcache.wire.messages import LoaderName
 
-__all__ = [
-    "node",
-    "override",
-    "register",
-    "start",
-    "start_with_worker",
-    "stop",
-    "stop_with_worker",
-]
-
 START_DELAY: Final = 0.2
 """Seconds from loading the application to the start. A lifespan may come first."""
 

@@ -26,8 +26,6 @@ from meshcache.errors import ConfigError
 from meshcache.model import Member
 from meshcache.transport.threads import allocate_lock, start_thread
 
-__all__ = ["DiscoveryThread"]
-
 LOOKUP_RETRY_DELAY: Final = 1.0
 """Seconds between lookups of the seeds while the answer is in doubt."""
 

@@ -10,8 +10,6 @@ from meshcache.engine.replication.progress import count_owned_entries
 from meshcache.store.recovery.ledger import ReplicationState
 from meshcache.store.store import Store
 
-__all__ = ["STALL_TIMEOUT", "Drain", "warn_of_stranded_entries"]
-
 OWNER_TIMEOUT: Final = 2.0
 """Seconds to wait for a host that can take the entries, while there is none."""
 

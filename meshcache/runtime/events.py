@@ -18,8 +18,6 @@ from meshcache.counters import Counters, counter, gauge
 from meshcache.membership.effects import Changed
 from meshcache.transport.threads import allocate_lock, start_thread
 
-__all__ = ["MAX_QUEUED", "Callback", "EventCounters", "Events"]
-
 MAX_QUEUED: Final = 1024
 """The maximum number of queued changes per subscriber."""
 

@@ -18,8 +18,6 @@ from pathlib import Path
 from typing import Final, Protocol
 from weakref import WeakSet
 
-__all__ = ["Forkable", "close_inherited", "watch_forks"]
-
 _DESCRIPTORS: Final = (Path("/proc/self/fd"), Path("/dev/fd"))
 
 

@@ -14,8 +14,6 @@ from meshcache.config import Address, Config
 from meshcache.counters import Counters, counter, gauge
 from meshcache.errors import ConfigError
 
-__all__ = ["GROUP", "ClientCounters", "Gateway", "Gateways"]
-
 GROUP: Final = "meshcache.gateways"
 SETTINGS: Final = "redis", "memcached"
 

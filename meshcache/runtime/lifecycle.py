@@ -57,8 +57,6 @@ from meshcache.store.accounts import Usage
 from meshcache.transport.threads import start_thread
 from meshcache.wire.messages import LoaderName, Publish
 
-__all__ = ["STOP_TIMEOUT", "Lifecycle", "NodeState", "running"]
-
 _log = logging.getLogger("meshcache.node")
 STOP_TIMEOUT: Final = 25.0
 """Seconds for a shutdown; gunicorn and Kubernetes allow 30. Only a handover that makes

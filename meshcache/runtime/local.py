@@ -35,8 +35,6 @@ from meshcache.runtime.tickets import AsyncTicket, SyncTicket, Ticket
 from meshcache.transport.threads import is_patched, start_thread
 from meshcache.transport.traffic import InvalidFrames, Traffic
 
-__all__ = ["LocalRunner"]
-
 _ADDRESS: Final = "127.0.0.1:0"
 _IDLE_INTERVAL: Final = 1.0
 

@@ -10,8 +10,6 @@ from typing import Final, final
 from meshcache.clock import monotonic
 from meshcache.transport.threads import is_patched
 
-__all__ = ["ChangeNotifier"]
-
 POLL_INTERVAL: Final = 0.002
 """Seconds between the checks of a greenlet, which other threads cannot wake."""
 

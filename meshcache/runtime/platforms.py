@@ -16,8 +16,6 @@ from meshcache.runtime.driver import EventCallback
 from meshcache.runtime.local import LocalRunner
 from meshcache.runtime.runtime import Runner
 
-__all__ = ["create_runner", "describe_extension"]
-
 _PROCESS_LOCAL: Final = (
     "This platform has no POSIX shared memory, so meshcache caches within this process "
     "only: other processes see neither its values nor its invalidations, and seeds and "

@@ -12,8 +12,6 @@ from typing import Final, final
 from meshcache.model import State
 from meshcache.runtime.runtime import Runtime
 
-__all__ = ["Readiness", "has_joined", "is_settled"]
-
 JOIN_TIMEOUT: Final = 0.5
 """Seconds that the first probe of a new worker on a ready host waits for it to join.
 

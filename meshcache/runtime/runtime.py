@@ -53,8 +53,6 @@ from meshcache.transport.threads import is_patched
 from meshcache.wire.fields import expiry_of
 from meshcache.wire.messages import Publish
 
-__all__ = ["DEADLINE_GRACE", "EngineDriver", "Runner", "Runtime", "member_of"]
-
 DEADLINE_GRACE: Final = 5.0
 """Seconds past an operation's deadline after which the I/O thread is presumed dead."""
 

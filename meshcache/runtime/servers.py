@@ -24,15 +24,6 @@ from functools import cache, partial
 from types import FrameType, ModuleType
 from typing import Any, Final, final
 
-__all__ = [
-    "IsLoaded",
-    "describe_late_start",
-    "hold_off_sigterm",
-    "is_server_stopping",
-    "stop_with_uvicorn",
-    "watch_loading",
-]
-
 _LOADERS: Final = {
     ("daphne.utils", "import_by_path"),
     ("granian._internal", "load_target"),

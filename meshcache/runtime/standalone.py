@@ -7,8 +7,6 @@ from typing import Final
 
 from meshcache.config import Keywords
 
-__all__ = ["STANDALONE", "is_django_test_run"]
-
 STANDALONE: Final[Keywords] = {
     "bind": "127.0.0.1:0",
     "advertise": None,

@@ -23,8 +23,6 @@ from meshcache.store.layout import count_segments
 from meshcache.transport.keys import derive_key
 from meshcache.transport.threads import is_patched
 
-__all__ = ["open_host_store", "store_path"]
-
 _SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - its permissions are checked
 
 _log = logging.getLogger("meshcache.store")

@@ -15,7 +15,6 @@ from meshcache.transport.threads import allocate_lock, await_lock
 if TYPE_CHECKING:
     import asyncio
 
-__all__ = ["AsyncTicket", "SyncTicket", "Ticket", "Wakeups"]
 
 _log = logging.getLogger("meshcache.runtime")
 

@@ -16,17 +16,6 @@ from typing import Final, TypeAlias, TypeVar
 
 from meshcache.store.segment import Lock, Segment
 
-__all__ = [
-    "PAUSED_HOLDER_TIMEOUT",
-    "RETRY_PAUSES",
-    "SLOW_HOLDER_TIMEOUT",
-    "SPINS",
-    "LockUnavailable",
-    "Parts",
-    "Reserve",
-    "StoreSteps",
-]
-
 SPINS: Final = 20
 """Tries without a pause. A write takes less time than these."""
 

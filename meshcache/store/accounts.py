@@ -20,19 +20,6 @@ from meshcache.hashing import strip_variant
 from meshcache.store.layout import ACCOUNT_WORDS, PAGE, Layout, Words
 from meshcache.store.record import account_of, extent
 
-__all__ = [
-    "INTERNAL",
-    "OTHER_NAME",
-    "PINNED",
-    "PINNED_CACHE",
-    "UNASSIGNED",
-    "Accounts",
-    "CacheUse",
-    "Usage",
-    "hash_cache",
-    "sum_usage",
-]
-
 PINNED_CACHE: Final = b"meshcache.locks"
 """The cache whose entries are never evicted."""
 

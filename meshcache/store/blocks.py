@@ -15,8 +15,6 @@ from meshcache.store.layout import SMALL, UNIT, WAYS, Ring
 from meshcache.store.record import PAD, RELOCATED, extent
 from meshcache.wire.blocks import HEADER_BYTES, LOGGED, OVERSIZED, BlockRecord
 
-__all__ = ["LOG_LOST", "BlockRead", "Selection", "read_log", "read_snapshot"]
-
 LOG_LOST: Final = -1
 
 SLOTS_PER_READ: Final = 1 << 18

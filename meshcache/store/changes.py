@@ -26,19 +26,6 @@ from meshcache.store.store import LockUnavailable, Store, StoreSteps
 from meshcache.wire.fields import expiry_of
 from meshcache.wire.messages import Item, Status, Verb, When
 
-__all__ = [
-    "DONE",
-    "NOTHING",
-    "NOT_A_NUMBER",
-    "NOT_OURS",
-    "TOO_LARGE",
-    "Clock",
-    "WriteResult",
-    "apply_sets",
-    "apply_write",
-    "filter_fresh",
-]
-
 
 @dataclass(slots=True)
 class WriteResult:

@@ -7,8 +7,6 @@ from typing import Final
 
 from meshcache.counters import Counters, counter, gauge
 
-__all__ = ["Counted", "SegmentCounters", "StoreCounters"]
-
 
 @dataclass(slots=True)
 class SegmentCounters(Counters):

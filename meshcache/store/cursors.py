@@ -12,8 +12,6 @@ from typing import Final, final
 
 from meshcache.store.layout import Layout, Words
 
-__all__ = ["SCAN_SECONDS", "Scan"]
-
 SCAN_SECONDS: Final = 60
 
 

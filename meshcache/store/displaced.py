@@ -8,8 +8,6 @@ from meshcache.store.counters import Counted
 from meshcache.store.layout import SharedHeader, Words
 from meshcache.store.store import Store
 
-__all__ = ["count_displaced", "count_evictions", "record_displaced", "take_displaced"]
-
 QUIET_SECONDS: Final = 2.0
 """A handover has ended after this long without a snapshot. New backups belong to it."""
 

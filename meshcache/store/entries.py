@@ -53,8 +53,6 @@ from meshcache.store.rings import RingLog
 from meshcache.store.shared import Shared
 from meshcache.store.tags import State
 
-__all__ = ["Entries"]
-
 _READ_TRIES: Final = range(4)
 _LONG_AGO: Final = float("-inf")
 _U64: Final = 2**64 - 1

@@ -40,8 +40,6 @@ from meshcache.store.rings import FULL, RESERVE, TOO_LARGE, RingLog
 from meshcache.store.scans import survey
 from meshcache.store.sizing import merge_sets, plan_growth, split_sets
 
-__all__ = ["BUDGET_MIN", "Allocator", "Origin"]
-
 _LARGE_PART: Final = 4
 """An entry over a quarter of the small ring is written to the main ring directly."""
 _GARBAGE_PART: Final = 16

@@ -21,8 +21,6 @@ from meshcache.store.history import History
 from meshcache.store.tags import Sketch, Summed, SummedOnce
 from meshcache.wire.fields import FEW_TAGS
 
-__all__ = ["Stamp"]
-
 
 @dataclass(slots=True)
 class Stamp:

@@ -14,8 +14,6 @@ from typing import Final, NamedTuple
 from meshcache.hashing import partition_of
 from meshcache.store.near import VISITED_MAX, NearEntry
 
-__all__ = ["WATCHED", "Read", "count_reads"]
-
 WATCHED: Final = 20_000
 """The most entries to sample. The oldest are chosen."""
 

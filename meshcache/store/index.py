@@ -17,8 +17,6 @@ from typing import Final, final
 from meshcache.native import view_shared
 from meshcache.store.layout import PAGE, SET_BYTES, UNIT, WAYS, Layout, Words
 
-__all__ = ["MOVING", "Index"]
-
 MOVING: Final = 1 << 63
 """Flags `Words.USED_SETS` while the last set and its parent share entries."""
 

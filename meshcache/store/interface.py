@@ -19,18 +19,6 @@ from meshcache.store.record import Entry
 from meshcache.store.rings import RESERVE, TOO_LARGE
 from meshcache.wire.messages import Lease
 
-__all__ = [
-    "ANY",
-    "DONE",
-    "LEFT",
-    "REMOVED",
-    "UNSHARED",
-    "Code",
-    "Lock",
-    "Taken",
-    "format_segment",
-]
-
 ANY: Final = 2**64 - 1
 """The expected version of an unconditional write."""
 

@@ -32,8 +32,6 @@ from meshcache.store.layout import (
 from meshcache.store.shared import Shared
 from meshcache.wire.messages import Lease
 
-__all__ = ["Leases", "Wake"]
-
 _U64: Final = 0xFFFF_FFFF_FFFF_FFFF
 _TOKEN_MAX: Final = 0xFFFF_FFFF
 _SHIFTS: Final = (0, 16, 32, 48)

@@ -15,8 +15,6 @@ from meshcache.store.entries import Entries
 from meshcache.store.layout import WAYS
 from meshcache.store.store import Store, StoreSteps
 
-__all__ = ["ALL_KEYS", "list_keys"]
-
 ALL_KEYS: Final = b"\0\0"
 """The prefix that selects every cache. An empty one is not valid on the wire."""
 

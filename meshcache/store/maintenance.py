@@ -9,8 +9,6 @@ from meshcache.store.layout import SharedHeader, Words
 from meshcache.store.scans import SURVEY_ENTRIES
 from meshcache.store.store import Store
 
-__all__ = ["retire_dead"]
-
 _SURVEYS_MIN: Final = 2
 _SURVEYS_MAX: Final = 512
 """Background surveys of one segment in one round."""

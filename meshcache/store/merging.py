@@ -19,8 +19,6 @@ from meshcache.store.record import Entry
 from meshcache.store.shared import MAX_AHEAD
 from meshcache.wire.blocks import LOGGED, OVERSIZED, decode_block
 
-__all__ = ["BlockResult", "Merger"]
-
 _TRANSIT_NS: Final = 3_000_000_000
 """The sender of an entry may not know of the tag invalidations of this last period."""
 

@@ -29,15 +29,6 @@ from meshcache.model import MISSING, Missing
 from meshcache.store.generations import Stamp
 from meshcache.store.history import digest_of, digests_between
 
-__all__ = [
-    "VISITED_MAX",
-    "Near",
-    "NearCounters",
-    "NearEntry",
-    "NearShelf",
-    "should_admit",
-]
-
 VISITED_MAX: Final = 3
 """The limit of `visited`. A higher one would keep once-popular entries too long."""
 

@@ -9,8 +9,6 @@ from meshcache.store.record import hash_of, parcel_key
 from meshcache.store.store import Store
 from meshcache.wire.messages import Lease
 
-__all__ = ["AGAIN", "FAILED", "VALUE", "LoadOutcome", "encode_outcome", "find_outcome"]
-
 VALUE: Final = b"="
 FAILED: Final = b"!"
 AGAIN: Final = b""

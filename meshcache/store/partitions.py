@@ -26,22 +26,6 @@ from typing import Final
 from meshcache.hashing import PARTITIONS
 from meshcache.store.layout import ARRIVING_BIT, BACKUP_BIT, CLOSED, LEAVING_BIT
 
-__all__ = [
-    "STATE_BITS",
-    "TRANSITIONS",
-    "Event",
-    "State",
-    "apply_event",
-    "decode_words",
-    "encode_words",
-    "floor_of",
-    "pack",
-    "split_by_segment",
-    "state_of",
-    "unpack",
-    "with_floor",
-]
-
 DECODE_CACHE_SIZE: Final = 1024
 """Decoded words to cache. Thousands of partitions usually share one."""
 

@@ -33,14 +33,6 @@ from typing import Final, final
 
 from meshcache.store.layout import MAIN, SLOT_BYTES, SMALL, Ring, Words
 
-__all__ = [
-    "AGE_MAX",
-    "GHOST_AGE",
-    "RANKS",
-    "RANK_SHIFT",
-    "Policy",
-]
-
 RANKS: Final = 4
 RANK_SHIFT: Final = 14
 AGE_MAX: Final = (1 << RANK_SHIFT) - 1

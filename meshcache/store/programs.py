@@ -15,8 +15,6 @@ from meshcache.store.segment import Code
 from meshcache.store.store import Store, StoreSteps
 from meshcache.wire.messages import Status
 
-__all__ = ["is_absence_known", "read_for_write", "run_program", "serve_program"]
-
 _REPLY_OVERHEAD_BYTES: Final = 1024
 _FAILURES: Final[dict[int, Status]] = {
     Code.AWAY: Status.NOT_OWNER,

@@ -10,8 +10,6 @@ from meshcache.store.entries import Entries
 from meshcache.store.layout import WAYS
 from meshcache.store.record import ACCOUNT_SHIFT, account_of
 
-__all__ = ["rank_keys"]
-
 
 def rank_keys(entries: Entries) -> Iterator[bytes]:
     """Yield the keys of all entries, dead or live, the most valuable first."""

@@ -20,27 +20,6 @@ from xxhash import xxh3_64_intdigest
 
 from meshcache.hashing import PARTITION_SHIFT, PARTITIONS, key_hash
 
-__all__ = [
-    "ACCOUNT_SHIFT",
-    "FIXED",
-    "FIXED_BYTES",
-    "MAX_KEY_BYTES",
-    "PAD",
-    "RELOCATED",
-    "RETIRED",
-    "STAMP",
-    "STAMP_AT",
-    "Carried",
-    "Entry",
-    "account_of",
-    "checksum",
-    "encode",
-    "extent",
-    "hash_of",
-    "pad",
-    "parcel_key",
-]
-
 FIXED: Final = Struct("=QIQd")
 """Meta, checksum, version and expiry."""
 

@@ -13,8 +13,6 @@ from meshcache.store.layout import ROW_WORDS, Row
 from meshcache.store.store import Store
 from meshcache.wire.messages import Lease
 
-__all__ = ["list_member_leases", "list_request_leases", "record_holder"]
-
 _U64: Final = 0xFFFF_FFFF_FFFF_FFFF
 
 

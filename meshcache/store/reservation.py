@@ -16,8 +16,6 @@ from meshcache.store.layout import MAIN, PAGE, UNIT, Layout, Ring, index_end
 from meshcache.store.record import pad
 from meshcache.store.segment import Code
 
-__all__ = ["grow", "is_capped", "lift_cap"]
-
 STEPS: Final = 16
 STEP_MIN: Final = 65_536
 """A ring is reserved in `STEPS` steps of at least this size. The first step is minimal,

@@ -17,8 +17,6 @@ from meshcache.store.accounts import hash_cache
 from meshcache.store.layout import RESERVATIONS, SharedHeader
 from meshcache.store.store import LockUnavailable, Store
 
-__all__ = ["declare_reservation", "renew_reservations"]
-
 RENEWAL_SECONDS: Final = 20
 SUPERSEDED_SECONDS: Final = 60
 """A smaller reservation replaces one that was not renewed for this long."""

@@ -21,8 +21,6 @@ from meshcache.store.layout import (
 )
 from meshcache.store.record import pad
 
-__all__ = ["FULL", "RESERVE", "TOO_LARGE", "RingLog", "count_used_bytes"]
-
 FULL: Final = 1
 """The tail must advance first."""
 TOO_LARGE: Final = 4

@@ -19,16 +19,6 @@ from meshcache.store.record import ACCOUNT_SHIFT, RETIRED, account_of, extent, h
 from meshcache.store.shares import divide_memory
 from meshcache.store.tags import State
 
-__all__ = [
-    "SCAN_ENTRIES",
-    "SURVEY_ENTRIES",
-    "scrub",
-    "scrub_slot",
-    "survey",
-    "sweep",
-    "sweep_slot",
-]
-
 SURVEY_ENTRIES: Final = 64
 _SURVEY_SETS: Final = 2048
 """A survey stops after this many entries or sets."""

@@ -44,8 +44,6 @@ from meshcache.store.partitions import State, state_of, with_floor
 from meshcache.store.tags import Sketch, Tags
 from meshcache.store.words import SharedWord
 
-__all__ = ["MAX_AHEAD", "Role", "Shared"]
-
 MAX_AHEAD: Final = version_at(366 * 86_400 * 10**9)
 """How far a version may be ahead of the wall clock. A greater one is corrupt."""
 

@@ -21,8 +21,6 @@ from meshcache.store.accounts import CacheUse
 from meshcache.store.entries import Entries
 from meshcache.store.layout import MAIN, RESERVATIONS, SMALL, Ring, SharedHeader
 
-__all__ = ["divide_memory"]
-
 _DEFAULT_PART: Final = 16
 _RESERVED_PART: Final = 2
 _UNRESERVED_PART: Final = 4

@@ -26,8 +26,6 @@ from meshcache.store.layout import WAYS, Words, index_end
 from meshcache.store.record import hash_of
 from meshcache.store.scans import scrub_slot, sweep_slot
 
-__all__ = ["merge_sets", "plan_growth", "split_sets"]
-
 _CROWDED: Final = 22
 _SPARSE: Final = 8
 """Entries in four sets, above which the index doubles and below which it halves."""

@@ -29,8 +29,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final, final
 
-__all__ = ["NEWEST", "Sketch", "State", "Summed", "SummedOnce", "Tags"]
-
 NEWEST: Final = 0
 _MOVES: Final = 1
 _U64: Final = 0xFFFF_FFFF_FFFF_FFFF

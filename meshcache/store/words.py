@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Any, Generic, TypeVar, final
 
-__all__ = ["SharedWord"]
-
 Number = TypeVar("Number", int, float)
 
 

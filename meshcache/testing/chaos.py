@@ -23,8 +23,6 @@ from meshcache.model import State
 from meshcache.testing.network import Conditions
 from meshcache.testing.simulator import MakeMachine, Seat, Simulator
 
-__all__ = ["DEEDS", "Deed", "NotSettled", "Report", "plan", "run", "settling_bound"]
-
 SEEDS: Final = (0, 1, 2)
 """The nodes that all others know by address."""
 

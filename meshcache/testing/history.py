@@ -19,8 +19,6 @@ from itertools import pairwise
 from math import inf
 from typing import Literal, NamedTuple, TypeAlias
 
-__all__ = ["Read", "Stale", "Why", "Write", "not_linearizable", "stale_reads"]
-
 Why: TypeAlias = Literal["overwritten", "not yet written", "never written"]
 
 

@@ -12,8 +12,6 @@ from typing import Final, final
 
 from meshcache.model import Member, NodeId, State
 
-__all__ = ["InvariantBroken", "Invariants"]
-
 _UPDATES_PER_MEMBER: Final = 6
 """A member's record, and an accusation by each of the first few accusers."""
 

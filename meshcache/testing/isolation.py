@@ -25,8 +25,6 @@ from meshcache.runtime.local import LocalRunner
 from meshcache.runtime.standalone import STANDALONE
 from meshcache.transport.threads import STACK_NAME
 
-__all__ = ["isolated"]
-
 _SMALL: Final[Keywords] = {"max_bytes": "16MB", "linger": 0}
 _LOAD_TIMEOUT: Final = 1.0
 """Seconds to wait for running loads when the block ends."""

@@ -26,8 +26,6 @@ from meshcache.wire.frames import FrameCodec
 from meshcache.wire.messages import Message
 from meshcache.wire.outgoing import Route
 
-__all__ = ["Arrival", "Conditions", "Lost", "Made", "MemoryNetwork", "Traffic", "Way"]
-
 HELD_MAX: Final = 10_000
 """Frames kept for one process that does not read, or one cut connection."""
 

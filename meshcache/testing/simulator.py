@@ -30,8 +30,6 @@ from meshcache.testing.network import Arrival, Conditions, Lost, MemoryNetwork
 from meshcache.wire.frames import FrameCodec
 from meshcache.wire.outgoing import Reply, Route, Send
 
-__all__ = ["Happening", "Machine", "MakeMachine", "Seat", "Simulator"]
-
 _EPOCH_NS: Final = 1_700_000_000_000_000_000
 _CLOCK_SPREAD: Final = 1e6
 _MAX_TICKS_PER_INSTANT: Final = 100

@@ -20,8 +20,6 @@ from typing import Final, TypeAlias, final
 from meshcache.clock import list_namespaces, monotonic, time_ns
 from meshcache.nodes import running
 
-__all__ = ["Time", "time_travel"]
-
 _MAX_ADVANCE: Final = 10 * 365 * 86_400.0
 """The largest step, in seconds. More is probably a mistake in the unit."""
 

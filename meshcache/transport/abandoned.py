@@ -12,8 +12,6 @@ from typing import Final, NamedTuple, final
 
 from meshcache.transport.streams import PeerRequest
 
-__all__ = ["AbandonedCall", "AbandonedWrites"]
-
 HEAD_START: Final = 0.1
 """Seconds for a write that has waited to make the outbox's delete unnecessary."""
 

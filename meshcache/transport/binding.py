@@ -17,14 +17,6 @@ import zmq
 
 from meshcache.errors import ConfigError
 
-__all__ = [
-    "bind",
-    "choose_wildcard",
-    "find_default_address",
-    "listen",
-    "resolve_address",
-]
-
 AddressInfo: TypeAlias = tuple[int, int, int, str, Any]
 """Family, type, protocol, canonical name, and the address."""
 

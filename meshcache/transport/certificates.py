@@ -24,8 +24,6 @@ from cryptography.hazmat.primitives.serialization import (
     PublicFormat,
 )
 
-__all__ = ["Identity", "derive_identity"]
-
 _AUTHORITY_HEADER: Final = bytes.fromhex("308200d2")
 _AUTHORITY_FIELDS: Final = bytes.fromhex(
     "30820084 020101 300506032b6570"  # serial number 1, Ed25519

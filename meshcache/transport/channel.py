@@ -21,7 +21,6 @@ from meshcache.transport.identity import create_compiled_context, create_context
 if TYPE_CHECKING:
     import ssl
 
-__all__ = ["Channel", "create_channel", "is_key_mismatch", "report_handshake_failure"]
 
 RECEIVE_BYTES: Final = 1 << 16
 """Bytes per `recv`. A larger buffer would need a memory mapping each time."""

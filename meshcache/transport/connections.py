@@ -50,7 +50,6 @@ from meshcache.wire.requests import (
 if TYPE_CHECKING:
     import asyncio
 
-__all__ = ["Connections"]
 
 MIN_CONNECT_TIMEOUT: Final = 0.001
 RECONNECT_DELAY: Final = 0.005

@@ -19,7 +19,6 @@ except ImportError:  # pragma: no cover - Windows, which has no such limit
 else:
     LIMITED = True
 
-__all__ = ["HARD_RESERVE_DIVISOR", "Descriptors"]
 
 RESERVE_DIVISOR: Final = 4
 HARD_RESERVE_DIVISOR: Final = 8

@@ -13,8 +13,6 @@ from typing import Final
 from meshcache.config.address import parse
 from meshcache.transport.binding import resolve_address
 
-__all__ = ["is_greeted"]
-
 _SIGNATURE_START: Final = b"\xff"
 _TIMEOUT: Final = 2.0
 

@@ -19,7 +19,6 @@ if TYPE_CHECKING:
 
     from meshcache.transport.certificates import Identity
 
-__all__ = ["create_compiled_context", "create_contexts", "load_identity"]
 
 # A child forked while another thread imports a module can never finish that import.
 _importing: Final = allocate_lock()

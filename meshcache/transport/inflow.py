@@ -29,8 +29,6 @@ from meshcache.transport import monitors
 from meshcache.transport.descriptors import HARD_RESERVE_DIVISOR, Descriptors
 from meshcache.transport.traffic import Traffic
 
-__all__ = ["CHECK_INTERVAL", "MAX_PARTIAL_MESSAGES", "Inflow"]
-
 Socket: TypeAlias = "zmq.Socket[bytes]"
 
 CHECK_INTERVAL: Final = 0.05

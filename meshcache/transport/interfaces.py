@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Protocol
 
-__all__ = ["RequestHandler", "Upstream"]
-
 
 class Upstream(Protocol):
     """A process of another host that serves requests.

@@ -6,8 +6,6 @@ from math import ceil
 
 import zmq
 
-__all__ = ["keep_alive"]
-
 
 def keep_alive(any_socket: zmq.Socket[bytes], every: float, timeout: float) -> None:
     """Probe after *every* idle seconds, and disconnect after *timeout* without reply.

@@ -10,8 +10,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final, final
 
-__all__ = ["Keyring"]
-
 MAX_HINTS: Final = 8192
 
 

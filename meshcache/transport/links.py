@@ -23,8 +23,6 @@ from meshcache.transport.sockets import FRAMES_PER_TURN, Plane, Socket, Sockets
 from meshcache.transport.threads import start_thread
 from meshcache.transport.traffic import Arrival
 
-__all__ = ["MAX_QUEUED", "MAX_QUEUE_AGE", "Link", "Links"]
-
 MAX_QUEUED: Final = 64
 """Frames that may wait for a link's connection."""
 

@@ -9,8 +9,6 @@ from typing import Final
 
 import zmq
 
-__all__ = ["ALL", "LISTENER_EVENTS", "Event", "next_accepted", "next_event"]
-
 _MADE: Final = zmq.EVENT_HANDSHAKE_SUCCEEDED
 _ABORTED: Final = zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
 

@@ -29,8 +29,6 @@ from meshcache.transport.binding import (
 from meshcache.transport.sockets import Socket
 from meshcache.transport.tcp_server import TcpServer
 
-__all__ = ["Ports", "worker_ports"]
-
 RANGE_OFFSET: Final = 10_000
 """Distance of the worker range from the fixed port. It leaves the neighbouring ports
 free for other clusters on the machine."""

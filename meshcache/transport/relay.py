@@ -17,8 +17,6 @@ from meshcache.transport.sockets import Sockets
 from meshcache.transport.traffic import Arrival
 from meshcache.wire.relay import Envelope, Kind, unwrap_frame
 
-__all__ = ["Relay", "RelayedRoute"]
-
 MAX_CALLERS: Final = 4096
 """Tunnels per link that are notified when the sibling exits. Older ones time out."""
 

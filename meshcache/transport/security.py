@@ -14,8 +14,6 @@ from typing import Final, final
 import zmq
 from zmq.utils import z85
 
-__all__ = ["Curve", "ZapAuthenticator"]
-
 ZAP_ENDPOINT: Final = "inproc://zeromq.zap.01"
 ZAP_DOMAIN: Final = b"meshcache"
 _REQUEST_PARTS: Final = 7

@@ -27,15 +27,6 @@ from meshcache.transport.keyring import Keyring
 from meshcache.transport.security import Curve
 from meshcache.transport.traffic import Traffic
 
-__all__ = [
-    "CONNECT_TIMEOUT",
-    "FRAMES_PER_TURN",
-    "NOBLOCK",
-    "Plane",
-    "Socket",
-    "Sockets",
-]
-
 Socket: TypeAlias = "zmq.Socket[bytes]"
 
 CONNECT_TIMEOUT: Final = 2.0

@@ -33,7 +33,6 @@ from meshcache.wire.requests import (
 if TYPE_CHECKING:
     import asyncio
 
-__all__ = ["POLL_INTERVAL", "NumberedReply", "PeerRequest", "ReplyFuture", "Stream"]
 
 NumberedReply: TypeAlias = tuple[int, Sequence[Item]]
 """The number of a request, and one task's items of its reply."""
@@ -117,7 +116,8 @@ class _InFlight(NamedTuple):
 class Release(Protocol):
     """Takes a connection back; it is *idle* if no reply is outstanding."""
 
-    def __call__(self, *, idle: bool) -> None: ...
+    def __call__(self, *, idle: bool) -> None:
+        """Release the connection."""
 
 
 @final

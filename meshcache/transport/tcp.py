@@ -22,15 +22,6 @@ from meshcache.transport.binding import resolve_address
 from meshcache.transport.channel import create_channel, report_handshake_failure
 from meshcache.transport.keyring import Keyring
 
-__all__ = [
-    "CONNECT_TIMEOUT",
-    "TcpSocket",
-    "close_in_child",
-    "connect",
-    "connect_with_keyring",
-    "drop_inherited",
-]
-
 CONNECT_TIMEOUT: Final = 0.5
 """Seconds allowed for each step of connecting."""
 

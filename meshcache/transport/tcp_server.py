@@ -34,8 +34,6 @@ from meshcache.transport.traffic import Traffic
 from meshcache.transport.waker import create_waker, drain, wake
 from meshcache.wire.requests import GOODBYE
 
-__all__ = ["FrameHandler", "TcpServer"]
-
 FrameHandler: TypeAlias = Callable[[bytes, bytes], bytes | None]
 """Takes a connection's name and a frame; returns the immediate reply, if any."""
 

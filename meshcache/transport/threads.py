@@ -18,19 +18,6 @@ from queue import SimpleQueue
 from types import ModuleType
 from typing import Any, Final
 
-__all__ = [
-    "STACK_NAME",
-    "Lock",
-    "allocate_lock",
-    "await_lock",
-    "is_patched",
-    "new_poller",
-    "new_queue",
-    "pause",
-    "start_greenlet",
-    "start_thread",
-]
-
 STACK_NAME: Final = "meshcache"
 Lock = _thread.LockType
 

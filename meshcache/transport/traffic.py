@@ -8,8 +8,6 @@ from typing import NamedTuple, final
 from meshcache.counters import Counters, counter
 from meshcache.wire.outgoing import Route
 
-__all__ = ["Arrival", "InvalidFrames", "Traffic"]
-
 
 class Arrival(NamedTuple):
     """A frame, the way back to its sender, and whether it came to a listener."""

@@ -22,8 +22,6 @@ from meshcache.transport.sockets import Sockets
 from meshcache.transport.traffic import Arrival
 from meshcache.wire.relay import Envelope, Kind, unwrap_frame
 
-__all__ = ["Tunnels"]
-
 DIRECT_HEAD_START: Final = 0.05
 """Seconds that a direct connection gets before a tunnel is requested."""
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import os
 
-__all__ = ["create_waker", "drain", "wake"]
-
 
 def create_waker() -> tuple[int, int]:
     """Return the descriptors to poll and to write to, in order to end a poll."""

@@ -15,8 +15,6 @@ from collections.abc import Iterator
 from struct import Struct
 from typing import Final, NamedTuple
 
-__all__ = ["HEADER_BYTES", "LOGGED", "OVERSIZED", "BlockRecord", "decode_block"]
-
 LOGGED: Final = 1
 """Flags a record from the change log, as opposed to the snapshot."""
 

@@ -42,16 +42,6 @@ from meshcache.wire.messages import (
     WrongCluster,
 )
 
-__all__ = [
-    "MAGIC",
-    "MAX_LABEL",
-    "PROTOCOL",
-    "PROTOCOL_OLDEST",
-    "REFUSAL",
-    "FrameCodec",
-    "hints",
-]
-
 MAGIC: Final = b"MC"
 PROTOCOL: Final = 2
 PROTOCOL_OLDEST: Final = 2

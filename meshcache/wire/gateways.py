@@ -6,8 +6,6 @@ from typing import Annotated, Final, NamedTuple, TypeAlias
 
 from meshcache.wire.fields import MAX_ITEMS, U64, Blob, Bound, Key
 
-__all__ = ["GATEWAYS", "Gateway", "ListKeys", "ListStoredKeys", "Listed", "Publish"]
-
 
 class ListKeys(NamedTuple):
     """Requests a page of the keys that start with `prefix`. Answered by `Listed`."""

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from msgpack import OutOfData, Unpacker
 
-__all__ = ["check_lengths"]
-
 
 def check_lengths(packed: bytes | memoryview) -> None:
     """Check that *packed* holds every item that it declares, without building any.

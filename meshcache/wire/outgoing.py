@@ -13,8 +13,6 @@ from typing import NamedTuple, TypeAlias
 
 from meshcache.wire.messages import Control, Data, Message
 
-__all__ = ["Reply", "Route", "Send"]
-
 Route: TypeAlias = Hashable
 """The transport's opaque token for the connection on which a message arrived."""
 

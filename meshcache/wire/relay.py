@@ -16,8 +16,6 @@ from enum import IntEnum
 from struct import Struct, error
 from typing import Final, NamedTuple
 
-__all__ = ["MAGIC", "Envelope", "Kind", "unwrap_frame"]
-
 MAGIC: Final = b"MR"
 _HEADER: Final = Struct("<2sB?HHQB")
 

@@ -6,8 +6,6 @@ from typing import Final, NamedTuple, TypeAlias
 
 from meshcache.wire.fields import U64, Blob
 
-__all__ = ["REPORTS", "GetReport", "Report", "Reporting"]
-
 
 class GetReport(NamedTuple):
     """Requests a member's statistics and hottest keys. Answered by `Report`."""

@@ -16,15 +16,6 @@ from meshcache.atomic.table import CommandTable, Request
 from meshcache.codec.envelope import MAX_COST_MS
 from meshcache.wire.fields import NO_EXPIRY
 
-__all__ = [
-    "COMMANDS",
-    "MetaRequest",
-    "encode_deletion",
-    "encode_stored",
-    "meta_get",
-    "parse_request",
-]
-
 COMMANDS: Final = CommandTable()
 
 _RELOADING: Final = 1

@@ -8,27 +8,6 @@ from meshcache.atomic.record import MAX_TTL_MS, CommandError, Record, Reply, as_
 from meshcache.atomic.table import CommandTable, Request
 from meshcache.wire.fields import NO_EXPIRY
 
-__all__ = [
-    "BAD_EXPTIME",
-    "BAD_FORMAT",
-    "CAS_MASK",
-    "COMMANDS",
-    "EXISTS",
-    "MAX_KEY_BYTES",
-    "MAX_VALUE_BYTES",
-    "NOT_FOUND",
-    "NOT_STORED",
-    "STORED",
-    "check_key",
-    "encode_error",
-    "encode_item",
-    "increment",
-    "matches_token",
-    "parse_exptime",
-    "parse_unsigned",
-    "store_item",
-]
-
 COMMANDS: Final = CommandTable()
 
 BAD_FORMAT: Final = "CLIENT_ERROR bad command line format"

@@ -9,23 +9,6 @@ from typing import Final
 from meshcache.atomic.record import MAX_TTL_MS, CommandError
 from meshcache.patterns import compile_glob
 
-__all__ = [
-    "INT64",
-    "NOT_AN_INTEGER",
-    "NOT_A_FLOAT",
-    "SYNTAX_ERROR",
-    "WRONG_TYPE",
-    "add_floats",
-    "add_integers",
-    "arity_error",
-    "check_float",
-    "check_pattern",
-    "parse_cursor",
-    "parse_integer",
-    "parse_scan_options",
-    "parse_ttl",
-]
-
 _MAX_PATTERN_BYTES: Final = 16_384
 
 SYNTAX_ERROR: Final = "ERR syntax error"

@@ -19,8 +19,6 @@ from meshcache.atomic.redis.arguments import (
 )
 from meshcache.atomic.table import CommandTable, Request
 
-__all__ = ["COMMANDS"]
-
 COMMANDS: Final = CommandTable()
 
 

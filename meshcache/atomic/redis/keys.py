@@ -13,8 +13,6 @@ from meshcache.atomic.redis.arguments import (
 from meshcache.atomic.table import CommandTable, Request
 from meshcache.wire.fields import NO_EXPIRY
 
-__all__ = ["COMMANDS", "get_type_name"]
-
 COMMANDS: Final = CommandTable()
 
 _EXPIRE_UNITS: Final = {

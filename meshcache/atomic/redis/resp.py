@@ -5,26 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-__all__ = [
-    "NULL",
-    "NULL_ARRAY",
-    "OK",
-    "ONE",
-    "RESP2",
-    "RESP3",
-    "ZERO",
-    "array",
-    "bulk",
-    "bulk_array",
-    "bulk_or_null",
-    "bulk_set",
-    "error",
-    "integer",
-    "mapping",
-    "push",
-    "simple",
-]
-
 RESP2: Final = 2
 RESP3: Final = 3
 

@@ -22,8 +22,6 @@ from meshcache.atomic.redis.strings import (
 from meshcache.atomic.table import CommandTable, Request
 from meshcache.wire.fields import NO_EXPIRY
 
-__all__ = ["COMMANDS", "RELEASE_LOCK"]
-
 COMMANDS: Final = CommandTable()
 
 RELEASE_LOCK: Final = "c3f8721cbb97f72bc19e972846bd7aaf91901658"

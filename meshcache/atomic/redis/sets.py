@@ -16,8 +16,6 @@ from meshcache.atomic.redis.arguments import (
 )
 from meshcache.atomic.table import CommandTable, Request
 
-__all__ = ["COMMANDS"]
-
 COMMANDS: Final = CommandTable()
 
 _BAD_COUNT: Final = "ERR value is out of range, must be positive"

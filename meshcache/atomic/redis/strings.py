@@ -20,8 +20,6 @@ from meshcache.atomic.redis.arguments import (
 from meshcache.atomic.table import CommandTable, Request
 from meshcache.wire.fields import NO_EXPIRY
 
-__all__ = ["COMMANDS", "encode_string", "increment", "read_string", "set_string"]
-
 COMMANDS: Final = CommandTable()
 
 _TTL_UNITS: Final = frozenset({b"EX", b"PX", b"EXAT", b"PXAT"})

@@ -25,8 +25,6 @@ from meshcache.placement.placement import Placement
 from meshcache.wire.messages import Ack, Control, GetTableEpoch, Gossip, Ping
 from meshcache.wire.outgoing import Route, Send
 
-__all__ = ["Cluster"]
-
 MAX_TOLD: Final = 128
 MAX_TOLD_SIBLINGS: Final = 16
 """The peers that learn directly that this node retires, and the records sent."""

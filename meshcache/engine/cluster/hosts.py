@@ -22,8 +22,6 @@ from meshcache.engine.partitions.transitions import PartitionManager
 from meshcache.model import State, host_id_of
 from meshcache.store.store import StoreSteps
 
-__all__ = ["Hosts"]
-
 DISCOVERY_POLL_INTERVAL: Final = 0.02
 
 RETRY_DELAY: Final = 1.0

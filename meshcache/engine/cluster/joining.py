@@ -24,8 +24,6 @@ from meshcache.engine.effects import TableChanged
 from meshcache.engine.partitions.transitions import PartitionManager
 from meshcache.membership.machine import Swim
 
-__all__ = ["FOUNDING_TIMEOUT", "Joining"]
-
 FOUNDING_TIMEOUT: Final = 15.0
 """Seconds of silence before starting a cluster. A resolver gives up after 10."""
 

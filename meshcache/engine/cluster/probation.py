@@ -14,8 +14,6 @@ from typing import Final, final
 from meshcache.engine.cluster.router import Router
 from meshcache.engine.context import Context
 
-__all__ = ["PROBATION_SECONDS", "Probation"]
-
 PROBATION_SECONDS: Final = 10.0
 
 

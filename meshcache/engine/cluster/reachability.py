@@ -12,8 +12,6 @@ from meshcache.engine.cluster.peers import Peer, Peers
 from meshcache.engine.context import Context
 from meshcache.model import State
 
-__all__ = ["Reachability"]
-
 SILENCE_SECONDS: Final = 10.0
 """How long a live host may be silent. A dead one is not alive for that long."""
 

@@ -20,8 +20,6 @@ from meshcache.placement.table import NO_HOST, Table
 from meshcache.store.partitions import State
 from meshcache.store.store import StoreSteps
 
-__all__ = ["Router"]
-
 STEP_PAUSE: Final = 0.002, 0.012
 """The range of the random pause between steps towards a new table, in seconds.
 

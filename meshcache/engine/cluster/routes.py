@@ -14,8 +14,6 @@ from typing import Final, final
 from meshcache.placement.sets import both, differing, held_by, members, without
 from meshcache.placement.table import NO_HOST
 
-__all__ = ["GROUP_SIZE", "Routes", "group_of"]
-
 GROUP_SIZE: Final = 1024
 """Neighbouring partitions that move together from one host to another."""
 

@@ -15,8 +15,6 @@ from meshcache.engine.tasks import Gather
 from meshcache.wire.messages import GetTableEpoch, TableEpoch
 from meshcache.wire.outgoing import Route
 
-__all__ = ["Tables"]
-
 
 @final
 class Tables:

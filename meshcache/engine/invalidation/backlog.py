@@ -24,8 +24,6 @@ from meshcache.wire.recovery import (
     Scope,
 )
 
-__all__ = ["Backlogs", "take_batch"]
-
 BATCH_RECORDS: Final = MAX_BATCH_RECORDS // 2
 BATCH_BYTES: Final = 64_000
 

@@ -37,8 +37,6 @@ from meshcache.wire.recovery import (
     InvalidationsApplied,
 )
 
-__all__ = ["BroadcastCall"]
-
 RETRY_DELAY: Final = 0.02
 UNKNOWN_HOST_DELAY: Final = 0.1
 

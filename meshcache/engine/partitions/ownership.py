@@ -20,8 +20,6 @@ from meshcache.store.recovery.ledger import ReplicationState, digest_hosts
 from meshcache.store.store import Store
 from meshcache.store.stream import StreamReader
 
-__all__ = ["Ownership", "Review"]
-
 MAX_CACHED_SUCCESSORS: Final = 8
 """The maximum number of hosts whose successors are cached."""
 MAX_CACHED_BACKUPS: Final = 2

@@ -15,8 +15,6 @@ from meshcache.model import host_id_of
 from meshcache.store.recovery.outbox import Outbox
 from meshcache.store.shared import Shared
 
-__all__ = ["has_earlier_backups", "list_leavers", "list_newcomers"]
-
 NEWCOMER_SECONDS: Final = 30.0
 """Longer than it takes to declare a host dead."""
 

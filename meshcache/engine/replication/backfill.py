@@ -33,8 +33,6 @@ from meshcache.wire.fields import expiry_of
 from meshcache.wire.handover import Carried, CarriedEntry, FetchLeft
 from meshcache.wire.replication import SNAPSHOT_DONE, StreamData
 
-__all__ = ["Backfill"]
-
 RECORDS_PER_TURN: Final = 512
 TURN_PAUSE: Final = 0.0001
 

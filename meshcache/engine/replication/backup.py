@@ -12,8 +12,6 @@ from meshcache.engine.replication.read_ahead import ReadAhead
 from meshcache.store.partitions import pack, split_by_segment
 from meshcache.wire.replication import SNAPSHOT_DONE, StreamCursor
 
-__all__ = ["Backup"]
-
 
 @final
 @dataclass(slots=True, eq=False)

@@ -12,8 +12,6 @@ from typing import Final, final
 from meshcache.clock import NEVER
 from meshcache.engine.context import Context
 
-__all__ = ["Bandwidth", "FlowControl"]
-
 MIN_BATCH_BYTES: Final = 16 << 10
 FIRST_BATCH_BYTES: Final = 256 << 10
 MAX_BATCH_BYTES: Final = 1 << 20

@@ -31,8 +31,6 @@ from meshcache.wire.replication import (
     StreamData,
 )
 
-__all__ = ["RETRY_DELAY", "Follower", "Lane"]
-
 ACTIVE_LANES: Final = 2
 
 HOT_PASSES: Final = 2

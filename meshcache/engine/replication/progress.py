@@ -14,13 +14,6 @@ from meshcache.engine.partitions.transitions import PartitionManager
 from meshcache.hashing import PARTITIONS
 from meshcache.store.store import Store
 
-__all__ = [
-    "count_owned_entries",
-    "estimate_snapshot",
-    "is_memory_short",
-    "update_progress",
-]
-
 AMPLE_SHARE: Final = 0.2
 """A store that uses up to this share of `max_bytes` has room for several hosts."""
 

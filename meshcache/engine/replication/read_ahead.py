@@ -12,8 +12,6 @@ from typing import Final, NamedTuple, final
 from meshcache.store.stream import Batch
 from meshcache.wire.replication import StreamCursor
 
-__all__ = ["ReadAhead"]
-
 MAX_CHUNKS: Final = 64
 """A chunk has up to two blocks, and a message has at most 512."""
 

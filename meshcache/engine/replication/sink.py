@@ -12,8 +12,6 @@ from meshcache.store.store import LockUnavailable, StoreSteps
 from meshcache.store.stream import apply_blocks
 from meshcache.wire.blocks import LOGGED
 
-__all__ = ["store_blocks"]
-
 
 def store_blocks(
     context: Context,

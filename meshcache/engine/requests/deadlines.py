@@ -16,8 +16,6 @@ from typing import Final
 from meshcache.clock import NEVER
 from meshcache.engine.cluster.peers import Peer
 
-__all__ = ["record_time", "translate_time"]
-
 MIN_CLOCK_RATE: Final = 0.999
 """How slowly another clock may run. NTP slews each by at most 0.05 %."""
 

@@ -22,8 +22,6 @@ from meshcache.store.outcomes import FAILED, VALUE, encode_outcome
 from meshcache.store.segment import UNSHARED
 from meshcache.wire.messages import Lease, LeaseRelease, LeaseSet
 
-__all__ = ["Leases"]
-
 LOCKED_RETRY_DELAY: Final = 0.25
 """Seconds between attempts to end a lease while a paused process holds the lock."""
 

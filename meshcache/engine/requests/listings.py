@@ -15,8 +15,6 @@ from meshcache.wire.gateways import ListStoredKeys
 from meshcache.wire.messages import Listed, ListKeys, Reason, Refused
 from meshcache.wire.outgoing import Route
 
-__all__ = ["request_listing", "serve_listing"]
-
 
 def request_listing(
     context: Context, cluster: Cluster, ticket: Ticket, op: FindKeys

@@ -47,8 +47,6 @@ from meshcache.wire.requests import (
     status_item,
 )
 
-__all__ = ["LoadServer"]
-
 KEEPALIVES_PER_TIMEOUT: Final = 3
 KEEPALIVES_PER_FRAME: Final = 1024
 

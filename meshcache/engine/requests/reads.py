@@ -82,17 +82,6 @@ from meshcache.wire.requests import (
     status_item,
 )
 
-__all__ = [
-    "RequestHandler",
-    "ServingContext",
-    "describe_write",
-    "encode_entry",
-    "limit_reply",
-    "read_backup",
-    "redirect",
-    "serve_read",
-]
-
 MAX_LOCK_ATTEMPTS: Final = 200
 """A lock is held for microseconds, unless its holder is paused."""
 

@@ -21,8 +21,6 @@ from meshcache.model import NodeId
 from meshcache.wire.messages import GetReport, Reason, Refused, Report
 from meshcache.wire.outgoing import Route
 
-__all__ = ["MAX_WAITERS", "Reports"]
-
 MAX_WAITERS: Final = 64
 """Requests that may wait for one report; more are refused."""
 

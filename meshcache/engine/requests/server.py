@@ -32,8 +32,6 @@ from meshcache.wire.requests import (
     decode_write,
 )
 
-__all__ = ["RequestServer"]
-
 
 @final
 class RequestServer:

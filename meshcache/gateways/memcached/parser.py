@@ -16,15 +16,6 @@ from meshcache.gateways.parsing import (
     Request,
 )
 
-__all__ = [
-    "BAD_CHUNK",
-    "BAD_LENGTH",
-    "LENGTH_POSITIONS",
-    "TOO_LARGE",
-    "BinaryProtocolError",
-    "MemcachedParser",
-]
-
 LENGTH_POSITIONS: Final = {
     **dict.fromkeys((b"set", b"add", b"replace", b"append", b"prepend", b"cas"), 4),
     b"ms": 2,

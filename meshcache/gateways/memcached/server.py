@@ -13,8 +13,6 @@ from meshcache.gateways.memcached.session import Gateway, Session
 from meshcache.gateways.server import Listen, Server
 from meshcache.nodes import Node
 
-__all__ = ["serve"]
-
 
 @final
 class MemcachedService:

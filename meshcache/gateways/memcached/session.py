@@ -24,8 +24,6 @@ from meshcache.gateways.parsing import ProtocolError, RejectedData, Request
 from meshcache.nodes import Node
 from meshcache.operations.steps import Steps
 
-__all__ = ["ERROR", "Gateway", "Session", "command"]
-
 ERROR: Final = b"ERROR\r\n"
 
 _QUICKACK: Final[int | None] = getattr(socket, "TCP_QUICKACK", None)

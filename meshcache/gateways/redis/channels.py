@@ -11,8 +11,6 @@ from meshcache.atomic.redis import resp
 from meshcache.gateways.connection import MAX_OUTPUT_BYTES
 from meshcache.patterns import compile_glob
 
-__all__ = ["Channels"]
-
 _MESSAGE_OVERHEAD_BYTES: Final = 256
 
 

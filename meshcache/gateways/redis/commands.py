@@ -8,17 +8,6 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from meshcache.gateways.connection import Response
 from meshcache.gateways.parsing import Request
 
-__all__ = [
-    "ALL_KEYS",
-    "COMMANDS",
-    "ONE_KEY",
-    "Command",
-    "Handler",
-    "KeySpec",
-    "command",
-    "quote",
-]
-
 Handler: TypeAlias = Callable[[Any, Request], Response]
 """A command's function. It takes the session and the request, whose
 command name is in lowercase."""

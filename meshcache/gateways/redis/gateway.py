@@ -15,8 +15,6 @@ from meshcache.gateways.redis.topology import Topology
 from meshcache.gateways.redis.tracking import Tracker
 from meshcache.nodes import Node
 
-__all__ = ["DATABASES", "VERSION", "Gateway"]
-
 DATABASES: Final = 16
 
 VERSION: Final = b"7.4.0"

@@ -40,8 +40,6 @@ from meshcache.operations.steps import Steps
 from meshcache.patterns import compile_glob
 from meshcache.wire.fields import NO_EXPIRY
 
-__all__ = ["delete_matching", "run_at_owner"]
-
 _KEY_VALUE_PAIRS: Final = KeySpec(1, -1, 2)
 _MAX_EMBSTR_BYTES: Final = 44
 

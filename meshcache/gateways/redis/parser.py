@@ -18,8 +18,6 @@ from meshcache.gateways.parsing import (
     Request,
 )
 
-__all__ = ["ARGUMENT_OVERHEAD", "LIMITS", "RespParser"]
-
 
 class Limits(NamedTuple):
     """The maximum size of one request."""

@@ -19,8 +19,6 @@ from meshcache.model import NodeId, State
 from meshcache.operations.steps import Steps, arun
 from meshcache.runtime.gateways import ClientCounters
 
-__all__ = ["Publisher"]
-
 _WINDOW_MESSAGES: Final = 48
 """Messages between acknowledgements; they fit the queue of an unconnected peer."""
 

@@ -27,8 +27,6 @@ from meshcache.gateways.redis.keys import delete_matching, run_at_owner
 from meshcache.gateways.redis.session import Session
 from meshcache.operations.steps import Steps
 
-__all__ = ["resolve_script"]
-
 _LIMITS_RESET: Final = b"f2994557f1daca13bfef97c2a31ca4b174e031ca"
 _KNOWN_DIGESTS: Final = frozenset({*SCRIPTS, _LIMITS_RESET})
 

@@ -21,8 +21,6 @@ from meshcache.gateways.redis.session import Session
 from meshcache.gateways.server import Listen, Server
 from meshcache.nodes import Node
 
-__all__ = ["serve"]
-
 _CLUSTER_PORT_OFFSET: Final = 10_000
 _MAX_PORT: Final = 65_535
 

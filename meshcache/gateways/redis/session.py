@@ -22,8 +22,6 @@ from meshcache.gateways.redis.parser import ARGUMENT_OVERHEAD, RespParser
 from meshcache.gateways.redis.slots import hash_slot
 from meshcache.operations.steps import Steps
 
-__all__ = ["Session", "Transaction"]
-
 _GET_WORDS: Final = 2
 _SUBSCRIBER_COMMANDS: Final = frozenset(
     b"subscribe psubscribe unsubscribe punsubscribe ping quit reset".split()

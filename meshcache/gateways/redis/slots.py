@@ -10,8 +10,6 @@ from binascii import crc_hqx
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-__all__ = ["SLOTS", "Shard", "assign_slots", "hash_slot"]
-
 SLOTS: Final = 16_384
 
 

@@ -22,8 +22,6 @@ from meshcache.operations.remote.reads import read_remote
 from meshcache.operations.steps import Steps, arun
 from meshcache.runtime.runtime import Runtime
 
-__all__ = ["Topology"]
-
 _CACHE_NAME: Final = "meshcache.gateways"
 _ADDRESS_TTL: Final = 90.0
 

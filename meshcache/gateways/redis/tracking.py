@@ -18,8 +18,6 @@ from meshcache.gateways.connection import Connection
 from meshcache.gateways.keyspace import Keyspace
 from meshcache.hashing import PARTITION_SHIFT, PARTITIONS
 
-__all__ = ["Tracker"]
-
 _POLL_INTERVAL: Final = 0.01
 
 _REMOTE_SECONDS: Final = 0.1

@@ -26,8 +26,6 @@ from meshcache.operations.freshness import checked_seconds
 from meshcache.redaction import describe_callable
 from meshcache.runtime.default import start_with_worker
 
-__all__ = ["cached", "has_opted_in_endpoints"]
-
 P = ParamSpec("P")
 R = TypeVar("R")
 

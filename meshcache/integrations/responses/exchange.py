@@ -51,8 +51,6 @@ from meshcache.runtime.loading.chain import (
     must_skip_store,
 )
 
-__all__ = ["MAX_BODY", "Exchange", "Permit", "Site", "SkipEndpoint", "current_exchange"]
-
 _log = logging.getLogger("meshcache.integrations")
 
 MAX_BODY: Final = 1 << 20

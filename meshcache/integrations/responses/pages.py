@@ -25,8 +25,6 @@ from meshcache.operations.reads import read_local
 from meshcache.operations.ttl import MAX_TTL
 from meshcache.store.shared import Shared
 
-__all__ = ["Index", "PageStore", "RenderFailed", "Snapshot"]
-
 _log = logging.getLogger("meshcache.integrations")
 
 _WRITE_MARKER_TTL: Final = 60.0

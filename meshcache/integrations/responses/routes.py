@@ -17,8 +17,6 @@ from typing import Any, Final, NamedTuple, TypeAlias, final
 
 from meshcache.integrations.responses.rules import App, Scope, is_incidental
 
-__all__ = ["WRAPPER_ATTRIBUTE", "Route", "Routes", "find_innermost_middleware"]
-
 WRAPPER_ATTRIBUTE: Final = "_meshcache_cached"
 """Set on the wrapper that `cached` returns, to that wrapper."""
 

@@ -12,23 +12,6 @@ from typing import Any, Final, NamedTuple, TypeAlias, final
 
 from xxhash import xxh3_128_hexdigest
 
-__all__ = [
-    "App",
-    "Headers",
-    "Message",
-    "Page",
-    "Receive",
-    "Request",
-    "Scope",
-    "Send",
-    "build_page",
-    "build_reply",
-    "compute_lifetime",
-    "is_incidental",
-    "list_values",
-    "normalize_headers",
-]
-
 Message: TypeAlias = MutableMapping[str, Any]
 Scope: TypeAlias = MutableMapping[str, Any]
 Receive: TypeAlias = Callable[[], Awaitable[Message]]

@@ -11,8 +11,6 @@ from typing import Final, NamedTuple, TypeAlias
 
 from xxhash import xxh3_64_hexdigest
 
-__all__ = ["CodeSummary", "Item", "Reference", "Step", "summarize_code"]
-
 _GLOBAL_LOADS: Final = {"LOAD_GLOBAL", "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS"}
 _CELL_LOADS: Final = {"LOAD_DEREF", "LOAD_CLASSDEREF", "LOAD_FROM_DICT_OR_DEREF"}
 _ATTRIBUTE_LOADS: Final = {"LOAD_ATTR", "LOAD_METHOD"}

@@ -15,8 +15,6 @@ from meshcache.memoized.identity.imports import import_times
 from meshcache.memoized.identity.project import MAX_NAME_LENGTH
 from meshcache.memoized.identity.snapshots import snapshots
 
-__all__ = ["digest_files", "find_files", "list_folders"]
-
 MAX_FOLDERS: Final = 32
 MAX_TEXTS: Final = 256
 

@@ -43,8 +43,6 @@ from meshcache.memoized.identity.project import (
     list_loaded_modules,
 )
 
-__all__ = ["VERSION_ATTRIBUTE", "Dependencies", "Walk"]
-
 MAX_DEFINITIONS: Final = 2000
 MAX_ITEMS: Final = 20_000
 MAX_DEPTH: Final = 12

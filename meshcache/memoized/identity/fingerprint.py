@@ -40,8 +40,6 @@ from meshcache.operations.region import Region
 from meshcache.operations.steps import require_asyncio
 from meshcache.runtime.lifecycle import Lifecycle as Node
 
-__all__ = ["Fingerprint", "FunctionIdentity", "Identity"]
-
 INSTALLATION: Final = "site-packages"
 """The name under which all installed packages count, whenever the release does."""
 

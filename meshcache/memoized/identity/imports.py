@@ -7,8 +7,6 @@ import sys
 import time
 from typing import Final, final
 
-__all__ = ["ImportTimes", "import_times"]
-
 
 def _read_process_age() -> float:
     """Return a lower bound for the seconds since this process started."""

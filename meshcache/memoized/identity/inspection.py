@@ -23,28 +23,6 @@ from meshcache.codec.types import CONTAINER_TYPES, NATIVE_TYPES
 from meshcache.memoized.identity import variables
 from meshcache.memoized.identity.project import Namespace
 
-__all__ = [
-    "UNKNOWN",
-    "describe_scalar",
-    "find_settings_variables",
-    "find_wrapped",
-    "get_namespace",
-    "has_base",
-    "has_type",
-    "hides_arguments",
-    "is_code",
-    "is_transparent",
-    "make_sort_key",
-    "name_library_module",
-    "name_library_object",
-    "read_attribute",
-    "read_attributes",
-    "read_django_setting",
-    "read_fields",
-    "read_global",
-    "read_item",
-]
-
 UNKNOWN: Final = object()
 """The value of a name or attribute that cannot be read."""
 

@@ -21,8 +21,6 @@ from xxhash import xxh3_128_hexdigest
 from meshcache.memoized.identity.imports import import_times
 from meshcache.memoized.identity.snapshots import FindFolder, recall, snapshots
 
-__all__ = ["describe_installation", "describe_libraries", "forget_installations"]
-
 _INSTALLED_FILE: Final = re.compile(r"(.*(?:site|dist)-packages)[/\\](.+)")
 _SEPARATORS: Final = re.compile(r"[-_.]+")
 _REQUIREMENT: Final = re.compile(rb"\nRequires-Dist: *([\w.-]+)(.*)")

@@ -17,23 +17,6 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Final, NamedTuple, TypeAlias
 
-__all__ = [
-    "MAX_NAME_LENGTH",
-    "ModuleLocation",
-    "Namespace",
-    "describe_package",
-    "find_root",
-    "is_code_file",
-    "is_config_file",
-    "is_installed_file",
-    "is_library_file",
-    "is_release_path",
-    "list_files",
-    "list_import_folders",
-    "list_loaded_modules",
-    "locate_module",
-]
-
 Namespace: TypeAlias = dict[str, Any]
 """The globals of a module."""
 

@@ -31,8 +31,6 @@ from meshcache.memoized.identity.project import (
 )
 from meshcache.memoized.identity.snapshots import FindFolder, snapshots
 
-__all__ = ["Release", "find_release", "forget_releases"]
-
 MAX_RELEASES: Final = 64
 REUSE_SECONDS: Final = 1.0
 """Functions that are memoized per request check the files at most this often."""

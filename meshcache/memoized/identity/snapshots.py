@@ -30,8 +30,6 @@ from meshcache.memoized.identity.project import (
 )
 from meshcache.transport.threads import allocate_lock
 
-__all__ = ["FindFolder", "Snapshot", "recall", "snapshots"]
-
 FindFolder: TypeAlias = Callable[[], Path | None]
 """Returns a folder that the processes of this host share, if there is one."""
 

@@ -13,13 +13,6 @@ from typing import Final
 
 from meshcache.memoized.identity.bytecode import summarize_code
 
-__all__ = [
-    "ARGUMENT_NAMES",
-    "list_command_line_globals",
-    "list_ignored_globals",
-    "read_source",
-]
-
 ARGUMENT_NAMES: Final = {"argv", "parse_args", "parse_known_args", "docopt"}
 """Code that mentions one of these reads the command line."""
 

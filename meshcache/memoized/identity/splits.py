@@ -32,8 +32,6 @@ from meshcache.transport.keys import ClusterKey
 from meshcache.transport.threads import start_thread
 from meshcache.wire.messages import Item, Status, Verb, When
 
-__all__ = ["SplitMonitor"]
-
 RECORD_TTL: Final = 86_400.0
 RECHECK_INTERVAL: Final = 60.0
 MAX_PARTS: Final = 1000

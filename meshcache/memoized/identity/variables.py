@@ -8,14 +8,6 @@ from collections.abc import Collection, Iterable
 from types import CodeType
 from typing import Final
 
-__all__ = [
-    "PER_WORKER",
-    "find_in_bytecode",
-    "find_in_source",
-    "match_literals",
-    "match_release",
-]
-
 PER_WORKER: Final = {
     *("HOSTNAME", "POD_NAME", "POD_IP", "NODE_NAME", "DYNO", "PORT"),
     *("WORKER", "WORKER_ID", "WORKER_NAME", "RUN_MAIN"),

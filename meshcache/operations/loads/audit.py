@@ -33,8 +33,6 @@ from meshcache.runtime.runtime import Runtime
 from meshcache.store.record import Entry
 from meshcache.wire.messages import Item, Status, Verb
 
-__all__ = ["MAX_AUDITS", "add_audit", "start_audit"]
-
 GRACE_PERIOD: Final = 2.0
 """Seconds that an application may take between a change and its invalidation."""
 

@@ -75,8 +75,6 @@ from meshcache.runtime.loading.failures import BUILTIN
 from meshcache.runtime.runtime import Runtime
 from meshcache.wire.messages import Lease as StoreLease
 
-__all__ = ["Batch", "load_many"]
-
 _NEEDS_REFRESH: Final = frozenset({Age.REFRESH_AHEAD, Age.STALE})
 
 GROUP_TAGS: Final = 128

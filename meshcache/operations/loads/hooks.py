@@ -13,8 +13,6 @@ from contextlib import AbstractContextManager, ExitStack
 from inspect import isawaitable, iscoroutinefunction
 from typing import Any, TypeAlias, TypeVar
 
-__all__ = ["around_loads", "wrap_in_hooks"]
-
 Hook: TypeAlias = Callable[[], AbstractContextManager[Any]]
 H = TypeVar("H", bound=Hook)
 

@@ -7,8 +7,6 @@ from typing import Final
 
 from meshcache.codec.types import CONTAINER_TYPES, NATIVE_TYPES
 
-__all__ = ["contains_objects"]
-
 MAX_DEPTH: Final = 32
 MAX_WIDTH: Final = 1_000_000
 """A deeper or wider value, which may be cyclic, is assumed to contain objects."""

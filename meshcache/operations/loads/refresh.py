@@ -28,8 +28,6 @@ from meshcache.store.record import Entry
 from meshcache.wire.fields import U64_MAX, ttl_of
 from meshcache.wire.messages import Item, Status, Verb, When
 
-__all__ = ["refresh"]
-
 MAX_ATTEMPTS: Final = 8
 """Attempts against concurrent refreshes, after which the entry is deleted instead."""
 

@@ -36,20 +36,6 @@ from meshcache.runtime.loading.failures import error_of, tags_of_failure
 from meshcache.runtime.metrics import tracing
 from meshcache.runtime.runtime import Runtime
 
-__all__ = [
-    "NO_NODE_TIMEOUT",
-    "LoadRequest",
-    "RefreshDiscarded",
-    "check_recursion",
-    "copy_refreshed",
-    "load",
-    "load_newer",
-    "load_unshared",
-    "load_with_lease",
-    "record_read",
-    "resolve_load_timeout",
-]
-
 NO_NODE_TIMEOUT: Final = 3600.0
 """Seconds that an async loader may take when there is no node, and so no setting."""
 

@@ -36,8 +36,6 @@ from meshcache.transport.streams import PeerRequest
 from meshcache.wire.recovery import Invalidation, read_pattern
 from meshcache.wire.requests import HIT, INVALIDATE, decode_hosts, encode_invalidations
 
-__all__ = ["MAX_BROADCAST_RECORDS", "abandon_broadcast", "broadcast"]
-
 MAX_BROADCAST_RECORDS: Final = 32
 
 DIRECT_TIMEOUT_SHARE: Final = 0.25

@@ -61,14 +61,6 @@ from meshcache.wire.requests import (
     encode_want,
 )
 
-__all__ = [
-    "acquire_remote",
-    "fail_remote",
-    "fill_remote",
-    "release_leases",
-    "try_acquire_remote",
-]
-
 Other = TypeVar("Other")
 Acquired: TypeAlias = ReadResult | Granted | LoadFailed | TimedOut | OwnerChanged
 

@@ -31,15 +31,6 @@ from meshcache.store.record import Entry
 from meshcache.transport.streams import PeerRequest
 from meshcache.wire.requests import COPYING_FORM, HIT, MISS, READ, READ_BACKUP, Item
 
-__all__ = [
-    "Lookup",
-    "ask_once",
-    "decode_hit",
-    "read_backups",
-    "read_one",
-    "read_remote",
-]
-
 Other = TypeVar("Other")
 
 Consumer: TypeAlias = Callable[[list[int], Sequence[Item]], Iterable[IndexedItem]]

@@ -42,16 +42,6 @@ from meshcache.runtime.runtime import Runtime
 from meshcache.transport.streams import PeerRequest
 from meshcache.wire.requests import AWAY, MAX_STRINGS, WAITING_FORM, Item
 
-__all__ = [
-    "MAX_RETRY_DELAY",
-    "MIN_RETRY_DELAY",
-    "Attempt",
-    "IndexedItem",
-    "RemoteCall",
-    "find_upstream",
-    "split_batches",
-]
-
 Result = TypeVar("Result")
 
 IndexedItem: TypeAlias = tuple[int, Item]

@@ -37,7 +37,6 @@ if TYPE_CHECKING:
     import asyncio
     from queue import SimpleQueue
 
-__all__ = ["Background", "RefreshCounters"]
 
 _log = logging.getLogger("meshcache.refresh")
 

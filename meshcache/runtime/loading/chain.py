@@ -20,19 +20,6 @@ from meshcache.codec.envelope import tag_hash
 from meshcache.errors import ConfigError, ValueTooLarge
 from meshcache.wire.fields import MAX_TAGS
 
-__all__ = [
-    "MAX_DEPTH",
-    "current_chain",
-    "inherit_tags",
-    "is_loading_other_variant",
-    "loading",
-    "must_skip_store",
-    "skip_store",
-    "skip_store_if",
-    "skip_store_unless",
-    "tag",
-]
-
 MAX_DEPTH: Final = 1000
 """How deep loaders may nest. Plain functions hit Python's own limit at about 150."""
 MAX_COUNTED: Final = 100 * MAX_TAGS

@@ -22,8 +22,6 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any, Final, TypeAlias, TypeVar, final
 
-__all__ = ["CallerState", "carry_state"]
-
 T = TypeVar("T")
 Restore: TypeAlias = Callable[[], AbstractContextManager[Any]]
 

@@ -11,8 +11,6 @@ from contextlib import suppress
 from types import GetSetDescriptorType, MemberDescriptorType
 from typing import Any, Final, TypeAlias
 
-__all__ = ["capture_state", "class_name", "restore_state"]
-
 State: TypeAlias = tuple[str, tuple[Any, ...], dict[str, Any], dict[str, Any]]
 """Class name, arguments, attributes, and the states of attributes that are errors."""
 

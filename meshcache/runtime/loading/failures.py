@@ -27,8 +27,6 @@ from meshcache.runtime.loading.exception_state import (
 )
 from meshcache.wire.fields import MAX_TAGS
 
-__all__ = ["BUILTIN", "error_of", "failure_of", "index_by_name", "tags_of_failure"]
-
 MAX_MESSAGE: Final = 4_096
 MAX_TRACEBACK: Final = 16_384
 MAX_ARGS: Final = 4_096

@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     import asyncio
     from queue import SimpleQueue
 
-__all__ = ["CannotRun", "Loaded", "Loader", "Loaders"]
 
 _log = logging.getLogger("meshcache.loaders")
 

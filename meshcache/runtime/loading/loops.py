@@ -18,7 +18,6 @@ from meshcache.runtime.loading.overruns import Overruns
 if TYPE_CHECKING:
     import asyncio
 
-__all__ = ["CHECK_INTERVAL", "Loops", "Work", "silence_destroy_warning"]
 
 PING_AFTER: Final = 0.25
 STALL_TIMEOUT: Final = 0.75

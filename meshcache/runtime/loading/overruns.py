@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from typing import Final, final
 
-__all__ = ["Overruns"]
-
 MAX_FACTOR: Final = 8
 MAX_KEYS: Final = 1024
 

@@ -18,7 +18,6 @@ from meshcache.wire.messages import Lease
 if TYPE_CHECKING:
     import asyncio
 
-__all__ = ["Waiters"]
 
 POLL_INTERVAL: Final = 0.02
 """Seconds between the checks of a loop that was not woken."""

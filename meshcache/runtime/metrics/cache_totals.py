@@ -13,8 +13,6 @@ from meshcache.runtime.metrics.counters import ReadCounters
 from meshcache.runtime.metrics.figures import Counts, merge_counts, shorten_name
 from meshcache.store.accounts import OTHER_NAME
 
-__all__ = ["CacheTotals"]
-
 
 @final
 class CacheTotals:

@@ -10,8 +10,6 @@ from typing import Final, final
 from meshcache.clock import monotonic
 from meshcache.counters import Counters, counter
 
-__all__ = ["OTHERS", "TIERS", "Outcomes", "ReadCounters", "Tiers"]
-
 
 @dataclass(slots=True)
 class Tiers(Counters):

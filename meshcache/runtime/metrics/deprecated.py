@@ -6,8 +6,6 @@ from functools import reduce
 from operator import getitem
 from typing import Any, Final
 
-__all__ = ["DEPRECATED_STATS", "add_deprecated_stats"]
-
 DEPRECATED_STATS: Final[dict[str, dict[str, tuple[str, ...]]]] = {
     "store": {
         "bytes_live": ("store.bytes",),

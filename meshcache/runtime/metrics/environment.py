@@ -12,8 +12,6 @@ from meshcache.clock import time_ns
 from meshcache.config import Config
 from meshcache.host.memory import read_free_memory
 
-__all__ = ["describe_environment"]
-
 
 def describe_environment(config: Config, store: Path | None) -> dict[str, Any]:
     """Return the facts for a node's report. *store* is None for a private store."""

@@ -15,16 +15,6 @@ from meshcache.counters import Counters, counter, gauge
 from meshcache.host.counters import NAME_BYTES
 from meshcache.model import Member, NodeId
 
-__all__ = [
-    "COLUMNS",
-    "CacheFigures",
-    "Counts",
-    "collect_host_counts",
-    "compute_figures",
-    "merge_counts",
-    "shorten_name",
-]
-
 Counts: TypeAlias = Mapping[str, Mapping[str, int]]
 """Raw counts by the name of their cache or function. Zeros may be left out."""
 

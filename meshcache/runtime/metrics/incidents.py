@@ -8,8 +8,6 @@ from typing import Any, Final, final
 
 from meshcache.model import Member, NodeId, State
 
-__all__ = ["IncidentLog"]
-
 _QUIET_SECONDS: Final = 60.0
 """Discards of one kind that are closer together than this are one incident."""
 

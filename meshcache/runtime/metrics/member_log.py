@@ -7,8 +7,6 @@ import logging
 from meshcache.engine.effects import Changed
 from meshcache.model import Member
 
-__all__ = ["log_change"]
-
 _log = logging.getLogger("meshcache.members")
 
 

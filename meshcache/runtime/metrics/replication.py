@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-__all__ = ["describe_progress", "read_progress"]
-
 
 def read_progress(stats: Mapping[str, Any]) -> dict[str, int]:
     """Return a member's figures. The first two are its own, the rest its host's."""

@@ -37,15 +37,6 @@ from meshcache.store.near import NearEntry
 from meshcache.store.partitions import State, pack, state_of
 from meshcache.transport.threads import allocate_lock
 
-__all__ = [
-    "MAX_HOT_KEYS",
-    "SAMPLE_SECONDS",
-    "describe_moves",
-    "encode_report",
-    "find_program_name",
-    "sample_hot_keys",
-]
-
 SAMPLE_SECONDS: Final = 0.1
 """Seconds for which reads are counted."""
 MAX_HOT_KEYS: Final = 20

@@ -16,8 +16,6 @@ from meshcache.store.counters import SegmentCounters, StoreCounters
 from meshcache.store.near import NearCounters
 from meshcache.transport.traffic import InvalidFrames, Traffic
 
-__all__ = ["PROCESS_COUNTERS", "READS", "SECTIONS"]
-
 READS: Final = "reads"
 """The section that is exported as one metric, labelled by tier."""
 

@@ -32,16 +32,6 @@ from meshcache.store.layout import LAYOUT
 from meshcache.store.store import Store
 from meshcache.transport.threads import pause
 
-__all__ = [
-    "IDENTITY_CACHE",
-    "Publisher",
-    "Sample",
-    "add_usage",
-    "find_counter_file",
-    "read_counts",
-    "replace_counters",
-]
-
 IDENTITY_CACHE: Final = "meshcache.identities"
 """Workers compare their memoized functions in this cache. Figures leave it out."""
 

@@ -14,18 +14,6 @@ from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import Final, Protocol
 
-__all__ = [
-    "MAX_HEADERS",
-    "Span",
-    "Tracer",
-    "continued",
-    "pack",
-    "title",
-    "trace_with",
-    "tracer",
-    "unpack",
-]
-
 MAX_HEADERS: Final = 16_384
 """The maximum bytes of trace headers per call: twice the W3C baggage limit."""
 

@@ -28,8 +28,6 @@ from meshcache.store.generations import Stamp
 from meshcache.store.record import Entry
 from meshcache.store.tags import Sketch, Summed
 
-__all__ = ["Copies", "CopySpace"]
-
 _HEAD: Final = Struct("=QQ")  # The key's hash and the checksum of the rest.
 _BODY: Final = Struct("=QQQdII")  # Stamp, token, version, expiry, row, value length.
 _FIXED_BYTES: Final = _HEAD.size + _BODY.size

@@ -15,8 +15,6 @@ from xxhash import xxh3_64_intdigest
 
 from meshcache.store.coherence.tables import ROW_WORDS, Row, Tables
 
-__all__ = ["RENEW_AHEAD_SECONDS", "HeldLease", "HeldLeases"]
-
 _TOKEN, _UNTIL, _CHECK, _CURSOR_CHECK, _CURSOR_BYTES, _CURSOR = range(
     Row.LEASE, Row.LEASE + 6
 )

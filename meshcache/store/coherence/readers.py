@@ -34,8 +34,6 @@ from meshcache.store.coherence.tables import (
 )
 from meshcache.store.interface import Lock
 
-__all__ = ["Holders", "Readers", "Renewal"]
-
 BAR_SECONDS: Final = 30.0
 
 _HOST_BITS: Final = 48

@@ -25,8 +25,6 @@ from meshcache.store.coherence.tables import (
     draw_number,
 )
 
-__all__ = ["Stamps"]
-
 _U32: Final = 0xFFFF_FFFF
 _WRITE_MEMORY: Final = version_at(60 * 10**9)
 """How long a write is remembered. By then a silent owner has been replaced."""

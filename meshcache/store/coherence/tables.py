@@ -23,21 +23,6 @@ from meshcache.hashing import PARTITION_SHIFT
 from meshcache.native import view_shared
 from meshcache.store.layout import PAGE, SEGMENTS_MAX
 
-__all__ = [
-    "BUCKETS",
-    "BUCKET_SHIFT",
-    "COPIES_AT",
-    "LEASE_SECONDS",
-    "LOG_RECORDS",
-    "PARTITION_BUCKETS",
-    "ROW_WORDS",
-    "WRITTEN_SLOTS",
-    "Header",
-    "Row",
-    "Tables",
-    "draw_number",
-]
-
 LEASE_SECONDS: Final = 1.0
 """How long a reader may use its copies after it has sent a request to their owner."""
 

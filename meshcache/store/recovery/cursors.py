@@ -7,8 +7,6 @@ from typing import Final, NamedTuple, final
 
 from meshcache.store.layout import HOSTS
 
-__all__ = ["CURSORS_BYTES", "Cursor", "Cursors"]
-
 _ROW: Final = Struct("=QQQddd???5x")
 _MAX_ROWS: Final = HOSTS + 128
 CURSORS_BYTES: Final = 8 + _ROW.size * _MAX_ROWS

@@ -19,8 +19,6 @@ from meshcache.store.shared import MAX_AHEAD
 from meshcache.store.store import LockUnavailable, Store, StoreSteps
 from meshcache.wire.recovery import Invalidation, Scope, read_pattern
 
-__all__ = ["Invalidator", "LogEntry", "advance_clock"]
-
 LogEntry: TypeAlias = tuple[int, int]
 """The id of a logged record, and its position in the log."""
 

@@ -18,8 +18,6 @@ from meshcache.store.shared import Shared
 from meshcache.store.words import SharedWord
 from meshcache.wire.replication import SNAPSHOT_DONE, StreamCursor
 
-__all__ = ["LEDGER_BYTES", "ReplicationState", "_Word", "digest_hosts"]
-
 _TENURES_AT: Final = PAGE + 4 * PARTITIONS
 _SENDERS_AT: Final = _TENURES_AT + PARTITIONS
 _REQUESTS_AT: Final = _SENDERS_AT + 4 * PARTITIONS

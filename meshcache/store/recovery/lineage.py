@@ -27,8 +27,6 @@ from meshcache.store.partitions import floor_of, pack, unpack
 from meshcache.store.shared import Shared
 from meshcache.wire.recovery import MAX_GAPS, HistoryGap
 
-__all__ = ["LINEAGE_BYTES", "NO_WRITES", "Lineage", "WriteHistory", "widen_by_gaps"]
-
 LINEAGE_BYTES: Final = 4 * 8 * PARTITIONS
 
 GAP_MARGIN: Final = version_at(30 * 10**9)

@@ -17,8 +17,6 @@ from typing import Final, NamedTuple, TypeAlias, final
 from meshcache.wire.fields import MAX_INVALIDATED_TAGS
 from meshcache.wire.recovery import Invalidation, Scope
 
-__all__ = ["Log", "Logged", "Progress", "record_size"]
-
 _HEADER: Final = Struct("=QdIHBB")
 """Id, time, length of the name, count of the numbers, scope and progress."""
 _Header: TypeAlias = tuple[int, float, int, int, int, int]

@@ -33,8 +33,6 @@ from meshcache.store.words import SharedWord
 from meshcache.wire.fields import MAX_INVALIDATED_TAGS
 from meshcache.wire.recovery import Invalidation, Scope
 
-__all__ = ["OUTBOX_FIXED_BYTES", "Outbox", "Word"]
-
 LOOKBACK: Final = 5.0
 """Seconds before the last contact from which an absent host needs broadcasts."""
 

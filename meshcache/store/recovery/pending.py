@@ -12,8 +12,6 @@ from meshcache.store.recovery.log import Log, Progress
 from meshcache.store.recovery.outbox import Outbox, Word
 from meshcache.wire.recovery import Scope
 
-__all__ = ["PendingIndex"]
-
 _Subject: TypeAlias = tuple[Scope, bytes | int]
 
 

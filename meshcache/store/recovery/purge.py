@@ -16,8 +16,6 @@ from meshcache.store.record import Carried
 from meshcache.store.segment import Code
 from meshcache.store.store import Store, StoreSteps
 
-__all__ = ["purge"]
-
 STEP_BYTES: Final = 64_000
 """Bytes of entries that are checked between two pauses."""
 

@@ -18,8 +18,6 @@ from meshcache.store.store import Store, StoreSteps
 from meshcache.wire.fields import expiry_of
 from meshcache.wire.messages import Item
 
-__all__ = ["remove_keys", "remove_queued", "remove_replica"]
-
 
 def remove_replica(store: Store, key: bytes, clock: Clock) -> StoreSteps[None]:
     """Replace a key's replica by a tombstone that any later write overrides."""

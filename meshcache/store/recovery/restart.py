@@ -20,8 +20,6 @@ from meshcache.store.partitions import State, floor_of
 from meshcache.store.recovery.state import RecoveryState
 from meshcache.store.shared import Role, Shared
 
-__all__ = ["can_restart", "prepare_restart", "record_unknown_writes"]
-
 _UNKNOWN_STORE: Final = 2**64 - 1
 """The lost owner of a gap that no returning host can fill."""
 

@@ -13,8 +13,6 @@ from meshcache.store.recovery.outbox import OUTBOX_FIXED_BYTES, Outbox
 from meshcache.store.recovery.pending import PendingIndex
 from meshcache.store.store import Store
 
-__all__ = ["MIN_LOG_BYTES", "RecoveryState", "recovery_bytes"]
-
 MIN_LOG_BYTES: Final = 128 << 10
 MAX_LOG_BYTES: Final = 4 << 20
 LOG_SHARE: Final = 64
