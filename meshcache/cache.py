@@ -408,14 +408,18 @@ class Cache:
             if_value: update only if the entry has this value, as in `delete`.
         """
         runtime = self.region.attached()
-        return run(runtime, self._bare(runtime, Verb.TOUCH, key, ttl, if_value))
+        return run(
+            runtime, self._write_without_value(runtime, Verb.TOUCH, key, ttl, if_value)
+        )
 
     async def atouch(
         self, key: object, ttl: Ttl = UNSET, *, if_value: Any = UNSET
     ) -> bool:
         """Set a new TTL for *key*; see `touch`."""
         runtime = self.region.attached()
-        return await arun(runtime, self._bare(runtime, Verb.TOUCH, key, ttl, if_value))
+        return await arun(
+            runtime, self._write_without_value(runtime, Verb.TOUCH, key, ttl, if_value)
+        )
 
     def delete(self, key: object, *, if_value: Any = UNSET) -> bool:
         """Delete *key*; return whether an entry was deleted.
@@ -430,14 +434,18 @@ class Cache:
                 matters.
         """
         runtime = self.region.attached()
-        return run(runtime, self._bare(runtime, Verb.DELETE, key, 0, if_value))
+        return run(
+            runtime, self._write_without_value(runtime, Verb.DELETE, key, 0, if_value)
+        )
 
     async def adelete(self, key: object, *, if_value: Any = UNSET) -> bool:
         """Delete *key*; see `delete`."""
         runtime = self.region.attached()
-        return await arun(runtime, self._bare(runtime, Verb.DELETE, key, 0, if_value))
+        return await arun(
+            runtime, self._write_without_value(runtime, Verb.DELETE, key, 0, if_value)
+        )
 
-    def _bare(
+    def _write_without_value(
         self, runtime: Runtime | None, verb: Verb, key: object, ttl: Ttl, same: Any
     ) -> Steps[bool]:
         region = self.region

@@ -28,7 +28,7 @@ from meshcache.engine.ops import (
     GetReports,
     GetTables,
     Reports,
-    Tables,
+    TableDigests,
 )
 from meshcache.errors import NodeClosed, NotReady, SerializationError
 from meshcache.hashing import partition_of
@@ -302,7 +302,7 @@ def _find_copies(runtime: Runtime, hashed: int, got: ReadResult) -> tuple[Member
 
 def _agreed(runtime: Runtime) -> bool:
     outcome = runtime.call(GetTables())
-    return isinstance(outcome, Tables) and len(set(outcome.epochs)) == 1
+    return isinstance(outcome, TableDigests) and len(set(outcome.epochs)) == 1
 
 
 def _fresh_until(got: ReadResult) -> float:

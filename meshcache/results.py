@@ -7,8 +7,8 @@ from enum import StrEnum
 from typing import Final, NamedTuple
 
 from meshcache.codec.failure import Failure
-from meshcache.store.generations import Stamp
-from meshcache.wire.messages import Lease
+from meshcache.store.generations import NearStamp
+from meshcache.wire.messages import LoadLease
 
 
 class Tier(StrEnum):
@@ -49,7 +49,7 @@ class ReadResult:
     expires: float
     version: int
     tier: Tier
-    stamp: Stamp | None
+    stamp: NearStamp | None
 
 
 @dataclass(slots=True)
@@ -63,10 +63,10 @@ class Granted:
         stamp: validates the value in the near cache; None if it must not be cached.
     """
 
-    lease: Lease | None
+    lease: LoadLease | None
     store: int
     tier: Tier
-    stamp: Stamp | None
+    stamp: NearStamp | None
 
 
 UNSHARED_LOAD: Final = Granted(None, 0, Tier.LOCAL, None)

@@ -13,13 +13,13 @@ from typing import Final, NamedTuple
 from msgpack import packb, unpackb
 
 from meshcache.atomic.memcached import meta, text
-from meshcache.atomic.record import CommandError, Context, Record, Reply
+from meshcache.atomic.record import CommandError, ProgramContext, Record, Reply
 from meshcache.atomic.redis import hashes, keys, resp, scripts, sets, strings
 from meshcache.atomic.table import CommandTable, matches_arity
 from meshcache.wire.lengths import check_lengths
 
 MEMCACHED: Final = 0
-"""The `Context.protocol` of Memcached clients."""
+"""The `ProgramContext.protocol` of Memcached clients."""
 
 REDIS_COMMANDS: Final = CommandTable(
     strings.COMMANDS | keys.COMMANDS | hashes.COMMANDS | sets.COMMANDS
@@ -73,7 +73,7 @@ class Program(NamedTuple):
         expected: run only if the key still has this `Result.revision` (WATCH).
     """
 
-    context: Context
+    context: ProgramContext
     commands: Sequence[list[bytes]]
     expected: int | None = None
 
@@ -111,7 +111,7 @@ class Program(NamedTuple):
                 int() | None as expected,
             ] if protocol in _TABLES:
                 if all(_is_valid(protocol, request) for request in commands):
-                    context = Context(protocol, wall_ms, max_bytes)
+                    context = ProgramContext(protocol, wall_ms, max_bytes)
                     return Program(context, commands, expected)
         return None
 

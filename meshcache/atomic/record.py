@@ -32,7 +32,7 @@ class CommandError(Exception):
     """A command was refused. The message is the error reply, with its prefix."""
 
 
-class Context(NamedTuple):
+class ProgramContext(NamedTuple):
     """The settings of the gateway and its client that commands depend on.
 
     Attributes:
@@ -100,7 +100,10 @@ class Record:
     )
 
     def __init__(
-        self, entry: tuple[bytes, int, float] | None, now: float, context: Context
+        self,
+        entry: tuple[bytes, int, float] | None,
+        now: float,
+        context: ProgramContext,
     ) -> None:
         self.now, self.context, self.changed = now, context, False
         self.value: Any = None

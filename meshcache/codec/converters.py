@@ -38,7 +38,7 @@ class Form(IntEnum):
     ENUM = 4
 
 
-class Layout(NamedTuple):
+class FieldLayout(NamedTuple):
     """What the compiled codec needs to do the work of a converter's functions.
 
     It calls the functions for any instance or payload that does not fit.
@@ -68,7 +68,7 @@ class Converter(NamedTuple):
     kind: Kind
     to_payload: Callable[[Any], object]
     from_payload: Callable[[Any], object]
-    layout: Layout | None = None
+    layout: FieldLayout | None = None
 
 
 # --- enums -----------------------------------------------------------------------
@@ -101,7 +101,7 @@ def make_enum_converter(cls: type[Enum], name: str) -> Converter:
     """Return the converter for an Enum: by member name, or by number for a Flag."""
     token = "_value_" if issubclass(cls, Flag) else "_name_"
     members = {getattr(member, token): member for member in cls.__members__.values()}
-    layout = Layout(Form.ENUM, (), members, (token,))
+    layout = FieldLayout(Form.ENUM, (), members, (token,))
     return Converter(
         cls, name, Kind.ENUM, enum_token, partial(enum_member, cls), layout
     )
@@ -244,10 +244,10 @@ def _is_read_only(cls: type[Any], field: str) -> bool:
 
 def _make_layout(
     form: Form, cls: type[Any], fields: tuple[str, ...], attributes: Iterable[str]
-) -> Layout | None:
+) -> FieldLayout | None:
     """Return the layout of a record, unless it has slots other than *attributes*."""
     kept = _list_allowed_attributes(cls, attributes)
-    return Layout(form, fields, kept) if _list_slots(cls) <= kept else None
+    return FieldLayout(form, fields, kept) if _list_slots(cls) <= kept else None
 
 
 def _list_allowed_attributes(cls: type[Any], names: Iterable[str]) -> frozenset[str]:
@@ -360,7 +360,9 @@ def _make_model_converter(
             object.__setattr__(instance, attribute, part)
         return instance
 
-    layout = None if is_root or slots else Layout(Form.MODEL, order, fields, attributes)
+    layout = (
+        None if is_root or slots else FieldLayout(Form.MODEL, order, fields, attributes)
+    )
     return Converter(cls, name, Kind.DATACLASS, to_payload, from_payload, layout)
 
 

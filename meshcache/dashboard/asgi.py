@@ -12,7 +12,7 @@ from http import HTTPStatus
 from inspect import isawaitable
 from typing import Any, Final, TypeAlias, final
 
-from meshcache.dashboard.pages import Answer, Pages
+from meshcache.dashboard.pages import PageResponse, Pages
 from meshcache.dashboard.watch import Watch
 from meshcache.errors import ConfigError
 from meshcache.nodes import Node, node
@@ -91,7 +91,7 @@ class Dashboard:
         body = b"" if scope["method"] == "HEAD" else body
         await send({"type": "http.response.body", "body": body})
 
-    async def _check_access(self, scope: _Message) -> Answer | None:
+    async def _check_access(self, scope: _Message) -> PageResponse | None:
         """Return the response that refuses a request, or None to answer it."""
         refuse = self._pages.answer_text
         if self._token is not None:

@@ -98,7 +98,7 @@ class _MemberHistory:
 
 
 @final
-class History:
+class MetricHistory:
     """The last minutes of a cluster. Not thread-safe."""
 
     def __init__(self) -> None:

@@ -32,7 +32,7 @@ Or allow everyone: `meshcache dashboard --insecure --bind ...`.
 """
 
 
-class Answer(NamedTuple):
+class PageResponse(NamedTuple):
     """A complete HTTP response."""
 
     status: HTTPStatus
@@ -93,7 +93,7 @@ class Pages:
         query: str,
         headers: Mapping[str, str],
         client: str | None,
-    ) -> Answer:
+    ) -> PageResponse:
         """Return the response to a request.
 
         Args:
@@ -127,16 +127,16 @@ class Pages:
         body = json.dumps(shown, separators=(",", ":")).encode()
         return self._answer(HTTPStatus.OK, "application/json", body)
 
-    def answer_text(self, status: HTTPStatus, text: str) -> Answer:
+    def answer_text(self, status: HTTPStatus, text: str) -> PageResponse:
         """Return a plain-text response with the dashboard's security headers."""
         return self._answer(status, "text/plain", text.encode())
 
-    def _answer(self, status: HTTPStatus, kind: str, body: bytes) -> Answer:
+    def _answer(self, status: HTTPStatus, kind: str, body: bytes) -> PageResponse:
         own = {
             "Content-Type": f"{kind}; charset=utf-8",
             "Content-Length": str(len(body)),
         }
-        return Answer(status, self._headers | own, body)
+        return PageResponse(status, self._headers | own, body)
 
 
 def _hash_inline(page: bytes, tag: bytes) -> str:

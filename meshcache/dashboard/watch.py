@@ -9,7 +9,7 @@ from threading import Event, Lock
 from typing import Any, Final, final
 
 from meshcache.clock import monotonic, time_ns
-from meshcache.dashboard.history import RETENTION, History
+from meshcache.dashboard.history import RETENTION, MetricHistory
 from meshcache.errors import NodeClosed
 from meshcache.nodes import Node, NodeState
 from meshcache.transport.threads import start_thread
@@ -37,11 +37,11 @@ class Watch:
         self._running = False
         self._last_request = 0.0
         self._stop = Event()
-        self._history = History()
+        self._history = MetricHistory()
         self._cluster = ""
 
     def get_view(self, after: float, epoch: str, *, names: bool) -> dict[str, Any]:
-        """Return the data for the page; see `History.since`."""
+        """Return the data for the page; see `MetricHistory.since`."""
         with self._lock:
             self._last_request = monotonic()
             if not self._running and not self._stop.is_set():

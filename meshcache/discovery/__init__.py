@@ -4,13 +4,18 @@ These calls may block, so they run on the discovery thread, never on the I/O thr
 Results are not cached, because addresses change.
 """
 
-from meshcache.discovery.directory import Directories, Directory, Record, Scan
+from meshcache.discovery.directory import (
+    Directories,
+    Directory,
+    DirectoryScan,
+    NodeRecord,
+)
 from meshcache.discovery.seeds import addresses_of
 
 __all__ = [
     "Directories",
     "Directory",
-    "Record",
-    "Scan",
+    "DirectoryScan",
+    "NodeRecord",
     "addresses_of",
 ]

@@ -61,7 +61,7 @@ _OPEN: Final = (
 )
 
 
-class Record(NamedTuple):
+class NodeRecord(NamedTuple):
     """The contents of a node's file; *store* is the id of its host's store."""
 
     node_id: NodeId
@@ -71,11 +71,11 @@ class Record(NamedTuple):
     store: int = 0
 
 
-class Scan(NamedTuple):
+class DirectoryScan(NamedTuple):
     """The live siblings, and those that have died since the last scan."""
 
-    alive: tuple[Record, ...]
-    died: tuple[Record, ...]
+    alive: tuple[NodeRecord, ...]
+    died: tuple[NodeRecord, ...]
 
 
 class _Sibling(NamedTuple):
@@ -83,7 +83,7 @@ class _Sibling(NamedTuple):
 
     fd: int
     inode: int
-    record: Record
+    record: NodeRecord
 
 
 @final
@@ -101,11 +101,11 @@ class Directory:
     def __init__(self, path: Path, *, supported: bool = SUPPORTED) -> None:
         self.path = path
         self.reason = None if supported else "this system has no flock"
-        self._own: Record | None = None
+        self._own: NodeRecord | None = None
         self._fd = -1
         self._inode = -1
         self._siblings: dict[str, _Sibling] = {}
-        self._died: deque[Record] = deque(maxlen=FILES_MAX)
+        self._died: deque[NodeRecord] = deque(maxlen=FILES_MAX)
 
     def register(
         self, node_id: NodeId, epoch: int, address: str, pid: int, store: int = 0
@@ -119,7 +119,7 @@ class Directory:
         assert self._own is None
         if self.reason is not None:
             return
-        record = Record(node_id, epoch, str(parse(address)), pid, store)
+        record = NodeRecord(node_id, epoch, str(parse(address)), pid, store)
         ensure_private_path(self.path)
         self._publish(record)
         self._own = record
@@ -146,7 +146,7 @@ class Directory:
         self._close_sibling()
         self._died.clear()
 
-    def records(self, ignored: Container[str] = ()) -> list[Record]:
+    def records(self, ignored: Container[str] = ()) -> list[NodeRecord]:
         """Return the live siblings, and keep any deaths for the next `scan`.
 
         Files with an *ignored* name are not opened.
@@ -172,14 +172,14 @@ class Directory:
         """Whether this node has registered, and has not left."""
         return self._own is not None
 
-    def scan(self, ignored: Container[str] = ()) -> Scan:
+    def scan(self, ignored: Container[str] = ()) -> DirectoryScan:
         """Return the live siblings, and those killed since the last scan."""
         alive = tuple(self.records(ignored))
         died = tuple(self._died)
         self._died.clear()
-        return Scan(alive, died)
+        return DirectoryScan(alive, died)
 
-    def _publish(self, record: Record) -> None:
+    def _publish(self, record: NodeRecord) -> None:
         content = _encode(record)
         for attempt in range(REGISTER_ATTEMPTS):
             temporary = self.path / f"{_file_name(record)}.{os.getpid()}-{attempt}.tmp"
@@ -331,13 +331,13 @@ class Directories:
 
     def __init__(self, paths: Iterable[Path]) -> None:
         self._directories = [Directory(path) for path in paths]
-        self._own: Record | None = None
+        self._own: NodeRecord | None = None
 
     def register(
         self, node_id: NodeId, epoch: int, address: str, pid: int, store: int = 0
     ) -> None:
         """See `Directory.register`. Each scan retries the directories that failed."""
-        own = Record(node_id, epoch, address, pid, store)
+        own = NodeRecord(node_id, epoch, address, pid, store)
         self._for_each(lambda directory: directory.register(*own))
         self._own = own
 
@@ -351,10 +351,10 @@ class Directories:
         self._own = None
         self._for_each(Directory.abandon_after_fork)
 
-    def scan(self) -> Scan:
+    def scan(self) -> DirectoryScan:
         """Return the live siblings, and those killed since the last scan."""
-        alive: dict[str, Record] = {}
-        died: dict[Record, None] = {}
+        alive: dict[str, NodeRecord] = {}
+        died: dict[NodeRecord, None] = {}
 
         def scan_one(directory: Directory) -> None:
             if self._own is not None and not directory.is_registered:
@@ -365,7 +365,9 @@ class Directories:
             died.update(dict.fromkeys(found.died))
 
         self._for_each(scan_one)
-        return Scan(tuple(r for r in alive.values() if r not in died), tuple(died))
+        return DirectoryScan(
+            tuple(r for r in alive.values() if r not in died), tuple(died)
+        )
 
     def _for_each(self, action: Callable[[Directory], None]) -> None:
         errors = []
@@ -393,20 +395,20 @@ def _inode(path: Path) -> int:
         return -1
 
 
-def _file_name(record: Record) -> str:
+def _file_name(record: NodeRecord) -> str:
     return f"{record.node_id.hex()}{_SUFFIX}"
 
 
-def _encode(record: Record) -> bytes:
+def _encode(record: NodeRecord) -> bytes:
     return json.dumps(record._asdict() | {"node_id": record.node_id.hex()}).encode()
 
 
-def _decode(content: bytes) -> Record | None:
+def _decode(content: bytes) -> NodeRecord | None:
     """Return the record, or None if the data is not a valid one."""
     try:
         found = json.loads(content)
         node_id = bytes.fromhex(found["node_id"])
-        record = Record(
+        record = NodeRecord(
             NodeId(node_id),
             found["epoch"],
             str(parse(found["address"])),

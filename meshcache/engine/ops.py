@@ -20,7 +20,7 @@ from meshcache.results import (
     Unreached,
 )
 from meshcache.store.changes import WriteResult
-from meshcache.wire.messages import Item, Lease, LoaderName
+from meshcache.wire.messages import Item, LoaderName, LoadLease
 from meshcache.wire.recovery import Invalidation
 
 Ticket: TypeAlias = Hashable
@@ -130,7 +130,7 @@ class EndLoad(NamedTuple):
     """End a lease with a value or a failure. With neither, a waiter loads next."""
 
     store: int
-    lease: Lease
+    lease: LoadLease
     key: bytes
     hashed: int
     value: bytes | None = None
@@ -219,7 +219,7 @@ class WriteResults(NamedTuple):
     results: tuple[WriteResult | Unreached, ...]
 
 
-class Tables(NamedTuple):
+class TableDigests(NamedTuple):
     """The outcome of `GetTables`: the epochs of all tables, our own first.
 
     None stands for a member that did not answer.
@@ -260,7 +260,7 @@ Outcome: TypeAlias = (
     | TimedOut
     | OwnerChanged
     | WriteResults
-    | Tables
+    | TableDigests
     | Reports
     | Listing
     | Closed

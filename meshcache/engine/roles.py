@@ -16,9 +16,9 @@ from meshcache.engine.context import Context
 from meshcache.model import Member
 from meshcache.store.shared import Role, Shared
 
-LEASE_SECONDS: Final = {Role.HANDOVER: 4.0, Role.BACKUP: 1.5, Role.OUTBOX: 1.0}
+TERM_SECONDS: Final = {Role.HANDOVER: 4.0, Role.BACKUP: 1.5, Role.OUTBOX: 1.0}
 """A successor repeats a whole handover, so that role tolerates the longest stall."""
-RENEWALS_PER_LEASE: Final = 3
+RENEWALS_PER_TERM: Final = 3
 
 
 def _shorten(node_id: bytes) -> int:
@@ -26,7 +26,7 @@ def _shorten(node_id: bytes) -> int:
 
 
 @final
-class RoleLease:
+class HeldRole:
     """This node's claim to one role. Confined to the I/O thread.
 
     Attributes:
@@ -40,7 +40,7 @@ class RoleLease:
         self._shared = shared
         self._peers = cluster.peers
         self._role = role
-        self._seconds = LEASE_SECONDS[role]
+        self._seconds = TERM_SECONDS[role]
         self._me = _shorten(context.me.node_id)
         self.term = 0
         cluster.member_gone.connect(self._expire)
@@ -77,7 +77,7 @@ class RoleLease:
 
         now = self._context.now
         self._shared.write_role(self._role, self._me, now + self._seconds)
-        self._context.timers.at(now + self._seconds / RENEWALS_PER_LEASE, renew_if_held)
+        self._context.timers.at(now + self._seconds / RENEWALS_PER_TERM, renew_if_held)
 
     def release(self) -> None:
         """Record that the job is done, unless a sibling is doing it."""

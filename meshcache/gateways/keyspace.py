@@ -12,7 +12,7 @@ from hashlib import blake2b
 from typing import Any, Final, final
 
 from meshcache.atomic.program import Program, Result
-from meshcache.atomic.record import Context, Record, decode_value, encode_value
+from meshcache.atomic.record import ProgramContext, Record, decode_value, encode_value
 from meshcache.cache import Cache
 from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.codec.envelope import MARK, Envelope
@@ -28,7 +28,7 @@ from meshcache.hashing import key_hash
 from meshcache.nodes import Node
 from meshcache.operations import writes
 from meshcache.operations.listing import scan_keys
-from meshcache.operations.outages import await_trust
+from meshcache.operations.outages import wait_until_caught_up
 from meshcache.operations.remote.backups import has_backups
 from meshcache.operations.remote.copies import StaleCopies, drop_copies, list_outdated
 from meshcache.operations.remote.reads import read_one, read_remote
@@ -153,7 +153,7 @@ class Keyspace:
         budget = ReplyBudget(self.max_message_bytes)
         runtime, counters, now = self.runtime, self._region.counters, monotonic()
         is_trusted = now < runtime.store.shared.trusted_until
-        is_trusted = is_trusted or (yield from await_trust(runtime))
+        is_trusted = is_trusted or (yield from wait_until_caught_up(runtime))
         entries: list[tuple[bytes, int, float] | None] = []
         remote: dict[int, tuple[bytes, int]] = {}
         for full_key, hashed in map(self.locate, keys):
@@ -179,7 +179,7 @@ class Keyspace:
                     counters.peer()
                     entries[index] = got.value, got.version, got.expires
             now = monotonic()
-        context = Context(protocol, wall_ms(), self._max_value_bytes)
+        context = ProgramContext(protocol, wall_ms(), self._max_value_bytes)
         return [Record(entry, now, context) for entry in entries]
 
     def scan(self, cursor: int) -> Steps[tuple[int, list[bytes]]]:
@@ -275,7 +275,7 @@ class Keyspace:
         runtime = self._region.runtime or self.runtime
         store, wall_ns = runtime.store, time_ns()
         hashed = key_hash(full_key := self._encode_key(key))
-        context = Context(protocol, wall_ns // 1_000_000, self._max_value_bytes)
+        context = ProgramContext(protocol, wall_ns // 1_000_000, self._max_value_bytes)
         program = Program(context, commands, expected)
         pending = runtime.recovery.pending
         if pending and [*pending.find_key(full_key)]:
@@ -284,7 +284,7 @@ class Keyspace:
             yield from writes.write_one(self._region, runtime, Verb.DELETE, item)
         result: Result | Status | None = None
         if store.coherence.is_active:
-            yield from await_trust(runtime)
+            yield from wait_until_caught_up(runtime)
         if store.holds(hashed):
             clock = monotonic(), wall_ns
             try:

@@ -15,7 +15,7 @@ from meshcache.host.files import create, map_existing
 from meshcache.host.memory import allocate_private, make_reserver, read_free_memory
 from meshcache.store.coherence.copies import CopySpace
 from meshcache.store.coherence.scores import SCORES_BYTES, CopyScores
-from meshcache.store.coherence.tables import COPIES_AT, Tables
+from meshcache.store.coherence.tables import COPIES_AT, CoherenceTables
 from meshcache.store.layout import PAGE
 
 COPY_BYTES: Final = 32_000_000
@@ -49,13 +49,13 @@ def open_coherence(
     segments: int,
     copy_bytes: int,
     count_unreserved: Callable[[], int],
-) -> tuple[Tables, CopySpace]:
+) -> tuple[CoherenceTables, CopySpace]:
     """Map the coherence file of the store in *directory*; None for a private store.
 
     *count_unreserved* returns the bytes by which the store may still grow.
     """
     if directory is None:
-        tables = Tables(allocate_private(COPIES_AT), segments)
+        tables = CoherenceTables(allocate_private(COPIES_AT), segments)
         return tables, _allocate_private_space(copy_bytes)
     path = directory / FILE_NAME
     memory = map_existing(path)
@@ -82,7 +82,7 @@ def open_coherence(
             return False
         return end - start <= spare and reserve(start, end)
 
-    tables = Tables(memory, segments, reserve_tables)
+    tables = CoherenceTables(memory, segments, reserve_tables)
     if len(memory) == COPIES_AT:
         return tables, _allocate_private_space(min(copy_bytes, MAX_PRIVATE_BYTES))
     return tables, CopySpace(

@@ -58,7 +58,7 @@ from meshcache.store.recovery.outbox import OUTBOX_FIXED_BYTES, Word
 from meshcache.store.recovery.state import RecoveryState
 from meshcache.store.shared import Shared
 from meshcache.store.store import Store
-from meshcache.store.tags import State
+from meshcache.store.tags import TagWord
 
 OpenStore: TypeAlias = Callable[[mmap, list[mmap]], Store]
 """Opens a store that no other process can reach, given its shared part and segments."""
@@ -408,12 +408,12 @@ def _extend_small_ring(header: memoryview[int], index_bytes: int) -> None:
 def _scrub_all(store: Store) -> None:
     """Apply the sketch, which is all that layout 7 has of its tag invalidations."""
     state, newest = store.shared.tags.state, store.shared.words[SharedHeader.TAGGED]
-    state[State.FORGOTTEN] = state[State.UNSCRUBBED] = newest
+    state[TagWord.FORGOTTEN] = state[TagWord.UNSCRUBBED] = newest
     for segment, header in zip(store.segments, store.headers, strict=True):
         while header[Words.SCRUB_SLOT] < Layout.of(header).slots:
             if segment.scrub():
                 raise ValueError("a segment is damaged")
-    state[State.UNSCRUBBED] = 0
+    state[TagWord.UNSCRUBBED] = 0
 
 
 def _convert_recovery(path: Path, store: Store) -> None:

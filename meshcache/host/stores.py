@@ -88,7 +88,7 @@ from meshcache.store.reservation import grow
 from meshcache.store.segment import Segment, format_segment
 from meshcache.store.shared import Shared
 from meshcache.store.store import Parts, Reserve, Store
-from meshcache.wire.messages import Lease
+from meshcache.wire.messages import LoadLease
 
 WEIGHT_BYTES: Final = 16_000_000
 """Bytes of a store for each unit of a host's weight."""
@@ -219,7 +219,7 @@ class StoreHandle:
             me=self._me,
             wake=wake,
             entry=Entry,
-            lease=Lease,
+            lease=LoadLease,
             coherence=self._coherence.memory,
             stamp=draw_number() >> 32,
         )
@@ -239,12 +239,12 @@ class StoreHandle:
             return lambda _start, _end: True
         return make_reserver(self._memories[number], self.path / str(number))
 
-    def sleep(self, lease: Lease, hashed: int, seconds: float) -> None:
+    def sleep(self, lease: LoadLease, hashed: int, seconds: float) -> None:
         """Sleep until another caller's lease ends, for at most *seconds*."""
         sleepers = self._sleepers[hashed >> self.store.shift]
         sleepers.sleep(ROWS_AT + 8 * ROW_WORDS * lease.row, lease.token, seconds)
 
-    def is_stopped(self, lease: Lease, hashed: int) -> bool:
+    def is_stopped(self, lease: LoadLease, hashed: int) -> bool:
         """Whether the process that has a lease was stopped, as by SIGSTOP."""
         rows = self.store.rows[hashed >> self.store.shift]
         slot = rows[lease.row * ROW_WORDS + Row.HOLDER] & 0xFFFF

@@ -69,7 +69,7 @@ class Admission:
 
 
 @final
-class Reachability:
+class AddressCheck:
     """Whether other members can reach this node. Confined to the I/O thread.
 
     Attributes:

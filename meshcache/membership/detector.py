@@ -10,9 +10,9 @@ from typing import Final, final
 
 from meshcache.clock import NEVER
 from meshcache.membership.core import Core
-from meshcache.membership.probe import Probe, Relay
+from meshcache.membership.probe import IndirectProbe, Probe
 from meshcache.membership.view import View
-from meshcache.membership.watch import Watch
+from meshcache.membership.watch import WatchedMembers
 from meshcache.model import Member, NodeId
 from meshcache.wire.messages import Ack, Nack, PingReq
 from meshcache.wire.outgoing import Reply, Route, Send
@@ -44,12 +44,14 @@ class Detector:
         self._core = core
         self._view = view
         self._probes: dict[int, Probe] = {}
-        self._relays: dict[int, Relay] = {}
+        self._relays: dict[int, IndirectProbe] = {}
         self._failed: dict[int, Probe] = {}
         # How often each helper's silence has raised this node's health score.
         self._mute: Counter[NodeId] = Counter()
         # One watcher raises a suspicion, and the others confirm it.
-        self._watch = Watch(core.roster, core.settings.suspicion_confirmations + 1)
+        self._watch = WatchedMembers(
+            core.roster, core.settings.suspicion_confirmations + 1
+        )
         self.round_at = NEVER
 
     def deadline(self) -> float:
@@ -142,7 +144,9 @@ class Detector:
             del self._relays[next(iter(self._relays))]
         target, budget = record.member, request.budget_ms / 1000
         seq = core.next_seq()
-        self._relays[seq] = Relay(route, request.seq, target.node_id, core.now, budget)
+        self._relays[seq] = IndirectProbe(
+            route, request.seq, target.node_id, core.now, budget
+        )
         core.counters.relayed += 1
         core.ping(target, seq)
 

@@ -42,14 +42,14 @@ from collections.abc import Iterable
 from typing import Final, final
 
 from meshcache.clock import NEVER
-from meshcache.membership.admission import Admission, Reachability, strip_updates
+from meshcache.membership.admission import AddressCheck, Admission, strip_updates
 from meshcache.membership.awareness import Awareness
 from meshcache.membership.core import Core
 from meshcache.membership.counters import MembershipCounters
 from meshcache.membership.detector import Detector
 from meshcache.membership.effects import Changed, Effect, Reached
 from meshcache.membership.lists import MAX_MEMBER_BYTES, size_of, split_members
-from meshcache.membership.roster import Record, Roster
+from meshcache.membership.roster import MemberRecord, Roster
 from meshcache.membership.rules import supersedes
 from meshcache.membership.seeds import Seeds
 from meshcache.membership.settings import Settings
@@ -111,7 +111,7 @@ class Swim:
         self._detector = Detector(self._core, self._view)
         self._seeds = Seeds(settings.seed_interval, rng)
         self._admission = Admission(self._core)
-        self._reachability = Reachability(self._core)
+        self._reachability = AddressCheck(self._core)
         self._running = False
         self._planned = -NEVER
         self._synced = False
@@ -558,7 +558,7 @@ class Swim:
 
     # --- helpers ----------------------------------------------------------------
 
-    def _find_live_at(self, address: str) -> list[Record]:
+    def _find_live_at(self, address: str) -> list[MemberRecord]:
         records = self._core.roster.at(address)
         return [r for r in records if r.live and r.member is not self.me]
 

@@ -60,7 +60,7 @@ class Probe:
 
 
 @final
-class Relay:
+class IndirectProbe:
     """A probe made for another node. Confined to the I/O thread."""
 
     __slots__ = ("ends_at", "nack_at", "origin_seq", "route", "target")

@@ -16,7 +16,7 @@ from meshcache.model import Member, NodeId, State
 
 
 @final
-class Record:
+class MemberRecord:
     """A member with this node's local knowledge. Confined to the I/O thread."""
 
     __slots__ = ("contacted", "displaced", "member", "proven", "since", "unlinked")
@@ -62,13 +62,13 @@ class Roster:
     def __init__(self, me: Member, limit: int) -> None:
         self.me = me
         self._limit = limit
-        self._records = {me.node_id: Record(me, 0.0)}
+        self._records = {me.node_id: MemberRecord(me, 0.0)}
         self._by_address: dict[str, dict[NodeId, None]] = {}
         self._members: tuple[Member, ...] | None = None
         self._live: tuple[Member, ...] | None = None
         self._alive: tuple[Member, ...] | None = None
         self._linked: tuple[Member, ...] | None = None
-        self._dead: dict[NodeId, Record] = {}
+        self._dead: dict[NodeId, MemberRecord] = {}
         self.live_count = 0
         """How many others are alive or suspect."""
         self.alive_count = 0
@@ -84,7 +84,7 @@ class Roster:
     def __len__(self) -> int:
         return len(self._records)
 
-    def get(self, node_id: NodeId) -> Record | None:
+    def get(self, node_id: NodeId) -> MemberRecord | None:
         """Return the record of a member, if it is known."""
         return self._records.get(node_id)
 
@@ -95,7 +95,7 @@ class Roster:
         if member.node_id == self.me.node_id:
             self.me = member
         if record is None:
-            record = self._records[member.node_id] = Record(member, now)
+            record = self._records[member.node_id] = MemberRecord(member, now)
             self._index(member)
         else:
             self._replace(record, member, now)
@@ -135,7 +135,7 @@ class Roster:
             self._remove(record)
         return [record.member.node_id for record in old]
 
-    def at(self, address: str) -> list[Record]:
+    def at(self, address: str) -> list[MemberRecord]:
         """Return the members, in any state, that have this control address."""
         return [self._records[node_id] for node_id in self._by_address.get(address, ())]
 
@@ -155,7 +155,7 @@ class Roster:
             )
         return self._live
 
-    def unlink(self, record: Record, *, lost: bool) -> None:
+    def unlink(self, record: MemberRecord, *, lost: bool) -> None:
         """Record that the connection to a member was lost or restored."""
         record.unlinked = lost
         self._linked = None
@@ -192,7 +192,7 @@ class Roster:
                 self.live_count += sign
                 self.alive_count += sign * (word.state is State.ALIVE)
 
-    def _replace(self, record: Record, member: Member, now: float) -> None:
+    def _replace(self, record: MemberRecord, member: Member, now: float) -> None:
         known = record.member
         if known.address != member.address:
             record.unlinked = False
@@ -204,7 +204,7 @@ class Roster:
             record.since = now
         record.member = member
 
-    def _remove(self, record: Record) -> None:
+    def _remove(self, record: MemberRecord) -> None:
         del self._records[record.member.node_id]
         self._dead.pop(record.member.node_id, None)
         self._unindex(record.member)

@@ -12,7 +12,7 @@ from typing import Final, final
 
 from meshcache.membership.core import Core
 from meshcache.membership.effects import Changed, Outbid
-from meshcache.membership.roster import Record
+from meshcache.membership.roster import MemberRecord
 from meshcache.membership.rules import accuses, supersedes
 from meshcache.membership.suspicion import Suspicion, Suspicions
 from meshcache.model import Member, NodeId, State
@@ -69,7 +69,7 @@ class View:
         self.update_member(reported)
 
     def _apply_death_report(
-        self, record: Record, verdict: Member, *, from_list: bool
+        self, record: MemberRecord, verdict: Member, *, from_list: bool
     ) -> None:
         """Accept a death report if the member has had time to refute it.
 
@@ -182,7 +182,7 @@ class View:
         """Return when the first suspicion times out."""
         return self.suspicions.deadline(well=self._core.awareness.is_healthy)
 
-    def lose_link(self, record: Record) -> None:
+    def lose_link(self, record: MemberRecord) -> None:
         """Record that the connection to a member was refused or broke."""
         self._core.roster.unlink(record, lost=True)
         self._core.counters.links_lost += 1

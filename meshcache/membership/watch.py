@@ -17,7 +17,7 @@ from meshcache.model import Member, NodeId, State
 
 
 @final
-class Watch:
+class WatchedMembers:
     """The members that this node probes in turn. Confined to the I/O thread.
 
     Args:

@@ -71,10 +71,10 @@ class OutageWait:
             self._runtime.outage.end()
 
 
-def await_trust(runtime: Runtime, *, has_loader: bool = False) -> Steps[bool]:
+def wait_until_caught_up(runtime: Runtime, *, has_loader: bool = False) -> Steps[bool]:
     """Wait for a paused host to catch up; return whether its entries may be read.
 
-    That usually takes one round trip; see `engine.invalidation.standing`.
+    That usually takes one round trip; see `engine.recovery.pauses`.
     """
     shared, config, started = runtime.store.shared, runtime.config, monotonic()
     while (now := monotonic()) >= shared.trusted_until:

@@ -24,7 +24,7 @@ from meshcache.operations.lookups import (
     find_many,
     find_one,
 )
-from meshcache.operations.outages import await_trust
+from meshcache.operations.outages import wait_until_caught_up
 from meshcache.operations.region import Region
 from meshcache.operations.remote.copies import read_copy
 from meshcache.operations.remote.reads import read_one, read_remote
@@ -35,7 +35,7 @@ from meshcache.results import UNANSWERED, ReadResult, Tier
 from meshcache.runtime.loading.chain import inherit_tags
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.changes import filter_fresh
-from meshcache.store.generations import Stamp
+from meshcache.store.generations import NearStamp
 from meshcache.store.near import VISITED_MAX, should_admit
 from meshcache.store.record import Entry
 from meshcache.wire.requests import Item
@@ -154,7 +154,7 @@ def _decode_and_cache(
     entry, hashed, generation, moves = found
     encoded, expires, partition = entry.value, entry.expires, hashed >> PARTITION_SHIFT
     shared = runtime.store.shared
-    stamp = Stamp(
+    stamp = NearStamp(
         runtime.generations,
         partition,
         generation,
@@ -203,7 +203,7 @@ def host_value(
     region: Region, runtime: Runtime, near_key: object, full: bytes, hashed: int
 ) -> CachedValue | None:
     """Return the entry in this host's store, whatever its age."""
-    stamp = runtime.store.stamp(hashed)  # Before the read: see `Stamp`.
+    stamp = runtime.store.stamp(hashed)  # Before the read: see `NearStamp`.
     now = monotonic()
     found = runtime.store.get(full, hashed, now) if now < stamp.until else None
     if found is None:
@@ -323,7 +323,7 @@ def look_up(
     cached = None
     if runtime is not None:
         if monotonic() >= runtime.store.shared.trusted_until:
-            yield from await_trust(runtime)
+            yield from wait_until_caught_up(runtime)
         if is_here := runtime.store.holds(hashed):
             cached = host_value(region, runtime, near_key, full, hashed)
         if not is_here or (cached is None and not _is_absent(runtime, full, hashed)):
@@ -362,7 +362,7 @@ def read_many(
     if runtime is None:
         region.encode_keys(None, keys)  # Invalid keys raise even without a node.
     else:
-        yield from await_trust(runtime)
+        yield from wait_until_caught_up(runtime)
         names, located, old = read_local_many(region, runtime, keys, values)
         for key in old:
             full, hashed = region.locate_key(runtime, key)
@@ -487,7 +487,7 @@ def contains(region: Region, runtime: Runtime | None, key: object) -> Steps[bool
     full, hashed = region.locate_key(runtime, key)
     if runtime is None:
         return False
-    is_trusted = yield from await_trust(runtime)
+    is_trusted = yield from wait_until_caught_up(runtime)
     found = runtime.store.get(full, hashed, monotonic()) if is_trusted else None
     if found is None and not _is_absent(runtime, full, hashed):
         got = yield from read_one(runtime, full, hashed, ask_owner=region.near_ttl == 0)

@@ -28,7 +28,7 @@ from meshcache.runtime.loading.context import CallerState
 from meshcache.runtime.loading.overruns import Overruns
 from meshcache.runtime.runtime import Runtime
 from meshcache.transport.streams import PeerRequest
-from meshcache.wire.messages import Lease
+from meshcache.wire.messages import LoadLease
 from meshcache.wire.requests import Item
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ class WaitForLease(NamedTuple):
     port with the lease.
     """
 
-    lease: Lease
+    lease: LoadLease
     hashed: int
     port: int
     seconds: float

@@ -49,7 +49,7 @@ _REQUESTS: Final[dict[int, tuple[str, str]]] = {
 }
 """For each kind of request, the operation that sends it and what it waits for."""
 
-_LOCAL_WAITS: Final = "Store.", "await_trust", "await_cluster"
+_LOCAL_WAITS: Final = "Store.", "wait_until_caught_up", "await_cluster"
 """The functions whose delays wait for a store's lock, or for this host to be ready."""
 
 _Wait: TypeAlias = tuple[str, bytes | None]

@@ -35,7 +35,7 @@ from meshcache.operations.invalidations import (
     record_failures,
 )
 from meshcache.operations.listing import scan_keys
-from meshcache.operations.outages import await_trust
+from meshcache.operations.outages import wait_until_caught_up
 from meshcache.operations.region import Region
 from meshcache.operations.remote.backups import has_backups, update_backups
 from meshcache.operations.remote.broadcasts import abandon_broadcast, broadcast
@@ -95,7 +95,7 @@ def write(  # noqa: C901, PLR0912 - one write from start to end
         if runtime.connections.abandoned and not may_overtake:
             awaited = yield from await_abandoned(runtime, (key[1] for key in keys))
         if started >= store.shared.trusted_until:
-            yield from await_trust(runtime)
+            yield from wait_until_caught_up(runtime)
         pending = runtime.recovery.pending
         queued = find_queued(runtime, verb, items, awaited) if pending else None
         remote = []
@@ -200,7 +200,7 @@ def write_many(  # noqa: PLR0917 - columns of one table
     if runtime is not None and not (has_backups(runtime) and None in values):
         try:
             if now >= runtime.store.shared.trusted_until:
-                yield from await_trust(runtime)
+                yield from wait_until_caught_up(runtime)
             columns = keys, values, expires, now, time_ns()
             outcomes = yield from runtime.store.write_many(*columns)
         except BaseException:

@@ -30,7 +30,7 @@ class Table:
         assert len(host_ids) == PARTITIONS
         self.host_ids: Final = host_ids
         self.members: Final = members
-        self.epoch: Final = _epoch_of(members)
+        self.epoch: Final = _digest_members(members)
         self._by_host: Final[dict[bytes, list[int]]] = {}
         for index, member in enumerate(members):
             self._by_host.setdefault(member.host_id, []).append(index)
@@ -76,7 +76,7 @@ def find_moved(old: list[bytes], new: list[bytes]) -> list[int]:
     return [] if old is new else members(differing(old, new))
 
 
-def _epoch_of(members: tuple[Member, ...]) -> int:
+def _digest_members(members: tuple[Member, ...]) -> int:
     if not members:
         return 0
     return set_hash([m.node_id + m.epoch.to_bytes(8, "big") for m in members])

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, final
 from meshcache.clock import monotonic, time_ns
 from meshcache.config import Config
 from meshcache.config.runtime_dir import list_directories
-from meshcache.discovery.directory import Directories, Record
+from meshcache.discovery.directory import Directories, NodeRecord
 from meshcache.engine.cluster.upstreams import Upstream
 from meshcache.engine.effects import Outbid
 from meshcache.engine.engine import Engine
@@ -215,7 +215,7 @@ class ClusterRunner:
         seeds = partial(Engine.update_seeds, resolved=self._discovery.resolved)
         self._driver.post(lambda engine, now: seeds(engine, known, now, sharing))
 
-    def _report_death(self, record: Record) -> None:
+    def _report_death(self, record: NodeRecord) -> None:
         """Report a killed process of this machine to the engine."""
         proof = record.node_id, record.epoch
         self._driver.post(lambda engine, now: engine.proof_of_death(*proof, now))

@@ -20,7 +20,7 @@ from meshcache.clock import NEVER, monotonic
 from meshcache.config import Config, Seed
 from meshcache.config.address import parse
 from meshcache.config.seed import DNS
-from meshcache.discovery.directory import Directories, Record
+from meshcache.discovery.directory import Directories, NodeRecord
 from meshcache.discovery.seeds import addresses_of
 from meshcache.errors import ConfigError
 from meshcache.model import Member
@@ -64,7 +64,7 @@ class DiscoveryThread:
         config: Config,
         directory: Directories | None,
         found: Callable[[Iterable[str], Iterable[str]], None],
-        on_death: Callable[[Record], None],
+        on_death: Callable[[NodeRecord], None],
         on_scan: Callable[[], None],
     ) -> None:
         self._directory = directory
@@ -194,7 +194,7 @@ class DiscoveryThread:
         self._sharing = {r.address for r in scan.alive if r.store == store}
         return {record.address for record in scan.alive}
 
-    def _warn_of_protocol_1(self, records: Iterable[Record]) -> None:
+    def _warn_of_protocol_1(self, records: Iterable[NodeRecord]) -> None:
         """Name the processes that are too old to talk to; they record no store."""
         pids = sorted(record.pid for record in records if not record.store)
         if pids and "protocol" not in self._failing:

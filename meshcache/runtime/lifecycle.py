@@ -37,8 +37,8 @@ from meshcache.runtime.metrics.deprecated import add_deprecated_stats
 from meshcache.runtime.metrics.figures import compute_figures
 from meshcache.runtime.metrics.incidents import IncidentLog
 from meshcache.runtime.metrics.totals import (
-    Publisher,
     Sample,
+    TotalsPublisher,
     add_usage,
     find_counter_file,
     read_counts,
@@ -105,7 +105,7 @@ class Lifecycle:
         self._loaders: dict[LoaderName, Loader] = {}
         self._attached: WeakSet[Attached] = WeakSet()
         self._totals = CacheTotals()
-        self._publisher: Publisher | None = None
+        self._publisher: TotalsPublisher | None = None
         self._monitor: Monitor | None = None
         self._events = Events()
         self._gateways = Gateways()
@@ -177,7 +177,7 @@ class Lifecycle:
         runtime = runner.runtime
         for loader in self._loaders.values():
             runtime.register(loader)
-        self._publisher = Publisher(runtime.handle, self._take_sample)
+        self._publisher = TotalsPublisher(runtime.handle, self._take_sample)
         self._monitor = self.make_monitor(self, runtime) if self.make_monitor else None
         runner.on_housekeeping = self._do_housekeeping
         self._runner = runner

@@ -51,7 +51,7 @@ from meshcache.store.record import (
 )
 from meshcache.store.rings import RingLog
 from meshcache.store.shared import Shared
-from meshcache.store.tags import State
+from meshcache.store.tags import TagWord
 
 _READ_TRIES: Final = range(4)
 _LONG_AGO: Final = float("-inf")
@@ -102,7 +102,7 @@ class Entries:
             return None
         tag_state = self.shared.tags.state
         for _ in _READ_TRIES:
-            forgotten, sets = tag_state[State.FORGOTTEN], self.words[Words.USED_SETS]
+            forgotten, sets = tag_state[TagWord.FORGOTTEN], self.words[Words.USED_SETS]
             slot, offset = self.find(key, hashed)
             if sets != self.words[Words.USED_SETS] and self._has_moved(hashed, sets):
                 continue
@@ -117,7 +117,7 @@ class Entries:
             floor = floor_of(floors[partition]) if leaving else floors[partition]
             if expires <= now or not self.is_valid(version, key, floor, value):
                 return None
-            if forgotten == tag_state[State.FORGOTTEN]:
+            if forgotten == tag_state[TagWord.FORGOTTEN]:
                 use = self.policy.promote(self.uses[slot])
                 # Otherwise the slot's memory may belong to the ring by now.
                 if sets == self.words[Words.USED_SETS]:
@@ -161,7 +161,7 @@ class Entries:
             return True
         return not (
             shared.covers_key(version, key)
-            or shared.tags.covers(version, tags_of(value), State.UNSCRUBBED)
+            or shared.tags.covers(version, tags_of(value), TagWord.UNSCRUBBED)
         )
 
     def floor(self, hashed: int) -> int:

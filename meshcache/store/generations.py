@@ -5,7 +5,7 @@ number that was never used. A near entry remembers the generation that it was re
 under, and each hit compares the two. If they differ, the partition's history says
 whether the entry's own key was written (history.py).
 
-A read or load takes a `Stamp` before it starts, and caches its result only if the stamp
+A read or load takes a `NearStamp` before it starts, and caches its result only if that
 is still current, so a concurrent write always wins. A copy of another host's entry has
 a stamp of its own kind; see `coherence.stamps`.
 """
@@ -23,7 +23,7 @@ from meshcache.wire.fields import FEW_TAGS
 
 
 @dataclass(slots=True)
-class Stamp:
+class NearStamp:
     """The state of a partition when a read or a load began. Thread-safe.
 
     Attributes:
@@ -55,7 +55,7 @@ class Stamp:
         """Whether the key has not been written since the stamp was taken."""
         return self.table[self.partition] == self.generation
 
-    def tagged(self, tags: tuple[int, ...]) -> Stamp | None:
+    def tagged(self, tags: tuple[int, ...]) -> NearStamp | None:
         """Return the stamp under which a value with *tags* may be cached near.
 
         It is invalidated with this stamp, or by any of the tags, which are given as
@@ -68,7 +68,7 @@ class Stamp:
         if not self.tags.quiet_since(self.seen):
             return None
         summed = cast("Sequence[int]", table)
-        return Stamp(
+        return NearStamp(
             summed,
             self.partition,
             total,

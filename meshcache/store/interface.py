@@ -17,7 +17,7 @@ from meshcache.store.layout import (
 )
 from meshcache.store.record import Entry
 from meshcache.store.rings import RESERVE, TOO_LARGE
-from meshcache.wire.messages import Lease
+from meshcache.wire.messages import LoadLease
 
 ANY: Final = 2**64 - 1
 """The expected version of an unconditional write."""
@@ -30,7 +30,7 @@ DONE: Final = 1
 REMOVED: Final = 2
 """Outcomes of a write in a batch: not done, done, or done and a value was removed."""
 
-Taken: TypeAlias = Entry | Lease | int
+Taken: TypeAlias = Entry | LoadLease | int
 """The result of `Segment.take`: the entry, a lease, or a `Code`."""
 
 

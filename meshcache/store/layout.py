@@ -144,7 +144,7 @@ class SharedHeader:
     SURVEYED: Final = 114  # The monotonic second of the last background survey.
     TAG_SLOTS: Final = 115  # Slots in the sketch of tags.
     DISPLACED: Final = 116  # Three words; see displaced.py.
-    TAG_STATE: Final = 120  # Eight words; see `tags.State`.
+    TAG_STATE: Final = 120  # Eight words; see `tags.TagWord`.
     CLOSED_UNTIL: Final = 128  # 121 words; see closures.py.
     PRESSURE: Final = 252  # Three words; see host/pressure.py.
     RESERVATIONS: Final = 256  # Three words for each; see reserves.py.

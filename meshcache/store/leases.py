@@ -30,7 +30,7 @@ from meshcache.store.layout import (
     Words,
 )
 from meshcache.store.shared import Shared
-from meshcache.wire.messages import Lease
+from meshcache.wire.messages import LoadLease
 
 _U64: Final = 0xFFFF_FFFF_FFFF_FFFF
 _TOKEN_MAX: Final = 0xFFFF_FFFF
@@ -46,7 +46,7 @@ def _print_of(hashed: int) -> int:
 
 
 @final
-class Leases:
+class LoadLeases:
     """The leases of one segment, for the holder of its lock.
 
     Args:
@@ -116,13 +116,13 @@ class Leases:
         wanted = self._rows[row * ROW_WORDS + Row.TAGS]
         return wanted != sum(tags) & _U64 or self._shared.tags.covers(born, tags)
 
-    def join(self, row: int, port: int) -> Lease:
+    def join(self, row: int, port: int) -> LoadLease:
         """Register a waiter: an event loop by its port, or a thread if that is 0.
 
         A loop that finds no space in the row is not woken, and polls instead.
         """
         at, rows = row * ROW_WORDS, self._rows
-        lease = Lease(row, rows[at + Row.TOKEN], 0)
+        lease = LoadLease(row, rows[at + Row.TOKEN], 0)
         if not port:
             rows[at + Row.WAITED] = 1
             return lease
@@ -144,12 +144,12 @@ class Leases:
         holder: int,
         born: int,
         tags: tuple[int, ...] = (),
-    ) -> Lease:
+    ) -> LoadLease:
         """Grant the lease of a key that is not being loaded."""
         row = self._free_row(hashed, now_ns)
         if row < 0:
             generation = self._shared.generations[hashed >> PARTITION_SHIFT]
-            return Lease(-1, generation, born)
+            return LoadLease(-1, generation, born)
         at, rows = row * ROW_WORDS, self._rows
         token = self._words[Words.TOKENS] % _TOKEN_MAX + 1
         self._words[Words.TOKENS] = token
@@ -161,7 +161,7 @@ class Leases:
         self._memory[self._prints_at + row] = _print_of(hashed)
         rows[at + Row.KEY] = hashed or 1
         rows[at + Row.TOKEN] = token
-        return Lease(row, token, born)
+        return LoadLease(row, token, born)
 
     def _free_row(self, hashed: int, now_ns: int) -> int:
         """Return a row that is free or whose load is abandoned; -1 if there is none."""
@@ -179,7 +179,7 @@ class Leases:
             living = holder
         return -1
 
-    def holds(self, lease: Lease) -> bool:
+    def holds(self, lease: LoadLease) -> bool:
         """Return whether *lease* still has its row."""
         at = lease.row * ROW_WORDS + Row.TOKEN
         return at < len(self._rows) and self._rows[at] == lease.token
@@ -188,7 +188,7 @@ class Leases:
         """Return the version under which the load in *row* will be stored."""
         return self._rows[row * ROW_WORDS + Row.BORN]
 
-    def successor(self, lease: Lease, hashed: int) -> Lease | None:
+    def successor(self, lease: LoadLease, hashed: int) -> LoadLease | None:
         """Return the lease that replaced an overdue one, if no write came since.
 
         A successor inherits the version of the overdue lease, and whichever of the
@@ -197,9 +197,9 @@ class Leases:
         row = self.find(hashed)
         if row < 0 or self.version_of(row) != lease.version:
             return None
-        return Lease(row, self._rows[row * ROW_WORDS + Row.TOKEN], lease.version)
+        return LoadLease(row, self._rows[row * ROW_WORDS + Row.TOKEN], lease.version)
 
-    def is_wanted(self, lease: Lease, hashed: int) -> bool:
+    def is_wanted(self, lease: LoadLease, hashed: int) -> bool:
         """Return whether the key has not been written since its load began."""
         if lease.row < 0:
             generation = self._shared.generations[hashed >> PARTITION_SHIFT]

@@ -26,7 +26,7 @@ from weakref import WeakValueDictionary
 
 from meshcache.counters import Counters, counter, gauge
 from meshcache.model import MISSING, Missing
-from meshcache.store.generations import Stamp
+from meshcache.store.generations import NearStamp
 from meshcache.store.history import digest_of, digests_between
 
 VISITED_MAX: Final = 3
@@ -83,7 +83,7 @@ class NearEntry:
     weight: int
     shelf: NearShelf
     queue: _Queue
-    stamp: Stamp
+    stamp: NearStamp
     checkpoint: int | None
     tags: tuple[int, ...] = ()
     limit: float = 0.0
@@ -218,7 +218,7 @@ class Near:
         key: Hashable,
         value: object,
         expires: float,
-        stamp: Stamp,
+        stamp: NearStamp,
         weight: int,
         now: float,
         shelf: NearShelf,

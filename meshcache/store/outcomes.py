@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 from meshcache.hashing import VARIANT, VARIANT_BYTES
 from meshcache.store.record import hash_of, parcel_key
 from meshcache.store.store import Store
-from meshcache.wire.messages import Lease
+from meshcache.wire.messages import LoadLease
 
 VALUE: Final = b"="
 FAILED: Final = b"!"
@@ -32,7 +32,7 @@ def _variant(key: bytes) -> bytes:
 
 
 def find_outcome(
-    store: Store, lease: Lease, key: bytes, hashed: int, now: float
+    store: Store, lease: LoadLease, key: bytes, hashed: int, now: float
 ) -> LoadOutcome | None:
     """Return the result of another caller's load; None if it is still running.
 

@@ -43,7 +43,7 @@ class State(IntEnum):
     PRECOPY = 5
 
 
-class Event(IntEnum):
+class PartitionEvent(IntEnum):
     """An event that changes a partition's state on this host."""
 
     OPEN = 0
@@ -62,26 +62,26 @@ class Event(IntEnum):
     """This host starts copying it, while the current owner still serves it."""
 
 
-TRANSITIONS: Final[dict[tuple[State, Event], State]] = {
-    (State.AWAY, Event.OPEN): State.HELD,
-    (State.AWAY, Event.RECEIVE): State.ARRIVING,
-    (State.AWAY, Event.COPY): State.BACKUP,
-    (State.AWAY, Event.PRECOPY): State.PRECOPY,
-    (State.PRECOPY, Event.ARRIVED): State.HELD,
-    (State.PRECOPY, Event.FORGET): State.AWAY,
+TRANSITIONS: Final[dict[tuple[State, PartitionEvent], State]] = {
+    (State.AWAY, PartitionEvent.OPEN): State.HELD,
+    (State.AWAY, PartitionEvent.RECEIVE): State.ARRIVING,
+    (State.AWAY, PartitionEvent.COPY): State.BACKUP,
+    (State.AWAY, PartitionEvent.PRECOPY): State.PRECOPY,
+    (State.PRECOPY, PartitionEvent.ARRIVED): State.HELD,
+    (State.PRECOPY, PartitionEvent.FORGET): State.AWAY,
     # After a split of the network both sides have held it.
-    (State.HELD, Event.RECEIVE): State.ARRIVING,
-    (State.HELD, Event.GIVE): State.LEAVING,
-    (State.ARRIVING, Event.RECEIVE): State.ARRIVING,
-    (State.ARRIVING, Event.ARRIVED): State.HELD,
-    (State.ARRIVING, Event.GIVE): State.LEAVING,
-    (State.LEAVING, Event.FORGET): State.AWAY,
+    (State.HELD, PartitionEvent.RECEIVE): State.ARRIVING,
+    (State.HELD, PartitionEvent.GIVE): State.LEAVING,
+    (State.ARRIVING, PartitionEvent.RECEIVE): State.ARRIVING,
+    (State.ARRIVING, PartitionEvent.ARRIVED): State.HELD,
+    (State.ARRIVING, PartitionEvent.GIVE): State.LEAVING,
+    (State.LEAVING, PartitionEvent.FORGET): State.AWAY,
     # Only if it is dormant; see `recovery.restart`.
-    (State.LEAVING, Event.OPEN): State.HELD,
-    (State.LEAVING, Event.RECEIVE): State.ARRIVING,
-    (State.BACKUP, Event.OPEN): State.HELD,
-    (State.BACKUP, Event.ARRIVED): State.HELD,
-    (State.BACKUP, Event.FORGET): State.AWAY,
+    (State.LEAVING, PartitionEvent.OPEN): State.HELD,
+    (State.LEAVING, PartitionEvent.RECEIVE): State.ARRIVING,
+    (State.BACKUP, PartitionEvent.OPEN): State.HELD,
+    (State.BACKUP, PartitionEvent.ARRIVED): State.HELD,
+    (State.BACKUP, PartitionEvent.FORGET): State.AWAY,
 }
 """Every valid transition."""
 
@@ -109,7 +109,7 @@ def floor_of(word: int) -> int:
 
 
 @lru_cache(DECODE_CACHE_SIZE)
-def apply_event(word: int, event: Event, floor: int | None = None) -> int:
+def apply_event(word: int, event: PartitionEvent, floor: int | None = None) -> int:
     """Return the word after *event*, with another *floor* if one is given.
 
     Raises:

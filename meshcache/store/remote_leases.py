@@ -11,13 +11,18 @@ from typing import Final
 
 from meshcache.store.layout import ROW_WORDS, Row
 from meshcache.store.store import Store
-from meshcache.wire.messages import Lease
+from meshcache.wire.messages import LoadLease
 
 _U64: Final = 0xFFFF_FFFF_FFFF_FFFF
 
 
 def record_holder(  # noqa: PLR0917
-    store: Store, hashed: int, lease: Lease, caller: bytes, route: Hashable, number: int
+    store: Store,
+    hashed: int,
+    lease: LoadLease,
+    caller: bytes,
+    route: Hashable,
+    number: int,
 ) -> None:
     """Record which member holds a lease that this process granted.
 
@@ -35,7 +40,7 @@ def record_holder(  # noqa: PLR0917
         rows[at + Row.REQUEST] = _request(route, number)
 
 
-def list_member_leases(store: Store, caller: bytes) -> Iterator[tuple[Lease, int]]:
+def list_member_leases(store: Store, caller: bytes) -> Iterator[tuple[LoadLease, int]]:
     """Yield the leases of a member, each with a hash that selects its segment."""
     for lease, hashed, _ in _find(store, Row.CALLER, _member(caller)):
         yield lease, hashed
@@ -43,20 +48,20 @@ def list_member_leases(store: Store, caller: bytes) -> Iterator[tuple[Lease, int
 
 def list_request_leases(
     store: Store, route: Hashable, number: int
-) -> Iterator[tuple[Lease, int]]:
+) -> Iterator[tuple[LoadLease, int]]:
     """Yield the leases granted for one request, each with a hash for its segment."""
     for lease, hashed, holder in _find(store, Row.REQUEST, _request(route, number)):
         if holder == store.me:
             yield lease, hashed
 
 
-def _find(store: Store, word: int, value: int) -> Iterator[tuple[Lease, int, int]]:
+def _find(store: Store, word: int, value: int) -> Iterator[tuple[LoadLease, int, int]]:
     for number, rows in enumerate(store.rows):
         column = rows[word::ROW_WORDS].tolist()
         for row, found in enumerate(column) if value in column else ():
             if found == value and (token := rows[row * ROW_WORDS + Row.TOKEN]):
                 holder = rows[row * ROW_WORDS + Row.HOLDER]
-                yield Lease(row, token, 0), number << store.shift, holder
+                yield LoadLease(row, token, 0), number << store.shift, holder
 
 
 def _member(caller: bytes) -> int:

@@ -17,7 +17,7 @@ from meshcache.store.entries import Entries
 from meshcache.store.layout import CLOSED, WAYS, Ring, Words
 from meshcache.store.record import ACCOUNT_SHIFT, RETIRED, account_of, extent, hash_of
 from meshcache.store.shares import divide_memory
-from meshcache.store.tags import State
+from meshcache.store.tags import TagWord
 
 SURVEY_ENTRIES: Final = 64
 _SURVEY_SETS: Final = 2048
@@ -96,7 +96,7 @@ def scrub(entries: Entries) -> None:
     """Check the next tagged entries against the recent tag invalidations."""
     words, used = entries.words, entries.index.count_sets() * WAYS
     tagged = entries.index.tagged[: used // 8]
-    epoch = entries.shared.tags.state[State.EPOCH]
+    epoch = entries.shared.tags.state[TagWord.EPOCH]
     if words[Words.SCRUB_EPOCH] != epoch:
         words[Words.SCRUB_SLOT] = 0
         words[Words.SCRUB_EPOCH] = epoch
@@ -129,7 +129,7 @@ def scrub_slot(entries: Entries, slot: int) -> bool:
         entries.stamp_at(offset)[0],
         tags_of(entries.envelope_at(offset, key)),
     )
-    if not entries.shared.tags.covers(version, tags, State.UNSCRUBBED):
+    if not entries.shared.tags.covers(version, tags, TagWord.UNSCRUBBED):
         return bool(tags)
     entries.retire(offset)
     return False

@@ -42,7 +42,7 @@ from meshcache.store.layout import (
     SharedHeader,
     Words,
 )
-from meshcache.store.leases import Leases, Wake
+from meshcache.store.leases import LoadLeases, Wake
 from meshcache.store.merging import BlockResult, Merger
 from meshcache.store.policy import RANKS
 from meshcache.store.record import Entry, hash_of, parcel_key
@@ -50,7 +50,7 @@ from meshcache.store.rings import RESERVE, TOO_LARGE
 from meshcache.store.scans import scrub, survey, sweep
 from meshcache.store.shared import MAX_AHEAD, Shared
 from meshcache.wire.fields import FEW_TAGS
-from meshcache.wire.messages import Lease
+from meshcache.wire.messages import LoadLease
 
 __all__ = [
     "ANY",
@@ -138,7 +138,7 @@ class Segment:
         self._shared = shared
         self._entries = entries = Entries(shared, memory)
         self._allocator = Allocator(entries)
-        self._leases = Leases(shared, memory, alive)
+        self._leases = LoadLeases(shared, memory, alive)
         self._lock = lock
         self._inner = allocate_lock()
         self._abandoned = False
@@ -319,7 +319,7 @@ class Segment:
         deadline: float,
     ) -> int:
         partition = hashed >> PARTITION_SHIFT
-        version = self._stamp(partition, wall_ns)
+        version = self._draw_version(partition, wall_ns)
         # If this process pauses after the check, a later write invalidates the version.
         if deadline != NEVER and monotonic() > deadline:
             return Code.LATE
@@ -361,7 +361,7 @@ class Segment:
         partition = hashed >> PARTITION_SHIFT
         self._shared.history.record(partition, digest_of(hashed), generation)
 
-    def _stamp(self, partition: int, wall_ns: int) -> int:
+    def _draw_version(self, partition: int, wall_ns: int) -> int:
         """Return a version above every stored version and every invalidation mark."""
         words, shared = self.words, self._shared
         newest = version_at(wall_ns)
@@ -406,7 +406,9 @@ class Segment:
 
     def _make_merger(self) -> Merger:
         def invalidate(hashed: int, wall_ns: int) -> None:
-            self._publish(hashed, self._stamp(hashed >> PARTITION_SHIFT, wall_ns))
+            self._publish(
+                hashed, self._draw_version(hashed >> PARTITION_SHIFT, wall_ns)
+            )
 
         return Merger(self._entries, self._allocator, invalidate)
 
@@ -481,15 +483,17 @@ class Segment:
             if leases.is_valid(row, key, hashed, now_ns, tags):
                 return leases.join(row, port)
             if leases.is_valid(row, key, hashed, 0, tags):
-                born = leases.version_of(row)  # Only overdue: see `Leases.successor`.
+                born = leases.version_of(
+                    row
+                )  # Only overdue: see `LoadLeases.successor`.
             leases.end(row)
-        born = born or self._stamp(partition, wall_ns)
+        born = born or self._draw_version(partition, wall_ns)
         return leases.begin(hashed, now_ns, int(until * 1e9), holder, born, tags)
 
     @_under_lock
     def finish(  # noqa: PLR0917
         self,
-        lease: Lease,
+        lease: LoadLease,
         key: bytes,
         hashed: int,
         value: bytes | None,
@@ -563,14 +567,14 @@ class Segment:
             return code
         if before:
             # Others may have the old value in their near caches.
-            self._publish(hashed, self._stamp(partition, wall_ns))
+            self._publish(hashed, self._draw_version(partition, wall_ns))
         return born
 
     def _leave_parcel(
         self, token: int, hashed: int, parcel: bytes, now: float, wall_ns: int
     ) -> int:
         name = parcel_key(token, hashed)
-        version = self._stamp(hashed >> PARTITION_SHIFT, wall_ns)
+        version = self._draw_version(hashed >> PARTITION_SHIFT, wall_ns)
         for content in (parcel, UNSHARED):
             entry = Entry(content, version, now + _PARCEL_SECONDS)
             code = self._allocator.put(name, hash_of(name), entry, now)

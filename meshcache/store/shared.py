@@ -202,13 +202,13 @@ class Shared:
 
     def list_hosts(self) -> dict[int, int]:
         """Return the weights of the hosts that share the partitions, by store id."""
-        return {store: word & _WEIGHT for store, word in self.copy_hosts().items()}
+        return {store: word & _WEIGHT for store, word in self.read_hosts().items()}
 
     def list_locations(self) -> dict[int, int]:
         """Return the `Member.location` of the same hosts."""
-        return {s: word >> _LOCATION_SHIFT for s, word in self.copy_hosts().items()}
+        return {s: word >> _LOCATION_SHIFT for s, word in self.read_hosts().items()}
 
-    def copy_hosts(self) -> dict[int, int]:
+    def read_hosts(self) -> dict[int, int]:
         """Return a word for each host that changes with its weight or location."""
         words = self.hosts[: 2 * self.host_count].tolist()
         return dict(zip(words[::2], words[1::2], strict=True))
@@ -300,7 +300,7 @@ class Shared:
         """Return the generation of a key's partition."""
         return self.generations[hashed >> PARTITION_SHIFT]
 
-    def copy_floors(self) -> bytes:
+    def read_floors(self) -> bytes:
         """Return the words of all partitions, 8 bytes each."""
         return self.floors.tobytes()
 

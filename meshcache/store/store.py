@@ -32,12 +32,12 @@ from meshcache.store.accounts import Usage, sum_usage
 from meshcache.store.blocks import Selection
 from meshcache.store.coherence.copies import Copies, CopySpace
 from meshcache.store.coherence.readers import Readers, Renewal
-from meshcache.store.coherence.stamps import Stamps
-from meshcache.store.coherence.tables import Tables
+from meshcache.store.coherence.stamps import CopyStamps
+from meshcache.store.coherence.tables import CoherenceTables
 from meshcache.store.counters import Counted, SegmentCounters, StoreCounters
 from meshcache.store.cursors import Scan
 from meshcache.store.entries import Entries
-from meshcache.store.generations import Stamp
+from meshcache.store.generations import NearStamp
 from meshcache.store.layout import (
     INCOMPLETE,
     LEAVING_BIT,
@@ -56,9 +56,9 @@ from meshcache.store.reservation import grow
 from meshcache.store.rings import count_used_bytes
 from meshcache.store.segment import ANY, Code, Lock, look_in_segment
 from meshcache.store.shared import Shared
-from meshcache.store.tags import State
+from meshcache.store.tags import TagWord
 from meshcache.wire.blocks import decode_block
-from meshcache.wire.messages import Lease
+from meshcache.wire.messages import LoadLease
 
 __all__ = [
     "LockUnavailable",
@@ -141,7 +141,7 @@ class Store:
         reserver: Callable[[int], Reserve],
         reopen: Callable[[int], Parts],
         notify: Callable[[int], None],
-        coherence: Tables,
+        coherence: CoherenceTables,
         copy_space: CopySpace,
     ) -> None:
         self.shared: Final = shared
@@ -165,7 +165,7 @@ class Store:
         self._notify = notify
         self.coherence: Final = coherence
         self.readers: Final = Readers(coherence, shared.host)
-        self.stamps: Final = Stamps(coherence)
+        self.stamps: Final = CopyStamps(coherence)
         self.copies: Final = Copies(
             coherence, shared.tags, copy_space, shared.read_trusted_until
         )
@@ -205,11 +205,11 @@ class Store:
         """Return whether this host owns the key, even if entries are still arriving."""
         return self.shared.floors[hashed >> PARTITION_SHIFT] < LEAVING_BIT
 
-    def stamp(self, hashed: int) -> Stamp:
-        """Return the key's current `Stamp`. Call this before reading its value."""
+    def stamp(self, hashed: int) -> NearStamp:
+        """Return the key's current `NearStamp`. Call this before reading its value."""
         shared, partition = self.shared, hashed >> PARTITION_SHIFT
         generations, tags = shared.generations, shared.tags
-        return Stamp(
+        return NearStamp(
             generations,
             partition,
             generations[partition],
@@ -321,7 +321,7 @@ class Store:
 
     def acquire_lease(
         self, key: bytes, hashed: int, *terms: Any
-    ) -> StoreSteps[Entry | Lease | int]:
+    ) -> StoreSteps[Entry | LoadLease | int]:
         """Return an entry or a lease; see `store.segment.Segment.take`.
 
         Raises:
@@ -330,7 +330,7 @@ class Store:
         return self.call(hashed >> self.shift, "take", (key, hashed, *terms))
 
     def finish(
-        self, lease: Lease, key: bytes, hashed: int, *end: Any
+        self, lease: LoadLease, key: bytes, hashed: int, *end: Any
     ) -> StoreSteps[int]:
         """End a lease; see `store.segment.Segment.finish`.
 
@@ -490,12 +490,12 @@ class Store:
     ) -> StoreSteps[None]:
         """Make future writes to *partitions* get versions above *version*."""
 
-        def raise_stamp(number: int) -> None:
+        def raise_version(number: int) -> None:
             words = self.headers[number]
             words[Words.STAMPED] = max(words[Words.STAMPED], version)
 
         for number in split_by_segment(partitions, len(self.segments)):
-            yield from self.with_segment_lock(number, partial(raise_stamp, number))
+            yield from self.with_segment_lock(number, partial(raise_version, number))
 
     # --- invalidating ------------------------------------------------------------
 
@@ -527,10 +527,10 @@ class Store:
         segment whose lock is stuck is skipped.
         """
         tags = self.shared.tags
-        epoch, used = tags.state[State.EPOCH], tags.state[State.COUNT]
+        epoch, used = tags.state[TagWord.EPOCH], tags.state[TagWord.COUNT]
         share = min((used + marks) / tags.capacity * 4 / 3, 1.0)
         due = share == 1 or used % TAG_BATCH + marks >= TAG_BATCH
-        if not due or tags.state[State.SCRUBBED] == epoch:
+        if not due or tags.state[TagWord.SCRUBBED] == epoch:
             return
 
         def progress(number: int) -> float:
@@ -542,10 +542,10 @@ class Store:
         numbers = range(len(self.segments))
         for number in numbers:
             with suppress(LockUnavailable):
-                while progress(number) < share and tags.state[State.EPOCH] == epoch:
+                while progress(number) < share and tags.state[TagWord.EPOCH] == epoch:
                     yield from self.call(number, "scrub", ())
         if min(map(progress, numbers)) >= 1:
-            tags.state[State.SCRUBBED] = epoch
+            tags.state[TagWord.SCRUBBED] = epoch
 
     def _mark(self, mark: Callable[[], None]) -> StoreSteps[None]:
         """Write a mark under the lock of the shared part.
@@ -575,12 +575,12 @@ class Store:
 
     # --- other callers' loads --- ------------------------------------------------
 
-    def has_load_ended(self, lease: Lease, hashed: int) -> bool:
+    def has_load_ended(self, lease: LoadLease, hashed: int) -> bool:
         """Return whether another caller's load has ended."""
         rows = self.rows[hashed >> self.shift]
         return rows[lease.row * ROW_WORDS + Row.TOKEN] != lease.token
 
-    def is_waited_for(self, lease: Lease, hashed: int) -> bool:
+    def is_waited_for(self, lease: LoadLease, hashed: int) -> bool:
         """Return whether a load has waiters."""
         rows, at = self.rows[hashed >> self.shift], lease.row * ROW_WORDS
         return bool(rows[at + Row.WAITED] or rows[at + Row.PORTS])

@@ -94,7 +94,7 @@ class Sketch:
         return tuple({place for t in tags for place in (t & mask, t >> 32 & mask)})
 
 
-class State:
+class TagWord:
     """Word numbers of the state of `Tags`."""
 
     EPOCH: Final = 0  # Its lowest bit selects the half that is being filled.
@@ -111,7 +111,7 @@ class Tags(Sketch):
 
     Args:
         words, slots: as for `Sketch`.
-        state: see `State`.
+        state: see `TagWord`.
         table: two halves of rows, each a tag and its bound, with linear probing.
 
     Attributes:
@@ -136,15 +136,15 @@ class Tags(Sketch):
     @property
     def exact_from(self) -> int:
         """The version from which `covers` is exact."""
-        return self.state[State.FORGOTTEN]
+        return self.state[TagWord.FORGOTTEN]
 
     def covers(
-        self, version: int, tags: Iterable[int], horizon: int = State.FORGOTTEN
+        self, version: int, tags: Iterable[int], horizon: int = TagWord.FORGOTTEN
     ) -> bool:
         """Return whether one of *tags* may have been invalidated since *version*.
 
         Below the version in the state word *horizon*, the sketch alone decides. Pass
-        `State.UNSCRUBBED` for an entry that is in the index and not retired.
+        `TagWord.UNSCRUBBED` for an entry that is in the index and not retired.
         """
         if version >= self._words[NEWEST]:
             return False
@@ -173,10 +173,10 @@ class Tags(Sketch):
 
     def _record(self, tag: int, bound: int) -> None:
         table, state = self._table, self.state
-        if state[State.COUNT] >= self.capacity:
+        if state[TagWord.COUNT] >= self.capacity:
             self._start_epoch(bound)
-        at = self._find(state[State.EPOCH] & 1, tag or 1)
-        state[State.COUNT] += table[at] != (tag or 1)
+        at = self._find(state[TagWord.EPOCH] & 1, tag or 1)
+        state[TagWord.COUNT] += table[at] != (tag or 1)
         table[at + 1] = max(table[at + 1], bound)
         table[at] = tag or 1
         super()._record(tag, bound)
@@ -184,15 +184,15 @@ class Tags(Sketch):
     def _start_epoch(self, bound: int) -> None:
         """Empty the older half and fill it next. Safe to repeat after a kill."""
         state, size = self.state, 2 * self._rows
-        epoch, sealed = state[State.EPOCH], state[State.SEALED]
-        if state[State.SCRUBBED] != epoch:
-            state[State.UNSCRUBBED] = sealed
-        state[State.FORGOTTEN] = max(sealed, state[State.FORGOTTEN] + 1 & _U64)
+        epoch, sealed = state[TagWord.EPOCH], state[TagWord.SEALED]
+        if state[TagWord.SCRUBBED] != epoch:
+            state[TagWord.UNSCRUBBED] = sealed
+        state[TagWord.FORGOTTEN] = max(sealed, state[TagWord.FORGOTTEN] + 1 & _U64)
         first = (epoch + 1 & 1) * size
         self._table[first : first + size] = memoryview(bytes(8 * size)).cast("Q")
-        state[State.SEALED] = max(self._words[NEWEST], bound)
-        state[State.EPOCH] = epoch + 1 & _U64
-        state[State.COUNT] = 0
+        state[TagWord.SEALED] = max(self._words[NEWEST], bound)
+        state[TagWord.EPOCH] = epoch + 1 & _U64
+        state[TagWord.COUNT] = 0
 
 
 class Summed:

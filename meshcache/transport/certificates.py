@@ -36,7 +36,7 @@ _AUTHORITY_FIELDS: Final = bytes.fromhex(
 _SIGNATURE_HEADER: Final = bytes.fromhex("300506032b6570 034100")
 
 
-class Identity(NamedTuple):
+class TlsIdentity(NamedTuple):
     """A member's certificate and private key, in DER, and the authority to trust."""
 
     certificate: bytes
@@ -44,7 +44,7 @@ class Identity(NamedTuple):
     authority: bytes
 
 
-def derive_identity(cluster_key: bytes) -> Identity:
+def derive_identity(cluster_key: bytes) -> TlsIdentity:
     """Return the identity that all members with *cluster_key* share."""
     # CURVE uses the cluster key directly, so TLS gets keys of its own.
     seeds = sha512(b"meshcache tls " + cluster_key).digest()
@@ -60,7 +60,7 @@ def derive_identity(cluster_key: bytes) -> Identity:
     ).sign(authority, None)
     public = authority.public_key().public_bytes(Encoding.Raw, PublicFormat.Raw)
     fields = _AUTHORITY_FIELDS + public
-    return Identity(
+    return TlsIdentity(
         certificate.public_bytes(Encoding.DER),
         member.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption()),
         _AUTHORITY_HEADER + fields + _SIGNATURE_HEADER + authority.sign(fields),

@@ -17,7 +17,7 @@ from meshcache.transport.threads import allocate_lock
 if TYPE_CHECKING:
     import ssl
 
-    from meshcache.transport.certificates import Identity
+    from meshcache.transport.certificates import TlsIdentity
 
 
 # A child forked while another thread imports a module can never finish that import.
@@ -31,7 +31,7 @@ if hasattr(os, "register_at_fork"):
 
 
 @lru_cache(maxsize=16)
-def load_identity(key: bytes) -> Identity:
+def load_identity(key: bytes) -> TlsIdentity:
     """Return the certificates for a cluster key."""
     with _importing:
         from meshcache.transport.certificates import derive_identity  # noqa: PLC0415
@@ -70,7 +70,7 @@ def create_contexts(key: bytes) -> tuple[ssl.SSLContext, ssl.SSLContext]:
     return server, client
 
 
-def _load_certificate(context: ssl.SSLContext, identity: Identity) -> None:
+def _load_certificate(context: ssl.SSLContext, identity: TlsIdentity) -> None:
     """Load the certificate and key through pipes, since `ssl` reads only files."""
     parts = {"CERTIFICATE": identity.certificate, "PRIVATE KEY": identity.key}
     readers = []

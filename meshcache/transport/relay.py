@@ -15,7 +15,7 @@ from meshcache.transport.links import Links
 from meshcache.transport.ports import Ports
 from meshcache.transport.sockets import Sockets
 from meshcache.transport.traffic import Arrival
-from meshcache.wire.relay import Envelope, Kind, unwrap_frame
+from meshcache.wire.relay import RelayEnvelope, RelayKind, unwrap_frame
 
 MAX_CALLERS: Final = 4096
 """Tunnels per link that are notified when the sibling exits. Older ones time out."""
@@ -25,7 +25,7 @@ class RelayedRoute(NamedTuple):
     """The way back to the sender of a relayed frame."""
 
     connection: bytes
-    envelope: Envelope
+    envelope: RelayEnvelope
 
 
 @final
@@ -55,14 +55,16 @@ class Relay:
     def accept(self, connection: bytes, wrapped: bytes) -> Arrival | None:
         """Handle a frame from the listener; return it if it is for this node."""
         unwrapped = unwrap_frame(wrapped)
-        if unwrapped is None or unwrapped[0].kind > Kind.DELIVER:
+        if unwrapped is None or unwrapped[0].kind > RelayKind.DELIVER:
             self._sockets.traffic.malformed += 1
             return None
         envelope, frame = unwrapped
-        if envelope.kind is Kind.DELIVER:
-            route = RelayedRoute(connection, envelope._replace(kind=Kind.RETURN))
+        if envelope.kind is RelayKind.DELIVER:
+            route = RelayedRoute(connection, envelope._replace(kind=RelayKind.RETURN))
         elif envelope.port == self._ports.address.port:
-            route = RelayedRoute(connection, Envelope(Kind.REPLY, envelope.tunnel))
+            route = RelayedRoute(
+                connection, RelayEnvelope(RelayKind.REPLY, envelope.tunnel)
+            )
         else:
             self._forward(connection, envelope, frame)
             return None
@@ -79,10 +81,10 @@ class Relay:
         )
         self._write(route.connection, envelope.wrap(frame))
 
-    def _forward(self, origin: bytes, envelope: Envelope, frame: bytes) -> None:
+    def _forward(self, origin: bytes, envelope: RelayEnvelope, frame: bytes) -> None:
         sockets, ports = self._sockets, self._ports
         if envelope.port not in ports.worker_range:
-            self._write(origin, Envelope(Kind.CLOSED, envelope.tunnel).wrap())
+            self._write(origin, RelayEnvelope(RelayKind.CLOSED, envelope.tunnel).wrap())
             return
         plane = sockets.data if envelope.bulk else sockets.control
         endpoint = str(Address(ports.local_host, envelope.port))
@@ -94,7 +96,7 @@ class Relay:
         link = self._links.connect(name, endpoint, plane)
         if link is not None:
             sockets.traffic.frames_relayed += 1
-            delivery = envelope._replace(kind=Kind.DELIVER, origin=origin)
+            delivery = envelope._replace(kind=RelayKind.DELIVER, origin=origin)
             self._links.send(link, delivery.wrap(frame))
 
     def return_replies(self, ready: Mapping[object, int]) -> None:
@@ -103,14 +105,14 @@ class Relay:
             return
         for arrival in self._links.receive(ready):
             unwrapped = unwrap_frame(arrival.frame)
-            if unwrapped is not None and unwrapped[0].kind is Kind.RETURN:
+            if unwrapped is not None and unwrapped[0].kind is RelayKind.RETURN:
                 envelope, frame = unwrapped
                 self._sockets.traffic.frames_relayed += 1
-                reply = Envelope(Kind.REPLY, envelope.tunnel)
+                reply = RelayEnvelope(RelayKind.REPLY, envelope.tunnel)
                 self.reply(RelayedRoute(envelope.origin, reply), frame)
         self._links.pop_made()
         for name in self._links.pop_lost():
             # The next worker at that port must not wait for this link's backoff.
             self._links.close(name)
             for origin, tunnel in self._callers.pop(name, ()):
-                self._write(origin, Envelope(Kind.CLOSED, tunnel).wrap())
+                self._write(origin, RelayEnvelope(RelayKind.CLOSED, tunnel).wrap())

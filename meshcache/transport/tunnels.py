@@ -20,7 +20,7 @@ from meshcache.transport.links import Link, Links
 from meshcache.transport.ports import Ports
 from meshcache.transport.sockets import Sockets
 from meshcache.transport.traffic import Arrival
-from meshcache.wire.relay import Envelope, Kind, unwrap_frame
+from meshcache.wire.relay import RelayEnvelope, RelayKind, unwrap_frame
 
 DIRECT_HEAD_START: Final = 0.05
 """Seconds that a direct connection gets before a tunnel is requested."""
@@ -42,14 +42,14 @@ On a busy machine most direct connections miss their head start, and then succee
 @dataclass(slots=True, eq=False)
 class _Tunnel:
     link: Link
-    envelope: Envelope
+    envelope: RelayEnvelope
     entry: Address  # The fixed port of the worker's host.
     request_at: float
     grace_until: float = 0.0
     requested: float = 0.0
     carrier: Link | None = None  # The link to `entry`.
     is_open: bool = False
-    last_reply: Envelope | None = None
+    last_reply: RelayEnvelope | None = None
 
 
 @final
@@ -94,7 +94,7 @@ class Tunnels:
         bulk, number = link.plane is self._sockets.data, next(self._numbers)
         tunnel = _Tunnel(
             link,
-            Envelope(Kind.FORWARD, number, bulk, port),
+            RelayEnvelope(RelayKind.FORWARD, number, bulk, port),
             entry,
             request_at=link.used + DIRECT_HEAD_START,
         )
@@ -152,12 +152,12 @@ class Tunnels:
             if carrier not in needed and now > carrier.used + CARRIER_LINGER:
                 self._carriers.close(carrier.address)
 
-    def _handle_reply(self, envelope: Envelope, frame: bytes) -> Iterator[Arrival]:
+    def _handle_reply(self, envelope: RelayEnvelope, frame: bytes) -> Iterator[Arrival]:
         tunnel = self._by_number.get(envelope.tunnel)
         if tunnel is None or tunnel.link.socket.closed or not tunnel.link.tunnelled:
             return
         link = tunnel.link
-        if envelope.kind is not Kind.REPLY:
+        if envelope.kind is not RelayKind.REPLY:
             tunnel.is_open = False
             self._direct.report_lost(link)
             return

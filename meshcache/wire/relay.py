@@ -20,7 +20,7 @@ MAGIC: Final = b"MR"
 _HEADER: Final = Struct("<2sB?HHQB")
 
 
-class Kind(IntEnum):
+class RelayKind(IntEnum):
     """The leg of the path that an envelope is on."""
 
     FORWARD = 1
@@ -30,7 +30,7 @@ class Kind(IntEnum):
     CLOSED = 5
 
 
-class Envelope(NamedTuple):
+class RelayEnvelope(NamedTuple):
     """The routing header of a relayed frame.
 
     Attributes:
@@ -42,7 +42,7 @@ class Envelope(NamedTuple):
         origin: the caller's connection to the port holder, on the legs within the host.
     """
 
-    kind: Kind
+    kind: RelayKind
     tunnel: int
     bulk: bool = False
     port: int = 0
@@ -56,15 +56,15 @@ class Envelope(NamedTuple):
         return b"".join((header, origin, frame))
 
 
-def unwrap_frame(wrapped: bytes) -> tuple[Envelope, bytes] | None:
+def unwrap_frame(wrapped: bytes) -> tuple[RelayEnvelope, bytes] | None:
     """Return the envelope and the frame inside it; None if there is no valid header."""
     try:
         magic, kind, bulk, port, data_port, tunnel, size = _HEADER.unpack_from(wrapped)
-        kind = Kind(kind)
+        kind = RelayKind(kind)
     except (error, ValueError):
         return None
     end = _HEADER.size + size
     if magic != MAGIC or end > len(wrapped):
         return None
     origin = wrapped[_HEADER.size : end]
-    return Envelope(kind, tunnel, bulk, port, data_port, origin), wrapped[end:]
+    return RelayEnvelope(kind, tunnel, bulk, port, data_port, origin), wrapped[end:]

@@ -29,7 +29,7 @@ from typing import Any
 from workloads import read_trace
 
 from meshcache.model import MISSING
-from meshcache.store.generations import Stamp
+from meshcache.store.generations import NearStamp
 from meshcache.store.near import Near
 from meshcache.store.tags import Sketch
 
@@ -78,7 +78,7 @@ def lru(trace: Trace, size: int) -> int:
 def near(trace: Trace, size: int) -> int:
     """Return the hits of a near cache bounded by entries."""
     cache = Near(size, size * VALUE_BYTES)
-    stamp = Stamp([0], 0, 0, Sketch([0, 0], [0]), 0)
+    stamp = NearStamp([0], 0, 0, Sketch([0, 0], [0]), 0)
     shelf = cache.shelf("trace")
     hits = 0
     for key in trace:

@@ -6,7 +6,7 @@ from base64 import b64decode
 
 import pytest
 
-from meshcache.dashboard.history import COUNTED, RETENTION, History
+from meshcache.dashboard.history import COUNTED, RETENTION, MetricHistory
 from meshcache.hashing import PARTITIONS
 from meshcache.model import Member, NodeId, State
 from meshcache.placement.placement import Placement
@@ -42,7 +42,7 @@ def table():
 
 
 def test_rates_come_from_two_reports_and_the_members_clock(table):
-    history = History()
+    history = MetricHistory()
     history.add(100.0, [ANN], table, told(ANN, 7.0, reads=500, loads=7))
     history.add(102.0, [ANN], table, told(ANN, 9.0, reads=700, loads=8))
     # This one was late.
@@ -57,7 +57,7 @@ def test_rates_come_from_two_reports_and_the_members_clock(table):
 
 
 def test_a_member_that_misses_a_report_keeps_its_rates(table):
-    history = History()
+    history = MetricHistory()
     history.add(100.0, [ANN], table, told(ANN))
     history.add(101.0, [ANN], table, told(ANN, 1.0, reads=50))
     history.add(102.0, [ANN], table, {})
@@ -67,7 +67,7 @@ def test_a_member_that_misses_a_report_keeps_its_rates(table):
 
 
 def test_a_page_receives_only_new_data(table):
-    history = History()
+    history = MetricHistory()
     for second in range(5):
         history.add(100.0 + second, [ANN], table, told(ANN))
     first = all_of(history)
@@ -80,7 +80,7 @@ def test_a_page_receives_only_new_data(table):
 
 
 def test_member_states_are_kept_for_the_displayed_period(table):
-    history = History()
+    history = MetricHistory()
     dead = BOB._replace(state=State.DEAD)
     history.add(100.0, [ANN, BOB], table, {})
     history.add(101.0, [ANN, BOB._replace(state=State.SUSPECT)], table, {})
@@ -97,7 +97,7 @@ def test_member_states_are_kept_for_the_displayed_period(table):
 
 
 def test_a_member_that_vanishes_is_shown_as_dead(table):
-    history = History()
+    history = MetricHistory()
     history.add(100.0, [ANN, BOB], table, told(BOB))
     history.add(101.0, [ANN], table, {})
 
@@ -105,7 +105,7 @@ def test_a_member_that_vanishes_is_shown_as_dead(table):
 
 
 def test_keys_are_summed_over_members_and_named_only_if_asked_for(table):
-    history = History()
+    history = MetricHistory()
     reports = told(ANN, hottest=[hot("x", 50), hot("y", 60)])
     history.add(100.0, [ANN, BOB], table, reports | told(BOB, hottest=[hot("x", 40)]))
 
@@ -116,7 +116,7 @@ def test_keys_are_summed_over_members_and_named_only_if_asked_for(table):
 
 
 def test_partitions_that_changed_hosts_are_counted(table):
-    history = History()
+    history = MetricHistory()
     history.add(100.0, [ANN, BOB], table, {})
     assert all_of(history)["moved"] is None
 
@@ -128,7 +128,7 @@ def test_partitions_that_changed_hosts_are_counted(table):
 
 
 def test_departed_observers_are_hidden_but_drained_nodes_are_not(table):
-    history, observer = History(), ANN._replace(weight=0)
+    history, observer = MetricHistory(), ANN._replace(weight=0)
     history.add(100.0, [observer, BOB], table, {})
     assert 2 == len(all_of(history)["members"])
 
@@ -139,7 +139,7 @@ def test_departed_observers_are_hidden_but_drained_nodes_are_not(table):
 
 
 def test_cache_figures_count_each_host_once(table):
-    history, sibling, old_release = History(), member(3), member(4)
+    history, sibling, old_release = MetricHistory(), member(3), member(4)
     members, reports = [ANN, sibling, BOB, old_release], told(old_release, 9)
     for each, at, loads in (ANN, 2, 11), (sibling, 1, 10), (BOB, 1, 100):
         reports |= told(each, at)

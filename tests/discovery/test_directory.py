@@ -16,12 +16,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshcache.discovery import directory as module
-from meshcache.discovery.directory import Directory, Record
+from meshcache.discovery.directory import Directory, NodeRecord
 from meshcache.errors import ConfigError
 
 
 def record(n):
-    return Record(bytes([n]) * 16, 1_000 + n, f"127.0.0.1:{7000 + n}", 100 + n)
+    return NodeRecord(bytes([n]) * 16, 1_000 + n, f"127.0.0.1:{7000 + n}", 100 + n)
 
 
 def die(directory):
@@ -261,7 +261,7 @@ def test_arbitrary_bytes_decode_to_none(content):
     st.binary(min_size=16, max_size=16), st.integers(0, 2**64 - 1), st.integers(0, 99)
 )
 def test_record_survives_encoding(node_id, epoch, pid):
-    written = Record(node_id, epoch, "[::1]:7946", pid)
+    written = NodeRecord(node_id, epoch, "[::1]:7946", pid)
 
     assert written == module._decode(module._encode(written))
 

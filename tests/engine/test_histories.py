@@ -11,14 +11,14 @@ import pytest
 
 from meshcache.engine.cluster.upstreams import Upstreams
 from meshcache.engine.invalidation.backlog import Backlogs
-from meshcache.engine.invalidation.standing import StandingCheck
+from meshcache.engine.recovery.pauses import PauseRecovery
 from meshcache.operations.remote import broadcasts
 from meshcache.store.coherence.readers import Readers
-from meshcache.store.coherence.stamps import Stamps
+from meshcache.store.coherence.stamps import CopyStamps
 from meshcache.store.recovery import lineage
 from meshcache.store.recovery.lineage import WriteHistory
 from meshcache.store.recovery.outbox import Outbox
-from meshcache.store.stream import Batch
+from meshcache.store.stream import StreamBatch
 from meshcache.testing.invariants import InvariantBroken
 from meshcache.wire.requests import DROP, FILL, INVALIDATE, READ_COPY, TAKE_COPY, WRITE
 from tests.engine.histories import FAULTS, History
@@ -58,7 +58,13 @@ def ignore_silence(runtime, records, version, run_round=broadcasts._run_round):
 
 
 DEFECTS = {
-    "readers keep their copies": (Stamps, "apply", lambda *_: None, "join", "stale"),
+    "readers keep their copies": (
+        CopyStamps,
+        "apply",
+        lambda *_: None,
+        "join",
+        "stale",
+    ),
     "writers name no holders": (
         Readers,
         "find_holders",
@@ -67,7 +73,7 @@ DEFECTS = {
         "stale",
     ),
     "a paused host trusts itself": (
-        StandingCheck,
+        PauseRecovery,
         "_renew",
         lambda _: None,
         "freeze",
@@ -104,7 +110,7 @@ DEFECTS = {
         "split",
         "lost",
     ),
-    "blocks are dropped": (Batch, "add", lambda _, read: read[0], "join", "lost"),
+    "blocks are dropped": (StreamBatch, "add", lambda _, read: read[0], "join", "lost"),
 }
 
 

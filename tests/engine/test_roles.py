@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshcache.engine.roles import LEASE_SECONDS, RoleLease
+from meshcache.engine.roles import TERM_SECONDS, HeldRole
 from meshcache.store.shared import Role
 from meshcache.wire.replication import AssignBackups
 
@@ -10,8 +10,7 @@ from meshcache.wire.replication import AssignBackups
 def make_leases(mesh, role):
     engines = [seat.machine for seat in mesh.simulator.seats]
     return [
-        RoleLease(e._context, e._manager.store.shared, e._cluster, role)
-        for e in engines
+        HeldRole(e._context, e._manager.store.shared, e._cluster, role) for e in engines
     ]
 
 
@@ -32,7 +31,7 @@ def test_only_one_of_two_nodes_that_have_not_met_gets_a_role(world):
     first, second = make_leases(mesh, Role.OUTBOX)
 
     assert (first.try_acquire(), second.try_acquire()) == (True, False)
-    mesh.simulator.advance(3 * LEASE_SECONDS[Role.OUTBOX])
+    mesh.simulator.advance(3 * TERM_SECONDS[Role.OUTBOX])
     assert (first.is_held, second.try_acquire()) == (True, False)
 
 

@@ -10,7 +10,7 @@ from meshcache.host.resize import resize_if_needed
 from meshcache.host.stores import open_store
 from meshcache.store.changes import DONE, Clock, apply_write
 from meshcache.store.layout import CLOSED, SharedHeader
-from meshcache.store.partitions import Event, State, apply_event, state_of
+from meshcache.store.partitions import PartitionEvent, State, apply_event, state_of
 from meshcache.store.segment import Code
 from meshcache.wire.messages import Item, Verb, When
 from tests.host.test_stores import SIZE, another, opened, read, write
@@ -96,8 +96,8 @@ def test_a_conditional_write_finds_its_entry_after_a_sibling_has_resized(path):
 def test_replicas_that_a_resize_drops_do_not_count_as_complete(path):
     place = opened(open_store(path, SIZE))
     floors = place.store.shared.floors
-    floors[0] = apply_event(CLOSED, Event.COPY, 0)
-    floors[-1] = apply_event(CLOSED, Event.PRECOPY, 0)
+    floors[0] = apply_event(CLOSED, PartitionEvent.COPY, 0)
+    floors[-1] = apply_event(CLOSED, PartitionEvent.PRECOPY, 0)
     place.store.shared.processes[1] = 2 * SIZE
     resize_if_needed(place)
 

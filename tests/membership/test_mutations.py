@@ -21,7 +21,7 @@ import pytest
 from meshcache.membership import broadcast, core, detector, machine, view
 from meshcache.membership.settings import Settings
 from meshcache.membership.suspicion import Suspicion
-from meshcache.membership.watch import Watch
+from meshcache.membership.watch import WatchedMembers
 from meshcache.model import State
 from meshcache.testing import Conditions, Simulator, run
 from meshcache.wire.messages import Ping
@@ -593,7 +593,7 @@ MUTATIONS: tuple[Mutation, ...] = (
         "drop_accusations",
         _nothing,
     ),
-    Mutation("the watched are probed in turn", Watch, "next", _first_target),
+    Mutation("the watched are probed in turn", WatchedMembers, "next", _first_target),
     Mutation("accusations are repeated", view.View, "repeat_accusations", _nothing),
     Mutation(
         "who cannot be reached need not help",

@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from meshcache.membership.probe import Probe, Relay
+from meshcache.membership.probe import IndirectProbe, Probe
 from meshcache.model import NodeId
 
 IDS = [NodeId(bytes([i]) * 16) for i in range(8)]
@@ -19,4 +19,4 @@ def test_a_nack_counts_once_and_only_from_a_helper():
 
 
 def test_a_helper_sends_a_nack_at_four_fifths_of_its_timeout():
-    assert 10.4 == Relay("way", 1, IDS[0], now=10.0, budget=0.5).deadline
+    assert 10.4 == IndirectProbe("way", 1, IDS[0], now=10.0, budget=0.5).deadline

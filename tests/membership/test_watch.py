@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 from meshcache.membership.roster import Roster
-from meshcache.membership.watch import Watch
+from meshcache.membership.watch import WatchedMembers
 from meshcache.model import Member, NodeId, State
 
 
@@ -29,7 +29,7 @@ def roster_of(me: Member, members: list[Member]) -> Roster:
     return roster
 
 
-def watched(watch: Watch) -> set[NodeId]:
+def watched(watch: WatchedMembers) -> set[NodeId]:
     return {member.node_id for member in (watch.next() for _ in range(200)) if member}
 
 
@@ -38,7 +38,7 @@ def test_each_member_is_watched_by_four_others(count):
     members = crowd(count)
     watchers = Counter[NodeId]()
     for me in members:
-        watchers.update(watched(Watch(roster_of(me, members), 4)))
+        watchers.update(watched(WatchedMembers(roster_of(me, members), 4)))
 
     assert {4} == {watchers[member.node_id] for member in members}
 
@@ -46,18 +46,20 @@ def test_each_member_is_watched_by_four_others(count):
 def test_in_a_small_cluster_every_member_watches_all_others():
     me, *others = crowd(4)
 
-    assert {m.node_id for m in others} == watched(Watch(roster_of(me, others), 4))
+    assert {m.node_id for m in others} == watched(
+        WatchedMembers(roster_of(me, others), 4)
+    )
 
 
 def test_a_single_node_watches_no_member():
     [me] = crowd(1)
 
-    assert Watch(roster_of(me, []), 4).next() is None
+    assert WatchedMembers(roster_of(me, []), 4).next() is None
 
 
 def test_watched_members_are_probed_in_turn():
     me, *others = crowd(24)
-    watch = Watch(roster_of(me, others), 4)
+    watch = WatchedMembers(roster_of(me, others), 4)
     first = [watch.next() for _ in range(4)]
 
     assert 4 == len(set(first))
@@ -67,7 +69,7 @@ def test_watched_members_are_probed_in_turn():
 def test_silent_members_stay_watched_and_others_are_added():
     me, *others = crowd(24)
     roster = roster_of(me, others)
-    watch = Watch(roster, 4)
+    watch = WatchedMembers(roster, 4)
     before = watched(watch)
     silent = next(iter(before))
     roster.put(roster.get(silent).member._replace(state=State.SUSPECT), 1.0)
@@ -80,7 +82,7 @@ def test_silent_members_stay_watched_and_others_are_added():
 def test_an_isolated_node_probes_all_members_in_logarithmically_many_rounds():
     me, *others = crowd(101)
     roster = roster_of(me, others)
-    watch = Watch(roster, 4)
+    watch = WatchedMembers(roster, 4)
     watch.update_targets()
     rounds = 0
     silent = watched(watch)
@@ -96,7 +98,7 @@ def test_an_isolated_node_probes_all_members_in_logarithmically_many_rounds():
 def test_a_new_member_does_not_speed_up_probing():
     me, *others = crowd(24)
     roster = roster_of(me, others[:10])
-    watch = Watch(roster, 4)
+    watch = WatchedMembers(roster, 4)
     watch.update_targets()
     for member in others[10:]:
         roster.put(member, 1.0)

@@ -24,7 +24,7 @@ from meshcache.store.layout import (
 )
 from meshcache.store.remote_leases import list_member_leases, list_request_leases
 from meshcache.transport.channel import Channel
-from meshcache.wire.messages import Item, Lease, Verb, When
+from meshcache.wire.messages import Item, LoadLease, Verb, When
 from meshcache.wire.requests import (
     FILL,
     HIT,
@@ -333,7 +333,7 @@ def test_a_malformed_request_falls_back_to_python(office, store):
             lease._replace(row=2**62),
             lease._replace(token=lease.token + 1),
             lease._replace(version=lease.version + 1),
-            Lease(lease.row ^ 1, 0, 0),
+            LoadLease(lease.row ^ 1, 0, 0),
         )
     ]
     refused += [

@@ -17,7 +17,7 @@ from meshcache.host.stores import open_private_store
 from meshcache.store.layout import Words
 from meshcache.store.recovery.log import Progress
 from meshcache.store.recovery.state import RecoveryState
-from meshcache.store.tags import State
+from meshcache.store.tags import TagWord
 from meshcache.wire import requests
 from meshcache.wire.recovery import Invalidation, Scope
 from tests.native.office import Office, expect_wakeup
@@ -121,7 +121,7 @@ def test_random_records_leave_the_same_bytes_as_in_python(stack, seed):
         if step % 100 == 0:
             assert reference.describe() == ours.describe()
             assert [*map(reference.has, keys)] == [*map(ours.has, keys)]
-    assert ours.store.shared.tags.state[State.EPOCH] > 4
+    assert ours.store.shared.tags.state[TagWord.EPOCH] > 4
     assert ours.outbox.broadcasts.tail > 0
 
 

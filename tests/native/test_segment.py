@@ -28,7 +28,7 @@ from meshcache.store.layout import (
 )
 from meshcache.store.record import hash_of, parcel_key
 from meshcache.store.segment import ANY, Code
-from meshcache.wire.messages import Lease
+from meshcache.wire.messages import LoadLease
 from tests.store.conftest import DEAD, ME, Bench
 
 RED = 5 | 6 << 32
@@ -65,7 +65,7 @@ class Twins:
                 bench.shared.words[at + 1] = sizes[(len(self.keys[row]) + size) % 4]
         self.read = {SMALL: 0, MAIN: 0}
         self.heard = 0
-        self.leases: list[tuple[Lease, bytes]] = []
+        self.leases: list[tuple[LoadLease, bytes]] = []
 
     def do(self, name, *arguments):
         """Have both do the same, and return what they return."""
@@ -113,7 +113,7 @@ class Twins:
                 port = rng.choice([0, 1, rng.randrange(65_536)])
                 at = key, hashed, self.now, self.wall
                 lease = self.do("take", *at, *asked, tags, port)
-                if isinstance(lease, Lease) and lease.version:
+                if isinstance(lease, LoadLease) and lease.version:
                     self.leases.append((lease, key))
             case "finish" if self.leases:
                 lease, key = self.leases.pop(rng.randrange(len(self.leases)))

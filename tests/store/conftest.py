@@ -15,15 +15,15 @@ from meshcache import native
 from meshcache.clock import NEVER
 from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.store.coherence.readers import Readers
-from meshcache.store.coherence.tables import COPIES_AT, Tables
-from meshcache.store.generations import Stamp
+from meshcache.store.coherence.tables import COPIES_AT, CoherenceTables
+from meshcache.store.generations import NearStamp
 from meshcache.store.layout import PAGE, SEGMENTS, Layout, shared_bytes
 from meshcache.store.near import should_admit
 from meshcache.store.record import Entry
 from meshcache.store.segment import ANY, Segment, format_segment
 from meshcache.store.shared import Shared
 from meshcache.store.tags import Sketch
-from meshcache.wire.messages import Lease
+from meshcache.wire.messages import LoadLease
 
 ME: Final = 7 << 16 | 3
 DEAD: Final = 9 << 16 | 5
@@ -84,7 +84,7 @@ class Bench:
         self.memory = mmap.mmap(-1, self.layout.total)
         format_segment(self.memory, self.layout, reserved=reserved)
         self.segment_words = memoryview(self.memory)[:PAGE].cast("Q")
-        self.tables = Tables(mmap.mmap(-1, COPIES_AT), SEGMENTS)
+        self.tables = CoherenceTables(mmap.mmap(-1, COPIES_AT), SEGMENTS)
         self.readers = Readers(self.tables, self.shared.host)
         self.woken: list[tuple[int, bool, tuple[int, ...]]] = []
         self.lock = NoLock()
@@ -115,7 +115,7 @@ class Bench:
             me=ME,
             wake=wake,
             entry=Entry,
-            lease=Lease,
+            lease=LoadLease,
             coherence=self.tables.memory,
             stamp=1,
         )
@@ -183,9 +183,9 @@ class Generations:
         """Note a write."""
         self.table[partition] += 1
 
-    def stamp(self, partition: int) -> Stamp:
+    def stamp(self, partition: int) -> NearStamp:
         generation = self.table[partition]
-        return Stamp(self.table, partition, generation, self.tags, self.tags.moves)
+        return NearStamp(self.table, partition, generation, self.tags, self.tags.moves)
 
 
 KINDS = [

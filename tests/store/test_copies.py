@@ -8,7 +8,7 @@ from meshcache.codec.envelope import Envelope
 from meshcache.hashing import key_hash
 from meshcache.host import coherence
 from meshcache.host.stores import open_private_store, open_store
-from meshcache.store.coherence.leases import HeldLease
+from meshcache.store.coherence.leases import CopyLease
 from meshcache.store.record import Entry
 
 OWNER, TOKEN, NEVER = 7, 99, float("inf")
@@ -16,7 +16,7 @@ OWNER, TOKEN, NEVER = 7, 99, float("inf")
 
 def join(store):
     store.track_hosts({store.shared.host, OWNER}, 0.0)
-    store.copies.leases.write(0, HeldLease(TOKEN, bytes(8)), 10.0)
+    store.copies.leases.write(0, CopyLease(TOKEN, bytes(8)), 10.0)
     return store
 
 
@@ -42,9 +42,9 @@ def test_a_copy_ends_with_its_ttl_its_lease_its_token_or_its_stamp(store):
     assert [get(store, b"c\0short", now) for now in (4.0, 5.0)] == [b"v", None]
     assert [get(store, b"c\0k", now) for now in (9.0, 10.0)] == [b"v", None]
 
-    store.copies.leases.write(0, HeldLease(TOKEN + 1, bytes(8)), 11.0)
+    store.copies.leases.write(0, CopyLease(TOKEN + 1, bytes(8)), 11.0)
     assert get(store, b"c\0k") is None
-    store.copies.leases.write(0, HeldLease(TOKEN, bytes(8)), 12.0)
+    store.copies.leases.write(0, CopyLease(TOKEN, bytes(8)), 12.0)
     assert get(store, b"c\0k", 11.0) == b"v"
     store.stamps.invalidate(key_hash(b"c\0k"))
     assert get(store, b"c\0k") is None

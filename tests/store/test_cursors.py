@@ -15,7 +15,7 @@ from meshcache.store.cursors import SCAN_SECONDS, Scan
 from meshcache.store.entries import Entries
 from meshcache.store.layout import WAYS, Words
 from meshcache.store.sizing import split_sets
-from meshcache.store.stream import UNRANKED, Batch, StreamReader
+from meshcache.store.stream import UNRANKED, StreamBatch, StreamReader
 from meshcache.wire.blocks import decode_block
 from meshcache.wire.replication import SNAPSHOT_DONE, StreamCursor
 from tests.host.test_stores import done, opened
@@ -75,7 +75,7 @@ def copy_ranks(host):
 def read_snapshot(host, ranking=UNRANKED):
     reader, cursor = StreamReader(host.store, always_logged=True), StreamCursor()
     while cursor.scan != SNAPSHOT_DONE:
-        batch = Batch(500, 100, host.now)
+        batch = StreamBatch(500, 100, host.now)
         cursor = reader.read_snapshot(batch, 0, cursor, ALL, ranking)
         yield [record.key for record in decode_block(b"".join(batch.blocks))]
 

@@ -7,7 +7,7 @@ from array import array
 import pytest
 
 from meshcache.hashing import PARTITION_SHIFT
-from meshcache.store.generations import Stamp
+from meshcache.store.generations import NearStamp
 from meshcache.store.hottest import count_reads
 from meshcache.store.near import VISITED_MAX, Near
 from tests.store.conftest import OneShelf
@@ -24,7 +24,7 @@ def near():
 
 
 def put(near, key):
-    stamp = Stamp(TABLE, 3, 1, TABLE, -1, hashed=5 << PARTITION_SHIFT)
+    stamp = NearStamp(TABLE, 3, 1, TABLE, -1, hashed=5 << PARTITION_SHIFT)
     near.put(key, key, expires=1e9, stamp=stamp, weight=1, now=0.0)
 
 

@@ -14,7 +14,7 @@ from meshcache.store.counters import Counted
 from meshcache.store.layout import SMALL, Ring, Words
 from meshcache.store.partitions import pack
 from meshcache.store.segment import Code
-from meshcache.store.tags import Sketch, State
+from meshcache.store.tags import Sketch, TagWord
 from meshcache.testing import isolated
 from meshcache.wire.blocks import decode_block
 from meshcache.wire.fields import MAX_TAGS
@@ -51,10 +51,10 @@ def test_the_scrub_retires_the_entry_before_its_invalidation_is_dropped(bench):
 
     for first in range(1, 1300, 100):
         bench.segment.scrub()
-        state[State.SCRUBBED] = state[State.EPOCH]
+        state[TagWord.SCRUBBED] = state[TagWord.EPOCH]
         invalidate(bench, *range(first, first + 100))
 
-    assert state[State.EPOCH] == 2
+    assert state[TagWord.EPOCH] == 2
     assert bench.get(KEY) is None
 
 

@@ -10,7 +10,7 @@ from meshcache.hashing import PARTITIONS
 from meshcache.store.layout import CLOSED, LEAVING_BIT
 from meshcache.store.partitions import (
     TRANSITIONS,
-    Event,
+    PartitionEvent,
     State,
     apply_event,
     floor_of,
@@ -28,18 +28,18 @@ def word_in(state: State, floor: int = VERSION) -> int:
     if state is State.AWAY:
         return CLOSED
     if state is State.LEAVING:
-        return apply_event(word_in(State.HELD, floor), Event.GIVE)
+        return apply_event(word_in(State.HELD, floor), PartitionEvent.GIVE)
     events = {
-        State.HELD: Event.OPEN,
-        State.ARRIVING: Event.RECEIVE,
-        State.BACKUP: Event.COPY,
-        State.PRECOPY: Event.PRECOPY,
+        State.HELD: PartitionEvent.OPEN,
+        State.ARRIVING: PartitionEvent.RECEIVE,
+        State.BACKUP: PartitionEvent.COPY,
+        State.PRECOPY: PartitionEvent.PRECOPY,
     }
     return apply_event(CLOSED, events[state], floor)
 
 
 @pytest.mark.parametrize("state", State)
-@pytest.mark.parametrize("event", Event)
+@pytest.mark.parametrize("event", PartitionEvent)
 def test_only_the_listed_state_transitions_are_allowed(state, event):
     word = word_in(state)
     if (state, event) in TRANSITIONS:

@@ -16,7 +16,7 @@ from meshcache.host.stores import open_private_store
 from meshcache.store.entries import Entries
 from meshcache.store.partitions import pack
 from meshcache.store.segment import Code
-from meshcache.store.tags import State
+from meshcache.store.tags import TagWord
 from tests.host.test_stores import done, held, opened, read, write
 from tests.store.conftest import KINDS
 from tests.store.test_segment import Killed, killed_at
@@ -139,7 +139,7 @@ def test_a_kill_at_any_line_of_a_scrub_or_new_epoch_loses_no_invalidation(place)
         write(place, key, None)
 
     def start_epoch():
-        tags.state[State.COUNT] = tags.capacity
+        tags.state[TagWord.COUNT] = tags.capacity
         done(store.invalidate_tags([key_hash(KEYS[3]) ^ 1 << 20], time_ns()))
 
     invalidate(place, KEYS[:2])

@@ -39,7 +39,7 @@ from meshcache.store.layout import (
     SharedHeader,
     Words,
 )
-from meshcache.store.partitions import Event, apply_event, pack
+from meshcache.store.partitions import PartitionEvent, apply_event, pack
 from meshcache.store.policy import RANK_SHIFT
 from meshcache.store.record import hash_of, parcel_key
 from meshcache.store.segment import (
@@ -52,7 +52,7 @@ from meshcache.store.segment import (
     Code,
 )
 from meshcache.wire.blocks import decode_block
-from meshcache.wire.messages import Lease
+from meshcache.wire.messages import LoadLease
 from tests.store.conftest import DEAD, Bench, slow_in_python
 
 RED = 5 | 6 << 32
@@ -401,7 +401,7 @@ def test_a_table_full_of_abandoned_leases_is_reused(bench, abandoned):
 def test_a_lease_with_a_row_beyond_the_table_stores_nothing(bench):
     """A peer may return a lease of a larger store."""
     for row in range(bench.layout.lease_rows, ROWS):
-        assert Code.NOTHING == bench.finish(Lease(row, 0, 1 << 60), b"c\0k")
+        assert Code.NOTHING == bench.finish(LoadLease(row, 0, 1 << 60), b"c\0k")
 
     assert bench.layout.lease_rows < ROWS
     assert None is bench.get(b"c\0k")
@@ -473,7 +473,7 @@ def test_a_replica_follows_its_owner(make):
     origin, copy = make(), make()
     follower = Follower(origin)
     copy.shared.floors[:] = (
-        array("Q", [apply_event(CLOSED, Event.COPY, 0)]) * PARTITIONS
+        array("Q", [apply_event(CLOSED, PartitionEvent.COPY, 0)]) * PARTITIONS
     )
     rng = random.Random(1)
     for _ in range(30):
@@ -514,7 +514,7 @@ def test_a_replica_drops_a_value_whose_replacement_was_invalidated(make):
     origin, copy = make(), make()
     follower = Follower(origin)
     copy.shared.floors[:] = (
-        array("Q", [apply_event(CLOSED, Event.COPY, 0)]) * PARTITIONS
+        array("Q", [apply_event(CLOSED, PartitionEvent.COPY, 0)]) * PARTITIONS
     )
 
     def follow() -> None:
@@ -536,7 +536,7 @@ def test_a_replica_drops_a_value_whose_replacement_was_invalidated(make):
 def test_an_eviction_in_a_replica_does_not_block_older_entries(bench):
     """A store is mostly full, and what comes drives out what has come before."""
     bench.shared.floors[:] = (
-        array("Q", [apply_event(CLOSED, Event.PRECOPY, 0)]) * PARTITIONS
+        array("Q", [apply_event(CLOSED, PartitionEvent.PRECOPY, 0)]) * PARTITIONS
     )
     version = bench.wall // 10**6 << 16
     bench.shared.removed[partition(b"c\0k")] = version
@@ -547,7 +547,7 @@ def test_an_eviction_in_a_replica_does_not_block_older_entries(bench):
 
 def test_a_replica_keeps_the_newest_version_in_any_order(bench):
     bench.shared.floors[:] = (
-        array("Q", [apply_event(CLOSED, Event.COPY, 0)]) * PARTITIONS
+        array("Q", [apply_event(CLOSED, PartitionEvent.COPY, 0)]) * PARTITIONS
     )
     now = bench.wall // 10**6 << 16
 
@@ -695,7 +695,7 @@ def test_corrupt_words_cause_no_error_and_no_wrong_value(make, seed):
             key = b"c\0%d" % rng.randrange(2000)
             assert bench.get(key) in {None, wanted[key]}
             lease = bench.take(key)
-            if isinstance(lease, Lease) and lease.version:
+            if isinstance(lease, LoadLease) and lease.version:
                 bench.finish(lease, key, wanted[key])
             bench.put(key, wanted[key])
 

@@ -20,7 +20,7 @@ from meshcache.store.index import Index
 from meshcache.store.layout import CLOSED, SET_BYTES, WAYS, Words
 from meshcache.store.rings import count_used_bytes
 from meshcache.store.sizing import merge_sets, split_sets
-from meshcache.store.tags import State
+from meshcache.store.tags import TagWord
 from tests.host.test_stores import another, read
 from tests.store.conftest import KINDS, Bench, slow_in_python
 from tests.store.test_eviction import count_stored, counter, fill, header, keys
@@ -220,7 +220,7 @@ def test_a_scrub_covers_entries_that_move(make, when):
     assert bench.layout.slots == words[Words.SCRUB_SLOT]
     for first in range(10, 10 + 3 * tags.capacity, tags.capacity):
         # The exact table drops the tag, because all segments count as scrubbed.
-        tags.state[State.SCRUBBED] = tags.state[State.EPOCH]
+        tags.state[TagWord.SCRUBBED] = tags.state[TagWord.EPOCH]
         others = range(first, first + tags.capacity)
         bench.shared.mark_tags(others, version_at(bench.wall))
 

@@ -19,7 +19,7 @@ from meshcache.host.stores import open_private_store
 from meshcache.store.changes import Clock
 from meshcache.store.layout import MAIN, Ring, SharedHeader, Words
 from meshcache.store.partitions import STATE_BITS, State, pack
-from meshcache.store.stream import Batch, StreamReader, apply_blocks
+from meshcache.store.stream import StreamBatch, StreamReader, apply_blocks
 from meshcache.wire.blocks import LOGGED, BlockRecord, decode_block
 from meshcache.wire.replication import SNAPSHOT_DONE, StreamCursor
 from tests.fuzz import stream_target
@@ -77,7 +77,7 @@ def test_a_replica_is_never_stale_and_ends_equal(source, replica, reader):
         for key in rng.sample(KEYS, 4):
             value = rng.choice([None, rng.randbytes(9)])
             write(source, key, value, rng.choice([NEVER, 200.0, 50.0]))
-        batch = Batch(400, 1000, CLOCK.now)
+        batch = StreamBatch(400, 1000, CLOCK.now)
         cursor = finish(reader.read_log(batch, 0, cursor, ALL))
         cursor = reader.read_snapshot(batch, 0, cursor, ALL)
         finish(apply_blocks(replica, batch.blocks, State.PRECOPY, CLOCK))
@@ -106,7 +106,7 @@ def test_a_replica_follows_a_store_whose_index_shrinks_and_grows(seed):
                 )
                 times = NEVER, now, CLOCK.wall_ns
                 finish(source.write(key, key_hash(key), value, *times))
-            batch = Batch(10**7, 10**6, now)
+            batch = StreamBatch(10**7, 10**6, now)
             if (cursor := finish(reader.read_log(batch, 0, cursor, ALL))) is None:
                 replica = make_store(State.PRECOPY, 64_000_000)
                 cursor = finish(reader.read_log(batch, 0, StreamCursor(), ALL))
@@ -126,7 +126,7 @@ def test_hot_entries_come_first_and_reads_meanwhile_lose_none(source, reader):
         source.get_any_state(key, 100)
     ranking, cursor, sent = reader.copy_ranks(0, 7, CLOCK.now), StreamCursor(), []
     while cursor.scan != SNAPSHOT_DONE:
-        batch = Batch(200, 1000, CLOCK.now)
+        batch = StreamBatch(200, 1000, CLOCK.now)
         cursor = reader.read_snapshot(batch, 0, cursor, ALL, ranking)
         sent += [record.key for record in decode_block(b"".join(batch.blocks))]
         for key in KEYS:
@@ -138,7 +138,7 @@ def test_hot_entries_come_first_and_reads_meanwhile_lose_none(source, reader):
 
 @pytest.mark.parametrize("loss", ["overwritten", "not logged"])
 def test_a_gap_in_the_log_is_reported(source, reader, loss):
-    batch = Batch(10**6, 10**6, CLOCK.now)
+    batch = StreamBatch(10**6, 10**6, CLOCK.now)
     cursor = finish(reader.read_log(batch, 0, StreamCursor(), ALL))
     if loss == "overwritten":
         for key in KEYS:
@@ -192,24 +192,30 @@ def test_another_hosts_entries_do_not_overwrite_the_log(source, reader, flags):
     own = {key_hash(key) >> PARTITION_SHIFT for key in KEYS}
     for partition in {*range(PARTITIONS // 4)} - own:
         floors[partition] = STATE_BITS[State.PRECOPY]
-    cursor = finish(reader.read_log(Batch(0, 0, CLOCK.now), 0, StreamCursor(), ALL))
+    cursor = finish(
+        reader.read_log(StreamBatch(0, 0, CLOCK.now), 0, StreamCursor(), ALL)
+    )
     write(source, KEYS[0], b"new")
     apply(source, *(BlockRecord(k, bytes(1000), VERSION, 9.0, flags) for k in keys))
 
     assert source.headers[0][MAIN + Ring.TAIL] > cursor.main
     assert not reader.is_lost(0, cursor)
-    batch = Batch(10**6, 10**6, CLOCK.now)
+    batch = StreamBatch(10**6, 10**6, CLOCK.now)
     assert finish(reader.read_log(batch, 0, cursor, pack(own)))
     assert [(KEYS[0], b"new")] == [r[:2] for r in decode_block(b"".join(batch.blocks))]
 
 
 def test_a_large_write_that_was_overwritten_is_a_gap(source, reader):
-    cursor = finish(reader.read_log(Batch(0, 0, CLOCK.now), 0, StreamCursor(), ALL))
+    cursor = finish(
+        reader.read_log(StreamBatch(0, 0, CLOCK.now), 0, StreamCursor(), ALL)
+    )
     for key in KEYS[:5]:
         write(source, key, bytes(100_000))
 
     assert reader.is_lost(0, cursor)
-    assert None is finish(reader.read_log(Batch(10**6, 10**6, 100.0), 0, cursor, ALL))
+    assert None is finish(
+        reader.read_log(StreamBatch(10**6, 10**6, 100.0), 0, cursor, ALL)
+    )
 
 
 def test_a_snapshot_that_does_not_fit_displaces_old_and_unread_entries(replica):

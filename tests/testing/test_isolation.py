@@ -10,7 +10,7 @@ import pytest
 
 import meshcache
 from meshcache import MISSING, Cache, LoadTimeout, NodeState, NotReady
-from meshcache.engine.ops import Closed, GetTables, Tables
+from meshcache.engine.ops import Closed, GetTables, TableDigests
 from meshcache.runtime.default import _default, override
 from meshcache.testing import isolated
 
@@ -298,6 +298,6 @@ def test_engine_calls_return_closed_after_the_block():
     with isolated():
         users.set("k", 1)
         runtime = users.region.bind()
-        assert isinstance(runtime.call(GetTables()), Tables)
+        assert isinstance(runtime.call(GetTables()), TableDigests)
 
     assert isinstance(runtime.call(GetTables()), Closed)

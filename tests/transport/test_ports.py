@@ -8,7 +8,7 @@ import pytest
 
 from meshcache.transport import ports, tunnels
 from meshcache.transport.ports import worker_ports
-from meshcache.wire.relay import Envelope, Kind, unwrap_frame
+from meshcache.wire.relay import RelayEnvelope, RelayKind, unwrap_frame
 from tests.transport.test_zeromq import SECRET, Peer, free_port, until
 
 CLOSED_PORT = "127.0.0.1:1"
@@ -179,18 +179,23 @@ def test_direct_connection_replaces_the_tunnel(firewalled):
 
 def test_relay_refuses_ports_outside_the_range(worker):
     holder, caller = worker(), worker()
-    outside = Envelope(Kind.FORWARD, 7, port=port_of(caller.data))
+    outside = RelayEnvelope(RelayKind.FORWARD, 7, port=port_of(caller.data))
     caller.send(holder.control, outside.wrap(b"request"))
     until(lambda: caller.arrived, caller, holder)
 
-    assert (Envelope(Kind.CLOSED, 7), b"") == unwrap_frame(caller.frames()[0])
+    assert (RelayEnvelope(RelayKind.CLOSED, 7), b"") == unwrap_frame(caller.frames()[0])
     assert set() == holder.transport.addresses()
 
 
 def test_malformed_envelopes_are_counted(worker):
     holder, caller = worker(), worker()
-    truncated = Envelope(Kind.DELIVER, 1, origin=b"12345").wrap()[:-1]
-    for frame in (b"MR", b"MR" + bytes(20), truncated, Envelope(Kind.REPLY, 1).wrap()):
+    truncated = RelayEnvelope(RelayKind.DELIVER, 1, origin=b"12345").wrap()[:-1]
+    for frame in (
+        b"MR",
+        b"MR" + bytes(20),
+        truncated,
+        RelayEnvelope(RelayKind.REPLY, 1).wrap(),
+    ):
         caller.send(holder.control, frame)
 
     until(lambda: holder.count("malformed") == 4, caller, holder)

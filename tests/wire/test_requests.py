@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshcache.wire.frames import MAGIC
-from meshcache.wire.messages import Lease
+from meshcache.wire.messages import LoadLease
 from meshcache.wire.requests import (
     AWAY,
     FILL,
@@ -123,7 +123,7 @@ def test_a_want_round_trips(version, key):
     assert (version, key) == decode_want(encode_want(key, version))
 
 
-leases = st.builds(Lease, st.integers(-(2**63), 2**63 - 1), words, words)
+leases = st.builds(LoadLease, st.integers(-(2**63), 2**63 - 1), words, words)
 
 
 @given(leases, st.floats(0, math.inf))
@@ -141,7 +141,7 @@ def test_an_out_of_range_lease_duration_is_refused(seconds):
 @pytest.mark.parametrize("seconds", [math.nan, -1.0])
 def test_an_invalid_fill_ttl_is_refused(seconds):
     with pytest.raises(ValueError, match="is negative"):
-        decode_fill(encode_fill(Lease(1, 2, 3), seconds))
+        decode_fill(encode_fill(LoadLease(1, 2, 3), seconds))
 
 
 @given(st.binary(max_size=60))

@@ -12,17 +12,17 @@ from meshcache.engine.cluster.peers import Peer, Peers
 from meshcache.engine.cluster.probation import Probation
 from meshcache.engine.cluster.releases import ReleaseFilter
 from meshcache.engine.cluster.router import Router
-from meshcache.engine.cluster.tables import Tables
+from meshcache.engine.cluster.tables import TableComparison
 from meshcache.engine.cluster.upstreams import Upstreams
 from meshcache.engine.context import HEARTBEAT_INTERVAL, Context
 from meshcache.engine.dispatch import Dispatch, Signal
-from meshcache.engine.partitions.transitions import PartitionManager
+from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.membership.effects import Changed, Effect, Reached
 from meshcache.membership.machine import Swim
 from meshcache.membership.settings import Settings
 from meshcache.model import Member, State
 from meshcache.placement.placement import Placement
-from meshcache.wire.messages import Ack, Control, GetTableEpoch, Gossip, Ping
+from meshcache.wire.messages import Ack, Control, GetTableDigest, Gossip, Ping
 from meshcache.wire.outgoing import Route, Send
 
 MAX_TOLD: Final = 128
@@ -76,7 +76,7 @@ class Cluster:
         self.hosts: Final = Hosts(
             *parts, joining=self.joining, probation=self.probation
         )
-        self._tables = Tables(context, peers, self.router, self.calls)
+        self._tables = TableComparison(context, peers, self.router, self.calls)
         self.router.hosts_met.connect(self.upstreams.connect_early)
         self.router.recomputed.connect(self.hosts.reconcile)
         self._register(dispatch)
@@ -87,8 +87,8 @@ class Cluster:
             dispatch.on_message(kind, self._receive_control)
         for kind in get_args(Answer):
             dispatch.on_message(kind, lambda _route, reply: self.calls.on_reply(reply))
-        dispatch.on_request(GetTableEpoch, self._tables.serve)
-        dispatch.on_operation(ops.GetTables, self._tables.collect_epochs)
+        dispatch.on_request(GetTableDigest, self._tables.serve)
+        dispatch.on_operation(ops.GetTables, self._tables.collect_digests)
         dispatch.on_operation(ops.SelectUpstreams, self.upstreams.select_all)
         dispatch.on_operation(ops.ReplaceUpstream, self.upstreams.replace)
         dispatch.on_operation(ops.SelectLoader, self.upstreams.select_loader)

@@ -18,7 +18,7 @@ from meshcache.engine.cluster.router import Router
 from meshcache.engine.context import Context
 from meshcache.engine.dispatch import Signal
 from meshcache.engine.effects import TableChanged
-from meshcache.engine.partitions.transitions import PartitionManager
+from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.model import State, host_id_of
 from meshcache.store.store import StoreSteps
 

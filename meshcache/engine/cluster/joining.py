@@ -21,7 +21,7 @@ from meshcache.engine.cluster.peers import Peers
 from meshcache.engine.cluster.router import Router
 from meshcache.engine.context import Context
 from meshcache.engine.effects import TableChanged
-from meshcache.engine.partitions.transitions import PartitionManager
+from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.membership.machine import Swim
 
 FOUNDING_TIMEOUT: Final = 15.0

@@ -10,7 +10,7 @@ from meshcache.engine.cluster.routes import Routes
 from meshcache.engine.context import Context
 from meshcache.engine.dispatch import Signal
 from meshcache.engine.effects import TableChanged
-from meshcache.engine.partitions.transitions import PartitionManager
+from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.hashing import partition_of
 from meshcache.membership.machine import Swim
 from meshcache.model import host_id_of

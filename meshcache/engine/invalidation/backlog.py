@@ -10,7 +10,7 @@ from meshcache.engine.cluster.calls import Answer, Loss
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.cluster.peers import Peer
 from meshcache.engine.context import Context
-from meshcache.engine.partitions.transitions import PartitionManager
+from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.hashing import PARTITIONS
 from meshcache.model import host_id_of
 from meshcache.store.recovery.cursors import Cursor

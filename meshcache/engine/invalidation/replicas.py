@@ -15,7 +15,7 @@ from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.context import Context
 from meshcache.engine.invalidation.receiver import acknowledge
 from meshcache.engine.ops import BackupChanges, RouteToBackups, Ticket
-from meshcache.engine.partitions.transitions import PartitionManager
+from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.partitions.turnover import list_leavers, list_newcomers
 from meshcache.engine.tasks import Gather
 from meshcache.hashing import key_hash, partition_of

@@ -34,7 +34,7 @@ class Review(NamedTuple):
         arriving: served here, but incomplete.
         misplaced: served here, but assigned to another host.
         leaving: released or orphaned, and kept until their new owner has the entries.
-        stranded: reassigned while they were changing owners; see `transitions`.
+        stranded: reassigned while they were changing owners; see `manager`.
     """
 
     missing: list[int]
@@ -94,7 +94,7 @@ class Ownership:
         shared = self._store.shared
         if not self.hosts().keys() - {shared.host}:
             return 0
-        here = States(shared.copy_floors()).here + self._ledger.find_orphaned().count(1)
+        here = States(shared.read_floors()).here + self._ledger.find_orphaned().count(1)
         # A partition may be on its way here, which this host has to pass on.
         return here or int(shared.is_handing_over)
 
@@ -112,13 +112,13 @@ class Ownership:
             return False
         if not replicas or len(known) <= 1:
             return True
-        if self._ledger.backed_up_among != digest_hosts(shared.copy_hosts()):
+        if self._ledger.backed_up_among != digest_hosts(shared.read_hosts()):
             return False
         stream = StreamReader(self._store, always_logged=True)
         cursors = enumerate(self._ledger.read_cursors())
         if any(cursor.log_id and stream.is_lost(n, cursor) for n, cursor in cursors):
             return False  # The sender may be paused, or waiting for a reply.
-        return shared.backed_up == States(shared.copy_floors()).held.count(1)
+        return shared.backed_up == States(shared.read_floors()).held.count(1)
 
     def hosts(self) -> dict[int, int]:
         """Return the weights of all hosts that share the partitions, by store."""
@@ -139,7 +139,7 @@ class Ownership:
 
     def find_served(self) -> bytes:
         """Return the set of partitions that this host serves."""
-        return without(ALL, States(self._store.shared.copy_floors()).closed)
+        return without(ALL, States(self._store.shared.read_floors()).closed)
 
     def _read_assignment(self) -> _Assignment:
         hosts = self.hosts()
@@ -183,7 +183,7 @@ class Ownership:
         self, partitions: Iterable[int], excluding: Collection[int] = ()
     ) -> list[bytes]:
         """Return the host of each partition's backup, in the absence of some others."""
-        hosts = self._store.shared.copy_hosts()
+        hosts = self._store.shared.read_hosts()
         name = frozenset(row for row in hosts.items() if row[0] not in excluding)
         if name not in self._backups:
             if len(self._backups) >= MAX_CACHED_BACKUPS:
@@ -202,7 +202,7 @@ class Ownership:
 
     def find_backups_of(self, senders: Iterable[int]) -> bytes:
         """Return the set of the backups that these hosts have sent and still feed."""
-        ledger, states = self._ledger, States(self._store.shared.copy_floors())
+        ledger, states = self._ledger, States(self._store.shared.read_floors())
         sent = both(states.backups, ledger.find_sent_by(senders))
         return without(without(sent, ledger.find_stranded()), ledger.find_orphaned())
 
@@ -210,10 +210,10 @@ class Ownership:
         """Return the partitions that have to move, or are moving."""
         shared = self._store.shared
         stranded, orphaned = self._ledger.find_stranded(), self._ledger.find_orphaned()
-        seen = shared.copy_floors(), self.hosts(), stranded, orphaned
+        seen = shared.read_floors(), self.hosts(), stranded, orphaned
         if seen == self._reviewed:
             return self._review
-        owned, states = self._read_assignment(), States(shared.copy_floors())
+        owned, states = self._read_assignment(), States(shared.read_floors())
         self._review = found = Review(
             missing=members(without(both(owned.ours, states.closed), stranded)),
             arriving=members(states.arriving),

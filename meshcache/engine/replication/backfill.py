@@ -13,15 +13,15 @@ from typing import Final, final
 from meshcache.engine.cluster.calls import Answer, Loss
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.context import Context
-from meshcache.engine.partitions.transitions import PartitionManager
+from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.replication.flow import Bandwidth
 from meshcache.engine.replication.follower import (
     Follower,
     Lane,
 )
-from meshcache.engine.replication.merging import Merge, Release
+from meshcache.engine.replication.merging import Merge, ReleasedPartitions
 from meshcache.engine.replication.sink import store_blocks
-from meshcache.engine.roles import RoleLease
+from meshcache.engine.roles import HeldRole
 from meshcache.hashing import key_hash
 from meshcache.store.layout import SEGMENTS
 from meshcache.store.partitions import State, split_by_segment
@@ -54,7 +54,7 @@ class Backfill(Follower):
         *,
         backfills: Iterable[Backfill],
         on_finished: Callable[[], None],
-        role: RoleLease,
+        role: HeldRole,
         bandwidth: Bandwidth,
     ) -> None:
         super().__init__(
@@ -67,7 +67,7 @@ class Backfill(Follower):
         self._is_contested = False
         self.failed: Final[set[int]] = set()
 
-    def receive(self, release: Release) -> StoreSteps[list[int]]:
+    def receive(self, release: ReleasedPartitions) -> StoreSteps[list[int]]:
         """Start serving the released partitions, and return those that are new here."""
         released = release.histories.keys()
         self._is_contested |= any(map(self._store.shared.is_served, released))

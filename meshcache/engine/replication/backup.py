@@ -20,7 +20,7 @@ class Backup:
 
     Attributes:
         segments: the number of segments in the owner's store.
-        wanted: the stamps of the partitions that the host should keep.
+        wanted: the tokens of the partitions that the host should keep.
         kept: those of them that it has agreed to keep.
         incomplete: those of them whose snapshot has not ended.
         cursors: the acknowledged position in each segment that has kept partitions.
@@ -69,7 +69,7 @@ class Backup:
         return len(self.kept) - len(self.incomplete) if is_current else 0
 
     def set_wanted(self, wanted: dict[int, int]) -> None:
-        """Change the assignment. A partition with a new stamp starts over."""
+        """Change the assignment. A partition with a new token starts over."""
         if wanted != self.wanted:
             same = {p for p in self.kept if wanted.get(p) == self.wanted[p]}
             self.behind_since = self.behind_since if self.wanted else NEVER

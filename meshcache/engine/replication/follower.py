@@ -17,9 +17,9 @@ from meshcache.engine.cluster.calls import Answer, Loss
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.cluster.peers import Peer
 from meshcache.engine.context import Context
-from meshcache.engine.partitions.transitions import PartitionManager
+from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.replication.flow import Bandwidth, FlowControl
-from meshcache.engine.roles import RoleLease
+from meshcache.engine.roles import HeldRole
 from meshcache.store.partitions import State, encode_words, pack, split_by_segment
 from meshcache.store.store import StoreSteps
 from meshcache.store.stream import PASS_SHIFT
@@ -52,7 +52,7 @@ class Lane:
     """The stream of some partitions, which have the same state at this host.
 
     Attributes:
-        release: the stamps of the partitions that the next request takes over.
+        release: the tokens of the partitions that the next request takes over.
         remaining: the source's estimate of the bytes to come; None before a reply.
         failures: the times of the failures since the last success.
     """
@@ -70,14 +70,14 @@ class Lane:
     failures: list[float] = field(default_factory=list)
 
     @property
-    def is_copied(self) -> bool:
+    def has_snapshot(self) -> bool:
         """Whether the snapshot has ended."""
         return self.cursor.scan == SNAPSHOT_DONE
 
     @property
     def priority(self) -> int:
         """Lower runs first: finished snapshots, then those with hotter entries left."""
-        return -1 if self.is_copied else self.cursor.scan >> PASS_SHIFT
+        return -1 if self.has_snapshot else self.cursor.scan >> PASS_SHIFT
 
     def remove(self, partitions: Iterable[int]) -> None:
         """Stop streaming *partitions*."""
@@ -95,7 +95,7 @@ class Follower(ABC):
         cluster: Cluster,
         host_id: bytes,
         *,
-        role: RoleLease,
+        role: HeldRole,
         bandwidth: Bandwidth,
     ) -> None:
         self._context = context
@@ -144,7 +144,7 @@ class Follower(ABC):
                 continue
             if self._peer is None or not self.is_mover():
                 self._close(lane)
-            elif index < ACTIVE_LANES and (allowed or lane.is_copied):
+            elif index < ACTIVE_LANES and (allowed or lane.has_snapshot):
                 self._request(self._peer, lane, allowed, is_limited=not is_draining)
             elif self._is_log_due(lane):
                 self._request(self._peer, lane, 0, is_limited=False)
@@ -192,7 +192,7 @@ class Follower(ABC):
                 snapshot_bytes=size,
                 max_value=self._context.config.max_value_bytes,
                 release=pack(lane.release) if lane.release else b"",
-                stamps=encode_words(lane.release.values()),
+                tokens=encode_words(lane.release.values()),
             )
 
         def on_reply(data: Answer | Loss) -> None:

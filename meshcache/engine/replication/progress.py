@@ -9,8 +9,8 @@ from __future__ import annotations
 from typing import Final
 
 from meshcache.engine.context import Context
+from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.partitions.sets import States
-from meshcache.engine.partitions.transitions import PartitionManager
 from meshcache.hashing import PARTITIONS
 from meshcache.store.store import Store
 
@@ -20,7 +20,7 @@ AMPLE_SHARE: Final = 0.2
 
 def _read_states(store: Store, segment: int) -> States:
     size = 8 * PARTITIONS // len(store.segments)
-    return States(store.shared.copy_floors()[segment * size : (segment + 1) * size])
+    return States(store.shared.read_floors()[segment * size : (segment + 1) * size])
 
 
 def estimate_snapshot(
@@ -56,7 +56,7 @@ def update_progress(context: Context, manager: PartitionManager) -> None:
     incoming = ledger.incoming_bytes
     counters.handover_bytes_remaining = incoming if shared.is_handing_over else 0
     if context.config.replicas and shared.host_count > 1:
-        held = States(store.shared.copy_floors()).held.count(1)
+        held = States(store.shared.read_floors()).held.count(1)
         incomplete = max(held - shared.backed_up, 0) // len(store.segments)
         for segment, cursor in enumerate(ledger.read_cursors()):
             lag_bytes += manager.stream.measure_lag(segment, cursor)

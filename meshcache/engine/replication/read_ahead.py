@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Final, NamedTuple, final
 
-from meshcache.store.stream import Batch
+from meshcache.store.stream import StreamBatch
 from meshcache.wire.replication import StreamCursor
 
 MAX_CHUNKS: Final = 64
@@ -21,7 +21,7 @@ class _Chunk(NamedTuple):
 
     start: StreamCursor
     end: StreamCursor
-    batch: Batch
+    batch: StreamBatch
 
 
 @final
@@ -42,7 +42,7 @@ class ReadAhead:
         return chunks[-1].end if chunks else cursor
 
     def add(
-        self, segment: int, start: StreamCursor, end: StreamCursor, batch: Batch
+        self, segment: int, start: StreamCursor, end: StreamCursor, batch: StreamBatch
     ) -> None:
         """Keep the changes between a result of `find_end` and *end*."""
         self._chunks.setdefault(segment, deque()).append(_Chunk(start, end, batch))
@@ -52,7 +52,7 @@ class ReadAhead:
         self._chunks.pop(segment, None)
 
     def take(
-        self, batch: Batch, segment: int, cursor: StreamCursor, oldest: float
+        self, batch: StreamBatch, segment: int, cursor: StreamCursor, oldest: float
     ) -> StreamCursor:
         """Move the changes after *cursor* to *batch*, and return the next cursor.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from meshcache.engine.context import Context
-from meshcache.engine.partitions.transitions import PartitionManager
+from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.store.displaced import count_evictions, record_displaced
 from meshcache.store.partitions import State
 from meshcache.store.store import LockUnavailable, StoreSteps

@@ -14,20 +14,20 @@ from meshcache.codec.failure import Failure, encode_failure
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.context import Context
 from meshcache.engine.ops import EndLoad
-from meshcache.engine.partitions.transitions import PartitionManager
+from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.hashing import key_hash
 from meshcache.model import host_id_of
 from meshcache.store.layout import ROWS
 from meshcache.store.outcomes import FAILED, VALUE, encode_outcome
 from meshcache.store.segment import UNSHARED
-from meshcache.wire.messages import Lease, LeaseRelease, LeaseSet
+from meshcache.wire.messages import LeaseRelease, LeaseSet, LoadLease
 
 LOCKED_RETRY_DELAY: Final = 0.25
 """Seconds between attempts to end a lease while a paused process holds the lock."""
 
 
 @final
-class Leases:
+class LeaseReleases:
     """Ends leases, and calls *on_end* after each. Confined to the I/O thread."""
 
     def __init__(
@@ -68,7 +68,7 @@ class Leases:
             load = load._replace(failure=Failure(*message[3:]))
         self.end(load)
 
-    def release(self, leases: Iterable[tuple[Lease, int]]) -> None:
+    def release(self, leases: Iterable[tuple[LoadLease, int]]) -> None:
         """Release leases, each given with its key's hash, so that waiters load next."""
         for lease, hashed in leases:
             self.end(EndLoad(self._context.me.store, lease, b"", hashed))

@@ -8,7 +8,7 @@ from meshcache.engine.cluster.calls import Answer, Loss
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.context import Context
 from meshcache.engine.ops import Closed, FindKeys, Listing, Ticket
-from meshcache.engine.partitions.transitions import PartitionManager
+from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.model import OLDEST_REVISION
 from meshcache.store.listing import list_keys
 from meshcache.wire.gateways import ListStoredKeys

@@ -18,8 +18,8 @@ from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.context import Context
 from meshcache.engine.effects import RunLoader
 from meshcache.engine.ops import EndLoad, Register, RunEnded
-from meshcache.engine.partitions.transitions import PartitionManager
-from meshcache.engine.requests.leases import Leases
+from meshcache.engine.partitions.manager import PartitionManager
+from meshcache.engine.requests.leases import LeaseReleases
 from meshcache.engine.requests.reads import redirect
 from meshcache.engine.requests.waiting import Fetch
 from meshcache.hashing import key_hash
@@ -31,7 +31,7 @@ from meshcache.store.remote_leases import (
     list_request_leases,
     record_holder,
 )
-from meshcache.wire.messages import Lease, LoaderName
+from meshcache.wire.messages import LoaderName, LoadLease
 from meshcache.wire.outgoing import Route
 from meshcache.wire.requests import (
     FAILED,
@@ -71,7 +71,7 @@ class _Request:
 
 class _Run(NamedTuple):
     request: _Request
-    lease: Lease
+    lease: LoadLease
     is_async: bool
 
 
@@ -99,12 +99,14 @@ class LoadServer:
         self._loaders: frozenset[LoaderName] = frozenset()
         self._async_loaders: frozenset[LoaderName] = frozenset()
         self._open: dict[tuple[Route, int], _Request] = {}
-        self._waiting: dict[_Request, Lease] = {}
+        self._waiting: dict[_Request, LoadLease] = {}
         self._runs: dict[int, _Run] = {}
         self._is_polling = False
         self._keepalive_at = self._reacquire_at = 0.0
         self.port = 0
-        self.leases: Final = Leases(context, manager, cluster, self.check_waiters)
+        self.leases: Final = LeaseReleases(
+            context, manager, cluster, self.check_waiters
+        )
 
     @property
     def running(self) -> int:
@@ -172,7 +174,7 @@ class LoadServer:
             partial(self._reply, request, status_item(MISS)),
         )
 
-    def _on_acquired(self, request: _Request, found: Entry | Lease | int) -> None:
+    def _on_acquired(self, request: _Request, found: Entry | LoadLease | int) -> None:
         context = self._context
         if isinstance(found, Entry):
             context.counters.served_hits += not request.has_waited
@@ -181,7 +183,7 @@ class LoadServer:
                 found[2] - context.now,
             )
             self._reply(request, (status, found.value, found.version, 0, seconds))
-        elif not isinstance(found, Lease):
+        elif not isinstance(found, LoadLease):
             self._reply(
                 request, redirect(context, self._manager, self._cluster, request.hashed)
             )
@@ -193,7 +195,7 @@ class LoadServer:
             request.has_waited = True
             self._waiting[request] = found
 
-    def _grant(self, request: _Request, lease: Lease) -> None:
+    def _grant(self, request: _Request, lease: LoadLease) -> None:
         context = self._context
         source = (request.route, request.number)
         if source not in self._open:  # It was cancelled in the meantime.
@@ -266,7 +268,7 @@ class LoadServer:
         running = sum(run.is_async is is_async for run in self._runs.values())
         return running < (config.loader_tasks if is_async else config.loader_threads)
 
-    def _run_loader(self, request: _Request, lease: Lease) -> None:
+    def _run_loader(self, request: _Request, lease: LoadLease) -> None:
         context = self._context
         spec = request.spec
         context.counters.served_misses += 1

@@ -17,7 +17,7 @@ from meshcache.clock import NEVER
 from meshcache.codec.failure import decode_failure
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.context import Context
-from meshcache.engine.partitions.transitions import PartitionManager
+from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.errors import SerializationError
 from meshcache.hashing import PARTITION_SHIFT, key_hash
 from meshcache.store.changes import (
@@ -39,7 +39,7 @@ from meshcache.store.segment import Segment, look_in_segment
 from meshcache.store.shared import Shared
 from meshcache.store.store import LockUnavailable, Store, StoreSteps
 from meshcache.wire.messages import Item as Change
-from meshcache.wire.messages import Lease, Status, Verb
+from meshcache.wire.messages import LoadLease, Status, Verb
 from meshcache.wire.outgoing import Route
 from meshcache.wire.recovery import Invalidation
 from meshcache.wire.requests import (
@@ -342,7 +342,7 @@ class RequestHandler:
             if isinstance(found, Entry):
                 context.counters.served_hits += 1
                 yield encode_entry(found, now, generation)
-            elif isinstance(found, Lease) and found.version:
+            elif isinstance(found, LoadLease) and found.version:
                 context.counters.served_misses += 1
                 context.counters.leases += 1
                 record_holder(store, hashed, found, caller, route, request.number)

@@ -14,8 +14,7 @@ from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.cluster.peers import Peer
 from meshcache.engine.context import Context
 from meshcache.engine.effects import MakeReport
-from meshcache.engine.ops import Reports as Gathered
-from meshcache.engine.ops import Ticket
+from meshcache.engine.ops import Reports, Ticket
 from meshcache.engine.tasks import Gather
 from meshcache.model import NodeId
 from meshcache.wire.messages import GetReport, Reason, Refused, Report
@@ -28,7 +27,7 @@ _Found: TypeAlias = tuple[NodeId, bytes] | None
 
 
 @final
-class Reports:
+class ReportCollector:
     """Reports of this node and of others. Confined to the I/O thread."""
 
     def __init__(self, context: Context, cluster: Cluster) -> None:
@@ -43,7 +42,7 @@ class Reports:
         peers = list(self._peers)
 
         def done(found: tuple[_Found, ...]) -> None:
-            self._context.complete(ticket, Gathered(tuple(filter(None, found))))
+            self._context.complete(ticket, Reports(tuple(filter(None, found))))
 
         gather: Gather[_Found] = Gather(1 + len(peers), None, done)
         # A slow report must not mark its node as silent: it may still serve reads.

@@ -11,11 +11,11 @@ from meshcache.engine import ops
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.context import Context
 from meshcache.engine.dispatch import Dispatch
-from meshcache.engine.partitions.transitions import PartitionManager
+from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.requests.listings import request_listing, serve_listing
 from meshcache.engine.requests.loads import LoadServer
 from meshcache.engine.requests.reads import RequestHandler
-from meshcache.engine.requests.reports import Reports
+from meshcache.engine.requests.reports import ReportCollector
 from meshcache.engine.requests.waiting import Fetch, WaitingRequests
 from meshcache.wire.gateways import ListKeys, ListStoredKeys
 from meshcache.wire.handover import FetchKeys, KeysFetched
@@ -58,7 +58,7 @@ class RequestServer:
         self.immediate: Final = RequestHandler(*parts)
         self.waiting: Final = WaitingRequests(*parts, fetch)
         self.loads: Final = LoadServer(*parts, fetch)
-        loads, reports = self.loads, Reports(context, cluster)
+        loads, reports = self.loads, ReportCollector(context, cluster)
         cluster.peer_dropped.connect(
             lambda peer: loads.drop_member(peer.member.node_id)
         )

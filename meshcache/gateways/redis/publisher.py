@@ -12,7 +12,7 @@ from collections import deque
 from typing import Final, final
 
 from meshcache.clock import monotonic
-from meshcache.engine.ops import GetTables, Tables
+from meshcache.engine.ops import GetTables, TableDigests
 from meshcache.errors import ValueTooLarge
 from meshcache.gateways.keyspace import Keyspace
 from meshcache.model import NodeId, State
@@ -105,7 +105,7 @@ class Publisher:
     def _request_acks(self, nodes: tuple[NodeId, ...]) -> Steps[set[NodeId]]:
         """Return those of *nodes* that have received everything sent so far."""
         outcome = yield GetTables(nodes)
-        if not isinstance(outcome, Tables):
+        if not isinstance(outcome, TableDigests):
             return set()
         pairs = zip(nodes, outcome.epochs[1:], strict=True)
         acknowledged = {node_id for node_id, epoch in pairs if epoch is not None}

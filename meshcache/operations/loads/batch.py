@@ -73,7 +73,7 @@ from meshcache.runtime.loading.chain import (
 )
 from meshcache.runtime.loading.failures import BUILTIN
 from meshcache.runtime.runtime import Runtime
-from meshcache.wire.messages import Lease as StoreLease
+from meshcache.wire.messages import LoadLease as StoreLease
 
 _NEEDS_REFRESH: Final = frozenset({Age.REFRESH_AHEAD, Age.STALE})
 

@@ -78,7 +78,7 @@ def abandon_broadcast(
         change_or_defer(outbox.finish_broadcast(position, confirmed=False))
     if entries:  # Marking them again would have to wait for a lock.
         store = runtime.store
-        store.invalidate_near(members(States(store.shared.copy_floors()).closed))
+        store.invalidate_near(members(States(store.shared.read_floors()).closed))
     if unapplied := tuple(records[len(entries) :]):
         change_or_defer(outbox.log(unapplied, monotonic(), Progress.PENDING))
         runtime.notify(Broadcast(unapplied, False))  # The outbox skips this host.

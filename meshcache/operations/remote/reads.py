@@ -26,7 +26,7 @@ from meshcache.operations.remote.retry import (
 from meshcache.operations.steps import Replies, SendRequests, Steps
 from meshcache.results import UNANSWERED, ReadResult, Tier, Unanswered
 from meshcache.runtime.runtime import Runtime
-from meshcache.store.generations import Stamp
+from meshcache.store.generations import NearStamp
 from meshcache.store.record import Entry
 from meshcache.transport.streams import PeerRequest
 from meshcache.wire.requests import COPYING_FORM, HIT, MISS, READ, READ_BACKUP, Item
@@ -125,7 +125,7 @@ def decode_hit(item: Item) -> ReadResult | None:
     return ReadResult(value, monotonic() + seconds, version, Tier.PEER, None)
 
 
-def _from_entry(entry: Entry | None, stamp: Stamp | None) -> ReadResult | None:
+def _from_entry(entry: Entry | None, stamp: NearStamp | None) -> ReadResult | None:
     if entry is None:
         return None
     return ReadResult(entry.value, entry.expires, entry.version, Tier.HOST, stamp)
@@ -202,7 +202,7 @@ class Lookup(RemoteCall[ReadResult | Other]):
         leases: dict[object, CopyRequest | None] = {
             upstream: CopyRequest.start(runtime, upstream) for upstream in upstreams
         }
-        copies, parts, stamps = runtime.store.copies, [], dict[int, Stamp]()
+        copies, parts, stamps = runtime.store.copies, [], dict[int, NearStamp]()
         chosen: list[CopyRequest | None] = []
         for part, indexes in requests:
             hashes = [keys[index][1] for index in indexes]

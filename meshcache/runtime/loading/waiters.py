@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary, finalize
 from meshcache.clock import monotonic
 from meshcache.host.wakeups import Port
 from meshcache.store.store import Store
-from meshcache.wire.messages import Lease
+from meshcache.wire.messages import LoadLease
 
 if TYPE_CHECKING:
     import asyncio
@@ -25,7 +25,7 @@ POLL_INTERVAL: Final = 0.02
 
 class _Waiting(NamedTuple):
     store: Store
-    lease: Lease
+    lease: LoadLease
     hashed: int
     until: float
 
@@ -110,7 +110,7 @@ class Waiters:
                 mine.close(loop)
 
     async def wait(
-        self, store: Store, lease: Lease, hashed: int, port: int, seconds: float
+        self, store: Store, lease: LoadLease, hashed: int, port: int, seconds: float
     ) -> int:
         """Wait until another caller's lease ends; return the running loop's port.
 

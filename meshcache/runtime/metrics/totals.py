@@ -65,7 +65,7 @@ class Sample(NamedTuple):
 
 
 @final
-class Publisher:
+class TotalsPublisher:
     """Adds one running node's counts to its host's totals. Thread-safe.
 
     Counts from before its creation are left out: an earlier publisher has added them,

@@ -21,10 +21,10 @@ from xxhash import xxh3_64_intdigest
 
 from meshcache.codec.envelope import MARK, tags_of
 from meshcache.native import view_shared
-from meshcache.store.coherence.leases import RENEW_AHEAD_SECONDS, HeldLeases
+from meshcache.store.coherence.leases import RENEW_AHEAD_SECONDS, CopyLeases
 from meshcache.store.coherence.scores import CopyScores
-from meshcache.store.coherence.tables import BUCKET_SHIFT, Header, Tables
-from meshcache.store.generations import Stamp
+from meshcache.store.coherence.tables import BUCKET_SHIFT, CoherenceTables, Header
+from meshcache.store.generations import NearStamp
 from meshcache.store.record import Entry
 from meshcache.store.tags import Sketch, Summed
 
@@ -72,14 +72,14 @@ class Copies:
 
     def __init__(
         self,
-        tables: Tables,
+        tables: CoherenceTables,
         tags: Sketch,
         space: CopySpace,
         read_trusted_until: Callable[[], float],
     ) -> None:
         memory, start, self._header, self._reserve, scores = space
         self.scores: Final = scores
-        self.leases: Final = HeldLeases(tables)
+        self.leases: Final = CopyLeases(tables)
         self._stamps = tables.stamps
         self._tags = tags
         self._read_trusted_until = read_trusted_until
@@ -103,14 +103,14 @@ class Copies:
         end = header[Header.COPIES_ROOM if is_full else Header.COPIES_HEAD]
         return max(end - self._ring_at, 0)
 
-    def make_stamp(self, hashed: int) -> Stamp:
+    def make_stamp(self, hashed: int) -> NearStamp:
         """Return the current stamp of a key's bucket."""
         stamps, bucket, tags = self._stamps, hashed >> BUCKET_SHIFT, self._tags
-        return Stamp(stamps, bucket, stamps[bucket], tags, tags.moves, None, hashed)
+        return NearStamp(stamps, bucket, stamps[bucket], tags, tags.moves, None, hashed)
 
     def get(
         self, key: bytes, hashed: int, now: float, *, renews: bool = False
-    ) -> tuple[Entry, Stamp] | None:
+    ) -> tuple[Entry, NearStamp] | None:
         """Return the valid copy of a key, and the stamp for a near entry.
 
         A caller that *renews* also gets None if it is its turn to renew the lease.
@@ -128,7 +128,7 @@ class Copies:
 
     def _read(
         self, at: int, key: bytes, hashed: int, now: float, *, renews: bool
-    ) -> tuple[Entry, Stamp] | None:
+    ) -> tuple[Entry, NearStamp] | None:
         memory, value_at = self._memory, at + _FIXED_BYTES + len(key)
         room = self._header[Header.COPIES_ROOM]
         if value_at > room:
@@ -177,7 +177,7 @@ class Copies:
         key: bytes,
         hashed: int,
         entry: Entry,
-        stamp: Stamp,
+        stamp: NearStamp,
         lease: tuple[int, int],
     ) -> None:
         """Keep a copy that was requested under *stamp*, with a row and a token."""

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple, final
 
 from xxhash import xxh3_64_intdigest
 
-from meshcache.store.coherence.tables import ROW_WORDS, Row, Tables
+from meshcache.store.coherence.tables import ROW_WORDS, CoherenceTables, Row
 
 _TOKEN, _UNTIL, _CHECK, _CURSOR_CHECK, _CURSOR_BYTES, _CURSOR = range(
     Row.LEASE, Row.LEASE + 6
@@ -26,7 +26,7 @@ their copies. Otherwise all reads would go there from the end until the first re
 Near entries end this much earlier, so that there is such a read."""
 
 
-class HeldLease(NamedTuple):
+class CopyLease(NamedTuple):
     """A lease to be renewed. Its cursor is empty if there is none yet."""
 
     token: int
@@ -34,12 +34,12 @@ class HeldLease(NamedTuple):
 
 
 @final
-class HeldLeases:
+class CopyLeases:
     """This host's leases, by the owner's row. Thread-safe."""
 
     __slots__ = ("_rows",)
 
-    def __init__(self, tables: Tables) -> None:
+    def __init__(self, tables: CoherenceTables) -> None:
         self._rows = tables.rows
 
     def read_end(self, row: int, token: int) -> float:
@@ -52,16 +52,16 @@ class HeldLeases:
         """Return whether a request has been sent to renew the current lease."""
         return self._rows[row + Row.RENEWING] == self._rows[row + _UNTIL]
 
-    def start_renewal(self, row: int) -> HeldLease:
+    def start_renewal(self, row: int) -> CopyLease:
         """Return the lease from an owner, even an ended one, for a request to renew."""
         rows = self._rows
         rows[row + Row.RENEWING] = rows[row + _UNTIL]
         token, size = rows[row + _TOKEN], rows[row + _CURSOR_BYTES]
         cursor = rows[row + _CURSOR : row + ROW_WORDS][: size // 8].tobytes()
         is_whole = rows[row + _CURSOR_CHECK] == xxh3_64_intdigest(cursor, token)
-        return HeldLease(token, cursor if is_whole else b"")
+        return CopyLease(token, cursor if is_whole else b"")
 
-    def write(self, row: int, lease: HeldLease, until: float) -> None:
+    def write(self, row: int, lease: CopyLease, until: float) -> None:
         """Record a renewed lease, unless a later one has been recorded."""
         rows, (token, cursor), until_ms = self._rows, lease, max(int(until * 1000), 0)
         is_valid = len(cursor) <= _MAX_CURSOR_BYTES and not len(cursor) % 8

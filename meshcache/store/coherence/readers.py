@@ -24,12 +24,12 @@ from typing import Final, NamedTuple, final
 from meshcache.store.coherence.tables import (
     BUCKET_SHIFT,
     BUCKETS,
-    LEASE_SECONDS,
+    COPY_LEASE_SECONDS,
     LOG_RECORDS,
     ROW_WORDS,
+    CoherenceTables,
     Header,
     Row,
-    Tables,
     draw_number,
 )
 from meshcache.store.interface import Lock
@@ -41,7 +41,7 @@ _HOSTS: Final = (1 << _HOST_BITS) - 1
 _U32: Final = 0xFFFF_FFFF
 _U64: Final = 2**64 - 1
 
-_LEASE_MS: Final = int(LEASE_SECONDS * 1000) + 20
+_LEASE_MS: Final = int(COPY_LEASE_SECONDS * 1000) + 20
 """A lease as its owner counts it. The reader's clock may run 2 % slower."""
 _GRANT_AHEAD_MS: Final = 80
 """Added to a lease's recorded end, so that most renewals need not change it."""
@@ -88,7 +88,7 @@ class Readers:
 
     __slots__ = ("_header", "_me", "_rows", "_tables")
 
-    def __init__(self, tables: Tables, me: int) -> None:
+    def __init__(self, tables: CoherenceTables, me: int) -> None:
         self._tables = tables
         self._header = tables.header
         self._rows = tables.rows

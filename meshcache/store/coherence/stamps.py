@@ -21,7 +21,7 @@ from meshcache.store.coherence.tables import (
     BUCKETS,
     PARTITION_BUCKETS,
     WRITTEN_SLOTS,
-    Tables,
+    CoherenceTables,
     draw_number,
 )
 
@@ -31,12 +31,12 @@ _WRITE_MEMORY: Final = version_at(60 * 10**9)
 
 
 @final
-class Stamps:
+class CopyStamps:
     """The stamps of one host. Thread-safe."""
 
     __slots__ = ("_numbers", "_tables")
 
-    def __init__(self, tables: Tables) -> None:
+    def __init__(self, tables: CoherenceTables) -> None:
         self._tables = tables
         self._numbers = count(draw_number())
 

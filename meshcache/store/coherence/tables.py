@@ -23,7 +23,7 @@ from meshcache.hashing import PARTITION_SHIFT
 from meshcache.native import view_shared
 from meshcache.store.layout import PAGE, SEGMENTS_MAX
 
-LEASE_SECONDS: Final = 1.0
+COPY_LEASE_SECONDS: Final = 1.0
 """How long a reader may use its copies after it has sent a request to their owner."""
 
 BUCKET_SHIFT: Final = 47
@@ -79,7 +79,7 @@ def draw_number() -> int:
 
 
 @final
-class Tables:
+class CoherenceTables:
     """Views of the coherence file, which starts zeroed.
 
     Args:

@@ -145,7 +145,7 @@ class ReplicationState:
             groups[self._senders[partition]].append(partition)
         return {store: groups[_digest(0, store)] for store in stores}
 
-    def copy_senders(self) -> bytes:
+    def backup_senders(self) -> bytes:
         """Return bytes that `record_sender` changes."""
         return self._senders.tobytes()
 
@@ -177,11 +177,11 @@ class ReplicationState:
         """Invalidate a partition's replicas, as when this host becomes its owner."""
         self._tenures[partition] = self._tenures[partition] + 1 & _TENURE
 
-    def copy_tenures(self) -> bytes:
+    def backup_tenures(self) -> bytes:
         """Return a byte for each partition that `begin_tenure` changes."""
         return self._tenures.tobytes().translate(_ONLY_TENURE)
 
-    def read_stamp(self, partition: int) -> int:
+    def read_token(self, partition: int) -> int:
         """Return a number that changes when the partition's replicas become invalid.
 
         The log shows neither a raised floor nor the writes of another owner.
@@ -192,10 +192,10 @@ class ReplicationState:
     def record_backups(
         self, backups: Iterable[tuple[int, int, int]], cursors: Sequence[StreamCursor]
     ) -> None:
-        """Replace the complete backups: each a partition, its stamp and a store id."""
+        """Replace the complete backups: each a partition, its token and a store id."""
         digests = array("I", bytes(4 * PARTITIONS))
-        for partition, stamp, store in backups:
-            digests[partition] = _digest(stamp, store)
+        for partition, token, store in backups:
+            digests[partition] = _digest(token, store)
         sequence = self.words[_Word.SEQUENCE] & 0xFFFF_FFFF | 1
         self.words[_Word.SEQUENCE] = sequence
         self._backups[:] = digests
@@ -218,7 +218,7 @@ class ReplicationState:
         ]
 
     def find_backups(
-        self, store: int, stamps: Mapping[int, int]
+        self, store: int, tokens: Mapping[int, int]
     ) -> tuple[set[int], list[StreamCursor]]:
         """Return the partitions with a complete backup at *store*, and the cursors."""
         sequence = self.words[_Word.SEQUENCE]
@@ -228,16 +228,16 @@ class ReplicationState:
             return set(), cursors
         return {
             partition
-            for partition, stamp in stamps.items()
-            if digests[partition] == _digest(stamp, store)
+            for partition, token in tokens.items()
+            if digests[partition] == _digest(token, store)
             and cursors[partition * len(cursors) // PARTITIONS].log_id
         }, cursors
 
 
 def digest_hosts(hosts: Mapping[int, int]) -> int:
-    """Return a number that identifies a result of `Shared.copy_hosts`."""
+    """Return a number that identifies a result of `Shared.read_hosts`."""
     return sum(store * (2 * word + 1) for store, word in hosts.items()) % 2**64
 
 
-def _digest(stamp: int, store: int) -> int:
-    return (stamp ^ store) % _DIGEST_PRIME + 1
+def _digest(token: int, store: int) -> int:
+    return (token ^ store) % _DIGEST_PRIME + 1

@@ -1,7 +1,7 @@
 """Prepare a store that has outlived its processes for their successors.
 
 Its partitions become *dormant*: leaving, so that nothing is read from them, and marked,
-so that this host can take them back. `engine.invalidation.restart` decides whether they
+so that this host can take them back. `engine.recovery.restarts` decides whether they
 are kept. Each is then merged with the copy that another host has served meanwhile, as
 after a split, and is served only afterwards.
 """

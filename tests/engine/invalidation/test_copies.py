@@ -4,13 +4,13 @@ import random
 
 import pytest
 
-from meshcache.engine.invalidation.standing import StandingCheck
+from meshcache.engine.recovery.pauses import PauseRecovery
 from meshcache.errors import PeerUnavailable
 from meshcache.hashing import partition_of
 from meshcache.model import MISSING
 from meshcache.operations.reads import near_value
 from meshcache.store.coherence.readers import BAR_SECONDS
-from meshcache.store.coherence.tables import LEASE_SECONDS, LOG_RECORDS
+from meshcache.store.coherence.tables import COPY_LEASE_SECONDS, LOG_RECORDS
 from meshcache.testing.network import Conditions
 from meshcache.wire.requests import BAR, DROP, READ, READ_COPY
 from tests.engine.invalidation.test_outbox import call, fill, key_on
@@ -129,7 +129,7 @@ def test_a_silent_reader_delays_one_write_by_a_lease(hosts):
     hosts.call(READER, "aget", hosts.others[0])
     hosts.simulator.pause(READER, 2.0)
 
-    assert 0.9 < hosts.time(WRITER, "aset", hosts.key, 2) < LEASE_SECONDS + 0.2
+    assert 0.9 < hosts.time(WRITER, "aset", hosts.key, 2) < COPY_LEASE_SECONDS + 0.2
     assert hosts.time(WRITER, "aset", hosts.others[0], 2) < 0.05
     hosts.simulator.advance(1.0)
     assert hosts.call(READER, "aget", hosts.key) == 2
@@ -163,7 +163,7 @@ def test_a_reader_that_writers_cannot_reach_stops_getting_copies(hosts):
 def test_a_write_that_does_not_wait_arrives_within_a_lease(hosts):
     hosts.copy()
     hosts.call(WRITER, "aset", hosts.key, 2, options={"wait_for_readers": False})
-    hosts.simulator.advance(LEASE_SECONDS)
+    hosts.simulator.advance(COPY_LEASE_SECONDS)
 
     assert hosts.mesh.requests[DROP] == 0
     hosts.call(READER, "aget", hosts.others[0])  # Renews the lease.
@@ -209,7 +209,7 @@ def test_invalidating_a_partition_without_its_lock_ends_its_copies(hosts):
     )[1]
     store = hosts.mesh.places["host-0"].store
     store.invalidate_partitions([partition_of(hashed)], engine._context.wall_ns + 10**9)
-    hosts.simulator.advance(LEASE_SECONDS)
+    hosts.simulator.advance(COPY_LEASE_SECONDS)
 
     hosts.call(READER, "aget", hosts.others[0])
     assert hosts.call(READER, "aget", hosts.key) is None
@@ -260,7 +260,7 @@ def test_a_host_that_was_declared_dead_reads_no_old_value_when_it_wakes(
     world, monkeypatch, has_guard
 ):
     if not has_guard:
-        monkeypatch.setattr(StandingCheck, "_renew", lambda _: None)
+        monkeypatch.setattr(PauseRecovery, "_renew", lambda _: None)
     hosts = Hosts(world)
     hosts.call(OWNER, "aset_many", {hosts.key: 1, hosts.others[0]: 1})
     assert hosts.call(OWNER, "aget", hosts.key) == 1
@@ -353,7 +353,7 @@ def test_a_near_entry_follows_its_lease_up_to_its_ttl(hosts, reader):
 
 def test_a_near_entry_is_not_extended_past_a_write_that_it_has_missed(hosts):
     hosts.copy()
-    hosts.simulator.advance(2 * LEASE_SECONDS)
+    hosts.simulator.advance(2 * COPY_LEASE_SECONDS)
     hosts.call(WRITER, "aset", hosts.key, 2)
     assert read_near(hosts, READER, hosts.key) is None
 

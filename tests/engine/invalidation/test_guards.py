@@ -9,7 +9,7 @@ import pytest
 
 from meshcache.engine.cluster.upstreams import Upstreams
 from meshcache.engine.invalidation.backlog import Backlogs
-from meshcache.engine.invalidation.restart import RestartCheck
+from meshcache.engine.recovery.restarts import RestartCheck
 from meshcache.errors import PeerTimeout, PeerUnavailable
 from meshcache.operations.remote import copies
 from meshcache.operations.remote.leases import try_acquire_remote
@@ -172,7 +172,7 @@ def test_a_late_verdict_does_not_discard_what_a_sibling_has_kept(world, monkeypa
     mesh.simulator.advance_until(lambda: not shared.is_restarting, within=5, every=1e-4)
 
     # A worker that gets no replies discards the store when it gives up.
-    monkeypatch.setattr("meshcache.engine.invalidation.restart.GIVE_UP_SECONDS", 0.0)
+    monkeypatch.setattr("meshcache.engine.recovery.restarts.GIVE_UP_SECONDS", 0.0)
     decide(checks[0], None)
     assert not mesh.simulator.seats[-1].machine.recovery.outbox.gap_at
     settle(mesh)

@@ -6,7 +6,7 @@ import pytest
 
 from meshcache.codec.keys import full_key
 from meshcache.engine.invalidation.backlog import Backlogs
-from meshcache.engine.invalidation.restart import Verdict, judge
+from meshcache.engine.recovery.restarts import Verdict, judge
 from meshcache.engine.replication import arrivals
 from meshcache.store.partitions import State
 from meshcache.testing.network import Conditions

@@ -8,15 +8,15 @@ from array import array
 from meshcache.engine.partitions.sets import States
 from meshcache.hashing import PARTITIONS
 from meshcache.placement.sets import NONE, both, members, without
-from meshcache.store.partitions import Event, State, apply_event, state_of
+from meshcache.store.partitions import PartitionEvent, State, apply_event, state_of
 
 WAYS = {
     State.AWAY: (),
-    State.HELD: (Event.OPEN,),
-    State.ARRIVING: (Event.RECEIVE,),
-    State.LEAVING: (Event.OPEN, Event.GIVE),
-    State.BACKUP: (Event.COPY,),
-    State.PRECOPY: (Event.PRECOPY,),
+    State.HELD: (PartitionEvent.OPEN,),
+    State.ARRIVING: (PartitionEvent.RECEIVE,),
+    State.LEAVING: (PartitionEvent.OPEN, PartitionEvent.GIVE),
+    State.BACKUP: (PartitionEvent.COPY,),
+    State.PRECOPY: (PartitionEvent.PRECOPY,),
 }
 
 

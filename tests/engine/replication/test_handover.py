@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.partitions.ownership import Ownership
-from meshcache.engine.partitions.transitions import PartitionManager
 from meshcache.engine.replication.departures import Departures
 from meshcache.engine.replication.flow import FlowControl
 from meshcache.engine.replication.promotion import Promotions

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshcache.engine.partitions.transitions import PartitionManager
+from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.replication.backup_receiver import BackupReceiver
 from meshcache.wire.messages import Verb
 from meshcache.wire.replication import PushBackup

@@ -13,7 +13,7 @@ from meshcache.engine.replication.departures import Departures
 from meshcache.hashing import partition_of
 from meshcache.operations.loads import batch
 from meshcache.store.layout import CLOSED
-from meshcache.store.partitions import Event, State, apply_event
+from meshcache.store.partitions import PartitionEvent, State, apply_event
 from meshcache.testing.network import Conditions
 from meshcache.wire.messages import Verb
 from tests.engine.replication.test_handover import filled, values
@@ -86,7 +86,7 @@ def test_a_replica_that_was_started_too_late_does_not_block_a_backup(world):
     mesh.simulator.advance_until(lambda: mesh.states("host-2")[State.HELD], within=5.0)
     floors = mesh.places["host-0"].store.shared.floors
     for partition in (p for p, word in enumerate(floors) if word == CLOSED):
-        floors[partition] = apply_event(CLOSED, Event.PRECOPY, 0)
+        floors[partition] = apply_event(CLOSED, PartitionEvent.PRECOPY, 0)
     seats = mesh.simulator.running()
 
     mesh.simulator.advance_until(

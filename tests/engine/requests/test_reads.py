@@ -11,7 +11,7 @@ from meshcache.clock import NEVER, monotonic
 from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.store.layout import ARRIVING_BIT, CLOSED, SEGMENT_SHIFT
 from meshcache.testing import isolated
-from meshcache.wire.messages import Cancel, Item, Lease, Status, Verb, When
+from meshcache.wire.messages import Cancel, Item, LoadLease, Status, Verb, When
 from meshcache.wire.requests import (
     AWAY,
     BUSY,
@@ -246,7 +246,7 @@ def test_a_request_for_another_epoch_is_not_executed(host):
     [
         (),
         (b"short",),
-        (encode_fill(Lease(2**40, 1, 1), 1.0), KEY, b"v"),
+        (encode_fill(LoadLease(2**40, 1, 1), 1.0), KEY, b"v"),
         (b"", b"", b"", b""),
     ],
 )

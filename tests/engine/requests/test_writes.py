@@ -10,7 +10,7 @@ from meshcache.clock import NEVER
 from meshcache.hashing import key_hash, partition_of
 from meshcache.operations.remote.writes import write_remote
 from meshcache.results import Unreached
-from meshcache.store.partitions import Event, apply_event
+from meshcache.store.partitions import PartitionEvent, apply_event
 from meshcache.store.recovery.purge import purge
 from meshcache.testing.network import Conditions
 from meshcache.wire.fields import NO_EXPIRY
@@ -178,7 +178,7 @@ def test_a_counter_that_a_merge_discards_while_incr_waits_does_not_restart(world
     mesh.simulator.advance(0.03)
     segment.leave()
     # As a sibling does when another host releases the partition too.
-    floors[partition_of(hashed)] = apply_event(word, Event.RECEIVE)
+    floors[partition_of(hashed)] = apply_event(word, PartitionEvent.RECEIVE)
     list(purge(store, [partition_of(hashed)], lambda _: True, lambda: clock))
     mesh.simulator.advance(0.03)
     list(store.merge((key, value, version, NEVER), *clock))

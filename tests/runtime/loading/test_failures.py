@@ -20,7 +20,7 @@ from meshcache.runtime.loading.failures import (
     index_by_name,
 )
 from meshcache.wire.frames import FrameCodec
-from meshcache.wire.messages import Lease, LeaseRelease
+from meshcache.wire.messages import LeaseRelease, LoadLease
 
 
 class Mine(Exception):
@@ -42,7 +42,7 @@ def raised(error):
 def sent(failure):
     """Return *failure* as it comes out at the other end of a connection."""
     frames = FrameCodec("c")
-    message = LeaseRelease(1, Lease(0, 1, 1), b"c\0k", *failure)
+    message = LeaseRelease(1, LoadLease(0, 1, 1), b"c\0k", *failure)
     return Failure(*frames.decode(frames.encode(message))[3:])
 
 

@@ -34,7 +34,7 @@ from meshcache.store.layout import (
     LEAVING_BIT,
 )
 from meshcache.store.partitions import (
-    Event,
+    PartitionEvent,
     State,
     apply_event,
     floor_of,
@@ -113,7 +113,7 @@ class PartitionManager:
         def rewrite() -> None:
             # A sibling may have made the same change, and started handovers.
             nonlocal old, kept
-            old, kept = self.ownership.hosts(), States(shared.copy_floors()).kept
+            old, kept = self.ownership.hosts(), States(shared.read_floors()).kept
             known = {h: w for h, w in old.items() if h not in gone}
             weights = dict(sorted({**known, **here}.items())[:HOSTS])
             track(weights)
@@ -142,7 +142,7 @@ class PartitionManager:
                 ledger.mark_stranded(partition)
             elif state in {State.PRECOPY, State.BACKUP}:
                 # A replica is valid only for the owner that sent it.
-                return apply_event(word, Event.FORGET)
+                return apply_event(word, PartitionEvent.FORGET)
             return word
 
         yield from self._transition(moving, change)
@@ -167,7 +167,7 @@ class PartitionManager:
                 self._me,
             )
             if not is_current and not is_recent:
-                return apply_event(word, Event.FORGET)
+                return apply_event(word, PartitionEvent.FORGET)
             ledger.mark_orphaned(partition)
             return word
 
@@ -178,7 +178,7 @@ class PartitionManager:
 
         def change(partition: int, word: int) -> int:
             if self._ledger.is_stranded(partition) and CLOSED != word >= LEAVING_BIT:
-                return apply_event(word, Event.FORGET)
+                return apply_event(word, PartitionEvent.FORGET)
             return word
 
         return self._transition(partitions, change)
@@ -240,13 +240,13 @@ class PartitionManager:
             yield from self.drop(fresh, State.LEAVING, State.PRECOPY)
             yield from store.sweep()
         yield from self.store.detach_loads(partitions)
-        empty = apply_event(CLOSED, Event.OPEN, 0)
+        empty = apply_event(CLOSED, PartitionEvent.OPEN, 0)
 
         def change(partition: int, word: int) -> int:
             if word < LEAVING_BIT:
                 return word
             if self._ledger.is_dormant(partition):
-                return apply_event(word, Event.OPEN)
+                return apply_event(word, PartitionEvent.OPEN)
             reset(partition)
             return empty if word == CLOSED else floor_of(word)
 
@@ -274,7 +274,7 @@ class PartitionManager:
                 lineage.reset(partition, max(lineage.get(partition)[:2]))
             return word
 
-        held = members(States(store.shared.copy_floors()).held)
+        held = members(States(store.shared.read_floors()).held)
         full = lineage.find_saturated(held, version_at(wall_ns) - GAP_LIFETIME)
         return self._transition(full, change)
 
@@ -304,7 +304,7 @@ class PartitionManager:
             yield from self.store.sweep()
         yield from self.store.raise_versions(given, version)
         yield from self._prepare_arrival(given)
-        empty = apply_event(CLOSED, Event.RECEIVE, 0)
+        empty = apply_event(CLOSED, PartitionEvent.RECEIVE, 0)
 
         def change(partition: int, word: int) -> int:
             if word == CLOSED:
@@ -312,7 +312,7 @@ class PartitionManager:
                 return empty
             if word & LEAVING_BIT and not self._ledger.is_dormant(partition):
                 return word
-            return apply_event(word, Event.RECEIVE)
+            return apply_event(word, PartitionEvent.RECEIVE)
 
         return (yield from self._transition(given, change))
 
@@ -340,7 +340,11 @@ class PartitionManager:
             if state_of(word) is not State.ARRIVING:
                 return word
             self._lineage.add(partition, histories[partition])
-            return word if partition in unfinished else apply_event(word, Event.ARRIVED)
+            return (
+                word
+                if partition in unfinished
+                else apply_event(word, PartitionEvent.ARRIVED)
+            )
 
         return self._transition(histories, change)
 
@@ -355,7 +359,7 @@ class PartitionManager:
             if state_of(word) is State.BACKUP and self._ledger.is_orphaned(partition):
                 self._ledger.begin_tenure(partition)
                 self._lineage.reset(partition)
-                word = apply_event(word, Event.OPEN)
+                word = apply_event(word, PartitionEvent.OPEN)
             if self._ledger.is_dormant(partition):
                 self._ledger.clear_marks(partition)
             if word & LEAVING_BIT:
@@ -363,7 +367,7 @@ class PartitionManager:
             if word & ARRIVING_BIT:
                 # Only the mover knows the history of the previous owner.
                 self._lineage.add(partition, unknown)
-            return apply_event(word, Event.GIVE)
+            return apply_event(word, PartitionEvent.GIVE)
 
         here = [p for p in partitions if get_state(p) is not State.AWAY]
         yield from self._transition(here, change)
@@ -373,9 +377,9 @@ class PartitionManager:
         return leaving
 
     def release_replicated(
-        self, stamps: Mapping[int, int], receiver: int
+        self, tokens: Mapping[int, int], receiver: int
     ) -> StoreSteps[list[int]]:
-        """Release the partitions that still have these stamps to the host *receiver*.
+        """Release the partitions that still have these tokens to the host *receiver*.
 
         That host can repeat this, also after they were reassigned; no other host can.
         """
@@ -383,25 +387,28 @@ class PartitionManager:
         owners, host_id = self.ownership.host_ids(), host_id_of(receiver)
 
         def change(partition: int, word: int) -> int:
-            if ledger.read_stamp(partition) != stamps[partition]:
+            if ledger.read_token(partition) != tokens[partition]:
                 return word
             if not word & INCOMPLETE and owners[partition] == host_id:
                 ledger.record_receiver(partition, receiver)
-                word = apply_event(word, Event.GIVE)
+                word = apply_event(word, PartitionEvent.GIVE)
             if state_of(word) is State.LEAVING and ledger.is_receiver(
                 partition, receiver
             ):
                 released.append(partition)
             return word
 
-        yield from self._transition(stamps, change)
+        yield from self._transition(tokens, change)
         return released
 
     def start_precopies(self, partitions: Collection[int]) -> StoreSteps[list[int]]:
         """Start empty replicas of partitions that this host will take over."""
         if (yield from self.drop(partitions, State.BACKUP)):
             yield from self.store.sweep()
-        owners, empty = self.ownership.host_ids(), apply_event(CLOSED, Event.PRECOPY, 0)
+        owners, empty = (
+            self.ownership.host_ids(),
+            apply_event(CLOSED, PartitionEvent.PRECOPY, 0),
+        )
         ours = (partition for partition in partitions if owners[partition] == self._me)
         return (
             yield from self._transition(
@@ -416,7 +423,7 @@ class PartitionManager:
 
         def change(_partition: int, word: int) -> int:
             is_dropped = state_of(word) is State.BACKUP and is_allowed()
-            return apply_event(word, Event.FORGET) if is_dropped else word
+            return apply_event(word, PartitionEvent.FORGET) if is_dropped else word
 
         return self._transition(partitions, change)
 
@@ -428,7 +435,10 @@ class PartitionManager:
         # A mover can start one just after a sibling has listed the new owner.
         yield from self.drop(partitions, State.PRECOPY)
         yield from self.store.sweep()
-        owners, empty = self.ownership.host_ids(), apply_event(CLOSED, Event.COPY, 0)
+        owners, empty = (
+            self.ownership.host_ids(),
+            apply_event(CLOSED, PartitionEvent.COPY, 0),
+        )
 
         def change(partition: int, word: int) -> int:
             if word != CLOSED or not is_allowed():
@@ -467,7 +477,7 @@ class PartitionManager:
             lineage.reset(partition)
             lineage.add(partition, histories[partition])
             lineage.add_receipt(partition, receipts[partition])
-            return apply_event(word, Event.ARRIVED)
+            return apply_event(word, PartitionEvent.ARRIVED)
 
         return (yield from self._transition(histories, change))
 
@@ -477,6 +487,10 @@ class PartitionManager:
         known = [p for p in partitions if get_state(p) is not State.AWAY]
 
         def change(_partition: int, word: int) -> int:
-            return apply_event(word, Event.FORGET) if state_of(word) in ended else word
+            return (
+                apply_event(word, PartitionEvent.FORGET)
+                if state_of(word) in ended
+                else word
+            )
 
         return (yield from self._transition(known, change))

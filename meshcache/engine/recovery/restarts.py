@@ -20,12 +20,12 @@ from typing import Final, final
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.cluster.joining import FOUNDING_TIMEOUT
 from meshcache.engine.context import Context
-from meshcache.engine.invalidation.standing import (
+from meshcache.engine.partitions.manager import PartitionManager
+from meshcache.engine.recovery.pauses import (
     RETRY_DELAY,
     collect_standings,
     find_latest_loss,
 )
-from meshcache.engine.partitions.transitions import PartitionManager
 from meshcache.model import Member, State
 from meshcache.wire.recovery import Standing
 

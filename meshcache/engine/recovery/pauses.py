@@ -22,7 +22,7 @@ from meshcache.engine.cluster.calls import Answer, Loss
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.context import HEARTBEAT_INTERVAL, Context
 from meshcache.engine.dispatch import Dispatch
-from meshcache.engine.partitions.transitions import PartitionManager
+from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.tasks import Gather
 from meshcache.hashing import PARTITIONS
 from meshcache.model import host_id_of
@@ -39,7 +39,7 @@ GIVE_UP_SECONDS: Final = 30.0
 
 
 @final
-class StandingCheck:
+class PauseRecovery:
     """This host's trust in its own entries. Confined to the I/O thread."""
 
     def __init__(
