@@ -16,7 +16,7 @@ from meshcache.atomic.memcached import meta, text
 from meshcache.atomic.record import CommandError, ProgramContext, Record, Reply
 from meshcache.atomic.redis import hashes, keys, resp, scripts, sets, strings
 from meshcache.atomic.table import CommandTable, matches_arity
-from meshcache.wire.lengths import check_lengths
+from meshcache.wire.fields import check_lengths
 
 MEMCACHED: Final = 0
 """The `ProgramContext.protocol` of Memcached clients."""

@@ -107,9 +107,8 @@ def dashboard(*, bind: str, insecure: bool, names: bool, **options: Any) -> None
     It shows members, partitions, reads, loads and hot keys. It is read-only and has no
     login.
     """
-    from meshcache.dashboard.pages import Pages  # noqa: PLC0415 - slow to import
+    from meshcache.dashboard.pages import Pages, Watch  # noqa: PLC0415 - slow
     from meshcache.dashboard.server import Server  # noqa: PLC0415
-    from meshcache.dashboard.watch import Watch  # noqa: PLC0415
 
     at = _parse_bind(bind, insecure=insecure)
     with open_observer(**options) as observer:

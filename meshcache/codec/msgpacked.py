@@ -34,7 +34,7 @@ from meshcache.codec.retry import is_reproducible
 from meshcache.codec.scalars import unpack_zone
 from meshcache.codec.types import ReturnTypes
 from meshcache.errors import SerializationError
-from meshcache.wire.lengths import check_lengths
+from meshcache.wire.fields import check_lengths
 
 _AS_FLOAT: Final = 1
 """Decode msgpack timestamps, which this codec never writes, as plain floats."""

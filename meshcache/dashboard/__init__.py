@@ -7,6 +7,6 @@ serves it on this machine. An ASGI application can also mount it:
     from meshcache.dashboard.asgi import Dashboard
     app.mount("/cache", Dashboard(token=os.environ["DASHBOARD_TOKEN"]))
 
-`watch` polls the members, `history` keeps the results, and `pages` answers browsers.
+`pages` polls the members and answers browsers, and `history` keeps the results.
 The page is a single file that loads no other resources.
 """

@@ -12,8 +12,7 @@ from http import HTTPStatus
 from inspect import isawaitable
 from typing import Any, Final, TypeAlias, final
 
-from meshcache.dashboard.pages import PageResponse, Pages
-from meshcache.dashboard.watch import Watch
+from meshcache.dashboard.pages import PageResponse, Pages, Watch
 from meshcache.errors import ConfigError
 from meshcache.nodes import Node, node
 

@@ -14,9 +14,8 @@ from typing import Final, Protocol, TypeAlias, final
 from meshcache.config.address import Address, parse
 from meshcache.config.runtime_dir import list_directories
 from meshcache.errors import ConfigError
-from meshcache.gateways.connection import Clients, Connection
+from meshcache.gateways.connection import Clients, Connection, create_context
 from meshcache.gateways.port import BACKLOG, Port
-from meshcache.gateways.tls import create_context
 from meshcache.nodes import Node
 from meshcache.runtime.fork import close_inherited
 from meshcache.runtime.gateways import ClientCounters

@@ -10,10 +10,9 @@ from typing import Final, final
 
 from meshcache.clock import NEVER
 from meshcache.membership.core import Core
-from meshcache.membership.probe import IndirectProbe, Probe
+from meshcache.membership.roster import Roster
 from meshcache.membership.view import View
-from meshcache.membership.watch import WatchedMembers
-from meshcache.model import Member, NodeId
+from meshcache.model import Member, NodeId, State
 from meshcache.wire.messages import Ack, Nack, PingReq
 from meshcache.wire.outgoing import Reply, Route, Send
 
@@ -261,3 +260,137 @@ class Detector:
         core = self._core
         core.counters.nacks_sent += 1
         core.out.append(Reply(route, Nack(seq, core.roster.me, core.draw_updates())))
+
+
+# --- The members that a node probes: its few successors in the order of ids ---------
+#
+# SWIM probes all members in turn, which would need a connection between every pair.
+# Here each member has a few fixed watchers, enough to confirm a suspicion. Ids are
+# random, and nodes that agree on the members agree on the watchers.
+#
+# A silent member stays watched, and one more is added for each. So a small group that
+# is cut off probes all other members in a logarithmic number of rounds.
+
+
+@final
+class WatchedMembers:
+    """The members that this node probes in turn. Confined to the I/O thread.
+
+    Args:
+        roster: all members.
+        watchers: the number of nodes that watch each member.
+    """
+
+    __slots__ = ("_at", "_live", "_roster", "_watched", "_watchers")
+
+    def __init__(self, roster: Roster, watchers: int) -> None:
+        self._roster = roster
+        self._watchers = watchers
+        self._live: tuple[Member, ...] | None = None
+        self._watched: dict[NodeId, Member] = {}
+        self._at = NodeId(b"")
+
+    def next(self) -> Member | None:
+        """Return the next member to probe."""
+        self.update_targets()
+        order = [*self._watched]
+        if not order:
+            return None
+        at = order.index(self._at) + 1 if self._at in self._watched else 0
+        self._at = order[at % len(order)]
+        return self._watched[self._at]
+
+    def update_targets(self) -> list[Member]:
+        """Update the watched members; return those added because others are silent."""
+        live = self._roster.live()
+        if live is self._live:
+            return []
+        self._live = live
+        before, self._watched = self._watched, {}
+        silent = 0
+        for member in self._following():
+            if len(self._watched) >= silent + max(self._watchers, silent):
+                break
+            self._watched[member.node_id] = member
+            silent += member.state is State.SUSPECT
+        new = [m for i, m in self._watched.items() if i not in before]
+        return new if silent else []
+
+    def _following(self) -> list[Member]:
+        """Return all others, beginning with the one whose id is next."""
+        me = self._roster.me.node_id
+        return sorted(self._roster.live(), key=lambda m: (m.node_id < me, m.node_id))
+
+
+# --- Direct and indirect probes (SWIM section 3.1, Lifeguard section IV.A) ----------
+#
+# t = 0              Ping to the target
+# timeout            no ack: PingReq to k helpers
+# 0.8 timeout later  each helper without an ack sends a Nack
+# interval           the probe fails, unless an ack has arrived
+
+NACK_FRACTION: Final = 0.8
+"""The fraction of its time budget after which a helper sends a nack."""
+
+
+_LATE_ACK_BUDGETS: Final = 4.0
+"""Time budgets during which a late ack is still relayed."""
+
+
+@final
+class Probe:
+    """One probe of one member. Confined to the I/O thread."""
+
+    __slots__ = (
+        "ends_at",
+        "epoch",
+        "helpers",
+        "indirect_at",
+        "nacked",
+        "seq",
+        "target",
+    )
+
+    def __init__(
+        self, seq: int, target: NodeId, epoch: int, indirect_at: float, ends_at: float
+    ) -> None:
+        self.seq = seq
+        self.target = target
+        self.epoch = epoch
+        self.indirect_at: float | None = indirect_at
+        self.ends_at = ends_at
+        self.helpers: list[NodeId] = []
+        self.nacked: list[NodeId] = []
+
+    @property
+    def deadline(self) -> float:
+        """The time of the probe's next step."""
+        return self.ends_at if self.indirect_at is None else self.indirect_at
+
+    def nack(self, helper: NodeId) -> bool:
+        """Record a helper's nack; return whether it is the first from that helper."""
+        if helper not in self.helpers or helper in self.nacked:
+            return False
+        self.nacked.append(helper)
+        return True
+
+
+@final
+class IndirectProbe:
+    """A probe made for another node. Confined to the I/O thread."""
+
+    __slots__ = ("ends_at", "nack_at", "origin_seq", "route", "target")
+
+    def __init__(
+        self, route: Route, origin_seq: int, target: NodeId, now: float, budget: float
+    ) -> None:
+        self.route = route
+        self.origin_seq = origin_seq
+        self.target = target
+        self.nack_at: float | None = now + NACK_FRACTION * budget
+        self.ends_at = now + _LATE_ACK_BUDGETS * budget
+
+    @property
+    def deadline(self) -> float:
+        """The time of the relay's next step."""
+        return self.ends_at if self.nack_at is None else self.nack_at

@@ -3,7 +3,7 @@
 Each input returns its effects. Time and randomness are arguments, and `deadline` says
 when to call `tick`.
 
-**Failure detection.** Each node pings one of its few successors (`watch`) in every
+**Failure detection.** Each node pings one of its few successors (`detector`) in every
 period. After `probe_timeout`, helpers ping it too. Without an ack by the end of the
 period it is SUSPECT, and then DEAD unless it refutes that in time. Independent accusers
 shorten that time. A lost connection starts a probe at once and shortens a confirmed
@@ -43,17 +43,13 @@ from typing import Final, final
 
 from meshcache.clock import NEVER
 from meshcache.membership.admission import AddressCheck, Admission, strip_updates
-from meshcache.membership.awareness import Awareness
-from meshcache.membership.core import Core
-from meshcache.membership.counters import MembershipCounters
+from meshcache.membership.core import Awareness, Core, MembershipCounters
 from meshcache.membership.detector import Detector
 from meshcache.membership.effects import Changed, Effect, Reached
-from meshcache.membership.lists import MAX_MEMBER_BYTES, size_of, split_members
 from meshcache.membership.roster import MemberRecord, Roster
-from meshcache.membership.rules import supersedes
 from meshcache.membership.seeds import Seeds
 from meshcache.membership.settings import Settings
-from meshcache.membership.view import INCARNATION_MAX, View
+from meshcache.membership.view import INCARNATION_MAX, View, supersedes
 from meshcache.model import Member, NodeId, State
 from meshcache.wire.messages import (
     Ack,
@@ -578,3 +574,34 @@ class Swim:
         core.contested.clear()
         effects, core.out = core.out, []
         return effects
+
+
+# --- Split the member list into parts that fit in control frames --------------------
+
+MAX_MEMBER_BYTES: Final = 640
+"""Bytes of one member, so that `Settings.max_updates` of them fit in a frame."""
+
+PART_MEMBERS: Final = 200
+PART_BYTES: Final = 48 * 1024
+FIXED_BYTES: Final = 48
+"""The encoded size of a member without its three strings."""
+
+
+def split_members(members: list[Member]) -> list[list[Member]]:
+    """Return *members* in parts that fit a control frame; at least one part."""
+    parts: list[list[Member]] = [[]]
+    total = 0
+    for member in members:
+        size = size_of(member)
+        if total + size > PART_BYTES or len(parts[-1]) == PART_MEMBERS:
+            parts.append([])
+            total = 0
+        total += size
+        parts[-1].append(member)
+    return parts
+
+
+def size_of(member: Member) -> int:
+    """Return an upper estimate of a member's encoded size."""
+    strings = member.address + member.data_address + member.host
+    return FIXED_BYTES + len(strings.encode(errors="surrogatepass"))

@@ -13,7 +13,6 @@ from typing import Final, final
 from meshcache.membership.core import Core
 from meshcache.membership.effects import Changed, Outbid
 from meshcache.membership.roster import MemberRecord
-from meshcache.membership.rules import accuses, supersedes
 from meshcache.membership.suspicion import Suspicion, Suspicions
 from meshcache.model import Member, NodeId, State
 from meshcache.wire.messages import Accusation
@@ -350,4 +349,37 @@ def _is_about(accusation: Accusation, member: Member) -> bool:
         member.state is State.SUSPECT
         and member.epoch == accusation.epoch
         and member.incarnation == accusation.incarnation
+    )
+
+
+# --- The precedence of reports about a member ---------------------------------------
+#
+# Reports arrive repeatedly and out of order. `supersedes` is a strict total order, so
+# all nodes converge on the greatest report (SWIM section 4.2).
+#
+# Two rules follow memberlist rather than the paper. DEAD does not outrank a higher
+# incarnation, so a member wrongly declared dead can rejoin. And the stored incarnation
+# rises even if the state does not change; otherwise an old ALIVE could revive the
+# member.
+
+
+def supersedes(new: Member, known: Member) -> bool:
+    """Return whether *new* replaces *known*. Both must name the same member.
+
+    The newer epoch wins, then the higher incarnation, then the worse state.
+    """
+    assert new.node_id == known.node_id
+    return (new.epoch, new.incarnation, new.state) > (
+        known.epoch,
+        known.incarnation,
+        known.state,
+    )
+
+
+def accuses(known: Member, report: Member) -> bool:
+    """Return whether *known* is a newer, worse state of the process in *report*."""
+    return (
+        known.epoch == report.epoch
+        and known.incarnation >= report.incarnation
+        and known.state > report.state
     )

@@ -15,8 +15,7 @@ from meshcache.codec.values import MsgpackCodec
 from meshcache.errors import SerializationError, ValueTooLarge
 from meshcache.hashing import key_hash, strip_variant
 from meshcache.memoized.arguments import Bound
-from meshcache.memoized.calls import Call, CallKeys, are_plain
-from meshcache.memoized.contents import is_mutable
+from meshcache.memoized.calls import Call, CallKeys, are_plain, is_mutable
 from meshcache.memoized.identity.fingerprint import FunctionIdentity
 from meshcache.memoized.names import get_call_target
 from meshcache.model import MISSING

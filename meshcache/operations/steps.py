@@ -25,7 +25,7 @@ from meshcache.operations.timing import CallTimer
 from meshcache.redaction import describe_callable
 from meshcache.runtime.loading.chain import loading
 from meshcache.runtime.loading.context import CallerState
-from meshcache.runtime.loading.overruns import Overruns
+from meshcache.runtime.loading.loops import Overruns
 from meshcache.runtime.runtime import Runtime
 from meshcache.transport.streams import PeerRequest
 from meshcache.wire.messages import LoadLease

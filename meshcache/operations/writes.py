@@ -25,7 +25,6 @@ from meshcache.errors import (
     ValueTooLarge,
 )
 from meshcache.hashing import key_hash
-from meshcache.operations.founding import await_cluster
 from meshcache.operations.freshness import limit_tags
 from meshcache.operations.invalidations import (
     abandon_writes,
@@ -35,7 +34,7 @@ from meshcache.operations.invalidations import (
     record_failures,
 )
 from meshcache.operations.listing import scan_keys
-from meshcache.operations.outages import wait_until_caught_up
+from meshcache.operations.outages import await_cluster, wait_until_caught_up
 from meshcache.operations.region import Region
 from meshcache.operations.remote.backups import has_backups, update_backups
 from meshcache.operations.remote.broadcasts import abandon_broadcast, broadcast

@@ -14,10 +14,11 @@ from array import array
 from itertools import islice, repeat
 from typing import TYPE_CHECKING, Final, final
 
+from xxhash import xxh3_64_intdigest
+
 from meshcache import native
 from meshcache.hashing import PARTITIONS
 from meshcache.model import NodeId
-from meshcache.placement.score import score
 from meshcache.placement.sets import EVERY, held_by, members
 
 if TYPE_CHECKING:
@@ -130,3 +131,17 @@ def _scores(node: NodeId, partitions: Iterable[int], weight: int) -> Iterator[in
 
 def _weighted(plain: int, weight: int) -> int:
     return min(int((plain / 2**64) ** (1 / weight) * 2**64), 2**64 - 1)
+
+
+# --- Rendezvous hashing (highest random weight) -------------------------------------
+#
+# Thaler and Ravishankar, "Using name-based mappings to increase hit rates" (1998).
+# Every node has a fixed score for every partition, and the highest wins. So a partition
+# moves only when its highest-scoring node joins or leaves.
+
+score: Final = xxh3_64_intdigest
+"""`score(node_id, partition)`: xxh3-64 of the id, seeded with the partition.
+
+There is no wrapper, because a join calls it 16,384 times. Scores are part of the
+protocol; tests/placement/test_table.py has the golden table.
+"""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -27,7 +28,6 @@ from meshcache.runtime.lifecycle import STOP_TIMEOUT
 from meshcache.runtime.lifecycle import Lifecycle as Node
 from meshcache.runtime.loading.loaders import Loader
 from meshcache.runtime.servers import IsLoaded, watch_loading
-from meshcache.runtime.standalone import STANDALONE, is_django_test_run
 from meshcache.runtime.stores import store_path
 from meshcache.transport.threads import start_greenlet
 from meshcache.wire.messages import LoaderName
@@ -220,3 +220,40 @@ def _check_same(config: Config, settings: dict[str, Any]) -> None:
                 f"{name}={want!r}: the default node already has {have!r}; call start() "
                 "once, before the first use of a cache, or create a separate Node"
             )
+
+
+# --- Settings that keep a test run away from the cluster of a running application ---
+
+STANDALONE: Final[Keywords] = {
+    "bind": "127.0.0.1:0",
+    "advertise": None,
+    "data_port": 0,
+    "seeds": (),
+    "directory": False,
+    "host_lane": False,
+    "observer": False,
+    "redis": None,
+    "memcached": None,
+}
+"""A node with these settings has a private store, no peers and no well-known port."""
+
+
+def is_django_test_run() -> bool:
+    """Return whether this process runs Django tests and has not opted out of isolation.
+
+    The command line is checked too, because settings and `AppConfig.ready` may start
+    the node before Django sets up the test environment.
+    """
+    settings = getattr(sys.modules.get("django.conf"), "settings", None)
+    if settings is None:
+        return False
+    if settings.configured and not getattr(settings, "MESHCACHE_ISOLATE_TESTS", True):
+        return False
+    state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)
+    program = sys.argv[0].replace("\\", "/") if sys.argv else ""
+    is_command = program.endswith(("manage.py", "django-admin", "django/__main__.py"))
+    return (
+        (is_command and sys.argv[1:2] in (["test"], ["testserver"]))
+        or hasattr(state, "saved_data")
+        or "pytest_django.plugin" in sys.modules
+    )

@@ -31,12 +31,12 @@ from meshcache.runtime.events import Events
 from meshcache.runtime.fork import watch_forks
 from meshcache.runtime.gateways import Gateways
 from meshcache.runtime.loading.loaders import Loader
-from meshcache.runtime.metrics.cache_totals import CacheTotals
 from meshcache.runtime.metrics.counters import OTHERS, TIERS
-from meshcache.runtime.metrics.deprecated import add_deprecated_stats
 from meshcache.runtime.metrics.figures import compute_figures
 from meshcache.runtime.metrics.incidents import IncidentLog
+from meshcache.runtime.metrics.sections import add_deprecated_stats
 from meshcache.runtime.metrics.totals import (
+    CacheTotals,
     Sample,
     TotalsPublisher,
     add_usage,

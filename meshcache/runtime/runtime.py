@@ -39,7 +39,7 @@ from meshcache.runtime.loading.loaders import Loader, Loaders
 from meshcache.runtime.loading.loops import Loops
 from meshcache.runtime.loading.waiters import Waiters
 from meshcache.runtime.metrics.calls import CallLog
-from meshcache.runtime.metrics.member_log import log_change
+from meshcache.runtime.metrics.incidents import log_change
 from meshcache.runtime.notifier import ChangeNotifier
 from meshcache.runtime.tickets import AsyncTicket, SyncTicket, Ticket
 from meshcache.store.coherence.readers import Holders

@@ -146,7 +146,7 @@ class SharedHeader:
     DISPLACED: Final = 116  # Three words; see displaced.py.
     TAG_STATE: Final = 120  # Eight words; see `tags.TagWord`.
     CLOSED_UNTIL: Final = 128  # 121 words; see closures.py.
-    PRESSURE: Final = 252  # Three words; see host/pressure.py.
+    PRESSURE: Final = 252  # Three words; see host/resize.py.
     RESERVATIONS: Final = 256  # Three words for each; see reserves.py.
 
 

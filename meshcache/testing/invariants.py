@@ -1,6 +1,6 @@
 """Invariants of the member list, checked on every node after every input.
 
-They follow from `meshcache.membership.rules` under any network behaviour, so a
+They follow from `meshcache.membership.view` under any network behaviour, so a
 violation is always a bug. `seen` counts the checked transitions, so that a test can
 confirm that it exercised them.
 """

@@ -20,9 +20,8 @@ from weakref import WeakSet
 from meshcache.clock import monotonic
 from meshcache.config import Keywords
 from meshcache.nodes import Attached, Node
-from meshcache.runtime.default import override
+from meshcache.runtime.default import STANDALONE, override
 from meshcache.runtime.local import LocalRunner
-from meshcache.runtime.standalone import STANDALONE
 from meshcache.transport.threads import STACK_NAME
 
 _SMALL: Final[Keywords] = {"max_bytes": "16MB", "linger": 0}

@@ -32,8 +32,7 @@ import msgpack
 
 from meshcache.errors import LocalProtocolError, RemoteProtocolError
 from meshcache.model import Member, State
-from meshcache.wire.fields import Bound
-from meshcache.wire.lengths import check_lengths
+from meshcache.wire.fields import Bound, check_lengths
 from meshcache.wire.messages import (
     CONTROL,
     DATA,

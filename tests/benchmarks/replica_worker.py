@@ -110,7 +110,7 @@ class Commands:
             written += len(batch)
             if elapsed > len(samples) / 10:
                 samples.append(self.stats())
-        names = "backup_lag_bytes", "backup_lag_ms", "copies_behind"
+        names = "backup_lag_bytes", "backup_lag_ms", "backups_restarted"
         worst = {name: max(sample[name] for sample in samples) for name in names}
         return {"writes_per_second": round(written / elapsed), **worst}
 

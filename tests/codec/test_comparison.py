@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from decimal import Decimal
 from itertools import product
 
-from meshcache.codec.comparison import have_same_content
+from meshcache.operations.loads.audit import have_same_content
 
 
 class Model:

@@ -12,10 +12,10 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from meshcache.codec.blocks import join_parts
-from meshcache.codec.comparison import have_same_content
 from meshcache.codec.keys import decode_key, encode_key
 from meshcache.codec.values import MsgpackCodec
 from meshcache.errors import KeyRefused, SerializationError
+from meshcache.operations.loads.audit import have_same_content
 
 pytestmark = pytest.mark.slow
 

@@ -25,10 +25,10 @@ from hypothesis import strategies as st
 from meshcache import native
 from meshcache.codec import types
 from meshcache.codec.blocks import LimitExceeded, join_parts
-from meshcache.codec.comparison import have_same_content
 from meshcache.codec.types import register
 from meshcache.codec.values import MsgpackCodec
 from meshcache.errors import SerializationError
+from meshcache.operations.loads.audit import have_same_content
 from tests.codec.test_values import LEAVES, VALUES, known  # noqa: F401 - a fixture
 
 with pytest.MonkeyPatch.context() as patch:

@@ -8,9 +8,8 @@ from threading import Thread
 import pytest
 
 from meshcache.config.address import Address
-from meshcache.dashboard.pages import Pages
+from meshcache.dashboard.pages import Pages, Watch
 from meshcache.dashboard.server import Server
-from meshcache.dashboard.watch import Watch
 
 
 @contextmanager

@@ -10,8 +10,7 @@ import pytest
 
 from meshcache import ConfigError
 from meshcache.dashboard.asgi import Dashboard
-from meshcache.dashboard.pages import Pages, is_local
-from meshcache.dashboard.watch import Watch
+from meshcache.dashboard.pages import Pages, Watch, is_local
 
 HERE = {"host": "localhost:7950"}
 

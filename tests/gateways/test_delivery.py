@@ -9,7 +9,7 @@ import pytest
 
 import meshcache
 from meshcache.gateways import connection
-from meshcache.gateways.redis import channels, publisher
+from meshcache.gateways.redis import channels
 from meshcache.gateways.redis.commands import COMMANDS, Command
 
 slow = pytest.mark.slow
@@ -138,8 +138,8 @@ def test_bursts_reach_another_member_complete_and_in_order(hosts, wire, port_of)
 def test_a_silent_member_delays_publishers_once(
     make_node, wire, port_of, monkeypatch, caplog
 ):
-    monkeypatch.setattr(publisher, "_ACK_TIMEOUT", 0.01)
-    monkeypatch.setattr(publisher.Publisher, "_get_live_peers", lambda _: {bytes(16)})
+    monkeypatch.setattr(channels, "_ACK_TIMEOUT", 0.01)
+    monkeypatch.setattr(channels.Publisher, "_get_live_peers", lambda _: {bytes(16)})
     node = make_node(redis="127.0.0.1:0")
     wire(port_of(node)).ask(200 * b"PUBLISH c m\r\n", 200 * b":0\r\n")
 

@@ -19,9 +19,9 @@ from unittest.mock import patch
 import pytest
 
 from meshcache.membership import broadcast, core, detector, machine, view
+from meshcache.membership.detector import WatchedMembers
 from meshcache.membership.settings import Settings
 from meshcache.membership.suspicion import Suspicion
-from meshcache.membership.watch import WatchedMembers
 from meshcache.model import State
 from meshcache.testing import Conditions, Simulator, run
 from meshcache.wire.messages import Ping

@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from meshcache.membership.probe import IndirectProbe, Probe
+from meshcache.membership.detector import IndirectProbe, Probe
 from meshcache.model import NodeId
 
 IDS = [NodeId(bytes([i]) * 16) for i in range(8)]

@@ -7,7 +7,7 @@ from itertools import product
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshcache.membership.rules import accuses, supersedes
+from meshcache.membership.view import accuses, supersedes
 from meshcache.model import Member, NodeId, State
 
 A, S, D, L = State.ALIVE, State.SUSPECT, State.DEAD, State.LEFT

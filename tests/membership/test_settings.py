@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from meshcache.errors import ConfigError
-from meshcache.membership.awareness import Awareness
+from meshcache.membership.core import Awareness
 from meshcache.membership.settings import Settings
 
 

@@ -7,8 +7,8 @@ from collections import Counter
 
 import pytest
 
+from meshcache.membership.detector import WatchedMembers
 from meshcache.membership.roster import Roster
-from meshcache.membership.watch import WatchedMembers
 from meshcache.model import Member, NodeId, State
 
 

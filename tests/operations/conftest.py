@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from meshcache.engine.cluster.peers import Peer
-from meshcache.engine.cluster.routes import Routes
+from meshcache.engine.cluster.router import Routes
 from meshcache.engine.cluster.upstreams import Upstream
 from meshcache.hashing import PARTITIONS
 from meshcache.model import make_node_id

@@ -8,9 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from meshcache.hashing import PARTITIONS
-from meshcache.placement.balancing import NODES_MAX, balance, capacity
-from meshcache.placement.choices import Choices
-from meshcache.placement.score import score
+from meshcache.placement.choices import Choices, score
+from meshcache.placement.placement import NODES_MAX, balance, capacity
 
 
 def seated(choices, seats):

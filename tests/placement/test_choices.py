@@ -4,8 +4,7 @@ from array import array
 import pytest
 
 from meshcache.hashing import PARTITIONS
-from meshcache.placement.choices import Choices
-from meshcache.placement.score import score
+from meshcache.placement.choices import Choices, score
 
 A = b"\x0a" * 16
 B = b"\x0b" * 16

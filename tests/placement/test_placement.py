@@ -10,8 +10,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
 from meshcache.hashing import PARTITIONS
 from meshcache.model import Member, NodeId, State
-from meshcache.placement.balancing import NODES_MAX
-from meshcache.placement.placement import Placement
+from meshcache.placement.placement import NODES_MAX, Placement
 from meshcache.placement.table import find_moved
 
 SIZES = [2, 3, 4, 8, 16, 32, 64]

@@ -13,7 +13,7 @@ import zmq
 
 from meshcache.model import Member, State, make_node_id
 from meshcache.transport.keys import derive_key
-from meshcache.transport.security import Curve
+from meshcache.transport.sockets import Curve
 from meshcache.wire.frames import FrameCodec
 from meshcache.wire.messages import Ack, Gossip, Ping
 

@@ -12,7 +12,7 @@ from uuid import uuid4
 import pytest
 
 from meshcache import Cache, Node, PeerUnavailable
-from meshcache.engine.cluster import joining, probation
+from meshcache.engine.cluster import joining
 from meshcache.runtime import draining
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 @pytest.fixture
 def make_host(monkeypatch):
-    monkeypatch.setattr(probation, "PROBATION_SECONDS", 600.0)
+    monkeypatch.setattr(joining, "PROBATION_SECONDS", 600.0)
     monkeypatch.setattr(joining, "FOUNDING_TIMEOUT", 600.0)
     common = {"cluster": uuid4().hex, "secret": uuid4().hex, "bind": "127.0.0.1:0"}
     nodes = []

@@ -8,7 +8,7 @@ from meshcache.codec.envelope import Envelope
 from meshcache.hashing import key_hash
 from meshcache.host import coherence
 from meshcache.host.stores import open_private_store, open_store
-from meshcache.store.coherence.leases import CopyLease
+from meshcache.store.coherence.copies import CopyLease
 from meshcache.store.record import Entry
 
 OWNER, TOKEN, NEVER = 7, 99, float("inf")

@@ -8,14 +8,13 @@ import pytest
 
 from meshcache import Cache, ConfigError
 from meshcache.clock import monotonic
-from meshcache.host.pressure import warn_if_too_small
+from meshcache.host.resize import rank_keys, warn_if_too_small
 from meshcache.host.stores import open_private_store
 from meshcache.store import reserves
 from meshcache.store.accounts import hash_cache
 from meshcache.store.counters import Counted
 from meshcache.store.entries import Entries
 from meshcache.store.layout import RESERVATIONS, SharedHeader
-from meshcache.store.ranking import rank_keys
 from meshcache.store.reserves import declare_reservation, renew_reservations
 from meshcache.testing import isolated
 from tests.host.test_stores import opened, write

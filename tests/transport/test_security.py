@@ -9,7 +9,7 @@ import zmq
 from zmq.utils import z85
 from zmq.utils.monitor import recv_monitor_message
 
-from meshcache.transport.security import (
+from meshcache.transport.sockets import (
     ZAP_DOMAIN,
     ZAP_ENDPOINT,
     Curve,

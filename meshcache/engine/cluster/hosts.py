@@ -11,9 +11,8 @@ from collections.abc import Collection
 from typing import Final, final
 
 from meshcache.clock import version_at
-from meshcache.engine.cluster.joining import Joining
+from meshcache.engine.cluster.joining import Joining, Probation
 from meshcache.engine.cluster.peers import Peers
-from meshcache.engine.cluster.probation import Probation
 from meshcache.engine.cluster.router import Router
 from meshcache.engine.context import Context
 from meshcache.engine.dispatch import Signal

@@ -22,7 +22,7 @@ from meshcache.engine.context import Context
 from meshcache.engine.invalidation.receiver import apply_record
 from meshcache.engine.ops import Broadcast, Ticket, WriteResults
 from meshcache.engine.partitions.manager import PartitionManager
-from meshcache.engine.partitions.turnover import list_leavers
+from meshcache.engine.partitions.ownership import list_leavers
 from meshcache.engine.tasks import Gather
 from meshcache.model import OLDEST_REVISION, host_id_of
 from meshcache.results import Unreached

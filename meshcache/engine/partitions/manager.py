@@ -18,9 +18,8 @@ from itertools import filterfalse
 from typing import Final, final
 
 from meshcache.clock import version_at
-from meshcache.engine.partitions.ownership import Ownership
+from meshcache.engine.partitions.ownership import Ownership, has_earlier_backups
 from meshcache.engine.partitions.sets import States
-from meshcache.engine.partitions.turnover import has_earlier_backups
 from meshcache.hashing import PARTITIONS
 from meshcache.model import host_id_of
 from meshcache.placement.placement import Placement
@@ -151,7 +150,7 @@ class PartitionManager:
         """Mark the backups of a host that has died, before it is taken off the list.
 
         Those that it had moved to another host lack deletes, and are dropped, unless
-        that was only just due; see `turnover`.
+        that was only just due; see `list_newcomers`.
         """
         ownership, ledger = self.ownership, self._ledger
         backups = members(ownership.find_backups_of([dead]))

@@ -14,13 +14,13 @@ from meshcache.engine.cluster.calls import Answer, Loss
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.context import Context
 from meshcache.engine.partitions.manager import PartitionManager
-from meshcache.engine.replication.flow import Bandwidth
 from meshcache.engine.replication.follower import (
+    Bandwidth,
     Follower,
     Lane,
+    store_blocks,
 )
 from meshcache.engine.replication.merging import Merge, ReleasedPartitions
-from meshcache.engine.replication.sink import store_blocks
 from meshcache.engine.roles import HeldRole
 from meshcache.hashing import key_hash
 from meshcache.store.layout import SEGMENTS

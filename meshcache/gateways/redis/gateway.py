@@ -8,9 +8,8 @@ from typing import Final, final
 
 from meshcache.gateways.connection import MAX_CLIENTS, Clients
 from meshcache.gateways.keyspace import Keyspace
-from meshcache.gateways.redis.channels import Channels
+from meshcache.gateways.redis.channels import Channels, Publisher
 from meshcache.gateways.redis.parser import LIMITS
-from meshcache.gateways.redis.publisher import Publisher
 from meshcache.gateways.redis.topology import Topology
 from meshcache.gateways.redis.tracking import Tracker
 from meshcache.nodes import Node

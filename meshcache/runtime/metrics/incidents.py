@@ -6,6 +6,7 @@ import logging
 from collections.abc import Mapping
 from typing import Any, Final, final
 
+from meshcache.engine.effects import Changed
 from meshcache.model import Member, NodeId, State
 
 _QUIET_SECONDS: Final = 60.0
@@ -98,7 +99,7 @@ class IncidentLog:
                 self._quiet_until[name] = now + _QUIET_SECONDS
 
     def _check_backups(self, engine: Mapping[str, int], now: float) -> None:
-        name = "copies_behind"
+        name = "backups_restarted"
         previous, self._counts[name] = self._counts.get(name, 0), engine.get(name, 0)
         if self._counts[name] > previous and engine["backup_lag_ms"] > _BACKUP_LAG_MS:
             if now >= self._quiet_until.get(name, now):
@@ -108,3 +109,33 @@ class IncidentLog:
                     "sent. Raise max_bytes"
                 )
             self._quiet_until[name] = now + _QUIET_SECONDS
+
+
+# --- The log of membership changes --------------------------------------------------
+
+_member_log = logging.getLogger("meshcache.members")
+
+
+def log_change(me: Member, change: Changed) -> None:
+    """Log a member's new state, with each field also as an `extra`."""
+    member = change.member
+    before = "new" if change.previous is None else change.previous.name
+    parts = {
+        "mesh_node": me.node_id.hex(),
+        "mesh_member": member.node_id.hex(),
+        "mesh_address": member.address,
+        "mesh_epoch": member.epoch,
+        "mesh_incarnation": member.incarnation,
+        "mesh_previous": before,
+        "mesh_state": member.state.name,
+    }
+    _member_log.info(
+        "%s: member %s at %s: %s -> %s (incarnation %d)",
+        me.name,
+        member.name,
+        member.address,
+        before,
+        member.state.name,
+        member.incarnation,
+        extra=parts,
+    )

@@ -10,16 +10,19 @@ from __future__ import annotations
 import logging
 import os
 from _thread import RLock
+from collections import Counter, deque
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from time import thread_time
 from typing import Any, Final, NamedTuple, final
+from weakref import ref
 
 from meshcache.clock import monotonic
 from meshcache.config import Config
-from meshcache.host.counters import LOCK_BYTE, CounterFile
+from meshcache.host.counters import LOCK_BYTE, MAX_NAMES, CounterFile
 from meshcache.host.locks import SUPPORTED, ByteLock
 from meshcache.host.stores import StoreHandle
+from meshcache.runtime.metrics.counters import ReadCounters
 from meshcache.runtime.metrics.figures import (
     COLUMNS,
     Counts,
@@ -28,6 +31,7 @@ from meshcache.runtime.metrics.figures import (
 )
 from meshcache.runtime.metrics.sections import PROCESS_COUNTERS
 from meshcache.runtime.stores import store_path
+from meshcache.store.accounts import OTHER_NAME
 from meshcache.store.layout import LAYOUT
 from meshcache.store.store import Store
 from meshcache.transport.threads import pause
@@ -190,3 +194,56 @@ def replace_counters(stats: dict[str, Any], file: CounterFile | None) -> None:
             values.pop(key, None)
         else:
             values[key] = totals.get(name, [0])[0]
+
+
+# --- The counts of a node's caches by name, including garbage-collected caches ------
+
+
+@final
+class CacheTotals:
+    """Totals for at most `MAX_NAMES` names, and `OTHER_NAME`. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = RLock()
+        self._live: dict[ref[ReadCounters], tuple[str, Callable[[], dict[str, int]]]]
+        self._live = {}
+        self._settled: dict[str, Counter[str]] = {}
+        # The garbage collector runs at any point, so it only appends here.
+        self._collected: deque[ref[ReadCounters]] = deque()
+
+    def __len__(self) -> int:
+        return len(self._live)
+
+    def track(self, region: str, counters: ReadCounters) -> None:
+        """Include *counters* in the totals of their region."""
+        with self._lock:
+            self._settle_collected()
+            if ref(counters) in self._live:
+                return
+            name = shorten_name(region)
+            if name not in self._settled:
+                name = name if len(self._settled) < MAX_NAMES else OTHER_NAME
+                self._settled.setdefault(name, Counter())
+            self._live[ref(counters, self._collected.append)] = name, counters.reader()
+
+    def exclude_past(self, counters: ReadCounters) -> None:
+        """Leave out what tracked *counters* have counted so far."""
+        with self._lock:
+            name, read = self._live[ref(counters)]
+            self._settled[name].subtract(read())
+
+    def read(self) -> Counts:
+        """Return the totals."""
+        with self._lock:
+            self._settle_collected()
+            live = [{name: read()} for name, read in list(self._live.values())]
+            return merge_counts([self._settled.copy(), *live])
+
+    def _settle_collected(self) -> None:
+        while self._collected:
+            name, read = self._live.pop(self._collected.popleft())
+            self._settled[name].update(read())
+
+    def after_fork_in_child(self) -> None:
+        """Replace the lock, which a thread of the parent may hold."""
+        self._lock = RLock()

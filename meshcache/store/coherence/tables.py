@@ -60,7 +60,7 @@ class Row:
     BARRED_UNTIL: Final = 4  # It gets no lease before this time.
     RENEWING: Final = 5  # The end of this host's lease that a reader is renewing.
     ACKNOWLEDGED: Final = 8  # For each segment, how much of the log it has applied.
-    LEASE: Final = 40  # This host's lease from that one; see leases.py.
+    LEASE: Final = 40  # This host's lease from that one; see copies.py.
 
 
 _ROWS_AT: Final = PAGE

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from meshcache.engine.cluster.routes import GROUP_SIZE, Routes
+from meshcache.engine.cluster.router import GROUP_SIZE, Routes
 from meshcache.hashing import PARTITIONS, partition_of
 from meshcache.store.partitions import STATE_BITS, State
 from tests.engine.replication.test_handover import filled, join, values

@@ -7,8 +7,7 @@ from functools import partial
 import pytest
 
 from meshcache.codec.keys import full_key
-from meshcache.engine.cluster.joining import FOUNDING_TIMEOUT
-from meshcache.engine.cluster.probation import PROBATION_SECONDS
+from meshcache.engine.cluster.joining import FOUNDING_TIMEOUT, PROBATION_SECONDS
 from meshcache.engine.invalidation.replay import Replayer
 from meshcache.engine.ops import Done, HandOverOutbox
 from meshcache.engine.replication.backup_sender import BackupSender

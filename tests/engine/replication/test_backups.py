@@ -192,7 +192,7 @@ def test_lost_backups_are_sent_again(world):
     mesh.simulator.advance(10.0)
 
     assert before == copied(mesh, theirs)
-    assert 0 == mesh.simulator.seats[0].machine.stats()["engine"]["copies_behind"]
+    assert 0 == mesh.simulator.seats[0].machine.stats()["engine"]["backups_restarted"]
 
 
 @pytest.mark.slow

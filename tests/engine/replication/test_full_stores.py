@@ -7,7 +7,7 @@ from itertools import count
 
 import pytest
 
-from meshcache.host.pressure import warn_if_displaced, warn_if_too_small
+from meshcache.host.resize import warn_if_displaced, warn_if_too_small
 from meshcache.store.displaced import count_evictions
 from meshcache.store.partitions import State
 
@@ -122,7 +122,7 @@ def test_a_backup_that_replies_slowly_does_not_start_over(world):
     write(mesh, keys)
     mesh.simulator.advance(0.2)
 
-    assert not mesh.simulator.seats[0].machine.stats()["engine"]["copies_behind"]
+    assert not mesh.simulator.seats[0].machine.stats()["engine"]["backups_restarted"]
     mesh.stop_host("host-0")
     mesh.simulator.advance_until(mesh.settled, within=30.0, every=0.1)
     assert find_stored(mesh, keys) == keys

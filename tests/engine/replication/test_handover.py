@@ -6,10 +6,9 @@ import pytest
 
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.partitions.ownership import Ownership
-from meshcache.engine.replication.departures import Departures
-from meshcache.engine.replication.flow import FlowControl
+from meshcache.engine.replication.follower import FlowControl
 from meshcache.engine.replication.promotion import Promotions
-from meshcache.engine.replication.source import StreamSource
+from meshcache.engine.replication.source import Departures, StreamSource
 from meshcache.hashing import PARTITIONS
 from meshcache.host.recovery import map_recovery
 from meshcache.host.stores import open_private_store

@@ -6,7 +6,7 @@ import pytest
 
 from meshcache.engine.replication import merging, replication
 from meshcache.engine.replication.arrivals import Arrivals
-from meshcache.engine.replication.departures import Departures
+from meshcache.engine.replication.source import Departures
 from meshcache.hashing import PARTITIONS
 from meshcache.store.partitions import State
 from meshcache.store.recovery.lineage import Lineage

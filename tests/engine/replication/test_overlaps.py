@@ -9,7 +9,7 @@ from itertools import repeat
 
 import pytest
 
-from meshcache.engine.replication.departures import Departures
+from meshcache.engine.replication.source import Departures
 from meshcache.hashing import partition_of
 from meshcache.operations.loads import batch
 from meshcache.store.layout import CLOSED

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshcache.engine.partitions.turnover import NEWCOMER_SECONDS
+from meshcache.engine.partitions.ownership import NEWCOMER_SECONDS
 from meshcache.hashing import PARTITIONS
 from meshcache.store.partitions import State
 from meshcache.wire.messages import Verb

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshcache.engine.replication import flow
+from meshcache.engine.replication import follower
 from meshcache.hashing import partition_of
 from meshcache.runtime.draining import Drain
 from meshcache.wire.messages import Verb
@@ -53,7 +53,7 @@ def test_a_backup_is_promoted_with_the_last_writes_and_without_a_copy(world):
 def test_a_shutdown_that_runs_out_of_time_saves_the_hot_entries(
     world, monkeypatch, caplog
 ):
-    monkeypatch.setattr(flow, "MAX_BATCH_BYTES", 300)
+    monkeypatch.setattr(follower, "MAX_BATCH_BYTES", 300)
     mesh = world()
     keys = start(mesh, 2, hosts=2)
     deleted, *hot = keys[-20:]

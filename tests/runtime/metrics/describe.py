@@ -6,9 +6,8 @@ from collections.abc import Iterator
 from inspect import cleandoc
 from typing import Final
 
-from meshcache.runtime.metrics.deprecated import DEPRECATED_STATS
 from meshcache.runtime.metrics.figures import CacheFigures
-from meshcache.runtime.metrics.sections import SECTIONS
+from meshcache.runtime.metrics.sections import DEPRECATED_STATS, SECTIONS
 
 __all__ = ["page"]
 

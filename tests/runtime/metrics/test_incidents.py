@@ -41,6 +41,6 @@ def test_repeated_discards_are_one_incident(make_node, caplog):
 def test_backups_that_never_catch_up_are_reported_once(caplog):
     incidents = IncidentLog()
     for second in range(60):
-        engine = {"copies_behind": second, "backup_lag_ms": 1000 * second}
+        engine = {"backups_restarted": second, "backup_lag_ms": 1000 * second}
         incidents.check_counters({"engine": engine}, second)
         assert (second > 30) == caplog.text.count("backups keep starting again")

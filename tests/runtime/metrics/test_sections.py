@@ -5,8 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from meshcache.runtime.metrics.calls import HISTOGRAM_KEYS
-from meshcache.runtime.metrics.deprecated import DEPRECATED_STATS
-from meshcache.runtime.metrics.sections import SECTIONS
+from meshcache.runtime.metrics.sections import DEPRECATED_STATS, SECTIONS
 from tests.runtime.metrics.describe import page
 
 PAGE = Path(__file__).parents[3] / "docs" / "reference" / "metrics.md"

@@ -11,8 +11,8 @@ import pytest
 import meshcache
 from meshcache.host.counters import MAX_NAMES, CounterFile
 from meshcache.runtime.metrics import counters
-from meshcache.runtime.metrics.cache_totals import CacheTotals
 from meshcache.runtime.metrics.figures import compute_figures
+from meshcache.runtime.metrics.totals import CacheTotals
 
 
 @pytest.fixture
