@@ -9,6 +9,7 @@ from inspect import cleandoc
 from typing import Annotated, Any, Final, get_args, get_origin
 
 from meshcache.model import Member, State
+from meshcache.wire import requests
 from meshcache.wire.fields import Bound
 from meshcache.wire.frames import (
     MAGIC,
@@ -47,15 +48,18 @@ A node's id announces its *revision* of the protocol: byte 6 is 0x80 plus the re
 and any other value means revision 0. Members below revision 2 are refused. The id's
 last four bytes are a CRC-16 of the zone (0 for none) and one of the machine.
 
-Reads, writes and loads are *requests*, whose layout is in `wire/requests.py`. They use
-plain TCP, or TLS if the cluster has a key. Each follows its length (4 bytes,
-little-endian).
+Reads, writes and loads are not messages but [*requests*](#requests).
 
 Control and data messages use separate connections, so a large value never delays a
 probe. A control frame has at most 64 KiB.
 
 Frames for a worker whose port is blocked go through its host's fixed port, in the
 envelope of `wire/relay.py`.
+
+## Requests
+
+Requests use plain TCP, or TLS if the cluster has a key. Each request and reply follows
+its length (4 bytes). {cleandoc(requests.__doc__ or "").partition("`messages`. ")[2]}
 
 ## Frames
 
