@@ -199,8 +199,9 @@ def test_accounts_match_what_can_be_read(bench):
     left = count_stored(bench, first)
     assert 90 == count_stored(bench, calls)
     assert {
-        "first": (left, left * 440, CAPACITY - left),
-        "c|f": (90, 90 * 448, 0),
+        "first": (left, left * 440, CAPACITY - left, 0),
+        "c|f": (90, 90 * 448, 0, 0),
+        "expiring": (0, 0, 0, 10),
     } == usage(bench)
 
 
