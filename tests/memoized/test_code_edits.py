@@ -38,6 +38,9 @@ C.read(os.path.dirname(__file__) + '/rates.ini')
 LAYOUTS = {
     "literal": app("", "19"),
     "defined later": app("", "rate()", "def rate(n=19): return n"),
+    "variable key": app(
+        "R = {'k': 0, 'de': 19}\ndef rate(k): return R[k]", "rate('de')"
+    ),
     "from import": RATES | app("from store.rates import VAT", "VAT"),
     "dotted import": RATES | app("import store.rates", "store.rates.VAT"),
     "star import": RATES | app("from store.rates import *", "VAT"),

@@ -16,13 +16,14 @@ from meshcache import native
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 READER = """
-import os, sys
+import os, socket, sys
 import meshcache
 
 place = dict(cluster=sys.argv[1], runtime_dir=sys.argv[2], host_lane=False)
 with meshcache.Node(**place) as node:
     node.wait_ready(peers=1, timeout=30)
     cache = node.cache("c", ttl=None, near_ttl=0)
+    host, _, port = sys.argv[4].removeprefix("tcp://").rpartition(":")
     for turn, key in enumerate(map(str.strip, sys.stdin)):
         try:
             is_done = eval(sys.argv[3])
@@ -32,6 +33,9 @@ with meshcache.Node(**place) as node:
 """
 CALLS = {
     "read": "cache.get(key) == 1",
+    "read after another host has connected": """(
+        socket.create_connection((host, port)) and cache.get(key) == 1
+    )""",
     "writes": """(
         cache.incr(key) > 1 and not cache.add(key, 1) and cache.touch(key, 60)
         and cache.delete(key) and cache.add(key, 1)
@@ -49,10 +53,11 @@ def test_a_call_is_served_while_another_thread_holds_the_gil(tmp_path, call):
     place = {"cluster": name, "runtime_dir": str(tmp_path), "host_lane": False}
     # What this calls keeps the interpreter's lock until it returns.
     still = ctypes.PyDLL(None)
+    command = sys.executable, "-c", READER, name, str(tmp_path)
     with (
         meshcache.Node(**place) as node,
         subprocess.Popen(
-            [sys.executable, "-c", READER, name, str(tmp_path), CALLS[call]],
+            [*command, CALLS[call], node.me.data_address],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
@@ -74,12 +79,8 @@ def test_a_call_is_served_while_another_thread_holds_the_gil(tmp_path, call):
             read(reader.stdout.fileno(), found, 1)
             return found.value
 
-        # The thread may just be on its way back from Python, but not each time.
-        answers = []
-        while len(answers) < 5 and b"y" not in answers:
-            while b"n" == answer(ctypes.CDLL(None).read):
-                pass  # After a silence nobody asks here for a moment.
-            answers.append(answer(still.read))
+        assert b"y" == answer(ctypes.CDLL(None).read)  # A handshake needs the GIL.
+        answers = [answer(still.read) for _ in range(5)]
         reader.stdin.close()
 
-    assert b"y" in answers
+    assert [b"y"] * 5 == answers
