@@ -127,10 +127,10 @@ def test_concurrent_tasks_on_two_hosts_get_exactly_the_limit(strategy, pair, nam
     ]
 
     async def hit_together():
-        item = limits.parse("100/hour")
+        item = limits.parse("200/hour")
         return await asyncio.gather(*(each.hit(item) for each in limiters * 150))
 
-    assert 100 == sum(asyncio.run(hit_together()))
+    assert 200 == sum(asyncio.run(hit_together()))
 
 
 def test_storages_are_reset_separately_and_name_ignored_options(solo, caplog):
