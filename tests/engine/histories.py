@@ -1,8 +1,8 @@
 """Random histories of faults in a simulated cluster, checked against a database.
 
-Applications on every node change a database and then set, delete, invalidate a tag or
-clear. They also read and load, through their near caches. The checker enforces
-docs/explanation/consistency.md in both directions:
+Applications on every node change a database and then the cache, by every write of
+`tests/writes.py`. They also read and load, through their near caches, and make results
+from other results. The checker enforces docs/explanation/consistency.md:
 
 - No stale value. No read is older than a confirmed invalidation, also during a fault.
   The exceptions are splits, and the backups of a silent owner. After recovery, that
@@ -11,6 +11,7 @@ docs/explanation/consistency.md in both directions:
 - No lost value. A key that was stored before a fault, and not changed since, is still
   there after it, unless its only copy was on a host that crashed, its owner has
   evicted it, or the other side of a split has loaded it again.
+- No disruption. While hosts only join and leave, no such key misses and no write fails.
 
 Untouched keys share their partitions with keys that change and with evicted ones, so
 any doubt that costs a whole partition is noticed.
@@ -19,20 +20,33 @@ any doubt that costs a whole partition is noticed.
 from __future__ import annotations
 
 import random
-from collections import defaultdict
+from collections import Counter
 from dataclasses import dataclass, field
 from functools import cache, partial
-from itertools import count
+from itertools import count, islice
 from types import coroutine
 from typing import NamedTuple
 
 from meshcache.clock import NEVER
 from meshcache.codec.keys import full_key
 from meshcache.errors import PeerUnavailable
+from meshcache.gateways.keyspace import Keyspace
 from meshcache.hashing import PARTITIONS, partition_of
+from meshcache.store.entries import Entries
 from meshcache.testing.invariants import InvariantBroken
 from meshcache.testing.network import Conditions
 from tests.engine.world import Loader
+from tests.writes import (
+    CACHES,
+    REFUSED,
+    WRITES,
+    Api,
+    Effect,
+    Target,
+    encode_stamp,
+    get_plain_writes,
+    list_writes,
+)
 
 FAULTS = (
     "join",
@@ -49,12 +63,17 @@ FAULTS = (
     "split_and_flood",
     "late_discovery",
     "lose_messages",
+    "fill_stores",
+    "stall",
+    "join_and_stall",
+    "leave_and_stall",
 )
 SPLITS = frozenset(f for f in FAULTS if f.startswith(("split", "outage", "late")))
 MIN_HOSTS = 3
 OPERATIONS_PER_SECOND = 25
 LOSSY = Conditions(delay=0.001, jitter=0.004, loss=0.05)
 SHORT_TTL = 3.0
+LONGEST_STALL = 30.0
 
 MAX_SKEW = 2.0
 """Seconds between the hosts' clocks. In a fault, a key changes no more often."""
@@ -72,17 +91,13 @@ def pause(seconds: float):
 
 
 @cache
-def find_names(cache_name: str, per_partition: int) -> list[int]:
+def find_names(cache_name: str, group: str, total: int) -> list[str]:
     """Return keys of a cache that all lie in the same 32 partitions."""
-    found, names = defaultdict(int), []
-    for name in count():
-        partition = partition_of(full_key(cache_name.encode() + b"\0", name)[1])
-        if partition % 512 == 0 and found[partition] < per_partition:
-            found[partition] += 1
-            names.append(name)
-        if len(names) == 32 * per_partition:
-            break
-    return names
+    prefix, names = cache_name.encode() + b"\0", (f"{group}:{n}" for n in count())
+    found = (
+        name for name in names if partition_of(full_key(prefix, name)[1]) % 512 == 0
+    )
+    return [*islice(found, total)]
 
 
 class Change(NamedTuple):
@@ -94,45 +109,101 @@ class Change(NamedTuple):
     action: str
     confirmed: bool
 
+    @property
+    def effect(self) -> Effect:
+        return WRITES[self.action].effect
+
 
 @dataclass(eq=False)
 class Key:
-    """A cache key and its row in the database, which counts its changes."""
+    """A cache key and its row in the database, which counts its changes.
+
+    A key with an `inner` one is loaded from that, and inherits its tags.
+    """
 
     cache: str
-    name: int
+    name: str
     tags: tuple[str, ...] = ()
     ttl: float | None = None
+    shape: str = "object"
+    actions: list[str] = field(default_factory=list, repr=False)
+    inner: Key | None = field(default=None, repr=False)
     database: int = 0
     changes: list[Change] = field(default_factory=list, repr=False)
     must_survive: bool = False
     busy_until: float = 0.0
     loaded_at: float = -NEVER
+    stored_by: dict[float, float] = field(default_factory=dict, repr=False)
+    """When the call that stored the value of each moment ended."""
+
+    @property
+    def group(self) -> str:
+        return self.name.partition(":")[0]
 
     @property
     def full(self) -> bytes:
+        if self.shape == "lock":
+            return full_key(b"meshcache.locks\0", (self.cache, self.name))[0]
         return full_key(self.cache.encode() + b"\0", self.name)[0]
+
+
+def make_group(cache_name: str, group: str, total: int, *scopes: str, **fields):
+    """Return keys that are written one by one, and in bulk by the given *scopes*."""
+    keys = [Key(cache_name, n, **fields) for n in find_names(cache_name, group, total)]
+    for key in keys:
+        key.actions = [
+            name
+            for name in list_writes(key.shape)
+            if WRITES[name].scope in {"key", "keys", *scopes}
+            and not (key.ttl and WRITES[name].effect is Effect.KEEPS)
+        ]
+    return keys
 
 
 def make_keys() -> tuple[list[Key], list[Key]]:
     """Return the keys that applications change, and those that they leave alone."""
-    users = find_names("users", 4)
-    changing = [Key("users", name) for name in users[:24]]
-    changing += [Key("users", name, ttl=SHORT_TTL) for name in users[24:32]]
-    changing += [Key("users", n, (f"tag{i % 8}",)) for i, n in enumerate(users[32:48])]
-    changing += [Key("pages", name) for name in range(2)]
-    return changing, [Key("users", n, ("kept",) * (n % 2)) for n in users[48:]]
+    changing = make_group("users", "brief", 6, ttl=SHORT_TTL)
+    changing += make_group("pages", "page", 2, "cache")
+    for number in range(6):
+        changing += make_group("users", f"plain{number}", 3, "pattern")
+        tag = f"tag{number}"
+        changing += make_group("users", tag, 2, "tag", "pattern", tags=(tag,))
+    for tag in ("part0", "part1", "part2"):
+        (inner,) = make_group("users", tag, 1, tags=(tag,))
+        outers = make_group("sums", tag, 2, tags=(tag,), inner=inner)
+        for key in (inner, *outers):  # Only a tag reaches the outer results.
+            key.actions = ["invalidate_tags"]
+        changing += [inner, *outers]
+    for shape, name in CACHES.items():
+        changing += make_group(name, shape, 2, "pattern", "cache", shape=shape)
+    untouched = make_group("users", "untouched", 40)
+    return changing, untouched + make_group("users", "kept", 40, tags=("kept",))
+
+
+class StandInNode:
+    """What a gateway needs of a node, once its cache is bound to a runtime."""
+
+    def __init__(self, config) -> None:
+        self.config = config
+
+    def __call__(self) -> StandInNode:
+        return self
 
 
 class History:
     """A cluster, its applications, the faults that it suffers, and the checker."""
 
-    def __init__(self, world, seed: int, *, hosts: int = 0, replicas: int = -1) -> None:
+    def __init__(
+        self, world, seed: int, *, hosts: int = 0, replicas: int = -1, waits=None
+    ) -> None:
+        """Unless it *waits* (two of three seeds), `outage_timeout` is 0."""
+        self.waits = seed % 3 != 1 if waits is None else waits
         self.rng = rng = random.Random(f"{seed} history")
         self.replicas = int(seed % 4 != 3) if replicas < 0 else replicas
         hosts = hosts or (12 if seed % 100 == 98 else rng.choice([3, 3, 3, 3, 4, 4, 5]))
         skew = {f"host-{number}": rng.uniform(0, MAX_SKEW) for number in range(32)}
-        self.mesh = world(seed, skew=skew, replicas=self.replicas)
+        settings = {} if self.waits else {"outage_timeout": 0}
+        self.mesh = world(seed, skew=skew, replicas=self.replicas, **settings)
         self.simulator = self.mesh.simulator
         self.simulator.start(hosts + 1, hosts=hosts)  # One host has two workers.
         self.mesh.find_each_other()
@@ -143,6 +214,8 @@ class History:
         self.fault_began, self.is_split = NEVER, False
         self.checked_reads = self.reads_in_faults = 0
         self.excused: set[Key] = set()
+        self.confirmed: Counter[str] = Counter()
+        self.get_api = cache(self.make_api)
 
     @property
     def in_fault(self) -> bool:
@@ -154,22 +227,52 @@ class History:
         mode = "ignore" if seat.index % 2 else "raise"
         return self.mesh.cache(seat, name, on_unreachable=mode)
 
-    async def read(self, seat, key: Key, *, load: bool = False):
-        began, in_fault = self.simulator.now, self.in_fault
-        cached = self.cache(seat, key.cache)
+    def make_api(self, seat) -> Api:
+        node, runtime = StandInNode(self.mesh.config), self.mesh.runtime(seat)
+
+        @cache
+        def get_keyspace(name: str) -> Keyspace:
+            keyspace = Keyspace(name, node)
+            keyspace._region.rebind(runtime)
+            return keyspace
+
+        self.cache(seat, CACHES["lock"])._lock_region.rebind(runtime)
+        return Api(node, partial(self.cache, seat), get_keyspace)
+
+    async def fetch(self, seat, key: Key, *, load: bool = False):
+        """Return None, or a change's number, its time and whether it was edited."""
+        cached, moments = self.cache(seat, key.cache), []
+        if key.shape != "object":
+            found = await self.get_api(seat).read(
+                Target(key.shape, key.cache, [key.name])
+            )
+            return found and [found.stamp, 0.0, found.is_edited]
+        if not load:
+            return await cached.aget(key.name)
 
         def query():
             key.loaded_at = self.simulator.now
             key.must_survive &= not (self.in_fault and self.is_split)
-            return [key.database, self.simulator.now]
+            moments.append(self.simulator.now)
+            if key.inner:
+                return self.fetch(seat, key.inner, load=True)
+            return [key.database, self.simulator.now, False]
 
-        if load:
-            options = {"ttl": key.ttl, "tags": key.tags}
-            found = await cached.aget_or_load(key.name, Loader(query, 0.02), **options)
-        else:
-            found = await cached.aget(key.name)
+        loader = Loader(query, 0.0 if key.inner else 0.02)
+        options = {"ttl": key.ttl, "tags": () if key.inner else key.tags}
+        found = await cached.aget_or_load(key.name, loader, **options)
+        key.stored_by |= dict.fromkeys(moments, self.simulator.now)
+        return found
+
+    async def read(self, seat, key: Key, *, load: bool = False):
+        began, in_fault = self.simulator.now, self.in_fault
+        expected = key.must_survive and key.database
+        found = await self.fetch(seat, key, load=load)
         if not in_fault and not self.in_fault:
             self.check_read(seat, key, found, began)
+            is_due = self.waits and key.must_survive and expected == key.database
+            if is_due and found is None:
+                raise InvariantBroken(f"lost: {seat.host} at {began:.2f} missed {key}")
         elif key not in self.excused:
             self.reads_in_faults += 1
             self.check_read(seat, key, found, began, confirmed_only=True)
@@ -177,64 +280,109 @@ class History:
     async def load(self, seat, key: Key):
         await self.read(seat, key, load=True)
 
+    def list_affected(self, key: Key, action: str) -> list[Key]:
+        scope = WRITES[action].scope
+        if scope == "cache":
+            return [each for each in self.keys if each.cache == key.cache]
+        group = [each for each in self.keys if each.group == key.group]
+        return [key] if scope == "key" else group
+
     async def change(self, seat, key: Key, action: str = ""):
-        """Change the database, and then invalidate the cache in one of four ways."""
-        bulk = ["tag"] if key.tags else ["clear"] if key.cache == "pages" else []
-        action = action or self.rng.choice(["set", "set", "delete", *bulk, *bulk])
-        keys = [key]
-        if action in bulk:
-            keys = [k for k in self.keys if (k.cache, k.tags) == (key.cache, key.tags)]
-        margin = MAX_SKEW * self.in_fault
-        if any(
-            max(k.busy_until, k.loaded_at + margin) > self.simulator.now for k in keys
-        ):
+        """Change the database, and then the cache in one of the ways that suit it."""
+        action = action or self.choose_action(key)
+        write, keys = WRITES[action], self.list_affected(key, action)
+        margin, began = MAX_SKEW * self.in_fault, self.simulator.now
+        if any(max(k.busy_until, k.loaded_at + margin) > began for k in keys):
             return
+        keeps, was_calm = write.effect is Effect.KEEPS, not self.in_fault
         for each in keys:
-            each.database += 1
-            each.busy_until, each.must_survive = NEVER, False
-        confirmed = await self.invalidate(self.cache(seat, key.cache), key, action)
-        now, calm = self.simulator.now, confirmed and not self.in_fault
+            each.database += not keeps
+            each.busy_until = NEVER
+            each.must_survive &= keeps and was_calm  # Else it may find the key absent.
+        outcome = await self.write(seat, keys, action)
+        if not keeps and outcome is not True and not write.is_queued:
+            action = get_plain_writes(key.shape)[1]  # As an application has to.
+            write, outcome = WRITES[action], await self.write(seat, keys, action)
+        now, calm = self.simulator.now, was_calm and not self.in_fault
+        if calm and self.waits and not outcome:
+            raise InvariantBroken(f"failed: {action} of {key} at {began:.2f}")
+        confirmed = outcome is True
         for each in keys:
-            each.changes.append(
-                Change(each.database, now, seat.host, action, confirmed)
-            )
-            each.busy_until = now if calm and action not in bulk else now + MAX_SKEW
-        key.must_survive = calm and action == "set" and key.ttl is None
+            if not keeps and (confirmed or write.is_queued):
+                each.changes.append(
+                    Change(each.database, now, seat.host, action, confirmed)
+                )
+            each.stored_by[began] = now
+            is_exact = calm and confirmed and not write.is_bulk
+            each.busy_until = now if is_exact else now + MAX_SKEW
+            if is_exact and write.effect is Effect.STORES:
+                each.must_survive = each.ttl is None
+
+    def choose_action(self, key: Key) -> str:
+        store = get_plain_writes(key.shape)[0]
+        is_plain = store in key.actions and self.rng.random() < 0.3
+        return store if is_plain else self.rng.choice(key.actions)
+
+    async def write(self, seat, keys: list[Key], action: str) -> bool | str:
+        """Return whether the cache confirmed a write, or else `REFUSED`."""
+        key, now = keys[0], self.simulator.now
+        values = [
+            [k.database, now, False]
+            if k.shape == "object"
+            else encode_stamp(k.database)
+            for k in keys
+        ]
+        names = [each.name for each in keys]
+        target = Target(
+            key.shape, key.cache, names, values, key.group, key.tags, key.ttl
+        )
+        counters = self.cache(seat, key.cache).region.counters.reader()
+        ignored = counters()["unwritten"]
+        try:
+            result = await WRITES[action].run(self.get_api(seat), target)
+        except PeerUnavailable:
+            return False
+        if counters()["unwritten"] != ignored:
+            return False
+        self.confirmed[action] += not result
+        return REFUSED if result == REFUSED else not result
 
     async def race(self, seat, key: Key):
         """Have another node read a key directly before and after it is changed."""
         other = self.rng.choice(self.simulator.running()).index
         self.begin_read(other, key)
         await pause(0.01)
+        if self.rng.random() < 0.3:
+            self.evict(key)
+        if key.inner:
+            self.load_meanwhile(key)
         await self.change(seat, key)
         self.simulator.after(1e-6, lambda: self.begin_read(other, key))
 
-    def begin_read(self, index: int, key: Key) -> None:
+    def load_meanwhile(self, outer: Key) -> None:
+        """Have the nodes load an outer result while an invalidation is under way."""
+        for seat in self.simulator.running():
+            for _ in range(2):
+                begin = partial(self.begin_read, seat.index, outer, load=True)
+                self.simulator.after(self.rng.uniform(0, 0.015), begin)
+
+    def evict(self, key: Key) -> None:
+        """Take a key out of its owner's index, as a full store does."""
+        hashed = self.mesh.hash(key.full)
+        for place in () if key.shape == "lock" else self.mesh.places.values():
+            if (store := place.store).holds(hashed) and key.busy_until != NEVER:
+                key.must_survive = False
+                memory = store.headers[hashed >> store.shift].obj
+                Entries(store.shared, memory).remove(key.full, hashed)
+
+    def begin_read(self, index: int, key: Key, *, load: bool = False) -> None:
         seat = self.simulator.seats[index]
         if seat.paused_until <= self.simulator.now and seat.host not in self.draining:
-            self.mesh.begin(index, self.read, key)
-
-    async def invalidate(self, cached, key: Key, action: str) -> bool:
-        """Return whether the cache confirmed the invalidation."""
-        counters = cached.region.counters.reader()
-        ignored = counters()["unwritten"]
-        try:
-            if action == "set":
-                value = [key.database, self.simulator.now]
-                await cached.aset(key.name, value, key.ttl, tags=key.tags)
-            elif action == "delete":
-                await cached.adelete(key.name)
-            elif action == "tag":
-                await cached.ainvalidate_tags(*key.tags)
-            else:
-                await cached.aclear()
-        except PeerUnavailable:
-            return False
-        return counters()["unwritten"] == ignored
+            self.mesh.begin(index, self.load if load else self.read, key)
 
     async def flood(self, seat):
         """Load several times as much as a store holds."""
-        for name in find_names("flood", 4) * 4:
+        for name in find_names("flood", "page", 128) * 4:
             page = Loader(lambda: bytes(20_000), 0.0)
             await self.cache(seat, "flood").aget_or_load(name, page, ttl=0.5)
 
@@ -244,7 +392,7 @@ class History:
         acts = self.read, self.load, self.change, self.race
         while self.simulator.now < end:
             seat = rng.choice(self.simulator.running())
-            (act,) = rng.choices(acts, [5, 2, 1, 1])
+            (act,) = rng.choices(acts, [4, 2, 1, 2])
             if not seat.paused_until and seat.host not in self.draining:
                 self.mesh.begin(seat.index, act, rng.choice(self.changing))
             self.simulator.advance(rng.expovariate(OPERATIONS_PER_SECOND))
@@ -264,14 +412,16 @@ class History:
         if found is None:
             return
         self.checked_reads += 1
-        number, stored_at = found
+        number, stored_at, is_edited = found
         where = f"{seat.host} at {began:.2f}"
         # A TTL starts when the write is executed, at the latest when its call ends.
-        ends = [c.at for c in key.changes if (c.number, c.action) == (number, "set")]
-        started = max([stored_at + self.mesh.config.request_timeout, *ends])
+        ended = key.stored_by.get(stored_at, began)
+        started = max(stored_at + self.mesh.config.request_timeout, ended)
         if key.ttl and began > started + key.ttl:
             raise InvariantBroken(f"expired: {where} read {found} of {key}")
         for change in key.changes:
+            if is_edited and change.effect is Effect.EDITS:
+                continue
             lag = NEVER if confirmed_only else RECOVERY
             if change.confirmed or (change.host == seat.host and not confirmed_only):
                 lag = 0.0
@@ -280,7 +430,10 @@ class History:
 
     async def read_all(self, seat) -> dict[Key, object]:
         began, found = self.simulator.now, {}
-        for name in ("users", "pages"):
+        for key in self.keys:
+            if key.shape != "object":
+                found[key] = await self.fetch(seat, key)
+        for name in ("users", "pages", "sums"):
             keys = [key for key in self.keys if key.cache == name]
             values = await self.cache(seat, name).aget_many([k.name for k in keys])
             found |= {key: values.get(key.name) for key in keys}
@@ -341,7 +494,11 @@ class History:
         self.mesh.stop_host(host, silent=self.rng.random() < 0.5)
         self.simulator.advance(PROPAGATION)  # Its last replies arrive.
         for key in owned:
-            overwrites = [c for c in key.changes if c.action == "set" and c.at > recent]
+            overwrites = [
+                c
+                for c in key.changes
+                if c.effect is not Effect.REMOVES and c.at > recent
+            ]
             key.changes = [c for c in key.changes if c not in overwrites]
             key.must_survive &= bool(backed_up) and not overwrites
 
@@ -379,6 +536,52 @@ class History:
                 self.simulator.after(seconds, partial(self.begin_read, index, key))
             self.simulator.pause(index, seconds)
         self.work(seconds)
+
+    def stall(self) -> None:
+        """Pause the process that takes one of the next steps, before or after it."""
+        seconds, left = self.rng.uniform(0, LONGEST_STALL), self.rng.randrange(30)
+        start_step = self.mesh._start_step
+
+        def start_or_stall(seat, *step) -> None:
+            nonlocal left
+            if (left := left - 1) >= 0:
+                return start_step(seat, *step)
+            del self.mesh._start_step
+            self.excused.update(self.held_by(seat.host) if self.replicas else ())
+            if self.rng.random() < 0.5:
+                start_step(seat, *step)
+            else:
+                self.mesh._later(seat, 0.0, partial(start_step, seat, *step))
+            return self.simulator.pause(seat.index, seconds)
+
+        self.mesh._start_step = start_or_stall
+        self.work_until(lambda: left < 0)
+        self.work(seconds)
+
+    def join_and_stall(self) -> None:
+        self.join()
+        self.work(self.rng.uniform(0, 1.5))
+        self.stall()
+
+    def leave_and_stall(self) -> None:
+        host = self.rng.choice(self.hosts())
+        self.mesh.drain_host(host)
+        self.draining.add(host)
+        self.stall()
+        self.work_until(lambda: host not in self.hosts())
+
+    def fill_stores(self) -> None:
+        """Fill every store several times over while the applications run."""
+        for key in self.keys:
+            key.must_survive &= key.shape == "lock"
+        floods = [self.mesh.begin(self.nodes(self.hosts())[0], self.fill)]
+        self.work_until(lambda: all(floods))
+
+    async def fill(self, seat):
+        for number in range(12 * len(self.hosts())):
+            pages = {(number, n): bytes(10_000) for n in range(40)}
+            await self.cache(seat, "filler").aset_many(pages, ttl=10)
+            await pause(0.05)
 
     def outage(self) -> None:
         self.cut_off(1)
@@ -430,9 +633,12 @@ class History:
         print(f"{self.simulator.now:6.2f}: {fault}, {self.hosts()}")
         for key in self.keys:
             key.busy_until = 0.0  # Its writer may have been killed.
-            if not key.must_survive:
-                node = self.rng.choice(self.nodes(self.hosts()))
-                self.mesh.begin(node, self.change, key, "set")
+            store = get_plain_writes(key.shape)[0]
+            node = self.rng.choice(self.nodes(self.hosts()))
+            if store not in key.actions:
+                self.begin_read(node, key, load=True)
+            elif not key.must_survive:
+                self.mesh.begin(node, self.change, key, store)
         self.work(1.0)
         if fault not in {"join", "leave"}:
             self.fault_began = self.simulator.now

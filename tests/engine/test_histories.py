@@ -1,11 +1,9 @@
 """No history of faults returns an invalidated value or loses an untouched key.
 
-`histories.py` has the faults and the checker. `TESTS_LONG=1` runs 300 seeds.
+`histories.py` has the faults and the checker. `python -m tests.engine` runs 1,000 seeds.
 """
 
 from __future__ import annotations
-
-import os
 
 import pytest
 
@@ -23,26 +21,15 @@ from meshcache.testing.invariants import InvariantBroken
 from meshcache.wire.requests import DROP, FILL, INVALIDATE, READ_COPY, TAKE_COPY, WRITE
 from tests.engine.histories import FAULTS, History
 
-SEEDS = 300 if os.environ.get("TESTS_LONG") else 2
-
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 
 @pytest.mark.parametrize("fault", FAULTS)
 def test_the_cluster_recovers_from_each_fault(world, fault):
-    history = History(world, 0)
+    history = History(world, FAULTS.index(fault), hosts=3)
     history.suffer(fault)
 
     assert history.checked_reads > 100
-
-
-@pytest.mark.parametrize("seed", range(SEEDS))
-def test_no_history_returns_a_stale_value_or_loses_an_untouched_key(world, seed):
-    history = History(world, seed)
-    history.run()
-
-    assert history.checked_reads > 100
-    assert history.mesh.requests.keys() >= {READ_COPY, WRITE}
 
 
 def test_histories_use_the_direct_requests_of_production(world):
@@ -120,4 +107,5 @@ def test_the_checker_notices_a_planted_defect(world, monkeypatch, defect):
     monkeypatch.setattr(*patch)
 
     with pytest.raises(InvariantBroken, match=f"^{symptom}"):
-        [History(world, seed, hosts=3, replicas=0).suffer(fault) for seed in range(8)]
+        for seed in range(8):
+            History(world, seed, hosts=3, replicas=0, waits=False).suffer(fault)

@@ -13,8 +13,10 @@ from array import array
 from collections import Counter
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
+from contextvars import Context
 from dataclasses import dataclass
 from functools import lru_cache, partial
+from inspect import iscoroutine
 from itertools import count
 from mmap import mmap
 from threading import local
@@ -90,6 +92,12 @@ _clocks: Final = _Clocks()
 @types.coroutine
 def _yield_step(_runtime: Runtime, step: Any) -> Generator[Any, Any, Any]:
     return (yield step)
+
+
+async def _call_loader(step: CallLoader) -> Any:
+    with step.scope:
+        result = step.loader()
+        return await result if iscoroutine(result) else result
 
 
 @contextmanager
@@ -407,25 +415,27 @@ class World:
     def begin(self, index: int, make: Callable[..., Any], *args: Any) -> list[Any]:
         """Start an operation on a node; its result is appended to the returned list."""
         seat, results = self.simulator.seats[index], []
-        if not seat.running:
-            return results
-        operation = make(seat, *args)
+        if seat.running:
+            self._drive(seat, make(seat, *args), results.append, Context())
+        return results
 
+    def _drive(
+        self, seat: Seat, operation: Any, done: Callable[[Any], None], context: Context
+    ) -> None:
         def resume(answer: Any) -> None:
             wall = self.simulator.now + self.skew.get(seat.host, 0.0)
             _clocks.readings = self._now(seat), EPOCH_NS + int(wall * 1e9)
             try:
-                step = operation.send(answer)
+                step = context.run(operation.send, answer)
             except StopIteration as end:
-                results.append(end.value)
+                done(end.value)
             else:
-                self._start_step(seat, step, resume)
+                self._start_step(seat, step, resume, context)
             finally:
                 _clocks.readings = None
             self._wake_watchers(seat.host)
 
         resume(None)
-        return results
 
     def do(self, index: int, make: Callable[..., Any], *args: Any) -> Any:
         """Run an operation on a node, and let time pass until it is done."""
@@ -433,7 +443,9 @@ class World:
         self.simulator.advance_until(lambda: bool(results), within=60.0, every=0.005)
         return results[0]
 
-    def _start_step(self, seat: Seat, step: Any, resume: Callable[[Any], None]) -> None:
+    def _start_step(
+        self, seat: Seat, step: Any, resume: Callable[[Any], None], context: Context
+    ) -> None:
         def finish(answer: Any, seconds: float = 0.0) -> None:
             self._later(seat, seconds, lambda: resume(answer))
 
@@ -443,8 +455,8 @@ class World:
             case WaitForLease():
                 finish(0, min(step.seconds, 0.01))
             case CallLoader():
-                with step.scope:
-                    finish(step.loader(), getattr(step.loader, "seconds", 0.0))
+                done = partial(finish, seconds=getattr(step.loader, "seconds", 0.0))
+                self._drive(seat, _call_loader(step), done, context.copy())
             case SendRequests():
                 self._ask_hosts(seat, step, finish)
             case _:

@@ -51,7 +51,11 @@ def parse_options():
     add("--seeds", type=parse_range, default="1", help="a number or a range")
     add("--replicas", type=parse_range, default="0", help="0, 1 or 0-1")
     add("--seconds", type=float, default=60, help="for how long faults begin")
-    add("--full", action="store_true", help="keep stores of 2 MB full")
+    add(
+        "--full",
+        action="store_true",
+        help="keep stores of 2 MB full, as every fifth seed does",
+    )
     add("--busy", type=int, default=0, help="programs that compete for the CPU")
     add(
         "--faults",
@@ -63,7 +67,7 @@ def parse_options():
     add(
         "--long",
         action="store_true",
-        help="seeds 1-20 and a full store, each with replicas 0 and 1; "
+        help="seeds 1-20, each with replicas 0 and 1; "
         "then five seeds beside two busy programs",
     )
     add("--parallel", type=int, default=1, help="runs at a time")
@@ -80,15 +84,16 @@ def parse_options():
 def plan_rounds(options):
     """Return lists of runs, each with the number of busy programs beside them."""
 
-    def make(seed, replicas, is_full=options.full):
+    def make(seed, replicas):
+        is_full = options.full or seed % 5 == 0
         common = options.faults, options.defects
         return Run(seed, options.seconds, replicas, is_full, *common)
 
     if not options.long:
         runs = [make(seed, n) for seed in options.seeds for n in options.replicas]
         return [(runs, options.busy)]
-    quiet = [make(seed, n, seed == 21) for seed in range(1, 22) for n in (0, 1)]
-    return [(quiet, 0), ([make(seed, seed % 2) for seed in range(22, 27)], 2)]
+    quiet = [make(seed, n) for seed in range(1, 21) for n in (0, 1)]
+    return [(quiet, 0), ([make(seed, seed % 2) for seed in range(21, 26)], 2)]
 
 
 def spin():

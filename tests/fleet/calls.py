@@ -10,12 +10,23 @@ from __future__ import annotations
 import asyncio
 import random
 import time
+from functools import cache as remember
 from functools import partial
 from time import monotonic
 
 from meshcache.codec.keys import full_key
+from meshcache.gateways.keyspace import Keyspace
 from meshcache.hashing import key_hash
 from tests.fleet.history import TAGS, Call, Hold, Value
+from tests.writes import (
+    CACHES,
+    WRITES,
+    Api,
+    Target,
+    encode_stamp,
+    get_plain_writes,
+    list_writes,
+)
 
 UNTOUCHED_KEYS = 600
 EXACT_KEYS = 12
@@ -29,39 +40,74 @@ WEIGHTS = {
     "get_or_load": 12,
     "get_or_load_many": 2,
     "memoized": 8,
-    "set": 10,
-    "set_many": 2,
-    "delete": 6,
-    "delete_many": 1,
+    "nested": 6,
+    "untouched": 8,
+    "set": 8,
+    "any write": 16,
     "invalidate": 3,
-    "invalidate_tags": 1,
-    "clear": 0.15,
-    "incr": 8,
-    "add": 4,
-    "set_if_version": 4,
-    "lock": 4,
+    "count": 8,
+    "add_once": 4,
+    "swap": 4,
+    "hold": 4,
 }
+SCOPE_WEIGHTS = {"key": 1, "keys": 0.5, "tag": 0.7, "pattern": 0.2, "cache": 0.1}
+SHAPED_SHARE = 0.35
+"""The share of the bursts that use counters, locks or a gateway."""
+
+
+def choose_write(rng, shape):
+    kinds = list_writes(shape)
+    return rng.choices(kinds, [SCOPE_WEIGHTS[WRITES[k].scope] for k in kinds])[0]
+
+
+def list_keys(kind, key):
+    has_many = WRITES[kind].scope == "keys" if kind in WRITES else kind.endswith("many")
+    return [key + TAGS * index for index in range(6 if has_many else 1)]
+
+
+def choose_shaped_burst(rng):
+    shape, key = rng.choice([*CACHES]), rng.randrange(rng.choice((1, 4)))
+    first = rng.choice(("read", get_plain_writes(shape)[0]))
+    for kind in first, "read", choose_write(rng, shape), "read":
+        yield kind, shape, list_keys(kind, key)
 
 
 def choose_burst(rng, *, is_task):
     """Yield the kind, cache and keys of a few calls, most of them for one key."""
+    if rng.random() < SHAPED_SHARE:
+        yield from choose_shaped_burst(rng)
+        return
     cache = rng.choice(("plain", "plain", "tagged"))
     key = rng.randrange(rng.choice((4, 4, 40, 400)))
-    for kind in rng.choices([*WEIGHTS], [*WEIGHTS.values()], k=4):
+    for choice in rng.choices([*WEIGHTS], [*WEIGHTS.values()], k=4):
+        kind = choose_write(rng, "object") if choice == "any write" else choice
         if kind in {"memoized", "invalidate"}:
             # Threads and tasks call different functions, so their keys differ too.
             yield kind, "memoized", [key - key % 2 + is_task]
-        elif kind == "invalidate_tags":
+        elif kind in {"invalidate_tags", "nested"}:
             yield kind, "tagged", [key]
         elif kind == "clear":
             yield kind, rng.choice(("tagged", "memoized")), [key]
-        elif kind == "add":
+        elif kind == "untouched":
+            yield (
+                kind,
+                "untouched",
+                rng.sample(range(UNTOUCHED_KEYS), rng.choice((1, 3))),
+            )
+        elif kind == "add_once":
             yield kind, "exact", [int(monotonic() * 2) - rng.randrange(8)]
-        elif kind in {"incr", "set_if_version", "lock"}:
+        elif kind in {"count", "swap", "hold"}:
             yield kind, "exact", [rng.randrange(EXACT_KEYS)]
         else:
-            count = 6 if kind.endswith("many") else 1
-            yield kind, cache, [key + TAGS * index for index in range(count)]
+            yield kind, cache, list_keys(kind, key)
+
+
+def name_key(cache, key):
+    return f"{cache}{key % TAGS}:{key}"
+
+
+def number_keys(found):
+    return {int(name.partition(":")[2]): value for name, value in found.items()}
 
 
 def make_value(cache, key, set_by=None, loaded_at=None):
@@ -92,33 +138,56 @@ async def aload(cache, key):
     return await asyncio.sleep(random.choice(LOAD_SECONDS), value)
 
 
-def load_many(cache, keys):
-    return {key: make_value(cache, key, loaded_at=monotonic()) for key in keys}
+def load_many(cache, names):
+    keys = {name: key for key, name in number_keys({n: n for n in names}).items()}
+    return {n: make_value(cache, key, loaded_at=monotonic()) for n, key in keys.items()}
 
 
-async def aload_many(cache, keys):
-    return await asyncio.sleep(random.choice(LOAD_SECONDS), load_many(cache, keys))
+async def aload_many(cache, names):
+    return await asyncio.sleep(random.choice(LOAD_SECONDS), load_many(cache, names))
 
 
-def list_tags(call: Call):
-    return [f"t{call.keys[0] % TAGS}"] if call.cache == "tagged" else []
+def make_target(call: Call) -> Target:
+    cache, group = call.cache, f"{call.cache}{call.keys[0] % TAGS}"
+    names = [name_key(cache, key) for key in call.keys]
+    if cache in CACHES:
+        values = [encode_stamp(int(call.id))] * len(names)
+        return Target(cache, CACHES[cache], names, values, group)
+    values = [make_value(cache, key, call.id) for key in call.keys]
+    return Target("object", cache, names, values, group, [group] * (cache == "tagged"))
 
 
 class Client:
     """Has a coroutine for each kind of call. Those of a thread never suspend."""
 
     def __init__(self, node, journal, *, is_task):
-        names = "plain", "tagged", "memoized", "exact"
-        self.caches = {name: node.cache(name, ttl=None) for name in names}
+        self._get_cache = remember(partial(node.cache, ttl=None))
+        get_keyspace = remember(partial(Keyspace, node=node))
+        self._api = Api(node, self._get_cache, get_keyspace, is_task=is_task)
+        self._invoke = self._api.invoke
+        self._untouched = node.cache("untouched", ttl=None, near_ttl=0)
         self.is_task = is_task
         self._journal = journal
         self._load = aload if is_task else load
         self._load_many = aload_many if is_task else load_many
-        self._memoized = self.caches["memoized"].memoize(self._load)
+        self._memoized = self._get_cache("memoized").memoize(self._load)
+
+    def perform(self, call):
+        if call.kind in WRITES:
+            return self._write(call)
+        return getattr(self, call.kind)(call)
+
+    async def _write(self, call):
+        """Return `REFUSED`, or the keys that failed."""
+        result = await WRITES[call.kind].run(self._api, make_target(call))
+        return [*number_keys(dict.fromkeys(result))] if type(result) is list else result
 
     def hash_keys(self, cache, keys):
         if cache != "memoized":
-            return [full_key(f"{cache}\0".encode(), key)[1] for key in keys]
+            prefix, names = CACHES.get(cache, cache), [name_key(cache, k) for k in keys]
+            if cache == "lock":
+                prefix, names = "meshcache.locks", [(prefix, name) for name in names]
+            return [full_key(f"{prefix}\0".encode(), name)[1] for name in names]
         handles = self._memoized.invalidate.__self__
         runtime = handles._region.attached()
         return [key_hash(*handles._encode_call(runtime, (cache, k))) for k in keys]
@@ -126,31 +195,59 @@ class Client:
     async def sleep(self, seconds):
         await asyncio.sleep(seconds) if self.is_task else time.sleep(seconds)  # noqa: ASYNC251
 
-    async def _invoke(self, target, method, *args, **options):
-        if self.is_task:
-            return await getattr(target, f"a{method}")(*args, **options)
-        return getattr(target, method)(*args, **options)
-
-    def _forward(self, call, *args, **options):
-        return self._invoke(self.caches[call.cache], call.kind, *args, **options)
+    def _forward(self, call, method, *args, **options):
+        return self._invoke(self._get_cache(call.cache), method, *args, **options)
 
     async def get(self, call):
-        (key,) = call.keys
-        return identify_values(call.cache, {key: await self._forward(call, key)})
+        value = await self._forward(call, "get", make_target(call).name)
+        return identify_values(call.cache, {call.keys[0]: value})
 
     async def get_many(self, call):
-        return identify_values(call.cache, await self._forward(call, call.keys))
+        found = await self._forward(call, "get_many", make_target(call).names)
+        return identify_values(call.cache, number_keys(found))
+
+    async def read(self, call):
+        found = await self._api.read(make_target(call))
+        return (
+            [Value(*call.keys, str(found.stamp), None, found.is_edited)]
+            if found
+            else []
+        )
+
+    async def untouched(self, call):
+        """Return the keys that were missed."""
+        if len(call.keys) > 1:
+            found = await self._invoke(self._untouched, "get_many", call.keys)
+        else:
+            found = {
+                call.keys[0]: await self._invoke(self._untouched, "get", *call.keys)
+            }
+        return [k for k in call.keys if found.get(k) != make_value("untouched", k)]
+
+    def _make_load(self, call):
+        cache, target = self._get_cache(call.cache), make_target(call)
+        method = cache.aget_or_load if self.is_task else cache.get_or_load
+        loader = partial(self._load, call.cache, *call.keys)
+        return partial(method, target.name, loader, tags=target.tags)
 
     async def get_or_load(self, call):
-        (key,) = call.keys
-        loader = partial(self._load, call.cache, key)
-        value = await self._forward(call, key, loader, tags=list_tags(call))
+        value = self._make_load(call)()
+        return identify_values(
+            call.cache, {call.keys[0]: await value if self.is_task else value}
+        )
+
+    async def nested(self, call):
+        """Load a result from one of the cache "tagged", whose tag it inherits."""
+        outer, (key,) = self._get_cache("outer"), call.keys
+        value = await self._invoke(outer, "get_or_load", key, self._make_load(call))
         return identify_values(call.cache, {key: value})
 
     async def get_or_load_many(self, call):
-        loader = partial(self._load_many, call.cache)
-        found = await self._forward(call, call.keys, loader, tags=list_tags(call))
-        return identify_values(call.cache, found)
+        loader, target = partial(self._load_many, call.cache), make_target(call)
+        found = await self._forward(
+            call, call.kind, target.names, loader, tags=target.tags
+        )
+        return identify_values(call.cache, number_keys(found))
 
     async def memoized(self, call):
         (key,) = call.keys
@@ -159,47 +256,25 @@ class Client:
             call.cache, {key: await value if self.is_task else value}
         )
 
-    async def set(self, call):
-        (key,) = call.keys
-        value = make_value(call.cache, key, call.id)
-        await self._forward(call, key, value, tags=list_tags(call))
-
-    async def set_many(self, call):
-        """Return the keys that failed."""
-        values = {key: make_value(call.cache, key, call.id) for key in call.keys}
-        return await self._forward(call, values, tags=list_tags(call))
-
-    async def delete(self, call):
-        await self._forward(call, *call.keys)
-
-    async def delete_many(self, call):
-        await self._forward(call, call.keys)
-
     async def invalidate(self, call):
         await self._invoke(self._memoized, "invalidate", call.cache, *call.keys)
 
-    async def invalidate_tags(self, call):
-        await self._forward(call, *list_tags(call))
+    async def count(self, call):
+        return await self._forward(call, "incr", ("count", *call.keys))
 
-    async def clear(self, call):
-        await self._forward(call)
+    async def add_once(self, call):
+        return await self._forward(call, "add", ("once", *call.keys), call.id, 600)
 
-    async def incr(self, call):
-        return await self._forward(call, ("count", *call.keys))
-
-    async def add(self, call):
-        return await self._forward(call, ("once", *call.keys), call.id, 600)
-
-    async def set_if_version(self, call):
+    async def swap(self, call):
         """Return the version that was replaced, if one was."""
-        cache, key = self.caches[call.cache], ("version", *call.keys)
+        cache, key = self._get_cache(call.cache), ("version", *call.keys)
         entry = await self._invoke(cache, "get_entry", key)
         version = entry.version if entry else 0
         is_set = await self._invoke(cache, "set", key, call.id, if_version=version)
         return version if is_set else None
 
-    async def lock(self, call):
-        lock = self.caches[call.cache].lock(*call.keys, ttl=LOCK_TTL)
+    async def hold(self, call):
+        lock = self._get_cache(call.cache).lock(*call.keys, ttl=LOCK_TTL)
         if await self._invoke(lock, "acquire", blocking=False):
             start = monotonic()
             await self.sleep(random.choice(HOLD_SECONDS))

@@ -19,7 +19,7 @@ def skip_handover():
 
 
 def skip_deletes():
-    Cache.delete = lambda *_: True
+    Cache.delete = lambda *_, **__: True
 
 
 def skip_tags():
@@ -28,7 +28,7 @@ def skip_tags():
 
 def count_twice():
     incr = Cache.incr
-    Cache.incr = lambda self, key: incr(self, key, 2)
+    Cache.incr = lambda self, key, by=1, **more: incr(self, key, 2 * by, **more)
 
 
 def add_always():
@@ -37,12 +37,29 @@ def add_always():
 
 def lock_per_process():
     lock = Cache.lock
-    Cache.lock = lambda self, key, ttl: lock(self, (key % 2, os.getpid()), ttl=ttl)
+    Cache.lock = lambda self, key, ttl: lock(
+        self, (hash(key) % 2, os.getpid()) if ttl else key, ttl=ttl
+    )
 
 
 def confuse_keys():
     get = Cache.get
-    Cache.get = lambda self, key: get(self, key + (random.random() < 0.2))
+
+    def confuse(self, key, *default):
+        return get(self, "plain0:0" if random.random() < 0.2 else key, *default)
+
+    Cache.get = confuse
+
+
+def refuse_writes():
+    set_many = Cache.set_many
+
+    def refuse(self, values, *args, **options):
+        if self.name == "plain":
+            return [*values]
+        return set_many(self, values, *args, **options)
+
+    Cache.set_many = refuse
 
 
 def leak_descriptors():
@@ -68,5 +85,6 @@ DEFECTS = {
         lock_per_process,
         confuse_keys,
         leak_descriptors,
+        refuse_writes,
     )
 }

@@ -10,6 +10,8 @@ from tests.fleet.fleet import HOSTS
 SHORTEST_PAUSE, LONGEST_PAUSE = 0.3, 8.0
 """The longest pauses get a worker declared dead."""
 
+LONGEST_STALL = 30.0
+
 
 def choose_worker(fleet, host):
     return [fleet.rng.choice(fleet.list_workers(host))]
@@ -75,6 +77,13 @@ def freeze_host(fleet, hosts):
     fleet.pause(fleet.list_workers(hosts[0]), choose_pause(fleet))
 
 
+def stall(fleet, hosts):
+    """Pause a worker or its host for longer than any timeout, if the run has time."""
+    workers = fleet.list_workers(hosts[0])[: fleet.rng.randint(1, 2)]
+    longest = min(LONGEST_STALL, fleet.run.seconds / 2)
+    fleet.pause(workers, fleet.rng.uniform(longest / 3, longest))
+
+
 def during_join(fault):
     """Apply *fault* to an old host or the new one during the handover."""
 
@@ -92,7 +101,7 @@ def during_join(fault):
 
 
 def restart_all_hosts(fleet, hosts):
-    fleet.stop(fleet.list_workers(*hosts), signal.SIGTERM)
+    fleet.stop_all()
     for host in hosts:
         fleet.start_host(host, seeds=hosts)
 
@@ -119,6 +128,7 @@ FAULTS = {
     "reload": reload_host,
     "pause": pause_worker,
     "freeze": freeze_host,
+    "stall": stall,
     "join+pause": during_join(pause_worker),
     "join+kill": during_join(kill_worker),
     "restart": restart_all_hosts,

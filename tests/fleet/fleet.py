@@ -32,9 +32,9 @@ class Fleet:
     def __init__(self, run, folder):
         self.rng = random.Random(run.seed)
         self.journal = Journal(folder, "fleet")
-        self._run, self._folder = run, folder
+        self.run, self._folder = run, folder
         self._processes, self._pipes = {}, {}
-        self._killed = []
+        self._outages = []
         self._host_numbers, self._worker_numbers = itertools.count(), itertools.count()
         self._network = f"127.{100 + secrets.randbelow(100)}.{secrets.randbelow(250)}"
         self._secret = secrets.token_hex(16)
@@ -62,7 +62,7 @@ class Fleet:
         settings = self._make_settings(host, {host, *self.hosts, *seeds})
         self._pipes[name], theirs = multiprocessing.Pipe()
         process = multiprocessing.get_context("fork").Process(
-            target=run_worker, args=(self._run, self._folder, name, settings, theirs)
+            target=run_worker, args=(self.run, self._folder, name, settings, theirs)
         )
         process.start()
         theirs.close()
@@ -78,9 +78,9 @@ class Fleet:
             "runtime_dir": directory,
             "bind": self._make_address(host),
             "seeds": [*map(self._make_address, sorted(seeds))],
-            "replicas": self._run.replicas,
+            "replicas": self.run.replicas,
             "linger": "10m",  # The default, which pytest turns off.
-            "max_bytes": "2MB" if self._run.is_full else "64MB",
+            "max_bytes": "2MB" if self.run.is_full else "64MB",
         }
 
     def _make_address(self, host):
@@ -108,13 +108,18 @@ class Fleet:
             if status := self._reap(name):
                 self.journal.write("problem", "exit status", f"{name}: {status}")
 
+    def stop_all(self):
+        workers, now = [*self._processes], monotonic()
+        self.stop(workers, signal.SIGTERM)
+        self._outages += [("down", name, now) for name in workers]
+
     def kill(self, workers):
         now = self._interrupt(workers, signal.SIGKILL)
         for name in workers:
             self._reap(name)
         for name in workers:
             kind = "killed" if host_of(name) in self.hosts else "crashed"
-            self._killed.append((kind, name, now))
+            self._outages.append((kind, name, now))
 
     def pause(self, workers, seconds):
         start = self._interrupt(workers, signal.SIGSTOP)
@@ -168,8 +173,8 @@ class Fleet:
     def record_fault(self, kind, start):
         end = monotonic()
         self.journal.write("fault", *Fault(kind, start, end, [*self._processes]))
-        while self._killed:
-            self.journal.write("outage", *Outage(*self._killed.pop(), end))
+        while self._outages:
+            self.journal.write("outage", *Outage(*self._outages.pop(), end))
 
     def record_census(self):
         census = self.ask(next(iter(self._processes)), "take_census")

@@ -14,12 +14,15 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 TAGS = 3
-"""A key of the cache "tagged" has the tag `key % TAGS`."""
+"""A key is in the group `key % TAGS`, which in the cache "tagged" is also its tag."""
 
 
 @dataclass
 class Call:
-    """One call of a cache. `outcome` is "ok", "cancelled", "killed" or an error."""
+    """One call of a cache. `cache` names a shape if that is not "object".
+
+    `outcome` is "ok", "refused", "cancelled", "killed" or an error.
+    """
 
     id: str
     worker: str
@@ -45,6 +48,7 @@ class Value(NamedTuple):
     key: int
     set_by: str | None = None
     loaded_at: float | None = None
+    is_edited: bool = False
 
 
 class Hold(NamedTuple):
@@ -63,7 +67,10 @@ class Fault(NamedTuple):
 
 
 class Outage(NamedTuple):
-    """A worker is "paused" or "killed", or has "crashed" with all of its host."""
+    """A worker is "paused" or "killed", or has "crashed" with all of its host.
+
+    It is "down" while all hosts are stopped.
+    """
 
     kind: str
     worker: str

@@ -14,22 +14,32 @@ from dataclasses import replace
 from itertools import pairwise
 from typing import NamedTuple
 
+from tests import writes as table
 from tests.fleet.calls import LOCK_TTL
 from tests.fleet.history import TAGS, Call, History, Value, host_of
+from tests.writes import CACHES, REFUSED, Effect
 
 REQUEST_TIMEOUT = 1.0
 BACKUP_SECONDS = 0.25
 """A write reaches its backup in "about 0.1 s", if the sender gets a CPU at once."""
 OUTBOX_SECONDS = 3.0
 """How long a settled fleet may take to deliver an unconfirmed invalidation."""
-HANG_SECONDS = 12.0
+CALL_SECONDS = 12 * REQUEST_TIMEOUT
+"""The default `outage_timeout`, and the two requests that may be under way by then."""
 MAX_GROWTH = {"threads": 6, "descriptors": 40, "kilobytes": 15_000}
 PAUSE_LOSS = 0.01
 """A write empties its partition if a paused process holds the segment's lock."""
 
-READS = {"get", "get_many", "get_or_load", "get_or_load_many", "memoized"}
-SETS = {"set", "set_many"}
-WRITES = SETS | {"delete", "delete_many", "invalidate", "invalidate_tags", "clear"}
+READS = {
+    "get",
+    "get_many",
+    "get_or_load",
+    "get_or_load_many",
+    "memoized",
+    "nested",
+    "read",
+}
+WRITES = table.WRITES | {"invalidate": table.WRITES["delete"]}
 UNREACHED = {"PeerUnavailable", "PeerTimeout", "cancelled"}
 
 Violations = Iterator[tuple[str, str]]
@@ -51,7 +61,7 @@ def check(history: History) -> list[tuple[str, str]]:
 
 def describe(call: Call) -> str:
     return (
-        f"{call.kind} {call.cache}{call.keys[:1]} {call.id} "
+        f"{call.kind} {call.cache}{call.keys[:1]} {call.worker}/{call.id} "
         f"{call.start:.4f}..{call.end:.4f} {call.outcome}"
     )
 
@@ -109,8 +119,12 @@ def check_origins(history: History) -> Violations:
         source = calls.get(value.set_by)
         if source is None and value.loaded_at is None:
             yield "foreign or torn value", describe(read)
-        elif source is not None and source.outcome == "PeerUnavailable":
+        elif source is not None and was_not_done(source):
             yield "a write was done after all", f"{describe(read)}; {describe(source)}"
+
+
+def was_not_done(write: Call) -> bool:
+    return len(write.keys) == 1 and write.outcome in {"PeerUnavailable", REFUSED}
 
 
 def check_freshness(history: History) -> Violations:
@@ -136,20 +150,33 @@ def index_writes(history: History) -> dict[tuple[str, object], list[Call]]:
     """Return the writes by cache and key or tag, in the order of their start."""
     writes = defaultdict(list)
     for call in history.calls:
-        if call.kind in WRITES and call.outcome in {"ok", *UNREACHED}:
-            groups = {"clear": ["all"], "invalidate_tags": [f"t{call.keys[0] % TAGS}"]}
-            for scope in groups.get(call.kind, call.keys):
-                writes[call.cache, scope].append(call)
+        write = WRITES.get(call.kind)
+        if not write or write.effect is Effect.KEEPS:
+            continue
+        if call.outcome == "ok" or (write.is_queued and call.outcome in UNREACHED):
+            group = f"{call.cache}{call.keys[0] % TAGS}"
+            scopes = {"cache": ["all"], "tag": [f"tag {group}"], "pattern": [group]}
+            for scope in scopes.get(write.scope, [(call.cache, k) for k in call.keys]):
+                writes[CACHES.get(call.cache, call.cache), scope].append(call)
     return writes
 
 
 def list_later_writes(writes, read: Call, value: Value, source) -> Iterator[Call]:
     """Yield the writes that began after a value was made and ended before its read."""
-    made = source.end if source else value.loaded_at
-    for scope in () if made is None else (value.key, f"t{value.key % TAGS}", "all"):
-        calls = writes.get((read.cache, scope), [])
+    made, group = (
+        source.end if source else value.loaded_at,
+        f"{read.cache}{value.key % TAGS}",
+    )
+    scopes = [f"tag {group}"]  # Nothing else reaches a result that is made from it.
+    if read.kind != "nested":
+        scopes += [(read.cache, value.key), group, "all"]
+    for scope in () if made is None else scopes:
+        calls = writes.get((CACHES.get(read.cache, read.cache), scope), [])
         first, last = (bisect(calls, t, key=get_start) for t in (made, read.start))
-        yield from (write for write in calls[first:last] if write.end < read.start)
+        for write in calls[first:last]:
+            is_its_edit = value.is_edited and WRITES[write.kind].effect is Effect.EDITS
+            if write.end < read.start and not is_its_edit:
+                yield write
 
 
 def get_start(call: Call) -> float:
@@ -241,7 +268,7 @@ def is_excused_by_split(history: History, split: Split, stale: Staleness) -> boo
 def is_last_overwrite(history: History, stale: Staleness, host, since) -> bool:
     """Return whether *host* executed the write too late to update its backup."""
     write = stale.write
-    if not history.replicas or write.kind not in SETS:
+    if not history.replicas or WRITES[write.kind].effect is Effect.REMOVES:
         return False
     owner = dict(zip(write.keys, write.owners, strict=False)).get(stale.value.key)
     # During a handover, a key is not yet at the host to which it is assigned.
@@ -284,7 +311,7 @@ def list_winners(calls: list[Call]) -> list[Call]:
 
 def check_counters(history: History) -> Violations:
     """Each increment counts once, unless the counter may be evicted."""
-    for calls in () if history.is_full else group_exact_calls(history, "incr"):
+    for calls in () if history.is_full else group_exact_calls(history, "count"):
         done = list_winners(calls)
         for one, two in pairwise(done):
             if one.result == two.result or two.end < one.start:
@@ -296,13 +323,13 @@ def check_counters(history: History) -> Violations:
 
 
 def check_add(history: History) -> Violations:
-    for calls in () if history.is_full else group_exact_calls(history, "add"):
+    for calls in () if history.is_full else group_exact_calls(history, "add_once"):
         for one, two in pairwise(list_winners(calls)):
             yield "add has two winners", f"{describe(one)}; {describe(two)}"
 
 
 def check_versions(history: History) -> Violations:
-    for calls in group_exact_calls(history, "set_if_version"):
+    for calls in group_exact_calls(history, "swap"):
         for one, two in pairwise(list_winners(calls)):
             if one.result == two.result:
                 yield "if_version has two winners", f"{describe(one)}; {describe(two)}"
@@ -310,7 +337,7 @@ def check_versions(history: History) -> Violations:
 
 def check_locks(history: History) -> Violations:
     """Within its TTL a lock has one holder, whose token exceeds all earlier ones."""
-    for calls in group_exact_calls(history, "lock"):
+    for calls in group_exact_calls(history, "hold"):
         holders = [c for c in calls if c.held and c.held.start < c.start + LOCK_TTL]
         for one, two in pairwise(sorted(holders, key=lambda call: call.held)):
             if two.held.start < min(one.held.end, one.start + LOCK_TTL):
@@ -342,15 +369,45 @@ def check_untouched_keys(history: History) -> Violations:
             yield "untouched keys lost", text
 
 
+def check_misses(history: History) -> Violations:
+    """No read misses an untouched key, unless the key is lost or its host is away."""
+    for call in () if history.is_full else history.calls:
+        if call.kind != "untouched" or call.outcome != "ok" or not call.result:
+            continue
+        after = next((c for c in history.censuses if c.time > call.start), None)
+        is_lost = after is None or {*call.result} <= {*after.missing}
+        if not is_lost and not is_excused_by_absence(history, call):
+            yield "missed a key that exists", f"{describe(call)}: {call.result}"
+
+
+def is_excused_by_absence(history: History, read: Call) -> bool:
+    """Reads do not outwait a host that has crashed, or that is declared dead."""
+    away = [*list_outages(history, "crashed"), *list_outages(history, "down")]
+    splits = [s._replace(start=s.silent_since) for s in find_splits(history)]
+    return any(overlaps(read, each) for each in away + splits)
+
+
+def check_failed_writes(history: History) -> Violations:
+    """No write fails while hosts and workers only join, stop and reload."""
+    outages = history.outages
+    disorderly = [f for f in history.faults if any(overlaps(f, o) for o in outages)]
+    for call in history.calls:
+        has_failed = call.outcome in {"PeerUnavailable", "PeerTimeout"} or (
+            call.kind == "set_many" and call.outcome == "ok" and call.result
+        )
+        if has_failed and not any(overlaps(call, fault) for fault in disorderly):
+            yield "write failed without an outage", f"{describe(call)}: {call.result}"
+
+
 def check_progress(history: History) -> Violations:
-    """Every call ends soon, not counting the time for which its worker was paused."""
+    """Every call ends within its bound, apart from the pauses of its own worker."""
     pauses = list_outages(history, "paused")
     for call in history.calls:
         seconds = find_last_moment(history, call) - call.start
-        if seconds > HANG_SECONDS:
+        if seconds > CALL_SECONDS:
             own = (p for p in pauses if p.worker == call.worker and overlaps(p, call))
-            if seconds - sum(pause.end - pause.start for pause in own) > HANG_SECONDS:
-                yield "hang", describe(call)
+            if seconds - sum(pause.end - pause.start for pause in own) > CALL_SECONDS:
+                yield "call outlasted its bound", describe(call)
 
 
 def check_growth(history: History) -> Violations:
@@ -375,6 +432,8 @@ RULES = (
     check_versions,
     check_locks,
     check_untouched_keys,
+    check_misses,
+    check_failed_writes,
     check_progress,
     check_growth,
 )

@@ -82,7 +82,7 @@ def record_run(run, folder):
 
 def summarize(history):
     failed = Counter(call.outcome for call in history.calls)
-    del failed["ok"], failed["killed"]
+    del failed["ok"], failed["refused"], failed["killed"]
     return (
         f"{len(history.calls)} calls, {len(list_reads(history))} values, "
         f"{len(history.faults)} faults, {len(find_splits(history))} splits, "

@@ -27,6 +27,7 @@ KEY = 4
 WRITER, SIBLING, READER, OWNER = "h0w0", "h0w1", "h1w2", "h2w4"
 ON_ANOTHER = "old value after set on another host"
 ON_THE_SAME = "old value after set on the writer's host"
+FAILED = "write failed without an outage"
 numbers = itertools.count()
 
 
@@ -40,11 +41,11 @@ def read(start, worker=READER, source=None, loaded_at=0.0):
     return call("get", start, worker, result=[value])
 
 
-def find(*calls, **fields):
+def find(*calls, ignoring=(FAILED,), **fields):
     """Return the rules that a history violates."""
     calls = sorted([read(0.1), *calls], key=lambda each: each.start)
     history = History(calls=calls, **{"end": 100.0} | fields)
-    return {rule for rule, _ in check(history)}
+    return {rule for rule, _ in check(history)} - {*ignoring}
 
 
 def outage(kind, worker=OWNER, start=10.0, end=15.0):
@@ -77,6 +78,25 @@ def test_an_old_value_is_found_a_millisecond_after_a_write(kind):
 def test_tags_and_clears_cover_other_keys():
     assert find(call("invalidate_tags", 1, key=KEY + 3), read(2))
     assert find(call("clear", 1, key=0), read(2))
+
+
+def test_a_pattern_covers_its_group_and_only_a_tag_reaches_an_outer_result():
+    outer = call("nested", 2, READER, result=[Value(KEY, None, 0.0)])
+
+    assert find(call("delete_pattern", 1, key=KEY + 3), read(2))
+    assert not find(call("delete_pattern", 1, key=KEY + 1), read(2))
+    assert find(call("invalidate_tags", 1), outer)
+    assert not find(call("delete_pattern", 1), call("delete", 1), outer)
+
+
+def test_an_edit_ends_the_stored_value_and_a_removal_also_the_edited_one():
+    stored, edit = call("set", 1), call("incr", 2)
+    edited = call("read", 4, result=[Value(KEY, stored.id, None, is_edited=True)])
+
+    assert find(stored, edit, read(4, source=stored))
+    assert not find(stored, edit, edited)
+    assert find(stored, edit, call("touch(0)", 3), edited)
+    assert not find(stored, call("add", 2, outcome="refused"), read(4, source=stored))
 
 
 def test_a_write_wins_over_a_load_that_began_earlier():
@@ -199,7 +219,7 @@ def test_a_split_excuses_only_the_other_side_until_the_merge():
 
 
 def count(*results):
-    return [call("incr", 1 + at, result=result) for at, result in enumerate(results)]
+    return [call("count", 1 + at, result=result) for at, result in enumerate(results)]
 
 
 def test_each_increment_counts_once():
@@ -207,29 +227,29 @@ def test_each_increment_counts_once():
     assert {"increment lost"} == find(*count(1, 2, 2))
     assert {"increment lost"} == find(*count(2, 3, 1))
     assert {"increment counted twice"} == find(*count(1, 3))
-    assert set() == find(*count(1, 3), call("incr", 1.5, outcome="PeerTimeout"))
-    assert find(*count(1, 3), call("incr", 1.5, outcome="PeerUnavailable"))
+    assert set() == find(*count(1, 3), call("count", 1.5, outcome="PeerTimeout"))
+    assert find(*count(1, 3), call("count", 1.5, outcome="PeerUnavailable"))
 
 
 def test_an_increment_that_returns_during_a_split_may_count_before_it():
-    assert not find(*count(1, 3), call("incr", 9, end=16, result=2), **split())
-    assert find(*count(1, 3), call("incr", 16, result=2), **split())
+    assert not find(*count(1, 3), call("count", 9, end=16, result=2), **split())
+    assert find(*count(1, 3), call("count", 16, result=2), **split())
 
 
 def test_a_counter_may_restart_only_at_a_crash_a_split_or_an_eviction():
-    calls = call("incr", 1, result=1), call("incr", 30, result=1)
+    calls = call("count", 1, result=1), call("count", 30, result=1)
 
     assert not find(*calls, **outage("crashed"))
     assert not find(*calls, **split())
     assert not find(*calls, is_full=True)
     assert find(*calls, **outage("killed"))
     assert find(*calls, **outage("paused"))
-    assert find(*calls, call("incr", 31, result=1), **outage("crashed"))
+    assert find(*calls, call("count", 31, result=1), **outage("crashed"))
 
 
 @pytest.mark.parametrize(
     ("kind", "rule"),
-    [("add", "add has two winners"), ("set_if_version", "if_version has two winners")],
+    [("add_once", "add has two winners"), ("swap", "if_version has two winners")],
 )
 def test_a_conditional_write_has_one_winner(kind, rule):
     assert set() == find(call(kind, 1, result=True), call(kind, 2, result=False))
@@ -237,7 +257,7 @@ def test_a_conditional_write_has_one_winner(kind, rule):
 
 
 def hold(start, end, token, outcome="ok"):
-    return call("lock", start, outcome=outcome, end=end, held=Hold(start, end, token))
+    return call("hold", start, outcome=outcome, end=end, held=Hold(start, end, token))
 
 
 def test_a_lock_has_one_holder_until_it_expires():
@@ -276,10 +296,34 @@ def test_a_second_crash_before_the_fleet_has_settled_costs_only_that_share():
     assert find(**lose(0), outages=together, replicas=1)
 
 
+def test_a_key_that_exists_is_missed_only_while_a_host_is_away():
+    miss = call("untouched", 12, result=[0])
+
+    assert {"missed a key that exists"} == find(miss, **lose())
+    assert find(miss, **lose(), **outage("paused"))
+    assert find(miss, **lose(), **outage("killed"))
+    assert find(miss, **lose(), **outage("crashed", end=11))
+    assert not find(miss, **lose(), **outage("crashed"))
+    assert not find(miss, **lose(), **split())
+    assert not find(miss, **lose(), is_full=True)
+
+
+@pytest.mark.parametrize(
+    "failed",
+    [call("count", 11, outcome="PeerTimeout"), call("set_many", 11, result=[KEY])],
+)
+def test_a_write_may_fail_only_in_a_fault_with_an_outage(failed):
+    fields = {"faults": [Fault("any", 10, 20, [])], "ignoring": ()}
+
+    assert {FAILED} == find(failed, **fields)
+    assert {FAILED} == find(failed, **fields, **outage("killed", start=30, end=31))
+    assert set() == find(failed, **fields, **outage("killed"))
+
+
 def test_a_call_may_hang_only_while_its_worker_is_paused_or_dead():
     slow, endless = call("delete", 9, end=24), call("delete", 9, end=math.inf)
 
-    assert {"hang"} == find(slow) == find(endless)
+    assert {"call outlasted its bound"} == find(slow) == find(endless)
     assert not find(slow, **outage("paused", WRITER))
     assert find(slow, **outage("paused", OWNER))
     assert not find(endless, **outage("killed", WRITER))

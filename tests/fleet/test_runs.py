@@ -24,6 +24,7 @@ FOUND_BY = {
     "add_always": "add has two winners",
     "lock_per_process": "lock has two holders",
     "confuse_keys": "foreign or torn value",
+    "refuse_writes": "write failed without an outage",
     "leak_descriptors": "growth of descriptors",
 }
 

@@ -30,6 +30,7 @@ from tests.fleet.calls import UNTOUCHED_KEYS, Client, choose_burst, make_value
 from tests.fleet.defects import DEFECTS
 from tests.fleet.history import Call, Journal
 from tests.fleet.rules import WRITES
+from tests.writes import REFUSED
 
 TICK = 0.2
 CANCELLED_SHARE = 0.05
@@ -83,7 +84,7 @@ class Worker:
         self._run, self._folder, self._name = run, folder, name
         self._journal = Journal(folder, name)
         self._inherited = count_descriptors()
-        self._numbers = itertools.count()
+        self._numbers = itertools.count(int(name.partition("w")[2]) * 10**6)
         self._is_ending = False
         logging.basicConfig(handlers=[Recorder(self._journal)], level=logging.INFO)
         threading.excepthook = self._report_exception
@@ -140,22 +141,24 @@ class Worker:
                 await self._make_call(client, limit, *choice)
 
     async def _make_call(self, client, limit, kind, cache, keys):
-        name = f"{self._name}.{next(self._numbers)}"
-        is_write = kind in WRITES - {"invalidate_tags", "clear"}
+        name = str(next(self._numbers))
+        is_write = kind in WRITES and not WRITES[kind].is_bulk
         owners = self._find_owners(client.hash_keys(cache, keys)) if is_write else []
         fields = name, self._name, kind, cache, keys, monotonic()
         self._journal.write("begin", *fields)
         try:
             async with limit or nullcontext():
-                outcome, result = "ok", await getattr(client, kind)(Call(*fields))
+                outcome, result = "ok", await client.perform(Call(*fields))
         except meshcache.MeshCacheError as error:
             outcome, result = type(error).__name__, str(error)
         except TimeoutError:
             if not (limit and limit.expired()):
                 raise
             outcome, result = "cancelled", None
-        has_failed = outcome != "ok" or (kind == "set_many" and result)
-        if has_failed and kind in WRITES and self._runtime.closed:
+        has_failed = outcome != "ok" or (kind in {"set_many", "untouched"} and result)
+        if result == REFUSED:
+            outcome, result = REFUSED, None
+        elif has_failed and self._runtime.closed:
             outcome, result = "NodeClosed", None  # It is too late for the outbox.
         self._journal.write("end", name, monotonic(), outcome, result, owners)
 
