@@ -343,10 +343,11 @@ def command(line, shapes, effect, scope="key", *, queued=False, done=""):
     In *line*, K is the key, V its value, N the value's length and P the pattern.
     """
     protocol = "memcached" if shapes[0] in ITEMS else "redis"
-    name = f"{protocol} {line.split()[0]}"
+    verb, _, arguments = line.partition(" ")
+    name = f"{protocol} {verb}"
 
     @write(
-        f"{name}({line})" if name in WRITES else name,
+        f"{name}({arguments[:16]})" if name in WRITES else name,
         shapes,
         effect,
         scope,

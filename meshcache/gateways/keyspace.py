@@ -238,6 +238,12 @@ class Keyspace:
         full_keys = list(map(self._encode_key, dict.fromkeys(keys)))
         return writes.delete_many(self._region, self.runtime, full_keys)
 
+    def delete_matching(self, pattern: bytes) -> Steps[int]:
+        """Delete the keys that match a glob pattern, and return how many existed."""
+        region = self._region
+        globs = [region.prefix + b"[sb]" + pattern]
+        return writes.delete_matching(region, self.runtime, region.prefix, globs)
+
     def clear(self) -> Steps[None]:
         """Delete all keys on all hosts."""
         return writes.clear(self._region, self.runtime)

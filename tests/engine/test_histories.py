@@ -1,9 +1,11 @@
 """No history of faults returns an invalidated value or loses an untouched key.
 
-`histories.py` has the faults and the checker. `python -m tests.engine` runs 1,000 seeds.
+`histories.py` has the faults and the checker. `python -m tests.engine` runs more.
 """
 
 from __future__ import annotations
+
+from functools import partial
 
 import pytest
 
@@ -38,6 +40,22 @@ def test_histories_use_the_direct_requests_of_production(world):
 
     kinds = {READ_COPY, WRITE, TAKE_COPY, FILL, DROP, INVALIDATE}
     assert history.mesh.requests.keys() >= kinds
+
+
+def test_a_script_that_deletes_by_pattern_reaches_a_host_that_is_away(world):
+    history = History(world, 0, hosts=3, replicas=0)
+    mesh, key = history.mesh, next(k for k in history.keys if k.shape == "hash")
+    mesh.do(0, history.change, key, "redis hset")
+    mesh.stop_host(owner := mesh.host_of(key.full))
+    mesh.simulator.advance_until(mesh.settled, within=30.0, every=0.5)
+    node = mesh.simulator.running()[0].index
+
+    mesh.do(node, history.change, key, "redis eval")
+    mesh.add_worker(owner)
+    mesh.simulator.advance_until(mesh.settled, within=30.0, every=0.5)
+
+    assert 2 == len(key.changes)
+    assert mesh.do(node, history.fetch, key) is None
 
 
 def ignore_silence(runtime, records, version, run_round=broadcasts._run_round):
@@ -106,6 +124,7 @@ def test_the_checker_notices_a_planted_defect(world, monkeypatch, defect):
     *patch, fault, symptom = DEFECTS[defect]
     monkeypatch.setattr(*patch)
 
+    make = partial(History, world, hosts=3, replicas=0, waits=False)
+
     with pytest.raises(InvariantBroken, match=f"^{symptom}"):
-        for seed in range(8):
-            History(world, seed, hosts=3, replicas=0, waits=False).suffer(fault)
+        [make(seed).suffer(fault) for seed in range(8)]

@@ -50,7 +50,7 @@ WEIGHTS = {
     "swap": 4,
     "hold": 4,
 }
-SCOPE_WEIGHTS = {"key": 1, "keys": 0.5, "tag": 0.7, "pattern": 0.2, "cache": 0.1}
+SCOPE_WEIGHTS = {"key": 1, "keys": 0.5, "tag": 0.7, "pattern": 0.1, "cache": 0.1}
 SHAPED_SHARE = 0.35
 """The share of the bursts that use counters, locks or a gateway."""
 

@@ -26,6 +26,8 @@ OUTBOX_SECONDS = 3.0
 """How long a settled fleet may take to deliver an unconfirmed invalidation."""
 CALL_SECONDS = 12 * REQUEST_TIMEOUT
 """The default `outage_timeout`, and the two requests that may be under way by then."""
+PATTERN_SECONDS = 60.0
+"""A delete by pattern scans every store twice, and has that bound for each request."""
 MAX_GROWTH = {"threads": 6, "descriptors": 40, "kilobytes": 15_000}
 PAUSE_LOSS = 0.01
 """A write empties its partition if a paused process holds the segment's lock."""
@@ -404,9 +406,10 @@ def check_progress(history: History) -> Violations:
     pauses = list_outages(history, "paused")
     for call in history.calls:
         seconds = find_last_moment(history, call) - call.start
-        if seconds > CALL_SECONDS:
+        is_pattern = call.kind in WRITES and WRITES[call.kind].scope == "pattern"
+        if seconds > (bound := PATTERN_SECONDS if is_pattern else CALL_SECONDS):
             own = (p for p in pauses if p.worker == call.worker and overlaps(p, call))
-            if seconds - sum(pause.end - pause.start for pause in own) > CALL_SECONDS:
+            if seconds - sum(pause.end - pause.start for pause in own) > bound:
                 yield "call outlasted its bound", describe(call)
 
 

@@ -197,8 +197,7 @@ def _find_matching(session: Session, pattern: bytes) -> Steps[list[bytes]]:
 
 def delete_matching(session: Session, pattern: bytes) -> Steps[int]:
     """Delete the keys that match a glob pattern, and return their number."""
-    keys = yield from _find_matching(session, pattern)
-    return (yield from session.keyspace.delete(keys))
+    return session.keyspace.delete_matching(check_pattern(pattern))
 
 
 @command("keys", 2, "readonly")
