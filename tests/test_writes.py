@@ -5,6 +5,8 @@ from __future__ import annotations
 
 import random
 
+import pytest
+
 from meshcache import Cache
 from meshcache.gateways.memcached.session import _COMMANDS as MEMCACHED_COMMANDS
 from meshcache.gateways.redis.commands import COMMANDS as REDIS_COMMANDS
@@ -55,9 +57,10 @@ def test_the_histories_draw_from_the_whole_table():
     assert WRITES.keys() == {action for key in changing for action in key.actions}
 
 
+@pytest.mark.slow
 def test_the_checker_draws_from_the_whole_table():
     rng = random.Random(0)
 
-    bursts = (choose_burst(rng, is_task=False) for _ in range(3000))
+    bursts = (choose_burst(rng, is_task=False) for _ in range(30_000))
 
     assert set() == WRITES.keys() - {kind for burst in bursts for kind, *_ in burst}

@@ -153,7 +153,8 @@ class Keyspace:
         budget = ReplyBudget(self.max_message_bytes)
         runtime, counters, now = self.runtime, self._region.counters, monotonic()
         is_trusted = now < runtime.store.shared.trusted_until
-        is_trusted = is_trusted or (yield from wait_until_caught_up(runtime))
+        if not is_trusted:
+            is_trusted, now = (yield from wait_until_caught_up(runtime)), monotonic()
         entries: list[tuple[bytes, int, float] | None] = []
         remote: dict[int, tuple[bytes, int]] = {}
         for full_key, hashed in map(self.locate, keys):

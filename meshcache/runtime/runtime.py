@@ -18,7 +18,14 @@ from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.codec.blocks import Parts
 from meshcache.config import Config
 from meshcache.engine.cluster.upstreams import Upstream, Upstreams
-from meshcache.engine.effects import Changed, Complete, Effect, RunLoader, Send
+from meshcache.engine.effects import (
+    Changed,
+    Complete,
+    Effect,
+    RunLoader,
+    Send,
+    TableChanged,
+)
 from meshcache.engine.engine import Engine
 from meshcache.engine.ops import (
     Awaited,
@@ -184,6 +191,8 @@ class Runtime:
         self._members = self._engine.members()
         if isinstance(event, Changed):
             log_change(self.me, event)
+        elif isinstance(event, TableChanged):
+            self.outage.end()  # The keys of a silent host may have another owner now.
         self.changes.notify_all()
 
     def close(self) -> None:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from meshcache.hashing import key_hash
+from meshcache.hashing import key_hash, partition_of
 from meshcache.host.recovery import map_recovery
 from meshcache.host.stores import open_private_store
 from meshcache.store.changes import Clock
 from meshcache.store.recovery.log import Progress
+from meshcache.store.recovery.purge import purge
 from meshcache.store.recovery.state import RecoveryState
 from meshcache.wire.recovery import Invalidation, Scope
 
@@ -42,3 +43,15 @@ def test_a_host_that_stays_present_is_not_taken_for_lost():
 
     absent = {host: cursor.absent for host, cursor in outbox.cursors.read().items()}
     assert {OTHER_HOST: False, 8: True} == absent
+
+
+def test_a_reader_that_looked_at_the_clock_before_a_purge_gets_no_empty_value():
+    store, key = open_private_store(2_000_000).store, b"c\0key"
+    hashed, clock = key_hash(key), Clock(1000.0, 10**18)
+    store.shared.floors[partition_of(hashed)] = 0  # It holds the key.
+    list(store.write(key, hashed, b"old", 2000.0, *clock))
+    assert b"old" == store.get(key, hashed, clock.now).value
+
+    list(purge(store, [partition_of(hashed)], bool, lambda: clock))
+
+    assert store.get(key, hashed, clock.now - 30) is None

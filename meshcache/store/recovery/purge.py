@@ -21,6 +21,10 @@ STEP_BYTES: Final = 64_000
 
 STEP_PAUSE: Final = 0.0001
 
+BACKDATING: Final = 600.0
+"""Seconds ago at which a purged entry has expired. A reader whose clock reading is
+older than the expiry would take the empty entry for a value."""
+
 
 def purge(
     store: Store,
@@ -38,9 +42,10 @@ def purge(
         now, wall_ns = read_clock()
         cursor, entries = store.walk(cursor, bits, now, STEP_BYTES)
         unserved: list[bytes] = []
+        past = max(now - BACKDATING, min(now, 1.0))
         for key, _, version, _ in filter(is_suspect, entries):
             # The store only merges entries that are alive at the time that it is given.
-            code = yield from store.merge((key, b"", version, now), now - 1, wall_ns)
+            code = yield from store.merge((key, b"", version, past), past - 1, wall_ns)
             partition = partition_of(key_hash(key))
             changed.add(partition)
             if code == Code.TOO_LARGE:

@@ -184,3 +184,18 @@ def test_no_write_waits_for_a_host_that_has_shut_down(world):
     assert done
     assert drops < mesh.requests[DROP]  # The other host still had to be told.
     assert 0 == stats(mesh, 0)["invalidation_waits"]
+
+
+def test_the_wait_for_a_host_that_died_leaves_time_for_the_next_outage(world):
+    mesh = world(outage_timeout=3)
+    mesh.start(3, hosts=3)
+    call(mesh, 0, "aset_many", dict.fromkeys(KEYS, "old"))
+    lost, kept = key_on(mesh, "host-2"), key_on(mesh, "host-1")
+    mesh.stop_host("host-2", silent=True)
+    for _ in range(100):
+        if not mesh.settled():
+            call(mesh, 0, "aget", lost)
+            mesh.simulator.advance(0.2)
+    mesh.simulator.pause(1, 2.0)
+
+    assert "old" == call(mesh, 0, "aget", kept)
