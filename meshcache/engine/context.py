@@ -68,7 +68,9 @@ class EngineCounters(Counters):
     entries_skipped: int = counter(
         "entries of handovers and backups that were too large for this host's memory"
     )
-    backups_promoted: int = counter("partitions handed over without copying them again")
+    backups_promoted: int = counter(
+        "partitions handed over without transferring them again"
+    )
     replication_bytes_sent: int = counter("bytes sent for handovers and backups")
     replication_bytes_received: int = counter(
         "bytes received for handovers and backups"

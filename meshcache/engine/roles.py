@@ -1,7 +1,7 @@
-"""Elect the node that does a job for its host: a lease in the store, which expires.
+"""Elect the node that does a job for its host: a role in the store, held for a term.
 
-The holder renews its lease for as long as it has work. If it is paused, a sibling takes
-over when the lease ends; if it leaves or dies, at once. The store's words are written
+The holder renews its term for as long as it has work. If it is paused, a sibling takes
+over when the term ends; if it leaves or dies, at once. The store's words are written
 without a lock, so two nodes can briefly believe that they hold a role. A holder
 therefore checks `is_held` after every wait.
 """
@@ -52,7 +52,7 @@ class HeldRole:
         return holder == self._me and not self._context.leaving
 
     def _read_rival(self) -> int:
-        """Return the other node whose lease is running, or 0."""
+        """Return the other node whose term is running, or 0."""
         holder, until = self._shared.read_role(self._role)
         is_running = 0 < until - self._context.now <= 2 * self._seconds
         return holder if is_running and holder != self._me else 0
@@ -85,7 +85,7 @@ class HeldRole:
             self._shared.write_role(self._role, 0, 0.0)
 
     def _expire(self, member: Member) -> None:
-        """End the lease of a node that is gone. The job remains to be done."""
+        """End the term of a node that is gone. The job remains to be done."""
         holder, _ = self._shared.read_role(self._role)
         if holder == _shorten(member.node_id):
             self._shared.write_role(self._role, holder, 0.0)

@@ -120,7 +120,7 @@ def _replace(handle: StoreHandle, path: Path, number: int, layout: Layout) -> No
     before = handle.memory(number)
 
     def move() -> None:
-        # Reserve a range of versions for the copies, so that concurrent marks and later
+        # Reserve versions for the moved entries, so that concurrent marks and later
         # writes are above them.
         newest = max(old[Words.STAMPED], store.shared.words[SharedHeader.NEWEST_MARK])
         words[Words.STAMPED] = newest

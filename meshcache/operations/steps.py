@@ -43,8 +43,8 @@ class CallLoader:
     """Run *loader* in the caller's own context, inside *scope*.
 
     An awaitable is cancelled after *timeout* seconds, or later if it overran before
-    (`overruns`); a plain function cannot be. If the caller's event loop stalls,
-    *give_up* is called to release the lease, and returns whether it did.
+    (see `runtime.loading.loops`); a plain function cannot be. If the caller's event
+    loop stalls, *give_up* is called to release the lease, and returns whether it did.
     """
 
     loader: Callable[[], Any]

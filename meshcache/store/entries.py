@@ -323,7 +323,7 @@ class Entries:
         self.discount(offset)
 
     def _raise_removed(self, offset: int) -> None:
-        """Keep older copies of an entry from coming back from another host."""
+        """Keep older versions of an entry from coming back from another host."""
         key = self.key_at(offset)
         if not key or key.startswith(b"\0"):
             return

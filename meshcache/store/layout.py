@@ -132,7 +132,7 @@ class SharedHeader:
     HOSTS: Final = 14  # Rows in use in the table of hosts.
     COPIER: Final = 16  # Deletes are logged unless this is 0; see stream.py.
     COPIED: Final = 17  # Partitions with a complete backup.
-    ROLES: Final = 18  # Two words for each `Role`: its holder, and its lease's end.
+    ROLES: Final = 18  # Two words for each `Role`: its holder, and its term's end.
     TRUSTED_UNTIL: Final = 24  # Monotonic milliseconds; 0 while this host is alone.
     DOUBTED_AT: Final = 25  # When a node noticed that this time had passed, or 0.
     RUNNING_AT: Final = 26  # See `Shared`, for this word and the next.

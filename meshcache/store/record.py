@@ -39,7 +39,7 @@ PAD: Final = 1
 RETIRED: Final = 2
 """Flags an entry that a scan found dead."""
 RELOCATED: Final = 4
-"""Flags a copy that eviction made. Backups have seen the original."""
+"""Flags a record that eviction moved. Backups have seen the original."""
 ACCOUNT_SHIFT: Final = 8
 
 _HEAD: Final = Struct("=QI")

@@ -256,12 +256,12 @@ class Shared:
         return self.trusted_until
 
     def read_role(self, role: Role) -> tuple[int, float]:
-        """Return a role's holder, 0 for none, and the monotonic end of its lease."""
+        """Return a role's holder, 0 for none, and the monotonic end of its term."""
         first = SharedHeader.ROLES + 2 * role
         return self.words[first], self.words[first + 1] / 1000
 
     def write_role(self, role: Role, holder: int, until: float) -> None:
-        """Record a role's holder, and the end of its lease."""
+        """Record a role's holder, and the end of its term."""
         first = SharedHeader.ROLES + 2 * role
         self.words[first + 1] = max(int(until * 1000), 0)
         self.words[first] = holder

@@ -231,7 +231,7 @@ class Ownership:
 # --- The hosts that have just joined, or are shutting down --------------------------
 #
 # Either moves backups, but an owner that has died before it could follow leaves the
-# only copies where they were. So deletes also go to those earlier backups, an owner
+# only backups where they were. So deletes also go to those earlier backups, an owner
 # that is alive has them dropped, and any that remain are used if it is declared dead.
 
 NEWCOMER_SECONDS: Final = 30.0

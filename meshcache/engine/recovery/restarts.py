@@ -142,7 +142,7 @@ class RestartCheck:
         self._context.counters.restarts_discarded += bool(dropped)
 
     def _check_death(self, member: Member) -> None:
-        """Drop what is still dormant if a host dies; it may have had a newer copy."""
+        """Drop what is still dormant if a host dies; it may have had newer entries."""
         context = self._context
         if (
             member.state is State.DEAD

@@ -1,7 +1,7 @@
 """Pull the replication stream from another host.
 
 The stream has one *lane* for each of the source's segments, and each lane has at most
-one request in flight. `ACTIVE_LANES` of them copy their snapshots at a time, so that
+one request in flight. `ACTIVE_LANES` of them fetch their snapshots at a time, so that
 the source reads while this host applies. The others only keep up with the log.
 """
 

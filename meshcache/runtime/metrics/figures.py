@@ -48,7 +48,7 @@ class CacheFigures(Counters):
     saved_seconds: float = gauge(
         "estimated load time saved: hits times the mean load time per key", "seconds"
     )
-    entries: int = gauge("entries in the host's store, with replicas and dead ones")
+    entries: int = gauge("entries in the host's store, with backups and dead ones")
     bytes: int = gauge("size of those entries, with keys and headers", "bytes")
     evictions: int = counter("live entries evicted from the host's store")
     audits: int = counter("audits completed")

@@ -1,17 +1,17 @@
-"""The write history of this host's copy of each partition.
+"""The write history of each partition on this host.
 
-After a split, two hosts have a copy of one partition. An entry that only one of them
+After a split, both sides have entries of one partition. An entry that only one of them
 has is stale if the other has written its key since, and valid otherwise. A deleted or
-evicted key leaves no entry to compare with, so each copy keeps a `WriteHistory`.
+evicted key leaves no entry to compare with, so each side keeps a `WriteHistory`.
 
-A copy that was opened because its owner disappeared starts with an empty history and a
-*gap*: the old owner's writes are unknown. A gap removes nothing by itself. It counts
-only against a host that was out of reach while the old owner was still running, and
-only if the old owner does not come back with its own history.
+A partition that was opened because its owner disappeared starts with an empty history
+and a *gap*: the old owner's writes are unknown. A gap removes nothing by itself. It
+counts only against a host that was out of reach while the old owner was still running,
+and only if the old owner does not come back with its own history.
 
-A *receipt* identifies another host's copy that this one includes. That host drops its
-copy when it gets the confirmation, which a second claim can cross. Merging the reply
-would discard the written keys again, with no copy to restore them from.
+A *receipt* identifies another side's entries that this host has merged. That side drops
+them when it gets the confirmation, which a second claim can cross. Merging the reply
+would discard the written keys again, with nowhere to restore them from.
 """
 
 from __future__ import annotations
@@ -113,7 +113,7 @@ class Lineage:
         self._shared.removed[partition] = self._shared.written[partition] = 0
 
     def add(self, partition: int, history: WriteHistory) -> None:
-        """Add the writes that another copy has seen."""
+        """Add the writes that another side has seen."""
         if history is not NO_WRITES:
             shared, horizons = self._shared, self._horizons
             horizons[partition] = max(horizons[partition], history.horizon)
@@ -126,7 +126,7 @@ class Lineage:
         self._receipts[partition] = self._receipts[partition] % 2**32 << 32 | receipt
 
     def has_receipt(self, partition: int, receipt: int) -> bool:
-        """Return whether this host's copy includes the one with this receipt."""
+        """Return whether this host has merged the entries with this receipt."""
         return receipt in divmod(self._receipts[partition], 2**32)
 
     def find_saturated(self, partitions: Iterable[int], before: int) -> list[int]:

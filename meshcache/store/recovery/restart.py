@@ -2,8 +2,8 @@
 
 Its partitions become *dormant*: leaving, so that nothing is read from them, and marked,
 so that this host can take them back. `engine.recovery.restarts` decides whether they
-are kept. Each is then merged with the copy that another host has served meanwhile, as
-after a split, and is served only afterwards.
+are kept. Each is then merged with the entries that another host has served meanwhile,
+as after a split, and is served only afterwards.
 """
 
 from __future__ import annotations
