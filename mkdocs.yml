@@ -12,21 +12,6 @@ validation:
   anchors: warn
 plugins:
   - search
-  - mkdocstrings:
-      handlers:
-        python:
-          options:
-            heading_level: 3
-            show_root_heading: true
-            show_source: false
-            show_bases: false
-            inherited_members: true
-            members_order: source
-            filters: ["!^_"]
-            docstring_section_style: list
-            docstring_options:  # Options are typed as **kwargs and documented by name.
-              warn_unknown_params: false
-              warn_missing_types: false
 nav:
   - index.md
   - tutorial.md

@@ -3,8 +3,9 @@
 Each operation has an async version with the prefix `a`. Both run the same generator
 from `operations`.
 
-Reads fail open: if the cluster cannot answer, the result is a miss or a local load. A
-write that failed, or may have failed, raises an error.
+A call waits for a host that does not answer; see `operations.outages`. After that,
+reads fail open: the result is a miss or a local load. A write that failed, or may have
+failed, raises an error.
 """
 
 from __future__ import annotations
@@ -227,6 +228,9 @@ class Cache:
     def get(self, key: object, default: Any = None) -> Any:
         """Return the value stored under *key*, else *default*.
 
+        If the key's host does not answer within `outage_timeout`, the result is
+        *default* too, and the read is counted as `unanswered`.
+
         Raises:
             KeyRefused: the key has no stable encoding.
             ValueTooLarge: the key is over `max_key_bytes`.
@@ -301,7 +305,10 @@ class Cache:
         tags: Tags = (),
         if_version: int | None = None,
     ) -> bool:
-        """Store *value* under *key*.
+        """Store *value* under *key*. Once this returns, no host reads the old value.
+
+        Like every write, it waits for up to `outage_timeout` if the key's host does
+        not answer.
 
         Args:
             key: any value with a stable encoding.

@@ -21,7 +21,7 @@
         ├── LocalProtocolError          an invalid outgoing message
         └── RemoteProtocolError         an invalid message from a peer
 
-Reads do not raise when the cluster fails: they become a miss or a local load.
+Reads do not raise when the cluster fails: they wait, and then miss or load locally.
 """
 
 from __future__ import annotations

@@ -145,7 +145,9 @@ class Node(Lifecycle):
         """Whether this node should receive traffic. Use it for readiness probes.
 
         Reading it starts the node. It becomes true once the host has `settled`, and
-        stays true until the node drains or stops. A disabled node is always ready.
+        stays true until the node drains or stops. A host that is alone, although its
+        seeds are DNS names that may hide others, waits for up to 40 s first. A disabled
+        node is always ready.
         """
         runtime = self._running()
         return self._disabled if runtime is None else self._check_ready(runtime)
