@@ -74,8 +74,9 @@ class Capacity(Membership):
         1.0,
         0.001,
         60,
-        "How long a request waits for an unresponsive peer.",
-        "Allow several round trips. After a read times out, the loader runs locally.",
+        "How long one request waits for an unresponsive peer.",
+        "Allow several round trips. A call with a loader then runs that loader, and "
+        "other calls try again until outage_timeout.",
     )
     outage_timeout: float = setting(
         None,

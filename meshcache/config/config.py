@@ -312,8 +312,8 @@ class Config(Deprecated):
         None,
         "1KB",
         "1000GB",
-        "Bytes per second that a node copies for handovers and new backups.",
-        "Set it if copying saturates the network. It does not slow down a host that "
+        "Bytes per second that a node transfers for handovers and new backups.",
+        "Set it if they saturate the network. It does not slow down a host that "
         "is shutting down, or the replication of new writes.",
         none="no limit",
     )
@@ -321,7 +321,7 @@ class Config(Deprecated):
         0,
         0,
         1,
-        "The number of other hosts that keep a replica of each entry. Use "
+        "The number of other hosts that keep a backup of each entry. Use "
         "the same value on all nodes.",
         "With 1, entries survive the loss of a host. Capacity is halved, "
         "and each write is also sent to another host.",

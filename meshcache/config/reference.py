@@ -16,8 +16,8 @@ from meshcache.config.protocol import Transport
 from meshcache.config.setting import Setting
 
 _ESSENTIALS: Final = (
-    *("cluster", "max_bytes", "linger", "load_timeout"),
-    *("bind", "data_port", "advertise", "seeds", "secret", "replicas"),
+    *("cluster", "max_bytes", "linger"),
+    *("seeds", "secret", "bind", "advertise", "replicas", "observer", "outage_timeout"),
 )
 
 _INTRODUCTION: Final = """\
@@ -87,7 +87,9 @@ def _render_table(names: Iterable[str]) -> Iterator[str]:
 
 def _render_essentials() -> Iterator[str]:
     yield "## Essential settings\n"
-    yield "The first four apply to any deployment, and the others to several hosts.\n"
+    yield "Most applications need only these ten. The first three apply to any"
+    yield "deployment. The others are for several hosts,"
+    yield "where the [preset](#presets) `lan` sets `bind` for you.\n"
     yield from _render_table(_ESSENTIALS)
 
 

@@ -1,7 +1,8 @@
 """A Django cache backend: `"BACKEND": "meshcache.integrations.django.MeshCache"`.
 
 It implements Django's cache API and the common extensions of django-redis. When a host
-is unreachable, reads miss, and writes are logged and report that they were not done.
+does not answer within `outage_timeout`, reads miss, and writes are logged and report
+that they were not done.
 """
 
 from __future__ import annotations
