@@ -59,7 +59,7 @@ class PartitionEvent(IntEnum):
     COPY = 5
     """This host starts keeping a replica."""
     PRECOPY = 6
-    """This host starts copying it, while the current owner still serves it."""
+    """This host starts fetching it, while the current owner still serves it."""
 
 
 TRANSITIONS: Final[dict[tuple[State, PartitionEvent], State]] = {

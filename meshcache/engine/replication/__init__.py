@@ -1,1 +1,1 @@
-"""Copying partitions between hosts: handovers, backups and merges."""
+"""Transfer partitions between hosts: handovers, backups and merges."""
