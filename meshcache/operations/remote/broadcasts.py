@@ -111,7 +111,7 @@ def _apply_everywhere(
         while not runtime.upstreams.has_cluster and (yield from wait.pause()):
             pass
         missed = yield from _submit(
-            runtime, Broadcast(numbered, patient, wait.find_end())
+            runtime, Broadcast(numbered, patient, wait.find_end() if patient else 0.0)
         )
         if missed:
             wait.record_failure()

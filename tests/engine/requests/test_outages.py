@@ -69,6 +69,18 @@ def test_a_write_waits_for_a_paused_host(world, kind):
     assert [expected] * 2 == [call(mesh, node, "aget", key) for node in (0, 1)]
 
 
+@pytest.mark.parametrize("kind", WRITES)
+def test_a_write_whose_failure_is_ignored_does_not_wait_out_a_pause(world, kind):
+    mesh = fill(world())
+    arguments, _ = WRITES[kind](key_on(mesh, "host-1"))
+    mesh.simulator.pause(1, 3.0)
+
+    _, seconds = timed(mesh, 0, *arguments, mode="ignore")
+
+    assert seconds < 1.5
+    assert 1 == count(mesh, 0, "unwritten")
+
+
 def test_an_increment_that_meets_a_pause_counts_once(world):
     mesh = fill(world())
     key = key_on(mesh, "host-1")
