@@ -23,7 +23,7 @@ import random
 from collections import Counter
 from dataclasses import dataclass, field
 from functools import cache, partial
-from itertools import count, islice
+from itertools import count, islice, pairwise
 from types import coroutine
 from typing import NamedTuple
 
@@ -63,6 +63,7 @@ FAULTS = (
     "split_and_flood",
     "late_discovery",
     "lose_messages",
+    "slow_invalidations",
     "fill_stores",
     "stall",
     "join_and_stall",
@@ -72,6 +73,7 @@ SPLITS = frozenset(f for f in FAULTS if f.startswith(("split", "outage", "late")
 MIN_HOSTS = 3
 OPERATIONS_PER_SECOND = 25
 LOSSY = Conditions(delay=0.001, jitter=0.004, loss=0.05)
+SLOW = Conditions(delay=0.001, jitter=0.2)
 SHORT_TTL = 3.0
 LONGEST_STALL = 30.0
 
@@ -168,12 +170,14 @@ def make_keys() -> tuple[list[Key], list[Key]]:
         changing += make_group("users", f"plain{number}", 3, "pattern")
         tag = f"tag{number}"
         changing += make_group("users", tag, 2, "tag", "pattern", tags=(tag,))
-    for tag in ("part0", "part1", "part2"):
-        (inner,) = make_group("users", tag, 1, tags=(tag,))
-        outers = make_group("sums", tag, 2, tags=(tag,), inner=inner)
-        for key in (inner, *outers):  # Only a tag reaches the outer results.
+    for tag in ("part0", "part1", "part2", "part3"):
+        chain = make_group("users", tag, 1, tags=(tag,))
+        chain += make_group("sums", tag, 3, tags=(tag,))
+        for inner, outer in pairwise(chain):
+            outer.inner = inner
+        for key in chain:  # Only a tag reaches the outer results.
             key.actions = ["invalidate_tags"]
-        changing += [inner, *outers]
+        changing += chain
     for shape, name in CACHES.items():
         changing += make_group(name, shape, 2, "pattern", "cache", shape=shape)
     untouched = make_group("users", "untouched", 40)
@@ -300,6 +304,8 @@ class History:
             each.busy_until = NEVER
             each.must_survive &= keeps and was_calm  # Else it may find the key absent.
         outcome = await self.write(seat, keys, action)
+        if self.in_fault and self.is_split and (keeps or write.effect is Effect.EDITS):
+            key.changes = []  # It writes its side's value anew, which wins the merge.
         if not keeps and outcome is not True and not write.is_queued:
             action = get_plain_writes(key.shape)[1]  # As an application has to.
             write, outcome = WRITES[action], await self.write(seat, keys, action)
@@ -355,16 +361,20 @@ class History:
         if self.rng.random() < 0.3:
             self.evict(key)
         if key.inner:
-            self.load_meanwhile(key)
+            self.load_meanwhile(key, 6, 0.015)
         await self.change(seat, key)
         self.simulator.after(1e-6, lambda: self.begin_read(other, key))
 
-    def load_meanwhile(self, outer: Key) -> None:
-        """Have the nodes load an outer result while an invalidation is under way."""
-        for seat in self.simulator.running():
-            for _ in range(2):
-                begin = partial(self.begin_read, seat.index, outer, load=True)
-                self.simulator.after(self.rng.uniform(0, 0.015), begin)
+    def load_meanwhile(self, key: Key, loads: int, seconds: float) -> None:
+        """Have the nodes load outer results while an invalidation is under way."""
+        outers = [each for each in self.keys if each.group == key.group and each.inner]
+        for _ in range(loads):
+            seat, outer = (
+                self.rng.choice(self.simulator.running()),
+                self.rng.choice(outers),
+            )
+            begin = partial(self.begin_read, seat.index, outer, load=True)
+            self.simulator.after(self.rng.uniform(0, seconds), begin)
 
     def evict(self, key: Key) -> None:
         """Take a key out of its owner's index, as a full store does."""
@@ -505,9 +515,15 @@ class History:
     def restart(self) -> None:
         """Kill a host, and start it with its store, before or after that is noticed."""
         host = self.rng.choice(self.hosts())
-        self.excused.update(self.held_by(host) if self.replicas else ())
+        owned = self.held_by(host)
+        self.excused.update(owned if self.replicas else ())
         self.mesh.stop_host(host, silent=self.rng.random() < 0.5)
-        self.work(self.rng.choice([0.3, 2, 15]))
+        self.work(seconds := self.rng.choice([0.3, 2, 10, 10]))
+        for key in owned if seconds == 10 else ():  # Its keys have new owners.
+            if key in self.changing:
+                node = self.rng.choice(self.nodes(self.hosts()))
+                self.mesh.begin(node, self.change, key)
+                self.simulator.advance(0.1)
         self.mesh.add_worker(host)
 
     def restart_all(self) -> None:
@@ -569,6 +585,17 @@ class History:
         self.draining.add(host)
         self.stall()
         self.work_until(lambda: host not in self.hosts())
+
+    def slow_invalidations(self) -> None:
+        """Invalidate nested results from a node whose messages are late at random."""
+        nodes = self.nodes(self.hosts())
+        for key in [k for k in self.keys if k.inner and not k.inner.inner] * 2:
+            self.mesh.do(caller := self.rng.choice(nodes), self.load, key)
+            self.simulator.worsen([caller], nodes, SLOW)
+            self.load_meanwhile(key, 60, 0.4)
+            self.mesh.begin(caller, self.change, key)
+            self.work(0.6)
+            self.simulator.heal()
 
     def fill_stores(self) -> None:
         """Fill every store several times over while the applications run."""
@@ -640,7 +667,7 @@ class History:
             elif not key.must_survive:
                 self.mesh.begin(node, self.change, key, store)
         self.work(1.0)
-        if fault not in {"join", "leave"}:
+        if fault not in {"join", "leave", "slow_invalidations"}:
             self.fault_began = self.simulator.now
         self.is_split = fault in SPLITS
         is_excused = self.is_split or (self.replicas and fault == "lose_messages")

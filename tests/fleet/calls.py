@@ -237,9 +237,11 @@ class Client:
         )
 
     async def nested(self, call):
-        """Load a result from one of the cache "tagged", whose tag it inherits."""
+        """Load a result through another from the cache "tagged", with its tag."""
         outer, (key,) = self._get_cache("outer"), call.keys
-        value = await self._invoke(outer, "get_or_load", key, self._make_load(call))
+        method = outer.aget_or_load if self.is_task else outer.get_or_load
+        middle = partial(method, ("middle", key), self._make_load(call))
+        value = await self._invoke(outer, "get_or_load", key, middle)
         return identify_values(call.cache, {key: value})
 
     async def get_or_load_many(self, call):

@@ -258,13 +258,24 @@ def is_excused_by_split(history: History, split: Split, stale: Staleness) -> boo
     """A side can read what the other has invalidated; during the merge, any host."""
     read, value, _, write = stale
     if not overlaps(read, split):
-        return False
+        return read.start > split.start and was_rewritten(history, split, stale)
     is_other_side = (read.host == split.host) != (write.host == split.host)
     # The outbox delivers a failed write once the silent host has a successor.
     since = split.start if is_confirmed(write, value.key) else split.silent_since
     if write.end > since and (is_other_side or read.end > split.merge_start):
         return True
     return is_last_overwrite(history, stale, split.host, split.silent_since)
+
+
+def was_rewritten(history: History, split: Split, stale: Staleness) -> bool:
+    """A touch or an edit writes its side's value anew, which can win the merge."""
+    return stale.write.start < split.end and any(
+        (call.cache, call.keys[0]) == (stale.read.cache, stale.value.key)
+        and call.kind in WRITES
+        and WRITES[call.kind].effect in {Effect.KEEPS, Effect.EDITS}
+        and overlaps(call, split)
+        for call in history.calls
+    )
 
 
 def is_last_overwrite(history: History, stale: Staleness, host, since) -> bool:

@@ -215,6 +215,14 @@ def test_a_split_excuses_only_the_other_side_until_the_merge():
     assert find(call("set", 16), read(17, OWNER), **split(dead=[OWNER]))
 
 
+def test_only_a_touch_or_an_edit_carries_an_old_value_beyond_the_merge():
+    calls = call("delete", 16), read(30)
+
+    assert find(*calls, **split())
+    assert find(*calls, call("touch", 21, OWNER), **split())
+    assert not find(*calls, call("touch", 18.5, OWNER), **split())
+
+
 # --- counters, add and locks -----------------------------------------------------
 
 
