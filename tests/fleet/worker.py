@@ -158,7 +158,7 @@ class Worker:
         has_failed = outcome != "ok" or (kind in {"set_many", "untouched"} and result)
         if result == REFUSED:
             outcome, result = REFUSED, None
-        elif has_failed and self._runtime.closed:
+        elif has_failed and (self._node._stopped or self._runtime.closed):
             outcome, result = "NodeClosed", None  # It is too late for the outbox.
         self._journal.write("end", name, monotonic(), outcome, result, owners)
 
