@@ -483,9 +483,8 @@ class Segment:
             if leases.is_valid(row, key, hashed, now_ns, tags):
                 return leases.join(row, port)
             if leases.is_valid(row, key, hashed, 0, tags):
-                born = leases.version_of(
-                    row
-                )  # Only overdue: see `LoadLeases.successor`.
+                # Only overdue: see `LoadLeases.successor`.
+                born = leases.version_of(row)
             leases.end(row)
         born = born or self._draw_version(partition, wall_ns)
         return leases.begin(hashed, now_ns, int(until * 1e9), holder, born, tags)

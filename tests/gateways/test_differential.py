@@ -99,11 +99,20 @@ def test_redis_commands_match_a_real_server(nodes, protocol, real_redis, wire, p
         client.call("HELLO", protocol)
         client.call("FLUSHALL")
     seed = 100 * SEED + 10 * len(set(nodes)) + protocol
-    history, sent = deque(maxlen=3), 0
+    history, sent, may_abort = deque(maxlen=3), 0, False
     for index, pipeline in RedisWorkload(seed, load_lock_scripts(real[0])):
         history.append(pipeline)
         expected = run_pipeline(real[index], pipeline, expected=True)
         actual = run_pipeline(ours[index], pipeline)
+        if pipeline[0][0] == b"WATCH":
+            may_abort = not real[index].call("EXISTS", *pipeline[0][1:])
+        elif pipeline[-1] == [b"EXEC"]:
+            # Another client's write aborts a watch on a missing key, even if it
+            # changes nothing. A client then runs its transaction again.
+            is_aborted = actual[-1] in ((b"*", b"-1"), (b"_", b""))
+            if may_abort and is_aborted and isinstance(expected[-1][1], list):
+                actual = run_pipeline(ours[index], pipeline)
+            may_abort = False
         for command, want, got in zip(pipeline, expected, actual, strict=True):
             assert want == got, f"{command} in {history}"
         if (sent := sent + len(pipeline)) >= COMMANDS:

@@ -237,6 +237,13 @@ def test_a_write_to_a_watched_key_aborts_the_transaction(redis, python):
     assert 1 == python.get("k")
 
 
+def test_a_clients_own_write_that_changes_nothing_keeps_its_watch(redis):
+    redis.call("WATCH", "k")
+    assert 0 == redis.call("HDEL", "k", "field")
+
+    assert ["OK"] == redis.transact("SET k 1")
+
+
 def test_only_the_holder_can_release_a_lock(redis):
     redis.call("SET", "lock", "me", "NX", "PX", 10_000)
 

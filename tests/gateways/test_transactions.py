@@ -41,12 +41,6 @@ def key(hosts):
     return find_remote_key(hosts[0])
 
 
-@pytest.fixture(params=["current owner", "owner without programs"])
-def _any_owner(request, monkeypatch):
-    if request.param != "current owner":
-        monkeypatch.setattr(Program, "decode", lambda _data: None)
-
-
 @pytest.fixture
 def race(hosts, wire, port_of):
     """Run a function on four connections at once, two to each host."""
@@ -56,7 +50,6 @@ def race(hosts, wire, port_of):
 
 
 @slow
-@pytest.mark.usefixtures("_any_owner")
 def test_watch_loses_no_update(race, key):
     def add(client):
         done = 0
@@ -70,7 +63,6 @@ def test_watch_loses_no_update(race, key):
 
 
 @slow
-@pytest.mark.usefixtures("_any_owner")
 def test_a_single_key_transaction_is_isolated(race, key):
     def run(client):
         return [
@@ -107,7 +99,6 @@ def test_remote_updates_keep_the_exact_expiry(hosts, race, key):
 
 
 @slow
-@pytest.mark.usefixtures("_any_owner")
 def test_gats_returns_a_usable_token(hosts, wire, port_of):
     key = find_remote_key(hosts[0], "memcached").encode()
     client = wire(port_of(hosts[0], "memcached"))
@@ -256,3 +247,11 @@ def test_get_does_not_read_the_store_of_a_host_that_was_paused(member, monkeypat
     monkeypatch.setattr(Shared, "trusted_until", property(lambda _: 1.0, lambda *_: 0))
 
     assert space.peek(b"paused") is keyspace.NEEDS_READ
+
+
+def test_an_owner_that_lacks_a_command_says_so(hosts, wire, port_of, key, monkeypatch):
+    client = wire(port_of(hosts[0]))
+    monkeypatch.setattr(Program, "decode", lambda _data: None)
+
+    assert "finish the upgrade" in str(client.call("HSET", key, "field", 1))
+    assert 0 == client.call("EXISTS", key)

@@ -74,7 +74,7 @@ def test_a_pattern_matches_text_keys_without_their_quotes(solo):
 
 def test_a_mistyped_name_is_not_listed_as_a_cache(solo):
     solo.cache("users").set(1, 1)
-    invoke(solo, "clear", "usres")
+    assert "did you mean 'users'" in invoke(solo, "clear", "usres", code=1)
 
     listed = json.loads(invoke(solo, "caches", "--json"))
     assert ("users" in listed, "usres" in listed) == (True, False)

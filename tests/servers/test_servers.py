@@ -154,6 +154,6 @@ def test_waiting_greenlet_does_not_block_others(shop, cluster):
     program = shop.start(command)
 
     assert 0 == program.process.wait(120)
-    name, loads, turns = (shop.at / "server.log").read_text().split()
+    name, loads, turns = (shop.at / "server.log").read_text().split()[:3]
     assert ("Ada", "1") == (name, loads)
     assert int(turns) > 20  # Of a hundred, on an idle machine.

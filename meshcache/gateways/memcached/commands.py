@@ -21,8 +21,6 @@ from meshcache.gateways.parsing import Request
 from meshcache.operations.steps import Steps
 from meshcache.wire.fields import NO_EXPIRY
 
-__all__: list[str] = []
-
 _VERSION: Final = "1.6.18"
 _OK: Final = b"OK\r\n"
 _END: Final = b"END\r\n"

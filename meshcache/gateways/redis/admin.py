@@ -28,8 +28,6 @@ from meshcache.gateways.redis.gateway import DATABASES, VERSION
 from meshcache.gateways.redis.session import Session
 from meshcache.patterns import compile_glob
 
-__all__: list[str] = []
-
 
 @command("ping", -1, "fast")
 def ping(session: Session, request: Request) -> Response:

@@ -16,8 +16,6 @@ from meshcache.gateways.redis.commands import (
 from meshcache.gateways.redis.session import Session
 from meshcache.gateways.redis.slots import SLOTS, Shard, hash_slot
 
-__all__: list[str] = []
-
 
 @command("cluster", -2)
 def cluster(session: Session, request: Request) -> Response:

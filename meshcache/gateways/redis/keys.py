@@ -46,9 +46,12 @@ _MAX_EMBSTR_BYTES: Final = 44
 
 def run_at_owner(session: Session, request: Request) -> Steps[bytes]:
     """Run a single-key command or script atomically."""
-    result = yield from session.keyspace.execute(
-        request[1], [request], session.protocol
-    )
+    keyspace, key = session.keyspace, request[1]
+    result = yield from keyspace.execute(key, [request], session.protocol)
+    is_unchanged = result.deleted and result.revision <= 0
+    if is_unchanged and session.watched.get((keyspace, key)) == result.revision:
+        # A write that left the key absent counts as a removal, but not for WATCH.
+        session.watched[keyspace, key] = -result.version
     return result.replies[0]
 
 

@@ -17,8 +17,6 @@ from meshcache.gateways.redis.session import Session
 from meshcache.operations.steps import Steps
 from meshcache.patterns import compile_glob
 
-__all__: list[str] = []
-
 _MAX_SUBSCRIPTIONS: Final = 2**20
 
 

@@ -25,8 +25,6 @@ from meshcache.gateways.redis.scripts import resolve_script
 from meshcache.gateways.redis.session import Session, Transaction
 from meshcache.operations.steps import Steps
 
-__all__: list[str] = []
-
 _MAX_WATCHED_KEYS: Final = 2**20
 _SHORT_REPLY_BYTES: Final = 128
 """A reply that takes no more memory than the error that would replace it."""
