@@ -104,9 +104,9 @@ def test_redis_commands_match_a_real_server(nodes, protocol, real_redis, wire, p
         history.append(pipeline)
         expected = run_pipeline(real[index], pipeline, expected=True)
         actual = run_pipeline(ours[index], pipeline)
-        if pipeline[0][0] == b"WATCH":
+        if pipeline and pipeline[0][0] == b"WATCH":
             may_abort = not real[index].call("EXISTS", *pipeline[0][1:])
-        elif pipeline[-1] == [b"EXEC"]:
+        elif pipeline[-1:] == [[b"EXEC"]]:
             # Another client's write aborts a watch on a missing key, even if it
             # changes nothing. A client then runs its transaction again.
             is_aborted = actual[-1] in ((b"*", b"-1"), (b"_", b""))
