@@ -33,6 +33,7 @@ from meshcache.errors import PeerUnavailable
 from meshcache.gateways.keyspace import Keyspace
 from meshcache.hashing import PARTITIONS, partition_of
 from meshcache.store.entries import Entries
+from meshcache.store.partitions import State
 from meshcache.testing.invariants import InvariantBroken
 from meshcache.testing.network import Conditions
 from tests.engine.world import Loader
@@ -76,6 +77,7 @@ LOSSY = Conditions(delay=0.001, jitter=0.004, loss=0.05)
 SLOW = Conditions(delay=0.001, jitter=0.2)
 SHORT_TTL = 3.0
 LONGEST_STALL = 30.0
+SHORTEST_DEATH = 3.5
 
 MAX_SKEW = 2.0
 """Seconds between the hosts' clocks. In a fault, a key changes no more often."""
@@ -568,11 +570,23 @@ class History:
                 start_step(seat, *step)
             else:
                 self.mesh._later(seat, 0.0, partial(start_step, seat, *step))
+            if seconds > SHORTEST_DEATH and self.nodes([seat.host]) == [seat.index]:
+                self.simulator.after(
+                    SHORTEST_DEATH, partial(self.excuse_released, seat)
+                )
             return self.simulator.pause(seat.index, seconds)
 
         self.mesh._start_step = start_or_stall
         self.work_until(lambda: left < 0)
         self.work(seconds)
+
+    def excuse_released(self, silent) -> None:
+        """Keys that were released to a host are lost if that is declared dead."""
+        for host in {*self.hosts()} - {silent.host}:
+            get_state = self.mesh.places[host].store.shared.get_state
+            for key in self.keys:
+                state = get_state(partition_of(self.mesh.hash(key.full)))
+                key.must_survive &= state is not State.LEAVING
 
     def join_and_stall(self) -> None:
         self.join()
