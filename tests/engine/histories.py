@@ -36,6 +36,7 @@ from meshcache.store.entries import Entries
 from meshcache.store.partitions import State
 from meshcache.testing.invariants import InvariantBroken
 from meshcache.testing.network import Conditions
+from meshcache.testing.simulator import Seat
 from tests.engine.world import Loader
 from tests.writes import (
     CACHES,
@@ -136,6 +137,7 @@ class Key:
     changes: list[Change] = field(default_factory=list, repr=False)
     must_survive: bool = False
     busy_until: float = 0.0
+    writer: Seat | None = field(default=None, repr=False)
     loaded_at: float = -NEVER
     stored_by: dict[float, float] = field(default_factory=dict, repr=False)
     """When the call that stored the value of each moment ended."""
@@ -303,7 +305,7 @@ class History:
         keeps, was_calm = write.effect is Effect.KEEPS, not self.in_fault
         for each in keys:
             each.database += not keeps
-            each.busy_until = NEVER
+            each.busy_until, each.writer = NEVER, seat
             each.must_survive &= keeps and was_calm  # Else it may find the key absent.
         outcome = await self.write(seat, keys, action)
         if self.in_fault and self.is_split and (keeps or write.effect is Effect.EDITS):
@@ -673,7 +675,8 @@ class History:
         """Go through one fault under traffic, and check everything after recovery."""
         print(f"{self.simulator.now:6.2f}: {fault}, {self.hosts()}")
         for key in self.keys:
-            key.busy_until = 0.0  # Its writer may have been killed.
+            if key.busy_until != NEVER or not key.writer.running:
+                key.busy_until = 0.0  # Else its write still waits out the last fault.
             store = get_plain_writes(key.shape)[0]
             node = self.rng.choice(self.nodes(self.hosts()))
             if store not in key.actions:
