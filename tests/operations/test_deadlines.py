@@ -60,7 +60,7 @@ def test_a_lock_is_cleaned_up_although_its_owner_paused_while_adding_it(
 ):
     monkeypatch.setattr("meshcache.native.segment", lambda: None)
     store, key = make_node().wait_ready()._runtime.store, KEYS[0]
-    stamp, results = Segment._stamp, []
+    stamp, results = Segment._draw_version, []
 
     def write(verb, when):
         item, clock = Item(key, b"holder", -1, 0, when), Clock(monotonic(), time_ns())
@@ -71,7 +71,7 @@ def test_a_lock_is_cleaned_up_although_its_owner_paused_while_adding_it(
         results.append(write(Verb.DELETE, When.SAME))
         return version
 
-    monkeypatch.setattr(Segment, "_stamp", clean_up_during_the_pause)
+    monkeypatch.setattr(Segment, "_draw_version", clean_up_during_the_pause)
     monkeypatch.setattr("meshcache.host.locks.ByteLock.is_slow", lambda _: False)
     write(Verb.SET, When.NOTHING)
 
