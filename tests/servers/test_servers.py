@@ -67,7 +67,7 @@ WAYS = {
     "uvicorn-reload": Way(UVICORN + "--reload fastapi_app:app", edit),
     "uwsgi": Way(UWSGI + "--module flask_app:app"),
 }
-COMMON_WAYS = {"gunicorn", "gunicorn-preload", "uvicorn-workers", "uwsgi"}
+COMMON_WAYS = {"gunicorn", "gunicorn-preload", "uwsgi"}
 """Every change is tested with these, and a release with all."""
 
 
