@@ -18,6 +18,8 @@ from meshcache.store.partitions import state_of
 
 PARTS = {
     "caches",
+    "calls",
+    "slow",
     "native",
     "state",
     "reads",
