@@ -13,6 +13,7 @@ from meshcache.clock import monotonic, time_ns
 from meshcache.engine.cluster.upstreams import Upstream
 from meshcache.engine.ops import Backups, FindBackups
 from meshcache.engine.requests.reads import read_backup
+from meshcache.hashing import PARTITION_SHIFT
 from meshcache.operations.invalidations import is_invalidated, watch_outbox
 from meshcache.operations.lookups import Keys, KeysByHost
 from meshcache.operations.outages import report_unanswered
@@ -109,12 +110,7 @@ def read_backups(runtime: Runtime, keys: Keys) -> Steps[list[ReadResult | None]]
     call = _BackupRead(runtime, keys)
     for hosts in outcome.candidates if isinstance(outcome, Backups) else ():
         yield from call.read_from(hosts)
-    is_overwritten, wall_ns = runtime.store.stamps.is_overwritten, time_ns()
-    # A backup lags, and must not undo a write that this host has had confirmed.
-    return [
-        None if got is None or is_overwritten(hashed, got.version, wall_ns) else got
-        for (_, hashed), got in zip(keys, call.results, strict=True)
-    ]
+    return call.results
 
 
 def decode_hit(item: Item) -> ReadResult | None:
@@ -146,6 +142,7 @@ class Lookup(RemoteCall[ReadResult | Other]):
         super().__init__(runtime, kind, keys, default)
         self._default = default
         self._copies = copy
+        self._overwritten: dict[int, tuple[int, bytes]] = {}
 
     def look_up(
         self, indexes: list[int], first: Attempt | None = None
@@ -163,7 +160,18 @@ class Lookup(RemoteCall[ReadResult | Other]):
         missing = self.abandoned
         if missing and runtime.config.replicas:
             found = yield from read_backups(runtime, [keys[i] for i in missing])
-            missing = self._use(missing, found)
+            missing = self._use(missing, [*map(self._check_backup, missing, found)])
+        for index, (version, owner) in self._overwritten.items():
+            got, route = (
+                results[index],
+                runtime.routes[keys[index][1] >> PARTITION_SHIFT],
+            )
+            if (
+                isinstance(got, ReadResult)
+                and got.version == version
+                and route != owner
+            ):
+                results[index] = self._default  # That backup has replaced its owner.
         for index, key in enumerate(keys) if runtime.recovery.pending else ():
             if is_invalidated(runtime, *key, results[index]):
                 results[index] = self._default
@@ -173,6 +181,15 @@ class Lookup(RemoteCall[ReadResult | Other]):
                 missing.append(index)
                 self.cause = "invalidations are being delivered to its host"
         return missing
+
+    def _check_backup(self, index: int, got: ReadResult | None) -> ReadResult | None:
+        """Reject a backup's value that may undo a write which this host has made."""
+        runtime, hashed = self.runtime, self.keys[index][1]
+        if got and runtime.store.stamps.is_overwritten(hashed, got.version, time_ns()):
+            owner = runtime.routes[hashed >> PARTITION_SHIFT]
+            self._overwritten.setdefault(index, (got.version, owner))
+            return None
+        return got
 
     def read_copies(self) -> list[int]:
         """Use this host's copies; return the positions of the remaining keys."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from meshcache.engine.replication.backup_sender import BackupSender
 from meshcache.errors import PeerUnavailable
 from meshcache.wire.requests import DROP
 from tests.engine.invalidation.test_outbox import (
@@ -170,6 +171,19 @@ def test_a_read_of_a_dead_host_ends_when_its_successor_answers(world):
 
     assert (None, 0, 1) == (found, count(mesh, 0, "unanswered"), count(mesh, 0, "miss"))
     assert seconds < mesh.config.outage_timeout
+
+
+def test_a_read_that_outlasts_an_owner_does_not_undo_its_hosts_write(
+    world, monkeypatch
+):
+    mesh = fill(world(replicas=1))
+    mesh.simulator.advance(1.0)
+    key = key_on(mesh, "host-1")
+    monkeypatch.setattr(BackupSender, "on_write", lambda _: None)
+    call(mesh, 0, "aset", key, "new")
+    mesh.stop_host("host-1", silent=True)
+
+    assert call(mesh, 0, "aget", key) is None
 
 
 def test_a_read_waits_until_all_hosts_have_restarted(world):
