@@ -17,7 +17,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 COMMANDS = {
-    "hosts": "bench_hosts.py --plot docs/explanation/write-share.svg",
+    "hosts": "bench_hosts.py traffic --plot docs/explanation/write-share.svg",
     "shops": "../../demos/shops/run.py --seconds 3",
     "operations": "bench_operations.py",
     "reads": "bench_reads.py",
