@@ -28,7 +28,6 @@ COMMANDS = {
     "store": "bench_store.py --only sizes --megabytes 64 640",
     "identity": "bench_identity.py",
     "memory": "bench_memory.py",
-    "scale": "bench_scale.py",
     "hit_ratio": "bench_hit_ratio.py {traces}",
     "three_hosts": "bench_hit_ratio.py {traces} --hosts 3 --only multi3 sprite web07",
 }

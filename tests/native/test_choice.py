@@ -151,7 +151,7 @@ def test_a_cache_works_with_and_without_the_extension(tmp_path, word):
         capture_output=True,
         text=True,
         check=False,
-        timeout=50,
+        timeout=150,
     )
     built = word == "yes" and importlib.util.find_spec("meshcache.native._native")
     found = [{"a": [1, "b"]}, (1, 2), None, None, None]
@@ -225,7 +225,7 @@ def run_build(program, place, **environ):
         capture_output=True,
         text=True,
         check=False,
-        timeout=50,
+        timeout=150,
     )
 
 

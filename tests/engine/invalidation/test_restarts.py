@@ -213,7 +213,8 @@ def test_the_deletes_of_a_host_that_died_meanwhile_are_not_undone(world, seconds
 @pytest.mark.slow
 @pytest.mark.release
 def test_a_new_host_gets_no_entries_that_may_be_discarded(world):
-    fleet = lose_host(world, "host-1", hosts=2)
+    # Dozens of reads that wait for the verdict would take minutes to simulate.
+    fleet = lose_host(world, "host-1", hosts=2, outage_timeout=0)
     fleet.crash("host-0")
     fleet.start("host-1", "host-2")
 
