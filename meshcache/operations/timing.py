@@ -101,7 +101,7 @@ class CallTimer:
             if type(answer) is GeneratorType:
                 return self._time_replies(parts, answer)
             if seconds >= NOTABLE_SECONDS:
-                self._charge(self._blame_request(parts, seconds), seconds)
+                self._charge_request(parts, seconds)
         return answer
 
     def _time_replies(
@@ -113,7 +113,7 @@ class CallTimer:
             seconds = perf_counter() - began
             self._seconds += seconds
             if seconds >= NOTABLE_SECONDS:
-                self._charge(self._blame_request([part], seconds), seconds)
+                self._charge_request([part], seconds)
             yield reply
 
     def _add_other(self, step: object, outcome: object, seconds: float) -> None:
@@ -155,6 +155,12 @@ class CallTimer:
         self._operation = self._operation or subject.operation
         self._waits[wait] += seconds
         self._last = wait
+
+    def _charge_request(self, parts: Sequence[PeerRequest], seconds: float) -> None:
+        wait = self._blame_request(parts, seconds)
+        self._charge(wait, seconds)
+        if wait[0] == "owner" and all(part.is_answered for part in parts):
+            self._last = None  # It has answered, so it is not the cause of a retry.
 
     def _get_subject(self) -> _Subject:
         if self._subject is None:
