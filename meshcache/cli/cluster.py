@@ -29,6 +29,7 @@ from meshcache.runtime.metrics.figures import (
     CacheFigures,
     collect_host_counts,
     compute_figures,
+    is_in_use,
     merge_counts,
     shorten_name,
 )
@@ -151,8 +152,7 @@ def caches(*, as_json: bool, sort: str, **options: Any) -> None:
             "older release.",
             err=True,
         )
-    # A name without counts is not in use; a mistyped command leaves one behind.
-    counts = {name: each for name, each in merge_counts(hosts.values()).items() if each}
+    counts = {n: c for n, c in merge_counts(hosts.values()).items() if is_in_use(c)}
     figures = compute_figures(counts)
     rows = dict(sorted(figures.items(), key=lambda item: -item[1][sort]))
     splits = collect_splits(reports.values())

@@ -46,7 +46,7 @@ from meshcache.operations.lock import LOCK_CACHE
 from meshcache.operations.region import Region
 from meshcache.operations.steps import run
 from meshcache.operations.ttl import Ttl
-from meshcache.runtime.metrics.figures import shorten_name
+from meshcache.runtime.metrics.figures import is_in_use, shorten_name
 from meshcache.runtime.runtime import Runtime
 from meshcache.runtime.stores import store_path
 from meshcache.store.listing import ALL_KEYS
@@ -232,7 +232,7 @@ def _describe_unknown(node: Node, cache: str) -> str | None:
         each
         for report in node.reports().values()
         for name, counts in report.get("caches", {}).items()
-        if counts.keys() - {"invalidations", "deletes"}  # A mistyped command's.
+        if is_in_use(counts)
         for each in (name, name.partition("|")[0])
     }
     if shorten_name(cache) in known or any(_scan(node, cache)):

@@ -114,3 +114,8 @@ def _compute_row(raw: Counter[str], fallback: Mapping[str, int]) -> dict[str, An
         "saved_seconds": (raw["near"] + raw["host"] + raw["peer"]) * mean_seconds,
         "audit_mismatch_age_seconds": raw["mismatch_age_micros"] / 1e6,
     }
+
+
+def is_in_use(counts: Mapping[str, object]) -> bool:
+    """Return whether a cache has counted more than a mistyped command leaves behind."""
+    return bool(counts.keys() - {"invalidations", "deletes"})
