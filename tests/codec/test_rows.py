@@ -81,6 +81,8 @@ def test_a_changed_or_expired_row_is_refused(session, is_committed):
     team.name = "blue"
     if is_committed:
         session.commit()
+    # With the SQLAlchemy integration, a session with changes stores no result at all.
+    session.expunge(team)
 
     with pytest.raises(SerializationError, match=r"session\.refresh"):
         read_hit(lambda: team)
