@@ -38,7 +38,7 @@ typedef struct {
 typedef struct {
     PyObject_HEAD
     int epoll, waker;
-    pthread_mutex_t lock; /* Of all below. Its holder never waits for the GIL. */
+    pthread_mutex_t lock; /* Of all below. With the GIL, take it by `desk_lock`. */
     caller *callers;      /* By descriptor. */
     size_t room, most_begun;
     shelf from;
@@ -46,6 +46,19 @@ typedef struct {
     queue notices;
     uint64_t counts[COUNTS];
 } desk;
+
+/* Take the lock without keeping the GIL from its holder, whose allocations need the GIL
+ * while tracemalloc runs. Nor is the lock kept while this thread waits for the GIL. */
+static void
+desk_lock(desk *self)
+{
+    while (pthread_mutex_trylock(&self->lock)) {
+        Py_BEGIN_ALLOW_THREADS
+        pthread_mutex_lock(&self->lock);
+        pthread_mutex_unlock(&self->lock);
+        Py_END_ALLOW_THREADS
+    }
+}
 
 /* Whether other files have taken the place of some that are answered from. */
 static int
@@ -243,7 +256,7 @@ desk_configure(PyObject *object, PyObject *const *given, Py_ssize_t count)
         if ((PyObject *)Py_TYPE(given[4]) == state->invalidator)
             from.invalidator = (const invalidator *)Py_NewRef(given[4]);
     }
-    pthread_mutex_lock(&self->lock);
+    desk_lock(self);
     shelf old = self->from;
     self->from = from;
     pthread_mutex_unlock(&self->lock);
@@ -258,7 +271,7 @@ desk_take(PyObject *object, PyObject *ignored)
 {
     desk *self = (desk *)object;
     (void)ignored;
-    pthread_mutex_lock(&self->lock);
+    desk_lock(self);
     queue taken = self->notices;
     self->notices = (queue){0};
     for (size_t fd = 0; taken.end && fd < self->room; fd++) {
@@ -316,7 +329,7 @@ desk_counted(PyObject *object, PyObject *ignored)
     desk *self = (desk *)object;
     unsigned long long counts[COUNTS];
     (void)ignored;
-    pthread_mutex_lock(&self->lock);
+    desk_lock(self);
     memcpy(counts, self->counts, sizeof counts);
     memset(self->counts, 0, sizeof self->counts);
     pthread_mutex_unlock(&self->lock);
@@ -358,7 +371,7 @@ desk_trust(PyObject *object, PyObject *const *given, Py_ssize_t count)
     }
     if ((PyObject *)Py_TYPE(given[1]) != state->channel)
         Py_RETURN_FALSE;
-    pthread_mutex_lock(&self->lock);
+    desk_lock(self);
     int code = desk_add(self, fd), why = errno;
     if (!code) {
         self->callers[fd] = (caller){(channel *)Py_NewRef(given[1]), 0, EPOLLIN};
@@ -378,7 +391,7 @@ desk_forget(PyObject *object, PyObject *descriptor)
     size_t fd = PyLong_AsSize_t(descriptor);
     if (PyErr_Occurred())
         return NULL;
-    pthread_mutex_lock(&self->lock);
+    desk_lock(self);
     if (fd < self->room && (of = self->callers[fd].by)) {
         epoll_ctl(self->epoll, EPOLL_CTL_DEL, (int)fd, NULL);
         self->callers[fd].by = NULL;

@@ -84,3 +84,36 @@ def test_a_call_is_served_while_another_thread_holds_the_gil(tmp_path, call):
         reader.stdin.close()
 
     assert [b"y"] * 5 == answers
+
+
+TRACED = """
+import sys, tracemalloc
+from concurrent.futures import ThreadPoolExecutor
+import meshcache
+
+place = dict(cluster="traced", runtime_dir=sys.argv[1], host_lane=False)
+with meshcache.Node(**place) as one, meshcache.Node(**place) as two:
+    one.wait_ready(peers=1, timeout=30), two.wait_ready(peers=1, timeout=30)
+    cache = one.cache("c", near_ttl=0)
+    keys = [key for key in range(200) if one.owner("c", key).node_id != one.me.node_id]
+    tracemalloc.start()
+    with ThreadPoolExecutor(4) as pool:
+        def use(key):
+            for _ in range(5):
+                cache.set(key, bytes(300_000))
+                cache.get_or_load(-key - 1, lambda: 1, ttl=0.001)
+                two.stats()
+        list(pool.map(use, keys))
+    cache.clear()
+"""
+
+
+def test_a_node_serves_while_allocations_are_traced(tmp_path):
+    """With tracemalloc, the compiled server waits for the GIL in each allocation."""
+    environ = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
+
+    ended = subprocess.run(
+        [sys.executable, "-c", TRACED, tmp_path], env=environ, timeout=60, check=False
+    )
+
+    assert 0 == ended.returncode
