@@ -49,6 +49,23 @@ def test_deletes_hold_if_their_owner_dies_in_the_split(
     assert count_old(mesh, 0, "other") > survivors
 
 
+@pytest.mark.parametrize(("silence", "is_kept"), [(0.0, True), (2.0, False)])
+def test_a_host_that_was_just_heard_may_refute_its_death_during_a_reunion(
+    world, monkeypatch, silence, is_kept
+):
+    mesh = fill(world(), 3, 3)
+    seat, accused, _ = mesh.simulator.seats
+    cluster = seat.machine._cluster
+    with monkeypatch.context() as moment:
+        moment.setattr(replication, "find_unmerged", lambda *_: [*range(PARTITIONS)])
+        moment.setattr(type(cluster.peers), "list_on_host", lambda *_: [])
+        last_contact = seat.machine._context.now - silence
+        cluster.hosts.losing.emit(accused.machine.me.store, last_contact)
+    mesh.simulator.advance(5.0)
+
+    assert count_old(mesh, 0) == (len(KEYS) if is_kept else 0)
+
+
 def test_a_host_that_shuts_down_during_a_split_costs_no_data(world):
     mesh = isolate_host_2(world)
     call(mesh, 1, "adelete_many", KEYS, mode="raise")
