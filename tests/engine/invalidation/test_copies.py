@@ -387,7 +387,12 @@ def test_a_key_has_copies_only_while_it_is_read_more_often_than_it_changes(world
     assert (20, 0) == count_requests(mesh, rounds=20, reads=1)
 
 
-def test_a_slow_reader_loses_its_copies_until_it_recovers(world):
+@pytest.mark.parametrize("was_always_slow", [False, True])
+def test_a_slow_reader_loses_its_copies_until_it_recovers(
+    world, monkeypatch, was_always_slow
+):
+    if was_always_slow:  # Its first round trip has set a generous limit.
+        monkeypatch.setattr("meshcache.engine.cluster.upstreams.MIN_PATIENCE", 0.4)
     mesh = fill(world(), 3, 3)
     mesh.simulator.advance(1.5)
     mesh.simulator.slow(2, 0.1)
