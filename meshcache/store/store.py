@@ -438,6 +438,13 @@ class Store:
         rings = ((words, ring) for words in self.headers for ring in (SMALL, MAIN))
         return sum(w[ring + Ring.SIZE] - w[ring + Ring.ROOM] for w, ring in rings)
 
+    def is_half_full(self) -> bool:
+        """Return whether a segment uses half of its room, so that it may soon evict."""
+        return any(
+            2 * count_used_bytes(w) >= w[SMALL + Ring.SIZE] + w[MAIN + Ring.SIZE]
+            for w in self.headers
+        )
+
     def measure_segment(self, number: int) -> tuple[int, int]:
         """Return a segment's number of entries, and their mean size in bytes."""
         words = self.headers[number]

@@ -3,6 +3,9 @@
 The owner's store does not see those reads, so it would evict the most-read entries
 first. Each process notes the hashes of such keys, a near entry once a second, and its
 engine passes the latest of them on with every heartbeat.
+
+A report wakes its receiver, which has no use for it while it has plenty of room. Keys
+are spread evenly, so a host whose own store is less than half full reports rarely.
 """
 
 from __future__ import annotations
@@ -17,6 +20,8 @@ from meshcache.hashing import PARTITION_SHIFT
 from meshcache.model import OLDEST_REVISION
 from meshcache.store.store import Store
 from meshcache.wire.messages import MAX_REPORTED_READS, KeysRead
+
+RARE_REPORT_INTERVAL: Final = 10.0
 
 
 @final
@@ -34,12 +39,17 @@ class UseReports:
         self._store = store
         self._cluster = cluster
         self.noted: Final = deque[int](maxlen=MAX_REPORTED_READS)
+        self._reported_at = context.now
         dispatch.on_message(KeysRead, lambda _, read: store.count_reads(read.hashes))
         context.repeat(HEARTBEAT_INTERVAL, self._report)
 
     def _report(self) -> None:
         routes, noted = self._cluster.router.routes.host_ids, self.noted
-        me = self._context.me.host_id
+        me, now = self._context.me.host_id, self._context.now
+        is_due = now >= self._reported_at + RARE_REPORT_INTERVAL
+        if not noted or not (is_due or self._store.is_half_full()):
+            return
+        self._reported_at = now
         by_host: dict[bytes, list[int]] = {}
         for hashed in {noted.popleft() for _ in range(len(noted))}:
             host_id = (

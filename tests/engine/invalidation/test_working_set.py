@@ -51,3 +51,18 @@ def test_entries_that_are_read_through_copies_and_near_caches_stay(world, near_e
 
     assert mesh.places["host-1"].store.stats(1)["evicted_unexpired"] > 500
     assert len(hot) == count_old(mesh, 1)
+
+
+def test_reads_are_reported_rarely_while_the_stores_have_room(world, monkeypatch):
+    mesh, reports = world(), []
+    mesh.start(2, hosts=2)
+    call(mesh, 0, "aset_many", dict.fromkeys(range(40), "old"))
+    owner = mesh.places["host-1"].store
+    monkeypatch.setattr(
+        type(owner), "count_reads", lambda _, read: read and reports.append(read)
+    )
+    for _ in range(25):
+        count_old(mesh, 0)
+        mesh.simulator.advance(1.0)
+
+    assert 2 <= len(reports) <= 6  # Those of its own near entries, and the owner's.
