@@ -35,7 +35,7 @@ from meshcache.errors import (
     SerializationError,
     ValueTooLarge,
 )
-from meshcache.membership.effects import Changed
+from meshcache.membership.core import Changed
 from meshcache.memoized.handles import AsyncMemoized, CacheInfo, Memoized
 from meshcache.memoized.identity.fingerprint import Identity
 from meshcache.model import MISSING, UNSET, Member, State

@@ -34,7 +34,7 @@ from meshcache.errors import NodeClosed, NotReady, SerializationError
 from meshcache.hashing import partition_of
 from meshcache.memoized.identity.splits import SplitMonitor
 from meshcache.model import Member, NodeId, State
-from meshcache.operations.inspection import find_stored
+from meshcache.operations.entry import find_stored
 from meshcache.operations.region import Region
 from meshcache.operations.steps import run
 from meshcache.placement.table import Table

@@ -9,9 +9,9 @@ from typing import Any, Final, NamedTuple
 
 from meshcache.config.address import Address, parse
 from meshcache.model import Member
-from meshcache.placement.domains import find_domain
+from meshcache.placement.choices import find_domain
+from meshcache.transport.binding import is_greeted
 from meshcache.transport.channel import is_key_mismatch
-from meshcache.transport.greeting import is_greeted
 from meshcache.transport.tcp import connect
 
 REMEDIES: Final = {

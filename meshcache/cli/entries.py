@@ -40,7 +40,7 @@ from meshcache.host.stores import remove_idle_stores
 from meshcache.model import UNSET
 from meshcache.nodes import Node
 from meshcache.operations import writes
-from meshcache.operations.inspection import find_stored
+from meshcache.operations.entry import find_stored
 from meshcache.operations.listing import scan_keys
 from meshcache.operations.lock import LOCK_CACHE
 from meshcache.operations.region import Region

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import NamedTuple, TypeAlias
 
 from meshcache.engine.ops import Outcome, Ticket
-from meshcache.membership.effects import Changed, Outbid, Unreached
+from meshcache.membership.core import Changed, Outbid, Unreached
 from meshcache.placement.table import Table
 from meshcache.wire.outgoing import Reply, Route, Send
 

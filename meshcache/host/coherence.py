@@ -13,8 +13,7 @@ from typing import Final
 
 from meshcache.host.files import create, map_existing
 from meshcache.host.memory import allocate_private, make_reserver, read_free_memory
-from meshcache.store.coherence.copies import CopySpace
-from meshcache.store.coherence.scores import SCORES_BYTES, CopyScores
+from meshcache.store.coherence.copies import SCORES_BYTES, CopyScores, CopySpace
 from meshcache.store.coherence.tables import COPIES_AT, CoherenceTables
 from meshcache.store.layout import PAGE
 

@@ -11,8 +11,7 @@ from dataclasses import dataclass
 from typing import Final, final
 
 from meshcache.clock import NEVER
-from meshcache.membership.core import Core
-from meshcache.membership.effects import Unreached
+from meshcache.membership.core import Core, Unreached
 from meshcache.model import Member
 from meshcache.wire.messages import Control, Gossip, PushPull
 

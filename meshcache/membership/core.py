@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import random
 from dataclasses import dataclass, field
-from typing import Final, final
+from typing import Final, NamedTuple, TypeAlias, final
 
 from meshcache.clock import NEVER
 from meshcache.counters import Counters, counter
 from meshcache.membership.broadcast import Broadcasts
-from meshcache.membership.effects import Effect
 from meshcache.membership.roster import Roster
 from meshcache.membership.settings import Settings
 from meshcache.model import Member, NodeId, State
@@ -223,3 +222,37 @@ class Awareness:
     def scale_timeout(self, seconds: float) -> float:
         """Return a timeout of *seconds*, scaled by the score."""
         return seconds * (self.score + 1)
+
+
+# --- The effects that the membership machine returns to its driver ------------------
+
+
+class Changed(NamedTuple):
+    """A member is new, or its state, epoch, addresses, host or weight has changed.
+
+    `previous` is its earlier state, or None if it is new. A new incarnation alone is
+    not reported. This node reports its own join and leave too.
+    """
+
+    member: Member
+    previous: State | None
+
+
+class Outbid(NamedTuple):
+    """This node cannot refute a report about itself, and must restart with a new id."""
+
+
+class Reached(NamedTuple):
+    """A member has connected to this node, which may now own partitions."""
+
+
+class Unreached(NamedTuple):
+    """A node does not answer at its advertised address. Emitted once.
+
+    For this node's own address, it means that no member has connected.
+    """
+
+    address: str
+
+
+Effect: TypeAlias = Send | Reply | Changed | Outbid | Reached | Unreached

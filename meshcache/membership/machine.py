@@ -43,9 +43,15 @@ from typing import Final, final
 
 from meshcache.clock import NEVER
 from meshcache.membership.admission import AddressCheck, Admission, strip_updates
-from meshcache.membership.core import Awareness, Core, MembershipCounters
+from meshcache.membership.core import (
+    Awareness,
+    Changed,
+    Core,
+    Effect,
+    MembershipCounters,
+    Reached,
+)
 from meshcache.membership.detector import Detector
-from meshcache.membership.effects import Changed, Effect, Reached
 from meshcache.membership.roster import MemberRecord, Roster
 from meshcache.membership.seeds import Seeds
 from meshcache.membership.settings import Settings

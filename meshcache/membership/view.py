@@ -10,8 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final, final
 
-from meshcache.membership.core import Core
-from meshcache.membership.effects import Changed, Outbid
+from meshcache.membership.core import Changed, Core, Outbid
 from meshcache.membership.roster import MemberRecord
 from meshcache.membership.suspicion import Suspicion, Suspicions
 from meshcache.model import Member, NodeId, State

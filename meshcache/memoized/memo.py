@@ -23,11 +23,11 @@ from meshcache.operations.bypass import is_bypassed
 from meshcache.operations.freshness import StorePolicy
 from meshcache.operations.loads.hooks import wrap_in_hooks
 from meshcache.operations.loads.objects import contains_objects
-from meshcache.operations.loads.refresh import refresh
 from meshcache.operations.loads.single import (
     NO_NODE_TIMEOUT,
     LoadRequest,
     load,
+    refresh,
     resolve_load_timeout,
 )
 from meshcache.operations.options import Settings

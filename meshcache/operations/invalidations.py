@@ -14,7 +14,7 @@ from meshcache.results import ReadResult, Unreached
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.changes import DONE, Clock, WriteResult
 from meshcache.store.recovery.log import Progress
-from meshcache.store.recovery.removal import remove_keys
+from meshcache.store.recovery.purge import remove_keys
 from meshcache.store.store import LockUnavailable, StoreSteps
 from meshcache.transport.streams import PeerRequest
 from meshcache.wire.messages import Item, Status, Verb, When

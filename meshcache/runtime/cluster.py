@@ -26,10 +26,9 @@ from meshcache.runtime.discovery import DiscoveryThread
 from meshcache.runtime.draining import STALL_TIMEOUT, Drain, warn_of_stranded_entries
 from meshcache.runtime.driver import Driver, EventCallback
 from meshcache.runtime.fork import close_inherited
-from meshcache.runtime.notifier import ChangeNotifier
 from meshcache.runtime.runtime import DEADLINE_GRACE, Runtime, member_of
 from meshcache.runtime.stores import open_host_store
-from meshcache.runtime.tickets import SyncTicket
+from meshcache.runtime.tickets import ChangeNotifier, SyncTicket
 from meshcache.transport.tcp import drop_inherited
 from meshcache.transport.threads import is_patched, start_thread
 from meshcache.transport.zeromq import ZmqTransport

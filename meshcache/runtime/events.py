@@ -15,7 +15,7 @@ from typing import Final, TypeAlias, final
 
 from meshcache.clock import monotonic
 from meshcache.counters import Counters, counter, gauge
-from meshcache.membership.effects import Changed
+from meshcache.membership.core import Changed
 from meshcache.transport.threads import allocate_lock, start_thread
 
 MAX_QUEUED: Final = 1024

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
 from enum import Enum
+from functools import cache
 from pathlib import Path
 from threading import RLock
 from typing import Any, ClassVar, Final, Self, Unpack
@@ -24,6 +25,7 @@ from meshcache.config import Config, Keywords, disabled
 from meshcache.engine.effects import Changed, MakeReport
 from meshcache.engine.ops import ReportMade
 from meshcache.errors import ConfigError
+from meshcache.host.locks import SUPPORTED
 from meshcache.runtime.attached import Attached, Monitor
 from meshcache.runtime.cluster import ClusterRunner, StoreChanged
 from meshcache.runtime.driver import EventCallback
@@ -31,6 +33,7 @@ from meshcache.runtime.events import Events
 from meshcache.runtime.fork import watch_forks
 from meshcache.runtime.gateways import Gateways
 from meshcache.runtime.loading.loaders import Loader
+from meshcache.runtime.local import LocalRunner
 from meshcache.runtime.metrics.counters import OTHERS, TIERS
 from meshcache.runtime.metrics.figures import compute_figures
 from meshcache.runtime.metrics.incidents import IncidentLog
@@ -44,7 +47,6 @@ from meshcache.runtime.metrics.totals import (
     read_counts,
     replace_counters,
 )
-from meshcache.runtime.platforms import create_runner
 from meshcache.runtime.readiness import Readiness
 from meshcache.runtime.runtime import Runner, Runtime
 from meshcache.runtime.servers import (
@@ -56,6 +58,53 @@ from meshcache.runtime.servers import (
 from meshcache.store.accounts import Usage
 from meshcache.transport.threads import start_thread
 from meshcache.wire.messages import LoaderName, Publish
+
+# --- Choose the runner that this platform supports, and report what it lacks --------
+
+_PROCESS_LOCAL: Final = (
+    "This platform has no POSIX shared memory, so meshcache caches within this process "
+    "only: other processes see neither its values nor its invalidations, and seeds and "
+    "gateways are ignored. To share a cache, use Linux, WSL or a container."
+)
+_EXTENSION_MISSING: Final = (
+    "The compiled extension is missing, so meshcache runs in pure Python, which is "
+    "slower. Reinstall it with a C compiler and the Python headers, or set "
+    "MESHCACHE_NATIVE=no to accept this."
+)
+
+
+def create_runner(
+    config: Config,
+    on_event: Callable[[EventCallback | StoreChanged], None],
+    *,
+    lazy: bool = False,
+) -> Runner:
+    """Start a cluster member, or a process-local node where there can be none."""
+    if not SUPPORTED:
+        _warn_once(_PROCESS_LOCAL)
+        return LocalRunner(config, on_event)
+    if describe_extension() == _EXTENSION_MISSING:
+        _warn_once(_EXTENSION_MISSING)
+    return ClusterRunner(config, on_event, lazy=lazy)
+
+
+def describe_extension() -> str | None:
+    """Return why the compiled extension is not in use, or None if it is."""
+    if native.built:
+        return None
+    if not SUPPORTED:
+        return "The compiled extension is not available on this platform."
+    if os.environ.get("MESHCACHE_NATIVE", "").strip().lower() in native.REFUSALS:
+        return "The compiled extension is turned off by MESHCACHE_NATIVE."
+    return _EXTENSION_MISSING
+
+
+@cache
+def _warn_once(message: str) -> None:
+    _log.warning(message)
+
+
+# --- Start, stop and fork a node, and keep its caches bound to it -------------------
 
 _log = logging.getLogger("meshcache.node")
 STOP_TIMEOUT: Final = 25.0

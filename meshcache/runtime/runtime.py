@@ -47,15 +47,14 @@ from meshcache.runtime.loading.loops import Loops
 from meshcache.runtime.loading.waiters import Waiters
 from meshcache.runtime.metrics.calls import CallLog
 from meshcache.runtime.metrics.incidents import log_change
-from meshcache.runtime.notifier import ChangeNotifier
-from meshcache.runtime.tickets import AsyncTicket, SyncTicket, Ticket
+from meshcache.runtime.tickets import AsyncTicket, ChangeNotifier, SyncTicket, Ticket
 from meshcache.store.coherence.readers import Holders
 from meshcache.store.coherence.tables import Header
 from meshcache.store.near import Near
 from meshcache.store.recovery.state import RecoveryState
 from meshcache.store.segment import Code
 from meshcache.transport.connections import Connections
-from meshcache.transport.keyring import Keyring
+from meshcache.transport.keys import Keyring
 from meshcache.transport.threads import is_patched
 from meshcache.wire.fields import expiry_of
 from meshcache.wire.messages import Publish

@@ -1,4 +1,4 @@
-"""Deliver outcomes from the I/O thread to waiting callers.
+"""Deliver outcomes and state changes from the I/O thread to waiting callers.
 
 A thread blocks on a lock, a greenlet polls one, and a task awaits a future. All futures
 of one loop that complete in one turn share a single `call_soon_threadsafe`.
@@ -7,10 +7,14 @@ of one loop that complete in one turn share a single `call_soon_threadsafe`.
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, TypeAlias, final
+import time
+from collections.abc import Callable
+from threading import Condition
+from typing import TYPE_CHECKING, Final, TypeAlias, final
 
+from meshcache.clock import monotonic
 from meshcache.engine.ops import Closed, Outcome
-from meshcache.transport.threads import allocate_lock, await_lock
+from meshcache.transport.threads import allocate_lock, await_lock, is_patched
 
 if TYPE_CHECKING:
     import asyncio
@@ -103,3 +107,45 @@ class Wakeups:
 def _settle(tickets: list[AsyncTicket]) -> None:
     for ticket in tickets:
         ticket.settle()
+
+
+# --- Wait for state changes on the I/O thread, from threads or greenlets ------------
+
+POLL_INTERVAL: Final = 0.002
+"""Seconds between the checks of a greenlet, which other threads cannot wake."""
+
+
+@final
+class ChangeNotifier:
+    """A condition variable that also works for greenlets. Thread-safe."""
+
+    __slots__ = ("_changed",)
+
+    def __init__(self) -> None:
+        self._changed = None if is_patched("threading") else Condition()
+
+    def notify_all(self) -> None:
+        """Wake all waiters."""
+        if self._changed is not None:
+            with self._changed:
+                self._changed.notify_all()
+
+    def wait(self, timeout: float) -> None:
+        """Wait for the next notification."""
+        if self._changed is None:
+            time.sleep(min(timeout, POLL_INTERVAL))
+            return
+        with self._changed:
+            self._changed.wait(timeout)
+
+    def wait_for(self, holds: Callable[[], bool], timeout: float) -> bool:
+        """Wait until a condition is true; return False after *timeout* seconds."""
+        if self._changed is not None:
+            with self._changed:
+                return self._changed.wait_for(holds, timeout)
+        end = monotonic() + timeout
+        while not holds():
+            if monotonic() > end:
+                return False
+            time.sleep(POLL_INTERVAL)
+        return True

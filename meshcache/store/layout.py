@@ -25,7 +25,7 @@ count units of 8 bytes. The logs start at unit 1, so offset 0 means "no entry".
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import Any, Final, Generic, NamedTuple, TypeVar, final
 
 from meshcache.errors import ConfigError
 from meshcache.hashing import PARTITIONS
@@ -380,3 +380,26 @@ class Layout(NamedTuple):
     def total(self) -> int:
         """The size of the segment."""
         return self.logs_at + self.small_bytes + self.main_bytes
+
+
+# --- Named attributes for single words of shared memory -----------------------------
+
+Number = TypeVar("Number", int, float)
+
+
+@final
+class SharedWord(Generic[Number]):
+    """An attribute that is word *number* of its object's memory view *view*."""
+
+    __slots__ = ("_number", "_view")
+
+    def __init__(self, number: int, view: str = "words") -> None:
+        self._number = number
+        self._view = view
+
+    def __get__(self, instance: Any, _owner: object = None) -> Number:
+        value: Number = getattr(instance, self._view)[self._number]
+        return value
+
+    def __set__(self, instance: Any, value: Number) -> None:
+        getattr(instance, self._view)[self._number] = value

@@ -38,11 +38,11 @@ from meshcache.store.layout import (
     SEGMENTS,
     SEGMENTS_MAX,
     SharedHeader,
+    SharedWord,
     Words,
 )
 from meshcache.store.partitions import State, state_of, with_floor
 from meshcache.store.tags import Sketch, Tags
-from meshcache.store.words import SharedWord
 
 MAX_AHEAD: Final = version_at(366 * 86_400 * 10**9)
 """How far a version may be ahead of the wall clock. A greater one is corrupt."""

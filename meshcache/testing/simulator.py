@@ -21,7 +21,7 @@ from heapq import heappop, heappush
 from typing import Any, Final, NamedTuple, Protocol, final
 
 from meshcache.clock import NEVER
-from meshcache.membership.effects import Changed
+from meshcache.membership.core import Changed
 from meshcache.membership.machine import Swim
 from meshcache.membership.settings import Settings
 from meshcache.model import Member, NodeId, State, make_node_id

@@ -15,6 +15,7 @@ from typing import Any, Final, TypeAlias
 
 import zmq
 
+from meshcache.config.address import parse
 from meshcache.errors import ConfigError
 
 AddressInfo: TypeAlias = tuple[int, int, int, str, Any]
@@ -114,3 +115,24 @@ _DOCUMENTATION_ADDRESSES: Final = {
     socket.AF_INET6: "2001:db8::1",
 }
 """Addresses that are reserved for documentation (RFC 5737, RFC 3849)."""
+
+
+# --- Tell a node that rejects a handshake from a port with no node behind it --------
+#
+# ZeroMQ reports both as a connection that the peer closed. A node first sends the
+# signature of ZMTP, which a proxy without a route or another program does not.
+
+_SIGNATURE_START: Final = b"\xff"
+_TIMEOUT: Final = 2.0
+
+
+def is_greeted(address: str) -> bool:
+    """Return whether a ZeroMQ socket answers at *address*. This blocks."""
+    try:
+        found = resolve_address(*parse(address))
+        with closing(Socket(*found[:3])) as probe:
+            probe.settimeout(_TIMEOUT)
+            probe.connect(found[4])
+            return probe.recv(1) == _SIGNATURE_START
+    except (OSError, ValueError):
+        return False

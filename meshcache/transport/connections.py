@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, final
 from weakref import WeakKeyDictionary, finalize
 
 from meshcache.clock import monotonic
-from meshcache.transport.keyring import Keyring
+from meshcache.transport.keys import Keyring
 from meshcache.transport.streams import (
     POLL_INTERVAL,
     NumberedReply,

@@ -18,7 +18,7 @@ import zmq
 
 from meshcache.clock import monotonic
 from meshcache.transport import monitors
-from meshcache.transport.greeting import is_greeted
+from meshcache.transport.binding import is_greeted
 from meshcache.transport.sockets import FRAMES_PER_TURN, Plane, Socket, Sockets
 from meshcache.transport.threads import start_thread
 from meshcache.transport.traffic import Arrival

@@ -24,7 +24,7 @@ from meshcache.config import Config
 from meshcache.transport import monitors
 from meshcache.transport.descriptors import HARD_RESERVE_DIVISOR, Descriptors
 from meshcache.transport.inflow import Inflow
-from meshcache.transport.keyring import Keyring
+from meshcache.transport.keys import Keyring
 from meshcache.transport.traffic import Traffic
 
 Socket: TypeAlias = "zmq.Socket[bytes]"

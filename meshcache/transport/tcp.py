@@ -20,7 +20,7 @@ from weakref import WeakSet
 from meshcache.config.address import parse
 from meshcache.transport.binding import resolve_address
 from meshcache.transport.channel import create_channel, report_handshake_failure
-from meshcache.transport.keyring import Keyring
+from meshcache.transport.keys import Keyring
 
 CONNECT_TIMEOUT: Final = 0.5
 """Seconds allowed for each step of connecting."""

@@ -29,9 +29,15 @@ from meshcache.transport.descriptors import HARD_RESERVE_DIVISOR, Descriptors
 from meshcache.transport.inflow import MAX_PARTIAL_MESSAGES
 from meshcache.transport.interfaces import RequestHandler
 from meshcache.transport.tcp import TcpSocket, close_in_child
-from meshcache.transport.threads import new_poller, pause, start_thread
+from meshcache.transport.threads import (
+    create_waker,
+    drain,
+    new_poller,
+    pause,
+    start_thread,
+    wake,
+)
 from meshcache.transport.traffic import Traffic
-from meshcache.transport.waker import create_waker, drain, wake
 from meshcache.wire.requests import GOODBYE
 
 FrameHandler: TypeAlias = Callable[[bytes, bytes], bytes | None]

@@ -8,6 +8,7 @@ come from the originals that gevent keeps.
 from __future__ import annotations
 
 import _thread
+import os
 import queue
 import select
 import sys
@@ -101,3 +102,31 @@ def await_lock(lock: Lock, timeout: float) -> bool:
 def _join_thread(thread: threading.Thread, timeout: float) -> bool:
     thread.join(timeout)
     return not thread.is_alive()
+
+
+# --- A descriptor by which one thread interrupts another thread's poll --------------
+
+
+def create_waker() -> tuple[int, int]:
+    """Return the descriptors to poll and to write to, in order to end a poll."""
+    if hasattr(os, "eventfd"):
+        fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        return fd, fd
+    read, write = os.pipe()
+    os.set_blocking(read, False)
+    os.set_blocking(write, False)
+    return read, write
+
+
+def wake(fd: int) -> None:
+    """End the current poll, or the next."""
+    os.write(fd, b"\1\0\0\0\0\0\0\0")
+
+
+def drain(fd: int) -> None:
+    """Discard the pending wake-ups."""
+    try:
+        while len(os.read(fd, 4096)) == 4096:  # noqa: PLR2004 - the size just asked for
+            pass
+    except BlockingIOError:
+        return

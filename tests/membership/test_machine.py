@@ -8,8 +8,8 @@ from itertools import pairwise
 import pytest
 
 from meshcache.clock import NEVER
+from meshcache.membership.core import Changed, Outbid, Unreached
 from meshcache.membership.detector import MAX_FAILED, Probe
-from meshcache.membership.effects import Changed, Outbid, Unreached
 from meshcache.membership.machine import Swim
 from meshcache.membership.settings import Settings
 from meshcache.membership.view import INCARNATION_MAX, MAX_PROOFS

@@ -9,7 +9,7 @@ import pytest
 from meshcache.config import Config
 from meshcache.errors import ConfigError
 from meshcache.model import Member, State, make_location, make_node_id
-from meshcache.placement.domains import find_domain
+from meshcache.placement.choices import find_domain
 
 
 def make_members(zones, machines):

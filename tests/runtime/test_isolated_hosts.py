@@ -17,8 +17,7 @@ from meshcache import Cache, Node
 from meshcache.cli.checks import list_broken_links
 from meshcache.engine.cluster import joining
 from meshcache.runtime import discovery
-from meshcache.transport.binding import choose_wildcard
-from meshcache.transport.greeting import is_greeted
+from meshcache.transport.binding import choose_wildcard, is_greeted
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 

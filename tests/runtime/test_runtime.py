@@ -17,7 +17,7 @@ from meshcache.engine.cluster.upstreams import Upstreams
 from meshcache.engine.engine import Engine
 from meshcache.engine.ops import Broadcast
 from meshcache.errors import ConfigError
-from meshcache.membership.effects import Outbid
+from meshcache.membership.core import Outbid
 from meshcache.operations.invalidations import abandon_writes
 from meshcache.runtime import cluster as runners
 from meshcache.runtime.cluster import ClusterRunner

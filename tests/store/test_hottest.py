@@ -8,8 +8,7 @@ import pytest
 
 from meshcache.hashing import PARTITION_SHIFT
 from meshcache.store.generations import NearStamp
-from meshcache.store.hottest import count_reads
-from meshcache.store.near import VISITED_MAX, Near
+from meshcache.store.near import VISITED_MAX, Near, count_reads
 from tests.store.conftest import OneShelf
 
 TABLE = array("Q", [1] * 16)

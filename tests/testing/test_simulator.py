@@ -8,7 +8,7 @@ from statistics import median
 
 import pytest
 
-from meshcache.membership.effects import Changed, Reached
+from meshcache.membership.core import Changed, Reached
 from meshcache.membership.settings import Settings
 from meshcache.model import NodeId, State
 from meshcache.testing import Conditions, InvariantBroken, Invariants, Simulator

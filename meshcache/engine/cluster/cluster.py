@@ -17,7 +17,7 @@ from meshcache.engine.dispatch import Dispatch, Signal
 from meshcache.engine.ops import GetTables, TableDigests, Ticket
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.tasks import Gather
-from meshcache.membership.effects import Changed, Effect, Reached
+from meshcache.membership.core import Changed, Effect, Reached
 from meshcache.membership.machine import Swim
 from meshcache.membership.settings import Settings
 from meshcache.model import Member, State

@@ -13,7 +13,7 @@ from meshcache.clock import NEVER
 from meshcache.engine.partitions.sets import States
 from meshcache.hashing import PARTITIONS
 from meshcache.model import NodeId, host_id_of
-from meshcache.placement.domains import find_domain
+from meshcache.placement.choices import find_domain
 from meshcache.placement.placement import Placement
 from meshcache.placement.sets import ALL, NONE, both, held_by, members, without
 from meshcache.placement.table import NO_HOST

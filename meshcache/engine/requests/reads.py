@@ -33,7 +33,7 @@ from meshcache.store.outcomes import FAILED, VALUE, encode_outcome
 from meshcache.store.partitions import State
 from meshcache.store.record import MAX_KEY_BYTES, Entry
 from meshcache.store.recovery.log import Progress
-from meshcache.store.recovery.removal import update_backup
+from meshcache.store.recovery.purge import update_backup
 from meshcache.store.remote_leases import record_holder
 from meshcache.store.segment import Segment, look_in_segment
 from meshcache.store.shared import Shared

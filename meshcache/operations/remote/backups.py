@@ -11,9 +11,9 @@ from collections.abc import Sequence
 from typing import Final, cast
 
 from meshcache.clock import NEVER, monotonic
+from meshcache.engine.cluster.peers import record_time, translate_time
 from meshcache.engine.cluster.upstreams import Upstream
 from meshcache.engine.ops import BackupChanges, RouteToBackups, SelectUpstreams
-from meshcache.engine.requests.deadlines import record_time, translate_time
 from meshcache.operations.remote.retry import MIN_RETRY_DELAY, split_batches
 from meshcache.operations.steps import SendRequests, Steps
 from meshcache.runtime.runtime import Runtime

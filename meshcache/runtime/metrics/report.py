@@ -32,8 +32,7 @@ from meshcache.clock import monotonic
 from meshcache.codec.keys import decode_key
 from meshcache.errors import KeyRefused
 from meshcache.runtime.metrics.figures import Counts
-from meshcache.store.hottest import Read, count_reads
-from meshcache.store.near import NearEntry
+from meshcache.store.near import NearEntry, Read, count_reads
 from meshcache.store.partitions import State, pack, state_of
 from meshcache.transport.threads import allocate_lock
 

@@ -12,10 +12,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, final
 
 from meshcache.hashing import PARTITIONS
-from meshcache.store.layout import HOSTS, PAGE, SharedHeader
+from meshcache.store.layout import HOSTS, PAGE, SharedHeader, SharedWord
 from meshcache.store.partitions import floor_of
 from meshcache.store.shared import Shared
-from meshcache.store.words import SharedWord
 from meshcache.wire.replication import SNAPSHOT_DONE, StreamCursor
 
 _TENURES_AT: Final = PAGE + 4 * PARTITIONS

@@ -26,10 +26,10 @@ from xxhash import xxh3_64_intdigest
 from meshcache.clock import NEVER
 from meshcache.hashing import key_hash, partition_of
 from meshcache.store.changes import Clock
+from meshcache.store.layout import SharedWord
 from meshcache.store.recovery.cursors import CURSORS_BYTES, Cursor, Cursors
 from meshcache.store.recovery.log import Log, Progress
 from meshcache.store.store import LockUnavailable, Store, StoreSteps
-from meshcache.store.words import SharedWord
 from meshcache.wire.fields import MAX_INVALIDATED_TAGS
 from meshcache.wire.recovery import Invalidation, Scope
 
