@@ -10,16 +10,25 @@ import sys
 import time
 from collections import Counter
 from contextlib import suppress
+from functools import cache
 from itertools import count
 from urllib.request import urlopen
 
 CARTS = range(500)
 
 
-def request(path: str, body: str | None = None, host: str = "shop") -> object:
+@cache
+def find_service() -> str:
+    """Look up the Service once, so that a lost DNS packet fails no request."""
+    address = str(socket.getaddrinfo("shop", 80)[0][4][0])
+    return f"[{address}]" if ":" in address else address
+
+
+def request(path: str, body: str | None = None, host: str = "") -> object:
     """Return the answer of the Service, or of one pod."""
     data = None if body is None else body.encode()
-    with urlopen(f"http://{host}/{path}", data, timeout=20) as response:
+    url = f"http://{host or find_service()}/{path}"
+    with urlopen(url, data, timeout=20) as response:
         return json.load(response)
 
 
