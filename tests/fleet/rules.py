@@ -28,7 +28,9 @@ CALL_SECONDS = 12 * REQUEST_TIMEOUT
 """The default `outage_timeout`, and the two requests that may be under way by then."""
 PATTERN_SECONDS = 60.0
 """A delete by pattern scans every store twice, and has that bound for each request."""
-MAX_GROWTH = {"threads": 6, "descriptors": 40, "kilobytes": 15_000}
+MAX_GROWTH = {"threads": 6, "descriptors": 40, "kilobytes": 25_000}
+"""The allocator keeps the peak of a worker that has handled several handovers at once.
+That has been 20 MB, after which the worker grew no further."""
 PAUSE_LOSS = 0.01
 """A write empties its partition if a paused process holds the segment's lock."""
 
