@@ -222,3 +222,9 @@ def test_the_log_and_the_commands_name_a_host_that_stays_silent(
     (message,) = (each["message"] for each in problems if each["check"] == "slow host")
     assert owner.address in message
     assert owner.address in runner.invoke(main, ["status", "--slow"]).stdout
+
+
+def test_the_warning_about_a_host_that_has_left_names_no_host(caplog):
+    CallLog().add_slow(SlowCall(2.0, "read", "pages", None, "owner", None, None))
+
+    assert "for its key's owner, which is not a member now." in caplog.text

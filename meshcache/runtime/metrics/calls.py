@@ -102,10 +102,11 @@ class CallLog:
         is_due = now >= self._warned_at + WARNING_INTERVAL
         if is_due and call.seconds >= DELAY_SECONDS and cause in _HOST_CAUSES:
             self._warned_at = now
+            host = f"host {call.host!r}" if call.host else "which is not a member now"
             _log.warning(
-                "A call (%s in %r) waited %.1f s for its key's %s, host %r. This is "
+                "A call (%s in %r) waited %.1f s for its key's %s, %s. This is "
                 "logged at most once a minute; `meshcache status --slow` lists others.",
-                *(call.operation, call.cache, call.seconds, cause, call.host),
+                *(call.operation, call.cache, call.seconds, cause, host),
             )
 
     def list_slow(self) -> list[dict[str, Any]]:
