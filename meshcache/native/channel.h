@@ -281,7 +281,9 @@ channel_pull(channel *self, int flags, const char *frame, size_t length)
     (void)frame, (void)length;
     if (channel_pull_chunk(self, flags) < 0)
         return -1;
-    if (self->route && !self->large && channel_awaits_more(self)) {
+    if (!self->large && channel_awaits_more(self)) {
+        if (!self->route)
+            return 0; /* The caller begins `large`, and the rest is decrypted into that. */
         uint32_t whole; /* Room for all of it at once, as growing would copy it again. */
         memcpy(&whole, self->came.start + self->came.at, FRAME_HEAD);
         if (!queue_room(&self->came, FRAME_HEAD + (size_t)whole + RECORD -

@@ -37,12 +37,12 @@ from meshcache.wire.requests import (
     BUSY,
     LEASING_KINDS,
     LOAD,
-    PENDING,
     READ,
     U32_MAX,
     WRITING_KINDS,
     Item,
     encode_request,
+    is_keepalive,
     parse_reply,
     status_item,
 )
@@ -199,7 +199,7 @@ class Connections:
         upstream, pause = part.upstream, GREENLET_POLL_INTERVAL
         while True:
             try:
-                reply = parse_reply(socket.recv(self._greenlets))
+                reply = parse_reply(frame := socket.recv(self._greenlets))
             except BlockingIOError:
                 is_stopping = self._closed and (
                     part.kind == LOAD or monotonic() >= deadline
@@ -216,7 +216,7 @@ class Connections:
             if not epoch:
                 socket.close()
                 return part.accept_goodbye()
-            if part.kind == LOAD and items and items[0][0] == PENDING:
+            if part.kind == LOAD and is_keepalive(frame):
                 deadline = part.extend_deadline(items[0], monotonic())
             elif replied_to == number:
                 if epoch == upstream.epoch:

@@ -19,7 +19,6 @@ from meshcache.transport.tcp import TcpSocket
 from meshcache.wire.requests import (
     LEASING_KINDS,
     MAX_STRINGS,
-    PENDING,
     READ,
     U32_MAX,
     WAITING_KINDS,
@@ -27,6 +26,7 @@ from meshcache.wire.requests import (
     WRITING_KINDS,
     Item,
     encode_request,
+    is_keepalive,
     parse_reply,
 )
 
@@ -223,7 +223,7 @@ class Stream:
         more, woken = True, 0
         while more and not self.closed:
             try:
-                reply = parse_reply(self._socket.recv(1))
+                reply = parse_reply(frame := self._socket.recv(1))
             except BlockingIOError:
                 return
             except OSError:
@@ -234,7 +234,7 @@ class Stream:
             number, epoch, items = reply
             if not epoch:
                 self._on_connection_lost(is_orderly=True)
-            elif items and items[0][0] == PENDING:
+            elif is_keepalive(frame):
                 self._extend_deadlines(items)
             elif sent := self._in_flight.pop(number, None):
                 self._deliver(sent, number, epoch, items)

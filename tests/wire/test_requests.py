@@ -16,6 +16,7 @@ from meshcache.wire.requests import (
     HIT,
     LEASED,
     MISS,
+    PENDING,
     READ,
     TAKE,
     U32_MAX,
@@ -31,6 +32,7 @@ from meshcache.wire.requests import (
     encode_request,
     encode_terms,
     encode_want,
+    is_keepalive,
 )
 
 numbers = st.integers(0, U32_MAX)
@@ -64,6 +66,16 @@ def test_a_reply_round_trips(number, epoch, items):
 
     assert found
     assert (number, epoch, items) == (*found[:2], [*found[2]])
+
+
+@given(numbers, words, items)
+def test_only_a_reply_that_begins_with_a_pending_item_is_a_keepalive(
+    number, epoch, items
+):
+    pending = PENDING, b"", number, 0, 1.0
+
+    assert is_keepalive(encode_reply(number, epoch, [pending, *items]))
+    assert not is_keepalive(encode_reply(number, epoch, items))
 
 
 @given(st.binary(max_size=100), keys, items, st.data())

@@ -303,7 +303,8 @@ class _Load(_LeaseCall[LoadFailed | TimedOut | OwnerChanged]):
     def accept(
         self, part: PeerRequest, indexes: list[int], items: Sequence[Item]
     ) -> Iterable[IndexedItem]:
-        item, status = items[0], items[0][0]
+        item = items[0]
+        status = item[0]
         if part.kind == LOAD and status not in {AWAY, BUSY}:
             self.results[0] = _decode_load(item)
             self.runtime.upstreams.count_unserved(status == MISS)
