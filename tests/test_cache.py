@@ -33,6 +33,7 @@ from meshcache import (
     ValueTooLarge,
 )
 from meshcache.codec.values import JsonCodec
+from meshcache.integrations.keys import delete_keys
 from meshcache.testing import isolated
 
 ANYTHING = [None, 0, False, "", b"", [], {}, (), {1, 2}, Decimal("1.0"), 2**200, "x"]
@@ -1167,6 +1168,11 @@ def test_writes_to_a_stopped_node_raise_node_closed(stopped, do, operation, argu
 
     with pytest.raises(NodeClosed, match=r"'c'.*is not running"):
         do(cache, operation, *arguments)
+
+
+def test_a_delete_by_pattern_on_a_stopped_node_raises_node_closed(stopped):
+    with pytest.raises(NodeClosed, match=r"delete_pattern.*is not running"):
+        delete_keys(stopped.cache("c"), "*")
 
 
 def test_existing_caches_work_after_the_node_restarts(node, do):

@@ -276,6 +276,7 @@ def delete_matching(
         PeerUnavailable, PeerTimeout: a host was not reached.
     """
     if runtime is None:
+        _check_disabled(region, "delete_pattern")
         return 0
     records, patterns = [*map(make_pattern_record, globs)], [*map(compile_glob, globs)]
     deleted = 0
