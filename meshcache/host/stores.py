@@ -94,7 +94,7 @@ WEIGHT_BYTES: Final = 16_000_000
 """Bytes of a store for each unit of a host's weight."""
 
 _RETIRED: Final = 2
-"""The word in a process's row that is set when it begins to shut down."""
+"""The word in a process's row that gets its node's epoch when that begins to stop."""
 
 _CHANGE_TIMEOUT: Final = 1.0
 """Seconds that leaving a store waits for other threads to release its locks."""
@@ -263,17 +263,21 @@ class StoreHandle:
         pairs = zip(rows[::4], rows[1::4], strict=True)
         return [size for holder, size in pairs if holder and self._alive(holder)]
 
-    def retire(self) -> bool:
-        """Mark this process as shutting down; return whether it is the last one."""
+    def retire(self, epoch: int) -> bool:
+        """Mark this process's node as shutting down; return whether it is the last."""
         if self.locks is None or self.store.closed:
             return True
         gated = acquire_gate(self.locks)
         try:
-            self.store.shared.processes[4 * (self._me & 0xFFFF) + _RETIRED] = 1
+            self.store.shared.processes[4 * (self._me & 0xFFFF) + _RETIRED] = epoch
             return not self.list_staying()
         finally:
             if gated:
                 self.locks.free(GATE)
+
+    def has_retired(self, epoch: int) -> bool:
+        """Return whether a node has begun to shut down, which gossip tells later."""
+        return epoch in self.store.shared.processes[_RETIRED::4].tolist()
 
     def list_staying(self) -> list[int | None]:
         """Return the pids, where known, of the processes that are not shutting down."""

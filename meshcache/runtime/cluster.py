@@ -21,7 +21,7 @@ from meshcache.errors import ConfigError
 from meshcache.host.lingering import list_workers
 from meshcache.host.recovery import map_recovery
 from meshcache.host.resize import resize_if_needed
-from meshcache.model import State
+from meshcache.model import Member, State
 from meshcache.runtime.discovery import DiscoveryThread
 from meshcache.runtime.draining import STALL_TIMEOUT, Drain, warn_of_stranded_entries
 from meshcache.runtime.driver import Driver, EventCallback
@@ -297,8 +297,8 @@ class ClusterRunner:
         while me.weight and not runtime.alone and monotonic() < began + LOADING_TIMEOUT:
             others = (m for m in runtime.members() if m.node_id != me.node_id)
             siblings = [m for m in others if m.host_id == me.host_id]
-            stays = not self._handle.retire()
-            self._relieved = stays and any(m.routable for m in siblings)
+            stays = not self._retire()
+            self._relieved = stays and any(m.weight for m in self._list_staying())
             is_expected = bool(siblings) and monotonic() < began + timeout
             if self._relieved or not (is_expected or self._has_new_worker()):
                 return
@@ -312,7 +312,7 @@ class ClusterRunner:
     def await_workers(self, timeout: float) -> None:
         """Wait until the server's other workers stop, so that all wait in `drain`."""
         runtime, handle, end = self.runtime, self._handle, monotonic() + timeout
-        while not runtime.alone and not handle.retire() and monotonic() < end:
+        while not runtime.alone and not self._retire() and monotonic() < end:
             if list_workers().keys().isdisjoint(handle.list_staying()):
                 return
             runtime.changes.wait(WORKER_POLL_INTERVAL)
@@ -325,7 +325,7 @@ class ClusterRunner:
             handover stalled.
         """
         runtime = self.runtime
-        last = self._handle.retire() and not self._relieved
+        last = self._retire() and not self._relieved
         if runtime.alone:
             if (
                 last
@@ -337,7 +337,7 @@ class ClusterRunner:
         started = monotonic()
         if not last:
             self._meet_siblings(started + timeout)
-            last = self._handle.retire() and not self._relieved
+            last = self._retire() and not self._relieved
         self._driver.post(Engine.retire)
         if not last:
             return 0
@@ -349,14 +349,14 @@ class ClusterRunner:
         )
         while True:
             left = runtime.remaining
-            if left and not self._handle.retire():
+            if left and not self._retire():
                 # A new process has started, so the host keeps its data.
                 self._meet_siblings(started + timeout)
                 return drain.finish(0)
             if not drain.should_wait(left, is_alone=runtime.alone):
                 break
             runtime.changes.wait(DRAIN_POLL_INTERVAL)
-        if stopping and not left and self._handle.retire():
+        if stopping and not left and self._retire():
             warn_of_stranded_entries(runtime.store, self._config.linger)
         return drain.finish(left)
 
@@ -366,21 +366,33 @@ class ClusterRunner:
         If this node left first, the other hosts would take over partitions that the new
         one serves too.
         """
-        runtime, me = self.runtime, self.runtime.me
         end = min(deadline, monotonic() + STALL_TIMEOUT)
-        while not self._config.observer and monotonic() < end:
-            members = (m for m in runtime.members() if m.state <= State.SUSPECT)
-            nodes = [m for m in members if m.host_id == me.host_id]
-            is_relieved = any(m.weight and m.node_id != me.node_id for m in nodes)
-            is_known = len(nodes) >= len(self._handle.processes())
-            if is_relieved or is_known or self._handle.retire():
+        while not self._config.observer and monotonic() < end and not self._retire():
+            staying = self._list_staying()
+            is_known = len(staying) >= len(self._handle.list_staying())
+            if is_known or any(member.weight for member in staying):
                 return
-            runtime.changes.wait(DRAIN_POLL_INTERVAL)
+            self.runtime.changes.wait(DRAIN_POLL_INTERVAL)
+
+    def _retire(self) -> bool:
+        """Mark this process as shutting down; return whether it is the last one."""
+        return self._handle.retire(self.runtime.me.epoch)
+
+    def _list_staying(self) -> list[Member]:
+        """Return the other nodes of this host that have not begun to shut down."""
+        me = self.runtime.me
+        return [
+            member
+            for member in self.runtime.members()
+            if member.host_id == me.host_id and member.node_id != me.node_id
+            if member.state <= State.SUSPECT
+            if not self._handle.has_retired(member.epoch)
+        ]
 
     def stop(self, timeout: float) -> bool:
         """Announce the leave and stop the threads; return False on timeout."""
         end = monotonic() + timeout + CLOSE_TIMEOUT
-        if self.runtime.recovery.outbox.has_undelivered and self._handle.retire():
+        if self.runtime.recovery.outbox.has_undelivered and self._retire():
             self._hand_over_outbox(timeout)
         self._driver.stop(max(0.0, end - CLOSE_TIMEOUT - monotonic()))
         self.runtime.close()

@@ -107,7 +107,7 @@ def test_retiring_after_leaving_does_not_mark_the_next_user_of_the_slot(tmp_path
     successor = open_store(path, SIZE)
     before = successor.store.shared.processes.tolist()
 
-    assert left.retire()
+    assert left.retire(epoch=1)
     assert before == left.store.shared.processes.tolist()
     successor.leave()
 

@@ -7,6 +7,7 @@ import socket
 import subprocess
 import sys
 import time
+from contextlib import ExitStack
 from uuid import uuid4
 
 import pytest
@@ -78,8 +79,18 @@ node.start()
 sys.stdin.read()
 """
 
+STOPPING_WORKER = """
+import sys, meshcache
+node = meshcache.Node(directory=True).start()
+node._runner._retire()  # No other node has heard of that yet.
+print(flush=True)
+sys.stdin.read()
+"""
 
-def test_a_worker_stays_until_one_that_is_starting_has_joined(make_host, tmp_path):
+
+@pytest.fixture
+def reload(make_host, tmp_path):
+    """Yield another host, an old worker, and a function that starts a sibling of it."""
     other = make_host().start()
     settings = {
         "cluster": other.config.cluster,
@@ -88,17 +99,44 @@ def test_a_worker_stays_until_one_that_is_starting_has_joined(make_host, tmp_pat
         "bind": "127.0.0.1:0",
         "runtime_dir": str(tmp_path),
     }
-    old = Node(**settings).start().wait_ready(peers=1, timeout=60)
-    wait_until(lambda: other.settled)
-    moved = other.stats()["engine"]["partitions_moved"]
     environ = os.environ | {f"MESHCACHE_{k.upper()}": v for k, v in settings.items()}
-    command, pipes = [sys.executable, "-c", SLOW_WORKER], subprocess.PIPE
-    with subprocess.Popen(command, env=environ, stdin=pipes, stdout=pipes) as new:
-        new.stdout.readline()
-        old.stop()
-        wait_until(lambda: len(other.members()) == 3 and other.settled)
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with ExitStack() as stack:
 
-        assert moved == other.stats()["engine"]["partitions_moved"]
+        def start_sibling(program):
+            process = subprocess.Popen(
+                [sys.executable, "-c", program], env=environ, **pipes
+            )
+            stack.enter_context(process)
+            stack.callback(process.kill)
+            process.stdout.readline()
+
+        old = stack.enter_context(Node(**settings)).wait_ready(peers=1, timeout=60)
+        wait_until(lambda: other.settled)
+        yield other, old, start_sibling
+
+
+def test_a_worker_stays_until_one_that_is_starting_has_joined(reload):
+    other, old, start_sibling = reload
+    moved = other.stats()["engine"]["partitions_moved"]
+    start_sibling(SLOW_WORKER)
+    old.stop()
+    wait_until(lambda: len(other.members()) == 3 and other.settled)
+
+    assert moved == other.stats()["engine"]["partitions_moved"]
+
+
+@pytest.mark.parametrize("at_exit", [False, True])
+def test_a_worker_does_not_rely_on_a_sibling_that_is_stopping_too(reload, at_exit):
+    _, old, start_sibling = reload
+    start_sibling(STOPPING_WORKER)
+    wait_until(lambda: len(old.members()) == 3)
+    start_sibling(SLOW_WORKER)
+    if at_exit:
+        old.await_successor()
+    old.drain()
+
+    assert len(old.members()) == 4
 
 
 def test_last_owner_hands_over_to_a_host_on_probation(make_host, monkeypatch):
