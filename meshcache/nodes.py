@@ -144,7 +144,7 @@ class Node(Lifecycle):
     def ready(self) -> bool:
         """Whether this node should receive traffic. Use it for readiness probes.
 
-        Reading it starts the node. It becomes true once the host has `settled`, and
+        Reading it starts the node. It becomes true once the host has its keys, and
         stays true until the node drains or stops. A host that is alone, although its
         seeds are DNS names that may hide others, waits for up to 40 s first. A disabled
         node is always ready.
@@ -157,7 +157,7 @@ class Node(Lifecycle):
         """Whether no partition is moving to or from this host, and it is backed up.
 
         Reading it starts the node. It is false for a while on every host whenever one
-        joins or leaves, so do not use it for readiness probes.
+        joins, leaves or returns, so do not use it for readiness probes.
         """
         runtime = self._running()
         return self._disabled if runtime is None else is_settled(runtime)

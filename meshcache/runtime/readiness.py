@@ -1,8 +1,8 @@
 """Readiness for traffic, and whether a host's data is in place.
 
-*Settled* is the live state, and is false whenever partitions move. *Ready* means that
-the host has been settled once. A probe reaches any worker of a pod, including one that
-has just started, so readiness is recorded in the host store.
+*Settled* is the live state, and is false whenever partitions move or hosts merge.
+*Ready* means that the host has had its partitions once. A probe reaches any worker of a
+pod, including one that has just started, so readiness is recorded in the host store.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class Readiness:
         shared = runtime.store.shared
         if shared.is_ready:
             runtime.changes.wait_for(lambda: has_joined(runtime), JOIN_TIMEOUT)
-        elif not may_be_apart and is_settled(runtime):
+        elif not may_be_apart and has_joined(runtime) and runtime.complete:
             shared.mark_opened(ready=True)
         else:
             return False
@@ -50,8 +50,8 @@ class Readiness:
 
 
 def is_settled(runtime: Runtime) -> bool:
-    """Return whether no partition is moving and this host's backups are complete."""
-    return has_joined(runtime) and runtime.complete
+    """Return whether no partition is moving or merging, and backups are complete."""
+    return has_joined(runtime) and runtime.is_protected
 
 
 def has_joined(runtime: Runtime, peers: int = 0) -> bool:

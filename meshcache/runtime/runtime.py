@@ -251,6 +251,11 @@ class Runtime:
         return bool(self._query_engine(lambda engine: engine.complete))
 
     @property
+    def is_protected(self) -> bool:
+        """Whether it is `complete`, and no host may still be merging after a return."""
+        return bool(self._query_engine(lambda engine: engine.is_protected))
+
+    @property
     def remaining(self) -> int:
         """The partitions left to hand over. This does not wait for the I/O thread."""
         return 0 if self.closed else self._engine.remaining

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from meshcache.codec.keys import full_key
 from meshcache.engine.replication import merging, replication
 from meshcache.engine.replication.arrivals import Arrivals
 from meshcache.engine.replication.source import Departures
@@ -64,6 +65,27 @@ def test_a_host_that_was_just_heard_may_refute_its_death_during_a_reunion(
     mesh.simulator.advance(5.0)
 
     assert count_old(mesh, 0) == (len(KEYS) if is_kept else 0)
+
+
+@pytest.mark.parametrize("replicas", [0, 1])
+def test_a_death_as_soon_as_a_reunion_has_settled_costs_no_other_entries(
+    world, replicas
+):
+    mesh = fill(world(replicas=replicas), 3, 3)
+    simulator = mesh.simulator
+    at_risk = [k for k in KEYS if mesh.host_of(full_key(b"c\0", k)[0]) == "host-1"]
+    mesh.stop_host("host-2")
+    simulator.advance(20.0)
+    mesh.add_worker("host-2")
+    simulator.advance_until(mesh.settled, within=30.0)
+    simulator.advance_until(
+        lambda: all(seat.machine.is_protected for seat in simulator.running()),
+        within=10.0,
+    )
+    mesh.stop_host("host-1", silent=True)
+    simulator.advance(20.0)
+
+    assert count_old(mesh, 0) == len(KEYS) - (0 if replicas else len(at_risk))
 
 
 def test_a_host_that_shuts_down_during_a_split_costs_no_data(world):
