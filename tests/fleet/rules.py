@@ -229,12 +229,13 @@ def is_undelivered(history: History, write: Call, read: Call) -> bool:
 
 
 def is_excused_by_cancellation(history: History, stale: Staleness) -> bool:
-    """A cancelled set may overtake other processes, until the outbox deletes it."""
+    """A cancelled write may overtake other processes. The outbox then deletes a set."""
     read, _, source, write = stale
     if source is None or source.outcome != "cancelled" or source.worker == write.worker:
         return False
     is_running = write.start < source.end + REQUEST_TIMEOUT
-    return is_running and is_undelivered(history, source, read)
+    is_final = not WRITES[source.kind].is_queued
+    return is_running and (is_final or is_undelivered(history, source, read))
 
 
 def is_excused_by_backup(history: History, stale: Staleness) -> bool:

@@ -127,6 +127,13 @@ def test_a_cancelled_write_may_briefly_overtake_another_process():
     assert find(late, call("set", 1.9), read(3, OWNER, late))
 
 
+def test_a_cancelled_command_that_overtakes_another_process_is_not_undone():
+    late = call("redis hset", 1, outcome="cancelled")
+
+    assert set() == find(late, call("set", 1.9, READER), read(4.1, SIBLING, late))
+    assert find(late, call("set", 2.1, READER), read(4.1, SIBLING, late))
+
+
 def test_a_write_that_was_not_done_must_not_be_read():
     refused = call("set", 1, outcome="PeerUnavailable")
 
