@@ -9,10 +9,13 @@ from typing import Final, Literal, NamedTuple, NewType
 NodeId = NewType("NodeId", bytes)
 """16 bytes, made when a node starts and never used again; see `make_node_id`."""
 
-REVISION: Final = 3
+REVISION: Final = 4
 """The additions to wire protocol 2 that this release understands, from 0 to 15."""
-OLDEST_REVISION: Final = 2
-"""The revision of release 0.3. Members that announce an earlier one are refused."""
+OLDEST_REVISION: Final = 3
+"""The revision of release 0.4. Members that announce an earlier one are refused.
+
+It never stands for a feature. Each feature has a named check with its own number.
+"""
 
 _UUID_VERSION_BYTE: Final = 6
 _CUSTOM_UUID: Final = 0x80

@@ -84,8 +84,7 @@ class Broadcast(NamedTuple):
 class RouteToBackups(NamedTuple):
     """Find the hosts with backups of these changes' keys; see `update_backup`.
 
-    The outcome is `BackupChanges`. This host, and those of release 0.3, have had theirs
-    by then.
+    The outcome is `BackupChanges`. This host has had its own by then.
     """
 
     changes: tuple[Item, ...]

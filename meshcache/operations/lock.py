@@ -244,16 +244,9 @@ class Lock:
         add = self._write(runtime, Verb.SET, When.NOTHING, holder, self._ttl)
         if (result := (yield from add)).status is not Status.HIT:
             return None
-        if result.version:
-            return _Grant(holder, result.version)
         if runtime is None:  # MESHCACHE_DISABLE is set.
             return _Grant(holder, version_at(time_ns()))
-        found = yield from self._read(runtime)  # Release 0.3 does not name the version.
-        if found is not None and found.value == holder:
-            return _Grant(holder, found.version)
-        # The lock has expired already, or the read failed.
-        yield from self._write(runtime, Verb.DELETE, When.SAME, holder)
-        return None
+        return _Grant(holder, result.version)
 
     def _extend(self, runtime: Runtime | None, ttl: Ttl) -> Steps[None]:
         seconds = self._ttl if isinstance(ttl, Unset) else _check_ttl(ttl)

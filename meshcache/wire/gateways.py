@@ -17,7 +17,7 @@ class ListKeys(NamedTuple):
 
 
 class ListStoredKeys(NamedTuple):
-    """As `ListKeys`, but also lists backups and handovers. Needs revision 3."""
+    """As `ListKeys`, but also lists backups and handovers."""
 
     rid: U64
     epoch: U64

@@ -1,7 +1,6 @@
 """The messages that carry invalidations across failures.
 
 any host -- ApplyInvalidations -> host ---- InvalidationsApplied -> any host
-writer ---- DeleteReplicas -----> backup -- InvalidationsApplied -> writer
 owner ----- ClaimPartitions ----> host ---- PartitionsReleased ---> owner
 """
 
@@ -12,7 +11,7 @@ from enum import IntEnum
 from typing import Annotated, Any, Final, NamedTuple, TypeAlias
 
 from meshcache.errors import ConfigError
-from meshcache.wire.fields import MAX_INVALIDATED_TAGS, MAX_ITEMS, U64, Blob, Bound, Key
+from meshcache.wire.fields import MAX_INVALIDATED_TAGS, U64, Blob, Bound
 from meshcache.wire.handover import PartitionSet
 
 MAX_BATCH_RECORDS: Final = 512
@@ -68,7 +67,7 @@ def make_pattern_record(glob: bytes) -> Invalidation:
     """Return the record for the full keys that match *glob*.
 
     It clears a cache that cannot exist, which ends all near entries and copies, and has
-    the glob in its `numbers`. So hosts of release 0.3 log it and pass it on too.
+    the glob in its `numbers`.
     """
     words = [len(glob), *memoryview(glob + bytes(-len(glob) % 8)).cast("Q")]
     if len(words) > MAX_INVALIDATED_TAGS:
@@ -100,7 +99,7 @@ class ApplyInvalidations(NamedTuple):
 
 
 class ApplyBroadcast(NamedTuple):
-    """As `ApplyInvalidations`, but answered by `BroadcastApplied`. Needs revision 3."""
+    """As `ApplyInvalidations`, but answered by `BroadcastApplied`."""
 
     rid: U64
     epoch: U64
@@ -123,16 +122,8 @@ class BroadcastApplied(NamedTuple):
     draining: Annotated[tuple[U64, ...], Bound(0, 1024)]
 
 
-class DeleteReplicas(NamedTuple):
-    """Deletes keys from the receiver's backups, ahead of their owner's replication."""
-
-    rid: U64
-    epoch: U64
-    keys: Annotated[tuple[Key, ...], Bound(1, MAX_ITEMS)]
-
-
 class InvalidationsApplied(NamedTuple):
-    """The reply to an `ApplyInvalidations` or a `DeleteReplicas`.
+    """The reply to an `ApplyInvalidations`.
 
     No entry of the host is newer than `version`. Its store is `uptime_ms` old, so it
     needs no older invalidations. `has_backlog` tells whether it has any to send back.
@@ -213,13 +204,11 @@ Recovery: TypeAlias = (
     | ApplyInvalidations
     | ApplyBroadcast
     | BroadcastApplied
-    | DeleteReplicas
     | InvalidationsApplied
     | PartitionsReleased
 )
 RECOVERY: Final[dict[int, type[Any]]] = {
     70: ApplyInvalidations,
-    71: DeleteReplicas,
     72: InvalidationsApplied,
     73: PartitionsReleased,
     74: CheckStanding,

@@ -31,8 +31,9 @@ RETIRED = {
     *("InvalidateTags", "WalkPartitions", "FindPartitions", "PartitionsFound"),
     *("CopyEntries", "EntriesCopied", "FetchCopies", "SubscriptionNews"),
     *("Follow", "Followed", "Unfollow", "Invalidate", "PartitionsGiven", "KeepCopies"),
+    "DeleteReplicas",
 }
-"""The messages that only releases 0.1 and 0.2 need."""
+"""The messages that only releases 0.1 to 0.3 need."""
 
 
 def select_frames(wanted):

@@ -15,7 +15,8 @@ import pytest
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 CHECKOUT = Path(__file__).parents[2]
-PREVIOUS = "f58f664"
+PREVIOUS = "a5599d5"
+RELEASE_0_3 = "f58f664"
 RELEASE_0_2 = "8fd291d"
 RELEASE_0_1 = "164860c"
 PROTOCOL_1 = "4b2a38f"
@@ -53,7 +54,9 @@ def previous(pytestconfig):
     return install_cached(PREVIOUS, pytestconfig)
 
 
-@pytest.fixture(scope="module", params=[RELEASE_0_1, RELEASE_0_2, PREVIOUS])
+@pytest.fixture(
+    scope="module", params=[RELEASE_0_1, RELEASE_0_2, RELEASE_0_3, PREVIOUS]
+)
 def earlier(request, pytestconfig):
     """Each release whose stores the checkout can open."""
     return install_cached(request.param, pytestconfig)
@@ -270,7 +273,7 @@ def test_a_peer_that_is_too_old_is_named_in_the_log(
 @pytest.mark.parametrize("own_host", [False, True])
 @pytest.mark.parametrize(
     ("commit", "advice"),
-    [(RELEASE_0_1, "through 0.2 and 0.3"), (RELEASE_0_2, "upgrade through 0.3")],
+    [(RELEASE_0_1, "runs meshcache 0.1,"), (RELEASE_0_3, "runs meshcache 0.3,")],
 )
 def test_an_outdated_member_is_refused_with_advice(  # noqa: PLR0917
     start, pytestconfig, until, own_host, commit, advice

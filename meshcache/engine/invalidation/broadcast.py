@@ -25,7 +25,7 @@ from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.partitions.ownership import list_leavers
 from meshcache.engine.tasks import Gather
 from meshcache.hashing import PARTITIONS
-from meshcache.model import OLDEST_REVISION, host_id_of
+from meshcache.model import host_id_of
 from meshcache.results import Unreached
 from meshcache.store.changes import DONE
 from meshcache.store.closures import CLOSURE_SECONDS
@@ -187,7 +187,6 @@ class BroadcastCall:
             if isinstance(answer, BroadcastApplied):
                 self._listed_by[host_id] = {*map(host_id_of, answer.listed)}
                 self._draining.update(map(host_id_of, answer.draining))
-            if isinstance(answer, InvalidationsApplied | BroadcastApplied):
                 self._version = max(self._version, answer.version)
                 self._confirmed.add(host_id)
                 self._missed.pop(host_id, None)
@@ -203,13 +202,11 @@ class BroadcastCall:
         if peer is None:
             answered(Loss.AVOIDED)
             return
-        has_kind = peer.member.revision > OLDEST_REVISION
         terms = self._store.shared.host, self._delivery, self._version, self._records
-        kind = ApplyBroadcast if has_kind else ApplyInvalidations
         left = max(self._deadline, self._until) - context.now
         self._calls.request(
             peer,
-            lambda rid, epoch: kind(rid, epoch, *terms),
+            lambda rid, epoch: ApplyBroadcast(rid, epoch, *terms),
             answered,
             timeout=min(max(left, RETRY_DELAY), context.config.request_timeout),
         )
@@ -250,7 +247,7 @@ def serve_invalidations(
 
     def reply(_none: None) -> None:
         if isinstance(message, ApplyInvalidations):
-            acknowledge(context, manager, route, message.rid, message.store)
+            _acknowledge(context, manager, route, message.rid, message.store)
             return
         leavers = list_leavers(manager.outbox, peers.host_ids)
         draining = tuple(int.from_bytes(host_id[:8]) for host_id in leavers)
@@ -300,8 +297,8 @@ def _apply_all(
         yield from outbox.mark_synced(message.store)
 
 
-def acknowledge(
-    context: Context, manager: PartitionManager, route: Route, rid: int, sender: int = 0
+def _acknowledge(
+    context: Context, manager: PartitionManager, route: Route, rid: int, sender: int
 ) -> None:
     """Reply that a request's invalidations have been applied."""
     uptime = max(0.0, context.now - manager.outbox.created_at)

@@ -9,7 +9,6 @@ from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.context import Context
 from meshcache.engine.ops import Closed, FindKeys, Listing, Ticket
 from meshcache.engine.partitions.manager import PartitionManager
-from meshcache.model import OLDEST_REVISION
 from meshcache.store.listing import list_keys
 from meshcache.wire.gateways import ListStoredKeys
 from meshcache.wire.messages import Listed, ListKeys, Reason, Refused
@@ -31,8 +30,7 @@ def request_listing(
     if peer is None:
         done(Loss.GONE)
     else:
-        has_kind = op.any_state and peer.member.revision > OLDEST_REVISION
-        kind = ListStoredKeys if has_kind else ListKeys
+        kind = ListStoredKeys if op.any_state else ListKeys
         build = partial(kind, prefix=op.prefix, cursor=op.cursor)
         cluster.calls.request(peer, build, done)
 

@@ -17,7 +17,6 @@ from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.context import HEARTBEAT_INTERVAL, Context
 from meshcache.engine.dispatch import Dispatch
 from meshcache.hashing import PARTITION_SHIFT
-from meshcache.model import OLDEST_REVISION
 from meshcache.store.store import Store
 from meshcache.wire.messages import MAX_REPORTED_READS, KeysRead
 
@@ -59,6 +58,6 @@ class UseReports:
         self._store.count_reads(by_host.pop(me, ()))
         for host_id, hashes in by_host.items():
             peers = self._cluster.peers.list_usable(host_id)
-            peer = self._context.rng.choice(peers) if peers else None
-            if peer is not None and peer.member.revision > OLDEST_REVISION:
+            if peers:
+                peer = self._context.rng.choice(peers)
                 self._context.send(peer.member, KeysRead(tuple(hashes)))

@@ -1,4 +1,4 @@
-"""Nodes of releases 0.1 and 0.2 are refused, and the log says how to upgrade."""
+"""Nodes of releases 0.1 to 0.3 are refused, and the log says how to upgrade."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from meshcache.model import make_node_id
 from meshcache.wire.messages import Gossip, PushPull
 
 
-@pytest.mark.parametrize("revision", [0, 1])
+@pytest.mark.parametrize("revision", [0, 2])
 def test_an_outdated_node_is_refused_and_reported_once(world, revision):
     mesh, reports = world(), []
     mesh.start(1, hosts=1)
@@ -22,7 +22,7 @@ def test_an_outdated_node_is_refused_and_reported_once(world, revision):
     assert refused == [Outdated(old.address, revision)]
 
 
-@pytest.mark.parametrize("revision", [0, 1])
+@pytest.mark.parametrize("revision", [0, 2])
 def test_an_outdated_node_is_not_learned_through_gossip(world, revision):
     mesh = world()
     mesh.start(2, hosts=2)
