@@ -42,7 +42,7 @@ TAG = "recorded tag"
 
 LEASE = (7, 2**40, 2**63)
 REQUESTS = [
-    *(("encode_request", (kind, 5, 2**60, (b"ab", b""))) for kind in range(1, 15)),
+    *(("encode_request", (kind, 5, 2**60, (b"ab", b""))) for kind in range(1, 16)),
     ("encode_reply", (5, 2**60, ((1, b"value", 2**50, 9, 1.5), (0, b"", 0, 0, 0.0)))),
     ("encode_terms", (b"c" * 16, 2.5, (1, 2**64 - 1))),
     ("encode_want", (b"key", 2**50)),
@@ -78,6 +78,33 @@ class Right(enum.Flag):
     WRITE = 2
 
 
+@meshcache.register(name="recorded.Basket")
+@dataclasses.dataclass
+class Basket:
+    count: int
+
+    @functools.cached_property
+    def total(self) -> int:
+        return 0
+
+    def with_total(self, total: int) -> Basket:
+        self.total = total
+        return self
+
+    def __repr__(self) -> str:
+        return f"Basket({self.count}, total={self.total})"
+
+
+@functools.cache
+def define_row() -> type:
+    import sqlmodel
+
+    class RecordedRow(sqlmodel.SQLModel, table=True):
+        id: int = sqlmodel.Field(primary_key=True)
+
+    return meshcache.register(name="recorded.Row")(RecordedRow)
+
+
 @functools.cache
 def define_model() -> type:
     import pydantic
@@ -108,6 +135,8 @@ VALUES = [
     "pydantic_model(name='tea', sizes=[1])",
     "numpy.asfortranarray(numpy.eye(2, 3))",
     "numpy.array(['2020-01-02'], 'datetime64[D]')",
+    *("Basket(2).with_total(5)", "numpy.array([[1], 'a', None], object)"),
+    *("sqlmodel_row(id=7)", "pandas.DataFrame({'a': [1.5], 'b': [[1, 2]]})"),
 ]
 ENTRIES = [
     *(({}, each, each) for each in KEYS_AND_VALUES),
@@ -127,11 +156,14 @@ ENTRIES = [
 
 def evaluate(expression: str):
     """Return the value of an expression of `ENTRIES`."""
-    names = {"Color": Color, "Order": Order, "Right": Right}
+    names = {"Basket": Basket, "Color": Color, "Order": Order, "Right": Right}
     modules = collections, dt, decimal, fractions, ipaddress, pathlib
     names |= {each.__name__: each for each in (*modules, time, uuid, zoneinfo)}
-    if "numpy" in expression:
-        names["numpy"] = importlib.import_module("numpy")
+    for name in ("numpy", "pandas"):
+        if name in expression:
+            names[name] = importlib.import_module(name)
+    if "sqlmodel" in expression:
+        names["sqlmodel_row"] = define_row()
     if "pydantic" in expression:
         names["pydantic_model"] = define_model()
     return eval(expression, names)

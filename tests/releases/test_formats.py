@@ -25,7 +25,7 @@ FRAMES = [
 VALUES = sorted(HERE.glob("values/*.txt"))
 CODEC = FrameCodec(CLUSTER)
 KIND_AT = len(b"MC\2\2\4shop")
-NEEDS_EXTRA = re.compile("numpy|pydantic|zstd")
+NEEDS_EXTRA = re.compile("numpy|pandas|pydantic|sqlmodel|zstd")
 RETIRED = {
     *("Load", "Filled", "Leased", "Pending", "Failed", "NotOwner", "Clear"),
     *("InvalidateTags", "WalkPartitions", "FindPartitions", "PartitionsFound"),

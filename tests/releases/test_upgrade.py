@@ -230,7 +230,7 @@ def test_a_lingering_store_opens_with_its_entries_ttls_and_tags(start, earlier, 
 
 @pytest.mark.parametrize(
     ("earlier", "overlap"),
-    [(RELEASE_0_1, False), (RELEASE_0_2, False), (PREVIOUS, False), (PREVIOUS, True)],
+    [(RELEASE_0_1, False), (RELEASE_0_3, False), (PREVIOUS, False), (PREVIOUS, True)],
     indirect=["earlier"],
 )
 @pytest.mark.parametrize("direction", [1, -1], ids=["back", "forward again"])
