@@ -56,6 +56,7 @@ from meshcache.operations.reads import ABSENT, contains, read, read_local, read_
 from meshcache.operations.region import NodeSource, Region
 from meshcache.operations.remote.copies import StaleCopies, drop_copies
 from meshcache.operations.steps import Steps, arun, run
+from meshcache.operations.timing import Subject
 from meshcache.operations.ttl import Seconds, Ttl, checked_timeout, checked_ttl
 from meshcache.operations.writes import (
     clear,
@@ -399,6 +400,7 @@ class Cache:
         )
 
     def _drop_copies(self, runtime: Runtime, outdated: StaleCopies) -> Steps[bool]:
+        yield Subject("write", self.region.name, (outdated.hashed,))
         yield from drop_copies(runtime, [outdated], wait=self.region.waits_for_readers)
         return True
 

@@ -21,6 +21,8 @@ from weakref import WeakSet
 
 __all__ = [
     "NEVER",
+    "ChosenDelay",
+    "LocalDelay",
     "list_namespaces",
     "monotonic",
     "read_time_asleep",
@@ -49,6 +51,18 @@ monotonic: Callable[[], float] = (
     time.monotonic if _CLOCK_ID is None else partial(time.clock_gettime, _CLOCK_ID)
 )
 """Return the seconds since boot, including sleep. native/desk.h uses the same clock."""
+
+
+class LocalDelay(float):
+    """Seconds to wait for this host: for a store's lock, or until it is ready."""
+
+    __slots__ = ()
+
+
+class ChosenDelay(float):
+    """Seconds that a caller has chosen to wait, such as between attempts at a lock."""
+
+    __slots__ = ()
 
 
 def read_time_asleep() -> float:

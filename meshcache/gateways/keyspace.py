@@ -14,7 +14,7 @@ from typing import Any, Final, final
 from meshcache.atomic.program import Program, Result
 from meshcache.atomic.record import ProgramContext, Record, decode_value, encode_value
 from meshcache.cache import Cache
-from meshcache.clock import NEVER, monotonic, time_ns
+from meshcache.clock import NEVER, ChosenDelay, monotonic, time_ns
 from meshcache.codec.envelope import MARK, Envelope
 from meshcache.errors import (
     MeshCacheError,
@@ -33,6 +33,7 @@ from meshcache.operations.remote.backups import has_backups
 from meshcache.operations.remote.copies import StaleCopies, drop_copies, list_outdated
 from meshcache.operations.remote.reads import read_one, read_remote
 from meshcache.operations.steps import Steps
+from meshcache.operations.timing import Subject
 from meshcache.redaction import redact_key
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.programs import run_program
@@ -154,7 +155,9 @@ class Keyspace:
         runtime, counters, now = self.runtime, self._region.counters, monotonic()
         is_trusted = now < runtime.store.shared.trusted_until
         if not is_trusted:
-            is_trusted, now = (yield from wait_until_caught_up(runtime)), monotonic()
+            subject = Subject("read", self._region.name)
+            is_trusted = yield from wait_until_caught_up(runtime, subject)
+            now = monotonic()
         entries: list[tuple[bytes, int, float] | None] = []
         remote: dict[int, tuple[bytes, int]] = {}
         for full_key, hashed in map(self.locate, keys):
@@ -170,6 +173,7 @@ class Keyspace:
             entries.append(entry)
         if remote:
             located = list(remote.values())
+            yield Subject("read", self._region.name, [hashed for _, hashed in located])
             results = yield from read_remote(
                 runtime, located, consume=budget.spend_on_items, ask_owner=True
             )
@@ -193,7 +197,7 @@ class Keyspace:
         """Return all keys. Other clients are served between pages."""
         cursor, keys = yield from self.scan(0)
         while cursor:
-            yield 0.0
+            yield ChosenDelay(0.0)
             cursor, page = yield from self.scan(cursor)
             keys += page
         return list(dict.fromkeys(keys))
@@ -217,6 +221,7 @@ class Keyspace:
         )
 
     def _drop_copies(self, outdated: StaleCopies, reply: bytes) -> Steps[bytes]:
+        yield Subject("write", self._region.name, (outdated.hashed,))
         yield from drop_copies(self.runtime, [outdated])
         return reply
 
@@ -290,8 +295,9 @@ class Keyspace:
             item = Item(full_key, b"", 0)
             yield from writes.write_one(self._region, runtime, Verb.DELETE, item)
         result: Result | Status | None = None
+        subject = Subject("write", self._region.name, (hashed,))
         if store.coherence.is_active:
-            yield from wait_until_caught_up(runtime)
+            yield from wait_until_caught_up(runtime, subject)
         if store.holds(hashed):
             clock = monotonic(), wall_ns
             try:
@@ -313,6 +319,7 @@ class Keyspace:
         if runtime.config.replicas:
             changes = yield from self._list_backup_changes(full_key, hashed, result)
         if outdated or changes:
+            yield subject
             yield from writes.spread_changes(
                 self._region, runtime, outdated, changes, written_at
             )

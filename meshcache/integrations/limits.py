@@ -21,7 +21,7 @@ from limits import storage
 from limits.aio import storage as aio
 
 from meshcache.cache import Cache
-from meshcache.clock import monotonic, time_ns
+from meshcache.clock import ChosenDelay, monotonic, time_ns
 from meshcache.errors import MeshCacheError, PeerUnavailable
 from meshcache.integrations.keys import shorten_key
 from meshcache.model import State
@@ -180,7 +180,7 @@ class _Common:
             if written.status is Status.HIT:
                 return result
             end = end or monotonic() + CONFLICT_TIMEOUT
-            yield random.uniform(0, delay)
+            yield ChosenDelay(random.uniform(0, delay))
             delay = min(2 * delay, MAX_RETRY_DELAY)
         raise PeerUnavailable(
             f"the hit on the limit {redact_key(key)} was not counted: other hits kept "

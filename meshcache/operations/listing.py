@@ -11,7 +11,7 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
-from meshcache.clock import monotonic
+from meshcache.clock import LocalDelay, monotonic
 from meshcache.engine.ops import FindKeys, Listing
 from meshcache.errors import PeerUnavailable
 from meshcache.model import State
@@ -62,7 +62,7 @@ def _wait_for_cluster(runtime: Runtime) -> Steps[None]:
     for _ in range(int(runtime.config.request_timeout / _POLL_INTERVAL) + 1):
         if shared.is_only_host or not runtime.alone:
             return
-        yield _POLL_INTERVAL
+        yield LocalDelay(_POLL_INTERVAL)
     raise PeerUnavailable(
         "cannot list keys: this process has not reached the other hosts yet; check "
         "MESHCACHE_SEEDS, or retry when they are reachable"

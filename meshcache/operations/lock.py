@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import nullcontext, suppress
 from typing import Final, NamedTuple, Self, final
 
-from meshcache.clock import NEVER, monotonic, time_ns, version_at
+from meshcache.clock import NEVER, ChosenDelay, monotonic, time_ns, version_at
 from meshcache.codec.values import codec
 from meshcache.errors import (
     ConfigError,
@@ -212,7 +212,7 @@ class Lock:
 
     def _try_acquire(self, runtime: Runtime | None, delay: float) -> Steps[bool]:
         if delay:
-            yield delay
+            yield ChosenDelay(delay)
         if not self._in_use.acquire(blocking=False):
             return False
         holder, grant = os.urandom(16) if self._holder is None else self._holder, None

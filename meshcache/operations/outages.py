@@ -12,11 +12,12 @@ import logging
 from collections.abc import Iterable
 from typing import Final, final
 
-from meshcache.clock import monotonic
+from meshcache.clock import LocalDelay, monotonic
 from meshcache.engine.cluster.joining import FOUNDING_TIMEOUT
 from meshcache.hashing import PARTITION_SHIFT
 from meshcache.operations.region import Region
 from meshcache.operations.steps import Steps
+from meshcache.operations.timing import Subject
 from meshcache.runtime.runtime import Runtime
 
 RETRY_DELAY: Final = 0.02
@@ -73,7 +74,9 @@ class OutageWait:
             self._runtime.outage.end()
 
 
-def wait_until_caught_up(runtime: Runtime, *, has_loader: bool = False) -> Steps[bool]:
+def wait_until_caught_up(
+    runtime: Runtime, subject: Subject, *, has_loader: bool = False
+) -> Steps[bool]:
     """Wait for a paused host to catch up; return whether its entries may be read.
 
     That usually takes one round trip; see `engine.recovery.pauses`.
@@ -86,7 +89,8 @@ def wait_until_caught_up(runtime: Runtime, *, has_loader: bool = False) -> Steps
         )
         if runtime.closed or now >= since + timeout:
             return False
-        yield TRUST_POLL_INTERVAL
+        yield subject
+        yield LocalDelay(TRUST_POLL_INTERVAL)
     return True
 
 
@@ -124,4 +128,4 @@ def await_cluster(region: Region, runtime: Runtime) -> Steps[None]:
             end = min(now + grace, limit)
         if now >= end:
             return
-        yield POLL_INTERVAL
+        yield LocalDelay(POLL_INTERVAL)

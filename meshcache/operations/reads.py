@@ -30,6 +30,7 @@ from meshcache.operations.remote.copies import read_copy
 from meshcache.operations.remote.reads import read_one, read_remote
 from meshcache.operations.remote.retry import IndexedItem
 from meshcache.operations.steps import Steps
+from meshcache.operations.timing import Subject
 from meshcache.redaction import redact_key
 from meshcache.results import UNANSWERED, ReadResult, Tier
 from meshcache.runtime.loading.chain import inherit_tags
@@ -323,10 +324,13 @@ def look_up(
     cached = None
     if runtime is not None:
         if monotonic() >= runtime.store.shared.trusted_until:
-            yield from wait_until_caught_up(runtime)
+            yield from wait_until_caught_up(
+                runtime, Subject("read", region.name, (hashed,))
+            )
         if is_here := runtime.store.holds(hashed):
             cached = host_value(region, runtime, near_key, full, hashed)
         if not is_here or (cached is None and not _is_absent(runtime, full, hashed)):
+            yield Subject("read", region.name, (hashed,))
             got = yield from read_one(
                 runtime, full, hashed, ask_owner=region.near_ttl == 0
             )
@@ -362,7 +366,8 @@ def read_many(
     if runtime is None:
         region.encode_keys(None, keys)  # Invalid keys raise even without a node.
     else:
-        yield from wait_until_caught_up(runtime)
+        if monotonic() >= runtime.store.shared.trusted_until:
+            yield from wait_until_caught_up(runtime, Subject("read", region.name))
         names, located, old = read_local_many(region, runtime, keys, values)
         for key in old:
             full, hashed = region.locate_key(runtime, key)
@@ -440,6 +445,7 @@ def _read_remote_values(
 ) -> Steps[int]:
     """Add the values of remote keys to *values*; return how many had no answer."""
     consume = partial(_consume_plain, region, values, names)
+    yield Subject("read", region.name, [hashed for _, hashed in located])
     found = yield from read_remote(
         runtime, located, consume, ask_owner=region.near_ttl == 0
     )
@@ -487,9 +493,11 @@ def contains(region: Region, runtime: Runtime | None, key: object) -> Steps[bool
     full, hashed = region.locate_key(runtime, key)
     if runtime is None:
         return False
-    is_trusted = yield from wait_until_caught_up(runtime)
+    subject = Subject("read", region.name, (hashed,))
+    is_trusted = yield from wait_until_caught_up(runtime, subject)
     found = runtime.store.get(full, hashed, monotonic()) if is_trusted else None
     if found is None and not _is_absent(runtime, full, hashed):
+        yield subject
         got = yield from read_one(runtime, full, hashed, ask_owner=region.near_ttl == 0)
         found = Entry(got.value, got.version, got.expires) if got else None
         region.counters.add("unanswered", got is UNANSWERED)

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 from meshcache.clock import monotonic
 from meshcache.engine.ops import Awaited
 from meshcache.errors import ConfigError, LoadTimeout
-from meshcache.operations.timing import CallTimer
+from meshcache.operations.timing import CallTimer, Subject
 from meshcache.redaction import describe_callable
 from meshcache.runtime.loading.chain import loading
 from meshcache.runtime.loading.context import CallerState
@@ -96,8 +96,10 @@ PENDING: Final = object()
 Replies: TypeAlias = "Iterable[Sequence[Item] | None]"
 """The result of `SendRequests`. A thread blocks for each reply as it iterates."""
 
-Step: TypeAlias = Awaited | SendRequests | CallLoader | Refresh | WaitForLease | float
-"""A number is a delay in seconds."""
+Step: TypeAlias = (
+    Awaited | SendRequests | CallLoader | Refresh | WaitForLease | Subject | float
+)
+"""A number is a delay in seconds: before a retry, unless its class says otherwise."""
 
 Steps: TypeAlias = Generator[Step, Any, Result]
 
@@ -119,8 +121,11 @@ def run(runtime: Runtime | None, steps: Steps[Result]) -> Result:
             try:
                 if type(step) in _OWN_LOADS or runtime is None:
                     answer = _run_step(runtime, step)
+                elif type(step) is Subject:
+                    timer = timer or CallTimer(runtime)
+                    timer.subject, answer = step, None
                 else:
-                    timer = timer or CallTimer(runtime, steps)
+                    timer = timer or CallTimer(runtime)
                     answer, began = None, time.perf_counter()
                     try:
                         answer = _run_step(runtime, step)
@@ -176,6 +181,7 @@ def _run_step(runtime: Runtime | None, step: Step) -> Any:
         time.sleep(step)
         return None
     assert runtime is not None
+    assert not isinstance(step, Subject)
     if isinstance(step, Refresh):
         return _refresh(runtime, step)
     if isinstance(step, WaitForLease):
@@ -235,8 +241,11 @@ async def arun(
             try:
                 if type(step) in _OWN_LOADS or runtime is None:
                     answer = await _arun_step(runtime, step)
+                elif type(step) is Subject:
+                    timer = timer or CallTimer(runtime)
+                    timer.subject, answer = step, None
                 else:
-                    timer = timer or CallTimer(runtime, steps)
+                    timer = timer or CallTimer(runtime)
                     answer, began = None, time.perf_counter()
                     try:
                         answer = await _arun_step(runtime, step)
@@ -266,6 +275,7 @@ def _arun_step(runtime: Runtime | None, step: Step) -> Awaitable[Any]:
 
         return asyncio.sleep(step)
     assert runtime is not None
+    assert not isinstance(step, Subject)
     if isinstance(step, Refresh):
         return _arefresh(runtime, step)
     if isinstance(step, WaitForLease):

@@ -34,6 +34,7 @@ from meshcache.operations.invalidations import (
     record_failures,
 )
 from meshcache.operations.listing import scan_keys
+from meshcache.operations.lookups import Keys
 from meshcache.operations.outages import await_cluster, wait_until_caught_up
 from meshcache.operations.region import Region
 from meshcache.operations.remote.backups import has_backups, update_backups
@@ -41,6 +42,7 @@ from meshcache.operations.remote.broadcasts import abandon_broadcast, broadcast
 from meshcache.operations.remote.copies import StaleCopies, drop_copies, list_outdated
 from meshcache.operations.remote.writes import BLOCKED, await_abandoned, write_remote
 from meshcache.operations.steps import Steps, run_together
+from meshcache.operations.timing import Subject
 from meshcache.patterns import compile_glob
 from meshcache.redaction import redact_key
 from meshcache.results import Unreached
@@ -92,9 +94,10 @@ def write(  # noqa: C901, PLR0912 - one write from start to end
     outdated, sent, awaited = [*earlier], list[PeerRequest](), set[float]()
     try:
         if runtime.connections.abandoned and not may_overtake:
+            yield _describe(region, verb, keys)
             awaited = yield from await_abandoned(runtime, (key[1] for key in keys))
         if started >= store.shared.trusted_until:
-            yield from wait_until_caught_up(runtime)
+            yield from wait_until_caught_up(runtime, _describe(region, verb, keys))
         pending = runtime.recovery.pending
         queued = find_queued(runtime, verb, items, awaited) if pending else None
         remote = []
@@ -107,6 +110,7 @@ def write(  # noqa: C901, PLR0912 - one write from start to end
             elif holders := store.readers.find_holders(hashed, monotonic()):
                 outdated.append(StaleCopies(hashed, store.shared.host, holders))
         if remote:
+            yield _describe(region, verb, keys)
             yield from () if store.shared.is_opened else await_cluster(region, runtime)
             theirs = [*map(items.__getitem__, remote)], [*map(keys.__getitem__, remote)]
             replies = yield from write_remote(
@@ -130,8 +134,13 @@ def write(  # noqa: C901, PLR0912 - one write from start to end
     if changes or outdated:
         timeout = runtime.config.request_timeout
         written_at = max([started, *(part.expires - timeout for part in sent)])
+        yield _describe(region, verb, keys)
         yield from spread_changes(region, runtime, outdated, changes, written_at)
     return tuple(results)
+
+
+def _describe(region: Region, verb: Verb, keys: Keys) -> Subject:
+    return Subject("write", region.name, [hashed for _, hashed in keys], verb)
 
 
 def spread_changes(
@@ -199,7 +208,9 @@ def write_many(  # noqa: PLR0917 - columns of one table
     if runtime is not None and not (has_backups(runtime) and None in values):
         try:
             if now >= runtime.store.shared.trusted_until:
-                yield from wait_until_caught_up(runtime)
+                yield from wait_until_caught_up(
+                    runtime, Subject("write", region.name, verb=verb)
+                )
             columns = keys, values, expires, now, time_ns()
             outcomes = yield from runtime.store.write_many(*columns)
         except BaseException:
@@ -208,6 +219,9 @@ def write_many(  # noqa: PLR0917 - columns of one table
         if runtime.store.coherence.is_active:
             outdated = list_outdated(runtime, map(key_hash, compress(keys, outcomes)))
         if outdated and LEFT not in outcomes:
+            yield Subject(
+                "write", region.name, [each.hashed for each in outdated], verb
+            )
             yield from drop_copies(runtime, outdated, wait=region.waits_for_readers)
     removed = outcomes.count(REMOVED)
     if LEFT not in outcomes:
@@ -297,6 +311,7 @@ def _scan_and_delete(
 ) -> Steps[int]:
     deleted, cursor = 0, None
     while cursor != 0:
+        yield Subject("invalidate", region.name)
         cursor, page = yield from scan_keys(
             runtime, prefix, cursor or 0, any_state=True
         )
@@ -349,6 +364,7 @@ def _broadcast(
     _, scope, _, tags = records[0]
     region.counters.add("invalidations", len(tags) if scope is Scope.TAGS else 1)
     try:
+        yield Subject("invalidate", region.name)
         yield from await_cluster(region, runtime)
     except BaseException:
         abandon_broadcast(runtime, records)

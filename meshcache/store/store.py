@@ -16,7 +16,7 @@ from itertools import count, repeat
 from mmap import mmap
 from typing import Any, Final, cast, final
 
-from meshcache.clock import NEVER, monotonic, time_ns
+from meshcache.clock import NEVER, LocalDelay, monotonic, time_ns
 from meshcache.hashing import PARTITION_SHIFT, key_hash
 from meshcache.store.access import (
     PAUSED_HOLDER_TIMEOUT,
@@ -423,7 +423,7 @@ class Store:
                 if reached == slot:
                     yield from self.wait(number, pauses)
                 elif not (steps := steps + 1) % _SWEEP_STEPS:
-                    yield _SWEEP_PAUSE
+                    yield LocalDelay(_SWEEP_PAUSE)
                 # A resize puts the entries into other slots.
                 slot = reached if header is self.headers[number] else 0
                 header = self.headers[number]
@@ -731,7 +731,7 @@ class Store:
         if self.headers[number][Words.MOVED]:
             self._follow(number)
         elif pause := next(pauses):
-            yield pause
+            yield LocalDelay(pause)
 
     def backoff(self, number: int) -> Iterator[float]:
         """Yield how long to wait before each further try to take a lock.
@@ -779,7 +779,7 @@ class Store:
                 if now > until or not self._guard.is_slow():
                     raise LockUnavailable
                 since = now
-            yield RETRY_PAUSES[1]
+            yield LocalDelay(RETRY_PAUSES[1])
         try:
             if self.closed:
                 raise LockUnavailable

@@ -37,6 +37,7 @@ from meshcache.operations.freshness import StorePolicy
 from meshcache.operations.loads import single as loads
 from meshcache.operations.remote.reads import read_one
 from meshcache.operations.steps import CallLoader, SendRequests, WaitForLease
+from meshcache.operations.timing import Subject
 from meshcache.placement.placement import Placement
 from meshcache.results import LoadKey
 from meshcache.runtime.draining import OWNER_TIMEOUT, STALL_TIMEOUT
@@ -427,6 +428,8 @@ class World:
             _clocks.readings = self._now(seat), EPOCH_NS + int(wall * 1e9)
             try:
                 step = context.run(operation.send, answer)
+                while isinstance(step, Subject):
+                    step = context.run(operation.send, None)
             except StopIteration as end:
                 done(end.value)
             else:

@@ -12,8 +12,18 @@ from meshcache.engine.cluster.upstreams import Upstream
 from meshcache.hashing import PARTITIONS
 from meshcache.model import make_node_id
 from meshcache.operations.region import Region
+from meshcache.operations.steps import Step, Steps
+from meshcache.operations.timing import Subject
 from meshcache.placement.table import Table
 from meshcache.store.layout import CLOSED
+
+
+def advance(steps: Steps[Any], answer: object = None) -> Step:
+    """Send *answer*, and return the next step that is not a `Subject`."""
+    step = steps.send(answer)
+    while isinstance(step, Subject):
+        step = next(steps)
+    return step
 
 
 def away(region: Region) -> Any:

@@ -24,7 +24,7 @@ from meshcache.wire.requests import (
     decode_write,
     encode_change,
 )
-from tests.operations.conftest import away
+from tests.operations.conftest import advance, away
 
 DONE = WriteResult(Status.HIT, b"")
 ANN = Unreached("ann:2", unknown=False)
@@ -54,7 +54,7 @@ def told(unconnected):
 
         def one(forget, outcome):
             steps = forget(region, region.bind())
-            next(steps)
+            advance(steps)
             with pytest.raises(StopIteration):
                 steps.send(outcome)
 
@@ -90,9 +90,9 @@ def test_a_broadcast_is_resubmitted_while_the_queue_is_full(unconnected):
         region = meshcache.Cache("c").region
         steps = changes.clear(region, region.bind())
 
-        asked = next(steps)
+        asked = advance(steps)
         assert QUEUE_RETRY_DELAY == steps.send(Closed(accepted=False))
-        assert asked == next(steps)
+        assert asked == advance(steps)
         with pytest.raises(StopIteration):
             steps.send(WriteResults((DONE,)))
 
@@ -101,7 +101,7 @@ def test_a_broadcast_refused_by_a_stopped_node_raises_peer_unavailable(unconnect
     with isolated() as node:
         region = meshcache.Cache("c").region
         steps = changes.clear(region, region.bind())
-        next(steps)
+        advance(steps)
         node.stop(0)
 
         with pytest.raises(PeerUnavailable) as raised:
@@ -144,7 +144,7 @@ def writing(monkeypatch):
 
         def begin(verb, *items):
             steps = changes.write(region, runtime, verb, items)
-            (part,) = next(steps).parts
+            (part,) = advance(steps).parts
             assert (upstream, WRITE) == (part.upstream, part.kind)
             assert (verb, [*items]) == decode_write(part.strings)
             return steps, upstream

@@ -8,6 +8,7 @@ import signal
 import threading
 import time
 from contextlib import contextmanager
+from unittest.mock import patch
 
 import pytest
 
@@ -168,6 +169,21 @@ def test_a_blocked_event_loop_is_not_blamed_on_the_owner(hosts, name):
     asyncio.run(block_during_a_write())
 
     assert_logged(cache, key, "set", "local", node.me)
+
+
+def test_a_wait_until_this_host_has_caught_up_is_logged(make_node, name, do):
+    node = make_node(directory=False)
+    cache = node.cache(name)
+    shared = cache.region.bind().store.shared
+    is_behind = [True]
+    trusted = property(lambda _: 0.0 if is_behind else float("inf"))
+    with (
+        patch.object(type(shared), "trusted_until", trusted),
+        undone_later(is_behind.clear),
+    ):
+        do(cache, "delete", "key")
+
+    assert_logged(cache, "key", "delete", "local", node.me)
 
 
 def test_a_cancelled_call_is_logged(hosts, name):

@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Final, Protocol, final
 
 from meshcache.atomic.redis import resp
-from meshcache.clock import monotonic
+from meshcache.clock import ChosenDelay, monotonic
 from meshcache.engine.ops import GetTables, TableDigests
 from meshcache.errors import ValueTooLarge
 from meshcache.gateways.connection import MAX_OUTPUT_BYTES
@@ -163,7 +163,7 @@ class Publisher:
         window = min(_WINDOW_MESSAGES, config.data_hwm)
         while self._sent < position:
             if self._awaiting_acks:
-                yield _POLL_INTERVAL
+                yield ChosenDelay(_POLL_INTERVAL)
             elif self._window_messages >= window or self._window_bytes >= _WINDOW_BYTES:
                 self._awaiting_acks = True
                 try:
@@ -194,7 +194,7 @@ class Publisher:
         while waiting and monotonic() < deadline:
             waiting -= yield from self._request_acks(tuple(waiting))
             if waiting:
-                yield _RETRY_INTERVAL
+                yield ChosenDelay(_RETRY_INTERVAL)
                 waiting &= self._get_live_peers()
         for node_id in waiting:
             self._silent.add(node_id)

@@ -12,6 +12,7 @@ from meshcache.atomic.redis import resp
 from meshcache.atomic.redis.arguments import WRONG_TYPE, arity_error
 from meshcache.atomic.redis.keys import get_type_name
 from meshcache.atomic.table import matches_arity
+from meshcache.clock import ChosenDelay
 from meshcache.errors import MeshCacheError
 from meshcache.gateways.connection import Connection, Response
 from meshcache.gateways.keyspace import NEEDS_READ, Keyspace, ReplyBudget, ReplyTooLarge
@@ -153,7 +154,7 @@ class Session(Connection):
         types: list[str] = []
         for key in keys:
             types += map(get_type_name, (yield from self.read_values([key])))
-            yield 0.0
+            yield ChosenDelay(0.0)
         return types
 
     def encode_value(self, value: object) -> bytes:

@@ -15,7 +15,7 @@ from functools import partial
 from inspect import iscoroutinefunction
 from typing import Any, Final
 
-from meshcache.clock import monotonic, time_ns, time_of
+from meshcache.clock import ChosenDelay, monotonic, time_ns, time_of
 from meshcache.codec.envelope import Kind, unwrap
 from meshcache.operations.loads.hooks import wrap_in_hooks
 from meshcache.operations.loads.lease import Absent
@@ -141,7 +141,7 @@ def _loads_other_value(
 
 def _outlasts_grace_period(runtime: Runtime, op: LoadKey, version: int) -> Steps[bool]:
     for _ in range(round(GRACE_PERIOD / POLL_INTERVAL)):
-        yield POLL_INTERVAL
+        yield ChosenDelay(POLL_INTERVAL)
         entry = None if runtime.closed else (yield from _read(runtime, op))
         if entry is None or entry.version != version:
             return False

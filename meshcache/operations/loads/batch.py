@@ -56,6 +56,7 @@ from meshcache.operations.reads import (
 from meshcache.operations.region import Region
 from meshcache.operations.remote.leases import release_leases, try_acquire_remote
 from meshcache.operations.steps import PENDING, CallLoader, Refresh, Steps
+from meshcache.operations.timing import Subject
 from meshcache.redaction import describe_callable
 from meshcache.results import (
     UNSHARED_LOAD,
@@ -439,6 +440,7 @@ def _acquire_all(
             requested = [located[index] for index in remote]
             newer = [versions[index] for index in remote]
             terms = batch.timeout, batch.policy.tags, newer
+            yield Subject("load", region.name, [hashed for _, hashed in requested])
             replies = yield from try_acquire_remote(
                 runtime, requested, *terms, copy=region.near_ttl != 0
             )

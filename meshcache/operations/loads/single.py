@@ -26,6 +26,7 @@ from meshcache.operations.reads import UNSTORED, CachedValue, classify
 from meshcache.operations.region import Region
 from meshcache.operations.remote.reads import read_one
 from meshcache.operations.steps import PENDING, CallLoader, Refresh, Steps
+from meshcache.operations.timing import Subject
 from meshcache.operations.writes import delete_many, write_one
 from meshcache.redaction import redact_key
 from meshcache.results import (
@@ -424,6 +425,7 @@ def _override_earlier_loads(
         if runtime.store.holds(op.hashed):
             entry = runtime.store.get(op.key, op.hashed, monotonic())
         else:
+            yield Subject("load", region.name, (op.hashed,))
             read = read_one(runtime, op.key, op.hashed, ask_owner=True, waits=False)
             entry = (yield from read) or None
         if entry is None:

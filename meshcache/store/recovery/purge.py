@@ -11,6 +11,7 @@ from itertools import groupby
 from mmap import mmap
 from typing import Final
 
+from meshcache.clock import LocalDelay
 from meshcache.hashing import VARIANT, key_hash, partition_of
 from meshcache.store.changes import Clock
 from meshcache.store.entries import Entries
@@ -63,7 +64,7 @@ def purge(
             yield from _retire(store, unserved)
         if not cursor:
             break
-        yield STEP_PAUSE
+        yield LocalDelay(STEP_PAUSE)
     store.notify_watchers()
     return changed
 

@@ -37,7 +37,7 @@ from meshcache.wire.requests import (
     decode_load,
     status_item,
 )
-from tests.operations.conftest import away
+from tests.operations.conftest import advance, away
 
 TIMEOUT = 10.0
 
@@ -88,11 +88,11 @@ def go_on(steps, answer=None):
         answer = [
             [(HIT, answer.value, answer.version, 0, answer.expires - monotonic())]
         ]
-    step = steps.send(answer)
+    step = advance(steps, answer)
     while isinstance(step, SendRequests):
         if step.parts[0].kind == LOAD:
             return decode_load(step.parts[0].strings)
-        step = steps.send([[(BUSY, b"", 0, 1, 0.0)]])
+        step = advance(steps, [[(BUSY, b"", 0, 1, 0.0)]])
     return step
 
 
@@ -167,7 +167,7 @@ def test_twice_undecodable_entry_causes_a_local_load(region):
 
 def test_without_a_node_the_loader_runs_at_once_and_counts(region):
     steps = loading(region, node=False)
-    step = next(steps)
+    step = advance(steps)
 
     assert TIMEOUT == step.timeout
     assert "new" == result(steps, step.loader())
@@ -191,12 +191,12 @@ def test_loader_nesting_is_bounded(region, depth):
         assert isinstance(go_on(steps), LoadSpec)
     else:
         with pytest.raises(RecursiveLoad, match="within 1000 other loaders"):
-            next(steps)
+            advance(steps)
 
 
 def test_load_error_is_counted_by_the_caller_that_raises_it(region):
     steps = loading(region, node=False)
-    next(steps)
+    advance(steps)
     with pytest.raises(OSError, match="down"):
         steps.throw(OSError("down"))
 
@@ -223,7 +223,7 @@ def test_load_on_a_stopped_node_does_not_wait_for_the_store():
         wanted = LoadRequest("k", op, lambda: "new", StorePolicy(), {})
         steps = load(region, runtime, wanted)
 
-        assert isinstance(next(steps), CallLoader)
+        assert isinstance(advance(steps), CallLoader)
         assert "new" == result(steps, "new")
 
 
@@ -234,7 +234,7 @@ def test_caller_loads_after_one_timeout_on_a_silent_owner():
         op = LoadKey(full, hashed, "a loader that may run there", 1, b"", (), TIMEOUT)
         wanted = LoadRequest("k", op, lambda: "new", StorePolicy(), {})
         steps = load(region, runtime, wanted)
-        assert isinstance(next(steps), SendRequests)
+        assert isinstance(advance(steps), SendRequests)
         time.advance(runtime.config.request_timeout)
 
         assert isinstance(steps.send([None]), CallLoader)
@@ -246,7 +246,7 @@ def test_expired_key_of_a_batch_is_requested_individually(region):
         ["k"], lambda keys: dict.fromkeys(keys, "new"), StorePolicy(), TIMEOUT
     )
     steps = load_many(region, away(region), batch)
-    asked = next(steps)
+    asked = advance(steps)
     old = found(kept("old"), late=100.0)
     item = HIT, old.value, old.version, 1, old.expires - monotonic()
     alone = go_on(steps, [[item]])
@@ -269,7 +269,7 @@ def test_expired_key_of_a_batch_is_requested_individually(region):
 )
 def test_contains_reports_only_fresh_remote_entries(region, stored, late, expected):
     steps = contains(region, away(region), "k")
-    step = next(steps)
+    step = advance(steps)
     got = found(stored, late)
     item = HIT, got.value, got.version, 1, got.expires - monotonic()
 
