@@ -21,6 +21,7 @@ from weakref import WeakSet
 
 __all__ = [
     "NEVER",
+    "SYSTEM_CLOCK",
     "ChosenDelay",
     "LocalDelay",
     "list_namespaces",
@@ -51,6 +52,9 @@ monotonic: Callable[[], float] = (
     time.monotonic if _CLOCK_ID is None else partial(time.clock_gettime, _CLOCK_ID)
 )
 """Return the seconds since boot, including sleep. native/desk.h uses the same clock."""
+
+SYSTEM_CLOCK: Final = (monotonic,)
+"""The clock that compiled code reads by itself. Tests do not rebind it in a tuple."""
 
 
 class LocalDelay(float):

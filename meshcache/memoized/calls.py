@@ -28,14 +28,10 @@ from meshcache.errors import KeyRefused, ValueTooLarge
 from meshcache.hashing import VARIANT, strip_variant
 from meshcache.memoized.arguments import RECEIVER_NAMES, Binder, Bound
 from meshcache.operations.loads.objects import contains_objects
+from meshcache.operations.lookups import PLAIN_TYPES, are_plain
 from meshcache.operations.options import Settings
 
 Spelling: TypeAlias = tuple[int | str | bytes, ...]
-
-PLAIN_TYPES: Final = frozenset({int, str, type(None)})
-"""Types that need no encoding in the near cache. `True == 1 == 1.0` rules out more."""
-
-are_plain: Final = PLAIN_TYPES.issuperset
 
 NO_KEY_METHOD: Final = (AttributeError, TypeError)
 """The errors from calling a `__cache_key__` that is missing or is not a method."""

@@ -11,12 +11,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial, update_wrapper
+from textwrap import indent
 from typing import Any, Final, NamedTuple, TypeAlias, final
 
 from meshcache.clock import monotonic
 from meshcache.codec.values import codec
 from meshcache.memoized.arguments import RESERVED_PREFIX, Bound
-from meshcache.memoized.calls import NO_KEY_METHOD, Call, are_plain
+from meshcache.memoized.calls import NO_KEY_METHOD, Call
 from meshcache.memoized.handles import CacheInfo
 from meshcache.memoized.identity.dependencies import VERSION_ATTRIBUTE
 from meshcache.memoized.identity.fingerprint import FunctionIdentity, Identity
@@ -29,16 +30,15 @@ from meshcache.memoized.names import (
 )
 from meshcache.memoized.return_types import codec_for
 from meshcache.model import MISSING
-from meshcache.operations import reads
+from meshcache.operations import lookups, reads
 from meshcache.operations.loads.audit import add_audit
+from meshcache.operations.lookups import are_plain
 from meshcache.operations.options import Settings
 from meshcache.operations.reads import near_value, read_host
 from meshcache.operations.region import Region
 from meshcache.operations.steps import Steps, arun, run
 from meshcache.operations.writes import clear
-from meshcache.runtime.loading.chain import inherit_tags
 from meshcache.runtime.runtime import Runtime
-from meshcache.store.near import VISITED_MAX
 
 Operation: TypeAlias = Callable[[Runtime | None, Call], Steps[Any]]
 
@@ -232,33 +232,19 @@ _OBJECT_KEY: Final = """\
         _mesh_object_key = _mesh_missing
 """
 
-_PLAIN_HIT: Final = """\
-    if {plain}:
-        _mesh_entry = _mesh_region.entries.get({near_key})
-        if (
-            _mesh_entry is not None
-            and (
-                _mesh_entry.table[_mesh_entry.partition] == _mesh_entry.generation
-                or _mesh_entry.revalidate()
-            )
-            and (
-                _mesh_entry.expires > _mesh_now()
-                or _mesh_entry.extend(_mesh_now())
-            )
-        ):
-            if _mesh_entry.visited < _mesh_visited_max:
-                _mesh_entry.visited += 1
-            if _mesh_entry.tags:
-                _mesh_inherit_tags(_mesh_entry.tags)
-            _mesh_hit = _mesh_region.counters.near  # Faster than a method call.
-            _mesh_hit()
-            return {value}
-        if (_mesh_runtime := _mesh_region.runtime) is not None:
-            _mesh_value = _mesh_read_host(
-                _mesh_region, _mesh_runtime, {near_key}, ({bound}), _mesh_now()
-            )
-            if not (_mesh_value is _mesh_reads.ABSENT or _mesh_value is _mesh_missing):
-                return _mesh_value
+_NEAR_HIT: Final = """\
+    _mesh_value = _mesh_lookups.{find}(_mesh_region, _mesh_now, {key})
+    if _mesh_value is not _mesh_missing:
+        return {value}
+"""
+
+_HOST_HIT: Final = """\
+    if (_mesh_runtime := _mesh_region.runtime) is not None:
+        _mesh_value = _mesh_read_host(
+            _mesh_region, _mesh_runtime, {key}, ({bound}), _mesh_now()
+        )
+        if not (_mesh_value is _mesh_reads.ABSENT or _mesh_value is _mesh_missing):
+            return _mesh_value
 """
 
 _OTHER_CALLS: Final = """\
@@ -304,10 +290,9 @@ def _compile_wrapper(memo: Memo) -> Callable[..., Any]:
         "region": memo.region,
         "now": monotonic,
         "read_host": read_host,
-        "inherit_tags": inherit_tags,
+        "lookups": lookups,
         "reads": reads,
         "missing": MISSING,
-        "visited_max": VISITED_MAX,
         "read_bound": memo.read_bound,
         "spread": binder.spread,
         "call": memo.acall if memo.is_async else memo.call,
@@ -317,15 +302,21 @@ def _compile_wrapper(memo: Memo) -> Callable[..., Any]:
 
 
 def _format_plain_hit(memo: Memo) -> str:
+    """Return the source that answers a call with plain arguments from this host."""
     plain = parts = memo.binder.kept
-    source, value = "", "_mesh_entry.value"
     if memo.keys.is_method:
-        source = _OBJECT_KEY.format(name=plain[0])
-        plain = "_mesh_object_key", *plain[1:]
+        plain = "_mesh_object_key", *parts[1:]
         parts = f"_mesh_type_of({parts[0]})", *plain
-    return source + _PLAIN_HIT.format(
-        bound=memo.binder.bound,
-        plain=" and ".join(_IS_PLAIN.format(name=name) for name in plain) or "True",
-        near_key=parts[0] if len(parts) == 1 else f"({', '.join(parts)})",
-        value=f"_mesh_region.codec.decode({value})" if memo.region.copy else value,
+    key = parts[0] if len(parts) == 1 else f"({', '.join(parts)})"
+    value = (
+        "_mesh_region.codec.decode(_mesh_value)" if memo.region.copy else "_mesh_value"
     )
+    guarded = _HOST_HIT.format(key=key, bound=memo.binder.bound)
+    if memo.keys.is_method:
+        source = _OBJECT_KEY.format(name=memo.binder.kept[0])
+        guarded = _NEAR_HIT.format(find="find_near", key=key, value=value) + guarded
+    else:
+        arguments = ", ".join(parts)
+        source = _NEAR_HIT.format(find="find_near_call", key=arguments, value=value)
+    condition = " and ".join(_IS_PLAIN.format(name=name) for name in plain) or "True"
+    return f"{source}    if {condition}:\n{indent(guarded, '    ')}"

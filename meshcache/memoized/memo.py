@@ -15,7 +15,7 @@ from meshcache.codec.values import MsgpackCodec
 from meshcache.errors import SerializationError, ValueTooLarge
 from meshcache.hashing import key_hash, strip_variant
 from meshcache.memoized.arguments import Bound
-from meshcache.memoized.calls import Call, CallKeys, are_plain, is_mutable
+from meshcache.memoized.calls import Call, CallKeys, is_mutable
 from meshcache.memoized.identity.fingerprint import FunctionIdentity
 from meshcache.memoized.names import get_call_target
 from meshcache.model import MISSING
@@ -30,6 +30,7 @@ from meshcache.operations.loads.single import (
     refresh,
     resolve_load_timeout,
 )
+from meshcache.operations.lookups import are_plain
 from meshcache.operations.options import Settings
 from meshcache.operations.reads import ABSENT, look_up, near_value, read_host
 from meshcache.operations.region import Region

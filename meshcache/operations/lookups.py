@@ -1,21 +1,26 @@
-"""The per-key loops of reads. Each has a compiled equivalent in `native`."""
+"""The lookups of reads. Each has a compiled equivalent in `native`."""
 
 from __future__ import annotations
 
 from array import array
 from collections.abc import Callable, Sequence
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from meshcache import native
+from meshcache.clock import SYSTEM_CLOCK
 from meshcache.codec.envelope import MARK
 from meshcache.codec.keys import encode_key, full_key
 from meshcache.errors import SerializationError
 from meshcache.hashing import PARTITION_SHIFT, key_hash
-from meshcache.operations.region import key_too_long
-from meshcache.store.near import should_admit
+from meshcache.model import MISSING
+from meshcache.operations.region import Region, key_too_long
+from meshcache.runtime.loading.chain import current_load, inherit_tags
+from meshcache.runtime.metrics.counters import ReadCounters
+from meshcache.store.near import VISITED_MAX, NearEntry, should_admit
 from meshcache.store.record import Entry
 from meshcache.store.segment import Segment, look_in_segment
 from meshcache.store.shared import Shared
+from meshcache.store.tags import Summed
 from meshcache.wire.requests import HIT, Item
 
 Keys: TypeAlias = Sequence[tuple[bytes, int]]
@@ -26,6 +31,54 @@ Stamped: TypeAlias = tuple[Entry, int, int, int]
 
 KeysByHost: TypeAlias = dict[bytes, tuple[list[int], list[bytes]]]
 """For each host, the positions of its keys and those keys."""
+
+PLAIN_TYPES: Final = frozenset({int, str, type(None)})
+"""Types that need no encoding in the near cache. `True == 1 == 1.0` rules out more."""
+
+are_plain: Final = PLAIN_TYPES.issuperset
+
+_ENTRY_SLOTS: Final = "value expires table partition generation tags visited"
+_NEAR_SUPPORT: Final = (
+    MISSING,
+    *SYSTEM_CLOCK,
+    current_load,
+    VISITED_MAX,
+    *(vars(Region)[name] for name in ("entries", "counters")),
+    vars(ReadCounters)["near_hits"],
+    *(vars(NearEntry)[name] for name in _ENTRY_SLOTS.split()),
+    *(vars(Summed)[name] for name in ("_numbers", "_slots", "_places")),
+)
+"""What native/near.h needs, in the order that it lists."""
+
+
+@native.near(_NEAR_SUPPORT, takes_arguments=False)
+def find_near(region: Region, clock: Callable[[], float], key: object, /) -> Any:
+    """Return what the near cache keeps for *key*, and count the hit; or MISSING."""
+    entry = region.entries.get(key)
+    if not (
+        entry is not None
+        and (entry.table[entry.partition] == entry.generation or entry.revalidate())
+        and (entry.expires > (now := clock()) or entry.extend(now))
+    ):
+        return MISSING
+    if entry.visited < VISITED_MAX:
+        entry.visited += 1
+    if entry.tags:
+        inherit_tags(entry.tags)
+    region.counters.near()
+    return entry.value
+
+
+@native.near(_NEAR_SUPPORT, takes_arguments=True)
+def find_near_call(
+    region: Region, clock: Callable[[], float], *arguments: object
+) -> Any:
+    """Do `find_near` for a call's *arguments*; MISSING unless all are plain."""
+    for argument in arguments:
+        if type(argument) not in PLAIN_TYPES:
+            return MISSING
+    key = arguments[0] if len(arguments) == 1 else arguments
+    return find_near(region, clock, key)
 
 
 @native.find_one

@@ -22,6 +22,7 @@ from meshcache.operations.lookups import (
     Stamped,
     decode_plain_items,
     find_many,
+    find_near,
     find_one,
 )
 from meshcache.operations.outages import wait_until_caught_up
@@ -37,7 +38,7 @@ from meshcache.runtime.loading.chain import inherit_tags
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.changes import filter_fresh
 from meshcache.store.generations import NearStamp
-from meshcache.store.near import VISITED_MAX, should_admit
+from meshcache.store.near import should_admit
 from meshcache.store.record import Entry
 from meshcache.wire.requests import Item
 
@@ -73,29 +74,15 @@ class CachedValue:
 
 
 def read_local(region: Region, runtime: Runtime | None, key: object) -> Any:
-    """Return the value in the near cache or the host store, `ABSENT`, or MISSING.
-
-    This is the hot path of every read, so the near lookup is inlined.
-    """
+    """Return the value in the near cache or the host store, `ABSENT`, or MISSING."""
     if runtime is None:
         return MISSING
     kind = type(key)
     near_key = key if kind is str or kind is int else encode_key(key)
-    now = monotonic()
-    entry = region.entries.get(near_key)
-    if (
-        entry is not None
-        and (entry.table[entry.partition] == entry.generation or entry.revalidate())
-        and (entry.expires > now or entry.extend(now))
-    ):
-        if entry.visited < VISITED_MAX:
-            entry.visited += 1
-        if entry.tags:
-            inherit_tags(entry.tags)
-        region.counters.near()
-        value = entry.value
-        return region.codec.decode(value) if region.copy else value
-    return read_host(region, runtime, near_key, key, now)
+    value = find_near(region, monotonic, near_key)
+    if value is MISSING:
+        return read_host(region, runtime, near_key, key, monotonic())
+    return region.codec.decode(value) if region.copy else value
 
 
 def read_host(  # noqa: PLR0917 - the hot path
@@ -189,15 +176,8 @@ def _can_give_up(region: Region, runtime: Runtime, stored: bytes) -> bool:
 
 def near_value(region: Region, near_key: object) -> Any:
     """Return the near cache's value for *near_key*, or MISSING."""
-    entry = region.shelf.entries.get(near_key)
-    if entry is None or not entry.is_valid(monotonic()):
-        return MISSING
-    if entry.visited < VISITED_MAX:
-        entry.visited += 1
-    if entry.tags:
-        inherit_tags(entry.tags)
-    region.counters.near()
-    return region.codec.decode(entry.value) if region.copy else entry.value
+    value = find_near(region, monotonic, near_key)
+    return region.codec.decode(value) if region.copy and value is not MISSING else value
 
 
 def host_value(

@@ -88,6 +88,9 @@ class Region:
         rebuild: creates an equal region in another process.
     """
 
+    # native/near.h reads these two by their offsets.
+    __slots__ = ("__dict__", "__weakref__", "counters", "entries")
+
     def __init__(  # noqa: PLR0913
         self,
         name: str,

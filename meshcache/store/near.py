@@ -1,7 +1,7 @@
 """The near cache: a process's own decoded objects, which every read checks first.
 
 A hit is a dict lookup, a generation check, an expiry check and a counter update
-(`Near.get`, which hot paths inline). It takes no lock. The generation is checked at the
+(`operations.lookups.find_near`). It takes no lock. The generation is checked at the
 time of the read, so an entry that was just replaced or evicted is only used while it is
 still valid.
 

@@ -26,19 +26,19 @@ MAX_COUNTED: Final = 100 * MAX_TAGS
 """Tags that a load collects. A batch needs their number to divide its keys."""
 _MAX_CONDITIONS: Final = 16
 
-_chain: ContextVar[loading | None] = ContextVar("meshcache_chain", default=None)
+current_load: ContextVar[loading | None] = ContextVar("meshcache_chain", default=None)
 _skip_conditions: Final[list[Callable[[], bool]]] = []
 
 
 def current_chain() -> tuple[int, ...]:
     """Return the hashes of the keys being loaded around the caller."""
-    scope = _chain.get()
+    scope = current_load.get()
     return scope.hashes if scope is not None and scope.open else ()
 
 
 def is_loading_other_variant(key: bytes, hashed: int) -> bool:
     """Whether the enclosing loads with this hash are all of other variants of *key*."""
-    scope, keys = _chain.get(), set()
+    scope, keys = current_load.get(), set()
     while scope is not None and scope.open:
         if scope.key and scope.hashes[-1] == hashed:
             keys.add(scope.key)
@@ -61,14 +61,14 @@ def tag(*tags: str) -> None:
     for name in names:
         if not isinstance(name, str) or not name:
             raise ConfigError(f"tag({name!r}): a tag must be a non-empty string")
-    scope = _chain.get()
+    scope = current_load.get()
     if scope is not None and scope.open:
         inherit_tags(tag_hash(scope.cache, name) for name in tags)
 
 
 def inherit_tags(hashes: Iterable[int]) -> None:
     """Add the tags of a cached value to the load that reads it, if there is one."""
-    scope = _chain.get()
+    scope = current_load.get()
     if scope is not None and scope.open and len(scope.tag_hashes) <= MAX_COUNTED:
         scope.tag_hashes.update(hashes)
 
@@ -79,7 +79,7 @@ def skip_store() -> None:
     The result or exception goes to the loader's own caller. It is neither stored nor
     passed to waiters. Outside a load this does nothing.
     """
-    scope = _chain.get()
+    scope = current_load.get()
     while scope is not None and scope.open:
         scope.private = True
         scope = scope.outer
@@ -93,7 +93,7 @@ def skip_store_if(condition: Callable[[], bool]) -> None:
 
 def skip_store_unless(condition: Callable[[], bool]) -> None:
     """Keep this load private unless *condition* holds when it ends."""
-    scope = _chain.get()
+    scope = current_load.get()
     if scope is not None and scope.open and condition not in scope.conditions:
         unmet = (holds for holds in scope.conditions if not holds())
         scope.conditions = (*unmet, condition)
@@ -152,8 +152,8 @@ class loading:  # noqa: N801 - used like a `contextlib` manager, but cheaper
 
     def __enter__(self) -> None:
         private = must_skip_store()
-        self.outer = _chain.get()
-        _chain.set(self)
+        self.outer = current_load.get()
+        current_load.set(self)
         if private:
             skip_store()
 
@@ -163,7 +163,7 @@ class loading:  # noqa: N801 - used like a `contextlib` manager, but cheaper
                 skip_store()
         finally:
             self.open = False
-            _chain.set(self.outer)
+            current_load.set(self.outer)
             self.outer = None
         if self.tag_hashes:
             inherit_tags(self.tag_hashes)

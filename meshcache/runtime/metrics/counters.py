@@ -63,6 +63,9 @@ class ReadCounters:
     """The counters of one cache or function. Call an attribute to count. Thread-safe.
 
     `next` on an `itertools.count` is atomic, unlike `+= 1`, and just as fast.
+
+    Attributes:
+        near_hits: the count behind `near`, which compiled code advances faster.
     """
 
     __slots__ = (
@@ -70,6 +73,7 @@ class ReadCounters:
         "_counts",
         "_start",
         "_sums",
+        "near_hits",
         *TIERS,
         *OTHERS,
         *_CHANGES,
@@ -98,6 +102,7 @@ class ReadCounters:
         self._counts = {name: count() for name in (*names, *_AUDITS)}
         self._sums = dict.fromkeys(_SUMS, 0)
         self._start = dict.fromkeys((*TIERS, *OTHERS), 0)
+        self.near_hits: Final = self._counts["near"]
         for name in names:
             setattr(self, name, self._counts[name].__next__)
 
