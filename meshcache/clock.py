@@ -7,6 +7,9 @@ sleeps, so never compare the two.
 Writes are ordered by a hybrid logical clock (Kulkarni et al., "Logical Physical
 Clocks", OPODIS'14, section 3), which follows wall time but is never behind a version
 that it has seen. It is kept in the store, so the processes of a host share it.
+
+Both clocks are the machine's own, as a cache server's would be: freezegun and
+time-machine do not move them. Only `application_time_ns` follows those.
 """
 
 from __future__ import annotations
@@ -15,18 +18,20 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
-from time import time_ns
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 from weakref import WeakSet
 
 __all__ = [
+    "MAX_VERSION",
     "NEVER",
     "SYSTEM_CLOCK",
     "ChosenDelay",
     "LocalDelay",
+    "application_time_ns",
     "list_namespaces",
     "monotonic",
     "read_time_asleep",
+    "read_wall_time",
     "register_generated",
     "time_ns",
     "time_of",
@@ -37,6 +42,12 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 
 NEVER: Final = float("inf")
 """The expiry time of an entry without a TTL."""
+
+MAX_VERSION: Final = 1 << 59
+"""The version of the year 2248, which no clock reaches. Greater ones are corrupt.
+
+The limit does not depend on this machine's clock, because that may be the wrong one.
+"""
 
 _PACKAGE: Final = __name__.partition(".")[0]
 _compiled: Final[WeakSet[Callable[..., Any]]] = WeakSet()
@@ -67,6 +78,32 @@ class ChosenDelay(float):
     """Seconds that a caller has chosen to wait, such as between attempts at a lock."""
 
     __slots__ = ()
+
+
+class _RealTime:
+    """CLOCK_REALTIME, in a form that time-machine passes on to the kernel."""
+
+    __index__ = getattr(time, "CLOCK_REALTIME", 0).__index__
+
+
+_read_wall_ns: Final = (
+    partial(time.time_ns)
+    if _CLOCK_ID is None
+    else partial(time.clock_gettime_ns, cast("int", _RealTime()))
+)
+
+time_ns: Callable[[], int] = partial(_read_wall_ns)
+"""Return the nanoseconds since the epoch, for versions. `time_travel` replaces it."""
+
+
+def read_wall_time() -> float:
+    """Return the seconds since the epoch, as files and other processes have them."""
+    return _read_wall_ns() / 1e9
+
+
+def application_time_ns() -> int:
+    """Return the date as the application sees it, which a test may have frozen."""
+    return time.time_ns()
 
 
 def read_time_asleep() -> float:

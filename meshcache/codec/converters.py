@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from meshcache.codec.classes import get_class_name
 from meshcache.codec.rows import ROW_STATE, dump_row, load_row
+from meshcache.codec.scalars import REAL_DATES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -429,8 +430,8 @@ _BASES: Final[dict[type[Any], _Base]] = {
     set: _Base(
         list, lambda value: [*set.__iter__(value)], _make_filler(set, set.update)
     ),
-    datetime: _Base(datetime, _to_plain_datetime, _rebuild_date),
-    date: _Base(date, _to_plain_date, _rebuild_date),
+    REAL_DATES[1]: _Base(REAL_DATES[1], _to_plain_datetime, _rebuild_date),
+    REAL_DATES[0]: _Base(REAL_DATES[0], _to_plain_date, _rebuild_date),
 }
 
 

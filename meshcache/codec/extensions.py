@@ -22,7 +22,7 @@ from meshcache.codec.blocks import BLOCK_CODE, unpack_block
 from meshcache.codec.converters import Converter
 from meshcache.codec.diagnostics import UnsupportedValue, explain_unsupported
 from meshcache.codec.retry import is_reproducible
-from meshcache.codec.scalars import SCALARS, pack_zone
+from meshcache.codec.scalars import SCALARS, find_real_date, pack_zone
 from meshcache.codec.types import (
     MAX_NAME,
     ReturnTypes,
@@ -98,7 +98,7 @@ class Extensions:
         Raises:
             UnsupportedValue: decoding would not give an equal value.
         """
-        cls = type(value)
+        cls = find_real_date(type(value))
         if cls is int:
             return _pack_big_int(value), ()
         if cls in _SCALARS_BY_CLASS:
@@ -144,7 +144,7 @@ def _pack_big_int(value: int) -> bytes:
 
 
 def _pack_scalar(value: Any) -> bytes:
-    scalar = _SCALARS_BY_CLASS[type(value)]
+    scalar = _SCALARS_BY_CLASS[find_real_date(type(value))]
     data = scalar.pack(value)
     _check_zone(getattr(value, "tzinfo", value))
     return _pack_extension(scalar.code, data)

@@ -49,7 +49,7 @@ from meshcache.codec.converters import (
 from meshcache.codec.diagnostics import format_class, format_error, format_value
 from meshcache.codec.library import find_library_converter, is_immutable
 from meshcache.codec.retry import is_reproducible
-from meshcache.codec.scalars import SCALARS, Scalar
+from meshcache.codec.scalars import SCALARS, Scalar, find_real_date
 from meshcache.codec.types import find_converter_by_name, key_name
 from meshcache.errors import KeyRefused, ValueTooLarge
 from meshcache.hashing import key_hash
@@ -247,6 +247,8 @@ def _encode_object(cls: type[Any], value: Any, depth: int) -> bytes:
     """Encode an instance of a class that is not built in."""
     if hasattr(cls, "__cache_key__"):
         return _encode_opaque(cls, value.__cache_key__, depth)
+    if (real := find_real_date(cls)) is not cls:
+        return _ENCODERS[real](value, depth)
     if issubclass(cls, type):
         return b"Y" + _get_key_name(value).encode("utf-8", "surrogatepass")
     if issubclass(cls, Enum):

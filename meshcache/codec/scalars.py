@@ -46,6 +46,13 @@ _COMPLEX: Final = Struct(">dd")
 
 _MICROSECOND: Final = timedelta(microseconds=1)
 
+REAL_DATES: Final[tuple[Any, ...]] = tuple(
+    next(base for base in cls.__mro__ if base.__module__ == "datetime")
+    for cls in (date, datetime)
+)
+"""`date` and `datetime`. freezegun replaces those names with subclasses in every
+module, and may have done so before this one was imported."""
+
 
 # --- time zones ------------------------------------------------------------------
 
@@ -120,7 +127,8 @@ def _pack_date(value: date) -> bytes:
 
 
 def _unpack_date(data: bytes) -> date:
-    return date(*_DAY.unpack(data))
+    day: date = REAL_DATES[0](*_DAY.unpack(data))
+    return day
 
 
 def _pack_datetime(value: datetime) -> bytes:
@@ -138,9 +146,10 @@ def _pack_datetime(value: datetime) -> bytes:
 
 
 def _unpack_datetime(data: bytes) -> datetime:
-    year, month, day, hour, minute, second, micro, fold = _MOMENT.unpack_from(data)
+    *fields, fold = _MOMENT.unpack_from(data)
     zone = unpack_zone(data[_MOMENT.size :])
-    return datetime(year, month, day, hour, minute, second, micro, zone, fold=fold)
+    moment: datetime = REAL_DATES[1](*fields, zone, fold=fold)
+    return moment
 
 
 def _pack_time(value: time) -> bytes:
@@ -197,8 +206,8 @@ def _unpack_uuid(data: bytes) -> UUID:
 
 
 SCALARS: Final = (
-    Scalar(ord("D"), date, _pack_date, _unpack_date),
-    Scalar(ord("M"), datetime, _pack_datetime, _unpack_datetime),
+    Scalar(ord("D"), REAL_DATES[0], _pack_date, _unpack_date),
+    Scalar(ord("M"), REAL_DATES[1], _pack_datetime, _unpack_datetime),
     Scalar(ord("H"), time, _pack_time, _unpack_time),
     Scalar(ord("P"), timedelta, _pack_timedelta, _unpack_timedelta),
     Scalar(ord("O"), timezone, _pack_offset, _unpack_offset),
@@ -207,5 +216,13 @@ SCALARS: Final = (
     Scalar(ord("U"), UUID, _pack_uuid, _unpack_uuid),
     Scalar(ord("C"), complex, _pack_complex, _unpack_complex),
 )
+
+
+def find_real_date(cls: type[Any]) -> type[Any]:
+    """Return the class that one of freezegun's stands for, or else *cls* itself."""
+    if cls.__module__ != "freezegun.api":
+        return cls
+    return next((base for base in cls.__mro__ if base in REAL_DATES), cls)
+
 
 assert timezone(timedelta(0)) is UTC

@@ -13,12 +13,8 @@ a cache must register the same classes.
 
 from __future__ import annotations
 
-from datetime import date, datetime, time, timedelta, timezone
-from decimal import Decimal
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, overload
-from uuid import UUID
-from zoneinfo import ZoneInfo
 
 from meshcache.codec.classes import (
     find_class,
@@ -39,6 +35,7 @@ from meshcache.codec.library import (
     find_library_converter_by_name,
     import_allowed_module,
 )
+from meshcache.codec.scalars import SCALARS
 from meshcache.errors import ConfigError
 from meshcache.model import Missing, Unset
 
@@ -53,10 +50,9 @@ MAX_NAME: Final = 255
 
 NATIVE_TYPES: Final = frozenset(
     {
-        *(type(None), bool, int, float, complex, str, bytes),
+        *(type(None), bool, int, float, str, bytes),
         *(list, tuple, dict, set, frozenset),
-        *(date, datetime, time, timedelta, timezone, ZoneInfo),
-        *(Decimal, UUID),
+        *(scalar.cls for scalar in SCALARS),
     }
 )
 """The exact classes that are supported without registration."""

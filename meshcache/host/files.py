@@ -14,6 +14,7 @@ from mmap import mmap
 from pathlib import Path
 from typing import Final
 
+from meshcache.clock import monotonic
 from meshcache.config.runtime_dir import is_secure
 from meshcache.host.lingering import find_expiry
 from meshcache.host.locks import GATE, Locks
@@ -82,9 +83,9 @@ def acquire_gate(locks: Locks, busy_timeout: float = 0.0) -> bool:
 
     While the holder is running rather than paused, wait up to *busy_timeout* seconds.
     """
-    start = active = time.monotonic()
+    start = active = monotonic()
     while not locks.try_lock(GATE):
-        now = time.monotonic()
+        now = monotonic()
         if now > active + GATE_TIMEOUT:
             return False
         is_late = active + GATE_TIMEOUT / 2 < now < start + busy_timeout
@@ -127,7 +128,9 @@ def remove_if_unused(path: Path, now: float) -> bool:
             return False  # Already removed, and another process is creating the next.
         with suppress(OSError, ValueError, TypeError, IndexError):
             words = memoryview(map_existing(path / "shared"))[:PAGE].cast("Q")
-            if is_this_boot(words[SharedHeader.BOOT]) and now <= find_expiry(words):
+            if is_this_boot(words[SharedHeader.BOOT]) and now <= find_expiry(
+                words, now
+            ):
                 return False
         remove_store(path)
         return True

@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from meshcache.clock import read_wall_time
 from meshcache.config.runtime_dir import is_secure
 from meshcache.host.memory import is_this_boot
 from meshcache.store.layout import LAYOUT, MAGIC, PAGE, RELEASED_LAYOUTS, SharedHeader
@@ -37,8 +38,9 @@ def find_lingering(path: Path) -> LingeringStore | None:
 
     The store may still be in use. One of an earlier layout counts, as it is migrated.
     """
+    now = read_wall_time()
     for words in _read_headers(path):
-        left = int(find_expiry(words)) - int(time.time())
+        left = int(find_expiry(words, now)) - int(now)
         was_alone = words[SharedHeader.OPENED] and words[SharedHeader.HOSTS] <= 1
         if left > 0 and was_alone:
             segments = words[SharedHeader.SEGMENTS]  # 0 in layout 7.
@@ -48,7 +50,8 @@ def find_lingering(path: Path) -> LingeringStore | None:
 
 def read_store_size(path: Path) -> int | None:
     """Return the `max_bytes` of the store at *path*, unless it has expired."""
-    kept = (words for words in _read_headers(path) if find_expiry(words) > time.time())
+    now = read_wall_time()
+    kept = (words for words in _read_headers(path) if find_expiry(words, now) > now)
     return next((words[SharedHeader.BYTES] for words in kept), None)
 
 
@@ -65,12 +68,12 @@ def _read_headers(path: Path) -> Iterator[memoryview[int]]:
                 yield words
 
 
-def find_expiry(words: memoryview[int]) -> float:
+def find_expiry(words: memoryview[int], now: float) -> float:
     """Return the wall time until which the store with this shared header is kept."""
     used_at, linger = float(words[SharedHeader.LIVED]), words[SharedHeader.LINGER]
     server = words[SharedHeader.SERVER] if words[SharedHeader.MAGIC] == MAGIC else 0
     if linger and server and server == _identify(server % 2**_PID_BITS):
-        used_at = time.time()
+        used_at = now
     return used_at + linger
 
 

@@ -29,7 +29,7 @@ from threading import RLock
 from typing import Final, final
 
 from meshcache import native
-from meshcache.clock import monotonic, time_ns
+from meshcache.clock import monotonic, read_wall_time, time_ns
 from meshcache.config.runtime_dir import ensure_private_path, is_secure
 from meshcache.errors import ConfigError
 from meshcache.host.coherence import COPY_BYTES, create_coherence, open_coherence
@@ -291,7 +291,7 @@ class StoreHandle:
     def record_heartbeat(self, linger: float) -> None:
         """Record that this store is in use, and supersedes those of other layouts."""
         words = self.store.shared.words
-        words[SharedHeader.LIVED] = int(time.time())
+        words[SharedHeader.LIVED] = int(read_wall_time())
         words[SharedHeader.LINGER] = int(linger)
         retire_dead(self.store, monotonic())
         if self.path is not None:
@@ -323,7 +323,7 @@ class StoreHandle:
             self.store.shared.processes[4 * slot] = 0
             locks.free(PROCESSES_AT + slot)
             words = self.store.shared.words
-            words[SharedHeader.LIVED] = int(time.time())
+            words[SharedHeader.LIVED] = int(read_wall_time())
             last = gated and not words[SharedHeader.LINGER] and not locks.has_users()
             if last and is_same_file(path / "locks", locks.fd):
                 remove_store(path)
@@ -456,8 +456,8 @@ def _enter(
     greenlets: bool,
     copy_bytes: int,
 ) -> StoreHandle:
-    end = time.monotonic() + GATE_TIMEOUT
-    while time.monotonic() < end:
+    end = monotonic() + GATE_TIMEOUT
+    while monotonic() < end:
         try:
             ensure_private_path(path, "arena_dir")
             locks = open_locks(path, os.O_CREAT)
@@ -559,7 +559,8 @@ def _revive(path: Path, max_bytes: int | None, segments: int) -> bool:
     fits = max_bytes in {None, shared.max_bytes} and all(map(Path.exists, files))
     # More segments than wanted would be too small for the largest value.
     fits &= words[SharedHeader.SEGMENTS] <= segments
-    if not fits or time.time() > find_expiry(words) or not can_restart(shared):
+    now = read_wall_time()
+    if not fits or now > find_expiry(words, now) or not can_restart(shared):
         return False
     shared.processes[:] = array("Q", bytes(32 * PROCESSES))
     shared.watchers[:] = array("Q", bytes(8 * WATCHERS))

@@ -21,7 +21,7 @@ from limits import storage
 from limits.aio import storage as aio
 
 from meshcache.cache import Cache
-from meshcache.clock import ChosenDelay, monotonic, time_ns
+from meshcache.clock import ChosenDelay, application_time_ns, monotonic
 from meshcache.errors import MeshCacheError, PeerUnavailable
 from meshcache.integrations.keys import shorten_key
 from meshcache.model import State
@@ -114,7 +114,7 @@ def _hit_sliding(
 
 
 def _find_end(entry: CacheEntry | None) -> float:
-    return time_ns() / 1e9 + (0.0 if entry is None else entry.ttl or 0.0)
+    return application_time_ns() / 1e9 + (0.0 if entry is None else entry.ttl or 0.0)
 
 
 class _Common:
@@ -170,7 +170,9 @@ class _Common:
         region, delay, end = self._cache.region, FIRST_RETRY_DELAY, None
         while end is None or monotonic() < end:
             entry = yield from read_entry(region, runtime, key)
-            result, state, ttl = rule(entry and entry.value, time_ns() / 1e9)
+            result, state, ttl = rule(
+                entry and entry.value, application_time_ns() / 1e9
+            )
             if state is None:
                 return result
             value = region.codec.encode(state)

@@ -120,7 +120,7 @@ enum { WIDE = 0xFF, WIDE_TAGS_MAX = 1024, WIDE_HEAD = ENVELOPE_HEAD + 2 };
 #define ARRIVING 1ULL
 #define FLAGS (LEAVING | BACKUP | ARRIVING)
 #define MOVING (1ULL << 63) /* See store/index.py. */
-#define MAX_AHEAD ((366ULL * 86400 * 1000) << 16)
+#define MAX_VERSION (1ULL << 59)
 
 /* The least version of a time: see clock.py. */
 static uint64_t

@@ -95,7 +95,7 @@ marks_new_version(PyObject *segments, uint64_t newest)
     for (Py_ssize_t each = 0; each <= count; each++) {
         const entries *in = &segment_at(segments, each % count)->entries;
         uint64_t version = load(each < count ? in->words + WORD_STAMPED : in->shared + SHARED_VOID);
-        if (newest <= version && version < newest + MAX_AHEAD)
+        if (newest <= version && version < MAX_VERSION)
             newest = version + 1;
     }
     return newest;
@@ -440,7 +440,7 @@ invalidator_apply(const invalidator *self, PyObject *segments, invalidation *of,
                   (!is_logged || outbox_make_room(self, outbox_record_size(of->size)));
     if (is_done) {
         uint64_t least = version_at(of->wall);
-        if (least < of->version && of->version < least + MAX_AHEAD / 2)
+        if (least < of->version && of->version < MAX_VERSION)
             least = of->version;
         uint64_t *closures = any->entries.shared + SHARED_CLOSED_UNTIL;
         if (is_logged && !of->id)

@@ -129,7 +129,7 @@ static uint64_t
 segment_stamp(segment *self, uint64_t partition, uint64_t wall)
 {
     entries *of = &self->entries;
-    uint64_t newest = version_at(wall), limit = newest + MAX_AHEAD;
+    uint64_t newest = version_at(wall), limit = MAX_VERSION;
     uint64_t last = of->words[WORD_STAMPED];
     if (last >= limit)
         entries_restart(of);
@@ -766,7 +766,7 @@ segment_merged(segment *self, const request *of, uint64_t version, int origin)
         least = there - 1;
     else if (floor < LEAVING && !(written_bits(of->hashed) & ~load(in->written + partition)))
         least = load(in->removed + partition);
-    if (version <= least || version >= version_at(of->wall) + MAX_AHEAD)
+    if (version <= least || version >= MAX_VERSION)
         return NOTHING;
     uint64_t sent = of->wall > TRANSIT_NS ? version_at(of->wall - TRANSIT_NS) : 0;
     int live = of->expires > of->now &&

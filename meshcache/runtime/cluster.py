@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final, NamedTuple, final
 
-from meshcache.clock import monotonic, time_ns
+from meshcache.clock import monotonic
 from meshcache.config import Config
 from meshcache.config.runtime_dir import list_directories
 from meshcache.discovery.directory import Directories, NodeRecord
@@ -29,6 +29,7 @@ from meshcache.runtime.fork import close_inherited
 from meshcache.runtime.runtime import DEADLINE_GRACE, Runtime, member_of
 from meshcache.runtime.stores import open_host_store
 from meshcache.runtime.tickets import ChangeNotifier, SyncTicket
+from meshcache.runtime.wallclock import WallClock
 from meshcache.transport.tcp import drop_inherited
 from meshcache.transport.threads import is_patched, start_thread
 from meshcache.transport.zeromq import ZmqTransport
@@ -91,8 +92,10 @@ class ClusterRunner:
         self._moving = False
         self._relieved = False
         self._siblings_seen_at = self._started_at = monotonic()
+        self._clock = WallClock()
         self._handle = open_host_store(config)
         try:
+            self._clock.update(self._handle.store)
             self._discovery = DiscoveryThread(
                 config,
                 _directory(config),
@@ -155,7 +158,7 @@ class ClusterRunner:
             config,
             random.Random(),
             now,
-            time_ns() - int(now * 1e9),
+            self._clock.offset_ns,
             store=handle.store,
             recovery=map_recovery(handle.store, handle.path),
             founder=handle.founder,
@@ -225,6 +228,9 @@ class ClusterRunner:
         handle.record_heartbeat(self._config.linger)
         resize_if_needed(handle)
         runtime.store.follow_resizes()
+        if self._clock.update(runtime.store):
+            offset_ns = self._clock.offset_ns
+            self._driver.post(lambda engine, _now: engine.set_wall_offset(offset_ns))
         self._transport.update_server()
         self.on_housekeeping()
         runtime.connections.sweep(runtime.upstreams.list_addresses())

@@ -12,6 +12,7 @@ from typing import Final
 
 from xxhash import xxh3_64_hexdigest
 
+from meshcache.clock import read_wall_time
 from meshcache.config import Config
 from meshcache.config.runtime_dir import directory_path, is_secure
 from meshcache.host.files import map_existing
@@ -81,7 +82,7 @@ def open_host_store(config: Config) -> StoreHandle:
     meets = config.directory or bool(config.seeds)
     if config.host_lane and meets:
         path = store_path(config)
-        for left in remove_idle_stores(path.parent):
+        for left in remove_idle_stores(path.parent, now=read_wall_time()):
             _log.info("removed an unused store: %s", left)
         try:
             handle = open_store(

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Final, TypeAlias, final
 
-from meshcache.clock import version_at
+from meshcache.clock import MAX_VERSION, version_at
 from meshcache.codec.envelope import tags_of
 from meshcache.hashing import PARTITION_SHIFT, key_hash
 from meshcache.store.entries import Entries
@@ -16,7 +16,6 @@ from meshcache.store.interface import Code
 from meshcache.store.layout import CLOSED, COPY, LEAVING_BIT, SharedHeader, Words
 from meshcache.store.partitions import floor_of
 from meshcache.store.record import Entry
-from meshcache.store.shared import MAX_AHEAD
 from meshcache.wire.blocks import LOGGED, OVERSIZED, decode_block
 
 _TRANSIT_NS: Final = 3_000_000_000
@@ -81,7 +80,7 @@ class Merger:
         if not is_replica:
             written = not written_bits(hashed) & ~shared.written[partition]
             least = stored - 1 if stored else shared.removed[partition] * written
-        if version <= least or version >= version_at(wall_ns) + MAX_AHEAD:
+        if version <= least or version >= MAX_VERSION:
             return Code.NOTHING
         sent = max(version, version_at(wall_ns - _TRANSIT_NS))
         is_live = (

@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from mmap import mmap
 from typing import Any, Final, Literal, TypeVar, cast, final
 
-from meshcache.clock import NEVER, monotonic, version_at
+from meshcache.clock import MAX_VERSION, NEVER, monotonic, version_at
 from meshcache.codec.envelope import MARK, is_error
 from meshcache.hashing import PARTITION_SHIFT, key_hash
 from meshcache.store.blocks import BlockRead, read_log, read_snapshot
@@ -48,7 +48,7 @@ from meshcache.store.policy import RANKS
 from meshcache.store.record import Entry, hash_of, parcel_key
 from meshcache.store.rings import RESERVE, TOO_LARGE
 from meshcache.store.scans import scrub, survey, sweep
-from meshcache.store.shared import MAX_AHEAD, Shared
+from meshcache.store.shared import Shared
 from meshcache.wire.fields import FEW_TAGS
 from meshcache.wire.messages import LoadLease
 
@@ -365,15 +365,14 @@ class Segment:
         """Return a version above every stored version and every invalidation mark."""
         words, shared = self.words, self._shared
         newest = version_at(wall_ns)
-        limit = newest + MAX_AHEAD
         last = words[Words.STAMPED]
-        if last >= limit:
+        if last >= MAX_VERSION:
             self._entries.reset()  # The word is corrupt.
         elif last >= newest:
             newest = last + 1
         floor = shared.floors[partition] | ARRIVING_BIT  # Above it in either state.
         for least in (shared.words[SharedHeader.NEWEST_MARK], floor):
-            if newest < least < limit:
+            if newest < least < MAX_VERSION:
                 newest = least
         words[Words.STAMPED] = newest
         return newest

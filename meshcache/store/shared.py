@@ -24,7 +24,7 @@ from typing import Final, final
 
 from xxhash import xxh3_64_intdigest
 
-from meshcache.clock import NEVER, version_at
+from meshcache.clock import MAX_VERSION, NEVER, version_at
 from meshcache.codec.envelope import tags_of
 from meshcache.hashing import PARTITION_SHIFT, PARTITIONS, strip_variant
 from meshcache.native import view_shared
@@ -43,10 +43,6 @@ from meshcache.store.layout import (
 )
 from meshcache.store.partitions import State, state_of, with_floor
 from meshcache.store.tags import Sketch, Tags
-
-MAX_AHEAD: Final = version_at(366 * 86_400 * 10**9)
-"""How far a version may be ahead of the wall clock. A greater one is corrupt."""
-
 
 _OPENED: Final = 1
 _READY: Final = 2
@@ -310,7 +306,7 @@ class Shared:
         """Return a version above everything that this host has *stamped*, or marked."""
         newest = version_at(wall_ns)
         for version in (*stamped, self.words[SharedHeader.NEWEST_MARK]):
-            if newest <= version < newest + MAX_AHEAD:
+            if newest <= version < MAX_VERSION:
                 newest = version + 1
         return newest
 
@@ -345,26 +341,25 @@ class Shared:
         newest = max(words[SharedHeader.CLEARED], words[SharedHeader.TAGGED])
         words[SharedHeader.NEWEST_MARK] = max(words[SharedHeader.NEWEST_MARK], newest)
 
-    def repair_marks(self, wall_ns: int) -> bool:
+    def advance_versions(self, version: int) -> None:
+        """Have later writes draw at least *version*. Requires the lock."""
+        words = self.words
+        words[SharedHeader.NEWEST_MARK] = max(words[SharedHeader.NEWEST_MARK], version)
+
+    def repair_marks(self, stamped: Iterable[int], wall_ns: int) -> bool:
         """Repair corrupt marks, and return whether there were any.
 
-        The real marks are lost then, so every entry is invalidated.
+        The real marks are lost then, so every entry is invalidated, also those that
+        were *stamped* ahead of the clock.
         """
-        words, limit = self.words, version_at(wall_ns) + MAX_AHEAD
-        if (
-            max(
-                words[SharedHeader.NEWEST_MARK],
-                words[SharedHeader.CLEARED],
-                words[SharedHeader.TAGGED],
-            )
-            < limit
-        ):
+        words = self.words
+        marks = SharedHeader.NEWEST_MARK, SharedHeader.CLEARED, SharedHeader.TAGGED
+        if max(words[mark] for mark in marks) < MAX_VERSION:
             return False
-        version = version_at(wall_ns)
+        version = self.mark_version(stamped, wall_ns)
         self.invalidate_all(version, version)
-        words[SharedHeader.NEWEST_MARK] = words[SharedHeader.CLEARED] = words[
-            SharedHeader.TAGGED
-        ] = version
+        for mark in marks:
+            words[mark] = version
         return True
 
     def invalidate_all(self, version: int, number: int) -> None:

@@ -599,6 +599,11 @@ class Store:
         stamped = (header[Words.STAMPED] for header in self.headers)
         return self.shared.mark_version(stamped, wall_ns)
 
+    def repair_marks(self, wall_ns: int) -> bool:
+        """Run `Shared.repair_marks`."""
+        stamped = (header[Words.STAMPED] for header in self.headers)
+        return self.shared.repair_marks(stamped, wall_ns)
+
     def invalidate_partitions(self, partitions: Iterable[int], wall_ns: int) -> None:
         """Invalidate the entries of *partitions*, and their loads in progress."""
         floors, version = self.shared.floors, self.new_version(wall_ns)

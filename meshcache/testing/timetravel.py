@@ -15,17 +15,17 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from threading import Lock
-from typing import Final, TypeAlias, final
+from typing import Any, Final, TypeAlias, final
 
-from meshcache.clock import list_namespaces, monotonic, time_ns
+from meshcache.clock import application_time_ns, list_namespaces, monotonic, time_ns
 from meshcache.nodes import running
 
 _MAX_ADVANCE: Final = 10 * 365 * 86_400.0
 """The largest step, in seconds. More is probably a mistake in the unit."""
 
-Clocks: TypeAlias = tuple[Callable[[], float], Callable[[], int]]
+Clocks: TypeAlias = tuple[Callable[[], Any], ...]
 
-_REAL: Final[Clocks] = monotonic, time_ns
+_REAL: Final[Clocks] = monotonic, time_ns, application_time_ns
 """In a tuple, because the names themselves are rebound in this module too."""
 
 _travelling: Final = Lock()
@@ -65,11 +65,11 @@ class Time:
 
     def monotonic(self) -> float:
         """Return this clock's monotonic seconds."""
-        return _REAL[0]() + self._moved_ns / 1e9
+        return float(_REAL[0]()) + self._moved_ns / 1e9
 
     def time_ns(self) -> int:
         """Return this clock's nanoseconds since the epoch."""
-        return _REAL[1]() + self._moved_ns
+        return int(_REAL[1]()) + self._moved_ns
 
 
 @contextmanager
@@ -85,7 +85,11 @@ def time_travel() -> Iterator[Time]:
     if not _travelling.acquire(blocking=False):
         raise RuntimeError("time_travel() is already active; use its clock")
     moving = Time()
-    moved = (moving.monotonic, moving.time_ns)
+    moved = (
+        moving.monotonic,
+        moving.time_ns,
+        lambda: _REAL[2]() + round(moving.moved * 1e9),
+    )
     try:
         _exchange(_REAL, moved)
         yield moving

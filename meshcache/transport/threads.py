@@ -19,6 +19,8 @@ from queue import SimpleQueue
 from types import ModuleType
 from typing import Any, Final
 
+from meshcache.clock import monotonic
+
 STACK_NAME: Final = "meshcache"
 Lock = _thread.LockType
 
@@ -91,9 +93,9 @@ def start_thread(name: str, run: Callable[[], object]) -> Callable[[float], bool
 
 def await_lock(lock: Lock, timeout: float) -> bool:
     """Wait for a lock as a greenlet does, which must not block its thread."""
-    end = time.monotonic() + timeout
+    end = monotonic() + timeout
     while not lock.acquire(blocking=False):
-        if time.monotonic() > end:
+        if monotonic() > end:
             return False
         time.sleep(0.002)
     return True

@@ -21,7 +21,7 @@ from functools import partial
 from http import HTTPStatus
 from typing import Final, NamedTuple, final
 
-from meshcache.clock import time_ns
+from meshcache.clock import application_time_ns
 from meshcache.integrations.responses.pages import (
     Index,
     PageStore,
@@ -392,4 +392,4 @@ async def _discard(_message: Message) -> None:
 
 
 def _now() -> float:
-    return time_ns() / 1e9
+    return application_time_ns() / 1e9

@@ -18,7 +18,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple, final
 
 from meshcache.cache import Cache, Options
-from meshcache.clock import monotonic, time_ns
+from meshcache.clock import application_time_ns, monotonic
 from meshcache.errors import ConfigError, MeshCacheError
 from meshcache.integrations.responses.rules import Page
 from meshcache.operations.reads import read_local
@@ -178,4 +178,6 @@ def _compute_ttl(stored: tuple[Any, ...] | None) -> float:
     if stored is None:
         return 0.0
     page = Page(*stored)
-    return max(0.0, min(MAX_TTL, page.created + page.lifetime - time_ns() / 1e9))
+    return max(
+        0.0, min(MAX_TTL, page.created + page.lifetime - application_time_ns() / 1e9)
+    )

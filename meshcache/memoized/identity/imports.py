@@ -7,6 +7,12 @@ import sys
 import time
 from typing import Final, final
 
+from meshcache.clock import read_wall_time
+
+MAX_SKEW: Final = 86_400.0
+"""Seconds by which a file server's clock may be ahead of this machine's. A file with a
+later date was written before this machine's clock went wrong."""
+
 
 def _read_process_age() -> float:
     """Return a lower bound for the seconds since this process started."""
@@ -21,17 +27,20 @@ def _read_process_age() -> float:
     return time.thread_time()
 
 
+def _read_uptime() -> float:
+    """Return a clock that neither a correction of the date nor a test moves."""
+    if sys.platform == "linux":
+        return time.clock_gettime(time.CLOCK_BOOTTIME)
+    return read_wall_time()
+
+
 @final
 class ImportTimes:
-    """Lower bounds for the Unix time at which each module was imported.
-
-    Attributes:
-        started: the time at which this process, or its oldest ancestor by fork, began.
-    """
+    """Lower bounds for the uptime at which each module was imported."""
 
     def __init__(self) -> None:
-        age = _read_process_age()
-        self.started = self._checkpoint = time.time() - age
+        self._started = self._checkpoint = _read_uptime() - _read_process_age()
+        self._booted_at = read_wall_time() - _read_uptime()
         self._earlier_modules: dict[str, float] = {}
         self.advance()
 
@@ -39,17 +48,25 @@ class ImportTimes:
         """Record that the modules not yet loaded will be imported after now."""
         loaded = dict.fromkeys(sys.modules, self._checkpoint)
         self._earlier_modules = loaded | self._earlier_modules
-        self._checkpoint = time.time()
+        self._checkpoint = _read_uptime()
 
-    def get_earliest(self, module: str) -> float:
-        """Return the earliest time at which *module* may have been imported."""
-        return self._earlier_modules.get(module, self._checkpoint)
+    def is_after_start(self, changed: float) -> bool:
+        """Return whether this process, or an ancestor by fork, ran at a Unix time."""
+        return self._is_since(changed, self._started)
+
+    def _is_since(self, changed: float, uptime: float) -> bool:
+        """Compare by the clock that the process started with, and by today's."""
+        now = _read_uptime()
+        return any(
+            uptime < changed - booted_at < now + MAX_SKEW
+            for booted_at in (self._booted_at, read_wall_time() - now)
+        )
 
     def check_unchanged(
         self, changed: float, file: str, module: str, remedy: str = ""
     ) -> None:
         """Raise ValueError if *file* changed after *module* may have been imported."""
-        if changed > self.get_earliest(module):
+        if self._is_since(changed, self._earlier_modules.get(module, self._checkpoint)):
             other = remedy and f", or {remedy} if the application writes that file"
             raise ValueError(
                 f"{file} changed after this process started; restart the process{other}"

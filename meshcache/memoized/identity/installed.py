@@ -82,7 +82,7 @@ class _Distribution:
 
     def check_unchanged(self) -> None:
         """Raise ValueError if this process may have imported an earlier version."""
-        if self.changed > import_times.started:
+        if import_times.is_after_start(self.changed):
             paths = map(os.fsdecode, self._list_code())
             for package in {self.name, *map(_get_package, paths)} & sys.modules.keys():
                 import_times.check_unchanged(self.changed, self.path, package)

@@ -10,7 +10,6 @@ import json
 import marshal
 import os
 import re
-import time
 from array import array
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -22,6 +21,7 @@ from typing import Final, NamedTuple, TypeAlias, final
 
 from xxhash import xxh3_64_hexdigest, xxh3_64_intdigest, xxh3_128
 
+from meshcache.clock import read_wall_time
 from meshcache.memoized.identity import variables
 from meshcache.memoized.identity.project import (
     is_code_file,
@@ -111,7 +111,7 @@ def _read_statuses(files: Iterable[str]) -> dict[str, _Status]:
 
 
 def _take_snapshot(root: str, folder: Path | None) -> Snapshot:
-    limit = time.time() - TIMESTAMP_RESOLUTION
+    limit = read_wall_time() - TIMESTAMP_RESOLUTION
     files = _read_statuses(list_files(root))
     is_reusable = all(status.changed < limit for status in files.values())
     times = chain.from_iterable(files.values())

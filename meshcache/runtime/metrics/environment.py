@@ -8,7 +8,7 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any
 
-from meshcache.clock import time_ns
+from meshcache.clock import application_time_ns
 from meshcache.config import Config
 from meshcache.host.memory import read_free_memory
 
@@ -32,5 +32,5 @@ def describe_environment(config: Config, store: Path | None) -> dict[str, Any]:
         "zone": config.zone,
         "private_fallback": wants_shared and store is None,
         "capacity": capacity,
-        "time": time_ns() / 1e9,
+        "time": application_time_ns() / 1e9,
     }

@@ -11,11 +11,10 @@ from functools import partial
 from typing import Final, TypeAlias, final
 
 from meshcache import native
-from meshcache.clock import time_of, version_at
+from meshcache.clock import MAX_VERSION, time_of
 from meshcache.hashing import PARTITIONS
 from meshcache.store.recovery.log import Progress
 from meshcache.store.recovery.outbox import Outbox
-from meshcache.store.shared import MAX_AHEAD
 from meshcache.store.store import LockUnavailable, Store, StoreSteps
 from meshcache.wire.recovery import Invalidation, Scope, read_pattern
 
@@ -25,7 +24,7 @@ LogEntry: TypeAlias = tuple[int, int]
 
 def advance_clock(wall_ns: int, version: int) -> int:
     """Return a wall time that has reached *version*, unless that one is corrupt."""
-    if version < version_at(wall_ns) + MAX_AHEAD // 2:
+    if version < MAX_VERSION:
         return max(wall_ns, time_of(version))
     return wall_ns
 

@@ -88,7 +88,7 @@ def test_released_entries_do_not_return_after_the_new_owner_dies(world):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("skew", [-2.0, 2.0])
+@pytest.mark.parametrize("skew", [-1.5e9, -2.0, 2.0, 1.5e9])
 def test_clock_skew_loses_no_write_or_clear(world, skew):
     mesh = world(skew={"host-1": skew})
     mesh.start(2, hosts=2)
@@ -125,6 +125,27 @@ def test_a_clock_that_is_set_back_drops_no_write_and_no_clear(world, skew, write
             mesh.do(writer, mesh.write, key, value)
 
         assert {value} == {mesh.do(i, mesh.read, key) for key in keys for i in (0, 1)}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("years", [-50, 50])
+def test_a_host_with_a_wrong_date_takes_and_returns_its_share(world, years):
+    mesh = world(skew={"host-1": years * 365 * 86_400.0})
+    mesh.start(1, hosts=1)
+    keys = [b"c\0%d" % number for number in range(40)]
+    for key in keys:
+        mesh.do(0, mesh.write, key, b"first")
+
+    mesh.add_worker("host-1")
+    mesh.find_each_other()
+    mesh.simulator.advance_until(mesh.settled, within=30.0)
+    assert {b"first"} == {mesh.do(i, mesh.read, key) for key in keys for i in (0, 1)}
+    for key in keys:
+        mesh.do(0, mesh.write, key, b"second")
+    mesh.drain_host("host-1")
+    mesh.simulator.advance_until(lambda: mesh.held("host-0") == 16_384, within=30.0)
+
+    assert {b"second"} == {mesh.do(0, mesh.read, key) for key in keys}
 
 
 def test_a_counter_is_shared_by_all_hosts(world):
