@@ -20,6 +20,7 @@ from typing import Final, TypeAlias, final
 from meshcache.atomic.record import CommandError
 from meshcache.config import Config
 from meshcache.errors import ConfigError, MeshCacheError
+from meshcache.forks import delay_forks
 from meshcache.gateways.keyspace import Keyspace
 from meshcache.gateways.parsing import Parser, ProtocolError, Request
 from meshcache.operations.steps import Step, Steps, arun
@@ -362,11 +363,13 @@ class TlsSession:
         ended: the client has closed the session, or has sent invalid data.
     """
 
+    @delay_forks()
     def __init__(self, context: ssl.SSLContext) -> None:
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._ssl = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
         self.ended = False
 
+    @delay_forks()
     def decrypt(self, data: bytes) -> bytes:
         """Advance the handshake, and return the plaintext that *data* completes."""
         self._incoming.write(data)

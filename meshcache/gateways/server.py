@@ -17,8 +17,8 @@ from meshcache.errors import ConfigError
 from meshcache.gateways.connection import Clients, Connection, create_context
 from meshcache.gateways.port import BACKLOG, Port
 from meshcache.nodes import Node
-from meshcache.runtime.fork import close_inherited
 from meshcache.runtime.gateways import ClientCounters
+from meshcache.runtime.sockets import close_inherited
 from meshcache.transport.threads import allocate_lock, start_thread
 
 _START_TIMEOUT: Final = 10.0

@@ -32,6 +32,7 @@ from meshcache import native
 from meshcache.clock import monotonic, read_wall_time, time_ns
 from meshcache.config.runtime_dir import ensure_private_path, is_secure
 from meshcache.errors import ConfigError
+from meshcache.forks import call_after_fork
 from meshcache.host.coherence import COPY_BYTES, create_coherence, open_coherence
 from meshcache.host.files import (
     BUSY_GATE_TIMEOUT,
@@ -115,8 +116,7 @@ def _close_after_fork() -> None:
     _handles.clear()
 
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_close_after_fork)
+call_after_fork(_close_after_fork)
 
 
 class StoreUnavailable(Exception):

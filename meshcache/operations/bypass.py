@@ -13,8 +13,8 @@ from threading import Lock
 from typing import Final, final
 from weakref import WeakSet
 
+from meshcache.forks import watch_forks
 from meshcache.runtime.attached import Attached
-from meshcache.runtime.fork import watch_forks
 
 
 @final

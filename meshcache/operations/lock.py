@@ -23,6 +23,7 @@ from meshcache.errors import (
     MeshCacheError,
     PeerUnavailable,
 )
+from meshcache.forks import watch_forks
 from meshcache.model import UNSET, Unset
 from meshcache.operations.entry import CacheEntry, read_entry
 from meshcache.operations.region import Region
@@ -30,7 +31,6 @@ from meshcache.operations.steps import Steps, arun, run
 from meshcache.operations.ttl import Seconds, Ttl, checked_ttl
 from meshcache.operations.writes import write_one
 from meshcache.redaction import redact_key
-from meshcache.runtime.fork import watch_forks
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.changes import DONE, WriteResult
 from meshcache.wire.messages import Status, Verb, When

@@ -25,8 +25,8 @@ from meshcache.model import Member, State
 from meshcache.runtime.discovery import DiscoveryThread
 from meshcache.runtime.draining import STALL_TIMEOUT, Drain, warn_of_stranded_entries
 from meshcache.runtime.driver import Driver, EventCallback
-from meshcache.runtime.fork import close_inherited
 from meshcache.runtime.runtime import DEADLINE_GRACE, Runtime, member_of
+from meshcache.runtime.sockets import close_inherited
 from meshcache.runtime.stores import open_host_store
 from meshcache.runtime.tickets import ChangeNotifier, SyncTicket
 from meshcache.runtime.wallclock import WallClock

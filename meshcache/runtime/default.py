@@ -14,22 +14,21 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import fields
-from threading import Lock
 from typing import Any, Final, Unpack, final
 
 from meshcache.config import Config, Keywords
 from meshcache.config.config import preset_values
 from meshcache.config.setting import Setting
 from meshcache.errors import ConfigError
+from meshcache.forks import watch_forks
 from meshcache.host.lingering import read_store_size
 from meshcache.runtime.attached import Attached
-from meshcache.runtime.fork import watch_forks
 from meshcache.runtime.lifecycle import STOP_TIMEOUT
 from meshcache.runtime.lifecycle import Lifecycle as Node
 from meshcache.runtime.loading.loaders import Loader
 from meshcache.runtime.servers import IsLoaded, watch_loading
 from meshcache.runtime.stores import store_path
-from meshcache.transport.threads import start_greenlet
+from meshcache.transport.threads import CooperativeLock, start_greenlet
 from meshcache.wire.messages import LoaderName
 
 START_DELAY: Final = 0.2
@@ -48,7 +47,7 @@ class _Default:
     """The default node, and the loaders to register when it is created."""
 
     def __init__(self) -> None:
-        self.lock = Lock()
+        self.lock = CooperativeLock()
         self.make: type[Node] = Node
         self.node: Node | None = None
         self.provisional: Node | None = None
@@ -60,7 +59,7 @@ class _Default:
 
     def after_fork_in_child(self) -> None:
         """Replace the lock, which a thread of the parent may hold."""
-        self.lock = Lock()
+        self.lock = CooperativeLock()
         if self.has_caches and not Node.starts_with_worker:
             watch_loading(_start_when_loaded)  # A preloading master has forked.
 

@@ -15,7 +15,6 @@ from dataclasses import replace
 from enum import Enum
 from functools import cache
 from pathlib import Path
-from threading import RLock
 from typing import Any, ClassVar, Final, Self, Unpack
 from weakref import WeakSet
 
@@ -25,12 +24,12 @@ from meshcache.config import Config, Keywords, disabled
 from meshcache.engine.effects import Changed, MakeReport
 from meshcache.engine.ops import ReportMade
 from meshcache.errors import ConfigError
+from meshcache.forks import delay_forks, watch_forks
 from meshcache.host.locks import SUPPORTED
 from meshcache.runtime.attached import Attached, Monitor
 from meshcache.runtime.cluster import ClusterRunner, StoreChanged
 from meshcache.runtime.driver import EventCallback
 from meshcache.runtime.events import Events
-from meshcache.runtime.fork import watch_forks
 from meshcache.runtime.gateways import Gateways
 from meshcache.runtime.loading.loaders import Loader
 from meshcache.runtime.local import LocalRunner
@@ -56,7 +55,7 @@ from meshcache.runtime.servers import (
     stop_with_uvicorn,
 )
 from meshcache.store.accounts import Usage
-from meshcache.transport.threads import start_thread
+from meshcache.transport.threads import CooperativeLock, start_thread
 from meshcache.wire.messages import LoaderName, Publish
 
 # --- Choose the runner that this platform supports, and report what it lacks --------
@@ -85,6 +84,7 @@ def create_runner(
         return LocalRunner(config, on_event)
     if describe_extension() == _EXTENSION_MISSING:
         _warn_once(_EXTENSION_MISSING)
+    native.adopt_forks()
     return ClusterRunner(config, on_event, lazy=lazy)
 
 
@@ -146,7 +146,7 @@ class Lifecycle:
     def __init__(self, **settings: Unpack[Keywords]) -> None:
         self.config: Final = Config.load(os.environ, **settings)
         self._disabled = disabled(os.environ)
-        self._lock = RLock()
+        self._lock = CooperativeLock()
         self._runner: Runner | None = None
         self._stopped = False
         self._forked = False
@@ -216,6 +216,7 @@ class Lifecycle:
         is_apart = isinstance(runner, ClusterRunner) and runner.may_be_apart
         return self._readiness.check(runtime, may_be_apart=is_apart)
 
+    @delay_forks()  # A child could not close the sockets of a node that is half built.
     def _launch(self, *, lazy: bool) -> None:
         if self._forked:
             self._forked = False
@@ -352,7 +353,8 @@ class Lifecycle:
 
     def _report(self) -> None:
         """Build the report that a peer has requested, and pass it to the engine."""
-        from meshcache.runtime.metrics import environment, report  # noqa: PLC0415 - seldom
+        with delay_forks():
+            from meshcache.runtime.metrics import environment, report  # noqa: PLC0415 - seldom
 
         runtime, publisher = self._runtime, self._publisher
         if runtime is not None and publisher is not None:
@@ -445,7 +447,7 @@ class Lifecycle:
     def after_fork_in_child(self) -> None:
         """Detach from the parent's runtime; the next use starts a new one."""
         runner, self._runner = self._runner, None
-        self._lock = RLock()
+        self._lock = CooperativeLock()
         self._readiness = Readiness()
         self._publisher = None
         self._totals.after_fork_in_child()

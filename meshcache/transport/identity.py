@@ -1,7 +1,7 @@
 """TLS 1.3 contexts that accept only peers with the cluster's key.
 
 `ssl` and `cryptography` take megabytes, so they are imported on the first connection
-to or from another host.
+to or from another host. Callers delay forks meanwhile.
 """
 
 from __future__ import annotations
@@ -9,10 +9,9 @@ from __future__ import annotations
 import os
 from base64 import b64encode
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from meshcache import native
-from meshcache.transport.threads import allocate_lock
 
 if TYPE_CHECKING:
     import ssl
@@ -20,23 +19,12 @@ if TYPE_CHECKING:
     from meshcache.transport.certificates import TlsIdentity
 
 
-# A child forked while another thread imports a module can never finish that import.
-_importing: Final = allocate_lock()
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(
-        before=_importing.acquire,
-        after_in_parent=_importing.release,
-        after_in_child=_importing.release,
-    )
-
-
 @lru_cache(maxsize=16)
 def load_identity(key: bytes) -> TlsIdentity:
     """Return the certificates for a cluster key."""
-    with _importing:
-        from meshcache.transport.certificates import derive_identity  # noqa: PLC0415
+    from meshcache.transport.certificates import derive_identity  # noqa: PLC0415
 
-        return derive_identity(key)
+    return derive_identity(key)
 
 
 @lru_cache(maxsize=16)

@@ -18,8 +18,13 @@ from typing import Final, Protocol, final
 from weakref import WeakSet
 
 from meshcache.config.address import parse
+from meshcache.forks import delay_forks
 from meshcache.transport.binding import resolve_address
-from meshcache.transport.channel import create_channel, report_handshake_failure
+from meshcache.transport.channel import (
+    Channel,
+    create_channel,
+    report_handshake_failure,
+)
 from meshcache.transport.keys import Keyring
 
 CONNECT_TIMEOUT: Final = 0.5
@@ -56,7 +61,9 @@ class TcpSocket:
         self, socket: Socket, key: bytes | None, max_frame: int, *, server: bool
     ) -> None:
         self._socket = socket
-        self.channel: Final = create_channel(socket, key, max_frame, server=server)
+        with delay_forks():
+            channel = create_channel(socket, key, max_frame, server=server)
+        self.channel: Final = channel
         self.closed = False
         socket.setsockopt(network.IPPROTO_TCP, network.TCP_NODELAY, 1)
         close_in_child(self)
@@ -128,7 +135,7 @@ def connect(
         _set_timeout(socket, SEND_TIMEOUT, network.SO_SNDTIMEO)
         _set_timeout(socket, min(patience, within), network.SO_RCVTIMEO)
         connection = TcpSocket(socket, key, max_frame, server=False)
-        _shake_hands(connection, ceil(within / patience), is_unwanted)
+        _shake_hands(socket, connection.channel, ceil(within / patience), is_unwanted)
         _set_timeout(socket, patience, network.SO_RCVTIMEO)
     except (OSError, ValueError) as error:
         if socket is not None:
@@ -141,11 +148,18 @@ def connect(
 
 
 def _shake_hands(
-    connection: TcpSocket, polls: int, is_unwanted: Callable[[], bool]
+    socket: Socket, channel: Channel, polls: int, is_unwanted: Callable[[], bool]
 ) -> None:
+    """Wait outside OpenSSL, so that a silent peer does not delay a fork."""
     while True:
+        socket.setblocking(False)
         try:
-            return connection.channel.shake()
+            with suppress(BlockingIOError), delay_forks():
+                return channel.shake()
+        finally:
+            socket.setblocking(True)
+        try:
+            socket.recv(1, network.MSG_PEEK)
         except BlockingIOError:
             polls -= 1
             if polls <= 0 or is_unwanted():

@@ -20,11 +20,12 @@ import os
 from _socket import socket as Socket  # noqa: N812 - not patched by gevent
 from collections import deque
 from collections.abc import Callable, Hashable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from itertools import count
 from typing import Any, Final, NamedTuple, TypeAlias, final
 
 from meshcache import native
+from meshcache.forks import delay_forks
 from meshcache.transport.descriptors import HARD_RESERVE_DIVISOR, Descriptors
 from meshcache.transport.inflow import MAX_PARTIAL_MESSAGES
 from meshcache.transport.interfaces import RequestHandler
@@ -292,7 +293,8 @@ class TcpServer:
         client = self._clients[fd]
         channel = client.socket.channel
         try:
-            frame = self._read_first_frame(client, events)
+            with nullcontext() if channel.open else delay_forks():
+                frame = self._read_first_frame(client, events)
             while frame is not None:
                 self._answer(client, frame)
                 frame = None if channel.unsent else channel.next()

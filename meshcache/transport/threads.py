@@ -17,9 +17,9 @@ import time
 from collections.abc import Callable
 from queue import SimpleQueue
 from types import ModuleType
-from typing import Any, Final
+from typing import Any, Final, final
 
-from meshcache.clock import monotonic
+from meshcache.clock import NEVER, monotonic
 
 STACK_NAME: Final = "meshcache"
 Lock = _thread.LockType
@@ -99,6 +99,37 @@ def await_lock(lock: Lock, timeout: float) -> bool:
             return False
         time.sleep(0.002)
     return True
+
+
+@final
+class CooperativeLock:
+    """A reentrant lock for threads and greenlets, whenever gevent is applied.
+
+    Greenlets would all own an `RLock` that was made before the patching.
+    """
+
+    __slots__ = ("_depth", "_lock", "_owner")
+
+    def __init__(self) -> None:
+        self._lock = allocate_lock()
+        self._owner: int | None = None
+        self._depth = 0
+
+    def __enter__(self) -> None:
+        me = _thread.get_ident()
+        if self._owner != me:
+            if is_patched("threading"):
+                await_lock(self._lock, NEVER)
+            else:
+                self._lock.acquire()
+            self._owner = me
+        self._depth += 1
+
+    def __exit__(self, *_: object) -> None:
+        self._depth -= 1
+        if not self._depth:
+            self._owner = None
+            self._lock.release()
 
 
 def _join_thread(thread: threading.Thread, timeout: float) -> bool:

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final, final
 
 from meshcache.clock import monotonic
+from meshcache.forks import call_after_fork
 from meshcache.memoized.identity import variables
 from meshcache.memoized.identity.imports import import_times
 from meshcache.memoized.identity.inspection import get_namespace
@@ -181,8 +182,7 @@ def forget_releases() -> None:
     import_times.advance()
 
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=forget_releases)
+call_after_fork(forget_releases)
 
 
 def _normalize(file: str) -> str:

@@ -8,7 +8,6 @@ file alone, so they never fall, whichever process reads them.
 from __future__ import annotations
 
 import logging
-import os
 from _thread import RLock
 from collections import Counter, deque
 from collections.abc import Callable, Mapping
@@ -19,6 +18,7 @@ from weakref import ref
 
 from meshcache.clock import monotonic
 from meshcache.config import Config
+from meshcache.forks import call_after_fork
 from meshcache.host.counters import LOCK_BYTE, MAX_NAMES, CounterFile
 from meshcache.host.locks import SUPPORTED, ByteLock
 from meshcache.host.stores import StoreHandle
@@ -57,8 +57,7 @@ def _reset_guard() -> None:
     _guard = RLock()
 
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_reset_guard)
+call_after_fork(_reset_guard)
 
 
 class Sample(NamedTuple):

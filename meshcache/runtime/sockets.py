@@ -1,0 +1,63 @@
+"""Find this process's sockets by their descriptors, whoever has opened them."""
+
+from __future__ import annotations
+
+import os
+import socket
+from _socket import socket as Socket  # noqa: N812 - not patched by gevent
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+_DESCRIPTORS: Final = (Path("/proc/self/fd"), Path("/dev/fd"))
+_INTERNET: Final = {socket.AF_INET, socket.AF_INET6}
+
+_UNCHANGED: Final = socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0)
+"""For this type, Python does not apply its default timeout to the descriptor."""
+
+
+def _find_sockets(is_wanted: Callable[[Socket], bool]) -> list[int]:
+    directory = next((d for d in _DESCRIPTORS if d.is_dir()), None)
+    found = []
+    for name in os.listdir(directory) if directory else ():  # noqa: PTH208 - names
+        with suppress(OSError):
+            borrowed = Socket(-1, _UNCHANGED, 0, int(name))
+            try:
+                if is_wanted(borrowed):
+                    found.append(int(name))
+            finally:
+                borrowed.detach()
+    return found
+
+
+def close_inherited(ports: set[int], addresses: set[str]) -> None:
+    """Close the node's sockets in a forked child.
+
+    These are the sockets bound to *ports* or connected to *addresses*. Left open, they
+    would keep the ports in use and hide the parent's death from its peers.
+    """
+
+    def is_node_socket(each: Socket) -> bool:
+        if each.family not in _INTERNET:
+            return False
+        if each.getsockname()[1] in ports:
+            return True
+        host, port = each.getpeername()[:2]
+        return f"{host}:{port}" in addresses or f"[{host}]:{port}" in addresses
+
+    for fd in _find_sockets(is_node_socket):
+        os.close(fd)
+
+
+def is_listening(own_ports: Collection[int]) -> bool:
+    """Return whether this process accepts TCP connections, other than on these."""
+    return bool(
+        _find_sockets(
+            lambda each: (
+                each.family in _INTERNET
+                and bool(each.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN))
+                and each.getsockname()[1] not in own_ports
+            )
+        )
+    )
