@@ -48,6 +48,7 @@ from meshcache.operations.options import (
     Options,
     Tags,
     check_option_names,
+    checked_outage_timeout,
     copy_of,
     freshness_of,
     settings_of,
@@ -150,6 +151,10 @@ class Cache:
         on_unreachable: "raise" or "ignore". With "ignore", a write that cannot reach
             its owner is counted and logged, and returns False; `incr` counts from
             `initial`. It also does not wait for an owner known to be unresponsive.
+        outage_timeout: seconds for which a write, or a read without a loader, waits for
+            a host that does not answer. None uses the node's setting. With 0, calls
+            give up at once if the host is known to be silent; finding that out takes
+            one `request_timeout`.
         audit: the share of hits, such as 0.001, that also run their loader in the
             background. An outdated entry is counted, logged and invalidated.
         reserve: bytes of each host's store, such as "32MB", that this cache keeps when
@@ -182,6 +187,7 @@ class Cache:
             freshness=freshness_of(dict(options)),
             lenient=_is_lenient(options.get("on_unreachable", "raise")),
             waits_for_readers=bool(options.get("wait_for_readers", True)),
+            outage_timeout=checked_outage_timeout(options.get("outage_timeout")),
         )
         if (reserve := options.get("reserve")) is not None:
             declare_reservation(region.name, _checked_reserve(reserve))

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Final
 
 from meshcache.config.membership import Membership
 from meshcache.config.setting import SECONDS, count, seconds, setting, size
+
+MAX_OUTAGE_TIMEOUT: Final = 600
 
 
 # A base class of `Config`; see `membership`.
@@ -82,10 +85,10 @@ class Capacity(Membership):
         None,
         unit=SECONDS,
         low=0,
-        high=600,
+        high=MAX_OUTAGE_TIMEOUT,
         none="10 times request_timeout",
         meaning="How long a write, or a read without a loader, waits for a host that "
-        "is reloading, joining, handing over or silent.",
+        "is reloading, joining, handing over or silent. A cache can have its own.",
         choose="Set it above the time that a worker needs to start. 0s gives up after "
         "request_timeout, which logs users out if their sessions are in the cache.",
     )

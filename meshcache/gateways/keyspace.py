@@ -156,7 +156,7 @@ class Keyspace:
         is_trusted = now < runtime.store.shared.trusted_until
         if not is_trusted:
             subject = Subject("read", self._region.name)
-            is_trusted = yield from wait_until_caught_up(runtime, subject)
+            is_trusted = yield from wait_until_caught_up(runtime, subject, None)
             now = monotonic()
         entries: list[tuple[bytes, int, float] | None] = []
         remote: dict[int, tuple[bytes, int]] = {}
@@ -297,7 +297,7 @@ class Keyspace:
         result: Result | Status | None = None
         subject = Subject("write", self._region.name, (hashed,))
         if store.coherence.is_active:
-            yield from wait_until_caught_up(runtime, subject)
+            yield from wait_until_caught_up(runtime, subject, None)
         if store.holds(hashed):
             clock = monotonic(), wall_ns
             try:

@@ -57,7 +57,12 @@ def find_keys(
     globs = _make_globs(cache, pattern)[: 1 + include_shortened]
     patterns, cursor = [*map(compile_glob, globs)], None
     while cursor != 0:
-        cursor, page = run(runtime, scan_keys(runtime, prefix, cursor or 0))
+        cursor, page = run(
+            runtime,
+            scan_keys(
+                runtime, prefix, cursor or 0, outage_timeout=cache.region.outage_timeout
+            ),
+        )
         for full in page:
             if any(each.fullmatch(full) for each in patterns):
                 yield full[len(prefix) :].decode(errors="surrogatepass")

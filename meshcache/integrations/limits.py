@@ -38,6 +38,9 @@ __all__ = ["AsyncMeshStorage", "MeshStorage"]
 MAX_TIMES: Final = 1024
 """A moving window with a greater limit keeps one time for each such part of it."""
 
+OUTAGE_TIMEOUT: Final = 0.25
+"""Short, because slowapi calls the synchronous storage on its event loop."""
+
 FIRST_RETRY_DELAY: Final = 0.0005
 MAX_RETRY_DELAY: Final = 0.05
 CONFLICT_TIMEOUT: Final = 10.0
@@ -128,13 +131,21 @@ class _Common:
         key_prefix: str = "",
         node: NodeSource = None,
         reserve: int | str | None = None,
+        outage_timeout: float | None = OUTAGE_TIMEOUT,
         **others: object,
     ) -> None:
         super().__init__()
         self.wrap_exceptions = wrap_exceptions
         parts = "limits", "".join(urlsplit(uri)[1:3]).strip("/"), key_prefix
         name = ":".join(filter(None, parts))
-        self._cache = Cache(name, node=node, near_ttl=0, jitter=0, reserve=reserve)
+        self._cache = Cache(
+            name,
+            node=node,
+            near_ttl=0,
+            jitter=0,
+            reserve=reserve,
+            outage_timeout=outage_timeout,
+        )
         if others:
             _log.warning(
                 "The rate limit storage ignores the options %s; remove them.",
@@ -198,8 +209,9 @@ class MeshStorage(
 ):
     """The storage for `meshcache://`, or `meshcache://NAME` for a separate one.
 
-    Its options are `key_prefix`, and the `node` and `reserve` of `Cache`. A hit raises
-    `PeerUnavailable` if the host that owns its limit stays unreachable.
+    Its options are `key_prefix`, and the `node`, `reserve` and `outage_timeout` of
+    `Cache`. A hit raises `PeerUnavailable` if the host that owns its limit has been
+    silent for that timeout, which is a quarter of a second by default.
     """
 
     STORAGE_SCHEME = ["meshcache"]  # noqa: RUF012 - as in `limits`

@@ -28,7 +28,12 @@ _HOST_HASH_BITS: Final = 18
 
 
 def scan_keys(
-    runtime: Runtime, prefix: bytes, cursor: int, *, any_state: bool = False
+    runtime: Runtime,
+    prefix: bytes,
+    cursor: int,
+    *,
+    any_state: bool = False,
+    outage_timeout: float | None = None,
 ) -> Steps[tuple[int, list[bytes]]]:
     """Return the next cursor and a page of the full keys that start with *prefix*.
 
@@ -49,7 +54,7 @@ def scan_keys(
     host = remaining[0]
     position = position if host == first else 0
     position, keys = yield from _scan_host(
-        runtime, FindKeys(hosts[host], prefix, position, any_state)
+        runtime, FindKeys(hosts[host], prefix, position, any_state), outage_timeout
     )
     if position:
         return host << _POSITION_BITS | position, keys
@@ -80,7 +85,9 @@ def _number_hosts(host_ids: Iterable[bytes]) -> dict[int, bytes]:
     return numbered
 
 
-def _scan_host(runtime: Runtime, op: FindKeys) -> Steps[tuple[int, list[bytes]]]:
+def _scan_host(
+    runtime: Runtime, op: FindKeys, outage_timeout: float | None
+) -> Steps[tuple[int, list[bytes]]]:
     host_id, prefix, position, any_state = op
     if host_id == runtime.me.host_id:
         try:
@@ -94,7 +101,7 @@ def _scan_host(runtime: Runtime, op: FindKeys) -> Steps[tuple[int, list[bytes]]]
                 "cannot list keys: a paused process on this host holds a store lock; "
                 "retry when it has resumed or exited"
             ) from None
-    wait = OutageWait(runtime, monotonic())
+    wait = OutageWait(runtime, monotonic(), outage_timeout)
     while not isinstance(outcome := (yield op), Listing):
         members = (each for each in runtime.members() if each.host_id == host_id)
         if all(m.state > State.SUSPECT or not m.weight for m in members):

@@ -56,6 +56,7 @@ def make_lock_region(cache: Region) -> Region:
         jitter=0.0,
         copy=False,
         node_source=lambda: cache.node,
+        outage_timeout=cache.outage_timeout,
     )
 
 

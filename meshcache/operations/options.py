@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypedDict
 
 from meshcache.codec.compression import Compression, parse_compression
 from meshcache.codec.values import Codec, codec
+from meshcache.config.capacity import MAX_OUTAGE_TIMEOUT
 from meshcache.errors import ConfigError
 from meshcache.model import UNSET, Unset
 from meshcache.operations.freshness import (
@@ -42,6 +44,7 @@ class Options(TypedDict, total=False):
     soft_timeout: Seconds | None
     none_ttl: Ttl
     on_unreachable: Literal["raise", "ignore"]
+    outage_timeout: Seconds | None
     wait_for_readers: bool
     audit: float
     reserve: int | str | None
@@ -141,6 +144,24 @@ def settings_of(
         codec=options.get("codec"),
         copy=copy_of(dict(options)),
         compression=compression if "compress" in options else None,
+    )
+
+
+def checked_outage_timeout(timeout: object) -> float | None:
+    """Return the option `outage_timeout` in seconds; None for the node's setting.
+
+    Raises:
+        ConfigError: it is not a duration in the range of that setting.
+    """
+    if timeout is None:
+        return None
+    with suppress(ConfigError):
+        seconds = checked_seconds(timeout, "outage_timeout")
+        if seconds <= MAX_OUTAGE_TIMEOUT:
+            return seconds
+    raise ConfigError(
+        f"outage_timeout={timeout!r} must be a number of seconds from 0 to "
+        f"{MAX_OUTAGE_TIMEOUT}, or None for the node's setting"
     )
 
 

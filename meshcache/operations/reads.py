@@ -305,14 +305,18 @@ def look_up(
     if runtime is not None:
         if monotonic() >= runtime.store.shared.trusted_until:
             yield from wait_until_caught_up(
-                runtime, Subject("read", region.name, (hashed,))
+                runtime, Subject("read", region.name, (hashed,)), region.outage_timeout
             )
         if is_here := runtime.store.holds(hashed):
             cached = host_value(region, runtime, near_key, full, hashed)
         if not is_here or (cached is None and not _is_absent(runtime, full, hashed)):
             yield Subject("read", region.name, (hashed,))
             got = yield from read_one(
-                runtime, full, hashed, ask_owner=region.near_ttl == 0
+                runtime,
+                full,
+                hashed,
+                ask_owner=region.near_ttl == 0,
+                outage_timeout=region.outage_timeout,
             )
             if got:
                 cached = classify(region, runtime, near_key, got, owned=True)
@@ -347,7 +351,9 @@ def read_many(
         region.encode_keys(None, keys)  # Invalid keys raise even without a node.
     else:
         if monotonic() >= runtime.store.shared.trusted_until:
-            yield from wait_until_caught_up(runtime, Subject("read", region.name))
+            yield from wait_until_caught_up(
+                runtime, Subject("read", region.name), region.outage_timeout
+            )
         names, located, old = read_local_many(region, runtime, keys, values)
         for key in old:
             full, hashed = region.locate_key(runtime, key)
@@ -427,7 +433,11 @@ def _read_remote_values(
     consume = partial(_consume_plain, region, values, names)
     yield Subject("read", region.name, [hashed for _, hashed in located])
     found = yield from read_remote(
-        runtime, located, consume, ask_owner=region.near_ttl == 0
+        runtime,
+        located,
+        consume,
+        ask_owner=region.near_ttl == 0,
+        outage_timeout=region.outage_timeout,
     )
     rows = zip(names, located, found, strict=True) if any(found) else ()
     for key, (_, hashed), got in rows:
@@ -474,11 +484,19 @@ def contains(region: Region, runtime: Runtime | None, key: object) -> Steps[bool
     if runtime is None:
         return False
     subject = Subject("read", region.name, (hashed,))
-    is_trusted = yield from wait_until_caught_up(runtime, subject)
+    is_trusted = yield from wait_until_caught_up(
+        runtime, subject, region.outage_timeout
+    )
     found = runtime.store.get(full, hashed, monotonic()) if is_trusted else None
     if found is None and not _is_absent(runtime, full, hashed):
         yield subject
-        got = yield from read_one(runtime, full, hashed, ask_owner=region.near_ttl == 0)
+        got = yield from read_one(
+            runtime,
+            full,
+            hashed,
+            ask_owner=region.near_ttl == 0,
+            outage_timeout=region.outage_timeout,
+        )
         found = Entry(got.value, got.version, got.expires) if got else None
         region.counters.add("unanswered", got is UNANSWERED)
     return filter_fresh(found, monotonic()) is not None

@@ -10,7 +10,7 @@ Steps on hot paths are classes with slots, because named tuples are twice as slo
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Generator, Hashable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -67,6 +67,18 @@ class WaitForLease(NamedTuple):
     seconds: float
 
 
+class WaitForTurn(NamedTuple):
+    """Wait before another attempt; see `runtime.retries`.
+
+    A thread sleeps for *delay*, and the result is None. A task queues with the others
+    that have the same *cause*, for *timeout* seconds at most, and gets the queue.
+    """
+
+    cause: Hashable
+    delay: float
+    timeout: float
+
+
 @dataclass(slots=True)
 class SendRequests:
     """Send requests to other hosts concurrently.
@@ -97,7 +109,14 @@ Replies: TypeAlias = "Iterable[Sequence[Item] | None]"
 """The result of `SendRequests`. A thread blocks for each reply as it iterates."""
 
 Step: TypeAlias = (
-    Awaited | SendRequests | CallLoader | Refresh | WaitForLease | Subject | float
+    Awaited
+    | SendRequests
+    | CallLoader
+    | Refresh
+    | WaitForLease
+    | WaitForTurn
+    | Subject
+    | float
 )
 """A number is a delay in seconds: before a retry, unless its class says otherwise."""
 
@@ -177,8 +196,8 @@ def _run_step(runtime: Runtime | None, step: Step) -> Any:
         return runtime.connections.exchange(step.parts, step.until)
     if isinstance(step, CallLoader):
         return _call_loader(step)
-    if isinstance(step, float):
-        time.sleep(step)
+    if isinstance(step, float | WaitForTurn):
+        time.sleep(step.delay if isinstance(step, WaitForTurn) else step)
         return None
     assert runtime is not None
     assert not isinstance(step, Subject)
@@ -263,7 +282,9 @@ async def arun(
             timer.finish()
 
 
-def _arun_step(runtime: Runtime | None, step: Step) -> Awaitable[Any]:
+def _arun_step(  # noqa: PLR0911 - one for each kind of step
+    runtime: Runtime | None, step: Step
+) -> Awaitable[Any]:
     require_asyncio()
     if isinstance(step, SendRequests):
         assert runtime is not None
@@ -280,6 +301,8 @@ def _arun_step(runtime: Runtime | None, step: Step) -> Awaitable[Any]:
         return _arefresh(runtime, step)
     if isinstance(step, WaitForLease):
         return runtime.waiters.wait(runtime.store, *step)
+    if isinstance(step, WaitForTurn):
+        return runtime.retries.wait_for_turn(*step)
     return runtime.acall(step)
 
 

@@ -191,8 +191,8 @@ class CallTimer:
 
     def _blame_step(self, step: object, outcome: object) -> Wait | None:
         """Return what a step has waited for; None if the caller chose to wait."""
-        if isinstance(step, float):
-            return self._blame_delay(step)
+        if isinstance(delay := getattr(step, "delay", step), float):
+            return self._blame_delay(delay)
         if isinstance(step, ops.SelectUpstreams):
             silent = outcome.addresses if isinstance(outcome, ops.Unresponsive) else ()
             host_id = next(iter(silent or step.hosts))

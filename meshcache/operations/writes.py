@@ -97,7 +97,8 @@ def write(  # noqa: C901, PLR0912 - one write from start to end
             yield _describe(region, verb, keys)
             awaited = yield from await_abandoned(runtime, (key[1] for key in keys))
         if started >= store.shared.trusted_until:
-            yield from wait_until_caught_up(runtime, _describe(region, verb, keys))
+            subject = _describe(region, verb, keys)
+            yield from wait_until_caught_up(runtime, subject, region.outage_timeout)
         pending = runtime.recovery.pending
         queued = find_queued(runtime, verb, items, awaited) if pending else None
         remote = []
@@ -113,10 +114,10 @@ def write(  # noqa: C901, PLR0912 - one write from start to end
             yield _describe(region, verb, keys)
             yield from () if store.shared.is_opened else await_cluster(region, runtime)
             theirs = [*map(items.__getitem__, remote)], [*map(keys.__getitem__, remote)]
-            replies = yield from write_remote(
-                runtime, verb, *theirs, outdated, patient=not region.lenient, sent=sent
+            got = yield from write_remote(
+                region, runtime, verb, *theirs, outdated, sent
             )
-            for index, result in zip(remote, replies, strict=True):
+            for index, result in zip(remote, got, strict=True):
                 results[index] = result
     except BaseException:
         unconfirmed = compress(items, (done is NOT_OURS for done in results))
@@ -209,7 +210,9 @@ def write_many(  # noqa: PLR0917 - columns of one table
         try:
             if now >= runtime.store.shared.trusted_until:
                 yield from wait_until_caught_up(
-                    runtime, Subject("write", region.name, verb=verb)
+                    runtime,
+                    Subject("write", region.name, verb=verb),
+                    region.outage_timeout,
                 )
             columns = keys, values, expires, now, time_ns()
             outcomes = yield from runtime.store.write_many(*columns)
@@ -313,7 +316,11 @@ def _scan_and_delete(
     while cursor != 0:
         yield Subject("invalidate", region.name)
         cursor, page = yield from scan_keys(
-            runtime, prefix, cursor or 0, any_state=True
+            runtime,
+            prefix,
+            cursor or 0,
+            any_state=True,
+            outage_timeout=region.outage_timeout,
         )
         if keys := [key for key in page if any(p.fullmatch(key) for p in patterns)]:
             deleted += yield from delete_many(region, runtime, keys)
@@ -369,7 +376,14 @@ def _broadcast(
     except BaseException:
         abandon_broadcast(runtime, records)
         raise
-    return (yield from broadcast(runtime, records, patient=not region.lenient))
+    return (
+        yield from broadcast(
+            runtime,
+            records,
+            patient=not region.lenient,
+            outage_timeout=region.outage_timeout,
+        )
+    )
 
 
 def _tag_text(tag: object) -> str:

@@ -29,6 +29,7 @@ from meshcache.engine.effects import (
 from meshcache.engine.engine import Engine
 from meshcache.engine.ops import (
     Awaited,
+    Broadcast,
     CancelRequest,
     Closed,
     EndLoad,
@@ -47,6 +48,7 @@ from meshcache.runtime.loading.loops import Loops
 from meshcache.runtime.loading.waiters import Waiters
 from meshcache.runtime.metrics.calls import CallLog
 from meshcache.runtime.metrics.incidents import log_change
+from meshcache.runtime.retries import RetryQueues
 from meshcache.runtime.tickets import AsyncTicket, ChangeNotifier, SyncTicket, Ticket
 from meshcache.store.coherence.readers import Holders
 from meshcache.store.coherence.tables import Header
@@ -103,13 +105,8 @@ class Runner(Protocol):
 class Outage:
     """When calls began to get no answer, and last did; see `operations.outages`."""
 
-    began_at: float = -NEVER
-    seen_at: float = -NEVER
-    logged_at: float = -NEVER
-
-    def end(self) -> None:
-        """Let the next call that gets no answer wait for the whole timeout."""
-        self.seen_at = -NEVER
+    began_at: float
+    seen_at: float
 
 
 @final
@@ -132,6 +129,7 @@ class Runtime:
         gets, generations, tags: shortcuts into the store, for the read path.
         recovery: this host's outbox, and its index.
         upstreams: the node to read from on each other host.
+        outages: the current one, for each `outage_timeout` that calls have.
     """
 
     def __init__(
@@ -164,7 +162,9 @@ class Runtime:
         self.waiters = Waiters()
         self.changes = ChangeNotifier()
         self.router: Final = engine.router
-        self.outage: Final = Outage()
+        self.outages: Final[dict[float, Outage]] = {}
+        self.unanswered_logged_at = -NEVER
+        self.retries: Final = RetryQueues()
         self.calls: Final = CallLog()
         self.started_at: Final = engine.started_at
         self.upstreams.report_silence = lambda host: self.notify(ReplaceUpstream(host))
@@ -191,7 +191,7 @@ class Runtime:
         if isinstance(event, Changed):
             log_change(self.me, event)
         elif isinstance(event, TableChanged):
-            self.outage.end()  # The keys of a silent host may have another owner now.
+            self.outages.clear()  # A silent host's keys may have another owner now.
         self.changes.notify_all()
 
     def close(self) -> None:
@@ -350,11 +350,13 @@ class Runtime:
 
     # --- calls into the engine ---------------------------------------------------
 
-    def _compute_timeout(self) -> float:
+    def _compute_timeout(self, operation: Awaited) -> float:
         if self.closed:  # The I/O thread may have ended without seeing the operation.
             return 0.0
-        config = self.config
-        return config.request_timeout + config.outage_timeout + DEADLINE_GRACE
+        outage = self.config.outage_timeout
+        if isinstance(operation, Broadcast):  # Its cache may wait for longer.
+            outage = max(outage, operation.until - monotonic())
+        return self.config.request_timeout + outage + DEADLINE_GRACE
 
     def call(self, operation: Awaited) -> Outcome:
         """Submit *operation* to the engine, and wait for its outcome."""
@@ -363,7 +365,7 @@ class Runtime:
             return Closed(accepted=False)
         outcome: Outcome = Closed()
         try:
-            outcome = ticket.wait(self._compute_timeout())
+            outcome = ticket.wait(self._compute_timeout(operation))
         finally:
             # After an interrupt or a timeout, release any lease that is granted.
             if isinstance(outcome, Closed):
@@ -378,7 +380,7 @@ class Runtime:
         if not self._driver.submit(ticket, operation):
             return Closed(accepted=False)
         try:
-            async with asyncio.timeout(self._compute_timeout()):
+            async with asyncio.timeout(self._compute_timeout(operation)):
                 return await ticket.future
         except TimeoutError:
             self.notify(CancelRequest(ticket))

@@ -36,7 +36,12 @@ from meshcache.operations import steps, writes
 from meshcache.operations.freshness import StorePolicy
 from meshcache.operations.loads import single as loads
 from meshcache.operations.remote.reads import read_one
-from meshcache.operations.steps import CallLoader, SendRequests, WaitForLease
+from meshcache.operations.steps import (
+    CallLoader,
+    SendRequests,
+    WaitForLease,
+    WaitForTurn,
+)
 from meshcache.operations.timing import Subject
 from meshcache.placement.placement import Placement
 from meshcache.results import LoadKey
@@ -455,6 +460,8 @@ class World:
         match step:
             case float():
                 finish(None, step)
+            case WaitForTurn():
+                finish(None, step.delay)
             case WaitForLease():
                 finish(0, min(step.seconds, 0.01))
             case CallLoader():

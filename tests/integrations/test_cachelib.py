@@ -114,3 +114,8 @@ def test_memory_is_reserved_for_the_prefix_at_startup(monkeypatch):
     MeshCache(key_prefix="sessions_", reserve="1MB")
 
     assert {"cachelib#sessions_": 1_000_000} == declared
+
+
+def test_each_backend_has_its_own_outage_timeout(caplog):
+    assert 0 == MeshCache("fragments", outage_timeout=0)._cache.region.outage_timeout
+    assert [] == caplog.messages

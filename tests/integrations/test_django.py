@@ -113,6 +113,13 @@ def test_locations_are_separate_caches(cache):
     assert (None, 2) == (cache.get("a"), sessions.get("a"))
 
 
+def test_each_alias_has_its_own_outage_timeout(node, caplog):
+    backend = MeshCache("fragments", {"OPTIONS": {"outage_timeout": 0}})
+
+    assert 0 == backend._cache.region.outage_timeout
+    assert [] == caplog.messages
+
+
 def test_options_are_passed_to_the_cache(node):
     plain = MeshCache("plain", {"OPTIONS": {"codec": "json", "MAX_ENTRIES": 9}})
     plain.set("a", {"b": 1})

@@ -46,7 +46,11 @@ QUEUE_RETRY_DELAY: Final = 0.01
 
 
 def broadcast(
-    runtime: Runtime, records: Sequence[Invalidation], *, patient: bool
+    runtime: Runtime,
+    records: Sequence[Invalidation],
+    *,
+    patient: bool,
+    outage_timeout: float | None,
 ) -> Steps[list[Unreached]]:
     """Apply and log *records* on every host, and return the hosts that were missed.
 
@@ -58,7 +62,9 @@ def broadcast(
     entries: list[LogEntry | None] = []
     try:
         return (
-            yield from _apply_everywhere(runtime, records, entries, patient=patient)
+            yield from _apply_everywhere(
+                runtime, records, entries, outage_timeout, patient=patient
+            )
         )
     except LockUnavailable:
         raise
@@ -89,6 +95,7 @@ def _apply_everywhere(
     runtime: Runtime,
     records: Sequence[Invalidation],
     entries: list[LogEntry | None],
+    outage_timeout: float | None,
     *,
     patient: bool,
 ) -> Steps[list[Unreached]]:
@@ -106,7 +113,7 @@ def _apply_everywhere(
     )
     if runtime.connections.abandoned:
         yield from await_abandoned(runtime, None)
-    missed, wait = [], OutageWait(runtime, monotonic())
+    missed, wait = [], OutageWait(runtime, monotonic(), outage_timeout)
     if not (yield from _send_directly(runtime, numbered, records, started)):
         while not runtime.upstreams.has_cluster and (yield from wait.pause()):
             pass

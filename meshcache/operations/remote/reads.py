@@ -47,6 +47,7 @@ def read_one(
     *,
     ask_owner: bool = False,
     waits: bool = True,
+    outage_timeout: float | None = None,
 ) -> Steps[ReadResult | Unanswered | None]:
     """Read a key that this host's store cannot answer for; None for a miss.
 
@@ -64,7 +65,7 @@ def read_one(
         if found is not None or (first.items and first.items[0][0] == MISS):
             return found
     call = _Read(runtime, ((key, hashed),), copy=not ask_owner)
-    return (yield from call.read([0], first, waits=waits))[0]
+    return (yield from call.read([0], first, outage_timeout, waits=waits))[0]
 
 
 def ask_once(
@@ -97,11 +98,12 @@ def read_remote(
     *,
     ask_owner: bool = False,
     waits: bool = True,
+    outage_timeout: float | None = None,
 ) -> Steps[list[ReadResult | Unanswered | None]]:
     """Read keys of other hosts; None for misses and consumed items."""
     is_bulk = ask_owner and not runtime.recovery.pending
     call = _Read(runtime, keys, consume if is_bulk else None, copy=not ask_owner)
-    return call.read(call.read_copies(), waits=waits)
+    return call.read(call.read_copies(), None, outage_timeout, waits=waits)
 
 
 def read_backups(runtime: Runtime, keys: Keys) -> Steps[list[ReadResult | None]]:
@@ -257,10 +259,15 @@ class _Read(Lookup[Unanswered | None]):
         self._consume = consume
 
     def read(
-        self, indexes: list[int], first: Attempt | None = None, *, waits: bool = True
+        self,
+        indexes: list[int],
+        first: Attempt | None,
+        outage_timeout: float | None,
+        *,
+        waits: bool,
     ) -> Steps[list[ReadResult | Unanswered | None]]:
         """Run the call until each key has an answer, or the outage has lasted."""
-        wait, keys = self.begin_wait(first), self.keys
+        wait, keys = self.begin_wait(first, outage_timeout), self.keys
         missing = yield from self.try_once(self.run(indexes, first))
         while (
             missing and waits and (yield from wait.pause(keys[i][1] for i in missing))

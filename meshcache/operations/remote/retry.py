@@ -230,10 +230,11 @@ class RemoteCall(ABC, Generic[Result]):
         self.deadline = monotonic() + self.runtime.config.request_timeout
         return self.run(indexes)
 
-    def begin_wait(self, first: Attempt | None) -> OutageWait:
+    def begin_wait(self, first: Attempt | None, timeout: float | None) -> OutageWait:
         """Return the wait for this call. Call this before `run`."""
         deadline = self.deadline if first is None else first.deadline
-        return OutageWait(self.runtime, deadline - self.runtime.config.request_timeout)
+        started = deadline - self.runtime.config.request_timeout
+        return OutageWait(self.runtime, started, timeout)
 
     def send(self, indexes: list[int]) -> Steps[None]:
         """Make one attempt."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import pytest
 
 from meshcache.engine.replication.backup_sender import BackupSender
@@ -225,3 +227,55 @@ def test_the_wait_for_a_host_that_died_leaves_time_for_the_next_outage(world):
     mesh.simulator.pause(1, 2.0)
 
     assert "old" == call(mesh, 0, "aget", kept)
+
+
+def time_calls(mesh, outage_timeout, *arguments, count=1):
+    """Return the seconds of each call, in a cache with its own timeout."""
+
+    def start(seat):
+        cache = mesh.cache(seat, "c", ttl=None, outage_timeout=outage_timeout)
+        return getattr(cache, arguments[0])(*arguments[1:])
+
+    seconds = []
+    for _ in range(count):
+        started = mesh.simulator.now
+        with suppress(PeerUnavailable):
+            mesh.do(0, start)
+        seconds.append(mesh.simulator.now - started)
+        mesh.simulator.advance(0.2)
+    return seconds
+
+
+@pytest.mark.parametrize("kind", [*READS, "set", "delete", "add", "touch"])
+@pytest.mark.parametrize("outage_timeout", [0, pytest.param(0.1, marks=pytest.mark.slow)])
+def test_a_cache_with_a_short_timeout_gives_up_soon(world, kind, outage_timeout):
+    mesh = fill(world())
+    arguments, _ = (READS | WRITES)[kind](key_on(mesh, "host-1"))
+    mesh.simulator.pause(1, 3.4)
+
+    first, *others = time_calls(mesh, outage_timeout, *arguments, count=8)
+
+    assert first < 1.2
+    assert sum(others) < 0.3  # A change of the table renews the timeout.
+
+
+@pytest.mark.parametrize("kind", READS | WRITES)
+def test_a_cache_can_wait_for_longer_than_its_node(world, kind):
+    mesh = fill(world(outage_timeout=0))
+    arguments, _ = (READS | WRITES)[kind](key_on(mesh, "host-1"))
+    mesh.simulator.pause(1, 2.5)
+
+    (seconds,) = time_calls(mesh, 5, *arguments)
+
+    assert 2.5 <= seconds < 4
+
+
+def test_a_cache_that_gives_up_leaves_the_others_their_time(world):
+    mesh = fill(world(outage_timeout=3.0))
+    key = key_on(mesh, "host-1")
+    mesh.simulator.pause(1, 1.5)
+    time_calls(mesh, 0, "aget", key)
+    mesh.simulator.advance(1.2)
+    mesh.simulator.pause(1, 2.0)
+
+    assert "old" == call(mesh, 0, "aget", key)

@@ -120,7 +120,7 @@ def test_only_idempotent_writes_are_resent_when_in_doubt(world, verb, result, le
 
 
 def test_a_lenient_cache_does_not_wait_for_a_silent_owner(world):
-    mesh = world(outage_timeout=0)
+    mesh = world(outage_timeout=0.9)
     mesh.start(2, hosts=2)
     key = mesh.key_on("host-1")
     mesh.stop_host("host-1")
@@ -128,7 +128,8 @@ def test_a_lenient_cache_does_not_wait_for_a_silent_owner(world):
 
     def hastily(seat, key):
         batch = Verb.SET, [Item(key, ONE, NO_EXPIRY)], [(key, key_hash(key))]
-        steps = write_remote(mesh.runtime(seat), *batch, [], patient=False, sent=[])
+        region = mesh.cache(seat, "c", on_unreachable="ignore").region
+        steps = write_remote(region, mesh.runtime(seat), *batch, [], [])
         return (yield from steps)[0]
 
     patient, hasty = mesh.begin(0, mesh.write, key, ONE), mesh.begin(0, hastily, key)
