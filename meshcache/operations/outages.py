@@ -33,7 +33,7 @@ _log = logging.getLogger("meshcache.cache")
 
 
 @final
-class _Turns:
+class Turns:
     """One call's turns at trying again; see `runtime.retries`."""
 
     __slots__ = ("_cause", "_queue")
@@ -75,7 +75,7 @@ class OutageWait:
         self._runtime = runtime
         self._started = started
         self._timeout = get_outage_timeout(runtime, timeout)
-        self._turns = _Turns()
+        self._turns = Turns()
         self._has_waited = False
 
     def _find_outage(self) -> Outage | None:
@@ -139,7 +139,7 @@ def wait_until_caught_up(
         return True
     yield subject
     least = runtime.config.request_timeout
-    timeout, turns = max(least, get_outage_timeout(runtime, outage_timeout)), _Turns()
+    timeout, turns = max(least, get_outage_timeout(runtime, outage_timeout)), Turns()
     try:
         while (now := monotonic()) >= shared.trusted_until:
             end = min(started, shared.doubted_at_ms / 1000 or started) + timeout
@@ -179,7 +179,7 @@ def await_cluster(region: Region, runtime: Runtime) -> Steps[None]:
         return
     now, grace = monotonic(), 2 * runtime.config.request_timeout
     end, limit = now + grace, now + FOUNDING_TIMEOUT + grace
-    turns = _Turns()
+    turns = Turns()
     while not runtime.settled and not runtime.closed:
         now = monotonic()
         if runtime.awaits_seeds:

@@ -114,10 +114,8 @@ def write(  # noqa: C901, PLR0912 - one write from start to end
             yield _describe(region, verb, keys)
             yield from () if store.shared.is_opened else await_cluster(region, runtime)
             theirs = [*map(items.__getitem__, remote)], [*map(keys.__getitem__, remote)]
-            got = yield from write_remote(
-                region, runtime, verb, *theirs, outdated, sent
-            )
-            for index, result in zip(remote, got, strict=True):
+            writing = write_remote(region, runtime, verb, *theirs, outdated, sent)
+            for index, result in zip(remote, (yield from writing), strict=True):
                 results[index] = result
     except BaseException:
         unconfirmed = compress(items, (done is NOT_OURS for done in results))

@@ -11,6 +11,8 @@ import meshcache
 from meshcache.engine.ops import SelectUpstreams, Unresponsive
 from meshcache.operations import outages
 from meshcache.operations.lock import make_lock_region
+from meshcache.operations.remote import retry
+from meshcache.operations.remote.retry import RemoteCall
 from meshcache.runtime.retries import RetryQueue, RetryQueues
 from meshcache.testing import isolated
 from meshcache.wire.requests import HIT
@@ -71,6 +73,23 @@ def test_waiting_tasks_take_turns_and_all_go_on_afterwards(silent, method, monke
     asyncio.run(wait_out())
 
     assert not cache.region.bind().retries._queues
+
+
+def test_tasks_that_wait_for_an_owner_take_turns(silent, monkeypatch):
+    cache, host = silent
+    monkeypatch.setattr(retry, "MAX_RETRY_DELAY", retry.MIN_RETRY_DELAY)
+    monkeypatch.setattr(RemoteCall, "on_unreachable", lambda c, i, _: c.retry(i))
+    queues = cache.region.bind().retries._queues
+
+    async def wait_out():
+        calls = asyncio.gather(*map(cache.aget, range(TASKS)))
+        while not (queues or calls.done()):  # noqa: ASYNC110
+            await asyncio.sleep(0)
+        assert host.attempts <= 2 * TASKS
+        host.recover()
+        assert all(await calls)
+
+    asyncio.run(wait_out())
 
 
 def test_a_task_without_a_turn_is_woken_when_its_time_is_up():

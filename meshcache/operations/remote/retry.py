@@ -36,7 +36,7 @@ from meshcache.engine.ops import (
 from meshcache.engine.requests.waiting import may_arrive
 from meshcache.hashing import PARTITION_SHIFT
 from meshcache.operations.lookups import Keys, KeysByHost, group_keys
-from meshcache.operations.outages import OutageWait
+from meshcache.operations.outages import OutageWait, Turns
 from meshcache.operations.steps import Replies, SendRequests, Steps
 from meshcache.runtime.runtime import Runtime
 from meshcache.transport.streams import PeerRequest
@@ -212,16 +212,23 @@ class RemoteCall(ABC, Generic[Result]):
         runtime, delay = self.runtime, MIN_RETRY_DELAY
         self._is_retrying = True
         self.deadline = monotonic() + runtime.config.request_timeout
+        turns: Turns | None = None
         while self._pending:
             indexes, self._pending = sorted(self._pending), []
             if runtime.closed or monotonic() >= self.deadline:
                 self.abandoned += indexes
-                return
-            if self._must_pause:
+                break
+            if self._must_pause and delay < MAX_RETRY_DELAY:
                 yield delay
-                delay, self._must_pause = min(2 * delay, MAX_RETRY_DELAY), False
+                delay *= 2
+            elif self._must_pause:
+                turns, hosts = turns or Turns(), frozenset(self.group_by_host(indexes))
+                yield from turns.wait(hosts, MAX_RETRY_DELAY, self.deadline)
+            self._must_pause = False
             if indexes := (yield from self._serve_local_keys(indexes)):
                 yield from self.send(indexes)
+        if turns is not None:
+            turns.leave()
 
     def start_over(self, indexes: list[int]) -> Steps[None]:
         """Run the call again for keys that it has abandoned."""

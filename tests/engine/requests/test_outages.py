@@ -247,7 +247,9 @@ def time_calls(mesh, outage_timeout, *arguments, count=1):
 
 
 @pytest.mark.parametrize("kind", [*READS, "set", "delete", "add", "touch"])
-@pytest.mark.parametrize("outage_timeout", [0, pytest.param(0.1, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "outage_timeout", [0, pytest.param(0.1, marks=pytest.mark.slow)]
+)
 def test_a_cache_with_a_short_timeout_gives_up_soon(world, kind, outage_timeout):
     mesh = fill(world())
     arguments, _ = (READS | WRITES)[kind](key_on(mesh, "host-1"))

@@ -102,7 +102,9 @@ def test_redirects_are_retried_with_a_growing_delay_for_one_timeout(runtime):
         time.advance(runtime.config.request_timeout)
 
         assert [None] == end(steps, not_yet)
-    assert [0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.02, 0.02] == delays
+    assert [0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.02, 0.02] == [
+        getattr(each, "delay", each) for each in delays
+    ]
     assert not upstream(runtime).gone
 
 
