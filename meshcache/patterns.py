@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from itertools import groupby
+from os.path import commonprefix
 from typing import Final
 
 _TOKEN: Final = rb"(?s)\\.|\[(?:\\.|[^\]])*\]?|."
@@ -24,6 +25,12 @@ def compile_glob(pattern: bytes) -> re.Pattern[bytes]:
     last = b"" if tokens[-1] == b"*" else parts.pop()
     middle = b"".join(b"(?>.*?%b)" % part for part in parts)
     return re.compile(first + middle + b".*" + last, re.DOTALL)
+
+
+def find_literal_prefix(*patterns: bytes) -> bytes:
+    """Return bytes that begin every key which one of *patterns* matches."""
+    literals = (re.sub(rb"(?s)\\(.)|[*?\[].*", rb"\1", each) for each in patterns)
+    return commonprefix([*literals])  # noqa: RUF071 - they are not paths
 
 
 def _translate_token(token: bytes) -> bytes:

@@ -9,9 +9,10 @@ from typing import Final
 
 from meshcache.cache import Cache
 from meshcache.operations.listing import scan_keys
+from meshcache.operations.region import MAX_KEY
 from meshcache.operations.steps import run
 from meshcache.operations.writes import delete_matching
-from meshcache.patterns import compile_glob
+from meshcache.patterns import compile_glob, find_literal_prefix
 
 __all__ = ["delete_keys", "escape_glob", "find_keys", "shorten_key"]
 
@@ -56,11 +57,12 @@ def find_keys(
         return
     globs = _make_globs(cache, pattern)[: 1 + include_shortened]
     patterns, cursor = [*map(compile_glob, globs)], None
+    start = find_literal_prefix(*globs)[:MAX_KEY]
     while cursor != 0:
         cursor, page = run(
             runtime,
             scan_keys(
-                runtime, prefix, cursor or 0, outage_timeout=cache.region.outage_timeout
+                runtime, start, cursor or 0, outage_timeout=cache.region.outage_timeout
             ),
         )
         for full in page:

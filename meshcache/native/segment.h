@@ -11,6 +11,7 @@
 
 #include "coherence.h"
 #include "eviction.h"
+#include "labels.h"
 #include "leases.h"
 
 enum { NOTHING = 0, BUSY = 1, AWAY = 2, CHANGED = 3, TOO_LATE = 5, VERSION = 1 << 16 };
@@ -551,7 +552,7 @@ segment_stands(const segment *self, int64_t row, const request *of, uint64_t now
         covers_key(in, born, of->key, of->length))
         return 0;
     if (born < load(in->shared + SHARED_TAGGED)) {
-        if (words[ROW_TAGS] != sum_of(tags, tagged))
+        if (words[ROW_TAGS] != label_make(of->key, of->length, sum_of(tags, tagged)))
             return 0;
         for (Py_ssize_t each = 0; each < tagged; each++)
             if (covers_tag(in, born, tags[each], SHARED_FORGOTTEN))
@@ -571,7 +572,7 @@ segment_begin(segment *self, int64_t row, const request *of, double until, uint6
     words[ROW_HOLDER] = holder;
     words[ROW_UNTIL] = (uint64_t)(until * 1e9);
     words[ROW_BORN] = born;
-    words[ROW_TAGS] = tags;
+    words[ROW_TAGS] = label_make(of->key, of->length, tags);
     words[ROW_CALLER] = words[ROW_REQUEST] = 0;
     self->leases.prints[row] = lease_print_of(of->hashed);
     store(words + ROW_KEY, of->hashed ? of->hashed : 1);

@@ -43,7 +43,7 @@ from meshcache.operations.remote.copies import StaleCopies, drop_copies, list_ou
 from meshcache.operations.remote.writes import BLOCKED, await_abandoned, write_remote
 from meshcache.operations.steps import Steps, run_together
 from meshcache.operations.timing import Subject
-from meshcache.patterns import compile_glob
+from meshcache.patterns import compile_glob, find_literal_prefix
 from meshcache.redaction import redact_key
 from meshcache.results import Unreached
 from meshcache.runtime.lifecycle import NodeState
@@ -294,7 +294,7 @@ def delete_matching(
         _check_disabled(region, "delete_pattern")
         return 0
     records, patterns = [*map(make_pattern_record, globs)], [*map(compile_glob, globs)]
-    deleted = 0
+    deleted, prefix = 0, max(prefix, find_literal_prefix(*globs), key=len)
     with suppress(PeerUnavailable):  # The second scan reports a lasting failure.
         deleted += yield from _scan_and_delete(region, runtime, prefix, patterns)
     try:

@@ -247,7 +247,7 @@ class Row:
     HOLDER: Final = 2  # The loading process.
     UNTIL: Final = 3  # Monotonic nanoseconds.
     BORN: Final = 4  # The version that the value will have.
-    TAGS: Final = 5  # The sum of the hashes of the value's tags.
+    TAGS: Final = 5  # Describes the value's tags and its key; see labels.py.
     CALLER: Final = 6  # The remote member that has the lease, and its request; see
     REQUEST: Final = 7  # remote_leases.py. 0 = a local caller.
     WAITED: Final = 8  # Whether threads wait.

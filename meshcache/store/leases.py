@@ -18,6 +18,7 @@ from typing import Final, TypeAlias, final
 
 from meshcache.hashing import PARTITION_SHIFT
 from meshcache.native import view_shared
+from meshcache.store.labels import make_label
 from meshcache.store.layout import (
     LEASE_WAYS,
     PAGE,
@@ -32,7 +33,6 @@ from meshcache.store.layout import (
 from meshcache.store.shared import Shared
 from meshcache.wire.messages import LoadLease
 
-_U64: Final = 0xFFFF_FFFF_FFFF_FFFF
 _TOKEN_MAX: Final = 0xFFFF_FFFF
 _SHIFTS: Final = (0, 16, 32, 48)
 
@@ -107,14 +107,16 @@ class LoadLeases:
             and not shared.covers_key(born, key)
             and not (
                 born < shared.words[SharedHeader.TAGGED]
-                and self._may_be_invalidated(row, born, tags)
+                and self._may_be_invalidated(row, born, key, tags)
             )
             and self._alive(self._rows[at + Row.HOLDER])
         )
 
-    def _may_be_invalidated(self, row: int, born: int, tags: tuple[int, ...]) -> bool:
-        wanted = self._rows[row * ROW_WORDS + Row.TAGS]
-        return wanted != sum(tags) & _U64 or self._shared.tags.covers(born, tags)
+    def _may_be_invalidated(
+        self, row: int, born: int, key: bytes, tags: tuple[int, ...]
+    ) -> bool:
+        label = self._rows[row * ROW_WORDS + Row.TAGS]
+        return label != make_label(key, tags) or self._shared.tags.covers(born, tags)
 
     def join(self, row: int, port: int) -> LoadLease:
         """Register a waiter: an event loop by its port, or a thread if that is 0.
@@ -143,7 +145,7 @@ class LoadLeases:
         until: int,
         holder: int,
         born: int,
-        tags: tuple[int, ...] = (),
+        label: int,
     ) -> LoadLease:
         """Grant the lease of a key that is not being loaded."""
         row = self._free_row(hashed, now_ns)
@@ -156,7 +158,7 @@ class LoadLeases:
         rows[at + Row.HOLDER] = holder
         rows[at + Row.UNTIL] = until
         rows[at + Row.BORN] = born
-        rows[at + Row.TAGS] = sum(tags) & _U64
+        rows[at + Row.TAGS] = label
         rows[at + Row.CALLER] = rows[at + Row.REQUEST] = 0
         self._memory[self._prints_at + row] = _print_of(hashed)
         rows[at + Row.KEY] = hashed or 1

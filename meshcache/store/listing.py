@@ -6,32 +6,57 @@ returns every key that exists for its whole duration, though possibly more than 
 
 from __future__ import annotations
 
+from itertools import compress, count, islice
 from mmap import mmap
 from typing import Final
 
+from meshcache import native
 from meshcache.hashing import key_hash, strip_variant
 from meshcache.store.cursors import Scan
 from meshcache.store.entries import Entries
-from meshcache.store.layout import WAYS
+from meshcache.store.layout import UNIT, WAYS
+from meshcache.store.record import FIXED_BYTES
 from meshcache.store.store import Store, StoreSteps
 
 ALL_KEYS: Final = b"\0\0"
 """The prefix that selects every cache. An empty one is not valid on the wire."""
 
 ENTRIES_PER_STEP: Final = 1024
-"""Entries to check under one acquisition of a segment's lock."""
+"""Keys to return for one acquisition of a segment's lock."""
 
-SLOTS_PER_STEP: Final = 65_536
+SLOTS_PER_STEP: Final = 262_144
 """Slots to scan in one call."""
 
 _CURSOR_BITS: Final = 34
 """A cursor has the segment in its highest bits, and the position in the rest."""
 
 
-def _matches(key: bytes, prefix: bytes) -> bool:
-    if prefix == ALL_KEYS:
-        return key[:1] > b"\0"  # Not the store's internal records.
-    return strip_variant(key).startswith(prefix)
+@native.select_keys
+def select_keys(
+    slots: memoryview[int], units: memoryview[int], prefix: bytes, limit: int
+) -> tuple[int, list[bytes]]:
+    """Find up to *limit* keys that begin with *prefix*, apart from their variant.
+
+    Args:
+        slots: the bytes of some slots of an index.
+        units: the bytes of the records that they refer to.
+        prefix: empty for all keys.
+        limit: Python also stops after so many keys that do not match.
+
+    Returns:
+        how many slots were read; and the keys, whose entries may have ended.
+    """
+    offsets, keys = slots.cast("I")[::2].tolist(), []
+    taken = [*islice(compress(count(), offsets), limit + 1)]
+    for slot in taken[:limit]:
+        record = units[UNIT * offsets[slot] :]
+        if len(record) < FIXED_BYTES:
+            continue
+        length = record[:UNIT].cast("Q")[0] >> 16 & 0xFFFF
+        key = record[FIXED_BYTES : FIXED_BYTES + length].tobytes()
+        if len(key) == length and strip_variant(key).startswith(prefix):
+            keys.append(key)
+    return taken[limit] if len(taken) > limit else len(offsets), keys
 
 
 def list_keys(
@@ -57,6 +82,7 @@ def list_keys(
     if number >= segments:
         return 0, []
     found: list[bytes] = []
+    start = b"" if prefix == ALL_KEYS else prefix
 
     def scan() -> None:
         nonlocal position
@@ -65,12 +91,15 @@ def list_keys(
         entries = Entries(store.shared, memory)
         step = Scan(entries.words, shift, now)
         slot, used = step.decode(position) or 0, entries.index.count_sets() * WAYS
-        offsets = entries.offsets[slot : min(slot + SLOTS_PER_STEP, used)].tolist()
-        taken = [at for at, offset in enumerate(offsets) if offset]
-        end = taken[ENTRIES_PER_STEP] if len(taken) > ENTRIES_PER_STEP else len(offsets)
-        for at in taken[:ENTRIES_PER_STEP]:
-            key = entries.key_at(offsets[at])
-            if _matches(key, prefix) and (
+        whole, layout = memoryview(memory), entries.layout
+        slots = whole[layout.index_at :][
+            8 * slot : 8 * min(slot + SLOTS_PER_STEP, used)
+        ]
+        units = whole[layout.units_at : layout.total]
+        end, keys = select_keys(slots, units, start, ENTRIES_PER_STEP)
+        for key in keys:
+            is_internal = prefix == ALL_KEYS and key[:1] <= b"\0"
+            if not is_internal and (
                 entries.live_version(key, hashed := key_hash(key), now)
                 or (any_state and entries.get_left(key, hashed, now))
             ):

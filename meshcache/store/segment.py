@@ -35,6 +35,7 @@ from meshcache.store.interface import (
     Taken,
     format_segment,
 )
+from meshcache.store.labels import make_label
 from meshcache.store.layout import (
     ARRIVING_BIT,
     INCOMPLETE,
@@ -486,7 +487,8 @@ class Segment:
                 born = leases.version_of(row)
             leases.end(row)
         born = born or self._draw_version(partition, wall_ns)
-        return leases.begin(hashed, now_ns, int(until * 1e9), holder, born, tags)
+        label = make_label(key, tags)
+        return leases.begin(hashed, now_ns, int(until * 1e9), holder, born, label)
 
     @_under_lock
     def finish(  # noqa: PLR0917

@@ -17,7 +17,7 @@ from mmap import mmap
 from typing import Any, Final, cast, final
 
 from meshcache.clock import NEVER, LocalDelay, monotonic, time_ns
-from meshcache.hashing import PARTITION_SHIFT, key_hash
+from meshcache.hashing import PARTITION_SHIFT, PARTITIONS, key_hash
 from meshcache.store.access import (
     PAUSED_HOLDER_TIMEOUT,
     RETRY_PAUSES,
@@ -38,6 +38,7 @@ from meshcache.store.counters import Counted, SegmentCounters, StoreCounters
 from meshcache.store.cursors import Scan
 from meshcache.store.entries import Entries
 from meshcache.store.generations import NearStamp
+from meshcache.store.labels import may_start_with
 from meshcache.store.layout import (
     INCOMPLETE,
     LEAVING_BIT,
@@ -478,14 +479,23 @@ class Store:
         self.invalidate_near(changed)
         return changed
 
-    def detach_loads(self, partitions: Iterable[int]) -> StoreSteps[None]:
-        """Keep the loads in progress in *partitions* from storing their results."""
-        wanted = set(partitions)
+    def detach_loads(
+        self, partitions: Iterable[int] | None, prefix: bytes = b""
+    ) -> StoreSteps[None]:
+        """Keep loads in progress from storing their results.
+
+        Args:
+            partitions: those of their keys; None for all.
+            prefix: most loads whose full keys lack it are left alone.
+        """
+        wanted = range(PARTITIONS) if partitions is None else set(partitions)
 
         def detach(number: int) -> None:
             hashes = self.rows[number][Row.KEY :: ROW_WORDS]
+            labels = self.rows[number][Row.TAGS :: ROW_WORDS]
             for row, hashed in enumerate(hashes.tolist()):
-                if hashed and hashed >> PARTITION_SHIFT in wanted:
+                is_wanted = hashed and hashed >> PARTITION_SHIFT in wanted
+                if is_wanted and may_start_with(labels[row], prefix):
                     hashes[row] = 0
 
         for number, rows in enumerate(self.rows):

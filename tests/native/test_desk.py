@@ -12,6 +12,7 @@ from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.engine.requests.reads import serve_read
 from meshcache.hashing import PARTITION_SHIFT, PARTITIONS, key_hash
 from meshcache.host.stores import open_private_store
+from meshcache.store.labels import make_label
 from meshcache.store.layout import (
     ARRIVING_BIT,
     CLOSED,
@@ -225,9 +226,8 @@ def test_a_miss_grants_a_lease_and_its_fill_is_stored(office, store):
     assert [lease._replace(version=0)] == [
         one for one, _ in list_request_leases(store, b"one", 7)
     ]
-    assert (
-        3 + 4 == store.rows[hashed >> SEGMENT_SHIFT][lease.row * ROW_WORDS + Row.TAGS]
-    )
+    label = store.rows[hashed >> SEGMENT_SHIFT][lease.row * ROW_WORDS + Row.TAGS]
+    assert make_label(MISSING, (3, 4)) == label
 
 
 def test_fills_and_sets_are_stored_and_acknowledged(office, store):

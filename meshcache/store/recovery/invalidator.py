@@ -12,7 +12,7 @@ from typing import Final, TypeAlias, final
 
 from meshcache import native
 from meshcache.clock import MAX_VERSION, time_of
-from meshcache.hashing import PARTITIONS
+from meshcache.patterns import find_literal_prefix
 from meshcache.store.recovery.log import Progress
 from meshcache.store.recovery.outbox import Outbox
 from meshcache.store.store import LockUnavailable, Store, StoreSteps
@@ -94,9 +94,9 @@ class Invalidator:
             yield from store.invalidate_tags(record.numbers, wall_ns)
             return
         yield from store.clear(record.name, wall_ns)
-        if read_pattern(record) is not None:
+        if (glob := read_pattern(record)) is not None:
             with suppress(LockUnavailable):
-                yield from store.detach_loads(range(PARTITIONS))
+                yield from store.detach_loads(None, find_literal_prefix(glob))
 
     def close(self, record: Invalidation, now: float) -> StoreSteps[None]:
         """Close what *record* covers; see `store.closures`."""

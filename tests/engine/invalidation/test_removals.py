@@ -142,6 +142,40 @@ def test_a_load_that_overlaps_a_pattern_is_not_stored(world):
     assert call(mesh, 1, "aget", "price:new") is None
 
 
+INVALIDATIONS = {
+    "pattern": lambda mesh: delete_pattern(mesh, 0, b"*"),
+    "clear": lambda mesh: call(mesh, 0, "aclear"),
+    "tag": lambda mesh: call(mesh, 0, "ainvalidate_tags", "red"),
+}
+
+
+def count_stored_loads(mesh, cache, invalidate):
+    """Invalidate while loads run on both hosts; return how many are stored."""
+    keys = [f"report:{number}" for number in range(6)]
+    for key in keys:
+        loading = "aget_or_load", key, Loader(str, 1.0)
+        mesh.begin(1, operation(mesh, *loading, tags=["red"], name=cache))
+    mesh.simulator.advance(0.1)
+    invalidate(mesh)
+    mesh.simulator.advance(1.0)
+    return len(call(mesh, 0, "aget_many", keys, name=cache))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", INVALIDATIONS)
+@pytest.mark.parametrize(("cache", "expected"), [("c", 0), ("reports", 6)])
+def test_an_invalidation_ends_only_its_own_caches_loads(world, kind, cache, expected):
+    mesh = start(world(), hosts=2)
+
+    assert expected == count_stored_loads(mesh, cache, INVALIDATIONS[kind])
+
+
+def test_a_pattern_leaves_the_loads_with_another_prefix_alone(world):
+    mesh = start(world(), hosts=2)
+
+    assert 6 == count_stored_loads(mesh, "c", lambda mesh: delete_pattern(mesh, 0))
+
+
 def test_the_first_write_after_a_restart_reaches_the_readers(world):
     mesh = start(world())
     name = name_on(mesh, "host-2")
