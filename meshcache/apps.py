@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from django.apps import AppConfig
 from django.conf import settings
+from django.core import checks
 
+from meshcache.integrations.django_checks import check_session_backups
 from meshcache.integrations.django_options import open_reserving_caches
 from meshcache.runtime.default import start_with_worker
 
@@ -19,6 +21,7 @@ class MeshCacheConfig(AppConfig):
     name = "meshcache"
 
     def ready(self) -> None:
-        """Declare the caches to the host."""
+        """Declare the caches to the host, and register the system check."""
+        checks.register(check_session_backups, checks.Tags.caches)
         open_reserving_caches(settings.CACHES)
         start_with_worker()

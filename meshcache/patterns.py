@@ -30,7 +30,7 @@ def compile_glob(pattern: bytes) -> re.Pattern[bytes]:
 def find_literal_prefix(*patterns: bytes) -> bytes:
     """Return bytes that begin every key which one of *patterns* matches."""
     literals = (re.sub(rb"(?s)\\(.)|[*?\[].*", rb"\1", each) for each in patterns)
-    return commonprefix([*literals])  # noqa: RUF071 - they are not paths
+    return commonprefix([*literals]) or b""  # noqa: RUF071 - they are not paths
 
 
 def _translate_token(token: bytes) -> bytes:

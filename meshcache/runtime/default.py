@@ -17,7 +17,7 @@ from dataclasses import fields
 from typing import Any, Final, Unpack, final
 
 from meshcache.config import Config, Keywords
-from meshcache.config.config import preset_values
+from meshcache.config.config import disabled, preset_values
 from meshcache.config.setting import Setting
 from meshcache.errors import ConfigError
 from meshcache.forks import watch_forks
@@ -141,6 +141,17 @@ def node() -> Node:
     """Return the default node; see `meshcache.node`."""
     found = _default.node
     return _default.ensure({}) if found is None else found
+
+
+def find_config() -> Config | None:
+    """Return the default node's settings without creating it; None if it is disabled.
+
+    Raises:
+        ConfigError: the environment has invalid settings.
+    """
+    if disabled(os.environ):
+        return None
+    return Config.load(os.environ) if _default.node is None else _default.node.config
 
 
 def stop(timeout: float = STOP_TIMEOUT) -> int:
