@@ -53,9 +53,16 @@ from meshcache.operations.options import (
     freshness_of,
     settings_of,
 )
-from meshcache.operations.reads import ABSENT, contains, read, read_local, read_many
+from meshcache.operations.reads import (
+    ABSENT,
+    contains,
+    read,
+    read_local,
+    read_many,
+    read_now,
+)
 from meshcache.operations.region import NodeSource, Region
-from meshcache.operations.remote.copies import StaleCopies, drop_copies
+from meshcache.operations.remote.copies import drop_copies
 from meshcache.operations.steps import Steps, arun, run
 from meshcache.operations.timing import Subject
 from meshcache.operations.ttl import Seconds, Ttl, checked_timeout, checked_ttl
@@ -63,6 +70,7 @@ from meshcache.operations.writes import (
     clear,
     delete_many,
     invalidate_tags,
+    set_remote,
     write_many,
     write_one,
 )
@@ -72,6 +80,7 @@ from meshcache.runtime.lifecycle import Lifecycle as Node
 from meshcache.runtime.loading.chain import current_chain
 from meshcache.runtime.loading.failures import BUILTIN
 from meshcache.runtime.runtime import Runtime
+from meshcache.store.coherence.readers import StaleCopies
 from meshcache.store.reserves import declare_reservation
 from meshcache.wire.messages import Item, Status, Verb, When
 
@@ -250,8 +259,7 @@ class Cache:
             return default
         if found is not MISSING:
             return found
-        held = run(runtime, read(region, runtime, key))
-        return held.value if held is not None and held.fresh else default
+        return read_now(region, runtime, key, default)
 
     async def aget(self, key: object, default: Any = None) -> Any:
         """Return the value stored under *key*, else *default*; see `get`."""
@@ -339,8 +347,8 @@ class Cache:
         """
         runtime = self.region.runtime or self.region.attached()
         when = When.ANYTHING if if_version is None else _checked_version(if_version)
-        steps = self._start_set(runtime, key, value, ttl, tags, when)
-        return steps is None or run(runtime, steps)
+        steps = self._start_set(runtime, key, value, ttl, tags, when, may_block=True)
+        return steps if isinstance(steps, bool) else run(runtime, steps)
 
     async def aset(
         self,
@@ -355,7 +363,7 @@ class Cache:
         runtime = self.region.attached()
         when = When.ANYTHING if if_version is None else _checked_version(if_version)
         steps = self._start_set(runtime, key, value, ttl, tags, when)
-        return steps is None or await arun(runtime, steps)
+        return steps if isinstance(steps, bool) else await arun(runtime, steps)
 
     def add(
         self, key: object, value: Any, ttl: Ttl = UNSET, *, tags: Tags = ()
@@ -365,8 +373,10 @@ class Cache:
         It raises the same errors as `set`.
         """
         runtime = self.region.attached()
-        steps = self._start_set(runtime, key, value, ttl, tags, When.NOTHING)
-        return steps is None or run(runtime, steps)
+        steps = self._start_set(
+            runtime, key, value, ttl, tags, When.NOTHING, may_block=True
+        )
+        return steps if isinstance(steps, bool) else run(runtime, steps)
 
     async def aadd(
         self, key: object, value: Any, ttl: Ttl = UNSET, *, tags: Tags = ()
@@ -374,7 +384,7 @@ class Cache:
         """Store *value* unless *key* exists; see `add`."""
         runtime = self.region.attached()
         steps = self._start_set(runtime, key, value, ttl, tags, When.NOTHING)
-        return steps is None or await arun(runtime, steps)
+        return steps if isinstance(steps, bool) else await arun(runtime, steps)
 
     def _start_set(  # noqa: PLR0917
         self,
@@ -384,8 +394,10 @@ class Cache:
         ttl: Ttl,
         tags: Tags,
         when: int,
-    ) -> Steps[bool] | None:
-        """Store the value at once and return None, or else return the steps left."""
+        *,
+        may_block: bool = False,
+    ) -> Steps[bool] | bool:
+        """Return whether the value was stored, or else the steps that are left."""
         region = self.region
         full, hashed = full_key(region.prefix, key)
         hashes = region.tag_hashes(tags) if tags else ()
@@ -396,14 +408,16 @@ class Cache:
             if done is not False:
                 region.counters.writes()
                 if done is True:
-                    return None
+                    return True
                 return self._drop_copies(
                     runtime, StaleCopies(hashed, runtime.me.store, done)
                 )
+        item = Item(full, join_parts(parts), ttl_ms, 0, when)
+        is_stored = set_remote(region, runtime, item) if may_block and runtime else None
+        if is_stored is not None:
+            return is_stored
         region.checked_key(runtime, full)
-        return self._write(
-            runtime, Verb.SET, Item(full, join_parts(parts), ttl_ms, 0, when)
-        )
+        return self._write(runtime, Verb.SET, item)
 
     def _drop_copies(self, runtime: Runtime, outdated: StaleCopies) -> Steps[bool]:
         yield Subject("write", self.region.name, (outdated.hashed,))

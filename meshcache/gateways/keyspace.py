@@ -30,12 +30,13 @@ from meshcache.operations import writes
 from meshcache.operations.listing import scan_keys
 from meshcache.operations.outages import wait_until_caught_up
 from meshcache.operations.remote.backups import has_backups
-from meshcache.operations.remote.copies import StaleCopies, drop_copies, list_outdated
+from meshcache.operations.remote.copies import drop_copies, list_outdated
 from meshcache.operations.remote.reads import read_one, read_remote
 from meshcache.operations.steps import Steps
 from meshcache.operations.timing import Subject
 from meshcache.redaction import redact_key
 from meshcache.runtime.runtime import Runtime
+from meshcache.store.coherence.readers import StaleCopies
 from meshcache.store.programs import run_program
 from meshcache.store.store import LockUnavailable
 from meshcache.wire.fields import ttl_of

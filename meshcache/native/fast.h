@@ -7,12 +7,14 @@
 #include <structmember.h>
 
 #include "keys.h"
+#include "names.h"
 #include "pack.h"
 #include "unpack_extensions.h"
 #include "xxh3.h"
 
 typedef struct {
-    PyObject *fast, *segment, *channel, *items, *slice, *mutex, *invalidator;
+    PyObject *fast, *segment, *channel, *items, *slice, *mutex, *invalidator, *call;
+    PyObject *attributes; /* See names.h. */
     unpack_names names;
 } module_state;
 

@@ -36,6 +36,61 @@ slot_get(PyObject *descriptor, PyObject *object)
     return Py_TYPE(descriptor)->tp_descr_get(descriptor, object, NULL);
 }
 
+/* Whether GIVEN describes a dataclass with slots: it is a tuple with a pair for each field,
+ * of the slot's descriptor and a default. */
+static int
+record_class_is_valid(PyObject *given)
+{
+    if (!PyTuple_CheckExact(given) || !PyTuple_GET_SIZE(given))
+        return 0;
+    for (Py_ssize_t each = 0; each < PyTuple_GET_SIZE(given); each++) {
+        PyObject *pair = PyTuple_GET_ITEM(given, each);
+        if (!PyTuple_CheckExact(pair) || PyTuple_GET_SIZE(pair) != 2 ||
+            !slot_is_valid(PyTuple_GET_ITEM(pair, 0)) ||
+            PyDescr_TYPE(PyTuple_GET_ITEM(pair, 0)) !=
+                PyDescr_TYPE(PyTuple_GET_ITEM(PyTuple_GET_ITEM(given, 0), 0)))
+            return 0;
+    }
+    return 1;
+}
+
+/* Create an instance of such a class without running `__init__`. The values of its first
+ * COUNT fields are consumed, and may be NULL after an error. */
+static PyObject *
+record_create(PyObject *fields, PyObject *const *values, Py_ssize_t count)
+{
+    PyTypeObject *type = PyDescr_TYPE(PyTuple_GET_ITEM(PyTuple_GET_ITEM(fields, 0), 0));
+    int is_whole = 1;
+    for (Py_ssize_t each = 0; each < count; each++)
+        is_whole &= values[each] != NULL;
+    PyObject *made = is_whole ? type->tp_alloc(type, 0) : NULL;
+    for (Py_ssize_t each = 0; made && each < PyTuple_GET_SIZE(fields); each++) {
+        PyObject *const *pair = PySequence_Fast_ITEMS(PyTuple_GET_ITEM(fields, each));
+        Py_ssize_t offset = ((PyMemberDescrObject *)pair[0])->d_member->offset;
+        *(PyObject **)((char *)made + offset) = Py_NewRef(each < count ? values[each] : pair[1]);
+    }
+    for (Py_ssize_t each = 0; each < count; each++)
+        Py_XDECREF(values[each]);
+    return made;
+}
+
+static inline int
+is_tuple_class(PyObject *given)
+{
+    return PyType_Check(given) && PyType_IsSubtype((PyTypeObject *)given, &PyTuple_Type);
+}
+
+/* Convert a tuple, which is consumed and may be NULL after an error, to a named one. */
+static PyObject *
+tuple_convert(PyObject *type, PyObject *tuple)
+{
+    PyObject *arguments = tuple ? PyTuple_Pack(1, tuple) : NULL;
+    PyObject *made = arguments ? PyTuple_Type.tp_new((PyTypeObject *)type, arguments, NULL) : NULL;
+    Py_XDECREF(tuple);
+    Py_XDECREF(arguments);
+    return made;
+}
+
 /* Return a new reference to the value of KEY; NULL if there is none, or on an error. */
 static inline PyObject *
 dict_get(PyObject *dict, PyObject *key)

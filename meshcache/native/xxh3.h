@@ -1,4 +1,4 @@
-/* XXH3, 64 bits, the default secret: the hash of keys and entries, with seed 0.
+/* XXH3, 64 bits, the default secret: the hash of keys, entries and copies.
  *
  * After Yann Collet's specification, doc/xxhash_spec.md of xxHash 0.8, "XXH3 Algorithm".
  * The package xxhash is the judge (tests/native/test_xxh3.py): one byte of difference
@@ -100,9 +100,10 @@ xxh_avalanche_xxh64(uint64_t hash)
 
 /* 16 bytes of the input with 16 of the secret. */
 static inline uint64_t
-xxh_mix(const uint8_t *in, const uint8_t *secret)
+xxh_mix(const uint8_t *in, const uint8_t *secret, uint64_t seed)
 {
-    return xxh_fold(xxh_u64(in) ^ xxh_u64(secret), xxh_u64(in + 8) ^ xxh_u64(secret + 8));
+    return xxh_fold(xxh_u64(in) ^ (xxh_u64(secret) + seed),
+                    xxh_u64(in + 8) ^ (xxh_u64(secret + 8) - seed));
 }
 
 static inline uint64_t
@@ -129,33 +130,33 @@ xxh_to_16(const uint8_t *in, size_t size, uint64_t seed)
     if (size) {
         uint32_t word = (uint32_t)in[0] << 16 | (uint32_t)in[size >> 1] << 24 |
                         in[size - 1] | (uint32_t)size << 8;
-        return xxh_avalanche_xxh64(word ^ (xxh_u32(secret) ^ xxh_u32(secret + 4)));
+        return xxh_avalanche_xxh64(word ^ ((xxh_u32(secret) ^ xxh_u32(secret + 4)) + seed));
     }
-    return xxh_avalanche_xxh64(xxh_u64(secret + 56) ^ xxh_u64(secret + 64));
+    return xxh_avalanche_xxh64(seed ^ xxh_u64(secret + 56) ^ xxh_u64(secret + 64));
 }
 
 /* From both ends inwards, in pairs. */
 static inline uint64_t
-xxh_to_128(const uint8_t *in, size_t size)
+xxh_to_128(const uint8_t *in, size_t size, uint64_t seed)
 {
     uint64_t sum = size * XXH_64_1;
     for (size_t pair = (size - 1) / 32 + 1; pair-- > 0;) {
-        sum += xxh_mix(in + 16 * pair, xxh_secret + 32 * pair);
-        sum += xxh_mix(in + size - 16 * (pair + 1), xxh_secret + 32 * pair + 16);
+        sum += xxh_mix(in + 16 * pair, xxh_secret + 32 * pair, seed);
+        sum += xxh_mix(in + size - 16 * (pair + 1), xxh_secret + 32 * pair + 16, seed);
     }
     return xxh_avalanche(sum);
 }
 
 static inline uint64_t
-xxh_to_240(const uint8_t *in, size_t size)
+xxh_to_240(const uint8_t *in, size_t size, uint64_t seed)
 {
     uint64_t sum = size * XXH_64_1;
     for (size_t part = 0; part < 8; part++)
-        sum += xxh_mix(in + 16 * part, xxh_secret + 16 * part);
+        sum += xxh_mix(in + 16 * part, xxh_secret + 16 * part, seed);
     sum = xxh_avalanche(sum);
     for (size_t part = 8; part < size / 16; part++)
-        sum += xxh_mix(in + 16 * part, xxh_secret + 16 * (part - 8) + 3);
-    sum += xxh_mix(in + size - 16, xxh_secret + 136 - 17);
+        sum += xxh_mix(in + 16 * part, xxh_secret + 16 * (part - 8) + 3, seed);
+    sum += xxh_mix(in + size - 16, xxh_secret + 136 - 17, seed);
     return xxh_avalanche(sum);
 }
 
@@ -170,8 +171,8 @@ xxh_stripe(uint64_t *lanes, const uint8_t *in, const uint8_t *secret)
     }
 }
 
-static uint64_t
-xxh_long(const uint8_t *in, size_t size)
+static inline __attribute__((always_inline)) uint64_t
+xxh_long_with(const uint8_t *in, size_t size, const uint8_t *secret)
 {
     uint64_t lanes[XXH_LANES] = {
         XXH_32_3, XXH_64_1, XXH_64_2, XXH_64_3, XXH_64_4, XXH_32_2, XXH_64_5, XXH_32_1,
@@ -179,24 +180,45 @@ xxh_long(const uint8_t *in, size_t size)
     const uint8_t *at = in, *last = in + size - XXH_STRIPE;
     for (size_t blocks = (size - 1) / XXH_BLOCK; blocks-- > 0;) {
         for (size_t stripe = 0; stripe < XXH_BLOCK_STRIPES; stripe++)
-            xxh_stripe(lanes, at + XXH_STRIPE * stripe, xxh_secret + 8 * stripe);
+            xxh_stripe(lanes, at + XXH_STRIPE * stripe, secret + 8 * stripe);
         for (size_t lane = 0; lane < XXH_LANES; lane++) {
             uint64_t word = lanes[lane];
             word ^= word >> 47;
-            word ^= xxh_u64(xxh_secret + XXH_SECRET - XXH_STRIPE + 8 * lane);
+            word ^= xxh_u64(secret + XXH_SECRET - XXH_STRIPE + 8 * lane);
             lanes[lane] = word * XXH_32_1;
         }
         at += XXH_BLOCK;
     }
     size_t rest = (size_t)(in + size - 1 - at) / XXH_STRIPE;
     for (size_t stripe = 0; stripe < rest; stripe++)
-        xxh_stripe(lanes, at + XXH_STRIPE * stripe, xxh_secret + 8 * stripe);
-    xxh_stripe(lanes, last, xxh_secret + XXH_SECRET - XXH_STRIPE - 7);
+        xxh_stripe(lanes, at + XXH_STRIPE * stripe, secret + 8 * stripe);
+    xxh_stripe(lanes, last, secret + XXH_SECRET - XXH_STRIPE - 7);
     uint64_t sum = size * XXH_64_1;
     for (size_t pair = 0; pair < XXH_LANES / 2; pair++)
-        sum += xxh_fold(lanes[2 * pair] ^ xxh_u64(xxh_secret + 11 + 16 * pair),
-                        lanes[2 * pair + 1] ^ xxh_u64(xxh_secret + 19 + 16 * pair));
+        sum += xxh_fold(lanes[2 * pair] ^ xxh_u64(secret + 11 + 16 * pair),
+                        lanes[2 * pair + 1] ^ xxh_u64(secret + 19 + 16 * pair));
     return xxh_avalanche(sum);
+}
+
+static uint64_t
+xxh_long(const uint8_t *in, size_t size)
+{
+    return xxh_long_with(in, size, xxh_secret);
+}
+
+static uint64_t
+xxh3_seeded(const uint8_t *in, size_t size, uint64_t seed)
+{
+    if (size <= 16)
+        return xxh_to_16(in, size, seed);
+    if (size <= 128)
+        return xxh_to_128(in, size, seed);
+    if (size <= 240)
+        return xxh_to_240(in, size, seed);
+    uint64_t secret[XXH_SECRET / 8];
+    for (size_t word = 0; word < XXH_SECRET / 8; word++)
+        secret[word] = xxh_u64(xxh_secret + 8 * word) + (word % 2 ? -seed : seed);
+    return xxh_long_with(in, size, (const uint8_t *)secret);
 }
 
 static inline uint64_t
@@ -205,9 +227,9 @@ xxh3(const uint8_t *in, size_t size)
     if (size <= 16)
         return xxh_to_16(in, size, 0);
     if (size <= 128)
-        return xxh_to_128(in, size);
+        return xxh_to_128(in, size, 0);
     if (size <= 240)
-        return xxh_to_240(in, size);
+        return xxh_to_240(in, size, 0);
     return xxh_long(in, size);
 }
 

@@ -8,17 +8,19 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
+from time import perf_counter
 from typing import Any, Final
 
 from meshcache.clock import NEVER, monotonic
 from meshcache.codec.envelope import MARK, Envelope, Kind, read_metadata, unwrap
 from meshcache.codec.failure import Failure, decode_failure
-from meshcache.codec.keys import encode_key
+from meshcache.codec.keys import encode_key, full_key
 from meshcache.errors import KeyRefused, SerializationError
 from meshcache.hashing import PARTITION_SHIFT
 from meshcache.model import MISSING
 from meshcache.operations.freshness import EARLIEST_DRAW, Age
 from meshcache.operations.lookups import (
+    Keys,
     Stamped,
     decode_plain_items,
     find_many,
@@ -28,13 +30,15 @@ from meshcache.operations.lookups import (
 from meshcache.operations.outages import wait_until_caught_up
 from meshcache.operations.region import Region
 from meshcache.operations.remote.copies import read_copy
-from meshcache.operations.remote.reads import read_one, read_remote
-from meshcache.operations.remote.retry import IndexedItem
-from meshcache.operations.steps import Steps
-from meshcache.operations.timing import Subject
+from meshcache.operations.remote.reads import read_one, read_remote, resume_read
+from meshcache.operations.remote.retry import IndexedItem, list_attempts
+from meshcache.operations.steps import Replies, SendRequests, Steps, run
+from meshcache.operations.timing import Subject, time_call
 from meshcache.redaction import redact_key
-from meshcache.results import UNANSWERED, ReadResult, Tier
+from meshcache.results import UNANSWERED, ReadResult, Tier, Unanswered
+from meshcache.runtime.client import Call
 from meshcache.runtime.loading.chain import inherit_tags
+from meshcache.runtime.metrics.calls import SLOW_SECONDS
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.changes import filter_fresh
 from meshcache.store.generations import NearStamp
@@ -297,6 +301,63 @@ def read(
     return look_up(region, runtime, region.near_key(key), full, hashed)
 
 
+def read_now(region: Region, runtime: Runtime | None, key: object, default: Any) -> Any:
+    """Do `read` on this thread, and return the fresh value or *default*.
+
+    The first attempt of the compiled client needs no generator. The caller has checked
+    the key with `read_local`.
+    """
+    keys = (full_key(region.prefix, key),)
+    client = None if runtime is None else runtime.client
+    call = None if client is None else client.read(keys, region.near_ttl != 0)
+    if runtime is None or call is None:
+        cached = run(runtime, read(region, runtime, key))
+        return cached.value if cached is not None and cached.fresh else default
+    found = call.results
+    if call.parts:
+        deadline, began = call.started + runtime.config.request_timeout, perf_counter()
+        try:
+            replies = runtime.connections.exchange(call.parts, deadline)
+        except BaseException:
+            time_call(runtime, "read", region.name, call, began).finish()
+            raise
+        seconds, is_complete = perf_counter() - began, call.take(replies)
+        if is_complete and seconds < SLOW_SECONDS:
+            runtime.calls.count("read", seconds)
+        elif is_complete:
+            time_call(runtime, "read", region.name, call, began).finish()
+        else:
+            timer = time_call(runtime, "read", region.name, call, began)
+            found = run(
+                runtime, _finish_read(region, runtime, keys, call, replies), timer
+            )
+    cached = _count_remote(region, runtime, region.near_key(key), found[0])
+    return cached.value if cached is not None and cached.fresh else default
+
+
+def _read_compiled(
+    region: Region, runtime: Runtime, keys: Keys, call: Call
+) -> Steps[list[ReadResult | Unanswered | None]]:
+    """Do `read_remote`, beginning with the requests of a compiled *call*."""
+    deadline, replies = call.started + runtime.config.request_timeout, []
+    if call.parts:
+        replies = [*(yield SendRequests(call.parts, deadline))]
+    if call.take(replies):
+        return call.results
+    return (yield from _finish_read(region, runtime, keys, call, replies))
+
+
+def _finish_read(
+    region: Region, runtime: Runtime, keys: Keys, call: Call, replies: Replies
+) -> Steps[list[ReadResult | Unanswered | None]]:
+    """Return the results of a compiled *call* that its *replies* have not completed."""
+    made = list_attempts(call, replies, call.started + runtime.config.request_timeout)
+    found = yield from resume_read(
+        runtime, keys, made, region.outage_timeout, copy=region.near_ttl != 0
+    )
+    return [kept or got for kept, got in zip(call.results, found, strict=True)]
+
+
 def look_up(
     region: Region, runtime: Runtime | None, near_key: object, full: bytes, hashed: int
 ) -> Steps[CachedValue | None]:
@@ -311,22 +372,37 @@ def look_up(
             cached = host_value(region, runtime, near_key, full, hashed)
         if not is_here or (cached is None and not _is_absent(runtime, full, hashed)):
             yield Subject("read", region.name, (hashed,))
-            got = yield from read_one(
-                runtime,
-                full,
-                hashed,
-                ask_owner=region.near_ttl == 0,
-                outage_timeout=region.outage_timeout,
-            )
-            if got:
-                cached = classify(region, runtime, near_key, got, owned=True)
-            elif got is not None:
-                region.counters.unanswered()
-                return None
+            keys, client, copy = ((full, hashed),), runtime.client, region.near_ttl != 0
+            if client and (call := client.read(keys, copy)):
+                (got,) = yield from _read_compiled(region, runtime, keys, call)
+            else:
+                got = yield from read_one(
+                    runtime,
+                    full,
+                    hashed,
+                    ask_owner=not copy,
+                    outage_timeout=region.outage_timeout,
+                )
+            return _count_remote(region, runtime, near_key, got)
     if cached is None or not cached.fresh:
         region.counters.miss()
     else:
         region.counters.count(cached.got.tier)
+    return cached
+
+
+def _count_remote(
+    region: Region,
+    runtime: Runtime,
+    near_key: object,
+    got: ReadResult | Unanswered | None,
+) -> CachedValue | None:
+    """Decode the result of a remote read, and count the read."""
+    cached = classify(region, runtime, near_key, got, owned=True) if got else None
+    if cached is not None and cached.fresh:
+        region.counters.count(cached.got.tier)
+    else:
+        region.counters.count("unanswered" if got is UNANSWERED else "miss")
     return cached
 
 
@@ -430,15 +506,18 @@ def _read_remote_values(
     located: list[tuple[bytes, int]],
 ) -> Steps[int]:
     """Add the values of remote keys to *values*; return how many had no answer."""
-    consume = partial(_consume_plain, region, values, names)
     yield Subject("read", region.name, [hashed for _, hashed in located])
-    found = yield from read_remote(
-        runtime,
-        located,
-        consume,
-        ask_owner=region.near_ttl == 0,
-        outage_timeout=region.outage_timeout,
-    )
+    client, copy = runtime.client, region.near_ttl != 0
+    if client and (call := client.read(located, copy)):
+        found = yield from _read_compiled(region, runtime, located, call)
+    else:
+        found = yield from read_remote(
+            runtime,
+            located,
+            partial(_consume_plain, region, values, names),
+            ask_owner=not copy,
+            outage_timeout=region.outage_timeout,
+        )
     rows = zip(names, located, found, strict=True) if any(found) else ()
     for key, (_, hashed), got in rows:
         if got:

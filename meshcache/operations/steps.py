@@ -126,14 +126,15 @@ _OWN_LOADS: Final = frozenset({CallLoader, Refresh})
 """The steps that are the caller's own work, and so are not timed as waits."""
 
 
-def run(runtime: Runtime | None, steps: Steps[Result]) -> Result:
-    """Run *steps* on the calling thread.
+def run(
+    runtime: Runtime | None, steps: Steps[Result], timer: CallTimer | None = None
+) -> Result:
+    """Run *steps* on the calling thread. A *timer* has the call's earlier waits.
 
     Raises:
         TypeError: a loader turned out to be asynchronous.
     """
     raised: BaseException | None = None
-    timer = None
     try:
         step = next(steps)
         while True:

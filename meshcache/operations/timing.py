@@ -19,6 +19,7 @@ from meshcache.clock import ChosenDelay, LocalDelay
 from meshcache.engine import ops
 from meshcache.engine.cluster.upstreams import Upstream
 from meshcache.hashing import partition_of
+from meshcache.runtime.client import Call
 from meshcache.runtime.metrics.calls import SLOW_SECONDS, SlowCall
 from meshcache.runtime.metrics.figures import shorten_name
 from meshcache.runtime.runtime import Runtime
@@ -222,3 +223,21 @@ class CallTimer:
         return "handover", self._runtime.routes[
             partition_of(hashes[0])
         ] if hashes else b""
+
+
+def time_call(  # noqa: PLR0917
+    runtime: Runtime,
+    operation: str,
+    cache: str,
+    call: Call,
+    began: float,
+    verb: int | None = None,
+) -> CallTimer:
+    """Return the timer of a compiled call that has waited without a runner.
+
+    It *began* to wait at that time of `perf_counter`.
+    """
+    timer = CallTimer(runtime)
+    timer.subject = Subject(operation, cache, call.list_hashes(), verb)
+    timer.add(call, None, perf_counter() - began)
+    return timer

@@ -11,6 +11,7 @@ import re
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from itertools import compress
+from time import perf_counter
 from typing import TypeAlias
 
 from meshcache.clock import monotonic, time_ns
@@ -39,14 +40,22 @@ from meshcache.operations.outages import await_cluster, wait_until_caught_up
 from meshcache.operations.region import Region
 from meshcache.operations.remote.backups import has_backups, update_backups
 from meshcache.operations.remote.broadcasts import abandon_broadcast, broadcast
-from meshcache.operations.remote.copies import StaleCopies, drop_copies, list_outdated
-from meshcache.operations.remote.writes import BLOCKED, await_abandoned, write_remote
-from meshcache.operations.steps import Steps, run_together
-from meshcache.operations.timing import Subject
+from meshcache.operations.remote.copies import drop_copies, list_outdated
+from meshcache.operations.remote.retry import Made, list_attempts
+from meshcache.operations.remote.writes import (
+    BLOCKED,
+    await_abandoned,
+    start_write,
+    write_remote,
+)
+from meshcache.operations.steps import SendRequests, Steps, run, run_together
+from meshcache.operations.timing import Subject, time_call
 from meshcache.patterns import compile_glob, find_literal_prefix
 from meshcache.redaction import redact_key
 from meshcache.results import Unreached
+from meshcache.runtime.client import Call
 from meshcache.runtime.lifecycle import NodeState
+from meshcache.runtime.metrics.calls import SLOW_SECONDS
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.changes import (
     DONE,
@@ -56,9 +65,9 @@ from meshcache.store.changes import (
     WriteResult,
     apply_write,
 )
+from meshcache.store.coherence.readers import StaleCopies
 from meshcache.store.segment import LEFT, REMOVED
 from meshcache.store.store import LockUnavailable
-from meshcache.transport.streams import PeerRequest
 from meshcache.wire.fields import MAX_INVALIDATED_TAGS, ttl_of
 from meshcache.wire.messages import Item, Status, Verb, When
 from meshcache.wire.recovery import Invalidation, Scope, make_pattern_record
@@ -75,11 +84,13 @@ def write(  # noqa: C901, PLR0912 - one write from start to end
     earlier: Sequence[StaleCopies] = (),
     *,
     may_overtake: bool = False,
+    made: Made = (),
 ) -> Steps[tuple[WriteResult | Unreached, ...]]:
     """Execute each item, and return the results in order.
 
     The copies that *earlier* writes have outdated are dropped in the same round. Unless
-    it *may_overtake* them, it first waits for cancelled writes of the same keys.
+    it *may_overtake* them, it first waits for cancelled writes of the same keys. A
+    compiled call may have *made* the first attempt for all items.
 
     Raises:
         NodeClosed: the node is not running.
@@ -88,10 +99,13 @@ def write(  # noqa: C901, PLR0912 - one write from start to end
         is_disabled = _check_disabled(region, verb.name.lower())
         get_result = _result_when_disabled if is_disabled else _result_when_ignored
         return tuple(get_result(verb, item) for item in items)
+    if not made and (call := start_write(region, runtime, verb, items)):
+        yield Subject("write", region.name, call.list_hashes(), verb)
+        return (yield from _write_compiled(region, runtime, verb, items, earlier, call))
     store, started = runtime.store, monotonic()
     keys = [(item.key, key_hash(item.key)) for item in items]
     results: list[WriteResult | Unreached] = [NOT_OURS] * len(items)
-    outdated, sent, awaited = [*earlier], list[PeerRequest](), set[float]()
+    outdated, sent, awaited = [*earlier], [each.part for each, _ in made], set[float]()
     try:
         if runtime.connections.abandoned and not may_overtake:
             yield _describe(region, verb, keys)
@@ -99,11 +113,11 @@ def write(  # noqa: C901, PLR0912 - one write from start to end
         if started >= store.shared.trusted_until:
             subject = _describe(region, verb, keys)
             yield from wait_until_caught_up(runtime, subject, region.outage_timeout)
-        pending = runtime.recovery.pending
+        pending = runtime.recovery.pending and not made
         queued = find_queued(runtime, verb, items, awaited) if pending else None
         remote = []
         for index, (_, hashed) in enumerate(keys):
-            if store.holds(hashed):
+            if not made and store.holds(hashed):
                 steps = _write_here(region, runtime, verb, items[index], hashed)
                 results[index] = yield from steps
             if results[index] is NOT_OURS:
@@ -114,7 +128,7 @@ def write(  # noqa: C901, PLR0912 - one write from start to end
             yield _describe(region, verb, keys)
             yield from () if store.shared.is_opened else await_cluster(region, runtime)
             theirs = [*map(items.__getitem__, remote)], [*map(keys.__getitem__, remote)]
-            writing = write_remote(region, runtime, verb, *theirs, outdated, sent)
+            writing = write_remote(region, runtime, verb, *theirs, outdated, sent, made)
             for index, result in zip(remote, (yield from writing), strict=True):
                 results[index] = result
     except BaseException:
@@ -136,6 +150,63 @@ def write(  # noqa: C901, PLR0912 - one write from start to end
         yield _describe(region, verb, keys)
         yield from spread_changes(region, runtime, outdated, changes, written_at)
     return tuple(results)
+
+
+def _write_compiled(  # noqa: PLR0917
+    region: Region,
+    runtime: Runtime,
+    verb: Verb,
+    items: Sequence[Item],
+    earlier: Sequence[StaleCopies],
+    call: Call,
+) -> Steps[tuple[WriteResult | Unreached, ...]]:
+    """Do `write`, beginning with the requests of a compiled *call*."""
+    deadline = call.started + runtime.config.request_timeout
+    try:
+        replies = [*(yield SendRequests(call.parts, deadline))]
+        made = () if call.take(replies) else list_attempts(call, replies, deadline)
+    except BaseException:
+        abandon_writes(runtime, verb, items, call.parts)
+        raise
+    if made:
+        return (yield from write(region, runtime, verb, items, earlier, made=made))
+    if outdated := [*earlier, *call.outdated]:
+        yield from drop_copies(runtime, outdated, wait=region.waits_for_readers)
+    return tuple(call.results)
+
+
+def set_remote(region: Region, runtime: Runtime, item: Item) -> bool | None:
+    """Set another host's key on this thread, and return whether it was stored.
+
+    This does `write_one` without the generators, unless a further step is needed. It
+    returns None, and does nothing, if the compiled client declines the write.
+    """
+    items = (item,)
+    if (call := start_write(region, runtime, Verb.SET, items)) is None:
+        return None
+    (region.counters.writes if item.ttl_ms else region.counters.deletes)()
+    deadline, began = call.started + runtime.config.request_timeout, perf_counter()
+    try:
+        replies = runtime.connections.exchange(call.parts, deadline)
+        made = () if call.take(replies) else list_attempts(call, replies, deadline)
+    except BaseException:
+        abandon_writes(runtime, Verb.SET, items, call.parts)
+        time_call(runtime, "write", region.name, call, began, Verb.SET).finish()
+        raise
+    results: Sequence[WriteResult | Unreached] = call.results
+    if made or call.outdated or (seconds := perf_counter() - began) >= SLOW_SECONDS:
+        timer = time_call(runtime, "write", region.name, call, began, Verb.SET)
+        if made:
+            steps = write(region, runtime, Verb.SET, items, made=made)
+            results = run(runtime, steps, timer)
+        else:
+            wait = region.waits_for_readers
+            run(runtime, drop_copies(runtime, call.outdated, wait=wait), timer)
+    else:
+        runtime.calls.count("write", seconds)
+    if type(result := results[0]) is not WriteResult or result.status > Status.HIT:
+        result = resolve_result(region, Verb.SET, item, result)
+    return result.status is Status.HIT
 
 
 def _describe(region: Region, verb: Verb, keys: Keys) -> Subject:

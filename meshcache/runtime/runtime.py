@@ -41,6 +41,7 @@ from meshcache.host.memory import identify_kernel
 from meshcache.host.stores import StoreHandle
 from meshcache.model import Member, State, host_id_of, make_location, make_node_id
 from meshcache.placement.table import Table
+from meshcache.runtime.client import Client, create_client
 from meshcache.runtime.driver import EventCallback, Post
 from meshcache.runtime.loading.background import Background
 from meshcache.runtime.loading.loaders import Loader, Loaders
@@ -130,6 +131,7 @@ class Runtime:
         recovery: this host's outbox, and its index.
         upstreams: the node to read from on each other host.
         outages: the current one, for each `outage_timeout` that calls have.
+        client: the compiled client, if there is one and there are *connections*.
     """
 
     def __init__(
@@ -176,6 +178,9 @@ class Runtime:
         self._is_looking_up = is_looking_up
         self._engine = engine
         self._members = engine.members()
+        self.client: Client | None = None
+        if connections is not None:
+            self.client = create_client(config, engine, self.store, connections)
         self._driver = make_driver(self)
 
     # --- for the driver and the runner -------------------------------------------
@@ -315,7 +320,9 @@ class Runtime:
         if not ttl_ms or len(key) > self.max_key_bytes or len(value) > limit:
             return False
         store, now, is_clustered = self.store, monotonic(), self._coherence[Header.ROWS]
-        if is_clustered and now >= store.shared.trusted_until:
+        if is_clustered and (
+            not store.accepts_writes(hashed) or now >= store.shared.trusted_until
+        ):
             return False
         expires = NEVER if ttl_ms < 0 else now + ttl_ms / 1000
         number = hashed >> store.shift

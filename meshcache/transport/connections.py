@@ -22,6 +22,7 @@ from itertools import count
 from typing import TYPE_CHECKING, Final, NamedTuple, final
 from weakref import WeakKeyDictionary, finalize
 
+from meshcache import native
 from meshcache.clock import monotonic
 from meshcache.transport.keys import Keyring
 from meshcache.transport.streams import (
@@ -69,6 +70,20 @@ LOAD_POLL_INTERVAL: Final = 0.1
 """Seconds after which any further thread is told `BUSY`, so that it asks again."""
 
 
+@native.exchange((encode_request, parse_reply, MAX_IDLE_PER_NODE))
+def _exchange_at_once(
+    _parts: Sequence[PeerRequest],
+    _idle: dict[str, list[TcpSocket]],
+    _numbers: Iterator[int],
+    /,
+) -> Sequence[Sequence[Item]] | None:
+    """Return the replies to small requests on idle connections, if all come promptly.
+
+    Only native/exchange.h does that. After None, each request is unsent or `in_flight`.
+    """
+    return None
+
+
 @final
 class Connections:
     """The connection pool of this process. Thread-safe.
@@ -113,14 +128,24 @@ class Connections:
     ) -> Iterable[Sequence[Item] | None]:
         """Send all requests, and return their replies.
 
-        Several replies are read lazily, so the caller processes one while the other
-        nodes are still working.
+        Unless all come promptly, several replies are read lazily, so the caller
+        processes one while the other nodes are still working.
         """
-        if len(parts) != 1:
-            return self._exchange_many(parts, deadline)
-        if parts[0].kind == LOAD:
+        if len(parts) == 1 and parts[0].kind == LOAD:
             return (self._wait_for_load(parts[0], deadline),)
-        part, socket, number = self._send(parts[0], deadline)
+        try:
+            if not self._greenlets and (
+                replies := _exchange_at_once(parts, self._idle, self._numbers)
+            ):
+                if self._closed:  # It may have missed the borrowed connections.
+                    self._close_idle(())
+                return replies
+            if len(parts) != 1:
+                return self._exchange_many(parts, deadline)
+            part, socket, number = self._send(parts[0], deadline)
+        except BaseException:
+            self._abandon_in_flight(parts)
+            raise
         return (self._finish(part, socket, number, deadline),)
 
     def _exchange_many(
@@ -135,6 +160,12 @@ class Connections:
         finally:
             for part, socket, number in sent:  # Only if the caller was interrupted.
                 self._abandon(part, socket, number)
+            self._abandon_in_flight(parts)
+
+    def _abandon_in_flight(self, parts: Sequence[PeerRequest]) -> None:
+        for part in parts:
+            if part.in_flight is not None:
+                self._abandon(*self._send(part, 0.0))
 
     def _wait_for_load(
         self, part: PeerRequest, deadline: float
@@ -151,6 +182,9 @@ class Connections:
     def _send(
         self, part: PeerRequest, deadline: float
     ) -> tuple[PeerRequest, TcpSocket | None, int]:
+        if (sent := part.in_flight) is not None:
+            part.in_flight = None
+            return part, *sent
         number, address = next(self._numbers) & U32_MAX, part.upstream.address
         frame = encode_request(part.kind, number, part.upstream.epoch, part.strings)
         is_new = False
@@ -198,17 +232,12 @@ class Connections:
     ) -> Sequence[Item] | None:
         upstream, pause = part.upstream, GREENLET_POLL_INTERVAL
         while True:
+            if part.was_silent and not self._wait_on(part, deadline, pause):
+                return None
             try:
                 reply = parse_reply(frame := socket.recv(self._greenlets))
             except BlockingIOError:
-                is_stopping = self._closed and (
-                    part.kind == LOAD or monotonic() >= deadline
-                )
-                if is_stopping or part.is_overdue(deadline, monotonic()):
-                    return None
-                if self._greenlets:
-                    time.sleep(pause)
-                    pause = min(1.1 * pause, POLL_INTERVAL)
+                part.was_silent, pause = True, min(1.1 * pause, POLL_INTERVAL)
                 continue
             if reply is None:
                 continue
@@ -223,6 +252,16 @@ class Connections:
                     return items
                 upstream.gone = True  # Another process has this address now.
                 return []
+
+    def _wait_on(self, part: PeerRequest, deadline: float, pause: float) -> bool:
+        """Return whether to keep waiting after a silence. A greenlet sleeps first."""
+        part.was_silent, now = False, monotonic()
+        is_stopping = self._closed and (part.kind == LOAD or now >= deadline)
+        if is_stopping or part.is_overdue(deadline, now):
+            return False
+        if self._greenlets:
+            time.sleep(pause)
+        return True
 
     def _abandon(
         self, part: PeerRequest, socket: TcpSocket | None, number: int
@@ -494,14 +533,14 @@ class AbandonedCall(NamedTuple):
 class AbandonedWrites:
     """The abandoned calls by key hash, each until it expires. Thread-safe."""
 
-    __slots__ = ("_by_key", "_lock")
+    __slots__ = ("_lock", "by_key")
 
     def __init__(self) -> None:
-        self._by_key: dict[int, list[AbandonedCall]] = {}
+        self.by_key: dict[int, list[AbandonedCall]] = {}
         self._lock = RLock()  # The garbage collector may close a call.
 
     def __bool__(self) -> bool:
-        return bool(self._by_key)
+        return bool(self.by_key)
 
     def add(
         self, hashes: Iterable[int], parts: Sequence[PeerRequest], now: float
@@ -516,20 +555,20 @@ class AbandonedWrites:
         with self._lock:
             self._remove_expired(now)
             for hashed in hashes:
-                earlier = self._by_key.pop(hashed, ())  # The newest keys come last.
-                self._by_key[hashed] = [*(c for c in earlier if c.until > now), call]
+                earlier = self.by_key.pop(hashed, ())  # The newest keys come last.
+                self.by_key[hashed] = [*(c for c in earlier if c.until > now), call]
         return call.until
 
     def find(self, hashes: Iterable[int] | None, now: float) -> list[AbandonedCall]:
         """Return the calls that have written one of these keys; None for any key."""
         with self._lock:
             self._remove_expired(now)
-            keys = [*self._by_key] if hashes is None else hashes
-            return [call for hashed in keys for call in self._by_key.get(hashed, ())]
+            keys = [*self.by_key] if hashes is None else hashes
+            return [call for hashed in keys for call in self.by_key.get(hashed, ())]
 
     def _remove_expired(self, now: float) -> None:
-        while self._by_key:
-            oldest = next(iter(self._by_key))
-            if any(call.until > now for call in self._by_key[oldest]):
+        while self.by_key:
+            oldest = next(iter(self.by_key))
+            if any(call.until > now for call in self.by_key[oldest]):
                 return
-            del self._by_key[oldest]
+            del self.by_key[oldest]

@@ -53,6 +53,9 @@ class PeerRequest:
     A request `is_idle` while it is known to be unsent or answered. It `is_answered`
     also if the reply came after its caller had stopped waiting. If it `may_switch`, its
     caller stops waiting for a silent node once a sibling has answered.
+
+    Compiled code that has sent a request leaves its connection and number `in_flight`.
+    The node `was_silent` if a wait has ended since the last call of `is_overdue`.
     """
 
     upstream: Upstream
@@ -65,6 +68,8 @@ class PeerRequest:
     may_switch: bool = True
     silent_since: float = 0.0
     is_slow: bool = False
+    in_flight: tuple[TcpSocket, int] | None = None
+    was_silent: bool = False
 
     def may_run(self, now: float) -> bool:
         """Return whether this is a write that its owner may still execute."""

@@ -5,12 +5,13 @@ from __future__ import annotations
 import os
 import random
 
-from meshcache import Cache, Node
+from meshcache import Cache, Node, native
 from meshcache.operations.remote import copies
 
 
 def skip_copies():
     """Writes no longer tell other hosts to drop their copies."""
+    native.client = lambda: None  # It would tell them.
     copies._group_by_holder = lambda *_: {}
 
 

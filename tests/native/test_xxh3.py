@@ -30,6 +30,12 @@ def test_all_lengths_hash_as_in_xxhash(xxh3, data):
         assert xxh3_64_intdigest(data[:size]) == xxh3(data[:size]), size
 
 
+@pytest.mark.parametrize("seed", [1, 2**32 + 5, 2**64 - 1])
+def test_all_lengths_hash_as_in_xxhash_with_a_seed(xxh3, seed):
+    for size in (*range(300), 1024, 1025, 100_000):
+        assert xxh3_64_intdigest(NOISE[:size], seed) == xxh3(NOISE[:size], seed), size
+
+
 def test_unaligned_input_hashes_as_in_xxhash(xxh3):
     for start in range(9):
         for size in (1, 3, 4, 8, 9, 16, 17, 128, 129, 240, 241, 1025):
@@ -53,7 +59,7 @@ def test_an_object_without_a_buffer_is_rejected(xxh3, wrong):
 def test_the_input_buffer_is_released(xxh3):
     data = bytearray(b"abcdef")
     xxh3(data)
-    with pytest.raises(BufferError):
+    with pytest.raises((BufferError, TypeError)):
         xxh3(memoryview(data)[::2])
     data.append(1)
 

@@ -22,7 +22,12 @@ from meshcache.operations.remote.reads import (
     ask_once,
     decode_hit,
 )
-from meshcache.operations.remote.retry import Attempt, IndexedItem, find_upstream
+from meshcache.operations.remote.retry import (
+    Attempt,
+    IndexedItem,
+    find_upstream,
+    list_attempts,
+)
 from meshcache.operations.steps import SendRequests, Steps
 from meshcache.results import (
     UNSHARED_LOAD,
@@ -78,17 +83,35 @@ def acquire_remote(
     got = read_copy(runtime, op.key, op.hashed) if copy else None
     if got is not None and got.version > op.newer_than:
         return got
-    upstream, first = find_upstream(runtime, op.hashed), None
-    if upstream is not None and not op.loader and not runtime.recovery.pending:
-        header = encode_terms(runtime.me.node_id, op.timeout, op.tags)
-        part = PeerRequest(upstream, TAKE, (header, encode_want(op.key, op.newer_than)))
-        first, got = yield from ask_once(runtime, part, (op.key, op.hashed), copy=copy)
+    first = None
+    if not op.loader:
+        first, got = yield from _ask_for_lease(runtime, op, copy=copy)
         if got is not None:
             return got
-        if first.items and first.items[0][0] == LEASED:
+        if first and first.items and first.items[0][0] == LEASED:
             return _decode_lease(first.items[0])
     (found,) = yield from _Load(runtime, op, until, copy=copy).look_up([0], first)
     return found
+
+
+def _ask_for_lease(
+    runtime: Runtime, op: LoadKey, *, copy: bool
+) -> Steps[tuple[Attempt | None, ReadResult | None]]:
+    """Do `ask_once` for a `TAKE`, unless the first attempt needs more than that."""
+    key, client = (op.key, op.hashed), runtime.client
+    terms = encode_terms(runtime.me.node_id, op.timeout, op.tags)
+    want = encode_want(op.key, op.newer_than)
+    if client and (call := client.acquire((key,), copy, terms, want)):
+        deadline = call.started + runtime.config.request_timeout
+        (items,) = replies = [*(yield SendRequests(call.parts, deadline))]
+        if call.take(replies):
+            return Attempt(call.parts[0], deadline, items), call.results[0]
+        return list_attempts(call, replies, deadline)[0][0], None
+    upstream = find_upstream(runtime, op.hashed)
+    if upstream is None or runtime.recovery.pending:
+        return None, None
+    part = PeerRequest(upstream, TAKE, (terms, want))
+    return (yield from ask_once(runtime, part, key, copy=copy))
 
 
 def try_acquire_remote(

@@ -21,6 +21,7 @@ from meshcache.operations.remote.copies import CopyRequest, read_copy
 from meshcache.operations.remote.retry import (
     Attempt,
     IndexedItem,
+    Made,
     RemoteCall,
     find_upstream,
 )
@@ -104,6 +105,19 @@ def read_remote(
     is_bulk = ask_owner and not runtime.recovery.pending
     call = _Read(runtime, keys, consume if is_bulk else None, copy=not ask_owner)
     return call.read(call.read_copies(), None, outage_timeout, waits=waits)
+
+
+def resume_read(
+    runtime: Runtime,
+    keys: Keys,
+    made: Made,
+    outage_timeout: float | None,
+    *,
+    copy: bool,
+) -> Steps[list[ReadResult | Unanswered | None]]:
+    """Do `read_remote` for the keys of the attempts that a compiled call has *made*."""
+    call = _Read(runtime, keys, copy=copy)
+    return call.read(call.resume(made), None, outage_timeout, waits=True)
 
 
 def read_backups(runtime: Runtime, keys: Keys) -> Steps[list[ReadResult | None]]:
@@ -217,10 +231,7 @@ class Lookup(RemoteCall[ReadResult | Other]):
             yield from super().exchange(requests, deadline)
             return
         runtime, keys = self.runtime, self.keys
-        upstreams = {cast("Upstream", part.upstream) for part, _ in requests}
-        leases: dict[object, CopyRequest | None] = {
-            upstream: CopyRequest.start(runtime, upstream) for upstream in upstreams
-        }
+        leases: dict[object, CopyRequest | None] = {}
         copies, parts, stamps = runtime.store.copies, [], dict[int, NearStamp]()
         chosen: list[CopyRequest | None] = []
         for part, indexes in requests:
@@ -228,6 +239,10 @@ class Lookup(RemoteCall[ReadResult | Other]):
             is_worth = 2 * sum(map(copies.scores.is_worth_copying, hashes)) >= len(
                 hashes
             )
+            if is_worth and (upstream := part.upstream) not in leases:
+                leases[upstream] = CopyRequest.start(
+                    runtime, cast("Upstream", upstream)
+                )
             chosen.append(lease := leases[part.upstream] if is_worth else None)
             parts.append(part if lease is None else lease.wrap(part))
             if lease is not None:

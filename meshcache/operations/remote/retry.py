@@ -38,9 +38,10 @@ from meshcache.hashing import PARTITION_SHIFT
 from meshcache.operations.lookups import Keys, KeysByHost, group_keys
 from meshcache.operations.outages import OutageWait, Turns
 from meshcache.operations.steps import Replies, SendRequests, Steps
+from meshcache.runtime.client import Call
 from meshcache.runtime.runtime import Runtime
 from meshcache.transport.streams import PeerRequest
-from meshcache.wire.requests import AWAY, MAX_STRINGS, WAITING_FORM, Item
+from meshcache.wire.requests import AWAY, COPYING_FORM, MAX_STRINGS, WAITING_FORM, Item
 
 Result = TypeVar("Result")
 
@@ -59,6 +60,8 @@ OWNER_SWITCH_TIME: Final = 0.02
 """Seconds that a partition normally needs to change owner. A call that is still being
 redirected after that uses the waiting form."""
 
+_PLAIN_FORM: Final = {copying: kind for kind, copying in COPYING_FORM.items()}
+
 
 class Attempt(NamedTuple):
     """A request that was sent, its deadline, and its reply if there was one."""
@@ -71,6 +74,25 @@ class Attempt(NamedTuple):
     def upstream(self) -> Upstream:
         """The node that it was sent to."""
         return cast("Upstream", self.part.upstream)
+
+
+Made: TypeAlias = Sequence[tuple[Attempt, list[int]]]
+"""The first attempts of a call, each with the positions of its keys."""
+
+
+def list_attempts(call: Call, replies: Replies, deadline: float) -> Made:
+    """Return the attempts of a compiled call that its *replies* have not completed.
+
+    It has kept their leases and copies, so each counts as a plain request.
+    """
+    attempts = []
+    for part, items in zip(call.parts, replies, strict=True):
+        if (kind := _PLAIN_FORM.get(part.kind)) is None:
+            attempts.append(Attempt(part, deadline, items))
+        else:
+            plain = PeerRequest(part.upstream, kind, part.strings[:-1])
+            attempts.append(Attempt(plain, deadline, items and [*items][:-1]))
+    return [*zip(attempts, call.list_positions(), strict=True)]
 
 
 def find_upstream(runtime: Runtime, hashed: int) -> Upstream | None:
@@ -108,6 +130,7 @@ class RemoteCall(ABC, Generic[Result]):
         self.cause = NO_OWNER
         self.fetched: Container[bytes] = ()
         self.deadline = monotonic() + runtime.config.request_timeout
+        self._made: Made = ()
         self._pending: list[int] = []
         self._redirected: set[tuple[int, int]] = set()
         self._must_pause = False
@@ -203,12 +226,18 @@ class RemoteCall(ABC, Generic[Result]):
 
     # --- the loop ----------------------------------------------------------------
 
+    def resume(self, made: Made) -> list[int]:
+        """Let `run` go on from the attempts that were *made*; return their keys."""
+        self._made, self.deadline = made, made[0][0].deadline
+        return [index for _, indexes in made for index in indexes]
+
     def run(self, indexes: list[int], first: Attempt | None = None) -> Steps[None]:
         """Serve or abandon each key. The caller may have made the *first* attempt."""
-        if first is None:
+        made, self._made = [(first, indexes)] if first else self._made, ()
+        for attempt in made:
+            self.handle_reply(*attempt)
+        if not made:
             yield from self.send(indexes)
-        else:
-            self.handle_reply(first, indexes)
         runtime, delay = self.runtime, MIN_RETRY_DELAY
         self._is_retrying = True
         self.deadline = monotonic() + runtime.config.request_timeout

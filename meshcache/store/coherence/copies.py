@@ -7,6 +7,8 @@ appended again. The ring grows for as long as there is memory to spare.
 
 A record is valid under the stamp and the lease's token that it was fetched with. The
 stamp of a value with tags includes their marks, as that of a near entry does.
+
+native/copies.h and native/client.h do the same for the compiled client.
 """
 
 from __future__ import annotations
@@ -107,6 +109,25 @@ class Copies:
         is_full = header[Header.COPIES_WRAPPED]
         end = header[Header.COPIES_ROOM if is_full else Header.COPIES_HEAD]
         return max(end - self._ring_at, 0)
+
+    def share(self) -> dict[str, object]:
+        """Return the arguments with which the compiled client uses these copies."""
+        return {
+            "copies": self._memory,
+            "copies_start": self._start,
+            "copies_header": self._header,
+            "allocate": self._allocate,
+            "add_tags": self._add_tags,
+            "make_stamp": self._make_near_stamp,
+            "open_scores": self.scores.open,
+        }
+
+    def _make_near_stamp(  # noqa: PLR0917 - called from C
+        self, hashed: int, stamp: int, moves: int, until: float, row: int, token: int
+    ) -> NearStamp:
+        read_until = partial(self._read_near_until, row, token)
+        state = self._stamps, hashed >> BUCKET_SHIFT, stamp, self._tags, moves
+        return NearStamp(*state, None, hashed, 0, until, read_until)
 
     def make_stamp(self, hashed: int) -> NearStamp:
         """Return the current stamp of a key's bucket."""
@@ -345,13 +366,14 @@ class CopyScores:
         self._allocate = allocate
         self._slots: memoryview[int] | None = None
 
-    def _open(self) -> memoryview[int]:
-        self._slots = slots = self._allocate()
+    def open(self) -> memoryview[int]:
+        """Return the table, which is allocated at its first use."""
+        self._slots = slots = self._slots or self._allocate()
         return slots
 
     def is_worth_copying(self, hashed: int) -> bool:
         """Return whether a request for this key should ask for a copy."""
-        slots = self._slots or self._open()
+        slots = self._slots or self.open()
         word = slots[hashed % SCORE_SLOTS]
         if (word ^ hashed) & _KEY_BITS or not word:
             return slots[SCORE_SLOTS] < _HIGH_CHURN
@@ -359,7 +381,7 @@ class CopyScores:
 
     def record_read(self, hashed: int, version: int) -> bool:
         """Score a read from the owner or a copy; return whether to cache it near."""
-        slots, slot = self._slots or self._open(), hashed % SCORE_SLOTS
+        slots, slot = self._slots or self.open(), hashed % SCORE_SLOTS
         word = slots[slot]
         seen = hashed & _KEY_BITS | version % 16381 << 4
         if word == seen | _FULL:

@@ -61,6 +61,14 @@ class Holders(NamedTuple):
     seconds: float
 
 
+class StaleCopies(NamedTuple):
+    """A written key's hash, its owner's store id, and the holders of its copies."""
+
+    hashed: int
+    owner: int
+    holders: Holders
+
+
 class Renewal(NamedTuple):
     """The reply to a reader that renews its lease.
 

@@ -1,0 +1,134 @@
+"""Create the compiled client, which makes the first attempt of an ordinary remote call.
+
+It routes the keys, builds the requests, and takes the replies: see native/calls.h. It
+neither waits nor retries, and declines a call that needs more than that. The Python
+code in `operations/remote/` is the reference, and does the rest.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import fields
+from typing import Any, Literal, Protocol
+
+from meshcache import clock, native
+from meshcache.config import Config
+from meshcache.engine.cluster.peers import MIN_CLOCK_RATE
+from meshcache.engine.engine import Engine
+from meshcache.results import ReadResult, Tier
+from meshcache.store.changes import WriteResult
+from meshcache.store.coherence.readers import Holders, StaleCopies
+from meshcache.store.coherence.tables import draw_number
+from meshcache.store.store import Store
+from meshcache.transport.connections import Connections
+from meshcache.transport.streams import PeerRequest
+from meshcache.wire.messages import Item as Change
+from meshcache.wire.messages import Status, Verb
+from meshcache.wire.requests import MAX_STRINGS, Item
+
+
+class Call(Protocol):
+    """The first attempt of one operation. Confined to its caller.
+
+    Attributes:
+        parts: the requests, one for each host; none if nothing has to be sent.
+        results: for each key a `WriteResult`, or a `ReadResult` or None. Before `take`
+            it has only the values of this host's copies.
+        outdated: the copies that the writes have outdated.
+        started: the time at which it was built.
+        seconds: for a drop, when the last holder's lease ends.
+    """
+
+    parts: list[PeerRequest]
+    results: list[Any]
+    outdated: list[StaleCopies]
+    started: float
+    seconds: float
+
+    def take(self, replies: Iterable[Sequence[Item] | None], /) -> bool:
+        """Use the replies, once; return whether every key has its result."""
+
+    def list_hashes(self) -> list[int]:
+        """Return the hash of each key."""
+
+    def list_positions(self) -> list[list[int]]:
+        """Return the positions of each request's keys."""
+
+
+class Client(Protocol):
+    """Builds calls, or returns None to leave one to Python. Thread-safe."""
+
+    def read_copy(
+        self, key: bytes, hashed: int, /
+    ) -> ReadResult | Literal[False] | None:
+        """Do `operations.remote.copies.read_copy`, or return False to leave it."""
+
+    def read(
+        self,
+        keys: Sequence[tuple[bytes, int]],
+        uses_copies: bool,  # noqa: FBT001
+        /,
+    ) -> Call | None:
+        """Read this host's copies, and ask for the other keys."""
+
+    def acquire(
+        self,
+        key: tuple[tuple[bytes, int]],
+        uses_copies: bool,  # noqa: FBT001
+        terms: bytes,
+        want: bytes,
+        /,
+    ) -> Call | None:
+        """Ask for a key's value or its lease. The result of a lease is None."""
+
+    def write(
+        self, verb: Verb, items: Sequence[Change], lifetime: float, rate: float, /
+    ) -> Call | None:
+        """Ask for writes that expire *lifetime* after their transfer at this *rate*."""
+
+    def drop(self, outdated: Sequence[StaleCopies], /) -> Call | None:
+        """Drop this host's copies, and ask the other holders to."""
+
+
+def create_client(
+    config: Config, engine: Engine, store: Store, connections: Connections
+) -> Client | None:
+    """Return the client for a member of a cluster; None if it is not compiled."""
+    if (create := native.client()) is None:
+        return None
+    upstreams = engine.upstreams
+    client: Client = create(
+        **store.copies.share(),
+        shared=store.shared.words,
+        floors=store.shared.floors,
+        tag_slots=store.shared.tags.slots,
+        is_closed=store.shared.closures.covers,
+        tables=store.coherence.memory,
+        outbox=engine.recovery.outbox.words,  # The first says if a record is pending.
+        router=engine.router,
+        upstreams=upstreams.by_host,
+        dropped=upstreams.dropped,
+        counters=upstreams.counters,
+        abandoned=connections.abandoned.by_key,
+        note_read=engine.uses.noted.append,
+        draw_number=draw_number,
+        namespace=vars(clock),  # Tests replace `monotonic` in it.
+        system_clock=clock.SYSTEM_CLOCK[0],
+        clock_rate=MIN_CLOCK_RATE,
+        max_key_bytes=config.max_key_bytes,
+        max_batch_keys=min(config.max_batch_keys, MAX_STRINGS - 2),
+        host_tier=Tier.HOST,
+        peer_tier=Tier.PEER,
+        statuses=(Status.MISS, Status.HIT, Status.TOO_LARGE, Status.NOT_A_NUMBER),
+        peer_request=_describe(PeerRequest),
+        read_result=_describe(ReadResult),
+        write_result=_describe(WriteResult),
+        holders=Holders,
+        stale_copies=StaleCopies,
+    )
+    return client
+
+
+def _describe(record: type) -> tuple[tuple[object, object], ...]:
+    """Return the slot and the default of each field, from which C makes instances."""
+    return tuple((vars(record)[each.name], each.default) for each in fields(record))

@@ -1,0 +1,381 @@
+"""The compiled client does what the Python path does.
+
+Two simulated clusters get the same generated calls, faults and interrupts, and only one
+has the client. Their requests, results, stores, copies and counters must be equal.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from contextlib import ExitStack
+from contextvars import Context
+from functools import partial
+from inspect import iscoroutine
+from itertools import count
+from unittest.mock import patch
+
+import pytest
+
+from meshcache import Cache, MeshCacheError
+from meshcache.operations import steps
+from meshcache.operations.steps import CallLoader, SendRequests
+from meshcache.operations.timing import Subject
+from meshcache.runtime.client import create_client
+from meshcache.store.coherence import tables
+from meshcache.testing.network import Conditions
+from meshcache.wire import requests
+from meshcache.wire.messages import Item, Verb
+from meshcache.wire.requests import AWAY, BUSY, encode_reply, parse_reply, status_item
+from tests.engine import world as worlds
+from tests.fuzz.test_seeded import mutate
+
+pytestmark = pytest.mark.usefixtures("compiled")
+
+KEYS = range(12)
+CACHES = [
+    ("plain", {}),
+    ("plain", {}),
+    ("plain", {"near_ttl": 0}),
+    ("plain", {"near_ttl": 0.01, "wait_for_readers": False}),
+    ("stale", {"ttl": 0.5, "stale": 2, "on_unreachable": "ignore"}),
+]
+TAGS = [(), (), (), ("a",), ("a", "b"), tuple("abcdefghijklmnopqrst")]
+CALLS = {
+    "get": 12,
+    "get_many": 5,
+    "get_or_load": 3,
+    "set": 4,
+    "set_many": 2,
+    "add": 1,
+    "delete": 1,
+    "incr": 1,
+    "touch": 1,
+    "invalidate_tags": 0.5,
+}
+FAULTS = "refused", "away", "busy", "short", "lost", "interrupt", "late interrupt"
+READS = {requests.READ, requests.READ_COPY}
+
+
+class Counted:
+    """A client that counts the calls which it has built, by method."""
+
+    def __init__(self, client, built):
+        self.client, self.built = client, built
+
+    def __getattr__(self, name):
+        def method(*arguments):
+            call = getattr(self.client, name)(*arguments)
+            self.built[name] += bool(call)
+            return call
+
+        return method
+
+
+class Cluster:
+    """Three simulated hosts, whose caches are called as threads and tasks call them."""
+
+    def __init__(self, seed, *, compiled, fault_share=0.0, **settings):
+        self.random, self.fault_share = random.Random(seed), fault_share
+        self.log, self.built, self.stack = [], Counter(), ExitStack()
+        self.stack.enter_context(worlds.simulated_runtime())
+        for owner, name, double in [
+            (tables, "urandom", random.Random(seed).randbytes),
+            (steps, "_run_step", lambda _, step: self.wait(step)),
+        ]:
+            self.stack.enter_context(patch.object(owner, name, double))
+        conditions = Conditions(delay=0.001)
+        self.world = worlds.World(seed, conditions, outage_timeout=2, **settings)
+        self.world.start(3, 3)
+        self.seats = self.world.simulator.running()
+        for seat in self.seats:
+            runtime = self.world.runtime(seat)
+            parts = runtime.config, seat.machine, runtime.store, runtime.connections
+            client = Counted(create_client(*parts), self.built)
+            runtime.client = client if compiled else None
+            runtime.connections.exchange = lambda *step: self.wait(SendRequests(*step))
+        self.ask_host, self.world._ask_host = self.world._ask_host, self.ask_or_fail
+        self.enter(self.seats[0])
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        worlds._clocks.readings = None
+        self.stack.close()
+
+    def enter(self, seat):
+        """Go on in the process of a seat."""
+        self.seat, wall = seat, int(self.world.simulator.now * 1e9)
+        worlds._clocks.readings = self.world._now(seat), worlds.EPOCH_NS + wall
+
+    def wait(self, step):
+        """Let simulated time pass until a step has its answer."""
+        if isinstance(step, CallLoader):
+            with step.scope:
+                return step.loader()
+        if isinstance(step, steps.Refresh):
+            return steps.PENDING
+        if isinstance(step, SendRequests):  # The order of the hosts does not matter.
+            parts = sorted(step.parts, key=lambda part: part.upstream.address)
+            replies = self.advance(SendRequests(parts, step.until))
+            by_part = dict(zip(map(id, parts), replies, strict=True))
+            return [by_part[id(part)] for part in step.parts]
+        return self.advance(step)
+
+    def advance(self, step):
+        answers, self.interrupt = [], None
+        self.world._start_step(self.seat, step, answers.append, Context())
+        if self.interrupt != "interrupt":
+            self.world.simulator.advance_until(lambda: answers, within=60, every=0.002)
+        self.enter(self.seat)
+        if self.interrupt:
+            raise KeyboardInterrupt
+        return answers[0]
+
+    def ask_or_fail(self, seat, part, until, done):
+        now = self.world._now(seat)
+        times = [round(each and each - now, 6) for each in (until, part.expires)]
+        waits = round(part.wait_until and part.wait_until - now, 6)
+        self.log.append(
+            (part.upstream.address, part.kind, [*part.strings], times, waits)
+        )
+        is_faulty = self.random.random() < self.fault_share
+        fault = self.random.choice(FAULTS) if is_faulty else None
+        if fault in {"refused", "away", "busy"} and part.kind in requests.WAITING_FORM:
+            part.is_idle = part.is_answered = True
+            done(
+                {"away": [status_item(AWAY)], "busy": [status_item(BUSY)]}.get(
+                    fault, []
+                )
+            )
+            return
+        if fault == "lost":  # It is executed, but the connection breaks.
+            done = partial(self.lose_reply, part, done)
+        elif fault in {"short", "away"} and part.kind in READS:
+            done = partial(self.spoil_reply, part, fault, done)
+        elif fault in {"interrupt", "late interrupt"}:
+            self.interrupt = fault
+        self.ask_host(seat, part, until, done)
+
+    @staticmethod
+    def lose_reply(part, done, _items):
+        part.is_idle = part.is_answered = False
+        done(part.reply_if_lost)
+
+    @staticmethod
+    def spoil_reply(part, fault, done, items):
+        """Take the result of the last key out of a reply."""
+        items, last = items and [*items], -1 - (part.kind == requests.READ_COPY)
+        if items and len(items) >= -last:
+            items[last : last + 1 or None] = [status_item(AWAY)] * (fault == "away")
+        done(items)
+
+    def call(self, cache, name, *arguments, **options):
+        """Return the result of a method, or the class of its exception."""
+        try:
+            result = getattr(cache, name)(*arguments, **options)
+            return self.drive(result) if iscoroutine(result) else result
+        except (MeshCacheError, KeyboardInterrupt) as error:
+            return type(error)
+
+    def drive(self, coroutine):
+        resume = partial(coroutine.send, None)
+        while True:
+            try:
+                step = resume()
+            except StopIteration as end:
+                return end.value
+            assert not isinstance(step, Subject)
+            try:
+                resume = partial(coroutine.send, self.wait(step))
+            except KeyboardInterrupt as error:
+                resume = partial(coroutine.throw, error)
+
+    def make_call(self, number):
+        draw = self.random
+        self.enter(draw.choice(self.seats))
+        cache_name, options = draw.choice(CACHES)
+        cache = self.world.cache(self.seat, cache_name, **options)
+        (name,) = draw.choices([*CALLS], [*CALLS.values()])
+        key, keys = draw.choice(KEYS), draw.sample(KEYS, draw.randint(1, 8))
+        value = draw.choice([number, "x" * draw.choice([1, 200, 3000]) + str(number)])
+        stored = {
+            "tags": draw.choice(TAGS),
+            "ttl": draw.choice([60, 60, 60, 0.3, 0, None]),
+        }
+        arguments, more = {
+            "get_many": ([keys], {}),
+            "get_or_load": ([key, lambda: value], stored),
+            "set": ([key, value], stored),
+            "set_many": ([dict.fromkeys(keys, value)], stored),
+            "add": ([key, value], stored),
+            "invalidate_tags": ([draw.choice("abt")], {}),
+        }.get(name, ([key], {}))
+        name = draw.choice(["", "a"]) + name
+        self.log.append((self.seat.index, cache_name, options, name, key, keys))
+        self.log.append(self.call(cache, name, *arguments, **more))
+        self.log.append(cache.region.counters.as_dict())
+
+    def pass_time(self):
+        draw, simulator = self.random, self.world.simulator
+        if draw.random() < self.fault_share / 4:
+            paused = draw.choice(self.seats)
+            simulator.pause(paused.index, draw.choice([0.1, 1.5]))
+            self.enter(draw.choice([s for s in self.seats if s is not paused]))
+            cache = self.world.cache(self.seat, "plain")
+            key = draw.choice(KEYS)
+            name, *arguments = draw.choice(
+                [("get", key), ("set", key, 1), ("incr", key)]
+            )
+            self.log.append(self.call(cache, name, *arguments))
+            simulator.advance(2)
+        simulator.advance(draw.choices([0, 0.05, 0.45, 1.1], [20, 5, 1, 0.3])[0])
+
+    def describe(self, seat):
+        """Return a host's entries, copies, outbox and counters."""
+        self.enter(seat)
+        runtime, now = self.world.runtime(seat), self.world._now(seat)
+        store, counters, entries = runtime.store, runtime.upstreams.counters, []
+        for name in ("plain", "stale"):
+            for key in KEYS:
+                located = self.world.cache(seat, name).region.locate_key(runtime, key)
+                copy = store.copies.get(*located, now)
+                found = store.get(*located, now), copy and copy[0]
+                entries += (e and (*e[:2], round(e.expires, 6)) for e in found)
+                entries.append(store.copies.scores.is_worth_copying(located[1]))
+        calls = {name: sum(row[:-1]) for name, row in runtime.calls._histograms.items()}
+        queued, near = runtime.recovery.pending.count(), runtime.near.stats()
+        dropped, noted = runtime.upstreams.dropped, seat.machine.uses.noted
+        return entries, calls, queued, near, counters.as_dict(), {**dropped}, [*noted]
+
+    def run(self, calls):
+        for number in range(calls):
+            self.make_call(number)
+            self.pass_time()
+            if number % 10 == 9:
+                self.log += map(self.describe, self.seats)
+        return self.log
+
+
+def compare(seed, calls, **options):
+    """Return how often each method of the client has built a call."""
+    with Cluster(seed, compiled=False, **options) as cluster:
+        expected = cluster.run(calls)
+    with Cluster(seed, compiled=True, **options) as cluster:
+        found = cluster.run(calls)
+    for number, (one, other) in enumerate(zip(expected, found, strict=True)):
+        earlier = found[max(number - 6, 0) : number]
+        assert one == other, "\n".join(f"{e!r:.200}" for e in [*earlier, one, other])
+    return cluster.built
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("fault_share", "replicas"), [(0, 0), (0.1, 0), (0.1, 1)])
+def test_both_paths_make_the_same_requests_and_changes(fault_share, replicas):
+    built = compare(1, 500, fault_share=fault_share, replicas=replicas)
+
+    assert min(built[name] for name in ("read", "read_copy", "acquire", "drop")) > 3
+    assert replicas or built["write"] > 20
+
+
+@pytest.mark.slow
+@pytest.mark.release
+@pytest.mark.parametrize("seed", range(2, 32))
+def test_both_paths_agree_for_further_seeds(seed):
+    compare(seed, 800, fault_share=seed % 3 / 20, replicas=int(seed % 5 == 0))
+
+
+@pytest.fixture
+def warm():
+    """A compiled cluster that has connected its hosts, and the first host's runtime."""
+    with Cluster(1, compiled=True) as cluster:
+        cluster.run(60)
+        cluster.world.simulator.advance(2)
+        cluster.enter(cluster.seats[0])
+        runtime = cluster.world.runtime(cluster.seat)
+        region = cluster.world.cache(cluster.seat, "fuzz").region
+        located = (region.locate_key(runtime, key) for key in count())
+        yield cluster, runtime, (k for k in located if not runtime.store.holds(k[1]))
+
+
+@pytest.mark.slow
+def test_mutated_replies_are_taken_or_left_without_harm(warm):
+    _, runtime, remote = warm
+    client, draw, taken = runtime.client, random.Random(1), Counter()
+    tagged = b"\xc1" + bytes(13) + b"\2" + draw.randbytes(20)
+    hit, lease = (1, tagged, 7, 1, 9.0), requests.encode_renewal(bytes(16), bytes(16))
+    holders = requests.add_holders(status_item(1, b"\5"), [3, 4], 9, 1.0)
+    for _ in range(6000):
+        key = next(remote)
+        call, items = draw.choice([
+            lambda: (client.read([key], True), [hit, lease]),  # noqa: B023
+            lambda: (client.acquire((key,), True, b"", b""), [hit, lease]),  # noqa: B023
+            lambda: (client.write(Verb.SET, [Item(key[0], b"", 1)], 1, 1), [holders]),  # noqa: B023
+        ])()  # fmt: skip
+        reply = parse_reply(mutate(draw, encode_reply(1, 1, items)))
+        items = reply and draw.choice([reply[2], [*reply[2]]])
+        taken[call.take([items])] += 1
+        copy = client.read_copy(*key)
+        assert not copy or copy.value == items[0][1]
+
+    assert min(taken[True], taken[False]) > 500
+
+
+@pytest.mark.slow
+def test_a_damaged_ring_gives_no_other_value(warm):
+    _, runtime, remote = warm
+    client, copies, draw = runtime.client, runtime.store.copies, random.Random(2)
+    renewal, found = requests.encode_renewal(bytes(16), None), Counter()
+    for number in range(3000):
+        key, value = next(remote), draw.randbytes(draw.choice([0, 9, 400]))
+        assert client.read([key], True).take([[(1, value, number, 1, 9.0), renewal]])
+        head = copies._header[tables.Header.COPIES_HEAD]
+        if number % 2:
+            copies._memory[head - draw.randint(1, 70)] ^= 1 << draw.randrange(8)
+        copy, entry = (
+            client.read_copy(*key),
+            copies.get(*key, worlds._clocks.monotonic()),
+        )
+        assert (entry and entry[0].value) == (copy and copy.value) in {None, value}
+        found[bool(copy)] += 1
+
+    assert min(found[True], found[False]) > 1000
+
+
+@pytest.mark.slow
+def test_calls_keep_no_reference(warm, check_leaks):
+    _, runtime, remote = warm
+    client, key, renewal = runtime.client, next(remote), status_item(requests.RESTARTED)
+    owner = client.read([key], False).parts[0].upstream
+    holders = requests.add_holders(status_item(1), [owner.peer.member.store], 0, 1.0)
+
+    def work():
+        assert client.read([key], True).take([[(1, b"v", 7, 0, 9.0), renewal]])
+        assert not (call := client.acquire((key,), True, b"", b"")).take([None])
+        assert [[0]] == call.list_positions()
+        call = client.write(Verb.SET, [Item(key[0], b"v", 1)], 1.0, 1e6)
+        assert call.take([[holders]])
+        assert client.drop(call.outdated).take([[status_item(1)]])
+        assert None is client.write(Verb.SET, [Item(key[0], bytes(99_999), 1)], 1, 1)
+
+    check_leaks(work, owner, key[0], client.client)
+
+
+def test_default_settings_use_the_client(pair, name, owned_by, until, do):
+    here, there = pair
+    cache, reader = Cache(name, node=here), Cache(name, node=there)
+    runtime, built = cache.region.attached(), Counter()
+    keys = (owned_by(there, name, 100 * start) for start in count())
+    ours = owned_by(here, name)
+
+    def is_used():
+        do(cache, "set", key := next(keys), 1)
+        assert 1 == do(cache, "get", key)
+        assert 2 == do(cache, "get_or_load", next(keys), lambda: 2)
+        assert 3 == reader.get(ours, 3)
+        do(cache, "set", ours, 3)
+        return all(built[method] for method in ("read", "write", "acquire", "drop"))
+
+    with patch.object(runtime, "client", Counted(runtime.client, built)):
+        until(is_used)
