@@ -26,9 +26,11 @@ _LEFTOVERS: Final = {
         "is enclosed in quotes, which `docker --env-file` and ConfigMaps keep; "
         "remove the quotes"
     ),
-    r"\s#\s": "ends in a comment; put the comment on a line of its own",
     r"^\ufeff": "starts with a byte order mark; save its file as UTF-8 without one",
+    r"^(#|//|;).*[ \t]|^#[-#=*]*$": "reads as a comment; remove it",
 }
+_CERTAIN_NOTE: Final = re.compile(r"\s#\s")
+_POSSIBLE_NOTE: Final = re.compile(r"\s#|^#")
 
 _log = logging.getLogger("meshcache.config")
 
@@ -44,9 +46,14 @@ def read_variable(environ: Mapping[str, str], setting: str) -> str | None:
     text = raw.strip()
     if not text or _is_service_link(variable, text):
         return None
-    for pattern, problem in _LEFTOVERS.items():
-        if re.search(pattern, text):
-            raise ConfigError(f"{variable}: the value {problem}")
+    if _CERTAIN_NOTE.search(text):
+        raise ConfigError(
+            f"{variable}: the value ends in a comment; put the comment on a line of "
+            "its own"
+        )
+    if "\n" in text:
+        check_lines(variable, text)
+    check_text(f"{variable}: the value", text)
     # Version 0.1 counts these spaces as part of the name. Trimming them would split
     # a cluster silently during a rolling upgrade.
     if setting == "cluster" and raw != text and raw.isprintable():
@@ -54,6 +61,33 @@ def read_variable(environ: Mapping[str, str], setting: str) -> str | None:
             f"{variable}={raw!r:.80}: the name starts or ends with a space; remove it"
         )
     return text
+
+
+def check_text(subject: str, text: str) -> None:
+    """Raise `ConfigError` if a file's syntax was left in *text*; warn if it may be.
+
+    The messages start with *subject* and omit the text, as it may be secret.
+    """
+    for pattern, problem in _LEFTOVERS.items():
+        if re.search(pattern, text):
+            raise ConfigError(f"{subject} {problem}")
+    if "\n" not in text and _POSSIBLE_NOTE.search(text):
+        _warn_of_note(subject)
+
+
+def check_lines(source: str, text: str) -> None:
+    """Run `check_text` on each line of a file or a variable."""
+    for number, line in enumerate(text.split("\n"), 1):
+        check_text(f"{source}: line {number}", line.strip())
+
+
+@lru_cache(maxsize=64)
+def _warn_of_note(subject: str) -> None:
+    _log.warning(
+        "%s has a # that may start a comment, but all of it is used. If it is a "
+        "comment, remove it; for a secret, that needs a rotation.",
+        subject,
+    )
 
 
 def warn_about_unknown(environ: Mapping[str, str], settings: Collection[str]) -> None:

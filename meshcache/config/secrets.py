@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
+from meshcache.config.environment import check_lines
 from meshcache.config.gateways import read_secret
 from meshcache.config.setting import check_expanded, make_error
 from meshcache.errors import ConfigError
@@ -61,19 +62,33 @@ def resolve_secrets(values: dict[str, Any]) -> None:
 
 
 def _read_file(path: str) -> tuple[str, ...]:
+    text = _read_text(path)
+    # Skipping a comment would change the key of a cluster that has used it so far.
+    check_lines(f"secret_file={path!r:.200}", text)
+    try:
+        secrets = read_secrets(text)
+    except ValueError as error:
+        raise _make_file_error(path, str(error)) from None
+    if not secrets:
+        raise _make_file_error(path, "the file is empty")
+    return secrets
+
+
+def _read_text(path: str) -> str:
     try:
         with Path(path).open(encoding="utf-8-sig") as file:
             text = file.read(_MAX_FILE_LENGTH + 1)
-        if len(text) > _MAX_FILE_LENGTH:
-            problem = "the file is too large"
-        elif secrets := read_secrets(text):
-            return secrets
-        else:
-            problem = "the file is empty"
     except OSError as error:
         problem = f"cannot read the file ({error.strerror})"
     except UnicodeError:
         problem = "the file is not UTF-8 text"
-    except ValueError as error:
-        problem = str(error)
-    raise make_error("secret_file", path, f"{problem}; provide one secret on each line")
+    else:
+        if len(text) <= _MAX_FILE_LENGTH:
+            return text
+        problem = "the file is too large"
+    raise _make_file_error(path, problem)
+
+
+def _make_file_error(path: str, problem: str) -> ConfigError:
+    advice = "provide one secret on each line"
+    return make_error("secret_file", path, f"{problem}; {advice}")

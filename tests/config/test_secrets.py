@@ -47,6 +47,12 @@ def test_keyword_overrides_the_other_source_in_the_environment(file):
         (b"hunter2\xff" * 4, "not UTF-8"),
         (b"${MESHCACHE_SECRET}", "placeholder"),
         (b"".join(b"hunter2 %020d\n" % n for n in range(5)), "more than 3"),
+        (b"# hunter2 is the secret\n" + NEW.encode(), "line 1 reads as a comment"),
+        (NEW.encode() + b"\r\n\r\n  #hunter2, the old", "line 3 reads as a comment"),
+        (b"// hunter2 is the secret", "line 1 reads as a comment"),
+        (b"#" * 40, "line 1 reads as a comment"),
+        (b'"hunter2 and its quotes"', "line 1 is enclosed in quotes"),
+        (f"{NEW}\n\ufeff{OLD}".encode(), "line 2 starts with a byte order mark"),
         pytest.param(b"hunter2" * 9999, "too large", id="large"),
     ],
 )
@@ -56,6 +62,34 @@ def test_bad_file_is_refused_without_showing_it(file, content, problem):
         Config(secret_file=file)
 
     assert "hunter2" not in str(caught.value).partition(": ")[2]
+
+
+@pytest.mark.parametrize("variable", ["SECRET", "ACCEPTED_SECRETS"])
+@pytest.mark.parametrize("text", ["# the secret of the shop", f"{NEW}\n#the old one"])
+def test_comment_in_a_variable_is_refused(variable, text):
+    with pytest.raises(ConfigError, match=f"MESHCACHE_{variable}: .* comment"):
+        Config.load({"MESHCACHE_SECRET": OLD, f"MESHCACHE_{variable}": text})
+
+
+@pytest.mark.parametrize(
+    ("source", "secret", "warnings"),
+    [
+        ("file", "hunter2#hunter2#hunter2#", 0),
+        ("file", "#hunter2-hunter2-hunter2", 1),
+        ("file", "hunter2-hunter2-hunter2 # production", 1),
+        ("variable", "hunter2#hunter2#hunter2#", 0),
+        ("variable", "hunter2-hunter2-hunter2 #production", 1),
+    ],
+)
+def test_secret_with_a_hash_sign_is_used_whole(file, caplog, source, secret, warnings):
+    file.write_text(secret)
+    given = {"SECRET_FILE": str(file)} if source == "file" else {"SECRET": secret}
+
+    config = Config.load({f"MESHCACHE_{name}": text for name, text in given.items()})
+
+    assert secret == config.secret
+    assert warnings == caplog.text.count("may start a comment")
+    assert "hunter2" not in caplog.text
 
 
 @pytest.mark.parametrize(
