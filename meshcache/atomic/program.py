@@ -8,12 +8,18 @@ cannot run the program answers "condition not met" without changing anything.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, final
 
 from msgpack import packb, unpackb
 
 from meshcache.atomic.memcached import meta, text
-from meshcache.atomic.record import CommandError, ProgramContext, Record, Reply
+from meshcache.atomic.record import (
+    CommandError,
+    ProgramContext,
+    Record,
+    Reply,
+    describe_reply_limit,
+)
 from meshcache.atomic.redis import hashes, keys, resp, scripts, sets, strings
 from meshcache.atomic.table import CommandTable, matches_arity
 from meshcache.wire.fields import check_lengths
@@ -27,6 +33,32 @@ REDIS_COMMANDS: Final = CommandTable(
 MEMCACHED_COMMANDS: Final = CommandTable(text.COMMANDS | meta.COMMANDS)
 _RESP_TABLE: Final = REDIS_COMMANDS | scripts.COMMANDS
 _TABLES: Final = {MEMCACHED: MEMCACHED_COMMANDS, 2: _RESP_TABLE, 3: _RESP_TABLE}
+
+
+_SHORT_REPLY_BYTES: Final = 160
+"""A reply that takes no more memory than the error that would replace it."""
+
+
+@final
+class TransactionReplies:
+    """Bounds the replies of a Redis transaction, as each is made.
+
+    Writes count apart from reads, so that a large read cannot cost the value that a
+    write has removed.
+    """
+
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
+        self._spent = {True: 0, False: 0}
+
+    def admit(self, reply: bytes, *, is_readonly: bool) -> bytes:
+        """Return *reply*, or an error if it passes the limit."""
+        if len(reply) > _SHORT_REPLY_BYTES:
+            self._spent[is_readonly] += len(reply)
+            if self._spent[is_readonly] > self._limit:
+                ran = "" if is_readonly else "the command ran, but "
+                return resp.error(f"ERR {ran}{describe_reply_limit(self._limit)}")
+        return reply
 
 
 class Result(NamedTuple):
@@ -89,12 +121,18 @@ class Program(NamedTuple):
             return []
         protocol = self.context.protocol
         table, replies = _TABLES[protocol], []
+        is_transaction = len(self.commands) > 1
+        bound = is_transaction and TransactionReplies(self.context.max_reply_bytes)
         for request in self.commands:
+            command = table[request[0]]
             try:
-                replies.append(table[request[0]].run(record, request))
+                reply = command.run(record, request)
             except CommandError as error:
                 encode = text.encode_error if protocol == MEMCACHED else resp.error
-                replies.append(encode(str(error)))
+                reply = encode(str(error))
+            if bound and isinstance(reply, bytes):
+                reply = bound.admit(reply, is_readonly=command.readonly)
+            replies.append(reply)
         return replies
 
     def encode(self) -> bytes:

@@ -23,6 +23,7 @@ Reply: TypeAlias = bytes | Callable[[], bytes]
 """An encoded reply, or a function that encodes it once the new version is known."""
 
 _CODEC: Final = MsgpackCodec()
+_MIN_REPLY_LIMIT: Final = 64 * 2**20
 _UNDECODABLE: Final = object()
 _NO_METADATA: Final = Envelope(b"")
 _BIN8_HEADERS: Final = tuple(bytes((0xC4, length)) for length in range(256))
@@ -44,6 +45,16 @@ class ProgramContext(NamedTuple):
     protocol: int
     wall_ms: int
     max_bytes: int
+
+    @property
+    def max_reply_bytes(self) -> int:
+        """The limit for the values in one reply, and for a request or transaction."""
+        return max(_MIN_REPLY_LIMIT, 2 * self.max_bytes)
+
+
+def describe_reply_limit(limit: int) -> str:
+    """Return the error for a reply that would be larger than *limit*."""
+    return f"the reply would exceed {limit} bytes; ask for less at a time"
 
 
 def as_bytes(value: object) -> bytes | None:
@@ -129,6 +140,11 @@ class Record:
     def exists(self) -> bool:
         """Whether the key has a value."""
         return self.value is not None
+
+    @property
+    def size(self) -> int:
+        """The bytes of the value as it was read, after decompression."""
+        return len(self._body or b"")
 
     @property
     def ttl_ms(self) -> int:

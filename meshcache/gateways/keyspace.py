@@ -7,12 +7,18 @@ yielding if this host owns the key.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from hashlib import blake2b
 from typing import Any, Final, final
 
 from meshcache.atomic.program import Program, Result
-from meshcache.atomic.record import ProgramContext, Record, decode_value, encode_value
+from meshcache.atomic.record import (
+    ProgramContext,
+    Record,
+    decode_value,
+    describe_reply_limit,
+    encode_value,
+)
 from meshcache.cache import Cache
 from meshcache.clock import NEVER, ChosenDelay, monotonic, time_ns
 from meshcache.codec.envelope import MARK, Envelope
@@ -41,12 +47,9 @@ from meshcache.store.programs import run_program
 from meshcache.store.store import LockUnavailable
 from meshcache.wire.fields import ttl_of
 from meshcache.wire.messages import Item, Status, Verb, When
-from meshcache.wire.requests import Item as ReplyItem
 
 NEEDS_READ: Final[Any] = object()
 """Returned by `Keyspace.peek` when only `Keyspace.read` can give the answer."""
-
-_MIN_MESSAGE_LIMIT: Final = 64 * 2**20
 
 
 class ReplyTooLarge(MeshCacheError):
@@ -64,16 +67,7 @@ class ReplyBudget:
         """Count *size* bytes; raise `ReplyTooLarge` if the limit is passed."""
         self._left -= size
         if self._left < 0:
-            raise ReplyTooLarge(
-                f"the reply would exceed {self._limit} bytes; ask for less at a time"
-            )
-
-    def spend_on_items(
-        self, indexes: list[int], items: Sequence[ReplyItem]
-    ) -> Iterable[tuple[int, ReplyItem]]:
-        """Count another host's reply as it arrives; a `Consumer` that uses nothing."""
-        self.spend(sum(len(item[1]) for item in items))
-        return zip(indexes, items, strict=False)
+            raise ReplyTooLarge(describe_reply_limit(self._limit))
 
 
 def wall_ms() -> int:
@@ -99,7 +93,9 @@ class Keyspace:
         self._max_key_bytes: Final = node.config.max_key_bytes - len(self._str_prefix)
         self._max_value_bytes: Final = node.config.max_value_bytes or 0
         self.max_argument_bytes: Final = max(2**20, 2 * self._max_value_bytes)
-        self.max_message_bytes: Final = max(_MIN_MESSAGE_LIMIT, self.max_argument_bytes)
+        self.max_message_bytes: Final = ProgramContext(
+            0, 0, self._max_value_bytes
+        ).max_reply_bytes
 
     @property
     def runtime(self) -> Runtime:
@@ -176,7 +172,7 @@ class Keyspace:
             located = list(remote.values())
             yield Subject("read", self._region.name, [hashed for _, hashed in located])
             results = yield from read_remote(
-                runtime, located, consume=budget.spend_on_items, ask_owner=True
+                runtime, located, count_bytes=budget.spend, ask_owner=True
             )
             for index, got in zip(remote, results, strict=True):
                 if not got:
@@ -186,7 +182,11 @@ class Keyspace:
                     entries[index] = got.value, got.version, got.expires
             now = monotonic()
         context = ProgramContext(protocol, wall_ms(), self._max_value_bytes)
-        return [Record(entry, now, context) for entry in entries]
+        records, budget = [], ReplyBudget(self.max_message_bytes)
+        for entry in entries:  # A compressed value takes more than it did so far.
+            records.append(Record(entry, now, context))
+            budget.spend(records[-1].size)
+        return records
 
     def scan(self, cursor: int) -> Steps[tuple[int, list[bytes]]]:
         """Return the next cursor and a page of keys; see `scan_keys`."""

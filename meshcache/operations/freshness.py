@@ -153,9 +153,9 @@ def limit_tags(tags: Iterable[T]) -> Collection[T]:
     """Return *tags* as a collection, without exhausting memory if they never end.
 
     Raises:
-        ConfigError: they are an iterator that yields too many.
+        ConfigError: there are too many.
     """
-    if isinstance(tags, Collection):
+    if isinstance(tags, list | tuple | set | frozenset):  # They take no more memory.
         return tags
     listed = list(islice(tags, MAX_ITERATED_TAGS + 1))
     if len(listed) > MAX_ITERATED_TAGS:

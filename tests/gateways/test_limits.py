@@ -75,12 +75,44 @@ def test_a_pipeline_may_read_more_than_one_reply_holds(member, port_of, wire):
     assert "too large" in client.call("HMGET", "hash", *["field"] * 100)
 
 
-@pytest.mark.parametrize("command", [b"get", b"gat 0"])
-def test_a_huge_memcached_reply_is_refused(member, port_of, wire, command):
-    client = wire(port_of(member, "memcached"))
-    client.ask(b"set large 0 0 1000000\r\n%b\r\n" % MEGABYTE, b"STORED\r\n")
+@pytest.mark.parametrize(
+    "commands",
+    [
+        ["GET large"] * 100,
+        ["GET large"] * 100 + ["EXPIRE large 600"],
+        ["GETEX large"] * 100,
+        ["GETEX large"] * 100 + ["GET other"],
+        ["STRLEN large", "MGET" + " large" * 100],
+    ],
+    ids=["reads", "reads and a write", "writes", "writes on two keys", "mget"],
+)
+def test_a_transaction_is_bounded_while_it_runs(hosts, port_of, wire, peak, commands):
+    assert "OK" == wire(port_of(hosts[0])).call("SET", "large", MEGABYTE * 7)
+    for host in hosts:  # One of them owns the key.
+        replies = wire(port_of(host)).transact(*commands)
 
-    client.ask(command + b" large" * 100 + b"\r\n", b"SERVER_ERROR the reply would")
+        errors = [replies] if isinstance(replies, str) else map(str, replies[-3:])
+        assert any("exceed" in error[:200] for error in errors)
+        del replies, errors
+    assert peak() < 400
+
+
+def test_compressed_values_count_by_their_full_size(member, port_of, wire, peak):
+    member.cache("redis:0", compress="zlib").set("packed", MEGABYTE * 7)
+
+    assert TOO_LARGE == wire(port_of(member)).call("MGET", *["packed"] * 100)
+    assert peak() < 250
+
+
+@pytest.mark.parametrize("command", [b"get", b"gat 0"])
+def test_a_huge_memcached_reply_is_refused(hosts, port_of, wire, peak, command):
+    clients = [wire(port_of(host, "memcached")) for host in hosts]
+    clients[0].ask(b"set large 0 0 1000000\r\n%b\r\n" % MEGABYTE, b"STORED\r\n")
+
+    for client in clients:  # One of their hosts owns the key.
+        request = command + b" large" * 700 + b"\r\n"
+        client.ask(request, b"SERVER_ERROR the reply would")
+    assert peak() < 250
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import threading
+from collections.abc import Sequence
 from itertools import count
 
 import pytest
@@ -252,6 +253,21 @@ def test_a_caller_does_not_join_a_load_whose_tag_was_invalidated(users):
 
     assert ["old"] == found
     assert "new" == load(1)
+
+
+def test_a_huge_lazy_collection_of_tags_is_refused_before_it_is_listed(users):
+    class Endless(Sequence):
+        def __len__(self):
+            return 10**10
+
+        def __getitem__(self, index):
+            assert index < 10**6
+            return "tag"
+
+    with pytest.raises(ConfigError, match="more than 100000 tags"):
+        users.invalidate_tags(Endless())
+    with pytest.raises(ConfigError, match="more than 100000 tags"):
+        users.set("k", 1, tags=Endless())
 
 
 def test_invalidate_tags_limits_the_number_of_distinct_tags(users):

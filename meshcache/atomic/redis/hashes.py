@@ -93,7 +93,7 @@ def hincrbyfloat(record: Record, request: Request) -> bytes:
 def hget(record: Record, request: Request) -> bytes:
     values = list(map(_read_hash(record).get, request[2:]))
     # Only a field that is named many times makes the reply larger than the hash.
-    if sum(map(len, filter(None, values))) > max(2**26, record.context.max_bytes):
+    if sum(map(len, filter(None, values))) > record.context.max_reply_bytes:
         raise CommandError("ERR the reply would be too large; name each field once")
     replies = [resp.bulk_or_null(value, record.context.protocol) for value in values]
     return replies[0] if request[0] == b"hget" else resp.array(replies)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from meshcache.atomic.record import CommandError, Record, as_bytes
+from meshcache.atomic.record import CommandError, Record, as_bytes, describe_reply_limit
 from meshcache.atomic.redis import resp
 from meshcache.atomic.redis.arguments import (
     INT64,
@@ -57,6 +57,8 @@ def get(record: Record, request: Request) -> bytes:
 @COMMANDS.register("mget", -2, readonly=True)
 def mget(record: Record, request: Request) -> bytes:
     reply = resp.bulk_or_null(as_bytes(record.value), record.context.protocol)
+    if len(reply) * len(request[1:]) > (limit := record.context.max_reply_bytes):
+        raise CommandError(f"ERR {describe_reply_limit(limit)}")
     return resp.array(reply for _ in request[1:])
 
 

@@ -10,11 +10,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from meshcache.atomic.program import REDIS_COMMANDS, Program, Result
+from meshcache.atomic.program import REDIS_COMMANDS, Program, Result, TransactionReplies
 from meshcache.atomic.record import CommandError
 from meshcache.atomic.redis import resp
 from meshcache.gateways.connection import Response
-from meshcache.gateways.keyspace import ReplyBudget, ReplyTooLarge
 from meshcache.gateways.parsing import Request
 from meshcache.gateways.redis.commands import (
     ALL_KEYS,
@@ -26,8 +25,6 @@ from meshcache.gateways.redis.session import Session, Transaction
 from meshcache.operations.steps import Steps
 
 _MAX_WATCHED_KEYS: Final = 2**20
-_SHORT_REPLY_BYTES: Final = 128
-"""A reply that takes no more memory than the error that would replace it."""
 
 _HARMLESS_COMMANDS: Final = frozenset({b"ping", b"echo", b"time", b"info", b"unwatch"})
 _KEYLESS_COMMANDS: Final = _HARMLESS_COMMANDS | {b"publish"}
@@ -148,18 +145,13 @@ def _run_batch(
     session: Session, requests: list[Request], done: dict[int, bytes]
 ) -> Steps[list[bytes]]:
     """Run the requests in order, except those that already have a reply in *done*."""
-    replies, budget = [], ReplyBudget(session.keyspace.max_message_bytes)
+    replies, bound = [], TransactionReplies(session.keyspace.max_message_bytes)
     for index, request in enumerate(requests):
         # A queued UNWATCH must not disable the check that follows a batch.
         reply = resp.OK if request[0] == b"unwatch" else done.get(index)
         if reply is None:
             reply = yield from session.capture_reply(COMMANDS[request[0]].run, request)
-        if _is_readonly(request) and len(reply) > _SHORT_REPLY_BYTES:
-            try:
-                budget.spend(len(reply))
-            except ReplyTooLarge as error:
-                reply = session.encode_error(error)
-        replies.append(reply)
+        replies.append(bound.admit(reply, is_readonly=_is_readonly(request)))
     return replies
 
 

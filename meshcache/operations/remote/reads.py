@@ -100,10 +100,15 @@ def read_remote(
     ask_owner: bool = False,
     waits: bool = True,
     outage_timeout: float | None = None,
+    count_bytes: Callable[[int], None] | None = None,
 ) -> Steps[list[ReadResult | Unanswered | None]]:
-    """Read keys of other hosts; None for misses and consumed items."""
+    """Read keys of other hosts; None for misses and consumed items.
+
+    *count_bytes* gets the size of each value as it arrives, and may raise to stop.
+    """
     is_bulk = ask_owner and not runtime.recovery.pending
     call = _Read(runtime, keys, consume if is_bulk else None, copy=not ask_owner)
+    call.count_bytes = count_bytes
     return call.read(call.read_copies(), None, outage_timeout, waits=waits)
 
 
@@ -272,6 +277,7 @@ class _Read(Lookup[Unanswered | None]):
     ) -> None:
         super().__init__(runtime, READ, keys, None, copy=copy)
         self._consume = consume
+        self.count_bytes: Callable[[int], None] | None = None
 
     def read(
         self,
@@ -310,6 +316,8 @@ class _Read(Lookup[Unanswered | None]):
             pairs = self._consume(indexes, items)
         for index, item in pairs:
             if item[0] in {HIT, MISS}:
+                if self.count_bytes is not None:
+                    self.count_bytes(len(item[1]))
                 self.results[index] = decode_hit(item)
             else:
                 yield index, item
