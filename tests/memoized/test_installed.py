@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import json
+import sys
+from importlib.machinery import PathFinder
+
 import pytest
 
 from meshcache.testing import isolated
@@ -151,3 +155,45 @@ def test_a_file_that_is_not_found_is_reported(project, path, named):
     assert (named,) == identity.uncovered
     assert str(identity).endswith(f"\nnot covered: {named}")
     assert 4 == len(identity)
+
+
+@pytest.mark.parametrize(
+    ("requires", "origin"),
+    [
+        ("py-rates>=1", "load"),
+        ("[fast]\npy_rates", "load"),
+        ("[tests]\npy-rates", "hit"),
+    ],
+)
+def test_the_requirements_of_an_egg_info_count(project, requires, origin):
+    info = f"{project.site}/Tax_Tables-1.0.egg-info"
+    files = {f"{info}/requires.txt": requires, f"{info}/top_level.txt": "taxes\n"}
+    files[f"{project.site}/taxes/__init__.py"] = TAXES.format(19)
+    project.write({"billing.py": DIRECT, **files})
+    project.install("rates", "", "1.0")
+    project.run()
+    project.install("rates", "", "2.0")
+
+    assert (19, origin) == project.run()
+
+
+def test_an_editable_install_with_an_import_hook_counts(project, monkeypatch):
+    library = project.root.parent / "tax library"
+
+    class Finder:
+        @staticmethod
+        def find_spec(name, *_):
+            return (
+                PathFinder.find_spec(name, [str(library)]) if name == "taxes" else None
+            )
+
+    monkeypatch.setattr(sys, "meta_path", [*sys.meta_path, Finder])
+    origin = {"url": library.as_uri(), "dir_info": {"editable": True}}
+    info = f"{project.site}/taxes-1.dist-info/direct_url.json"
+    method = "import taxes\nclass Basket:\n def total(self): return taxes.rate()"
+    billing = "from store import Basket\ndef vat(): return Basket().total()"
+    project.write({info: json.dumps(origin), "store.py": method, "billing.py": billing})
+
+    for rate in 19, 7:
+        project.write({f"{library}/taxes/__init__.py": TAXES.format(rate)})
+        assert [(rate, "load"), (rate, "hit")] == [project.run(), project.run()]

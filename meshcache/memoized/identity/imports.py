@@ -39,8 +39,9 @@ class ImportTimes:
     """Lower bounds for the uptime at which each module was imported."""
 
     def __init__(self) -> None:
-        self._started = self._checkpoint = _read_uptime() - _read_process_age()
-        self._booted_at = read_wall_time() - _read_uptime()
+        age, now = _read_process_age(), _read_uptime()
+        self._started = self._checkpoint = now - age
+        self._booted_at = read_wall_time() - now
         self._earlier_modules: dict[str, float] = {}
         self.advance()
 

@@ -7,6 +7,7 @@ the installer has listed in `RECORD`. The other lines there differ between machi
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import sys
@@ -15,6 +16,7 @@ from contextlib import suppress
 from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Final, final
+from urllib.parse import unquote, urlsplit
 
 from xxhash import xxh3_128_hexdigest
 
@@ -69,12 +71,29 @@ class _Distribution:
     @cached_property
     def requirements(self) -> list[str]:
         """The names of what it needs or can use, except tools for its developers."""
-        headers = _read(f"{self.path}/METADATA").partition(b"\n\n")[0]
+        metadata = _read(f"{self.path}/METADATA") or _read(f"{self.path}/PKG-INFO")
+        found = _REQUIREMENT.findall(metadata.partition(b"\n\n")[0])
+        if not found and self.path.endswith(".egg-info"):
+            found = _parse_egg_requirements(_read(f"{self.path}/requires.txt"))
         return [
             _normalize(name.decode())
-            for name, condition in _REQUIREMENT.findall(headers)
+            for name, condition in found
             if not _FOR_DEVELOPERS.search(condition)
         ]
+
+    @cached_property
+    def editable_project(self) -> str | None:
+        """The folder that it was installed from as editable, by PEP 610."""
+        if b'"editable"' in (origin := _read(f"{self.path}/direct_url.json")):
+            with suppress(ValueError, LookupError, TypeError, AttributeError):
+                fields = json.loads(origin)
+                if fields["dir_info"]["editable"]:
+                    return _parse_file_url(fields["url"])
+        return None
+
+    def has_package(self, package: str) -> bool:
+        """Return whether an `.egg-info` names a top-level package as its own."""
+        return os.fsencode(package) in _read(f"{self.path}/top_level.txt").split()
 
     def has_file(self, path: str) -> bool:
         """Return whether `RECORD` lists a relative path."""
@@ -95,6 +114,22 @@ class _Distribution:
             and not line.startswith(_MACHINE_SPECIFIC)
             and line.find(_BUILD_REPORT) < 0
         ]
+
+
+def _parse_egg_requirements(text: bytes) -> list[tuple[bytes, bytes]]:
+    """Return the names in a `requires.txt`, with the conditions of their sections."""
+    found, condition = [], b""
+    for line in text.splitlines():
+        if line.startswith(b"["):
+            condition = b'extra == "' + line[1:]
+        elif name := re.match(rb"[\w.-]+", line):
+            found.append((name[0], condition))
+    return found
+
+
+def _parse_file_url(url: str) -> str:
+    path = unquote(urlsplit(url).path)
+    return os.path.normpath(path.removeprefix("/") if os.name == "nt" else path)
 
 
 def _get_package(path: str) -> str:
@@ -123,6 +158,18 @@ def _list_distributions(folders: Iterable[str]) -> dict[str, _Distribution]:
                 found = {each.name: each for each in listed} | found
     found.pop("meshcache", None)  # Its version does not affect results.
     return found
+
+
+def list_editable_projects(import_folders: Iterable[str]) -> list[str]:
+    """Return the editable installs that use an import hook instead of `sys.path`."""
+    covered = [folder + os.sep for folder in map(os.path.realpath, import_folders)]
+    found = _list_distributions(map(str, sys.path)).values()
+    return sorted(
+        project
+        for project in filter(None, (each.editable_project for each in found))
+        if os.path.isdir(project)  # noqa: PTH112 - it never raises
+        and not any(f.startswith(os.path.realpath(project) + os.sep) for f in covered)
+    )
 
 
 def describe_installation(find_folder: FindFolder) -> str:
@@ -168,6 +215,9 @@ def describe_libraries(
             for each, status in snapshot.files.items():
                 import_times.check_unchanged(status.changed, each, module)
             parts.add((f"the library {package}", snapshot.digest))
+            owner = next(
+                (each for each in likely_first if each.has_package(package)), None
+            )
         needed = _list_needed(name if owner is None else owner.name, known)
         parts.add((f"the library {package}", ",".join(sorted(needed))))
     return sorted(parts)

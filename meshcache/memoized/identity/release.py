@@ -21,7 +21,10 @@ from meshcache.forks import call_after_fork
 from meshcache.memoized.identity import variables
 from meshcache.memoized.identity.imports import import_times
 from meshcache.memoized.identity.inspection import get_namespace
-from meshcache.memoized.identity.installed import forget_installations
+from meshcache.memoized.identity.installed import (
+    forget_installations,
+    list_editable_projects,
+)
 from meshcache.memoized.identity.project import (
     find_root,
     is_code_file,
@@ -64,7 +67,8 @@ class Release:
         modules = dict(zip(files, loaded, strict=True))
         self._loaded = {file: str(n.get("__name__")) for file, n in modules.items()}
         self.digest: Final = self._read(root, find_folder)
-        self._add_roots(list_import_folders(), find_folder)
+        folders = list_import_folders()
+        self._add_roots([*folders, *list_editable_projects(folders)], find_folder)
         self._add_files([str(Path.cwd() / ".env")], find_folder)
         if "_pytest" not in sys.modules:  # An application may import `ab_test.py`.
             imported = (f for f, name in self._loaded.items() if name != "__main__")
