@@ -184,10 +184,7 @@ def dump_index(index: Any) -> object:
 
 
 def _check_frequency(index: Any, frequency: str) -> None:
-    """Refuse a frequency that pandas would not let `load_index` set again.
-
-    A daily index has one, for example, where daylight saving time skips a midnight.
-    """
+    """Refuse a frequency that `load_index` could not set again."""
     try:
         load_index(type(index), [_dump_column(index), None, frequency])
     except ValueError:
@@ -195,6 +192,22 @@ def _check_frequency(index: Any, frequency: str) -> None:
             f"the index does not conform to its frequency {frequency}; set its freq to "
             "None"
         ) from None
+
+
+def _set_frequency(index: Any, frequency: str) -> None:
+    try:
+        index.freq = frequency
+    except ValueError:
+        if getattr(index, "tz", None) is None:
+            raise
+        # Where daylight saving time skips a midnight, that day begins at another hour.
+        # pandas makes such an index, but accepts its frequency only for the dates.
+        dates = index.tz_localize(None).normalize()
+        dates.freq = frequency
+        holder = index if hasattr(index, "_freq") else index.array  # Before pandas 3.1.
+        holder._freq = dates.freq  # noqa: SLF001 - as its own pickles do
+        if index.freq != dates.freq:
+            raise
 
 
 def load_index(cls: type[Any], parts: Any) -> object:
@@ -205,7 +218,7 @@ def load_index(cls: type[Any], parts: Any) -> object:
         values, dtype=values.dtype, name=name, copy=False, tupleize_cols=False
     )
     if frequency is not None:
-        index.freq = _expect(frequency, str)
+        _set_frequency(index, _expect(frequency, str))
     return _expect(index, cls)
 
 

@@ -327,3 +327,11 @@ def test_decoding_never_imports_a_frame_library(pd, pl, pa):
         ("pandas", "pandas", "polars", "pyarrow"), errors, strict=True
     ):
         assert f"has not imported {name}" in error
+
+
+@pytest.mark.parametrize("zone", ["America/Santiago", "Africa/Cairo"])
+def test_daily_series_keeps_its_frequency_where_a_midnight_is_skipped(pd, zone):
+    hours = pd.date_range("2024-01-01", "2024-12-31", freq="h", tz="UTC")
+    totals = pd.Series(1, index=hours.tz_convert(zone)).resample("D").sum()
+
+    pd.testing.assert_series_equal(totals, CODEC.decode(CODEC.encode(totals)))

@@ -217,8 +217,8 @@ def test_a_frame_with_a_generated_index_is_refused_or_equal(cache, index):
 
 
 def test_an_index_that_breaks_its_frequency_is_refused(cache):
-    hours = pd.date_range("2017-10-13", periods=90, freq="h", tz="America/Sao_Paulo")
-    days = pd.Series(1, hours).resample("D").sum()  # One of them has no midnight.
+    days = pd.date_range("2017-10-13", periods=4, tz="America/Lima")
+    days.asi8[-1] += days.asi8[-1] - days.asi8[0]
 
     with pytest.raises(SerializationError, match="set its freq to None"):
         cache.set("key", days)
