@@ -10,9 +10,10 @@ from typing import Final
 from meshcache.cache import Cache
 from meshcache.operations.listing import scan_keys
 from meshcache.operations.region import MAX_KEY
-from meshcache.operations.steps import run
+from meshcache.operations.steps import Steps, run
 from meshcache.operations.writes import delete_matching
 from meshcache.patterns import compile_glob, find_literal_prefix
+from meshcache.runtime.runtime import Runtime
 
 __all__ = ["delete_keys", "escape_glob", "find_keys", "shorten_key"]
 
@@ -76,9 +77,14 @@ def delete_keys(cache: Cache, pattern: str) -> int:
     Raises:
         PeerUnavailable: a host did not respond, or no seed has answered yet.
     """
+    return run(*prepare_delete(cache, pattern))
+
+
+def prepare_delete(cache: Cache, pattern: str) -> tuple[Runtime | None, Steps[int]]:
+    """Return the runtime and the steps of `delete_keys`."""
     region, globs = cache.region, _make_globs(cache, pattern)
     runtime = region.attached()
-    return run(runtime, delete_matching(region, runtime, region.prefix + _STR, globs))
+    return runtime, delete_matching(region, runtime, region.prefix + _STR, globs)
 
 
 def _make_globs(cache: Cache, pattern: str) -> list[bytes]:

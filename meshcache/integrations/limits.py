@@ -23,7 +23,7 @@ from limits.aio import storage as aio
 from meshcache.cache import Cache
 from meshcache.clock import ChosenDelay, application_time_ns, monotonic
 from meshcache.errors import MeshCacheError, PeerUnavailable
-from meshcache.integrations.keys import shorten_key
+from meshcache.integrations.keys import prepare_delete, shorten_key
 from meshcache.model import State
 from meshcache.operations.entry import CacheEntry, read_entry
 from meshcache.operations.region import NodeSource
@@ -136,7 +136,9 @@ class _Common:
     ) -> None:
         super().__init__()
         self.wrap_exceptions = wrap_exceptions
-        parts = "limits", "".join(urlsplit(uri)[1:3]).strip("/"), key_prefix
+        # Names appear in metrics and logs, so credentials from a Redis URL must not.
+        place = "".join(urlsplit(uri)[1:3]).rpartition("@")[2]
+        parts = "limits", place.strip("/"), key_prefix
         name = ":".join(filter(None, parts))
         self._cache = Cache(
             name,
@@ -258,9 +260,9 @@ class MeshStorage(
         """Reset a sliding window."""
         self._cache.delete(self._shorten(_SLIDING + key))
 
-    def reset(self) -> None:
-        """Reset all limits of this storage."""
-        self._cache.clear()
+    def reset(self) -> int:
+        """Reset all limits of this storage, and return how many there were."""
+        return run(*prepare_delete(self._cache, "*"))
 
     def check(self) -> bool:
         """Return whether the node runs, and knows of no host that is unreachable."""
@@ -318,9 +320,9 @@ class AsyncMeshStorage(
         """Reset a sliding window."""
         await self._cache.adelete(self._shorten(_SLIDING + key))
 
-    async def reset(self) -> None:
-        """Reset all limits of this storage."""
-        await self._cache.aclear()
+    async def reset(self) -> int:
+        """Reset all limits of this storage, and return how many there were."""
+        return await arun(*prepare_delete(self._cache, "*"))
 
     async def check(self) -> bool:
         """Return whether the node runs, and knows of no host that is unreachable."""

@@ -140,10 +140,26 @@ def test_storages_are_reset_separately_and_name_ignored_options(solo, caplog):
         for uri, options in [("meshcache://a", {}), ("meshcache://b", {"db": 1})]
     )
     assert [True, True, True] == [one.hit(item, cost=0), one.hit(item), two.hit(item)]
-    one.storage.reset()
+    assert 1 == one.storage.reset()
 
     assert [True, False] == [one.hit(item), two.hit(item)]
     assert "ignores the options db" in caplog.text
+
+
+def test_async_reset_counts_the_limits_of_every_strategy(solo, name, runner):
+    storage = storage_from_string(f"meshcache://{name}", node=solo)
+    for strategy in STRATEGIES.values():
+        strategy(storage).hit(limits.parse("1/hour"), "a key too long to keep" * 500)
+    twin = storage_from_string(f"async+meshcache://{name}", node=solo)
+
+    assert [len(STRATEGIES), 0] == [runner.run(twin.reset()) for _ in range(2)]
+
+
+@pytest.mark.parametrize("credentials", [":hunter2@", "ada:hunter2@", ":hunter2/@x@"])
+def test_password_in_the_url_stays_out_of_the_name(solo, credentials):
+    storage = storage_from_string(f"meshcache://{credentials}shop/0", node=solo)
+
+    assert "limits:shop/0" == storage._cache.name
 
 
 WORKER = """
