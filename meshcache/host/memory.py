@@ -12,7 +12,7 @@ import logging
 import mmap
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
@@ -207,18 +207,27 @@ def read_free_memory(store: Path) -> int:
     cgroup a container cannot see. So a container counts all of the store as its own.
     """
     least = _UNLIMITED
-    for folder, most, used in _limits():
+    for folder, maxima, used in _limits():
         with suppress(OSError, ValueError):
-            limit = int((folder / most).read_text())
             sizes = _read_memory_stat(folder)
+            # cgroup v1 reports the least limit of the ancestors, even hidden ones.
+            inherited = sizes.get("hierarchical_memory_limit", _UNLIMITED)
+            limit = min(inherited, *(_read_limit(folder / name) for name in maxima))
+            if limit >= _UNLIMITED:
+                continue
             taken = int((folder / used).read_text()) - _count_reclaimable(sizes)
-            is_container = (
-                folder in {_CGROUP, _CGROUP / "memory"} and limit < _UNLIMITED
-            )
+            is_container = folder in {_CGROUP, _CGROUP / "memory"}
             if is_container and "shmem" in sizes:
                 taken += max(0, _measure_store(store) - sizes["shmem"])
             least = min(least, limit - limit // _KEPT_FREE - max(0, taken))
     return max(0, least)
+
+
+def _read_limit(file: Path) -> int:
+    try:
+        return int(file.read_text())
+    except (OSError, ValueError):  # It is "max" if there is none.
+        return _UNLIMITED
 
 
 def _measure_store(store: Path) -> int:
@@ -251,29 +260,31 @@ def _read_memory_stat(folder: Path) -> dict[str, int]:
 
 
 def _count_reclaimable(sizes: dict[str, int]) -> int:
-    """Return the clean page cache of a cgroup, which the kernel frees on demand.
+    """Return a cgroup's clean page cache and slab, which the kernel frees on demand.
 
     The file lists exclude shared memory, and therefore the store itself.
     """
     cached = sizes.get("inactive_file", 0) + sizes.get("active_file", 0)
     unwritten = "file_dirty", "file_writeback", "dirty", "writeback"
-    return max(0, cached - sum(sizes.get(name, 0) for name in unwritten))
+    clean = max(0, cached - sum(sizes.get(name, 0) for name in unwritten))
+    return clean + sizes.get("slab_reclaimable", 0)
 
 
-def _limits() -> list[tuple[Path, str, str]]:
+def _limits() -> list[tuple[Path, Sequence[str], str]]:
     """Return the files that may have limits: cgroup v2, v1, and their parents."""
     try:
         lines = _GROUPS.read_text().splitlines()
     except OSError:
         return []
-    found: list[tuple[Path, str, str]] = []
+    found: list[tuple[Path, Sequence[str], str]] = []
     for line in lines:
         _, controllers, path = line.split(":", 2)
         if not controllers:
-            base, names = _CGROUP, ("memory.max", "memory.current")
+            # Beyond memory.high, the kernel throttles the processes.
+            base, names = _CGROUP, (["memory.max", "memory.high"], "memory.current")
         elif "memory" in controllers.split(","):
             base = _CGROUP / "memory"
-            names = "memory.limit_in_bytes", "memory.usage_in_bytes"
+            names = ["memory.limit_in_bytes"], "memory.usage_in_bytes"
         else:
             continue
         # Within a container the path is often that of the host, and the files are at

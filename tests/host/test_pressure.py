@@ -25,6 +25,8 @@ V2 = "0::/", "", "memory.max", "memory.current"
         (V2, "file 800\nshmem 800\ninactive_file 0", 0),
         (V2, "inactive_file 800\nfile_dirty 200\nfile_writeback 100", 450),
         (V1, "inactive_file 1\ntotal_inactive_file 800\ntotal_dirty 100", 650),
+        (V2, "slab_reclaimable 300\nslab_unreclaimable 500", 250),
+        (V1, "hierarchical_memory_limit 500\ntotal_inactive_file 800", 300),
         (V2, "unreadable", 0),
     ],
 )
@@ -39,6 +41,18 @@ def test_only_clean_page_cache_is_available(
     monkeypatch.setattr(memory, "_GROUPS", tmp_path / "cgroup")
     monkeypatch.setattr(memory, "_CGROUP", tmp_path)
     assert available == memory.read_free_memory(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("hard", "soft"), [("max", "1000"), ("2000", "1000"), ("1000", "max")]
+)
+def test_the_lower_of_both_limits_counts(tmp_path, monkeypatch, hard, soft):
+    files = {"memory.max": hard, "memory.high": soft, "memory.current": "100"}
+    for name, text in (files | {"cgroup": V2[0]}).items():
+        (tmp_path / name).write_text(text)
+    monkeypatch.setattr(memory, "_GROUPS", tmp_path / "cgroup")
+    monkeypatch.setattr(memory, "_CGROUP", tmp_path)
+    assert 800 == memory.read_free_memory(tmp_path)
 
 
 @pytest.mark.parametrize("version", [V1, V2])
