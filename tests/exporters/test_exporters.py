@@ -38,6 +38,20 @@ def test_prometheus_exports_all_metrics_and_reads_by_tier(node):
             assert metric.meaning in text, metric
 
 
+def test_prometheus_has_plain_and_earlier_names_and_buckets_for_an_outage(node):
+    from meshcache.exporters.prometheus import MeshCacheCollector
+
+    node._runtime.calls.count("read", node.config.outage_timeout + 0.5)
+    registry = prometheus.CollectorRegistry()
+    registry.register(MeshCacheCollector())
+    read = registry.get_sample_value
+
+    for name in "sent", "received", "bytes_sent", "bytes_received":
+        assert 0 == read(f"meshcache_transport_{name}_bytes_total")
+    buckets = ({"operation": "read", "le": bound} for bound in ("10.0", "30.0"))
+    assert [0, 1] == [read("meshcache_call_seconds_bucket", each) for each in buckets]
+
+
 def test_registering_a_collector_starts_no_node():
     from meshcache.exporters.prometheus import MeshCacheCollector
 

@@ -16,7 +16,10 @@ from meshcache.clock import NEVER, monotonic
 from meshcache.counters import Counters, counter
 
 OPERATIONS: Final = "read", "write", "load", "invalidate"
-BOUNDS: Final = 0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.01, 0.025, 0.1, 0.5, 2.5
+BOUNDS: Final = (
+    *(0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.01, 0.025, 0.1, 0.5),
+    *(2.5, 10.0, 30.0),
+)
 """The upper bounds of the histograms' buckets, in seconds."""
 
 BUCKETS: Final = *map(str, BOUNDS), "+Inf"

@@ -29,6 +29,9 @@ Gauges of the store and the outbox describe the host; other gauges describe the 
 `store.max_bytes` is exported as `meshcache_store_max_bytes` to Prometheus, where
 counters end in `_total`, and as `meshcache.store.max_bytes` to OpenTelemetry.
 `reads` is one metric with the label `tier`.
+Prometheus gets `transport.bytes_sent` as `meshcache_transport_sent_bytes_total`, and
+also under its earlier name, `meshcache_transport_bytes_sent_bytes_total`. The same
+holds for `bytes_received`.
 
 `caches` has a dict for each cache, and for each memoized function as `cache|function`.
 These are exported as `meshcache_cache_<key>` with the labels `cache` and `function`.
