@@ -2,6 +2,8 @@
 
 Keys, tags and arguments can be credentials, such as session ids and API tokens. They
 are shown as a keyed hash: an unkeyed one would let a reader of the log test guesses.
+The hash's secret comes from the cluster's key, so all members and the command line
+agree on it.
 """
 
 from __future__ import annotations
@@ -12,8 +14,9 @@ from typing import Final
 
 _MAX_SHOWN_CHARS: Final = 200
 _DIGEST_BYTES: Final = 8
-_SECRET: Final = os.urandom(32)
-"""Forked workers inherit it, so they agree on every hash."""
+
+_secret = os.urandom(32)
+"""Random until a node starts, and then that of the latest node's cluster."""
 
 _keys_shown = False
 
@@ -32,17 +35,36 @@ def are_keys_shown() -> bool:
     return _keys_shown
 
 
-def _hash_key(key: object) -> str:
-    """Return a keyed hash of *key*, which is stable for the life of this process."""
+def use_cluster_key(key: bytes) -> None:
+    """Make hashes with the key of the cluster that this process is joining."""
+    global _secret  # noqa: PLW0603 - process-wide, as logging is
+    _secret = key
+
+
+def _digest(data: bytes, secret: bytes | None = None) -> str:
     from hashlib import blake2b  # noqa: PLC0415 - slow to import, and rarely needed
 
-    text = _format_key(key).encode(errors="backslashreplace")
-    return blake2b(text, key=_SECRET, digest_size=_DIGEST_BYTES).hexdigest()
+    key = secret or _secret
+    return blake2b(data, key=key, digest_size=_DIGEST_BYTES, person=b"logs").hexdigest()
+
+
+def redact_hash(hashed: int, secret: bytes | None = None) -> str:
+    """Return what stands for the key with this `hashing.key_hash`."""
+    return _digest(hashed.to_bytes(8), secret)
 
 
 def redact_key(key: object) -> str:
-    """Return `#` and the hash of a key or tag, or its repr after `show_keys()`."""
-    return _format_key(key)[:_MAX_SHOWN_CHARS] if _keys_shown else f"#{_hash_key(key)}"
+    """Return `#` and the hash of a key or tag, or its repr after `show_keys()`.
+
+    A full key, with its cache's name, has the same hash as in `redact_hash`.
+    """
+    if _keys_shown:
+        return _format_key(key)[:_MAX_SHOWN_CHARS]
+    if type(key) is bytes and b"\0" in key:
+        from meshcache.hashing import key_hash  # noqa: PLC0415 - as above
+
+        return f"#{redact_hash(key_hash(key))}"
+    return f"#{_digest(_format_key(key).encode(errors='backslashreplace'))}"
 
 
 def describe_callable(function: object) -> str:

@@ -17,6 +17,7 @@ from meshcache.clock import monotonic
 from meshcache.config.address import Address
 from meshcache.config.runtime_dir import ensure_private_path
 from meshcache.errors import ConfigError
+from meshcache.transport.binding import own_ports
 
 try:
     import fcntl
@@ -33,7 +34,9 @@ _RELEASE_TIMEOUT: Final = 1.0
 def open_listener(address: Address) -> socket.socket:
     """Return a socket that listens on *address*."""
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
-    return socket.create_server(address, family=family, backlog=BACKLOG)
+    listener = socket.create_server(address, family=family, backlog=BACKLOG)
+    own_ports.add(listener.getsockname()[1])
+    return listener
 
 
 @final

@@ -22,6 +22,7 @@ from meshcache.host.lingering import list_workers
 from meshcache.host.recovery import map_recovery
 from meshcache.host.resize import resize_if_needed
 from meshcache.model import Member, State
+from meshcache.redaction import use_cluster_key
 from meshcache.runtime.discovery import DiscoveryThread
 from meshcache.runtime.draining import STALL_TIMEOUT, Drain, warn_of_stranded_entries
 from meshcache.runtime.driver import Driver, EventCallback
@@ -151,6 +152,7 @@ class ClusterRunner:
         shared = handle.store.shared
         is_new = not shared.owns_partitions and not shared.is_restarting
         self._transport = ZmqTransport(config)
+        use_cluster_key(self._transport.key.redaction_key)
         address, data_address = self._transport.open()
         now = monotonic()
         self._engine = Engine(
@@ -304,11 +306,16 @@ class ClusterRunner:
             others = (m for m in runtime.members() if m.node_id != me.node_id)
             siblings = [m for m in others if m.host_id == me.host_id]
             stays = not self._retire()
-            self._relieved = stays and any(m.weight for m in self._list_staying())
+            self._relieved = stays and self.has_successor
             is_expected = bool(siblings) and monotonic() < began + timeout
             if self._relieved or not (is_expected or self._has_new_worker()):
                 return
             runtime.changes.wait(WORKER_POLL_INTERVAL)
+
+    @property
+    def has_successor(self) -> bool:
+        """Whether another node of this host owns partitions, and is not stopping."""
+        return any(member.weight for member in self._list_staying())
 
     def _has_new_worker(self) -> bool:
         """Return whether the server has lately started a worker, after this node."""

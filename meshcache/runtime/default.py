@@ -1,8 +1,8 @@
 """The default node, behind `meshcache.start`, `stop` and `node`.
 
-In a server's worker it starts as soon as the application is loaded. The application may
-still call `start` with other settings after that, so such a node is *provisional* until
-the application first asks for the default node.
+In a server's worker it starts as soon as that serves. The application may still call
+`start` with other settings after that, so such a node is *provisional* until the
+application first asks for the default node.
 """
 
 from __future__ import annotations
@@ -26,18 +26,24 @@ from meshcache.runtime.attached import Attached
 from meshcache.runtime.lifecycle import STOP_TIMEOUT
 from meshcache.runtime.lifecycle import Lifecycle as Node
 from meshcache.runtime.loading.loaders import Loader
-from meshcache.runtime.servers import IsLoaded, watch_loading
+from meshcache.runtime.servers import (
+    IsServing,
+    has_network_settings,
+    warn_of_abrupt_stop,
+    watch_server,
+)
 from meshcache.runtime.stores import store_path
 from meshcache.transport.threads import CooperativeLock, start_greenlet
 from meshcache.wire.messages import LoaderName
 
 START_DELAY: Final = 0.2
-"""Seconds from loading the application to the start. A lifespan may come first."""
+"""Seconds from the first sign of serving to the start. A lifespan may come first."""
 
 LONE_START_DELAY: Final = 2.0
 """The same if the environment names no other host, so the settings may be in code."""
 
-_NETWORK_VARIABLES: Final = {"MESHCACHE_SEEDS", "MESHCACHE_BIND", "MESHCACHE_PRESET"}
+WATCH_TIMEOUT: Final = 600.0
+"""Seconds after which a process that has not begun to serve is taken for a script."""
 
 _log = logging.getLogger("meshcache.node")
 
@@ -51,7 +57,7 @@ class _Default:
         self.make: type[Node] = Node
         self.node: Node | None = None
         self.provisional: Node | None = None
-        self.was_created = self.has_caches = False
+        self.was_created = self.has_caches = self.is_watching = False
         self.is_overridden = False
         self.overrides: Keywords = {}
         self.loaders: dict[LoaderName, Loader] = {}
@@ -60,8 +66,9 @@ class _Default:
     def after_fork_in_child(self) -> None:
         """Replace the lock, which a thread of the parent may hold."""
         self.lock = CooperativeLock()
-        if self.has_caches and not Node.starts_with_worker:
-            watch_loading(_start_when_loaded)  # A preloading master has forked.
+        self.is_watching = False
+        if self.has_caches:  # A master that has loaded the application may have forked.
+            watch_server(_start_when_serving, is_forked=True)
 
     def create(self, settings: Keywords) -> Node:
         self.overrides = STANDALONE if is_django_test_run() else {}
@@ -99,26 +106,40 @@ def start(**settings: Unpack[Keywords]) -> Node:
 
 
 def start_with_worker() -> None:
-    """Have the default node start with each worker of a server that is loading now."""
+    """Have the default node start once this process, or each of its workers, serves."""
     _default.has_caches = True
-    if not Node.starts_with_worker:
-        watch_loading(_start_when_loaded)
+    if not _default.is_watching:
+        watch_server(_start_when_serving, is_forked=False)
 
 
-def _start_when_loaded(is_loaded: IsLoaded) -> None:
+def _start_when_serving(is_serving: IsServing) -> None:
     def wait_and_start() -> None:
-        while not is_loaded():
-            time.sleep(START_DELAY / 4)
-        is_lone = _NETWORK_VARIABLES.isdisjoint(os.environ)
-        time.sleep(LONE_START_DELAY if is_lone else START_DELAY)
+        waited = 0.0
+        while not _wait_until_steady(is_serving):
+            if waited > WATCH_TIMEOUT:
+                Node.starts_with_worker = False
+                return
+            interval = max(START_DELAY / 4, waited / 20)
+            time.sleep(interval)
+            waited += interval
         try:
             _start_unasked()
         except ConfigError as error:  # The application may have the missing settings.
             _log.info("the node will start on first use instead of now: %s", error)
+        if has_network_settings():
+            warn_of_abrupt_stop()
 
-    if not Node.starts_with_worker:
-        Node.starts_with_worker = True
-        start_greenlet(wait_and_start)  # gevent's locks do not work across threads.
+    if not _default.is_watching:
+        Node.starts_with_worker = _default.is_watching = True
+        start_greenlet(wait_and_start)
+
+
+def _wait_until_steady(is_serving: IsServing) -> bool:
+    """Return whether the process serves now, and still does after the delay."""
+    if not is_serving():
+        return False
+    time.sleep(START_DELAY if has_network_settings() else LONE_START_DELAY)
+    return is_serving()
 
 
 def _start_unasked() -> None:

@@ -15,11 +15,11 @@ from dataclasses import replace
 from enum import Enum
 from functools import cache
 from pathlib import Path
-from typing import Any, ClassVar, Final, Self, Unpack
+from typing import Any, ClassVar, Final, Self, Unpack, final
 from weakref import WeakSet
 
 from meshcache import native
-from meshcache.clock import monotonic
+from meshcache.clock import NEVER, monotonic
 from meshcache.config import Config, Keywords, disabled
 from meshcache.engine.effects import Changed, MakeReport
 from meshcache.engine.ops import ReportMade
@@ -49,13 +49,16 @@ from meshcache.runtime.metrics.totals import (
 from meshcache.runtime.readiness import Readiness
 from meshcache.runtime.runtime import Runner, Runtime
 from meshcache.runtime.servers import (
-    describe_late_start,
+    find_time_to_stop,
+    follow_server,
     hold_off_sigterm,
     is_server_stopping,
+    is_uwsgi_master,
     stop_with_uvicorn,
+    warn_of_late_start,
 )
 from meshcache.store.accounts import Usage
-from meshcache.transport.threads import CooperativeLock, start_thread
+from meshcache.transport.threads import CooperativeLock, allocate_lock, start_thread
 from meshcache.wire.messages import LoaderName, Publish
 
 # --- Choose the runner that this platform supports, and report what it lacks --------
@@ -117,6 +120,9 @@ CLOSE_TIMEOUT: Final = 5.0
 SUCCESSOR_TIMEOUT: Final = 3.0
 """Seconds that a host's last process waits at exit for a new worker to appear."""
 
+EXIT_DELAY: Final = 1.0
+"""Seconds that a stopping server gets to exit before the handover begins without it."""
+
 LEAVE_TIMEOUT: Final = 1.0
 """Seconds of a shutdown that are reserved for announcing the leave."""
 
@@ -129,6 +135,34 @@ class NodeState(Enum):
     STOPPED = "stopped"
     DISABLED = "disabled"
     """MESHCACHE_DISABLE is set: every cache is empty and every loader runs."""
+
+
+@final
+class _EarlyDrain:
+    """A handover while a stopping server still waits for its connections."""
+
+    def __init__(self) -> None:
+        self._lock = allocate_lock()
+        self._due_at = NEVER
+        self._join: Callable[[float], bool] | None = None
+        self._is_closed = False
+
+    def poll(self, drain: Callable[[float], None]) -> None:
+        """Call *drain* in a thread if the server was told to stop and lingers."""
+        if self._is_closed or (timeout := find_time_to_stop()) is None:
+            return
+        self._due_at = min(self._due_at, monotonic() + EXIT_DELAY)
+        with self._lock:
+            if monotonic() >= self._due_at and not self._is_closed:
+                self._is_closed = True
+                left = min(STOP_TIMEOUT, timeout - EXIT_DELAY)
+                self._join = start_thread("drain", lambda: drain(max(0.0, left)))
+
+    def finish(self, timeout: float) -> bool:
+        """Start no handover from now on; return whether one has begun and ended."""
+        with self._lock:
+            self._is_closed = True
+        return self._join is not None and self._join(timeout)
 
 
 class Lifecycle:
@@ -150,7 +184,7 @@ class Lifecycle:
         self._runner: Runner | None = None
         self._stopped = False
         self._forked = False
-        self._alone = False
+        self._alone = self._is_leaving = False
         self._loaders: dict[LoaderName, Loader] = {}
         self._attached: WeakSet[Attached] = WeakSet()
         self._totals = CacheTotals()
@@ -160,6 +194,7 @@ class Lifecycle:
         self._gateways = Gateways()
         self._incidents = IncidentLog()
         self._readiness = Readiness()
+        self._early_drain = _EarlyDrain()
         watch_forks(self)
 
     def __repr__(self) -> str:
@@ -222,7 +257,8 @@ class Lifecycle:
             self._forked = False
             _log.info("started again in process %d, after a fork", os.getpid())
         config = replace(self.config, host_lane=False) if self._alone else self.config
-        self._incidents = IncidentLog()
+        self._incidents, self._early_drain = IncidentLog(), _EarlyDrain()
+        self._is_leaving = False
         runner = self.make_runtime(config, self._handle_event, lazy=lazy)
         runtime = runner.runtime
         for loader in self._loaders.values():
@@ -241,13 +277,8 @@ class Lifecycle:
         _running.add(self)
         _stop_before_exit()
         is_late = lazy and not self.starts_with_worker and runtime.handle.founder
-        if is_late and config.seeds and (advice := describe_late_start()):
-            _log.warning(
-                "This worker joined the cluster only when it first used a cache. While "
-                "no worker has done so, as after a reload, the other hosts cannot read "
-                "this host's entries or hand theirs over to it. %s.",
-                advice,
-            )
+        if is_late and config.seeds:
+            warn_of_late_start()
 
     def _do_housekeeping(self) -> None:
         stop_with_uvicorn(
@@ -257,6 +288,12 @@ class Lifecycle:
             upstreams = runtime.upstreams
             self._incidents.check_links(upstreams.reachability.broken)
             self._incidents.check_seeds(upstreams.counters.seeds_unanswered)
+            self._early_drain.poll(self._drain_before_exit)
+        runner = self._runner
+        is_due = is_uwsgi_master() and not self._is_leaving
+        if is_due and isinstance(runner, ClusterRunner) and runner.has_successor:
+            self._is_leaving = True
+            start_thread("leave", delay_forks()(self.renew))
         if (publisher := self._publisher) is not None:
             publisher.publish_if_due()
         if (monitor := self._monitor) is not None:
@@ -392,6 +429,12 @@ class Lifecycle:
             runner.await_workers(timeout / 2)
         return runner.drain(max(0.0, end - monotonic()), stopping=stopping)
 
+    def _drain_before_exit(self, timeout: float) -> None:
+        runner, end = self._runner, monotonic() + timeout
+        if runner is not None and not runner.runtime.alone:
+            runner.await_successor(min(SUCCESSOR_TIMEOUT, timeout / 4))
+            self._drain(max(EXIT_DELAY, end - monotonic()), stopping=True)
+
     def stop(self, timeout: float = STOP_TIMEOUT) -> int:
         """Shut down gracefully within *timeout* seconds.
 
@@ -400,7 +443,9 @@ class Lifecycle:
         writes raise `NodeClosed`, until `start` rejoins as a new member.
         """
         end = monotonic() + timeout
-        left = self._drain(timeout - min(LEAVE_TIMEOUT, timeout / 2), stopping=True)
+        drained_by = end - min(LEAVE_TIMEOUT, timeout / 2)
+        self._early_drain.finish(drained_by - monotonic())
+        left = self._drain(max(0.0, drained_by - monotonic()), stopping=True)
         end = min(end, monotonic() + CLOSE_TIMEOUT)
         if self._publisher is not None:
             self._publisher.publish()  # The gateways' counters end with them.
@@ -424,7 +469,8 @@ class Lifecycle:
     def await_successor(self) -> float:
         """Give a replacement worker time to start; return the time left for `stop`."""
         runner, end = self._runner, monotonic() + SUCCESSOR_TIMEOUT + STOP_TIMEOUT
-        if runner is not None and not is_server_stopping():
+        has_waited = self._early_drain.finish(STOP_TIMEOUT)
+        if runner is not None and not has_waited and not is_server_stopping():
             runner.await_successor(SUCCESSOR_TIMEOUT)
         return max(CLOSE_TIMEOUT, min(STOP_TIMEOUT, end - monotonic()))
 
@@ -448,7 +494,7 @@ class Lifecycle:
         """Detach from the parent's runtime; the next use starts a new one."""
         runner, self._runner = self._runner, None
         self._lock = CooperativeLock()
-        self._readiness = Readiness()
+        self._readiness, self._early_drain = Readiness(), _EarlyDrain()
         self._publisher = None
         self._totals.after_fork_in_child()
         self._events.after_fork_in_child()
@@ -539,6 +585,7 @@ def _stop_before_exit() -> None:
     Those end with `os._exit`, which skips `atexit`. The former run finalizers first,
     and the latter send a Celery signal.
     """
+    follow_server(_stop_all)
     stop_with_uvicorn(_stop_before_sigterm)
     is_server_stopping()  # If it will not be able to tell, it says so now.
     for name in ("multiprocessing.util", "billiard.util"):

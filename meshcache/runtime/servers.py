@@ -1,65 +1,129 @@
 """Follow the application server that runs this process.
 
 **Starting.** A host's entries are served only while one of its processes runs a node,
-so a worker must not wait for its first request. The call stack tells whether a server
-is loading the application, which sets a worker apart from a command or a master.
+so a worker must not wait for its first request. A process serves once its main thread
+is in the loop of a known server, or else once it listens on a port, whoever imported
+the application. gunicorn, uWSGI and Celery have hooks for their workers instead.
 
-**Stopping.** Nodes stop when their process exits normally, whatever the server. Two
-servers would cut that short:
+**Stopping.** Nodes stop when their process exits normally, whatever the server. These
+would cut that short:
 
+- gunicorn and uvicorn wait for open connections, perhaps until they are killed. So the
+  handover begins when they have been told to stop.
 - After a graceful shutdown, uvicorn restores the previous signal handlers and raises
   the signals that it has caught again. By default SIGTERM then skips `atexit`. A
   handler of our own would be among those that uvicorn replaces.
 - Hypercorn terminates all its workers as soon as the first has exited.
+- uWSGI's master skips `atexit`, so its node leaves once a worker's has joined.
+- waitress does not handle SIGTERM, and RQ's jobs end with `os._exit`.
 """
 
 from __future__ import annotations
 
 import logging
+import os
+import signal
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from functools import cache, partial
+from contextlib import contextmanager, suppress
+from enum import Enum, auto
+from functools import cache
+from pathlib import Path
 from types import FrameType, ModuleType
-from typing import Any, Final, final
+from typing import Any, Final, NoReturn, TypeAlias, final
 
-_LOADERS: Final = {
-    ("daphne.utils", "import_by_path"),
-    ("granian._internal", "load_target"),
-    ("hypercorn.asyncio.run", "asyncio_worker"),
-    ("hypercorn.asyncio.run", "uvloop_worker"),
-    ("hypercorn.trio.run", "trio_worker"),
-    ("rq.cli.workers", "worker"),
-    ("uvicorn.config", "load_app"),
-    ("uvicorn.config", "load"),
+from meshcache.forks import notice_fork
+from meshcache.runtime.sockets import is_listening
+
+
+class _Phase(Enum):
+    LOADING = auto()
+    SERVING = auto()
+    SUPERVISING = auto()
+
+
+_PHASES: Final = {
+    _Phase.LOADING: (
+        *("granian._internal.", "gunicorn.workers.base.load_wsgi", "hypercorn.utils."),
+        *("uvicorn.config.", "uvicorn.lifespan.", "starlette.routing.lifespan"),
+        "waitress.runner.",
+    ),
+    _Phase.SERVING: (
+        *("celery.app.trace.", "daphne.server.", "granian.server.mt."),
+        *("granian.server.mp._main", "granian.server.mp._spawn_"),
+        *("gunicorn.workers.", "hypercorn.asyncio.", "hypercorn.trio.", "rq.worker."),
+        *("uvicorn.server.", "waitress.server.", "waitress.task."),
+    ),
+    _Phase.SUPERVISING: (
+        *("celery.", "granian.server.mp.", "gunicorn.", "hypercorn.run."),
+        *("rq.worker_pool.", "rq.cli.workers.worker_pool", "uvicorn.supervisors."),
+        "uvicorn.main.",
+    ),
 }
-"""The functions in which a worker imports the application."""
+"""Prefixes of `module.function`. The innermost call that has one gives the phase."""
 
-_WORKERS: Final = (
-    *("celery.worker", "daphne.server", "granian.server", "gunicorn.workers"),
-    *("hypercorn.asyncio", "hypercorn.trio", "rq.worker", "uvicorn.server"),
-)
-"""The modules in which a worker's main thread runs."""
+_SERVERS: Final = {
+    "daphne",
+    "granian",
+    "hypercorn",
+    "rq",
+    "uvicorn",
+    "uwsgi",
+    "waitress",
+}
+
+_NETWORK_VARIABLES: Final = {"MESHCACHE_SEEDS", "MESHCACHE_BIND", "MESHCACHE_PRESET"}
+
+_KILL_MARGIN: Final = 2.0
+"""Seconds by which a handover must end before gunicorn's graceful timeout."""
 
 _log = logging.getLogger("meshcache.node")
 
-IsLoaded = Callable[[], bool]
+IsServing: TypeAlias = Callable[[], bool]
+_Stack: TypeAlias = list[tuple[str, FrameType]]
 
 
-def _walk_stack(frame: FrameType | None) -> Iterator[tuple[str, str, FrameType]]:
-    """Yield the module, the function and the frame of each call, innermost first."""
+def _list_calls(frame: FrameType | None) -> _Stack:
+    """Return the `module.function` and the frame of each call, innermost first."""
+    calls = []
     while frame is not None:
-        yield str(frame.f_globals.get("__name__")), frame.f_code.co_name, frame
+        name = f"{frame.f_globals.get('__name__')}.{frame.f_code.co_name}"
+        calls.append((name, frame))
         frame = frame.f_back
+    return calls
 
 
-def _has_returned(frame: FrameType) -> bool:
-    try:
-        frame.clear()
-    except RuntimeError:  # Unlike a search of the threads, this covers greenlets too.
-        return False
-    return True
+def _list_own_calls() -> _Stack:
+    return _list_calls(sys._getframe(1))  # noqa: SLF001
+
+
+def _list_main_calls() -> _Stack:
+    frames = sys._current_frames()  # noqa: SLF001
+    return _list_calls(frames.get(threading.main_thread().ident or 0))
+
+
+def _is_in(calls: _Stack, *prefixes: str) -> bool:
+    return any(name.startswith(prefixes) for name, _ in calls)
+
+
+def _find_phase(calls: _Stack, *, by_port: bool) -> _Phase:
+    """Return what a process does. With *by_port*, an unknown server counts too."""
+    for name, _ in calls:
+        for phase, prefixes in _PHASES.items():
+            if name.startswith(prefixes):
+                return phase
+    if _is_in(calls, "importlib.", "uwsgi_file_"):
+        return _Phase.LOADING
+    if (worker := _find_uwsgi_worker()) is not None:
+        return _Phase.SERVING if worker else _Phase.SUPERVISING
+    return _Phase.SERVING if by_port and is_listening() else _Phase.LOADING
+
+
+def _find_uwsgi_worker() -> int | None:
+    """Return the number of this uWSGI worker, 0 in the master, and None elsewhere."""
+    read = getattr(sys.modules.get("uwsgi"), "worker_id", None)
+    return None if read is None else int(read())
 
 
 @cache
@@ -67,40 +131,66 @@ def _warn_once(message: str) -> None:
     _log.warning(message)
 
 
+@final
+class _Gunicorn:
+    """This process's gunicorn worker, which a greenlet's stack does not show."""
+
+    worker: Any = None
+
+    @classmethod
+    def find_worker(cls, calls: _Stack) -> Any:
+        for name, frame in calls:
+            if name == "gunicorn.arbiter.spawn_worker":
+                cls.worker = frame.f_locals.get("worker")
+        if cls.worker is None and "gunicorn.workers" in sys.modules:
+            handler = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
+            cls.worker = handler if hasattr(handler, "booted") else None
+        return cls.worker
+
+
 # --- starting --------------------------------------------------------------------
 
 
-def watch_loading(on_worker: Callable[[IsLoaded], None]) -> None:
-    """Call *on_worker* if a server's worker is loading the application in this thread.
+def has_network_settings() -> bool:
+    """Return whether the environment makes this host one of several."""
+    return not _NETWORK_VARIABLES.isdisjoint(os.environ)
 
-    It gets a function that returns whether the loading has finished. In the main
-    process of Celery or uWSGI, and under gunicorn, each worker calls it later.
+
+def is_serving() -> bool:
+    """Return whether this process has loaded the application and takes requests."""
+    phase = _find_phase(_list_main_calls(), by_port=has_network_settings())
+    # A master that is exiting has left its loop, but may still have its port.
+    return phase is _Phase.SERVING and threading.main_thread().is_alive()
+
+
+def watch_server(on_worker: Callable[[IsServing], None], *, is_forked: bool) -> None:
+    """Call *on_worker* if this process may become a worker, and is not one yet.
+
+    It gets a function that returns whether the process serves. With gunicorn, uWSGI and
+    Celery, each worker calls it later.
     """
-    stack = list(_walk_stack(sys._getframe()))  # noqa: SLF001
-    imports = [frame for module, _, frame in stack if module.startswith("importlib")]
-    is_imported = partial(_has_returned, imports[-1]) if imports else lambda: True
-    on_loaded = partial(on_worker, lambda: True)
-    for module, function, frame in stack:
-        if (module, function) == ("gunicorn.arbiter", "spawn_worker"):
-            _call_once_booted(frame.f_locals.get("worker"), on_loaded)
-            return
-    if any(call[:2] in _LOADERS for call in stack) and not _is_serving(stack):
-        on_worker(is_imported)
-    elif (uwsgi := sys.modules.get("uwsgi")) and hasattr(uwsgi, "worker_id"):
-        if not uwsgi.worker_id():
-            _call_after_uwsgi_fork(uwsgi, on_loaded)
-        elif stack[-1][1] == "<module>" or stack[-1][2] in imports:
-            on_worker(is_imported)
-    elif sys.argv[1:2] == ["rqworker"] and not _is_serving(stack):  # django-rq
-        on_worker(is_imported)
-    elif "celery.signals" in sys.modules:
+    calls = _list_own_calls()
+    if "celery.signals" in sys.modules:
         _call_in_celery_workers(on_worker)
+    if _is_in(calls, "waitress.runner."):
+        _exit_on_sigterm()
+    if (worker := _Gunicorn.find_worker(calls)) is not None:
+        _call_once_booted(worker, lambda: on_worker(lambda: True))
+    elif _find_uwsgi_worker() == 0:
+        _call_after_uwsgi_fork(on_worker)
+    elif _may_become_worker(calls, is_forked=is_forked):
+        on_worker(is_serving)
 
 
-def _is_serving(stack: list[tuple[str, str, FrameType]]) -> bool:
-    """Return whether these calls come from a request or a job."""
-    handlers = "django.core.handlers.base", "rq.worker", "hypercorn.app_wrappers"
-    return any(module.startswith(handlers) for module, _, _ in stack)
+def _may_become_worker(calls: _Stack, *, is_forked: bool) -> bool:
+    by_port = has_network_settings()
+    if not by_port and _SERVERS.isdisjoint(sys.modules):
+        return False
+    is_main = threading.current_thread() is threading.main_thread()
+    if not is_main or _is_in(calls, "celery."):
+        return False
+    phase = _find_phase(calls, by_port=by_port)
+    return phase is (_Phase.SUPERVISING if is_forked else _Phase.LOADING)
 
 
 def _call_once_booted(worker: Any, call: Callable[[], None]) -> None:
@@ -115,23 +205,27 @@ def _call_once_booted(worker: Any, call: Callable[[], None]) -> None:
         worker.run = call_and_run
 
 
-def _call_after_uwsgi_fork(uwsgi: Any, call: Callable[[], None]) -> None:
-    if decorators := sys.modules.get("uwsgidecorators"):
-        decorators.postfork(call)
-        return
-    earlier = getattr(uwsgi, "post_fork_hook", None)
+@cache
+def _call_after_uwsgi_fork(on_worker: Callable[[IsServing], None] | None) -> None:
+    uwsgi: Any = sys.modules["uwsgi"]
+    decorators = sys.modules.get("uwsgidecorators")
+    earlier = None if decorators else getattr(uwsgi, "post_fork_hook", None)
 
     def hook() -> None:
+        notice_fork()
         if earlier is not None:
             earlier()
-        call()
+        if on_worker is not None:
+            on_worker(lambda: True)
 
-    if getattr(earlier, "__code__", None) is not hook.__code__:
+    if decorators:
+        decorators.postfork(hook)
+    else:
         uwsgi.post_fork_hook = hook
 
 
 @cache
-def _call_in_celery_workers(on_worker: Callable[[IsLoaded], None]) -> None:
+def _call_in_celery_workers(on_worker: Callable[[IsServing], None]) -> None:
     signals = sys.modules["celery.signals"]
 
     def on_child_start(**_: object) -> None:
@@ -145,22 +239,113 @@ def _call_in_celery_workers(on_worker: Callable[[IsLoaded], None]) -> None:
     signals.worker_ready.connect(on_ready, weak=False)
 
 
-def describe_late_start() -> str | None:
-    """Return how a server's worker can start its node early; None in other programs."""
-    main = sys._current_frames().get(threading.main_thread().ident or 0)  # noqa: SLF001
-    frames = main, sys._getframe()  # noqa: SLF001
-    modules = {module for frame in frames for module, _, _ in _walk_stack(frame)}
-    is_uwsgi = getattr(sys.modules.get("uwsgi"), "worker_id", int)()
-    if not is_uwsgi and not any(module.startswith(_WORKERS) for module in modules):
-        return None
-    if "meshcache.integrations.django" in sys.modules:
-        return 'Add "meshcache" to INSTALLED_APPS'
-    if any(module.startswith("rq.worker") for module in modules):
-        return "Pass a module that defines your caches to `rq worker --config`"
-    return "Call meshcache.start() when the worker starts"
+def warn_of_late_start() -> None:
+    """Say how a worker can start its node earlier, if this process serves already."""
+    calls = _list_own_calls() + _list_main_calls()
+    if _find_phase(calls, by_port=True) is not _Phase.SERVING:
+        return
+    modules = sys.modules
+    if "meshcache.integrations.django" in modules and "meshcache.apps" not in modules:
+        advice = 'Add "meshcache" to INSTALLED_APPS'
+    elif _is_in(calls, "rq.worker."):
+        advice = "Pass a module that defines your caches to `rq worker --config`"
+    else:
+        advice = "Call meshcache.start() when the worker starts"
+    _warn_once(
+        "This worker joined the cluster only when it first used a cache. While no "
+        "worker has done so, as after a reload, the other hosts cannot read this "
+        f"host's entries or hand theirs over to it. {advice}."
+    )
+    warn_of_abrupt_stop()
 
 
 # --- stopping --------------------------------------------------------------------
+
+
+def follow_server(stop: Callable[[], None]) -> None:
+    """Prepare for the server of a node that starts now; *stop* stops all nodes."""
+    calls = _list_own_calls() + _list_main_calls()
+    _Gunicorn.find_worker(calls)
+    if _find_uwsgi_worker() == 0:
+        _call_after_uwsgi_fork(None)
+    if any(
+        name.startswith("rq.") and name.endswith("main_work_horse") for name, _ in calls
+    ):
+        _stop_before_os_exit(stop)
+
+
+@cache
+def _stop_before_os_exit(stop: Callable[[], None]) -> None:
+    """Replace `os._exit` in a process that runs only one job."""
+    exit_now = os._exit
+
+    def stop_and_exit(status: int) -> NoReturn:
+        try:
+            stop()
+        finally:
+            exit_now(status)
+
+    os._exit = stop_and_exit
+
+
+def _exit_on_sigterm() -> None:
+    is_main = threading.current_thread() is threading.main_thread()
+    if is_main and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+
+
+def warn_of_abrupt_stop() -> None:
+    """Warn if SIGTERM would not make this worker exit normally."""
+    if worker := _find_uwsgi_worker():
+        uwsgi = sys.modules["uwsgi"]
+        has_setting = "die-on-term" in uwsgi.opt or "unix_signal:15" in str(uwsgi.opt)
+        if worker == 1 and not has_setting and uwsgi.version_info < (2, 1):
+            _warn_once(
+                "uWSGI takes SIGTERM for a reload, so a process manager will kill it "
+                "before it has handed this host's entries over. Set hook-master-start "
+                "= unix_signal:15 gracefully_kill_them_all."
+            )
+    elif _may_lack_handler() and not _is_sigterm_handled():
+        _warn_once(
+            "This server does not handle SIGTERM, which will end it before it has "
+            "handed this host's entries over. Call signal.signal(signal.SIGTERM, "
+            "lambda *_: sys.exit()) before it starts serving."
+        )
+
+
+def _may_lack_handler() -> bool:
+    """Return whether the server is waitress, or one that listens and is not known."""
+    calls = _list_main_calls()
+    is_known = _Gunicorn.worker or _is_in(calls, *_PHASES[_Phase.SERVING])
+    return _is_in(calls, "waitress.") or (not is_known and is_listening())
+
+
+def _is_sigterm_handled() -> bool:
+    """Ask the kernel, which knows of compiled handlers too; True if it does not say."""
+    with suppress(OSError, IndexError, ValueError):
+        status = Path("/proc/self/status").read_bytes()
+        caught = int(status.partition(b"SigCgt:")[2].split()[0], 16)
+        return bool(caught >> (signal.SIGTERM - 1) & 1)
+    return True
+
+
+def is_uwsgi_master() -> bool:
+    """Return whether this process is uWSGI's master, which never runs `atexit`."""
+    read = getattr(sys.modules.get("uwsgi"), "masterpid", None)
+    return read is not None and read() == os.getpid()
+
+
+def find_time_to_stop() -> float | None:
+    """Return the seconds that a server allows if it is stopping; else None."""
+    if (worker := _Gunicorn.worker) is not None and not worker.alive:
+        return max(0.0, float(worker.cfg.graceful_timeout) - _KILL_MARGIN)
+    is_stopping = False
+    if "uvicorn.server" in sys.modules:
+        server = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
+        is_stopping = bool(getattr(server, "_captured_signals", ()))
+    if worker is None and "gunicorn.arbiter" in sys.modules:  # A preloading master.
+        is_stopping |= _is_in(_list_main_calls(), "gunicorn.arbiter.stop")
+    return float("inf") if is_stopping else None
 
 
 @contextmanager
@@ -169,8 +354,6 @@ def hold_off_sigterm() -> Iterator[None]:
 
     A worker may get it twice: from the process manager, and from its own server.
     """
-    import signal  # noqa: PLC0415 - only at exit
-
     handler = signal.getsignal(signal.SIGTERM)
     if handler is None or threading.current_thread() is not threading.main_thread():
         yield

@@ -5,10 +5,12 @@ from __future__ import annotations
 import os
 import socket
 from _socket import socket as Socket  # noqa: N812 - not patched by gevent
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
+
+from meshcache.transport.binding import own_ports
 
 _DESCRIPTORS: Final = (Path("/proc/self/fd"), Path("/dev/fd"))
 _INTERNET: Final = {socket.AF_INET, socket.AF_INET6}
@@ -50,8 +52,8 @@ def close_inherited(ports: set[int], addresses: set[str]) -> None:
         os.close(fd)
 
 
-def is_listening(own_ports: Collection[int]) -> bool:
-    """Return whether this process accepts TCP connections, other than on these."""
+def is_listening() -> bool:
+    """Return whether this process accepts TCP connections, other than a node's."""
     return bool(
         _find_sockets(
             lambda each: (

@@ -25,6 +25,10 @@ AddressInfo: TypeAlias = tuple[int, int, int, str, Any]
 BACKLOG: Final = 512
 
 
+own_ports: Final[set[int]] = set()
+"""The ports on which this process's nodes and gateways have listened."""
+
+
 class _Listener(Socket):
     """A socket that can be weakly referenced, as `close_in_child` requires."""
 
@@ -41,6 +45,7 @@ def listen(host: str, port: int) -> Socket | None:
         listener.setblocking(False)
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listener.bind(found[4])
+        own_ports.add(listener.getsockname()[1])
         listener.listen(BACKLOG)
     except OSError as error:
         listener.close()

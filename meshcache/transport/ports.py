@@ -24,6 +24,7 @@ from meshcache.transport.binding import (
     choose_wildcard,
     find_default_address,
     listen,
+    own_ports,
     resolve_address,
 )
 from meshcache.transport.sockets import Socket
@@ -192,6 +193,7 @@ class Ports:
         endpoint = self._router.getsockopt_string(zmq.LAST_ENDPOINT)
         port = int(endpoint.rstrip("\0").rpartition(":")[2])
         self._bound.add(port)
+        own_ports.add(port)
         return port
 
     def _bind_data(self, port: int) -> int:

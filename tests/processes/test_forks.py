@@ -157,7 +157,11 @@ check_child(os.fork, lambda: 1 == len(handled))
 
 
 @pytest.mark.skipif(not native.built, reason="needs the compiled part")
-@pytest.mark.parametrize("library", ["CDLL", "PyDLL"], ids=["no GIL", "GIL held"])
+@pytest.mark.parametrize(
+    "library",
+    ["CDLL", pytest.param("PyDLL", marks=pytest.mark.release)],
+    ids=["no GIL", "GIL held"],
+)
 def test_child_of_a_fork_in_c_gets_a_working_node(run, library):
     run(TWO_HOSTS + FORK_IN_C, library)
 

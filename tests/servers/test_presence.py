@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import http.client
 import shlex
 import signal
 import socket
 import urllib.request
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 
 import pytest
 
@@ -16,8 +17,12 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(300)]
 
 KEYS = range(400)
 SECRET = "a secret of these tests only"
+LATE = "joined the cluster only when"
+ABRUPT = "handed this host's entries over"
 
-GUNICORN = "gunicorn --workers 2 --bind 127.0.0.1:{port} "
+GUNICORN = (
+    "gunicorn --workers 2 --bind 127.0.0.1:{port} --keep-alive 75 --graceful-timeout 7 "
+)
 UVICORN = "uvicorn --port {port} --timeout-worker-healthcheck 60 quiet_app:asgi "
 HYPERCORN = "hypercorn --workers 2 --bind 127.0.0.1:{port} quiet_app:asgi"
 GRANIAN = "granian --workers 2 --port {port} "
@@ -27,18 +32,42 @@ UWSGI = (
 )
 GRACEFUL = "--hook-master-start 'unix_signal:15 gracefully_kill_them_all'"
 CELERY = "celery --app quiet_app:app worker --without-mingle --concurrency 2 "
+FASTAPI = "fastapi run quiet_app.py --host 127.0.0.1 --port {port} "
+RQ = "-c quiet_app --url redis://127.0.0.1:{port}"
 
 SERVERS = {
     # The command, its nodes, and the application's style and SIGTERM handler.
     "gunicorn": (GUNICORN + "quiet_app:wsgi", 2, "django", "chain"),
     "gunicorn-preload": (GUNICORN + "--preload quiet_app:wsgi", 2, "flask", ""),
     "gunicorn-gevent": (GUNICORN + "-k gevent quiet_app:wsgi", 2, "flask", ""),
+    "gunicorn-preload-gevent": (
+        GUNICORN + "--preload -k gevent quiet_app:wsgi",
+        *(2, "flask", ""),
+    ),
+    "gunicorn-asgi": (GUNICORN + "-k asgi quiet_app:asgi", 2, "memoize", ""),
     "gunicorn-uvicorn": (
         GUNICORN + "-k uvicorn_worker.UvicornWorker quiet_app:asgi",
         *(2, "django", ""),
     ),
     "uvicorn": (UVICORN, 1, "memoize", "chain"),
     "uvicorn-workers": (UVICORN + "--workers 2", 2, "django", "chain"),
+    "uvicorn-script": ("python serve.py uvicorn {port}", 1, "memoize", ""),
+    "fastapi-run": (FASTAPI, 1, "fastapi-plain", ""),
+    "fastapi-run-workers": (FASTAPI + "--workers 2", 2, "fastapi-plain", ""),
+    "litestar-run": (
+        "litestar --app quiet_app:app run --port {port}",
+        1,
+        "litestar",
+        "",
+    ),
+    "waitress": (
+        "waitress-serve --listen 127.0.0.1:{port} quiet_app:wsgi",
+        1,
+        "flask",
+        "",
+    ),
+    "waitress-script": ("python serve.py waitress {port} exit", 1, "django", ""),
+    "unknown": ("python serve.py werkzeug {port} exit", 1, "flask", ""),
     "hypercorn": (HYPERCORN, 2, "memoize", ""),
     "hypercorn-handler": (HYPERCORN, 2, "django", "exit"),
     "hypercorn-lifespan": (HYPERCORN, 2, "fastapi", ""),
@@ -49,8 +78,27 @@ SERVERS = {
     "uwsgi-lazy": (UWSGI + "--lazy-apps --die-on-term", 2, "flask", ""),
     "celery": (CELERY, 2, "django", ""),
     "celery-threads": (CELERY + "--pool threads", 1, "memoize", ""),
-    "rq": ("rq worker -c quiet_app --url redis://127.0.0.1:{port}", 1, "memoize", ""),
+    "rq": ("rq worker " + RQ, 1, "memoize", ""),
+    "rq-pool": ("rq worker-pool -n 2 " + RQ, 2, "memoize", ""),
 }
+PRELOADING = {"gunicorn-preload", "gunicorn-preload-gevent", "rq-pool"}
+PRELOADING |= {"celery", "fastapi-run-workers"}
+"""A master that reads during the import is a member too. uWSGI's leaves again."""
+
+COMMON_READING = {"uwsgi"}
+RARE = {"gunicorn-preload-gevent", "gunicorn-asgi", "fastapi-run-workers", "rq-pool"}
+RARE |= {"litestar-run", "uvicorn-script", "waitress-script", "unknown"}
+ROWS = [
+    pytest.param(
+        (name, reads),
+        id=f"{name}-reading" if reads else name,
+        marks=[]
+        if (name in COMMON_READING if reads else name not in RARE)
+        else [pytest.mark.release],
+    )
+    for name in SERVERS
+    for reads in (False, True)
+]
 
 
 @pytest.fixture
@@ -84,32 +132,141 @@ def read_log(shop) -> str:
     return (shop.at / "server.log").read_text()
 
 
-@pytest.mark.parametrize("name", SERVERS)
-def test_workers_join_unasked_and_hand_over(shop, address, other, until, name):
-    command, workers, style, handler = SERVERS[name]
-    if name == "rq":
-        shop.start(f"redis-server --bind 127.0.0.1 --port {shop.port}".split())
-        until(lambda: is_listening(f"127.0.0.1:{shop.port}"), 60)
-    command = shlex.split(command.format(port=shop.port))
-    server = shop.start(command, STYLE=style, HANDLER=handler)
-    until(lambda: is_listening(address), 90)
-    until(lambda: count_owners(other) == 1 + workers and other.settled, 90)
+def fill(other: Node) -> Cache:
     things = Cache("things", ttl=600, node=other)
     assert [] == things.set_many(dict.fromkeys(KEYS, "value"))
-    assert any(other.explain("things", key).owner != other.me for key in KEYS)
-    if name == "rq":
-        return  # An idle RQ worker can take a minute to stop, with or without a node.
+    owners = {other.explain("things", key).owner == other.me for key in KEYS}
+    assert {True, False} == owners
+    return things
 
-    with socket.socket() as request:
-        if name == "hypercorn":
+
+def count_by_request(port: int, stack: ExitStack) -> int:
+    """Leave the connection open and idle, as a load balancer does."""
+    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=60)
+    stack.enter_context(closing(connection)).request("GET", "/things")
+    return int(connection.getresponse().read())
+
+
+def count_by_job(shop, name, until) -> int:
+    url = shop.environ["REDIS"]
+    if name.startswith("rq"):
+        send = f"rq enqueue --url {url} quiet_app.write_count"
+    else:
+        send = f"celery --broker {url} call quiet_app.write_count"
+    assert 0 == shop.start(send.split()).process.wait(60)
+    until((shop.at / "count").exists, 60)
+    return int((shop.at / "count").read_text())
+
+
+@pytest.mark.parametrize("row", ROWS)
+def test_workers_join_unasked_and_hand_over(shop, address, other, until, row):
+    name, reads = row
+    command, nodes, style, handler = SERVERS[name]
+    nodes += reads and name in PRELOADING
+    has_jobs = name.startswith(("rq", "celery"))
+    if has_jobs:
+        shop.environ["REDIS"] = f"redis://127.0.0.1:{shop.port}"
+        shop.start(f"redis-server --bind 127.0.0.1 --port {shop.port}".split())
+        until(lambda: is_listening(f"127.0.0.1:{shop.port}"), 60)
+    environ = {"STYLE": style, "HANDLER": handler, "MESHCACHE_SEEDS": address}
+    environ["READS_WHILE_LOADING"] = "yes" if reads else ""
+    server = shop.start(shlex.split(command.format(port=shop.port)), **environ)
+    if not has_jobs:
+        until(lambda: is_listening(f"127.0.0.1:{shop.port}"), 90)
+    until(lambda: is_listening(address), 90)
+    until(lambda: count_owners(other) == 1 + nodes and other.settled, 90)
+    things = fill(other)
+
+    with ExitStack() as stack:
+        until(lambda: 1 + nodes == count_owners(other), 60)  # No idle master stays.
+        if has_jobs:
+            assert len(KEYS) == count_by_job(shop, name, until)
+        else:
+            assert len(KEYS) == count_by_request(shop.port, stack)
+        if name == "hypercorn":  # One worker stops later than the other.
+            request = stack.enter_context(socket.socket())
             request.connect(("127.0.0.1", shop.port))
-            request.sendall(b"GET / HTTP/1.1\r\nHost: shop\r\n\r\n")
+            request.sendall(b"GET /2 HTTP/1.1\r\nHost: shop\r\n\r\n")
             until((shop.at / "requested").exists, 60)
-        assert 1 + workers == count_owners(other)  # No master has joined.
         server.stop()
 
     until(lambda: count_owners(other) == 1 and other.settled, 60)
     assert len(KEYS) == len(things.get_many(KEYS)), read_log(shop)
+    assert not any(warning in read_log(shop) for warning in (LATE, ABRUPT))
+    if name.startswith("rq"):
+        assert not any(member.state is State.DEAD for member in other.members())
+
+
+@pytest.mark.parametrize(
+    ("command", "nodes"),
+    [
+        ("uvicorn --port {port}", 1),
+        pytest.param(
+            "gunicorn --bind 127.0.0.1:{port} --preload -k asgi --graceful-timeout 99",
+            2,
+            marks=pytest.mark.release,
+        ),
+    ],
+    ids=["uvicorn", "preloading master"],
+)
+def test_server_that_is_killed_while_it_waits_has_handed_over(
+    shop, other, until, command, nodes
+):
+    command = [*command.format(port=shop.port).split(), "quiet_app:asgi"]
+    server = shop.start(command, READS_WHILE_LOADING="yes")
+    until(lambda: is_listening(f"127.0.0.1:{shop.port}"), 90)
+    until(lambda: count_owners(other) == 1 + nodes and other.settled, 90)
+    things = fill(other)
+
+    with socket.create_connection(("127.0.0.1", shop.port)) as request:
+        request.sendall(b"GET /600 HTTP/1.1\r\nHost: shop\r\n\r\n")
+        until((shop.at / "requested").exists, 60)
+        server.signal(signal.SIGTERM)
+        until(lambda: count_owners(other) == 1 and other.settled, 60)
+        server.kill()
+
+    assert len(KEYS) == len(things.get_many(KEYS))
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "python serve.py werkzeug {port}",
+        pytest.param("python serve.py waitress {port}", marks=pytest.mark.release),
+        pytest.param(UWSGI, marks=pytest.mark.release),
+    ],
+    ids=["unknown", "waitress", "uwsgi"],
+)
+def test_server_that_sigterm_would_not_stop_gracefully_says_so(
+    shop, address, until, command
+):
+    shop.start(command.format(port=shop.port).split(), STYLE="flask")
+
+    until(lambda: ABRUPT in read_log(shop), 60)
+
+
+def test_late_worker_of_an_unknown_server_says_so(shop, address, until):
+    command = f"python serve.py werkzeug {shop.port} exit"
+    shop.start(command.split(), STYLE="django-backend", MESHCACHE_SEEDS=address)
+    until(lambda: is_listening(f"127.0.0.1:{shop.port}"), 60)
+
+    for _ in range(2):
+        with ExitStack() as stack:
+            count_by_request(shop.port, stack)
+
+    assert 1 == read_log(shop).count(LATE)
+
+
+def test_script_does_not_take_a_nodes_ports_for_a_servers(shop, address, free_port):
+    program = (
+        "import quiet_app, meshcache, time; "
+        f"meshcache.Node(redis='127.0.0.1:{free_port()}').start(); "
+        "time.sleep(1); print(meshcache.node())"
+    )
+
+    assert 0 == shop.start(["python", "-c", program]).process.wait(60)
+
+    assert ": new>" in read_log(shop)
 
 
 def test_old_worker_serves_until_a_slow_one_has_loaded(shop, address, other, until):
