@@ -567,8 +567,8 @@ class Cache:
         result = yield from write_one(region, runtime, Verb.INCR, item)
         if result.status is Status.MISS:
             raise KeyMissing(
-                f"nothing is stored under {redact_key(key)} in {region.name!r}, and "
-                "initial=None; pass an integer as initial= to create the counter"
+                f"nothing is stored under {redact_key(item.key)} in {region.name!r}, "
+                "and initial=None; pass an integer as initial= to create the counter"
             )
         counted = NUMBERS.decode(result.number)
         assert isinstance(counted, int)

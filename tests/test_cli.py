@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 import threading
@@ -18,6 +19,7 @@ pytest.importorskip("rich")
 from click.testing import CliRunner
 
 from meshcache import cli
+from meshcache.redaction import redact_key
 
 ROOT = Path(__file__).parents[1]
 JOINING = (
@@ -90,6 +92,7 @@ def test_help_names_the_options_that_find_a_cluster(meshcache, command):
         ("status", "--timeout", "0"),
         ("status", "--timeout", "soon"),
         ("keys", "--hottest", "--locks"),
+        ("keys", "--hash", "xyz"),
         ("status", "--seed", "::::"),
         ("node", "--bind", "nonsense"),
         ("node", "--bind", "0.0.0.0:0"),
@@ -291,3 +294,54 @@ def test_the_hottest_keys_come_first(meshcache, running):
 
     rows = [line.split()[:2] for line in table.splitlines()[1:]]
     assert [["pages", "'home'"], ["pages", "'about'"]] == rows
+    assert redact_key(b"pages\0shome") == "#" + table.splitlines()[1].split()[-1]
+
+
+LOG_A_KEY = """
+import meshcache
+try:
+    meshcache.Cache("users").incr(("ada", 7))
+except meshcache.MeshCacheError as error:
+    print(error)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_the_hash_in_another_processs_error_leads_to_its_key(meshcache, running):
+    running.cache("users").set_many({("ada", 7): "text", ("bob", 8): "text"})
+    error = subprocess.check_output([sys.executable, "-c", LOG_A_KEY], text=True)
+    (digest,) = re.findall("#[0-9a-f]{16}", error)
+
+    assert "users\t('ada', 7)\n" == meshcache("keys", "--hash", digest).stdout
+    assert "no stored key has" in meshcache("keys", "--hash", "0" * 16).stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("line", "advice"),
+    [
+        ("get default price", "pass `django :1:price`"),
+        ("delete django tax", "pass `django shop:2:tax`"),
+        ("explain sessions token", "pass `sessions :1:token`"),
+        ("get default absent", "KEY_PREFIX:VERSION:KEY"),
+        ("get users absent", "it may have expired"),
+        ("get users 7", "pass --literal"),
+    ],
+)
+def test_a_missing_key_gets_advice_in_the_users_terms(meshcache, running, line, advice):
+    running.cache("django").set_many({":1:price": 1, "shop:2:tax": 2})
+    running.cache("sessions").set(":1:token", 3)
+
+    assert advice in meshcache(*line.split()).stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["status", "doctor"])
+def test_an_empty_cluster_names_those_that_run(meshcache, make_node, command):
+    make_node(cluster="Shop (live)")
+    make_node(cluster="stopped").stop()
+
+    output = meshcache(command, "--timeout", "100ms").output
+
+    assert "Other clusters run on this machine: 'Shop (live)';" in output

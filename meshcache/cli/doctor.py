@@ -22,7 +22,12 @@ from meshcache.cli.checks import (
 )
 from meshcache.cli.options import join_options, json_option
 from meshcache.cli.output import escape
-from meshcache.cli.session import create_node, drop_unset, wait_for_cluster
+from meshcache.cli.session import (
+    create_node,
+    describe_other_clusters,
+    drop_unset,
+    wait_for_cluster,
+)
 from meshcache.config import Config
 from meshcache.discovery.seeds import addresses_of
 from meshcache.model import Member, State
@@ -71,9 +76,8 @@ def doctor(*, as_json: bool, timeout: float, **settings: Any) -> None:
 
 def _check_nodes(node: Node, hosts: list[list[Member]]) -> Iterator[Problem]:
     if not hosts:
-        yield Problem(
-            "cluster", f"no node of cluster {node.config.cluster!r} was found"
-        )
+        message = f"no node of cluster {node.config.cluster!r} was found"
+        yield Problem("cluster", message + describe_other_clusters(node.config))
         return
     # The first round opens connections, so the second bounds the clocks more tightly.
     node.reports()

@@ -10,8 +10,10 @@ import ast
 import json
 import os
 import re
+import shlex
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import suppress
 from difflib import get_close_matches
 from fnmatch import fnmatchcase
 from itertools import islice
@@ -33,8 +35,8 @@ from meshcache.codec.envelope import Kind, unwrap
 from meshcache.codec.keys import decode_key
 from meshcache.config import Config
 from meshcache.config.units import seconds
-from meshcache.errors import KeyRefused, SerializationError
-from meshcache.hashing import VARIANT, VARIANT_BYTES, strip_variant
+from meshcache.errors import KeyRefused, PeerUnavailable, SerializationError
+from meshcache.hashing import VARIANT, VARIANT_BYTES, key_hash, strip_variant
 from meshcache.host.lingering import find_lingering
 from meshcache.host.stores import remove_idle_stores
 from meshcache.model import UNSET
@@ -46,11 +48,16 @@ from meshcache.operations.lock import LOCK_CACHE
 from meshcache.operations.region import Region
 from meshcache.operations.steps import run
 from meshcache.operations.ttl import Ttl
+from meshcache.redaction import redact_hash
 from meshcache.runtime.metrics.figures import is_in_use, shorten_name
 from meshcache.runtime.runtime import Runtime
 from meshcache.runtime.stores import store_path
 from meshcache.store.listing import ALL_KEYS
+from meshcache.transport.keys import ClusterKey
 
+_DJANGO_CACHE: Final = "django"
+"""The name of a Django cache that has no LOCATION, whatever its alias."""
+_MAX_SEARCHED_KEYS: Final = 100_000
 _HOT_KEY_SAMPLES: Final = 10
 _HOT_KEYS_SHOWN: Final = 20
 
@@ -89,6 +96,14 @@ def _parse_ttl(_context: click.Context, _option: object, text: str | None) -> Tt
         return seconds(text)
     except ValueError as error:
         raise click.BadParameter(f"{text!r} is {error}; or write none") from error
+
+
+def _parse_hash(
+    _context: click.Context, _option: object, text: str | None
+) -> str | None:
+    if text is not None and not re.fullmatch("#?[0-9a-fA-F]{16}", text):
+        raise click.BadParameter(f"{text!r} does not have 16 hexadecimal digits")
+    return text and text.removeprefix("#").lower()
 
 
 def _open_region(
@@ -153,6 +168,13 @@ def _matches_key(shown: str, pattern: str) -> bool:
     metavar="GLOB",
     help="List only the keys that match, as in 'user:*'.",
 )
+@click.option(
+    "--hash",
+    "digest",
+    metavar="HASH",
+    callback=_parse_hash,
+    help="List only the key with this hash, as logs and the slow log show it.",
+)
 @click.option("--limit", type=click.IntRange(1), help="Stop after this many keys.")
 @click.option(
     "--hottest",
@@ -166,6 +188,7 @@ def keys(
     *,
     cache: str | None,
     match: str,
+    digest: str | None,
     limit: int | None,
     hottest: bool,
     locks: bool,
@@ -177,8 +200,8 @@ def keys(
     Each line has a cache name and a key, as get, delete and explain take them with
     --literal.
     """
-    if hottest and locks:
-        raise click.UsageError("choose one of --hottest and --locks")
+    if hottest + locks + bool(digest) > 1:
+        raise click.UsageError("choose one of --hottest, --locks and --hash")
     with open_data(**options) as node:
         if hottest or locks:
             records = [
@@ -191,7 +214,8 @@ def keys(
             if_empty = "No near cache was read." if hottest else "No lock is held."
             print_records(records[:limit], if_empty, as_json=as_json)
             return
-        found = ((name, _format_key(key)) for name, key in _scan(node, cache))
+        stored = _find_hash(node, cache, digest) if digest else _scan(node, cache)
+        found = ((name, _format_key(key)) for name, key in stored)
         rows = islice((row for row in found if _matches_key(row[1], match)), limit)
         if as_json:
             click.echo(json.dumps([{"cache": name, "key": key} for name, key in rows]))
@@ -200,15 +224,29 @@ def keys(
                 click.echo("\t".join(map(escape, row)))
 
 
+def _find_hash(node: Node, cache: str | None, digest: str) -> list[tuple[str, bytes]]:
+    """Return the stored key with this hash, by the current or an accepted secret."""
+    cluster_key = ClusterKey(node.config)
+    secrets = {cluster_key.redaction_key, *filter(None, cluster_key.keyring.keys)}
+    for name, key in _scan(node, cache):
+        hashed = key_hash(name.encode() + b"\0" + key)
+        if any(redact_hash(hashed, secret) == digest for secret in secrets):
+            return [(name, key)]
+    raise click.ClickException(
+        f"no stored key has the hash {digest}; it may have expired or never been "
+        "stored. To see such keys, call meshcache.show_keys() in the application"
+    )
+
+
 def _sample_hot_keys(node: Node) -> Iterator[dict[str, Any]]:
-    reads: Counter[tuple[str, str]] = Counter()
+    reads: Counter[tuple[str, str, str]] = Counter()
     for _ in range(_HOT_KEY_SAMPLES):
         for report in node.reports().values():
             for hot in report["hottest"]:
-                reads[hot["cache"], hot["key"]] += hot["reads"]
-    for (cache, key), total in reads.most_common():
+                reads[hot["cache"], hot["key"], hot["hash"]] += hot["reads"]
+    for (cache, key, digest), total in reads.most_common():
         rate = round(total / _HOT_KEY_SAMPLES)
-        yield {"cache": cache, "key": key, "reads_per_second": rate}
+        yield {"cache": cache, "key": key, "reads_per_second": rate, "hash": digest}
 
 
 def _list_locks(node: Node) -> Iterator[dict[str, Any]]:
@@ -327,6 +365,8 @@ def explain(
         found = node.explain(cache, parsed)
         if not found.bytes:
             _confirm_miss(node)
+            if advice := _advise_on_django(node, cache, parsed):
+                click.echo(f"Note: {advice}.", err=True)
     fields: dict[str, Any] = found._asdict() | {
         "key": repr(parsed),
         "owner": describe_member(found.owner),
@@ -343,11 +383,50 @@ def explain(
     print_table(Table(show_header=False), fields.items())
 
 
-def _describe_missing(cache: str, key: object) -> str:
+def _find_django_key(node: Node, cache: str, key: str) -> str | None:
+    """Return *key* as Django has stored it, with its prefix and version."""
+    _, runtime = _open_region(node, cache)
+    if run(runtime, find_stored(runtime, cache, f":1:{key}")):
+        return f":1:{key}"
+    pattern = re.compile(rf"s(.*:-?\d+:{re.escape(key)})", re.DOTALL)
+    for _, encoded in islice(_scan(node, cache), _MAX_SEARCHED_KEYS):
+        if found := pattern.fullmatch(encoded.decode(errors="replace")):
+            return found[1]
+    return None
+
+
+def _advise_on_django(node: Node, cache: str, key: object) -> str | None:
+    """Return under which names Django has stored *key*, or would store it."""
+    if "|" in cache or not isinstance(key, str):
+        return None
+    with suppress(PeerUnavailable):  # A scan needs every host.
+        for name in dict.fromkeys((cache, _DJANGO_CACHE)):
+            if stored := _find_django_key(node, name, key):
+                arguments = escape(shlex.join([name, stored]))
+                return f"for Django's key of that name, pass `{arguments}`"
+        if cache in {"default", _DJANGO_CACHE} and any(_scan(node, _DJANGO_CACHE)):
+            return (
+                f"Django's cache is named {_DJANGO_CACHE!r} unless it has a LOCATION, "
+                "and its keys have the form KEY_PREFIX:VERSION:KEY, as in :1:price"
+            )
+    return None
+
+
+def _is_literal(text: str) -> bool:
+    try:
+        _parse_argument(text, literal=True)
+    except click.UsageError:
+        return False
+    return True
+
+
+def _describe_missing(node: Node, cache: str, key: object) -> str:
     """Return the error for a key that is not stored, with the likely reason."""
     if "|" in cache:
         advice = "a call's key is the tuple of all its arguments, with --literal"
-    elif isinstance(key, str):
+    elif for_django := _advise_on_django(node, cache, key):
+        advice = for_django
+    elif isinstance(key, str) and _is_literal(key):
         advice = "if the key is not text, pass --literal"
     else:
         advice = "it may have expired"
@@ -382,7 +461,7 @@ def get(*, cache: str, key: str, literal: bool, codec: str, **options: Any) -> N
         got = run(runtime, find_stored(runtime, cache, parsed))
         if got is None:
             _confirm_miss(node)
-            raise click.ClickException(_describe_missing(cache, parsed))
+            raise click.ClickException(_describe_missing(node, cache, parsed))
     envelope = unwrap(got.value).decompress()
     if envelope.kind is Kind.ERROR:
         raise click.ClickException(
@@ -463,7 +542,7 @@ def delete(*, cache: str, key: str, literal: bool, lock: bool, **options: Any) -
         deleted = run(runtime, writes.delete_many(region, runtime, full_keys))
         if not deleted and stored is None:
             _confirm_miss(node)
-            raise click.ClickException(_describe_missing(cache, parsed))
+            raise click.ClickException(_describe_missing(node, cache, parsed))
 
 
 def _release_lock(node: Node, cache: str, name: object) -> None:

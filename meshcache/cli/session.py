@@ -4,20 +4,26 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from pathlib import Path
 from time import sleep
 from typing import Any, Final
+from urllib.parse import unquote
 
 import click
 
 from meshcache.clock import monotonic
 from meshcache.config import Config
+from meshcache.config.runtime_dir import is_secure, list_directories
+from meshcache.discovery.directory import Directory
+from meshcache.errors import ConfigError
 from meshcache.host.lingering import find_lingering
 from meshcache.nodes import Node, NodeState
 from meshcache.runtime.stores import store_path
 from meshcache.store.layout import count_segments
 
 _POLL_INTERVAL: Final = 0.02
+_MAX_NAMED_CLUSTERS: Final = 10
 
 _STABLE_SECONDS: Final = 0.25
 """How long the partition table must be unchanged: members are learned one by one."""
@@ -57,6 +63,31 @@ def wait_for_cluster(node: Node, timeout: float) -> bool:
     return bool(table.members)
 
 
+def describe_other_clusters(config: Config) -> str:
+    """Return a further sentence that names this user's other clusters here, if any."""
+    names = set()
+    for own in list_directories(config.cluster, config.runtime_dir, os.environ):
+        with suppress(OSError):
+            others = (each for each in own.parent.iterdir() if each != own)
+            names |= {unquote(each.name) for each in others if _has_nodes(each)}
+    if not names:
+        return ""
+    listed = ", ".join(map(repr, sorted(names)[:_MAX_NAMED_CLUSTERS]))
+    return f". Other clusters run on this machine: {listed}; choose one with --cluster"
+
+
+def _has_nodes(path: Path) -> bool:
+    if not is_secure(path) or not any(path.glob("*.node")):
+        return False
+    directory = Directory(path)
+    try:
+        return bool(directory.scan().alive)
+    except (OSError, ConfigError):
+        return False
+    finally:
+        directory.unregister()
+
+
 @contextmanager
 def open_observer(
     cluster: str | None, seeds: tuple[str, ...], timeout: float
@@ -68,6 +99,7 @@ def open_observer(
                 f"no node of cluster {node.config.cluster!r} was found in {timeout:g} "
                 "s; use the application's MESHCACHE_* variables, pass --seed for "
                 "another host, or run `meshcache doctor`"
+                + describe_other_clusters(node.config)
             )
         yield node
 

@@ -56,7 +56,12 @@ def _trace_read(cache: Cache, *keys: object) -> Iterator[Callable[[bool], None]]
     if outer is None or not outer.sampled or _has_cache_span(outer):
         yield lambda _found: None
         return
-    show = str if are_keys_shown() else redact_key
+
+    def show(key: object) -> str:
+        if are_keys_shown():
+            return str(key)
+        return redact_key(cache.region.locate_key(None, key)[0])
+
     key_names = [f"{cache.name}:{show(key)}" for key in keys]
     attributes = _READ | {"cache.key": key_names}
     with sentry_sdk.start_span(

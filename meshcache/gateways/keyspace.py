@@ -183,8 +183,8 @@ class Keyspace:
             now = monotonic()
         context = ProgramContext(protocol, wall_ms(), self._max_value_bytes)
         records, budget = [], ReplyBudget(self.max_message_bytes)
-        for entry in entries:  # A compressed value takes more than it did so far.
-            records.append(Record(entry, now, context))
+        for each in entries:  # A compressed value takes more than it did so far.
+            records.append(Record(each, now, context))
             budget.spend(records[-1].size)
         return records
 

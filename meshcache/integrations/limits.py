@@ -197,8 +197,9 @@ class _Common:
             end = end or monotonic() + CONFLICT_TIMEOUT
             yield ChosenDelay(random.uniform(0, delay))
             delay = min(2 * delay, MAX_RETRY_DELAY)
+        shown = redact_key(region.locate_key(None, key)[0])
         raise PeerUnavailable(
-            f"the hit on the limit {redact_key(key)} was not counted: other hits kept "
+            f"the hit on the limit {shown} was not counted: other hits kept "
             f"changing it for {CONFLICT_TIMEOUT:g} s; use a fixed window for this limit"
         )
 

@@ -30,7 +30,7 @@ from meshcache.operations.region import Region
 from meshcache.operations.steps import Steps, arun, run
 from meshcache.operations.ttl import Seconds, Ttl, checked_ttl
 from meshcache.operations.writes import write_one
-from meshcache.redaction import redact_key
+from meshcache.redaction import are_keys_shown, redact_key
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.changes import DONE, WriteResult
 from meshcache.wire.messages import Status, Verb, When
@@ -74,7 +74,7 @@ class Lock:
     def __init__(
         self, region: Region, key: object, ttl: Seconds | None, timeout: Seconds | None
     ) -> None:
-        region.locate_key(None, key)  # Reject an unusable name now.
+        self._full_key = region.locate_key(None, key)[0]  # Rejects an unusable name.
         self._region = region
         self._key = key
         self._ttl = _check_ttl(ttl)
@@ -91,7 +91,7 @@ class Lock:
         self._grant = self._unreleased = None
 
     def __repr__(self) -> str:
-        return f"<Lock {redact_key(self._key)}>"
+        return f"<Lock {redact_key(self._key if are_keys_shown() else self._full_key)}>"
 
     @property
     def token(self) -> int | None:

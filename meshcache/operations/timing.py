@@ -19,6 +19,7 @@ from meshcache.clock import ChosenDelay, LocalDelay
 from meshcache.engine import ops
 from meshcache.engine.cluster.upstreams import Upstream
 from meshcache.hashing import partition_of
+from meshcache.redaction import redact_hash
 from meshcache.runtime.client import Call
 from meshcache.runtime.metrics.calls import SLOW_SECONDS, SlowCall
 from meshcache.runtime.metrics.figures import shorten_name
@@ -86,7 +87,7 @@ def log_slow_call(
         seconds,
         subject.operation if subject.verb is None else Verb(subject.verb).name.lower(),
         shorten_name(subject.cache),
-        None if hashed is None else f"{hashed:016x}",
+        None if hashed is None else redact_hash(hashed),
         cause,
         member and f"{member.host} at {member.address}",
         member and member.host_id.hex(),

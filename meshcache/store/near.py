@@ -26,7 +26,6 @@ from typing import Any, Final, NamedTuple, final
 from weakref import WeakValueDictionary
 
 from meshcache.counters import Counters, counter, gauge
-from meshcache.hashing import partition_of
 from meshcache.model import MISSING, Missing
 from meshcache.store.generations import NearStamp
 from meshcache.store.history import digest_of, digests_between
@@ -359,7 +358,7 @@ class Read(NamedTuple):
 
     shelf: int
     key: Hashable
-    partition: int
+    hashed: int
     reads: int
 
 
@@ -390,5 +389,5 @@ def count_reads(
         reads = entry.visited - _LOW
         entry.visited = min(VISITED_MAX, before + reads)
         if reads:
-            found.append(Read(shelf, key, partition_of(entry.stamp.hashed), reads))
+            found.append(Read(shelf, key, entry.stamp.hashed, reads))
     return found

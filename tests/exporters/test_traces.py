@@ -163,14 +163,17 @@ def test_sentry_records_the_key_and_hit_status_of_each_read(solo, told, name):
         assert 1 == asyncio.run(cache.aget("m"))
     *reads, page = told()
 
+    def hide(key):
+        return redact_key(f"{name}\0s{key}".encode())
+
     assert "a page" == page["name"]
     assert [
-        ("cache.get", [f"{name}:{redact_key('k')}"], False),
-        ("cache.get", [f"{name}:{redact_key('k')}"], True),
-        ("cache.get", [f"{name}:{redact_key('k')}", f"{name}:{redact_key('l')}"], True),
-        ("cache.get", [f"{name}:{redact_key('m')}"], False),
-        ("cache.get", [f"{name}:{redact_key('m')}"], True),
-        ("cache.get", [f"{name}:{redact_key('m')}"], True),
+        ("cache.get", [f"{name}:{hide('k')}"], False),
+        ("cache.get", [f"{name}:{hide('k')}"], True),
+        ("cache.get", [f"{name}:{hide('k')}", f"{name}:{hide('l')}"], True),
+        ("cache.get", [f"{name}:{hide('m')}"], False),
+        ("cache.get", [f"{name}:{hide('m')}"], True),
+        ("cache.get", [f"{name}:{hide('m')}"], True),
     ] == [facts(span) for span in reads]
 
 

@@ -81,7 +81,7 @@ def test_a_pipeline_may_read_more_than_one_reply_holds(member, port_of, wire):
         ["GET large"] * 100,
         ["GET large"] * 100 + ["EXPIRE large 600"],
         ["GETEX large"] * 100,
-        ["GETEX large"] * 100 + ["GET other"],
+        pytest.param(["GETEX large"] * 100 + ["GET other"], marks=pytest.mark.release),
         ["STRLEN large", "MGET" + " large" * 100],
     ],
     ids=["reads", "reads and a write", "writes", "writes on two keys", "mget"],

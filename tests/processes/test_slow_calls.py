@@ -14,6 +14,7 @@ import pytest
 
 import meshcache
 from meshcache.hashing import partition_of
+from meshcache.redaction import redact_key
 from meshcache.runtime.metrics.calls import MAX_SLOW_CALLS, CallLog, SlowCall
 from meshcache.store.layout import LEAVING_BIT
 from tests.conftest import _standing_nodes
@@ -67,7 +68,7 @@ def find_key(cache, member):
 
 def assert_logged(cache, key, operation, cause, member):
     newest = min(cache.region.bind().calls.list_slow(), key=lambda call: call["age"])
-    hashed = key and f"{cache.region.locate_key(None, key)[1]:016x}"
+    hashed = key and redact_key(cache.region.locate_key(None, key)[0])[1:]
     assert (operation, cache.name, hashed, cause) == tuple(
         newest[field] for field in ("operation", "cache", "hash", "waited_for")
     )

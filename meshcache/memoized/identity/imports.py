@@ -29,9 +29,8 @@ def _read_process_age() -> float:
 
 def _read_uptime() -> float:
     """Return a clock that neither a correction of the date nor a test moves."""
-    if sys.platform == "linux":
-        return time.clock_gettime(time.CLOCK_BOOTTIME)
-    return read_wall_time()
+    clock = getattr(time, "CLOCK_BOOTTIME", None)
+    return read_wall_time() if clock is None else time.clock_gettime(clock)
 
 
 @final

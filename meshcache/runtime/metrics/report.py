@@ -26,11 +26,11 @@ from collections.abc import Hashable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from xxhash import xxh3_64_hexdigest
-
 from meshcache.clock import monotonic
 from meshcache.codec.keys import decode_key
 from meshcache.errors import KeyRefused
+from meshcache.hashing import partition_of
+from meshcache.redaction import redact_hash
 from meshcache.runtime.metrics.figures import Counts
 from meshcache.store.near import NearEntry, Read, count_reads
 from meshcache.store.partitions import State, pack, state_of
@@ -71,9 +71,9 @@ def _describe_hot_key(cache: str, read: Read, seconds: float) -> dict[str, Any]:
     key = _readable(read.key)
     return {
         "cache": cache,
-        "hash": xxh3_64_hexdigest(f"{cache}\0{key}".encode()),
+        "hash": redact_hash(read.hashed),
         "key": key[:MAX_KEY_LENGTH],
-        "partition": read.partition,
+        "partition": partition_of(read.hashed),
         "reads": round(read.reads / seconds, 1),
     }
 
