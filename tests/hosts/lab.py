@@ -69,17 +69,9 @@ class Host:
         self, lab: Lab, number: int, workers: int, *, aside: bool = False
     ) -> None:
         self.number = number
-        memory = lab.folder / f"host-{number}"
-        memory.mkdir(mode=0o700, exist_ok=True)
-        address = lab.network.address(number)
-        own = {
-            "MESHCACHE_BIND": f"{address}:{PORT}",
-            "MESHCACHE_DATA_PORT": str(PORT + 1),
-            "MESHCACHE_ARENA_DIR": str(memory),
-            "MESHCACHE_RUNTIME_DIR": str(memory),
-        }
+        settings = lab.prepare_host(number)
         prefix = (*(IDLE if aside else ()), *lab.network.prefix(number))
-        self.workers = [Worker(prefix, lab.settings | own) for _ in range(workers)]
+        self.workers = [Worker(prefix, settings) for _ in range(workers)]
         if aside:
             for worker in self.workers:
                 worker.tell("step_in")
@@ -125,6 +117,17 @@ class Lab:
             "LAB_LOADS": str(self._loads),
         }
         self.hosts: dict[int, Host] = {}
+
+    def prepare_host(self, number: int) -> dict[str, str]:
+        """Create the folder of a host's store, and return its variables."""
+        memory = self.folder / f"host-{number}"
+        memory.mkdir(mode=0o700, exist_ok=True)
+        return self.settings | {
+            "MESHCACHE_BIND": f"{self.network.address(number)}:{PORT}",
+            "MESHCACHE_DATA_PORT": str(PORT + 1),
+            "MESHCACHE_ARENA_DIR": str(memory),
+            "MESHCACHE_RUNTIME_DIR": str(memory),
+        }
 
     def start(self, *numbers: int, workers: int = 1, aside: bool = False) -> None:
         """Start hosts, and wait until all that run agree with them."""

@@ -95,6 +95,21 @@ def account(request):
     return JsonResponse({"logged_in": request.user.is_authenticated})
 
 
+def page(request, number):
+    """Read the session, and two fragments as the template tag `cache` does."""
+    is_logged_in = auth.SESSION_KEY in request.session
+    for key in ("fragment:menu", f"fragment:{number}"):
+        if cache.get(key) is None:
+            cache.set(key, "x" * 2000, 600)
+    if is_logged_in and "save" in request.GET:
+        request.session["last page"] = number
+    return JsonResponse({"logged_in": is_logged_in})
+
+
+def health(_request):
+    return JsonResponse({"healthy": True})
+
+
 def ready(_request):
     return JsonResponse({}, status=200 if meshcache.node().ready else 503)
 
@@ -153,6 +168,8 @@ def audit(request):
 urlpatterns = [
     path("price/<int:pk>", price),
     path("raise-price/<int:pk>", raise_price),
+    path("page/<int:number>", page),
+    path("health", health),
     *(
         path(view.__name__, view)
         for view in (login, logout, account, ready, status, diagnose, fill, audit)

@@ -2,6 +2,9 @@
 
 A price is cached four ways, each with its own kind of invalidation: a delete, an
 overwrite, a tag and a clear. Running this module creates the database.
+
+`SHOP_SESSIONS` names another session engine. With `SHOP_SENTINELS`, the caches are in
+the Redis that the Sentinels at those addresses watch.
 """
 
 from __future__ import annotations
@@ -10,6 +13,28 @@ import os
 
 import django
 from django.conf import settings
+
+SENTINELS = [each.split(":") for each in os.environ.get("SHOP_SENTINELS", "").split()]
+SESSIONS = os.environ.get("SHOP_SESSIONS", "cached_db")
+
+
+def describe_cache(name):
+    if not SENTINELS:
+        return {"BACKEND": "meshcache.integrations.django.MeshCache", "LOCATION": name}
+    return {
+        "BACKEND": "django_redis.cache.RedisCache",
+        "LOCATION": "redis://shop/0",
+        "KEY_PREFIX": name,
+        "OPTIONS": {
+            "CLIENT_CLASS": "django_redis.client.SentinelClient",
+            "CONNECTION_FACTORY": "django_redis.pool.SentinelConnectionFactory",
+            "SENTINELS": [(host, int(port)) for host, port in SENTINELS],
+            "SENTINEL_KWARGS": {"socket_timeout": 0.3, "socket_connect_timeout": 0.3},
+            "SOCKET_TIMEOUT": 1,
+            "SOCKET_CONNECT_TIMEOUT": 1,
+        },
+    }
+
 
 settings.configure(
     SECRET_KEY="the key of the fault run",
@@ -31,14 +56,10 @@ settings.configure(
         }
     },
     CACHES={
-        name: {
-            "BACKEND": "meshcache.integrations.django.MeshCache",
-            "LOCATION": name,
-            "TIMEOUT": None,
-        }
+        name: describe_cache(name) | {"TIMEOUT": None}
         for name in ("default", *(f"catalogue-{number}" for number in range(20)))
     },
-    SESSION_ENGINE="django.contrib.sessions.backends.cached_db",
+    SESSION_ENGINE=f"django.contrib.sessions.backends.{SESSIONS}",
     LOGGING={
         "version": 1,
         "disable_existing_loggers": False,
