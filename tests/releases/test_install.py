@@ -1,4 +1,7 @@
-"""The demo runs outside the checkout, however the package was installed."""
+"""The demo runs outside the checkout, when pip has installed the package from git.
+
+`.ci/build-release` checks the sdist and the wheels.
+"""
 
 import json
 import os
@@ -34,18 +37,13 @@ def run_python(*arguments, cwd, exit_codes=(0,)):
     return done.stdout
 
 
-@pytest.mark.parametrize("source", ["wheel", "sdist", "git"])
-def test_the_demo_runs_from_an_installed_package(source, tmp_path, monkeypatch):
-    if source == "git" and not (ROOT / ".git").exists():
+def test_the_demo_runs_from_an_installed_package(tmp_path, monkeypatch):
+    if not (ROOT / ".git").exists():
         pytest.skip("not a git checkout")
-    # Compiling is slow, and only the sdist could lack a C source.
-    compiled = native.built and (source == "sdist" or "TESTS_LONG" in os.environ)
+    compiled = native.built and "TESTS_LONG" in os.environ  # Compiling is slow.
     monkeypatch.setenv("MESHCACHE_NATIVE", "yes" if compiled else "no")
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    package, site, dist = f"git+{ROOT.as_uri()}", tmp_path / "site", tmp_path / "dist"
-    if source != "git":
-        run_python("-m", "hatchling", "build", "-t", source, "-d", dist, cwd=ROOT)
-        (package,) = dist.iterdir()
+    package, site = f"git+{ROOT.as_uri()}", tmp_path / "site"
 
     run_python("-m", "pip", "install", *OFFLINE, "-t", site, package, cwd=tmp_path)
 
