@@ -132,13 +132,13 @@ class Cache:
 
     Args:
         name: 1 to 512 bytes of printable text without `|`.
-        ttl: the default TTL in seconds. With None, entries never expire but can still
-            be evicted.
+        ttl: the seconds after which an entry expires, 300 by default. With None,
+            entries never expire but can still be evicted.
         near_ttl: seconds for which this process may reuse a decoded value. Writes
             invalidate it at once. None uses the node's setting, which is also the
             maximum; 0 turns it off.
-        jitter: each TTL is shortened at random by up to this fraction (0 to 1), so that
-            entries stored together do not expire together.
+        jitter: each TTL is shortened at random by up to this fraction (0 to 1, by
+            default 0.1), so that entries stored together do not expire together.
         codec: the serializer: "msgpack", "json", "bytes", "pickle" or a `Codec`. With
             "pickle", any writer in the cluster can run code in this process.
         copy: give each caller its own copy of a value. With False, callers in one

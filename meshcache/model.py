@@ -92,13 +92,13 @@ class Member(NamedTuple):
 
     @property
     def revision(self) -> int:
-        """The member's `REVISION`. It must not be sent messages of a later one."""
+        """The revision of the wire protocol that the member's release speaks."""
         marker = self.node_id[_UUID_VERSION_BYTE]
         return marker & 0x0F if marker & 0xF0 == _CUSTOM_UUID else 0
 
     @property
     def location(self) -> int:
-        """A digest of the member's zone and machine; see `make_location`."""
+        """A hash of the member's zone in the upper 16 bits, and of its machine."""
         return int.from_bytes(self.node_id[_LOCATION_BYTES])
 
     @property
@@ -108,7 +108,7 @@ class Member(NamedTuple):
 
     @property
     def home(self) -> bytes:
-        """The name that `host_id` had in release 0.2."""
+        """Another name for `host_id`."""
         return self.host_id
 
     @property

@@ -18,6 +18,7 @@ from typing import Any, get_origin
 import pytest
 
 import meshcache
+from meshcache.runtime.lifecycle import STOP_TIMEOUT
 
 PAGE = Path(__file__).parents[1] / "docs" / "reference" / "api.md"
 BLOCK = re.compile(r"<!-- api: (\S+) -->\n.*?<!-- end -->", re.DOTALL)
@@ -75,6 +76,7 @@ def format_call(name: str, node: Definition | None) -> str:
         if isinstance(argument, ast.arg):
             argument.annotation = None
     arguments = re.sub(r"^self\b(, /)?(, )?", "", ast.unparse(node.args))
+    arguments = arguments.replace("STOP_TIMEOUT", str(STOP_TIMEOUT))
     prefix = "await " if isinstance(node, ast.AsyncFunctionDef) else ""
     if any(isinstance(each, ast.Yield) for each in ast.walk(node)):
         prefix = ""

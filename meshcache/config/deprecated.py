@@ -22,16 +22,16 @@ class Deprecated(Gateways):
     """
 
     max_flights: int = count(
-        10_000, 1, 1_000_000, "The store now bounds the loads in progress.", _ADVICE
+        10_000, 1, 1_000_000, "The store bounds the loads in progress.", _ADVICE
     )
     coalesce_window: float = seconds(
-        0.0, 0, 0.1, "Reads are now sent at once; get_many batches them.", _ADVICE
+        0.0, 0, 0.1, "Reads are sent at once; get_many batches them.", _ADVICE
     )
     sweep_interval: float = seconds(
-        0.25, 0.01, 60, "Timeouts no longer need a periodic sweep.", _ADVICE
+        0.25, 0.01, 60, "Timeouts need no periodic sweep.", _ADVICE
     )
     max_control_frame: int = size(
-        "64KiB", "16KiB", "1MiB", "The protocol now fixes this limit.", _ADVICE
+        "64KiB", "16KiB", "1MiB", "The protocol fixes this limit.", _ADVICE
     )
 
 

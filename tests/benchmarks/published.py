@@ -24,6 +24,7 @@ COMMANDS = {
     "remote": "bench_remote.py --lab",
     "values": "bench_values.py",
     "handover": "bench_replication.py sync --entries 1000000 --size 100",
+    "failing_host": "bench_failing_host.py",
     "gateways": "bench_gateways.py",
     "store": "bench_store.py --only sizes --megabytes 64 640",
     "identity": "bench_identity.py",
