@@ -251,12 +251,16 @@ def warn_if_too_small(store: Store, now: float) -> None:
     )
 
 
+def has_cap(header: memoryview[int]) -> bool:
+    """Return whether a ring of a segment has found no memory to grow into."""
+    return is_capped(header, SMALL) or is_capped(header, MAIN)
+
+
 def lift_caps(handle: StoreHandle) -> None:
     """Lift the caps of all rings for which there is memory now. Call it regularly."""
     steps = MAX_STEPS
     for number, header in enumerate(handle.store.headers):
-        capped = is_capped(header, SMALL) or is_capped(header, MAIN)
-        if capped and steps and handle.path is not None:
+        if has_cap(header) and steps and handle.path is not None:
             with suppress(
                 OSError, ValueError, LockUnavailable
             ):  # The next call tries again.

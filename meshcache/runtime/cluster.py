@@ -20,7 +20,7 @@ from meshcache.engine.ops import Closed, HandOverOutbox
 from meshcache.errors import ConfigError
 from meshcache.host.lingering import list_workers
 from meshcache.host.recovery import map_recovery
-from meshcache.host.resize import resize_if_needed
+from meshcache.host.resize import has_cap, resize_if_needed
 from meshcache.model import Member, State
 from meshcache.redaction import use_cluster_key
 from meshcache.runtime.discovery import DiscoveryThread
@@ -224,11 +224,12 @@ class ClusterRunner:
         proof = record.node_id, record.epoch
         self._driver.post(lambda engine, now: engine.proof_of_death(*proof, now))
 
-    def _maintain_store(self) -> None:
-        """Maintain the store, and restart the node if it can no longer use it."""
+    def _maintain_store(self, is_thorough: bool) -> bool:  # noqa: FBT001
+        """Maintain the store; return whether it is short of memory."""
         handle, runtime = self._handle, self.runtime
-        handle.record_heartbeat(self._config.linger)
-        resize_if_needed(handle)
+        if is_thorough:
+            handle.record_heartbeat(self._config.linger)
+            resize_if_needed(handle)
         runtime.store.follow_resizes()
         if self._clock.update(runtime.store):
             offset_ns = self._clock.offset_ns
@@ -237,8 +238,13 @@ class ClusterRunner:
         self.on_housekeeping()
         runtime.connections.sweep(runtime.upstreams.list_addresses())
         self._transport.check_port_holder(has_siblings=bool(runtime.siblings))
-        if runtime.store.shared.host != runtime.me.store:
-            return
+        if runtime.store.shared.host == runtime.me.store:
+            self._check_store(is_thorough=is_thorough)
+        return is_thorough and any(map(has_cap, runtime.store.headers))
+
+    def _check_store(self, *, is_thorough: bool) -> None:
+        """Restart the node if it can no longer use its store."""
+        handle, runtime = self._handle, self.runtime
         siblings = [m for m in runtime.members() if m.host_id == runtime.me.host_id]
         if handle.founder or len(siblings) > 1 or len(handle.processes()) == 1:
             self._siblings_seen_at = monotonic()
@@ -251,7 +257,7 @@ class ClusterRunner:
             self._request_restart(
                 f"{handle.path} was removed; restarting with a new store"
             )
-        elif not self._transport.key.is_current():
+        elif is_thorough and not self._transport.key.is_current():
             self._request_restart(
                 "the host's key has changed; restarting with the new key"
             )

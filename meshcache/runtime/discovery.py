@@ -3,6 +3,10 @@
 It scans the same-host directory often, and resolves the seeds every `seed_interval`. A
 failing seed is logged once, counted, and retried forever.
 
+Each round checks the siblings' locks and the directory's time of change. A *thorough*
+round also lists the directory and maintains the store. Every round after a change is
+thorough, and such rounds become rarer while nothing changes.
+
 Pods that start together may look up their Service before it lists them, and a name
 server caches that answer. So until a host has met another, or its seeds name only
 itself, the answer is *in doubt*: lookups are frequent, and the host is not ready.
@@ -32,6 +36,10 @@ LOOKUP_RETRY_DELAY: Final = 1.0
 STALE_ANSWER_TIMEOUT: Final = 40.0
 """Seconds until an answer is believed. Kubernetes' name server caches one for 30."""
 
+MAX_THOROUGH_INTERVAL: Final = 5.0
+QUIET_SHARE: Final = 0.5
+"""Thorough rounds are this part of the time since the last change apart."""
+
 _NO_SUCH_NAME: Final = {socket.EAI_NONAME, getattr(socket, "EAI_NODATA", None)}
 
 _log = logging.getLogger("meshcache.discovery")
@@ -51,7 +59,8 @@ class DiscoveryThread:
         found: called after a change with all addresses, and with those that share this
             host's store.
         on_death: called with each process of this machine that was killed.
-        on_scan: called after each scan.
+        on_scan: called after each round, with whether it was thorough. It returns
+            whether it has work left for another thorough round.
 
     Attributes:
         has_met_host: whether the node has ever known another host. Its owner sets it.
@@ -65,7 +74,7 @@ class DiscoveryThread:
         directory: Directories | None,
         found: Callable[[Iterable[str], Iterable[str]], None],
         on_death: Callable[[NodeRecord], None],
-        on_scan: Callable[[], None],
+        on_scan: Callable[[bool], bool],
     ) -> None:
         self._directory = directory
         self._on_found = found
@@ -161,14 +170,21 @@ class DiscoveryThread:
             )
 
     def _run(self) -> None:
+        known, changed_at, due = None, 0.0, 0.0
         while not self._stopped:
-            self._scan()
-            self._on_scan()
+            now, directory = monotonic(), self._directory
+            state = [] if directory is None else directory.read_state()
+            if state is None or state != known:
+                known, changed_at, due = state, now, now
+            if is_thorough := now >= due:
+                due = now + min(QUIET_SHARE * (now - changed_at), MAX_THOROUGH_INTERVAL)
+                self.siblings = frozenset(self._scan_directory())
+            self._report_addresses({*(self.siblings or ())})
+            if self._on_scan(is_thorough):
+                due = now
             self._stop.acquire(timeout=self._interval)
 
-    def _scan(self) -> None:
-        siblings = self._scan_directory()
-        self.siblings = frozenset(siblings)
+    def _report_addresses(self, siblings: set[str]) -> None:
         if siblings and self._seeds and self._last is None:
             self._on_found(sorted(siblings), self._sharing)  # A lookup may be slow.
         addresses = siblings | self._resolve_seeds()

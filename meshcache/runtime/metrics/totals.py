@@ -40,6 +40,9 @@ IDENTITY_CACHE: Final = "meshcache.identities"
 """Workers compare their memoized functions in this cache. Figures leave it out."""
 
 PUBLISH_INTERVAL: Final = 1.0
+IDLE_PUBLISH_INTERVAL: Final = 5.0
+"""The interval grows to this while the process makes no calls."""
+
 MAX_CPU_SHARE: Final = 0.01
 """A process whose stats are costly to collect publishes less often than that."""
 
@@ -80,7 +83,8 @@ class TotalsPublisher:
         self._lock = ByteLock(handle.locks, LOCK_BYTE)
         self._take_sample: Callable[[], Sample] | None = take_sample
         self._published = _to_rows(take_sample())
-        self._due = monotonic() + PUBLISH_INTERVAL
+        self._used_at = monotonic()
+        self._due = self._used_at + PUBLISH_INTERVAL
 
     def publish_if_due(self) -> None:
         """Publish if `PUBLISH_INTERVAL` has passed."""
@@ -88,7 +92,8 @@ class TotalsPublisher:
             started = thread_time()
             self.publish()
             rest = (thread_time() - started) / MAX_CPU_SHARE
-            self._due = monotonic() + max(PUBLISH_INTERVAL, rest)
+            idle = min((monotonic() - self._used_at) / 2, IDLE_PUBLISH_INTERVAL)
+            self._due = monotonic() + max(PUBLISH_INTERVAL, rest, idle)
 
     def publish(self) -> bool:
         """Add the new counts. On failure, keep them for later and return False."""
@@ -105,7 +110,11 @@ class TotalsPublisher:
                 return False
             try:
                 self.file.metrics.add(_take_increase(metrics, self._published[0]))
-                self.file.caches.add(_take_increase(caches, self._published[1]))
+                self.file.caches.add(
+                    calls := _take_increase(caches, self._published[1])
+                )
+                if calls:
+                    self._used_at = monotonic()
             finally:
                 self._lock.free()
         return True
