@@ -334,7 +334,8 @@ def test_keys_of_different_types_are_distinct(spot, do):
         do(cache, "set", key, index)
 
     expected = list(range(len(DIFFERENT)))
-    assert expected == [do(cache, "get", key) for key in DIFFERENT]
+    for _ in range(2):  # Another host's key is cached near at its second read.
+        assert expected == [do(cache, "get", key) for key in DIFFERENT]
     before = near_hits(cache)
     assert expected == [do(cache, "get", key) for key in DIFFERENT]
     assert len(DIFFERENT) == near_hits(cache) - before

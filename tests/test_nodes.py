@@ -336,14 +336,14 @@ def test_reads_are_counted_by_the_tier_that_answered(pair, name, owned_by):
     cache.get_or_load(mine, lambda: 1)
     cache.get(mine)
     cache.set(theirs, 2)
-    cache.get(theirs)
-    cache.get(theirs)
+    for _ in range(3):  # From the owner, from the copy, and from the near cache.
+        cache.get(theirs)
     with pytest.raises(KeyError):
         cache.get_or_load(owned_by(one, name, mine + 1), broken)
 
     after = one.stats()
     moved = {tier: after["reads"][tier] - before["reads"][tier] for tier in TIERS}
-    assert {"near": 2, "host": 0, "peer": 1, "fill": 1, "local": 0, "miss": 1} == moved
+    assert {"near": 2, "host": 1, "peer": 1, "fill": 1, "local": 0, "miss": 1} == moved
     assert 2 == after["loads"] - before["loads"]
     assert 1 == after["raised"] - before["raised"]
 

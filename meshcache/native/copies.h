@@ -77,6 +77,7 @@ lease_write(uint64_t *row, uint64_t token, const char *cursor, size_t size, doub
 
 enum { SCORE_SLOTS = 1 << 17, SCORE_REREAD = 2, SCORE_CHANGE = 3 };
 enum { SCORE_FULL = 15, SCORE_COPIED_FROM = 8, MAX_CHURN = 255, HIGH_CHURN = 64 };
+enum { SCORE_NEW = SCORE_COPIED_FROM + 1, SCORE_NEW_IN_CHURN = SCORE_COPIED_FROM - SCORE_REREAD };
 #define SCORE_KEY_BITS 0xFFFC0000U
 #define SCORE_VERSION_BITS 0x3FFF0U
 
@@ -111,9 +112,8 @@ scores_record_read(uint32_t *slots, uint64_t hashed, uint64_t version)
         return 1;
     int64_t score = word & SCORE_FULL, churn = score_load(slots + SCORE_SLOTS);
     if ((word ^ hashed) & SCORE_KEY_BITS || !word) {
-        int is_calm = churn < HIGH_CHURN;
-        score_store(slot, seen | (SCORE_COPIED_FROM + (is_calm ? 1 : -SCORE_REREAD)));
-        return is_calm;
+        score_store(slot, seen | (churn < HIGH_CHURN ? SCORE_NEW : SCORE_NEW_IN_CHURN));
+        return 0;
     }
     if ((word ^ seen) & SCORE_VERSION_BITS) {
         score = Py_MAX(score - SCORE_CHANGE, 0);
@@ -125,7 +125,7 @@ scores_record_read(uint32_t *slots, uint64_t hashed, uint64_t version)
     }
     score_store(slot, seen | (uint32_t)score);
     score_store(slots + SCORE_SLOTS, (uint32_t)churn);
-    return score == SCORE_FULL;
+    return score == SCORE_FULL || word == (seen | SCORE_NEW);
 }
 
 /* --- the ring ------------------------------------------------------------------------- */

@@ -133,10 +133,22 @@ def _read_copy(
     got = None if region.near_ttl == 0 else read_copy(runtime, full, hashed)
     if got is None:
         return MISSING
+    if (value := _decode_plain(region, got)) is not MISSING:
+        return value
     cached = _classify(region, runtime, near_key, got, EARLIEST_DRAW, hashed, True)
     return (
         cached.value if cached.failure is None and cached.age is Age.FRESH else MISSING
     )
+
+
+def _decode_plain(region: Region, got: ReadResult) -> Any:
+    """Return the value if `classify` would only decode it; otherwise MISSING."""
+    if got.stamp is not None or got.value[:1] == MARK or got.expires <= monotonic():
+        return MISSING
+    try:
+        return region.codec.unpack(got.value, 0, True)
+    except SerializationError:
+        return MISSING
 
 
 def _decode_and_cache(
@@ -331,7 +343,10 @@ def read_now(region: Region, runtime: Runtime | None, key: object, default: Any)
             found = run(
                 runtime, _finish_read(region, runtime, keys, call, replies), timer
             )
-    cached = _count_remote(region, runtime, region.near_key(key), found[0])
+    if (got := found[0]) and (value := _decode_plain(region, got)) is not MISSING:
+        (region.counters.peer if got.tier is Tier.PEER else region.counters.host)()
+        return value
+    cached = _count_remote(region, runtime, region.near_key(key), got)
     return cached.value if cached is not None and cached.fresh else default
 
 
@@ -518,15 +533,19 @@ def _read_remote_values(
             ask_owner=not copy,
             outage_timeout=region.outage_timeout,
         )
-    rows = zip(names, located, found, strict=True) if any(found) else ()
-    for key, (_, hashed), got in rows:
-        if got:
-            near_key = region.near_key(key)
-            cached = classify(region, runtime, near_key, got, hashed=hashed)
-            if cached is not None and cached.fresh:
-                values[key] = cached.value
-                region.counters.count(cached.got.tier)
-    return found.count(UNANSWERED)
+    unanswered, count_peer, count_host = 0, region.counters.peer, region.counters.host
+    for key, (_, hashed), got in zip(names, located, found, strict=True):
+        if not got:
+            unanswered += got is UNANSWERED
+            continue
+        if (value := _decode_plain(region, got)) is MISSING:
+            cached = classify(region, runtime, region.near_key(key), got, hashed=hashed)
+            if cached is None or not cached.fresh:
+                continue
+            value = cached.value
+        values[key] = value
+        (count_peer if got.tier is Tier.PEER else count_host)()
+    return unanswered
 
 
 def _consume_plain(

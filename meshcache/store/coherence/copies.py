@@ -336,8 +336,9 @@ class CopyLeases:
 # in its upper half. A key that it has not seen starts just inside that half, unless
 # most keys have been changing lately.
 #
-# Near hits are not seen here, so a key that has changed goes into a near cache only
-# when its score is full again.
+# A near entry costs as much as several reads of the copy, so a new key gets one at its
+# second read. Near hits are not seen here, so a key that has changed gets one only when
+# its score is full again.
 #
 # The processes of a host share the table without a lock. A lost update costs a request.
 
@@ -348,6 +349,7 @@ rises and falls for all keys together, in the opposite direction."""
 
 _REREAD, _CHANGE = 2, 3
 _FULL, _COPIED_FROM = 15, 8
+_NEW, _NEW_IN_CHURN = _COPIED_FROM + 1, _COPIED_FROM - _REREAD
 _KEY_BITS, _VERSION_BITS = 0xFFFC_0000, 0x3FFF0
 _MAX_CHURN, _HIGH_CHURN = 255, 64
 
@@ -388,14 +390,11 @@ class CopyScores:
             return True
         score, churn = word & _FULL, slots[SCORE_SLOTS]
         if (word ^ hashed) & _KEY_BITS or not word:
-            is_calm = churn < _HIGH_CHURN
-            slots[slot] = seen | (
-                _COPIED_FROM + 1 if is_calm else _COPIED_FROM - _REREAD
-            )
-            return is_calm
+            slots[slot] = seen | (_NEW if churn < _HIGH_CHURN else _NEW_IN_CHURN)
+            return False
         if (word ^ seen) & _VERSION_BITS:
             score, churn = max(score - _CHANGE, 0), min(churn + _CHANGE, _MAX_CHURN)
         else:
             score, churn = min(score + _REREAD, _FULL), max(churn - _REREAD, 0)
         slots[slot], slots[SCORE_SLOTS] = seen | score, churn
-        return score == _FULL
+        return score == _FULL or word == seen | _NEW
