@@ -61,7 +61,7 @@ class Closures:
     def __init__(self, words: memoryview[int]) -> None:
         self._words = words
 
-    def _list_open_rows(self, now: float) -> Iterable[int]:
+    def _list_closed_rows(self, now: float) -> Iterable[int]:
         ends, now_ms = self._words[_ENDS:].tolist(), int(now * 1000)
         return (r for r, end in enumerate(ends) if 0 < end - now_ms <= 2 * _LIFETIME_MS)
 
@@ -76,7 +76,7 @@ class Closures:
     def open(self, record: Invalidation, now: float) -> None:
         """End the newest closure for *record*, once that has been applied again."""
         words, wanted = self._words, _make_filter(record)
-        rows = [r for r in self._list_open_rows(now) if words[_FILTERS + r] == wanted]
+        rows = [r for r in self._list_closed_rows(now) if words[_FILTERS + r] == wanted]
         if rows:
             row = max(rows, key=lambda row: words[_ENDS + row])
             words[_IDS + row] = words[_ENDS + row] = 0
@@ -89,7 +89,7 @@ class Closures:
         cache = strip_variant(key).partition(b"\0")[0]
         names = map(xxh3_64_intdigest, (cache, cache.partition(b"|")[0]))
         caches, tags = [*map(_make_bits, names)], [*map(_make_bits, tags_of(value))]
-        filters = (self._words[_FILTERS + row] for row in self._list_open_rows(now))
+        filters = (self._words[_FILTERS + row] for row in self._list_closed_rows(now))
         return any(
             bits & closed == bits
             for closed in filters
