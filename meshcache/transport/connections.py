@@ -26,6 +26,7 @@ from meshcache import native
 from meshcache.clock import monotonic
 from meshcache.transport.keys import Keyring
 from meshcache.transport.streams import (
+    MERGED_KINDS,
     POLL_INTERVAL,
     NumberedReply,
     PeerRequest,
@@ -38,7 +39,6 @@ from meshcache.wire.requests import (
     BUSY,
     LEASING_KINDS,
     LOAD,
-    READ,
     U32_MAX,
     WRITING_KINDS,
     Item,
@@ -345,7 +345,7 @@ class Connections:
 
         loop = asyncio.get_running_loop()
         streams = self._loops.get(loop) or self._register_loop(loop)
-        if len(parts) == 1 and parts[0].kind == READ:
+        if len(parts) == 1 and parts[0].kind in MERGED_KINDS:
             # The common case. A read needs no cleanup if the task is cancelled.
             stream = streams.get(parts[0].upstream.address)
             if stream is not None and not stream.closed:

@@ -1,8 +1,10 @@
 """The connection that the tasks of one event loop share to one node.
 
 Reads that are issued in the same iteration of the loop are merged into one request,
-which makes a thousand concurrent tasks cheap. Replies may arrive in any order, so a
-request that waits for a load delays no other.
+which makes a thousand concurrent tasks cheap. Requests for copies are merged if they
+renew the lease from the same cursor. Each of their tasks gets the renewal, and counts
+it from its own earlier start. Replies may arrive in any order, so a request that waits
+for a load delays no other.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from meshcache.wire.requests import (
     LEASING_KINDS,
     MAX_STRINGS,
     READ,
+    READ_COPY,
     U32_MAX,
     WAITING_KINDS,
     WRITE_WAIT,
@@ -41,6 +44,8 @@ ReplyFuture: TypeAlias = "asyncio.Future[NumberedReply | None]"
 
 POLL_INTERVAL: Final = 0.02
 """Seconds between checks for expired requests and for nodes that are gone."""
+
+MERGED_KINDS: Final = frozenset({READ, READ_COPY})
 
 
 @dataclass(slots=True)
@@ -112,10 +117,16 @@ _Waiter: TypeAlias = tuple[PeerRequest, float, ReplyFuture]
 
 
 class _InFlight(NamedTuple):
-    """A request that was sent. `keys` are the distinct keys of merged reads."""
+    """A request that was sent. `keys` are the distinct keys, if reads were merged."""
 
     keys: dict[bytes, None]
     waiters: list[_Waiter]
+
+
+def _split_read(part: PeerRequest) -> tuple[Sequence[bytes], Sequence[bytes]]:
+    """Return the keys of a read, and the reader's string if it asks for copies."""
+    end = len(part.strings) - (part.kind == READ_COPY)
+    return part.strings[:end], part.strings[end:]
 
 
 class Release(Protocol):
@@ -175,7 +186,7 @@ class Stream:
         future: ReplyFuture = loop.create_future()
         waiter = part, deadline, future
         part.is_idle = False
-        if part.kind != READ:
+        if part.kind not in MERGED_KINDS:
             self.busy_until = max(
                 self.busy_until, part.expires and part.wait_until, part.expires
             )
@@ -193,22 +204,26 @@ class Stream:
 
     def _flush_reads(self) -> None:
         while self._queued and not self.closed:
-            keys: dict[bytes, None] = {}
-            count = 0
-            for part, _, _ in self._queued:
-                if count and len(keys) + len(part.strings) > MAX_STRINGS:
-                    break
-                count += 1
-                for key in part.strings:
-                    keys[key] = None
-            merged = _InFlight(keys, self._queued[:count])
-            del self._queued[:count]
+            if len(self._queued) == 1:
+                self._send(_InFlight({}, [self._queued.pop()]))
+                return
+            merged, others = _InFlight({}, []), []
+            reader = [*_split_read(self._queued[0][0])[1]]
+            for waiter in self._queued:
+                keys, its_reader = _split_read(waiter[0])
+                is_full = merged.keys and len(merged.keys) + len(keys) >= MAX_STRINGS
+                if is_full or [*its_reader] != reader:
+                    others.append(waiter)
+                else:
+                    merged.keys.update(dict.fromkeys(keys))
+                    merged.waiters.append(waiter)
+            self._queued = others
             self._send(merged)
 
     def _send(self, sent: _InFlight) -> None:
         number = next(self._numbers) & U32_MAX
         part, _, future = sent.waiters[0]
-        strings = list(sent.keys) or part.strings
+        strings = [*sent.keys, *_split_read(part)[1]] if sent.keys else part.strings
         frame = encode_request(part.kind, number, part.upstream.epoch, strings)
         try:
             self._socket.channel.send(frame, 1)
@@ -258,8 +273,12 @@ class Stream:
         self, sent: _InFlight, number: int, epoch: int, items: Sequence[Item]
     ) -> None:
         """Give each waiting task its items of a reply."""
-        by_key = dict(zip(sent.keys, items, strict=False))
-        get_item, is_complete = by_key.__getitem__, len(by_key) == len(sent.keys)
+        by_key, renewal = dict[bytes, Item](), list[Item]()
+        if sent.keys and items:
+            found = [*items]
+            if sent.waiters[0][0].kind == READ_COPY:
+                renewal.append(found.pop())
+            by_key.update(zip(sent.keys, found, strict=False))
         for part, _, future in sent.waiters:
             part.is_idle = part.is_answered = True
             if future.done():
@@ -270,9 +289,10 @@ class Stream:
             elif not sent.keys:
                 future.set_result((number, items))
             else:
-                keys = part.strings
-                served = keys if is_complete else takewhile(by_key.__contains__, keys)
-                future.set_result((number, [*map(get_item, served)]))
+                served = takewhile(by_key.__contains__, _split_read(part)[0])
+                future.set_result(
+                    (number, [*map(by_key.__getitem__, served), *renewal])
+                )
         self._leasing.pop(sent.waiters[0][2], None)
 
     def _on_connection_lost(self, *, is_orderly: bool = False) -> None:

@@ -22,7 +22,15 @@ from meshcache.transport.streams import POLL_INTERVAL, PeerRequest
 from meshcache.transport.zeromq import ZmqTransport
 from meshcache.wire.frames import FrameCodec
 from meshcache.wire.messages import Cancel
-from meshcache.wire.requests import HIT, READ, TAKE, WRITE, decode_request, encode_reply
+from meshcache.wire.requests import (
+    HIT,
+    READ,
+    READ_COPY,
+    TAKE,
+    WRITE,
+    decode_request,
+    encode_reply,
+)
 
 EPOCH = 7
 PATIENCE = 10.0
@@ -442,3 +450,19 @@ def test_a_loop_without_add_reader_can_still_read(node, monkeypatch):
         return await connections_of(caller).aexchange([owner.part(b"k")], until)
 
     assert [[b"k"]] == values(asyncio.run(main()))
+
+
+def test_requests_for_copies_are_merged_only_with_the_same_cursor(node):
+    caller, owner = node(), node()
+    connections = connections_of(caller)
+    asked = [(b"first", b"old"), (b"a", b"old"), (b"b", b"new"), (b"c", b"a", b"old")]
+
+    async def read_all():
+        await connections.aexchange([owner.part(b"connect")], monotonic() + PATIENCE)
+        parts = [PeerRequest(owner.upstream, READ_COPY, strings) for strings in asked]
+        reads = (connections.aexchange([p], monotonic() + PATIENCE) for p in parts)
+        return [answer for (answer,) in await asyncio.gather(*reads)]
+
+    assert [[*strings] for strings in asked] == values(asyncio.run(read_all()))
+    merged = [[b"first", b"old"], [b"a", b"c", b"old"], [b"b", b"new"]]
+    assert merged == owner.asked[1:]
