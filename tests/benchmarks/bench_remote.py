@@ -1,19 +1,20 @@
-"""What it costs to use a value that lies on another host, beside redis-py.
+"""What it costs to use a value that lies on another host, beside Redis.
 
-    python tests/benchmarks/bench_remote.py [--quick] [--json] [--only SERIES]
-        [--lab] [--tls]
+    python tests/benchmarks/bench_remote.py [--quick] [--json] [--only SERIES] [--lab]
 
 This process is a host of its own, and so are four others, which hold all keys that are
-asked for. They have a secret, so all that goes between them is encrypted; Redis is read
-in plain text unless `--tls` is given. With `near_ttl=0` no copy is kept, so every read
-goes to the owner. All talk over loopback, or with `--lab` from a network namespace
-each, which needs root and iproute2.
+asked for. They have default options and a secret, so their traffic is encrypted. Every
+read is the first of its key, so it goes to the owner and leaves a copy. All talk over
+loopback, or with `--lab` from a network namespace each, which needs root and iproute2.
 
-Both sides take turns, a batch of calls each, round after round. `ratio` is of the
+All figures are multiples of redis-py with one Redis in plain text. Two more peers get
+the same calls: valkey-glide with that server, and redis-py with one that uses TLS.
+
+The sides take turns, a batch of calls each, round after round. `ratio` is of the
 medians of their times within a round. `cpu` is of the processor time of everybody who
 takes part, kernel included: the caller with all its threads, and Redis or the hosts.
-Either is the median over all rounds; below 1 meshcache is cheaper. `p99` is of the
-slowest hundredth of all calls.
+Either is the median over all rounds; below 1 is cheaper. `p99` is of the slowest
+hundredth of all calls.
 
 At the end the hosts compute, each in a loop of Python that never waits, and Redis has
 the same four beside it.
@@ -27,9 +28,10 @@ import json
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
-from itertools import count
+from functools import partial
+from itertools import count, islice
 from pathlib import Path
 from select import select
 from statistics import median, quantiles
@@ -57,22 +59,58 @@ LOOPBACK = (HERE,) * (1 + HOSTS)
 ROUNDS = 25
 QUICK_ROUNDS = 3
 VALUE = {"id": 7, "name": "Ada Lovelace", "email": "ada@example.org", "tags": ["a", 1]}
+FEW = 10
+OURS, REDIS = "meshcache", "redis-py"
 
 
-class Side(NamedTuple):
-    """One way to do a job, and the processes that do it beside this one."""
+class Client(NamedTuple):
+    """A cache's operations on keys of strings, and its processes beside this one."""
 
-    measure: Measure
     pids: Sequence[int]
+    get: Callable[[str], Any]
+    aget: Callable[[str], Any]
+    get_many: Callable[[list[str]], list[Any]]
+    load: Callable[[str], Any]
+    set: Callable[[str], Any]
+    aset: Callable[[str], Any]
+    set_many: Callable[[list[str]], Any]
+    incr: Callable[[str], Any]
 
 
 class Job(NamedTuple):
-    """What both do, and how often in a round."""
+    """An operation of `Client`, and how often a round calls it, each time on new keys.
+
+    Attributes:
+        batch: the keys of one call; 0 for a single key.
+        is_stored: whether the keys exist.
+        is_copied: whether the other hosts have just read them.
+    """
 
     name: str
+    operation: str
     calls: int
-    ours: Side
-    theirs: Side
+    batch: int = 0
+    is_stored: bool = True
+    is_copied: bool = False
+
+
+JOBS = [
+    Job("get", "get", 300),
+    Job("aget", "aget", 300),
+    Job("64 in flight", "aget", 1280),
+    Job(f"get_many({FEW})", "get_many", 100, FEW),
+    Job(f"get_many({MANY})", "get_many", 40, MANY),
+    Job("cold fill", "load", 100, is_stored=False),
+    Job("set", "set", 100),
+    Job("set, read by all", "set", 100, is_copied=True),
+    Job("aset", "aset", 100),
+    Job("incr", "incr", 100, is_stored=False),
+    Job(f"set_many({FEW})", "set_many", 100, FEW),
+    Job(f"set_many({MANY})", "set_many", 20, MANY),
+    Job("owners compute", "get", 300),
+]
+Round = tuple[list[float], float]
+"""The times of a round's calls, and the processor time of one."""
 
 
 def cpu_of(pids: Sequence[int]) -> float:
@@ -82,27 +120,14 @@ def cpu_of(pids: Sequence[int]) -> float:
     return time.process_time() + sum(others)
 
 
-def spend(side: Side, calls: int) -> tuple[list[float], float]:
-    """Return the times of so many calls, and what one costs all."""
-    before = cpu_of(side.pids)
-    times = side.measure(calls)
-    return times, (cpu_of(side.pids) - before) / calls
-
-
-def slowest(rounds: Sequence[tuple[list[float], float]]) -> float:
+def slowest(rounds: Sequence[Round]) -> float:
     """Return what one call of a hundred takes at least."""
     times = sorted(time for times, _ in rounds for time in times)
     return times[len(times) * 99 // 100]
 
 
-def compete(job: Job, rounds: int) -> dict[str, float]:
-    """Let both take turns."""
-    spend(job.ours, job.calls), spend(job.theirs, job.calls)
-    ours, theirs = [], []
-    for number in range(rounds):
-        turns = [(ours, job.ours), (theirs, job.theirs)]
-        for spent, side in turns[:: -1 if number % 2 else 1]:
-            spent.append(spend(side, job.calls))
+def compare(ours: Sequence[Round], theirs: Sequence[Round]) -> dict[str, Any]:
+    """Return one side's figures as multiples of those of redis-py."""
     pairs = list(zip(ours, theirs, strict=True))
     ratios = [median(a[0]) / median(b[0]) for a, b in pairs]
     low, ratio, high = quantiles(ratios, method="inclusive")
@@ -122,12 +147,13 @@ def compete(job: Job, rounds: int) -> dict[str, float]:
 def work() -> None:
     """Be another host, until whoever started it closes its end of the pipe.
 
-    After a line it computes.
+    It reads the keys on each line. After an empty line it computes.
     """
-    with meshcache.Node():
-        if sys.stdin.readline():
-            while not select([sys.stdin], [], [], 0)[0]:
-                sum(range(10_000))
+    with meshcache.Node() as node:
+        while keys := sys.stdin.readline().split():
+            print(len(node.cache("bench").get_many(keys)), flush=True)
+        while not select([sys.stdin], [], [], 0)[0]:
+            sum(range(10_000))
 
 
 def hosts(
@@ -149,131 +175,167 @@ def hosts(
     return node, others
 
 
-def jobs(stack: ExitStack, places: Sequence[Place], *, tls: bool) -> Iterator[Job]:
-    """Yield all that is compared."""
-    node, others = hosts(stack, places)
-    pids = [process.pid for process in others]
-    server, redis = stack.enter_context(redis_process(at=places[1], tls=tls))
-    runner = stack.enter_context(asyncio.Runner())
-    aio = asyncio_client(places[1].address, port_of(redis), tls=tls)
-    stack.callback(lambda: runner.run(aio.aclose()))
-    cache = node.cache("bench", ttl=None, near_ttl=0)
-    packed = packb(VALUE)
-    elsewhere = (
-        key
-        for key in (f"user:{number}" for number in count())
-        if node.owner("bench", key) != node.me
+def wrap_cache(cache: meshcache.Cache, pids: Sequence[int]) -> Client:
+    return Client(
+        pids,
+        cache.get,
+        cache.aget,
+        lambda keys: [*cache.get_many(keys).values()],
+        lambda key: cache.get_or_load(key, lambda: VALUE),
+        lambda key: cache.set(key, VALUE),
+        lambda key: cache.aset(key, VALUE),
+        lambda keys: cache.set_many(dict.fromkeys(keys, VALUE)),
+        cache.incr,
     )
-    keys = [next(elsewhere) for _ in range(MANY)]
-    cache.set_many(dict.fromkeys(keys, VALUE))
-    redis.mset(dict.fromkeys(keys, packed))
-    key, counter, values = keys[0], next(elsewhere), dict.fromkeys(keys, VALUE)
 
-    async def aget() -> object:
+
+def wrap_redis(plain: Any, aio: Any, server: int) -> Client:
+    """Wrap a blocking and an asyncio client, of redis-py or of valkey-glide."""
+
+    async def aget(key: str) -> object:
         return unpackb(await aio.get(key))
 
-    def fill() -> None:
-        new = next(elsewhere)
-        if redis.get(new) is None:
-            redis.set(new, packb(VALUE))
-
-    assert VALUE == cache.get(key) == unpackb(redis.get(key))
-    assert dict.fromkeys(keys, VALUE) == cache.get_many(keys)
-    for name, calls, ours, theirs in (
-        (
-            "get",
-            300,
-            timed(lambda: cache.get(key)),
-            timed(lambda: unpackb(redis.get(key))),
-        ),
-        ("aget", 300, awaited(runner, lambda: cache.aget(key)), awaited(runner, aget)),
-        (
-            f"get_many({MANY})",
-            40,
-            timed(lambda: cache.get_many(keys)),
-            timed(lambda: [unpackb(value) for value in redis.mget(keys)]),
-        ),
-        (
-            "64 in flight",
-            1280,
-            in_flight(runner, lambda: cache.aget(key)),
-            in_flight(runner, aget),
-        ),
-        (
-            "cold fill",
-            100,
-            timed(lambda: cache.get_or_load(next(elsewhere), lambda: VALUE)),
-            timed(fill),
-        ),
-        (
-            "set",
-            100,
-            timed(lambda: cache.set(key, VALUE)),
-            timed(lambda: redis.set(key, packb(VALUE))),
-        ),
-        (
-            "incr",
-            100,
-            timed(lambda: cache.incr(counter)),
-            timed(lambda: redis.incr(counter)),
-        ),
-        (
-            f"set_many({MANY})",
-            20,
-            timed(lambda: cache.set_many(values)),
-            timed(lambda: redis.mset({k: packb(v) for k, v in values.items()})),
-        ),
-    ):
-        yield Job(name, calls, Side(ours, pids), Side(theirs, [server]))
-    assert not node.stats()["store"]["copies_bytes"], "reads were served by copies"
-    for process in others:
-        print(file=process.stdin, flush=True)
-    yield Job(
-        "owners compute",
-        300,
-        Side(timed(lambda: cache.get(key)), ()),
-        Side(timed(lambda: unpackb(redis.get(key))), ()),
+    return Client(
+        [server],
+        lambda key: unpackb(plain.get(key)),
+        aget,
+        lambda keys: [*map(unpackb, plain.mget(keys))],
+        lambda key: plain.get(key) or plain.set(key, packb(VALUE)),
+        lambda key: plain.set(key, packb(VALUE)),
+        lambda key: aio.set(key, packb(VALUE)),
+        lambda keys: plain.mset({key: packb(VALUE) for key in keys}),
+        plain.incr,
     )
 
 
-def asyncio_client(address: str, port: int, *, tls: bool) -> Any:
-    import redis.asyncio as aio
+class Bench:
+    """The hosts, the servers and their clients.
 
-    return aio.Redis(host=address, port=port, ssl=tls, ssl_cert_reqs="none")
+    Attributes:
+        skipped: why a peer is missing, by its name.
+    """
+
+    def __init__(self, stack: ExitStack, places: Sequence[Place]) -> None:
+        self.stack, self.place = stack, places[1]
+        self.runner = stack.enter_context(asyncio.Runner())
+        self.skipped: dict[str, str] = {}
+        node, self.others = hosts(stack, places)
+        pids = [process.pid for process in self.others]
+        self.clients = {OURS: wrap_cache(node.cache("bench"), pids)}
+        self.clients[REDIS], port = self.start_redis(tls=False)
+        for name, connect in {
+            "valkey-glide": partial(self.connect_glide, port),
+            "redis-py, TLS": lambda: self.start_redis(tls=True)[0],
+        }.items():
+            try:
+                self.clients[name] = connect()
+            except (Absent, ImportError) as error:
+                self.skipped[name] = str(error)
+        self.names = names = (f"user:{number}" for number in count())
+        self.keys = (key for key in names if node.owner("bench", key) != node.me)
+
+    def start_redis(self, *, tls: bool) -> tuple[Client, int]:
+        """Return a client of a new server, and its port."""
+        server, plain = self.stack.enter_context(redis_process(at=self.place, tls=tls))
+        from redis.asyncio import Redis
+
+        port = port_of(plain)
+        aio = Redis(host=self.place.address, port=port, ssl=tls, ssl_cert_reqs="none")
+        self.stack.callback(lambda: self.runner.run(aio.aclose()))
+        return wrap_redis(plain, aio, server), port
+
+    def connect_glide(self, port: int) -> Client:
+        import glide
+        import glide_sync
+
+        def create(package: Any) -> Any:
+            addresses = [package.NodeAddress(self.place.address, port)]
+            options = package.GlideClientConfiguration(addresses, request_timeout=5000)
+            return package.GlideClient.create(options)
+
+        plain, aio = create(glide_sync), self.runner.run(create(glide))
+        self.stack.callback(plain.close)
+        self.stack.callback(lambda: self.runner.run(aio.close()))
+        return wrap_redis(plain, aio, *self.clients[REDIS].pids)
+
+    def prepare(self, job: Job, side: str) -> Iterator[Any]:
+        """Return the argument of each call of a round."""
+        unused = self.keys if side == OURS else self.names
+        keys = [*islice(unused, job.calls * (job.batch or 1))]
+        if job.is_stored:
+            self.clients[side].set_many(keys)
+        for process in self.others if job.is_copied and side == OURS else ():
+            print(*keys, file=process.stdin, flush=True)
+            assert len(keys) == int(process.stdout.readline())
+        if not job.batch:
+            return iter(keys)
+        return iter(
+            [keys[at : at + job.batch] for at in range(0, len(keys), job.batch)]
+        )
+
+    def run_round(self, job: Job, side: str) -> Round:
+        client, arguments = self.clients[side], self.prepare(job, side)
+        operation, last = getattr(client, job.operation), None
+
+        def call() -> Any:
+            nonlocal last
+            return operation(last := next(arguments))
+
+        if job.name == "64 in flight":
+            measure: Measure = in_flight(self.runner, call)
+        elif job.operation in {"aget", "aset"}:
+            measure = awaited(self.runner, call)
+        else:
+            measure = timed(call)
+        pids = () if job.name == "owners compute" else client.pids
+        before = cpu_of(pids)
+        times = measure(job.calls)
+        spent = (cpu_of(pids) - before) / job.calls
+        stored = client.get_many(last if job.batch else [last])
+        assert job.operation == "incr" or stored == [VALUE] * (job.batch or 1)
+        return times, spent
+
+    def compete(self, job: Job, rounds: int) -> dict[str, Any]:
+        """Let all sides take turns, after a round that does not count."""
+        if job.name == "owners compute":
+            for process in self.others:
+                print(file=process.stdin, flush=True)
+        spent: dict[str, list[Round]] = {side: [] for side in self.clients}
+        for number in range(1 + rounds):
+            for side in [*spent][:: -1 if number % 2 else 1]:
+                spent[side].append(self.run_round(job, side))
+        redis = spent.pop(REDIS)[1:]
+        rows = {side: compare(each[1:], redis) for side, each in spent.items()}
+        return rows.pop(OURS) | {"peers": rows}
 
 
 def run(
-    *,
-    quick: bool = False,
-    only: str = "",
-    places: Sequence[Place] = LOOPBACK,
-    tls: bool = False,
+    *, quick: bool = False, only: str = "", places: Sequence[Place] = LOOPBACK
 ) -> dict[str, Any]:
     """Measure everything whose name has *only* in it; plain data, fit for JSON."""
-    series: dict[str, Any] = {}
-    skipped: dict[str, str] = {}
     on_core(0)
     with ExitStack() as stack:
         try:
-            for job in jobs(stack, places, tls=tls):
-                if only in job.name:
-                    rounds = QUICK_ROUNDS if quick else ROUNDS
-                    series[job.name] = compete(job, rounds)
+            bench = Bench(stack, places)
         except Absent as error:
-            skipped["redis"] = str(error)
-    return {"machine": machine(), "series": series, "skipped": skipped}
+            return {"machine": machine(), "series": {}, "skipped": {REDIS: str(error)}}
+        rounds = QUICK_ROUNDS if quick else ROUNDS
+        series = {j.name: bench.compete(j, rounds) for j in JOBS if only in j.name}
+    return {"machine": machine(), "series": series, "skipped": bench.skipped}
 
 
 def show(result: dict[str, Any]) -> None:
     names = f"{'ratio':>7}{'middle half':>15}{'cpu':>7}{'p99':>7}{'us':>9}{'redis':>9}"
-    print(" " * 16 + names)
-    for name, row in result["series"].items():
-        spread = f"{row['ratio_low']:.2f}-{row['ratio_high']:.2f}"
-        print(
-            f"{name:16}{row['ratio']:7.2f}{spread:>15}{row['cpu']:7.2f}{row['p99']:7.2f}"
-            f"{row['us']:9.1f}{row['redis_us']:9.1f}"
-            f"   CPU {row['cpu_us']:.0f} and {row['redis_cpu_us']:.0f} us"
-        )
+    print(" " * 18 + names)
+    for name, ours in result["series"].items():
+        peers = {f"  {peer}": row for peer, row in ours["peers"].items()}
+        for label, row in ({name: ours} | peers).items():
+            spread = f"{row['ratio_low']:.2f}-{row['ratio_high']:.2f}"
+            print(
+                f"{label:18}{row['ratio']:7.2f}{spread:>15}{row['cpu']:7.2f}"
+                f"{row['p99']:7.2f}{row['us']:9.1f}{row['redis_us']:9.1f}"
+                f"   CPU {row['cpu_us']:.0f} and {row['redis_cpu_us']:.0f} us"
+            )
     for rival, why in result["skipped"].items():
         print(f"without {rival}: {why}")
 
@@ -296,7 +358,6 @@ def main() -> None:
     parser.add_argument("--only", default="", metavar="SERIES", help="part of a name")
     parser.add_argument("--worker", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("--lab", action="store_true", help="hosts are namespaces")
-    parser.add_argument("--tls", action="store_true", help="Redis encrypts too")
     parser.add_argument("--places", type=json.loads, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.worker:
@@ -305,7 +366,7 @@ def main() -> None:
     if options.lab and not options.places:
         sys.exit(again_in_lab())
     places = [Place(*each) for each in options.places or LOOPBACK]
-    result = run(quick=options.quick, only=options.only, places=places, tls=options.tls)
+    result = run(quick=options.quick, only=options.only, places=places)
     print(json.dumps(result, indent=2)) if options.json else show(result)
 
 
