@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final, NamedTuple, final
 
-from meshcache.clock import monotonic
+from meshcache.clock import NEVER, monotonic
 from meshcache.config import Config
 from meshcache.config.runtime_dir import list_directories
 from meshcache.discovery.directory import Directories, NodeRecord
@@ -84,6 +84,7 @@ class ClusterRunner:
         lazy: bool = False,
     ) -> None:
         self.on_housekeeping: Callable[[], None] = lambda: None
+        self.leave_timeout = NEVER
         self._config = config
         self._lazy = lazy
         self._on_event = on_event
@@ -413,7 +414,8 @@ class ClusterRunner:
         end = monotonic() + timeout + CLOSE_TIMEOUT
         if self.runtime.recovery.outbox.has_undelivered and self._retire():
             self._hand_over_outbox(timeout)
-        self._driver.stop(max(0.0, end - CLOSE_TIMEOUT - monotonic()))
+        left = max(0.0, end - CLOSE_TIMEOUT - monotonic())
+        self._driver.stop(min(left, self.leave_timeout))
         self.runtime.close()
         looking = self._discovery.stop(timeout)
         ended = self._join(max(0.0, end - monotonic()))

@@ -127,6 +127,10 @@ LEAVE_TIMEOUT: Final = 1.0
 """Seconds of a shutdown that are reserved for announcing the leave."""
 
 
+JOB_LEAVE_TIMEOUT: Final = 0.02
+"""Seconds that the process of a single job takes to announce its leave."""
+
+
 class NodeState(Enum):
     """The lifecycle state of a node."""
 
@@ -566,6 +570,14 @@ def _stop_all() -> None:
             node.stop_at_exit()
 
 
+def _stop_after_job() -> None:
+    """Announce the leave only once, because the next job waits for this exit."""
+    for node in list(_running):
+        if isinstance(runner := node._runner, ClusterRunner):  # noqa: SLF001
+            runner.leave_timeout = JOB_LEAVE_TIMEOUT
+    _stop_all()
+
+
 def _stop_before_sigterm(is_fatal: bool) -> None:  # noqa: FBT001
     """Hand over before uvicorn passes SIGTERM on.
 
@@ -585,7 +597,7 @@ def _stop_before_exit() -> None:
     Those end with `os._exit`, which skips `atexit`. The former run finalizers first,
     and the latter send a Celery signal.
     """
-    follow_server(_stop_all)
+    follow_server(_stop_after_job)
     stop_with_uvicorn(_stop_before_sigterm)
     is_server_stopping()  # If it will not be able to tell, it says so now.
     for name in ("multiprocessing.util", "billiard.util"):

@@ -8,8 +8,8 @@ the application. gunicorn, uWSGI and Celery have hooks for their workers instead
 **Stopping.** Nodes stop when their process exits normally, whatever the server. These
 would cut that short:
 
-- gunicorn and uvicorn wait for open connections, perhaps until they are killed. So the
-  handover begins when they have been told to stop.
+- gunicorn, uvicorn and RQ wait for open connections, perhaps until they are killed. So
+  the handover begins when they have been told to stop.
 - After a graceful shutdown, uvicorn restores the previous signal handlers and raises
   the signals that it has caught again. By default SIGTERM then skips `atexit`. A
   handler of our own would be among those that uvicorn replaces.
@@ -263,7 +263,7 @@ def warn_of_late_start() -> None:
 
 
 def follow_server(stop: Callable[[], None]) -> None:
-    """Prepare for the server of a node that starts now; *stop* stops all nodes."""
+    """Prepare for the server of a node that starts now; *stop* ends a job's nodes."""
     calls = _list_own_calls() + _list_main_calls()
     _Gunicorn.find_worker(calls)
     if _find_uwsgi_worker() == 0:
@@ -339,10 +339,10 @@ def find_time_to_stop() -> float | None:
     """Return the seconds that a server allows if it is stopping; else None."""
     if (worker := _Gunicorn.worker) is not None and not worker.alive:
         return max(0.0, float(worker.cfg.graceful_timeout) - _KILL_MARGIN)
-    is_stopping = False
-    if "uvicorn.server" in sys.modules:
-        server = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
-        is_stopping = bool(getattr(server, "_captured_signals", ()))
+    # uvicorn and RQ each note the signal on the object whose method handles it.
+    server = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
+    notes = "_captured_signals", "_shutdown_requested_date"
+    is_stopping = any(getattr(server, note, None) for note in notes)
     if worker is None and "gunicorn.arbiter" in sys.modules:  # A preloading master.
         is_stopping |= _is_in(_list_main_calls(), "gunicorn.arbiter.stop")
     return float("inf") if is_stopping else None

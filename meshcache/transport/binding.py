@@ -131,13 +131,15 @@ _SIGNATURE_START: Final = b"\xff"
 _TIMEOUT: Final = 2.0
 
 
-def is_greeted(address: str) -> bool:
-    """Return whether a ZeroMQ socket answers at *address*. This blocks."""
+def is_greeted(address: str) -> bool | None:
+    """Return whether a ZeroMQ socket answers; None if nothing listens. This blocks."""
     try:
         found = resolve_address(*parse(address))
         with closing(Socket(*found[:3])) as probe:
             probe.settimeout(_TIMEOUT)
             probe.connect(found[4])
             return probe.recv(1) == _SIGNATURE_START
+    except ConnectionRefusedError:
+        return None
     except (OSError, ValueError):
         return False

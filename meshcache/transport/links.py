@@ -236,11 +236,14 @@ class Links:
 def _count_refusal(link: Link) -> None:
     link.refusals += 1
     if link.refusals == _REFUSALS_BEFORE_WARNING and not link.established:
-        start_thread("refusal", partial(_explain_refusal, link.endpoint))
+        start_thread("refusal", partial(_explain_refusal, link))
 
 
-def _explain_refusal(endpoint: str) -> None:
-    if is_greeted(endpoint):
+def _explain_refusal(link: Link) -> None:
+    greets = is_greeted(endpoint := link.endpoint)
+    if greets is None or link.established:
+        return  # A process was exiting or starting there.
+    if greets:
         _log.warning(
             "%s refused the handshake: it has another secret or cluster name, or a "
             "release with wire protocol 1; check that all nodes use the same secret "

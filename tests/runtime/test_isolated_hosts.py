@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 from threading import Thread
+from types import SimpleNamespace
 from uuid import uuid4
 
 import pytest
@@ -17,6 +18,7 @@ from meshcache import Cache, Node
 from meshcache.cli.checks import list_broken_links
 from meshcache.engine.cluster import joining
 from meshcache.runtime import discovery
+from meshcache.transport import links
 from meshcache.transport.binding import choose_wildcard, is_greeted
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
@@ -96,6 +98,14 @@ def test_only_a_node_greets(make_host):
         closer.start()
         assert not is_greeted(f"127.0.0.1:{proxy.getsockname()[1]}")
         closer.join()
+
+
+def test_refusals_by_a_process_that_has_exited_are_not_reported(free_port, caplog):
+    link = SimpleNamespace(endpoint=f"127.0.0.1:{free_port()}", established=False)
+
+    links._explain_refusal(link)
+
+    assert "" == caplog.text
 
 
 SERVER = """

@@ -31,6 +31,7 @@ UWSGI = (
     "--module quiet_app:wsgi "
 )
 GRACEFUL = "--hook-master-start 'unix_signal:15 gracefully_kill_them_all'"
+PURE = "--py-call-uwsgi-fork-hooks "
 CELERY = "celery --app quiet_app:app worker --without-mingle --concurrency 2 "
 FASTAPI = "fastapi run quiet_app.py --host 127.0.0.1 --port {port} "
 RQ = "-c quiet_app --url redis://127.0.0.1:{port}"
@@ -76,6 +77,7 @@ SERVERS = {
     "daphne": ("daphne --port {port} quiet_app:asgi", 1, "django", ""),
     "uwsgi": (UWSGI + GRACEFUL, 2, "django", ""),
     "uwsgi-lazy": (UWSGI + "--lazy-apps --die-on-term", 2, "flask", ""),
+    "uwsgi-pure": (UWSGI + PURE + GRACEFUL, 2, "flask", ""),
     "celery": (CELERY, 2, "django", ""),
     "celery-threads": (CELERY + "--pool threads", 1, "memoize", ""),
     "rq": ("rq worker " + RQ, 1, "memoize", ""),
@@ -87,7 +89,7 @@ PRELOADING |= {"celery", "fastapi-run-workers"}
 
 COMMON_READING = {"uwsgi"}
 RARE = {"gunicorn-preload-gevent", "gunicorn-asgi", "fastapi-run-workers", "rq-pool"}
-RARE |= {"litestar-run", "uvicorn-script", "waitress-script", "unknown"}
+RARE |= {"litestar-run", "uvicorn-script", "waitress-script", "unknown", "uwsgi-pure"}
 ROWS = [
     pytest.param(
         (name, reads),
@@ -147,6 +149,14 @@ def count_by_request(port: int, stack: ExitStack) -> int:
     return int(connection.getresponse().read())
 
 
+def count_reads(node: Node):
+    """Yield the hits that other nodes have counted for their hosts."""
+    for node_id, report in node.reports().items():
+        if node_id != node.me.node_id:
+            counts = report["caches"].get("things", {})
+            yield counts.get("host", 0) + counts.get("peer", 0)
+
+
 def count_by_job(shop, name, until) -> int:
     url = shop.environ["REDIS"]
     if name.startswith("rq"):
@@ -170,6 +180,8 @@ def test_workers_join_unasked_and_hand_over(shop, address, other, until, row):
         until(lambda: is_listening(f"127.0.0.1:{shop.port}"), 60)
     environ = {"STYLE": style, "HANDLER": handler, "MESHCACHE_SEEDS": address}
     environ["READS_WHILE_LOADING"] = "yes" if reads else ""
+    if name.endswith("-pure"):
+        environ["MESHCACHE_NATIVE"] = "no"
     server = shop.start(shlex.split(command.format(port=shop.port)), **environ)
     if not has_jobs:
         until(lambda: is_listening(f"127.0.0.1:{shop.port}"), 90)
@@ -188,13 +200,18 @@ def test_workers_join_unasked_and_hand_over(shop, address, other, until, row):
             request.connect(("127.0.0.1", shop.port))
             request.sendall(b"GET /2 HTTP/1.1\r\nHost: shop\r\n\r\n")
             until((shop.at / "requested").exists, 60)
-        server.stop()
+        if name.startswith("rq"):  # It can take a minute to exit, even without a node.
+            until(lambda: sum(count_reads(other)) >= len(KEYS), 60)
+            assert not any(member.state is State.DEAD for member in other.members())
+            server.signal(signal.SIGTERM)
+            until(lambda: count_owners(other) == 1 and other.settled, 40)
+            server.kill()
+        else:
+            server.stop()
 
     until(lambda: count_owners(other) == 1 and other.settled, 60)
     assert len(KEYS) == len(things.get_many(KEYS)), read_log(shop)
     assert not any(warning in read_log(shop) for warning in (LATE, ABRUPT))
-    if name.startswith("rq"):
-        assert not any(member.state is State.DEAD for member in other.members())
 
 
 @pytest.mark.parametrize(
