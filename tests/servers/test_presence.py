@@ -195,6 +195,8 @@ def test_workers_join_unasked_and_hand_over(shop, address, other, until, row):
             assert len(KEYS) == count_by_job(shop, name, until)
         else:
             assert len(KEYS) == count_by_request(shop.port, stack)
+        if name == "uwsgi-lazy":  # die-on-term would kill a worker that is still busy.
+            until(lambda: "GET /things" in read_log(shop), 60)
         if name == "hypercorn":  # One worker stops later than the other.
             request = stack.enter_context(socket.socket())
             request.connect(("127.0.0.1", shop.port))
