@@ -4,6 +4,9 @@ Records have the same format in every layout. So each segment file is converted 
 place, and its rings are shifted if the tables before them have grown. That keeps every
 entry of a full store and needs no second copy of them.
 
+Layout 10 differs only in its coherence file, which does not outlive a store's
+processes. Its other files are taken over as they are.
+
 The numbers in this module describe released formats, and never change. Everything is
 copied to where the current layout names it; words that are new start at zero.
 
@@ -125,6 +128,8 @@ _LAYOUT_9: Final = _Released(
     963_072,
 )
 
+_MAGIC_10: Final = int.from_bytes(b"mcstore\x0a", "little")
+
 _TABLES: Final = {
     at.HOSTS_AT: slice(20_480, 28_672),
     at.GENERATIONS_AT: slice(29_184, 160_256),
@@ -213,8 +218,11 @@ def _move_store(old: Path, new: Path, open_store: OpenStore) -> bool:
         if convert(old, open_store) is None:
             return False
         names = {file.name for file in old.iterdir()} - {"locks", "shared"}
-        for name in (*names, "shared"):
+        # Neither folder has a valid store while the other files are being moved.
+        moving = (old / "shared").replace(new / "shared.moving")
+        for name in names:
             (old / name).replace(new / name)
+        moving.replace(new / "shared")
         return True
     finally:
         remove_store(old)
@@ -225,6 +233,8 @@ def supersede(folder: Path) -> int:
     try:
         words = memoryview(map_existing(folder / "shared"))[:PAGE].cast("Q")
         words[4] = 0  # `OPENED`
+        if words[0] == _MAGIC_10:
+            words[26] = words[27] = 0  # `RUNNING_AT` and `RESTARTING`
     except DAMAGED:
         return 0
     return words[1]
@@ -239,6 +249,8 @@ def convert(folder: Path, open_store: OpenStore) -> Store | None:
         return None
     before = map_existing(folder / "shared")[:]
     words = memoryview(before)[:PAGE].cast("Q")
+    if words[0] == _MAGIC_10 and is_this_boot(words[2]):
+        return _open_10(folder, open_store)
     released = {each.magic: each for each in (_LAYOUT_7, _LAYOUT_9)}.get(words[0])
     if released is None or not is_this_boot(words[2]):
         return None
@@ -255,6 +267,15 @@ def convert(folder: Path, open_store: OpenStore) -> Store | None:
         _convert_recovery(file, store)
     shared.words[SharedHeader.MAGIC] = MAGIC
     return store
+
+
+def _open_10(folder: Path, open_store: OpenStore) -> Store:
+    """Open a store of layout 10, which needs no conversion."""
+    memory = map_existing(folder / "shared")
+    if not Shared.is_valid(memory, read_boot_id()):
+        raise ValueError("the shared part is damaged")
+    names = map(str, range(Shared(memory).words[SharedHeader.SEGMENTS]))
+    return open_store(memory, [map_existing(folder / name) for name in names])
 
 
 def _copy_words(old: memoryview[int], new: memoryview[int], words: _Words) -> None:

@@ -3,7 +3,7 @@
 A lease's row has no room for the key. With the label, a delete by pattern can leave
 alone the loads that it cannot match. From the highest bits, a label has:
 
-    16 bits    `_MARK`. Release 0.4 writes only the sum of the tags into this word.
+    16 bits    `_MARK`. A store from release 0.4 has only the sum of the tags here.
     16 bits    a hash of the cache's name
      8 bits    the sum of the tags' hashes
     24 bits    a Bloom filter of the key's first prefixes that end in a colon

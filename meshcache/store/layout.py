@@ -30,10 +30,11 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar, final
 from meshcache.errors import ConfigError
 from meshcache.hashing import PARTITIONS
 
-LAYOUT: Final = 10
+LAYOUT: Final = 11
 """The number of this layout. Processes with different layouts share no store."""
-RELEASED_LAYOUTS: Final = 9, 7
-"""The layouts of releases 0.2 and 0.1, which `host/migration.py` converts."""
+RELEASED_LAYOUTS: Final = 10, 9, 7
+"""The layouts of releases 0.3 and 0.4, 0.2, and 0.1, which `host/migration.py`
+converts."""
 
 SEGMENTS: Final = 4
 SEGMENTS_MAX: Final = 32
@@ -100,6 +101,7 @@ INCOMPLETE: Final = LEAVING_BIT | ARRIVING_BIT
 """If one of these bits is set, a value that is missing here may exist elsewhere."""
 
 MAGIC: Final = int.from_bytes(b"mcstore\x0a", "little")
+"""Begins the segments and the shared part, which have not changed since layout 10."""
 PAGE: Final = 4096
 _SMALL_SHARE: Final = 0.10
 """The small ring's share of the logs."""

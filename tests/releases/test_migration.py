@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from meshcache.host.migration import supersede
+from meshcache.store.layout import RELEASED_LAYOUTS
 from tests.releases import test_upgrade
 from tests.releases.test_upgrade import (
     CHECKOUT,
@@ -21,14 +23,8 @@ STORED = "sorted(cache('full').get_many(range(9000)))"
 OUTBOX = "cache('any').region.bind().recovery.outbox"
 
 
-@pytest.fixture(scope="module")
-def release_0_2(pytestconfig):
-    """A release with another layout."""
-    return test_upgrade.install_cached(test_upgrade.RELEASE_0_2, pytestconfig)
-
-
 def list_old_stores(tmp_path):
-    return list(tmp_path.glob("host/*/*.[79]"))
+    return [path for n in RELEASED_LAYOUTS for path in tmp_path.glob(f"host/*/*.{n}")]
 
 
 @pytest.mark.parametrize("native", ["yes", "no"])
@@ -74,14 +70,19 @@ def test_a_resized_store_keeps_its_entries_counters_and_locks(start, previous):
     assert token < new("(lock := cache('jobs').lock('next')).acquire() and lock.token")
 
 
-def test_the_outbox_is_migrated_and_delivered(start, release_0_2):
-    old = start(release_0_2)
+@pytest.mark.parametrize(
+    ("earlier", "module"),
+    [(test_upgrade.RELEASE_0_2, "outbox"), (test_upgrade.PREVIOUS, "invalidation")],
+    indirect=["earlier"],
+)
+def test_the_outbox_is_migrated_and_delivered(start, earlier, module):
+    old = start(earlier)
     populate(old)
     invalidate(old)
     logged = old(f"[str(each[:4]) for each in {OUTBOX}.broadcasts.read()]")
     old("cache('queued').set_many({'stale': 1, 'fresh': 1})")
-    # Stop delivering, as if the key's owner were away. These names are those of 0.2.
-    old("setattr(meshcache.engine.outbox.replay.Replayer, '_delete_keys', id)")
+    # Stop delivering, as if the key's owner were away.
+    old(f"setattr(meshcache.engine.{module}.replay.Replayer, '_delete_keys', id)")
     key = "cache('queued').region.locate_key(None, 'stale')[0]"
     old(f"list({OUTBOX}.queue_keys([{key}], meshcache.store.changes.Clock(0, 0)))")
     old.process.kill()
@@ -95,7 +96,9 @@ def test_the_outbox_is_migrated_and_delivered(start, release_0_2):
 
 
 @pytest.mark.parametrize(
-    "earlier", [test_upgrade.RELEASE_0_1, test_upgrade.RELEASE_0_2], indirect=True
+    "earlier",
+    [test_upgrade.RELEASE_0_1, test_upgrade.RELEASE_0_2, test_upgrade.PREVIOUS],
+    indirect=True,
 )
 def test_a_damaged_store_is_replaced_by_an_empty_one(start, earlier, tmp_path):
     old = start(earlier)
@@ -147,3 +150,37 @@ def test_a_reload_whose_workers_never_meet_keeps_the_changes_of_both(start, prev
     expect_invalidated(new)
     both = new("cache('both').get_many(['deleted', 'replaced', 'same', 'tagged'])")
     assert {"replaced": 2, "same": 1} == both
+
+
+def test_a_host_that_restarts_on_the_new_release_keeps_its_share(start, previous):
+    other = start(previous, own_host=True)
+    joining = {"seeds": [other("node.me.address")], "secret": test_upgrade.SECRET}
+    old = start(previous, **joining)
+    settle(other, old)
+    populate(old)
+    store = old("node.me.store")
+    old.process.kill()
+    old.process.wait()
+    settle(other)
+    invalidate(other)
+
+    new = start(CHECKOUT, **joining)
+    settle(other, new)
+
+    assert store == new("node.me.store")
+    expect_invalidated(new)
+    expect_invalidated(other)
+
+
+def test_a_rollback_does_not_reopen_a_superseded_store(start, previous, tmp_path):
+    other = start(previous, own_host=True)
+    joining = {"seeds": [other("node.me.address")], "secret": test_upgrade.SECRET}
+    old = start(previous, **joining)
+    settle(other, old)
+    old.process.kill()
+    old.process.wait()
+    (folder,) = list_old_stores(tmp_path)
+
+    store = supersede(folder)
+
+    assert store not in {0, start(previous, **joining)("node.me.store")}
