@@ -18,14 +18,21 @@ from unittest.mock import patch
 import pytest
 
 from meshcache import Cache, MeshCacheError
+from meshcache.clock import NEVER
+from meshcache.codec.envelope import Envelope
 from meshcache.operations import steps
+from meshcache.operations.invalidations import abandon_writes
+from meshcache.operations.remote.copies import read_copy
 from meshcache.operations.steps import CallLoader, SendRequests
 from meshcache.operations.timing import Subject
 from meshcache.runtime.client import create_client
 from meshcache.store.coherence import tables
+from meshcache.store.coherence.readers import Holders, StaleCopies
 from meshcache.testing.network import Conditions
+from meshcache.transport.streams import PeerRequest
 from meshcache.wire import requests
 from meshcache.wire.messages import Item, Verb
+from meshcache.wire.recovery import Invalidation, Scope
 from meshcache.wire.requests import AWAY, BUSY, encode_reply, parse_reply, status_item
 from tests.engine import world as worlds
 from tests.fuzz.test_seeded import mutate
@@ -290,13 +297,126 @@ def test_both_paths_agree_for_further_seeds(seed):
 def warm():
     """A compiled cluster that has connected its hosts, and the first host's runtime."""
     with Cluster(1, compiled=True) as cluster:
-        cluster.run(60)
-        cluster.world.simulator.advance(2)
+        cluster.world.simulator.advance(2.5)  # The leases of the handovers end.
         cluster.enter(cluster.seats[0])
+        cluster.world.cache(cluster.seat, "plain").set_many(dict.fromkeys(KEYS, 1))
         runtime = cluster.world.runtime(cluster.seat)
         region = cluster.world.cache(cluster.seat, "fuzz").region
         located = (region.locate_key(runtime, key) for key in count())
         yield cluster, runtime, (k for k in located if not runtime.store.holds(k[1]))
+
+
+TAG = 5
+TAGGED = Envelope(b"value", tags=(TAG,)).wrap()
+RESTART = requests.encode_renewal(bytes(16), None)
+
+
+class Reader:
+    """A host that reads one key, whose owner's replies and events a test chooses."""
+
+    def __init__(self, runtime, key):
+        self.runtime, self.client, self.store = runtime, runtime.client, runtime.store
+        self.key, self.is_granted, self.seconds = key, 1, 9.0
+
+    def read(self, meanwhile):
+        """Return whether a request for a copy has left a valid one."""
+        call = self.client.read([self.key], True)
+        meanwhile(self)
+        assert call.take([[(1, TAGGED, 7, self.is_granted, self.seconds), RESTART]])
+        return self.has_copy()
+
+    def has_copy(self):
+        found = bool(self.client.read_copy(*self.key))
+        with patch.object(self.runtime, "client", None):
+            assert found == bool(read_copy(self.runtime, *self.key))
+        return found
+
+    def wait(self, seconds):
+        now, wall = worlds._clocks.readings
+        worlds._clocks.readings = now + seconds, wall
+
+    def invalidate_key(self):
+        self.store.stamps.invalidate(self.key[1])
+
+    def invalidate_tag(self):
+        self.store.shared.tags.mark([TAG], self.store.shared.tag_version + 1)
+
+    def close_tag(self):
+        record = Invalidation(1, Scope.TAGS, b"", (TAG,))
+        self.store.shared.closures.close(record, worlds._clocks.monotonic())
+
+    def refuse_copy(self):
+        self.is_granted = 0
+
+    def expire_entry(self):
+        self.seconds = 0.1
+        self.wait(0.1001)
+
+    def lose_renewal(self):
+        self.wait(0.9)
+        assert self.client.read([self.key], True).parts
+        self.wait(0.11)
+
+    def lose_trust(self):
+        self.store.shared.trusted_until = worlds._clocks.monotonic() - 1
+
+    def queue_delete(self):
+        abandon_writes(self.runtime, Verb.DELETE, [Item(b"another key", b"", 0)])
+
+    def abandon_write(self):
+        part = PeerRequest(None, requests.WRITE, [], 0.0, NEVER)
+        self.runtime.connections.abandoned.add([self.key[1]], [part], 0.0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "event",
+    ["invalidate_key", "invalidate_tag", "close_tag", "refuse_copy", "expire_entry"],
+)
+def test_no_copy_remains_after_an_event_during_its_request(warm, event):
+    _, runtime, remote = warm
+
+    assert Reader(runtime, next(remote)).read(id)
+    assert not Reader(runtime, next(remote)).read(getattr(Reader, event))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "event", ["invalidate_key", "invalidate_tag", "lose_renewal", "lose_trust"]
+)
+def test_an_event_ends_a_copy(warm, event):
+    reader = Reader(warm[1], next(warm[2]))
+    reader.store.shared.trusted_until = NEVER
+    assert reader.read(id)
+    getattr(reader, event)()
+
+    assert not reader.has_copy()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("event", ["lose_trust", "queue_delete", "abandon_write"])
+def test_a_host_in_doubt_leaves_its_calls_to_python(warm, event):
+    reader = Reader(warm[1], key := next(warm[2]))
+    write = partial(reader.client.write, Verb.SET, [Item(key[0], b"", 1)], 1.0, 1e6)
+    assert write()
+    getattr(reader, event)()
+
+    assert None is write()
+    if event != "abandon_write":
+        assert None is reader.client.read([key], True)
+        assert False is reader.client.read_copy(*key)
+
+
+@pytest.mark.slow
+def test_a_drop_that_a_holder_confirms_late_is_left_to_python(warm):
+    _, runtime, remote = warm
+    holder = int.from_bytes(next(iter(runtime.upstreams.by_host)))
+    outdated = [StaleCopies(next(remote)[1], 1, Holders((holder,), 0, 1.0))]
+    prompt, late = runtime.client.drop(outdated), runtime.client.drop(outdated)
+    late.parts[0].silent_since = 1.0
+
+    assert prompt.take([[status_item(1)]])
+    assert not late.take([[status_item(1)]])
 
 
 @pytest.mark.slow
@@ -326,10 +446,10 @@ def test_mutated_replies_are_taken_or_left_without_harm(warm):
 def test_a_damaged_ring_gives_no_other_value(warm):
     _, runtime, remote = warm
     client, copies, draw = runtime.client, runtime.store.copies, random.Random(2)
-    renewal, found = requests.encode_renewal(bytes(16), None), Counter()
+    found = Counter()
     for number in range(3000):
         key, value = next(remote), draw.randbytes(draw.choice([0, 9, 400]))
-        assert client.read([key], True).take([[(1, value, number, 1, 9.0), renewal]])
+        assert client.read([key], True).take([[(1, value, number, 1, 9.0), RESTART]])
         head = copies._header[tables.Header.COPIES_HEAD]
         if number % 2:
             copies._memory[head - draw.randint(1, 70)] ^= 1 << draw.randrange(8)
