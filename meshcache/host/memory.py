@@ -12,7 +12,7 @@ import logging
 import mmap
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
@@ -207,12 +207,12 @@ def read_free_memory(store: Path) -> int:
     cgroup a container cannot see. So a container counts all of the store as its own.
     """
     least = _UNLIMITED
-    for folder, maxima, used in _limits():
+    for folder, most, used in _limits():
         with suppress(OSError, ValueError):
+            own = int((folder / most).read_text())  # It is "max" if there is none.
             sizes = _read_memory_stat(folder)
             # cgroup v1 reports the least limit of the ancestors, even hidden ones.
-            inherited = sizes.get("hierarchical_memory_limit", _UNLIMITED)
-            limit = min(inherited, *(_read_limit(folder / name) for name in maxima))
+            limit = min(own, sizes.get("hierarchical_memory_limit", own))
             if limit >= _UNLIMITED:
                 continue
             taken = int((folder / used).read_text()) - _count_reclaimable(sizes)
@@ -221,13 +221,6 @@ def read_free_memory(store: Path) -> int:
                 taken += max(0, _measure_store(store) - sizes["shmem"])
             least = min(least, limit - limit // _KEPT_FREE - max(0, taken))
     return max(0, least)
-
-
-def _read_limit(file: Path) -> int:
-    try:
-        return int(file.read_text())
-    except (OSError, ValueError):  # It is "max" if there is none.
-        return _UNLIMITED
 
 
 def _measure_store(store: Path) -> int:
@@ -270,26 +263,27 @@ def _count_reclaimable(sizes: dict[str, int]) -> int:
     return clean + sizes.get("slab_reclaimable", 0)
 
 
-def _limits() -> list[tuple[Path, Sequence[str], str]]:
+def _limits() -> list[tuple[Path, str, str]]:
     """Return the files that may have limits: cgroup v2, v1, and their parents."""
     try:
         lines = _GROUPS.read_text().splitlines()
     except OSError:
         return []
-    found: list[tuple[Path, Sequence[str], str]] = []
+    found: list[tuple[Path, str, str]] = []
     for line in lines:
         _, controllers, path = line.split(":", 2)
         if not controllers:
             # Beyond memory.high, the kernel throttles the processes.
-            base, names = _CGROUP, (["memory.max", "memory.high"], "memory.current")
+            base, used = _CGROUP, "memory.current"
+            maxima = ["memory.max", "memory.high"]
         elif "memory" in controllers.split(","):
-            base = _CGROUP / "memory"
-            names = ["memory.limit_in_bytes"], "memory.usage_in_bytes"
+            base, used = _CGROUP / "memory", "memory.usage_in_bytes"
+            maxima = ["memory.limit_in_bytes"]
         else:
             continue
         # Within a container the path is often that of the host, and the files are at
         # the root.
         folder = base / path.strip("/")
         levels = {base, *(p for p in (folder, *folder.parents) if base in p.parents)}
-        found.extend((level, *names) for level in levels)
+        found.extend((level, most, used) for level in levels for most in maxima)
     return found
