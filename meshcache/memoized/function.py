@@ -14,6 +14,7 @@ from functools import partial, update_wrapper
 from textwrap import indent
 from typing import Any, Final, NamedTuple, TypeAlias, final
 
+from meshcache import native
 from meshcache.clock import monotonic
 from meshcache.codec.values import codec
 from meshcache.memoized.arguments import RESERVED_PREFIX, Bound
@@ -304,19 +305,19 @@ def _compile_wrapper(memo: Memo) -> Callable[..., Any]:
 def _format_plain_hit(memo: Memo) -> str:
     """Return the source that answers a call with plain arguments from this host."""
     plain = parts = memo.binder.kept
+    source, value = "", "_mesh_value"
     if memo.keys.is_method:
+        source = _OBJECT_KEY.format(name=plain[0])
         plain = "_mesh_object_key", *parts[1:]
         parts = f"_mesh_type_of({parts[0]})", *plain
+    if memo.region.copy:
+        value = f"_mesh_region.codec.decode({value})"
     key = parts[0] if len(parts) == 1 else f"({', '.join(parts)})"
-    value = (
-        "_mesh_region.codec.decode(_mesh_value)" if memo.region.copy else "_mesh_value"
-    )
     guarded = _HOST_HIT.format(key=key, bound=memo.binder.bound)
-    if memo.keys.is_method:
-        source = _OBJECT_KEY.format(name=memo.binder.kept[0])
-        guarded = _NEAR_HIT.format(find="find_near", key=key, value=value) + guarded
-    else:
+    if native.built and not memo.keys.is_method:  # C checks the types faster.
         arguments = ", ".join(parts)
         source = _NEAR_HIT.format(find="find_near_call", key=arguments, value=value)
+    else:
+        guarded = _NEAR_HIT.format(find="find_near", key=key, value=value) + guarded
     condition = " and ".join(_IS_PLAIN.format(name=name) for name in plain) or "True"
     return f"{source}    if {condition}:\n{indent(guarded, '    ')}"
