@@ -157,6 +157,9 @@ class Cache:
         none_ttl: the TTL of a loaded `None`; by default the usual TTL.
         wait_for_readers: whether a write returns only once no other host can read the
             old value. With False, other hosts see it within a second.
+        wait_for_backup: whether, with `replicas=1`, a write returns only once its
+            backup has it. With False, only removals and `add` wait, so a host that dies
+            can take its last writes with it, and a backup can answer without them.
         on_unreachable: "raise" or "ignore". With "ignore", a write that cannot reach
             its owner is counted and logged, and returns False; `incr` counts from
             `initial`. It also does not wait for an owner known to be unresponsive.
@@ -195,6 +198,7 @@ class Cache:
             node_source=node,
             freshness=freshness_of(dict(options)),
             lenient=_is_lenient(options.get("on_unreachable", "raise")),
+            waits_for_backup=bool(options.get("wait_for_backup", True)),
             waits_for_readers=bool(options.get("wait_for_readers", True)),
             outage_timeout=checked_outage_timeout(options.get("outage_timeout")),
         )
@@ -404,7 +408,7 @@ class Cache:
         parts, ttl_ms = region.encode_value(runtime, full, value, ttl, hashes)
         # Fast path: most writes complete at once and need no generator.
         if when == When.ANYTHING and runtime is not None:
-            done = runtime.set_now(full, hashed, parts, ttl_ms)
+            done = runtime.set_now(full, hashed, parts, ttl_ms, region.waits_for_backup)
             if done is not False:
                 region.counters.writes()
                 if done is True:

@@ -17,6 +17,8 @@ OLDEST_REVISION: Final = 3
 It never stands for a feature. Each feature has a named check with its own number.
 """
 
+_TWO_HOLDERS_REVISION: Final = 4
+_WITHDRAWAL_REVISION: Final = 4
 _UUID_VERSION_BYTE: Final = 6
 _CUSTOM_UUID: Final = 0x80
 
@@ -95,6 +97,16 @@ class Member(NamedTuple):
         """The revision of the wire protocol that the member's release speaks."""
         marker = self.node_id[_UUID_VERSION_BYTE]
         return marker & 0x0F if marker & 0xF0 == _CUSTOM_UUID else 0
+
+    @property
+    def waits_for_backups(self) -> bool:
+        """Whether its release backs every write up before that returns, as from 0.5."""
+        return self.revision >= _TWO_HOLDERS_REVISION
+
+    @property
+    def reports_health(self) -> bool:
+        """Whether its release tells another host how that has been doing."""
+        return self.revision >= _WITHDRAWAL_REVISION
 
     @property
     def location(self) -> int:

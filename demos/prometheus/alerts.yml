@@ -64,6 +64,22 @@ groups:
         annotations:
           summary: This host cannot reach another that is alive. Run meshcache doctor.
 
+      - alert: MeshcacheBackupsIncomplete
+        expr: |
+          sum by (job) (meshcache_engine_partitions_unprotected)
+            / sum by (job) (meshcache_engine_partitions_served) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Some partitions lack a complete backup, so one failure would lose keys. Run meshcache doctor.
+
+      - alert: MeshcacheHostWithdrawn
+        expr: meshcache_engine_withdrawn > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: This host kept failing the others, and owns no partitions. Run meshcache doctor.
+
       - alert: MeshcacheCallsWaiting
         expr: |
           rate(meshcache_slow_owner_total[5m]) + rate(meshcache_slow_reader_total[5m])

@@ -37,6 +37,12 @@ tests:
       - {series: 'meshcache_engine_seeds_unanswered{job="faulty"}', values: 1+0x60}
       - {series: 'meshcache_engine_hosts_unreachable{job="healthy"}', values: 0+0x58 1 1}
       - {series: 'meshcache_engine_hosts_unreachable{job="faulty"}', values: 1+0x60}
+      - {series: 'meshcache_engine_partitions_served{job="healthy"}', values: 100+0x60}
+      - {series: 'meshcache_engine_partitions_served{job="faulty"}', values: 100+0x60}
+      - {series: 'meshcache_engine_partitions_unprotected{job="healthy"}', values: 0+0x58 50 50}
+      - {series: 'meshcache_engine_partitions_unprotected{job="faulty"}', values: 1+0x60}
+      - {series: 'meshcache_engine_withdrawn{job="healthy"}', values: 0+0x58 1 1}
+      - {series: 'meshcache_engine_withdrawn{job="faulty"}', values: 1+0x60}
       - {series: 'meshcache_slow_owner_total{job="healthy"}', values: 0+1x60}
       - {series: 'meshcache_slow_owner_total{job="faulty"}', values: 0+1x60}
       - {series: 'meshcache_slow_reader_total{job="healthy"}', values: 0+0x60}
@@ -49,4 +55,4 @@ tests:
       - expr: count by (job) (ALERTS{alertstate="firing"})
         eval_time: 1h
         exp_samples:
-          - {labels: '{job="faulty"}', value: 13}
+          - {labels: '{job="faulty"}', value: 15}

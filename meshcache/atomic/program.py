@@ -69,12 +69,14 @@ class Result(NamedTuple):
         replies: one for each command; none if the revision was not the expected one.
         deleted: whether the program removed the key.
         version: that of its change, or 0. It is not part of the encoding.
+        stored: the value that the change has left, and its expiry; nor is this.
     """
 
     revision: int
     replies: list[bytes]
     deleted: bool
     version: int = 0
+    stored: tuple[bytes | None, float] | None = None
 
     @staticmethod
     def render(record: Record, revision: int, replies: list[Reply]) -> Result:

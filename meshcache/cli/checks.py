@@ -8,7 +8,8 @@ from contextlib import closing, suppress
 from typing import Any, Final, NamedTuple
 
 from meshcache.config.address import Address, parse
-from meshcache.model import Member
+from meshcache.hashing import PARTITIONS
+from meshcache.model import Member, NodeId
 from meshcache.placement.choices import find_domain
 from meshcache.transport.binding import is_greeted
 from meshcache.transport.channel import is_key_mismatch
@@ -25,6 +26,10 @@ REMEDIES: Final = {
     "NetworkPolicy.",
     "link": "Open both ports between these two hosts. Where ports are mapped, set "
     "MESHCACHE_ADVERTISE and MESHCACHE_ADVERTISE_DATA_PORT.",
+    "health": "Check that host for swapping, a flapping link and firewall rules. It "
+    "takes its partitions back by itself once it is well.",
+    "backups": "Run at least two hosts of release 0.5 or later. If hosts have just "
+    "joined or left, wait for the backups before you stop another.",
     "slow host": "Check that host for pauses, CPU throttling and packet loss. "
     "`meshcache status --slow` lists the calls that waited.",
     "tls": "Allow TLS 1.3 with Ed25519 in the OpenSSL policy of both hosts, and "
@@ -145,6 +150,8 @@ def check_reports(
             yield Problem(name, f"nodes differ: {'; '.join(parts)}")
     for link in list_broken_links(reports):
         yield Problem("link", link)
+    for sentence in list_withdrawn(reports.values()):
+        yield Problem("health", sentence)
     for function, names in collect_splits(reports.values()).items():
         yield Problem("identity", describe_split(function, names))
 
@@ -178,6 +185,42 @@ def list_broken_links(reports: Mapping[str, Mapping[str, Any]]) -> list[str]:
         for address, report in reports.items()
         for target in report.get("environment", {}).get("unreachable", ())
     ]
+
+
+def list_withdrawn(reports: Iterable[Mapping[str, Any]]) -> list[str]:
+    """Return a sentence about each host that has given up its partitions."""
+    found: dict[str, str] = {}
+    for report in reports:
+        found |= report.get("environment", {}).get("withdrawn", {})
+    return sorted(found.values())
+
+
+def measure_unprotected(
+    members: Iterable[Member], reports: Mapping[NodeId, Mapping[str, Any]]
+) -> float | None:
+    """Return the share of partitions without a complete backup; None with `replicas=0`.
+
+    The partitions of a host that has not reported count as unprotected.
+    """
+    if not any(
+        each.get("environment", {}).get("replicas") for each in reports.values()
+    ):
+        return None
+    protected = {
+        member.host_id: engine["partitions_served"] - engine["partitions_unprotected"]
+        for member in members
+        if (report := reports.get(member.node_id))
+        and report.get("environment", {}).get("replicas")
+        and "partitions_served" in (engine := report["stats"].get("engine", {}))
+    }
+    return max(1 - sum(protected.values()) / PARTITIONS, 0.0)
+
+
+def describe_unprotected(share: float) -> str:
+    """Return a sentence about a result of `measure_unprotected`."""
+    if not share:
+        return "every partition has a complete backup"
+    return f"{max(share, 0.001):.1%} of the partitions lack a complete backup"
 
 
 def collect_splits(reports: Iterable[Mapping[str, Any]]) -> dict[str, list[str]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import Any, Final
 
@@ -14,7 +15,10 @@ from meshcache.cli.checks import (
     check_zones,
     collect_splits,
     describe_split,
+    describe_unprotected,
     list_broken_links,
+    list_withdrawn,
+    measure_unprotected,
 )
 from meshcache.cli.options import (
     join_options,
@@ -64,9 +68,12 @@ def status(*, as_json: bool, slow: bool, **options: Any) -> None:
         row["native"], row["replication"] = stats.get("native"), read_progress(stats)
         by_host.setdefault(member.host_id, []).append(row)
     links = list_broken_links({m.address: reports.get(m.node_id, {}) for m in others})
+    withdrawn = list_withdrawn(reports.values())
+    unprotected = measure_unprotected(others, reports)
     if as_json:
         summary = {"cluster": name, "table": f"{table.epoch:016x}", "members": rows}
-        click.echo(json.dumps(summary | {"broken_links": links}))
+        health = {"broken_links": links, "withdrawn": withdrawn}
+        click.echo(json.dumps(summary | health | {"unprotected_share": unprotected}))
         return
     headings = [*_build_row(others[0], 0)][1:]
     if any(row["zone"] for row in rows):
@@ -77,16 +84,25 @@ def status(*, as_json: bool, slow: bool, **options: Any) -> None:
     for row in rows:
         row["share"] = f"{row['share']:.1%}"
     print_table(shown, ([row[heading] for heading in headings] for row in rows))
-    for siblings in by_host.values():
-        if progress := describe_progress(row["replication"] for row in siblings):
-            click.echo(f"Replication at {siblings[0]['address']}: {progress}")
+    _print_replication(by_host.values(), unprotected)
     for warning in (
+        *withdrawn,
         *links,
         *(p.message for p in check_zones(others, reports.values())),
     ):
         click.echo(f"Warning: {escape(warning)}")
     if pure := ", ".join(row["name"] for row in rows if row["native"] is False):
         click.echo(f"Running in pure Python, without the compiled extension: {pure}")
+
+
+def _print_replication(
+    hosts: Iterable[list[dict[str, Any]]], unprotected: float | None
+) -> None:
+    for siblings in hosts:
+        if progress := describe_progress(row["replication"] for row in siblings):
+            click.echo(f"Replication at {siblings[0]['address']}: {progress}")
+    if unprotected is not None:
+        click.echo(f"Backups: {describe_unprotected(unprotected)}.")
 
 
 def _build_slow_row(call: dict[str, Any]) -> dict[str, Any]:

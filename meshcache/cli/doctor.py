@@ -19,6 +19,8 @@ from meshcache.cli.checks import (
     check_reports,
     check_seed,
     check_zones,
+    describe_unprotected,
+    measure_unprotected,
 )
 from meshcache.cli.options import join_options, json_option
 from meshcache.cli.output import escape
@@ -44,9 +46,10 @@ _PARALLEL_PROBES: Final = 32
 def doctor(*, as_json: bool, timeout: float, **settings: Any) -> None:
     """Check a running cluster for common faults; exit with 1 if any is found.
 
-    It checks seeds, ports, TLS, secrets, releases, replicas, clocks, memory limits, the
-    compiled extension, and whether a host keeps others waiting. Connections are tested
-    from this machine, so run it where the application runs.
+    It checks seeds, ports, TLS, secrets, releases, backups, clocks, memory limits, the
+    compiled extension, and whether a host keeps others waiting or has given up its
+    partitions. Connections are tested from this machine, so run it where the
+    application runs.
     """
     settings = drop_unset(**settings)
     data_port = Config.load(os.environ, **settings).data_port
@@ -94,6 +97,8 @@ def _check_nodes(node: Node, hosts: list[list[Member]]) -> Iterator[Problem]:
             )
     yield from check_reports(by_address, started, ended)
     yield from check_zones(node.members(), reports.values())
+    if share := measure_unprotected(node.members(), reports):
+        yield Problem("backups", describe_unprotected(share))
     live = (members[0].host_id for members in hosts)
     for delay in describe_delays(collect_slow_calls(reports.values()), live).values():
         yield Problem("slow host", delay)

@@ -324,7 +324,7 @@ class Config(Deprecated):
         "The number of other hosts that keep a backup of each entry. Use "
         "the same value on all nodes.",
         "With 1, entries survive the loss of a host. Capacity is halved, "
-        "and each write is also sent to another host.",
+        "and each write waits for a second host.",
     )
     zone: str = setting(
         "",

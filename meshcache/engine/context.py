@@ -59,10 +59,20 @@ class EngineCounters(Counters):
     restarts_discarded: int = counter(
         "times that this host discarded the entries from before its restart"
     )
+    withdrawals: int = counter(
+        "times that this host gave up its partitions, because it kept failing others"
+    )
+    withdrawn: int = gauge("1 while this host owns no partitions for that reason")
     partitions_moved: int = counter("partitions that came to this host or left it")
     entries_arrived: int = counter("entries that other hosts handed over to this one")
     entries_backed_up: int = counter("entries sent to backups")
     backups_restarted: int = counter("times that a backup fell too far behind")
+    backups_skipped: int = counter(
+        "times that writes began to skip a backup host, because it was silent"
+    )
+    backups_discarded: int = counter(
+        "backups that were not used after their owner's death, as they lacked writes"
+    )
     entries_copied: int = counter("deprecated name of `entries_backed_up`")
     copies_behind: int = counter("deprecated name of `backups_restarted`")
     entries_skipped: int = counter(
@@ -77,6 +87,10 @@ class EngineCounters(Counters):
     )
     handover_bytes_remaining: int = gauge(
         "estimated bytes that this host has yet to receive"
+    )
+    partitions_served: int = gauge("partitions that this host serves")
+    partitions_unprotected: int = gauge(
+        "those of them that lack a complete and current backup; 0 with replicas=0"
     )
     backup_lag_bytes: int = gauge("estimated bytes that this host's backups lack")
     backup_lag_ms: int = gauge(

@@ -20,7 +20,7 @@ from meshcache.results import (
     Unreached,
 )
 from meshcache.store.changes import WriteResult
-from meshcache.wire.messages import Item, LoaderName, LoadLease
+from meshcache.wire.messages import LoaderName, LoadLease
 from meshcache.wire.recovery import Invalidation
 
 Ticket: TypeAlias = Hashable
@@ -43,6 +43,12 @@ class SelectUpstreams(NamedTuple):
 
 class ReplaceUpstream(NamedTuple):
     """Select another process of this host, because its upstream was slow."""
+
+    host_id: bytes
+
+
+class ProbeHost(NamedTuple):
+    """Find out whether a host answers again; see `engine.cluster.silences`."""
 
     host_id: bytes
 
@@ -83,13 +89,20 @@ class Broadcast(NamedTuple):
     until: float = 0.0
 
 
-class RouteToBackups(NamedTuple):
-    """Find the hosts with backups of these changes' keys; see `update_backup`.
+class GuessBackups(NamedTuple):
+    """Find the hosts that may have backups of these keys, if their owner has not said.
 
-    The outcome is `BackupChanges`. This host has had its own by then.
+    The outcome is `BackupHosts`.
     """
 
-    changes: tuple[Item, ...]
+    hashes: tuple[int, ...]
+
+
+class SkipBackup(NamedTuple):
+    """Ask a host to let writes return without a backup host; `Done` if it does."""
+
+    owner: int
+    silent: int
 
 
 class DeliverOutbox(NamedTuple):
@@ -173,14 +186,17 @@ Awaited: TypeAlias = (
     | FetchArriving
     | FindBackups
     | Broadcast
-    | RouteToBackups
+    | GuessBackups
+    | SkipBackup
     | HandOverOutbox
     | FindKeys
     | GetTables
     | GetReports
 )
 Notification: TypeAlias = EndLoad | CancelRequest | Register | RunEnded | ReportMade
-Operation: TypeAlias = Awaited | Notification | DeliverOutbox | ReplaceUpstream
+Operation: TypeAlias = (
+    Awaited | Notification | DeliverOutbox | ReplaceUpstream | ProbeHost
+)
 
 
 # --- outcomes --------------------------------------------------------------------
@@ -208,10 +224,10 @@ class Backups(NamedTuple):
     candidates: tuple[list[bytes], list[bytes]]
 
 
-class BackupChanges(NamedTuple):
-    """The outcome of `RouteToBackups`: the changes to send to each reachable host."""
+class BackupHosts(NamedTuple):
+    """The outcome of `GuessBackups`: the store ids for each key."""
 
-    by_host: dict[bytes, list[Item]]
+    stores: list[list[int]]
 
 
 class WriteResults(NamedTuple):
@@ -253,7 +269,7 @@ Outcome: TypeAlias = (
     | Unresponsive
     | Selected
     | Backups
-    | BackupChanges
+    | BackupHosts
     | Done
     | ReadResult
     | Granted

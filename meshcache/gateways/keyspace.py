@@ -35,17 +35,17 @@ from meshcache.nodes import Node
 from meshcache.operations import writes
 from meshcache.operations.listing import scan_keys
 from meshcache.operations.outages import wait_until_caught_up
-from meshcache.operations.remote.backups import has_backups
-from meshcache.operations.remote.copies import drop_copies, list_outdated
-from meshcache.operations.remote.reads import read_one, read_remote
+from meshcache.operations.remote.copies import drop_copies
+from meshcache.operations.remote.reads import read_remote
+from meshcache.operations.remote.writes import WriteLog
 from meshcache.operations.steps import Steps
 from meshcache.operations.timing import Subject
 from meshcache.redaction import redact_key
 from meshcache.runtime.runtime import Runtime
+from meshcache.store.changes import WriteResult
 from meshcache.store.coherence.readers import StaleCopies
 from meshcache.store.programs import run_program
 from meshcache.store.store import LockUnavailable
-from meshcache.wire.fields import ttl_of
 from meshcache.wire.messages import Item, Status, Verb, When
 
 NEEDS_READ: Final[Any] = object()
@@ -211,7 +211,7 @@ class Keyspace:
         """Store a value. Return *reply* if that is done, or else steps that do."""
         hashed = key_hash(full_key := self._encode_key(key))
         body = self._encode(full_key, value, flags)
-        done = self.runtime.set_now(full_key, hashed, body, ttl_ms)
+        done = self.runtime.set_now(full_key, hashed, body, ttl_ms, True)
         if done is False:
             return self._set_at_owner(Item(full_key, body, ttl_ms), reply)
         self._region.counters.writes()
@@ -299,8 +299,9 @@ class Keyspace:
         subject = Subject("write", self._region.name, (hashed,))
         if store.coherence.is_active:
             yield from wait_until_caught_up(runtime, subject, None)
+        began = monotonic()
         if store.holds(hashed):
-            clock = monotonic(), wall_ns
+            clock = began, wall_ns
             try:
                 result = yield from run_program(store, full_key, hashed, program, clock)
             except LockUnavailable:
@@ -308,40 +309,23 @@ class Keyspace:
                     f"key {redact_key(full_key)} was not written: a paused process on "
                     "this host holds a store lock; retry when it has resumed or exited"
                 ) from None
-        outdated = []
-        if isinstance(result, Result):
-            self._region.counters.add("writes", bool(commands))
-            outdated = list_outdated(runtime, [hashed])
-        elif result is Status.TOO_LARGE:
+        if result is Status.TOO_LARGE:
             raise self._size_error(full_key)
-        else:
-            result = yield from self._send_program(full_key, program)
-        changes, written_at = [], monotonic()
-        if runtime.config.replicas:
-            changes = yield from self._list_backup_changes(full_key, hashed, result)
-        if outdated or changes:
-            yield subject
-            yield from writes.spread_changes(
-                self._region, runtime, outdated, changes, written_at
-            )
-        return result
-
-    def _list_backup_changes(
-        self, key: bytes, hashed: int, result: Result
-    ) -> Steps[list[Item]]:
-        """Return what a program has removed or created, as `delete` and `add` do."""
-        if result.deleted:
-            return [Item(key, b"", 0, when=result.version)]
-        if not result.version or result.revision > 0 or not has_backups(self.runtime):
-            return []
-        got = self.runtime.store.get(key, hashed, monotonic()) or (
-            yield from read_one(self.runtime, key, hashed, ask_owner=True, waits=False)
+        if not isinstance(result, Result):
+            return (yield from self._send_program(full_key, program))
+        self._region.counters.add("writes", bool(commands))
+        log, written = (
+            WriteLog(),
+            WriteResult(Status.HIT, b"", result.version, result.stored),
         )
-        if not got:
-            return []
-        return [
-            Item(key, got.value, ttl_of(got.expires, monotonic()), when=got.version)
-        ]
+        log.add_local(runtime, (full_key, hashed), written, began)
+        if not result.version:
+            log.executed.clear()
+        if log.outdated or log.executed:
+            yield subject
+            if (yield from writes.tell_holders(self._region, runtime, log)):
+                writes.check_result(Item(full_key, b"", 0), writes.IN_DOUBT)
+        return result
 
     def _send_program(self, key: bytes, program: Program) -> Steps[Result]:
         item = Item(key, program.encode(), 0, when=When.PROGRAM)

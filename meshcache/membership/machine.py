@@ -312,6 +312,24 @@ class Swim:
             self._view.prove_dead(node_id, epoch)
         return self._effects()
 
+    def expire_unlinked(self, node_id: NodeId, now: float) -> None:
+        """Let the next tick declare a suspect dead, if its connection is lost."""
+        suspicion = self._view.suspicions.get(node_id)
+        if suspicion is not None and suspicion.unlinked:
+            self._view.suspicions.limit_deadline(node_id, now)
+
+    def resign(self, now: float) -> list[Effect]:
+        """Tell other hosts to regard this one as dead, because they cannot reach it.
+
+        This node does not refute that at first. Later, it must answer a ping to return.
+        """
+        if self._is_active(now):
+            self._view.mute_until = now + self.settings.suspicion_bounds(1)[0]
+            message = Gossip(self.me, (self.me._replace(state=State.DEAD),))
+            others = (m for m in self._core.roster.live() if m.store != self.me.store)
+            self._core.out += [Send(member.address, message) for member in others]
+        return self._effects()
+
     def announce(self, me: Member, now: float) -> list[Effect]:
         """Gossip a change of this node's addresses, host or weight."""
         assert me[:2] == self.me[:2]
@@ -358,6 +376,10 @@ class Swim:
             case Nack():
                 self._apply_updates(message.updates)
                 self._detector.handle_nack(message)
+            case Gossip() if (
+                message.sender._replace(state=State.DEAD) in message.updates
+            ):
+                self._accept_resignation(message.sender)
             case Gossip():
                 self._apply_updates(message.updates)
                 for accusation in message.accusations:
@@ -365,6 +387,11 @@ class Swim:
                 self._reply_with_suspicion(message.sender, route)
             case PushPull():
                 self._on_push_pull(message, route)
+
+    def _accept_resignation(self, sender: Member) -> None:
+        for member in [*self._core.roster.live()]:
+            if member.host_id == sender.host_id:
+                self._view.update_member(member._replace(state=State.DEAD))
 
     def _handle_own_message(self, message: Control, route: Route) -> None:
         """Handle this node's own ping, sent to a seed that is its own address."""

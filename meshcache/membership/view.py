@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final, final
 
+from meshcache.clock import NEVER
 from meshcache.membership.core import Changed, Core, Outbid
 from meshcache.membership.roster import MemberRecord
 from meshcache.membership.suspicion import Suspicion, Suspicions
@@ -26,13 +27,14 @@ MAX_PROOFS: Final = 1024
 class View:
     """The members as this node sees them. Confined to the I/O thread."""
 
-    __slots__ = ("_core", "_proofs", "suspicions")
+    __slots__ = ("_core", "_proofs", "mute_until", "suspicions")
 
     def __init__(self, core: Core) -> None:
         self._core = core
         # The epochs of dead processes that this node has not met yet.
         self._proofs: dict[NodeId, int] = {}
         self.suspicions = Suspicions()
+        self.mute_until = -NEVER  # See `Swim.resign`.
 
     def knows(self, sender: Member) -> bool:
         """Return whether *sender* is a live member with the known address."""
@@ -311,7 +313,7 @@ class View:
         me = core.roster.me
         if reported.incarnation > me.incarnation:
             core.counters.conflicts += 1
-        if me.state is State.LEFT:
+        if me.state is State.LEFT or core.now < self.mute_until:
             return
         if reported.incarnation >= INCARNATION_MAX:
             core.out.append(Outbid())

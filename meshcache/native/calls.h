@@ -145,6 +145,7 @@ call_route(call *self)
 {
     const client *node = self->client;
     if (client_has_pending(node) || !client_is_trusted(node, self->started) ||
+        backups_has_slow_hosts(&node->coherence) ||
         !client_word(node, SHARED_OPENED) || (uint64_t)self->key_count > node->max_batch_keys)
         return 0;
     PyObject *routes = PyObject_GetAttr(node->router, NAME(node->state, routes));

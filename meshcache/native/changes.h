@@ -21,7 +21,7 @@ enum { VERB_SET, VERB_TOUCH, VERB_DELETE, VERB_INCR };
 
 /* As codec/envelope.py and codec/counters.py have them. */
 enum { KIND_FLAGGED = 2, FLAGS_BYTES = 4, COMPRESSIONS = 3, COUNTER_MARK = 0xC0 };
-enum { NUMBER_BYTES = 9, STACK_VALUE_BYTES = 256 };
+enum { NUMBER_BYTES = 9, STACK_VALUE_BYTES = 256, STORED_BYTES = 4096 };
 
 /* One write, and its result. */
 typedef struct {
@@ -34,6 +34,8 @@ typedef struct {
     uint8_t number[NUMBER_BYTES]; /* The counter after an incr. */
     size_t number_size;
     uint64_t version; /* 0 if nothing was changed. */
+    int has_stored; /* Whether it has stored a value, and not removed its key. */
+    uint8_t *stored; /* Gets a value that the request lacks, if it fits; or NULL. */
 } change;
 
 /* The entry that a change finds. Its copy has room to become any counter. */
@@ -221,6 +223,11 @@ change_apply(change *self, segment *in)
             entries_set_rank(&in->entries, of, RANKS - 1);
     }
     segment_unlock(in);
+    self->has_stored = plan == PLAN_WRITE && of->value;
+    if (!self->has_stored || self->verb == VERB_SET || of->valued > STORED_BYTES)
+        self->stored = NULL;
+    if (self->stored)
+        memcpy(self->stored, of->value, of->valued);
     PyMem_RawFree(old.heap);
     of->value = NULL;
     return plan != PLAN_PYTHON;

@@ -9,7 +9,7 @@
 #include "entries.h"
 
 enum { BUCKET_SHIFT = 47, BUCKETS = 1 << (64 - BUCKET_SHIFT), LOG_RECORDS = 4096 };
-enum { HOST_ROWS = 256, HOST_WORDS = 80, HOST_BITS = 48, WRITTEN_SLOTS = 1 << 16 };
+enum { HOST_ROWS = 256, HOST_WORDS = 80, HOST_BITS = 48, BACKUP_TABLE_BYTES = 1 << 19 };
 enum { COPY_LEASE_MS = 1020, GRANT_AHEAD_MS = 80 };
 enum { COHERENCE_ROWS, COHERENCE_EPOCH, UNSURE_EPOCH, UNSURE_UNTIL, LOG_HEADS = 32 };
 enum { HOST_STORE, HOST_SERIAL, HOST_LISTED, HOST_GRANTED, HOST_BARRED, HOST_SEEN = 8 };
@@ -17,12 +17,13 @@ enum {
     INTEREST_AT = PAGE + 8 * HOST_WORDS * HOST_ROWS,
     LAST_AT = INTEREST_AT + 8 * BUCKETS,
     STAMPS_AT = LAST_AT + 4 * BUCKETS,
-    LOGS_AT = STAMPS_AT + 8 * BUCKETS + 8 * WRITTEN_SLOTS,
+    BACKUPS_AT = STAMPS_AT + 8 * BUCKETS,
+    LOGS_AT = BACKUPS_AT + BACKUP_TABLE_BYTES,
     COHERENCE_BYTES = LOGS_AT + 16 * LOG_RECORDS * SEGMENTS_MAX,
 };
 
 typedef struct {
-    uint64_t *header, *hosts, *interest, *stamps, *logs; /* NULL if there are none. */
+    uint64_t *header, *hosts, *interest, *stamps, *backups, *logs; /* NULL if there are none. */
     uint32_t *last;
     uint64_t me, segments;
     uint32_t stamp_number;
@@ -43,6 +44,7 @@ coherence_lay_out(coherence *self, uint8_t *memory, const uint64_t *shared)
     self->interest = (uint64_t *)(memory + INTEREST_AT);
     self->last = (uint32_t *)(memory + LAST_AT);
     self->stamps = (uint64_t *)(memory + STAMPS_AT);
+    self->backups = (uint64_t *)(memory + BACKUPS_AT);
     self->logs = (uint64_t *)(memory + LOGS_AT);
     self->me = shared[SHARED_ID];
     self->segments = smaller(shared[SHARED_SEGMENTS], SEGMENTS_MAX);

@@ -9,6 +9,7 @@
 #include <stdint.h>
 #include <string.h>
 
+#include "backups.h"
 #include "changes.h"
 #include "fast.h"
 #include "invalidator.h"
@@ -16,6 +17,8 @@
 
 enum { REQUEST_READ = 1, REQUEST_TAKE, REQUEST_FILL, REQUEST_WRITE };
 enum { REQUEST_READ_COPY = 10, REQUEST_TAKE_COPY, REQUEST_DROP, REQUEST_INVALIDATE = 14 };
+enum { REQUEST_REPLICATE = 15, VERB_BACKED_UP = 0x80, BACKUP_HEAD = 16 };
+enum { STORED_NOTHING, STORED_OMITTED, STORED_INCLUDED };
 enum { STATUS_RENEWED = 12, STATUS_RESTARTED, STATUS_LATE };
 enum { REQUEST_HEAD = 16, REQUEST_LENGTH = 4, ANSWER_ITEM = 32, WANT_HEAD = 8 };
 enum { TERMS_HEAD = 24, LEASE_BYTES = 24, FILL_BYTES = 32, CHANGE_HEAD = 26 };
@@ -379,10 +382,31 @@ request_next_change(const char **at, const char *end, double now, change *next)
     return 1;
 }
 
+/* Write what the caller needs to back up an executed change, and return its size. */
+static size_t
+reply_backups(char *at, const segment *in, const change *one)
+{
+    uint64_t stores[BACKUP_SLOTS];
+    size_t count = backups_list_awaited(&in->coherence, one->of.hashed, stores);
+    size_t size = one->stored ? one->of.valued : 0;
+    PUT(uint16_t, at, (uint16_t)count);
+    PUT(uint16_t, at + 2,
+        one->stored ? STORED_INCLUDED : one->has_stored ? STORED_OMITTED : STORED_NOTHING);
+    PUT(uint32_t, at + 4, (uint32_t)size);
+    PUT(double, at + 8, one->has_stored ? one->of.expires - one->of.now : 0.0);
+    memcpy(at + BACKUP_HEAD, stores, 8 * count);
+    if (size)
+        memcpy(at + BACKUP_HEAD + 8 * count, one->stored, size);
+    return BACKUP_HEAD + 8 * count + size;
+}
+
 /* Execute a change, and append its item; 0 if that is for Python. */
 static int
-reply_change(reply *to, const shelf *from, change *one)
+reply_change(reply *to, const shelf *from, change *one, int is_backed_up)
 {
+    uint8_t stored[STORED_BYTES];
+    size_t spare = is_backed_up ? BACKUP_HEAD + 8 * BACKUP_SLOTS + STORED_BYTES : 0;
+    one->stored = is_backed_up ? stored : NULL;
     request *of = &one->of;
     of->hashed = key_hash(of->key, of->length);
     segment *in = segment_of(from->segments, of->hashed);
@@ -390,15 +414,17 @@ reply_change(reply *to, const shelf *from, change *one)
     uint64_t before = load(generation);
     size_t used = to->used;
     /* Nothing may fail once it is executed. */
-    char *item = reply_room(to, ANSWER_ITEM + NUMBER_BYTES + 8 * HOST_ROWS);
+    char *item = reply_room(to, ANSWER_ITEM + spare + NUMBER_BYTES + 8 * HOST_ROWS);
     to->used = used;
     if (!item || (long long)of->valued > from->most_value || !change_apply(one, in))
         return 0;
     uint64_t after = load(generation);
-    reply_item(item, one->is_hit ? STATUS_HIT : STATUS_MISS, one->number_size, 0, one->version,
-               0.0);
-    memcpy(item + ANSWER_ITEM, one->number, one->number_size);
-    to->used += ANSWER_ITEM + one->number_size;
+    size_t size = is_backed_up ? reply_backups(item + ANSWER_ITEM, in, one) : 0;
+    one->stored = NULL;
+    reply_item(item, one->is_hit ? STATUS_HIT : STATUS_MISS, size + one->number_size, 0,
+               one->version, 0.0);
+    memcpy(item + ANSWER_ITEM + size, one->number, one->number_size);
+    to->used += ANSWER_ITEM + size + one->number_size;
     reply_holders(to, in, of, used);
     to->tells |= after != before && load(in->entries.shared + SHARED_WATCHED);
     return 1;
@@ -412,7 +438,7 @@ reply_write(reply *to, const shelf *from, const char *start, size_t size, double
     const char *at = start + REQUEST_HEAD, *end = start + size;
     string verb;
     if (!request_next(&at, end, &verb) || verb.size != 1 + sizeof(double) ||
-        (uint8_t)verb.at[0] > VERB_INCR)
+        ((uint8_t)verb.at[0] & ~VERB_BACKED_UP) > VERB_INCR)
         return 0;
     double deadline = GET(double, verb.at + 1);
     int count = GET(uint16_t, start + 2) - 1, done = 0;
@@ -431,13 +457,64 @@ reply_write(reply *to, const shelf *from, const char *start, size_t size, double
         return 1;
     }
     for (at = verb.at + verb.size; request_next_change(&at, end, now, &one); done++) {
-        one.verb = (uint8_t)verb.at[0];
+        one.verb = (uint8_t)verb.at[0] & ~VERB_BACKED_UP;
         one.deadline = deadline;
-        if (!reply_change(to, from, &one))
+        if (!reply_change(to, from, &one, (uint8_t)verb.at[0] & VERB_BACKED_UP))
             break;
     }
     PUT(uint16_t, to->start + 2, (uint16_t)done);
     return done > 0;
+}
+
+/* Apply one change of a REPLICATE to its backup; 0 if that is for Python. */
+static int
+reply_replica(const shelf *from, change *one)
+{
+    request *of = &one->of;
+    of->hashed = key_hash(of->key, of->length);
+    of->wall = wall_time();
+    of->expires = one->ttl_ms < 0 ? INFINITY
+                  : one->ttl_ms   ? of->now + (double)one->ttl_ms / 1000
+                                  : 0.0;
+    segment *in = segment_of(from->segments, of->hashed);
+    if (one->when < VERSION || (long long)of->valued > from->most_value || !segment_enter(in))
+        return 0;
+    uint64_t floor = load(in->entries.floors + (of->hashed >> PARTITION_SHIFT));
+    uint64_t code = (floor & FLAGS) == (LEAVING | BACKUP)
+                        ? segment_merged(in, of, one->when, FROM_PEER)
+                        : AWAY;
+    segment_unlock(in);
+    return code == NOTHING || code >= VERSION;
+}
+
+/* Update backups in time, for an owner that is alive; 0 if that is for Python, which can
+ * repeat what was done. */
+static int
+reply_replicate(reply *to, const shelf *from, const char *start, size_t size, double now)
+{
+    const char *at = start + REQUEST_HEAD, *end = start + size;
+    const coherence *tables = &segment_at(from->segments, 0)->coherence;
+    string head;
+    if (!request_next(&at, end, &head) || head.size != 1 + sizeof(double) + 8 ||
+        head.at[0] != VERB_SET || !(now <= GET(double, head.at + 1)))
+        return 0;
+    int count = GET(uint16_t, start + 2) - 1;
+    change one;
+    for (int each = 0; each < count; each++)
+        if (!request_next_change(&at, end, now, &one))
+            return 0;
+    if (at != end)
+        return 0;
+    for (at = head.at + head.size; request_next_change(&at, end, now, &one);)
+        if (!reply_replica(from, &one))
+            return 0;
+    /* Afterwards: a backup that is handed on must have had these changes by then. */
+    if (backups_is_dead(tables, GET(uint64_t, head.at + 1 + sizeof(double))))
+        return 0;
+    char *item = reply_begin(to, start, 1) ? reply_room(to, ANSWER_ITEM) : NULL;
+    if (item)
+        reply_item(item, STATUS_HIT, 0, 0, 0, now);
+    return item != NULL;
 }
 
 /* --- tags and clears -------------------------------------------------------------- */
@@ -607,6 +684,8 @@ reply_to(reply *to, const shelf *from, const char *start, size_t size, uint64_t 
         return reply_copies(to, from, start, size, route);
     if (*start == REQUEST_INVALIDATE)
         return reply_invalidate(to, from, start, size, now);
+    if (*start == REQUEST_REPLICATE)
+        return reply_replicate(to, from, start, size, now);
     if (*start == REQUEST_DROP)
         return reply_drop(to, from, start, size);
     return *start == REQUEST_FILL    ? reply_fill(to, from, start, size, now)

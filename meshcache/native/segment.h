@@ -755,7 +755,7 @@ segment_merged(segment *self, const request *of, uint64_t version, int origin)
     uint64_t floor = load(in->floors + partition);
     uint32_t offset;
     int copied = floor >= LEAVING;
-    if ((floor >= LEAVING && floor < (LEAVING | BACKUP)) || floor == UINT64_MAX)
+    if (floor == UINT64_MAX)
         return AWAY;
     if (copied && origin != FROM_SNAPSHOT)
         entries_remove_variants(in, of->key, of->length, of->hashed);
@@ -763,7 +763,7 @@ segment_merged(segment *self, const request *of, uint64_t version, int origin)
     if (offset)
         memcpy(&there, in->units + UNIT * (size_t)offset + STAMP_AT, 8);
     uint64_t least = there;
-    if (floor < LEAVING && there)
+    if (there)
         least = there - 1;
     else if (floor < LEAVING && !(written_bits(of->hashed) & ~load(in->written + partition)))
         least = load(in->removed + partition);
@@ -776,6 +776,9 @@ segment_merged(segment *self, const request *of, uint64_t version, int origin)
                !covers_tags(in, version > sent ? version : sent, of->value, of->valued,
                             SHARED_FORGOTTEN);
     if (!live && !copied)
+        return NOTHING;
+    if (copied && version == there &&
+        live == (entries_present(in, of->key, of->length, of->hashed, of->now) != 0))
         return NOTHING;
     request tombstone = tombstone_of(of);
     int code = entries_put(in, live ? of : &tombstone, version, origin);

@@ -17,7 +17,7 @@ from meshcache.store.recovery.log import Progress
 from meshcache.store.recovery.purge import remove_keys
 from meshcache.store.store import LockUnavailable, StoreSteps
 from meshcache.transport.streams import PeerRequest
-from meshcache.wire.messages import Item, Status, Verb, When
+from meshcache.wire.messages import Item, Verb, When
 from meshcache.wire.recovery import Invalidation, Scope
 
 
@@ -66,23 +66,16 @@ def _removes(verb: Verb, item: Item) -> bool:
     return verb is Verb.DELETE or (verb is not Verb.INCR and not item.ttl_ms)
 
 
-def list_backup_changes(
+def list_failed(
     verb: Verb, items: Sequence[Item], results: Sequence[WriteResult | Unreached]
-) -> list[Item]:
-    """Return the removals and the added values among writes, for `update_backups`."""
-    changes = []
-    for item, result in zip(items, results, strict=True):
-        if isinstance(result, Unreached):
-            changes += [Item(item.key, b"", 0, when=0)] * _supersedes(verb, item)
-            continue
-        is_done, version = result.status is Status.HIT, result.version
-        if is_done and verb is Verb.SET and item.when == When.NOTHING and item.ttl_ms:
-            changes += [item._replace(when=version)] if version else []
-        elif (version and result.status is Status.MISS) or (
-            _removes(verb, item) and (is_done or item.when == When.ANYTHING)
-        ):
-            changes.append(Item(item.key, b"", 0, when=version))
-    return changes
+) -> list[bytes]:
+    """Return the keys of the unconfirmed writes that make their old values stale."""
+    pairs = zip(items, results, strict=True)
+    return [
+        item.key
+        for item, result in pairs
+        if isinstance(result, Unreached) and _supersedes(verb, item)
+    ]
 
 
 def record_failures(

@@ -46,6 +46,7 @@ class Options(TypedDict, total=False):
     on_unreachable: Literal["raise", "ignore"]
     outage_timeout: Seconds | None
     wait_for_readers: bool
+    wait_for_backup: bool
     audit: float
     reserve: int | str | None
 

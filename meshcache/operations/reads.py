@@ -31,7 +31,7 @@ from meshcache.operations.outages import wait_until_caught_up
 from meshcache.operations.region import Region
 from meshcache.operations.remote.copies import read_copy
 from meshcache.operations.remote.reads import read_one, read_remote, resume_read
-from meshcache.operations.remote.retry import IndexedItem, list_attempts
+from meshcache.operations.remote.retry import IndexedItem, find_turn, list_attempts
 from meshcache.operations.steps import Replies, SendRequests, Steps, run
 from meshcache.operations.timing import Subject, time_call
 from meshcache.redaction import redact_key
@@ -327,7 +327,7 @@ def read_now(region: Region, runtime: Runtime | None, key: object, default: Any)
         return cached.value if cached is not None and cached.fresh else default
     found = call.results
     if call.parts:
-        deadline, began = call.started + runtime.config.request_timeout, perf_counter()
+        deadline, began = find_turn(runtime, call.parts, call.started), perf_counter()
         try:
             replies = runtime.connections.exchange(call.parts, deadline)
         except BaseException:
@@ -354,8 +354,9 @@ def _read_compiled(
     region: Region, runtime: Runtime, keys: Keys, call: Call
 ) -> Steps[list[ReadResult | Unanswered | None]]:
     """Do `read_remote`, beginning with the requests of a compiled *call*."""
-    deadline, replies = call.started + runtime.config.request_timeout, []
+    replies = []
     if call.parts:
+        deadline = find_turn(runtime, call.parts, call.started)
         replies = [*(yield SendRequests(call.parts, deadline))]
     if call.take(replies):
         return call.results
@@ -366,7 +367,10 @@ def _finish_read(
     region: Region, runtime: Runtime, keys: Keys, call: Call, replies: Replies
 ) -> Steps[list[ReadResult | Unanswered | None]]:
     """Return the results of a compiled *call* that its *replies* have not completed."""
-    made = list_attempts(call, replies, call.started + runtime.config.request_timeout)
+    deadline = call.started + runtime.config.request_timeout
+    made = list_attempts(
+        call, replies, deadline, find_turn(runtime, call.parts, call.started)
+    )
     found = yield from resume_read(
         runtime, keys, made, region.outage_timeout, copy=region.near_ttl != 0
     )

@@ -105,6 +105,7 @@ class Region:
         variant: Callable[[], bytes] | None = None,
         lenient: bool = False,
         waits_for_readers: bool = True,
+        waits_for_backup: bool = True,
         outage_timeout: float | None = None,
         compression: Compression = Compression.NONE,
     ) -> None:
@@ -136,6 +137,7 @@ class Region:
         self._has_warned = self._has_warned_of_decoding = False
         self.lenient: Final = lenient
         self.waits_for_readers: Final = waits_for_readers
+        self.waits_for_backup: Final = waits_for_backup
         self.outage_timeout: Final = outage_timeout
         self._next_warning_at = 0.0
         if node_source is None and name != "memoize":  # Importing creates that one.
@@ -192,6 +194,7 @@ class Region:
             variant=variant,
             lenient=self.lenient,
             waits_for_readers=self.waits_for_readers,
+            waits_for_backup=self.waits_for_backup,
             outage_timeout=self.outage_timeout,
         )
 

@@ -171,7 +171,10 @@ def run(
 
 
 def run_together(first: Steps[None], second: Steps[None]) -> Steps[None]:
-    """Run two operations, so that their requests share their round trips."""
+    """Run two operations, so that their requests share their round trips.
+
+    The earlier of their deadlines ends both, so each must repeat what is unanswered.
+    """
     answers: dict[Steps[None], Any] = {first: None, second: None}
     while answers:
         waiting: dict[Steps[None], SendRequests] = {}
@@ -184,7 +187,7 @@ def run_together(first: Steps[None], second: Steps[None]) -> Steps[None]:
         if not waiting:
             return
         parts = [part for step in waiting.values() for part in step.parts]
-        until = max(step.until for step in waiting.values())
+        until = min(step.until for step in waiting.values())
         replies = iter([*(yield SendRequests(parts, until))])
         answers = {
             s: [*islice(replies, len(step.parts))] for s, step in waiting.items()

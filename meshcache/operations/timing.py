@@ -19,6 +19,7 @@ from meshcache.clock import ChosenDelay, LocalDelay
 from meshcache.engine import ops
 from meshcache.engine.cluster.upstreams import Upstream
 from meshcache.hashing import partition_of
+from meshcache.model import host_id_of
 from meshcache.redaction import redact_hash
 from meshcache.runtime.client import Call
 from meshcache.runtime.metrics.calls import SLOW_SECONDS, SlowCall
@@ -36,6 +37,7 @@ _REQUESTS: Final[dict[int, tuple[str, str]]] = {
     kinds.READ_COPY: ("read", "owner"),
     kinds.READ_WAIT: ("read", "handover"),
     kinds.READ_BACKUP: ("read", "backup"),
+    kinds.READ_CURRENT: ("read", "backup"),
     kinds.TAKE: ("load", "owner"),
     kinds.TAKE_COPY: ("load", "owner"),
     kinds.FILL: ("load", "owner"),
@@ -150,7 +152,7 @@ class CallTimer:
 
     def _add_other(self, step: object, outcome: object, seconds: float) -> None:
         """Count a delay, a wait for a lease, or a call into the engine."""
-        if isinstance(step, ops.RouteToBackups):
+        if isinstance(step, ops.GuessBackups | ops.SkipBackup):
             self._operation = self._operation or "write"
         is_failure = isinstance(outcome, ops.Unresponsive) and outcome.addresses
         if seconds < NOTABLE_SECONDS and not is_failure:
@@ -204,9 +206,11 @@ class CallTimer:
             return "owner", step.host_id
         if isinstance(step, ops.Broadcast):
             return self._last or ("owner", None)
+        silent_backup = step.silent if isinstance(step, ops.SkipBackup) else 0
         causes = {
+            ops.SkipBackup: ("backup", host_id_of(silent_backup)),
             ops.FetchArriving: ("handover", self._runtime.me.host_id),
-            ops.RouteToBackups: ("backup", None),
+            ops.GuessBackups: ("backup", None),
         }
         if isinstance(step, ops.Awaited):
             return causes.get(type(step))

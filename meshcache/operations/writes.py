@@ -1,8 +1,15 @@
 """Write keys, invalidate tags and clear caches.
 
-Each operation is a generator of steps. A write that was not confirmed raises, unless
-the cache ignores that. Either way, the invalidation that it implies is recorded in the
-outbox and delivered later.
+Each operation is a generator of steps. `write` deals with everybody in this order:
+
+    1. The owner executes the write: this host's store, or another (`remote.writes`).
+    2. The outbox gets a delete for each write that its owner has not confirmed.
+    3. The readers drop their copies (`remote.copies`), while the backups get the write
+       (`remote.backups`).
+    4. If an owner has failed before its backups had a write, that is in doubt. It
+       starts again if it can be repeated, and goes to the outbox otherwise.
+
+A write that was not confirmed raises, unless the cache ignores that.
 """
 
 from __future__ import annotations
@@ -12,11 +19,12 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from itertools import compress
 from time import perf_counter
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
 from meshcache.clock import monotonic, time_ns
 from meshcache.codec.counters import increment_counter
 from meshcache.codec.envelope import tag_hash
+from meshcache.engine.requests.waiting import is_unconditional
 from meshcache.errors import (
     ConfigError,
     NodeClosed,
@@ -31,19 +39,20 @@ from meshcache.operations.invalidations import (
     abandon_writes,
     cancel_queued,
     find_queued,
-    list_backup_changes,
+    list_failed,
     record_failures,
 )
 from meshcache.operations.listing import scan_keys
 from meshcache.operations.lookups import Keys
-from meshcache.operations.outages import await_cluster, wait_until_caught_up
+from meshcache.operations.outages import OutageWait, await_cluster, wait_until_caught_up
 from meshcache.operations.region import Region
-from meshcache.operations.remote.backups import has_backups, update_backups
+from meshcache.operations.remote.backups import ExecutedWrite, update_backups
 from meshcache.operations.remote.broadcasts import abandon_broadcast, broadcast
 from meshcache.operations.remote.copies import drop_copies, list_outdated
 from meshcache.operations.remote.retry import Made, list_attempts
 from meshcache.operations.remote.writes import (
     BLOCKED,
+    WriteLog,
     await_abandoned,
     start_write,
     write_remote,
@@ -75,8 +84,10 @@ from meshcache.wire.recovery import Invalidation, Scope, make_pattern_record
 IndexedResult: TypeAlias = tuple[int, Item, WriteResult | Unreached]
 """A write's position in its batch, the write, and its result."""
 
+IN_DOUBT: Final = Unreached("", unknown=True)
 
-def write(  # noqa: C901, PLR0912 - one write from start to end
+
+def write(
     region: Region,
     runtime: Runtime | None,
     verb: Verb,
@@ -85,7 +96,7 @@ def write(  # noqa: C901, PLR0912 - one write from start to end
     *,
     may_overtake: bool = False,
     made: Made = (),
-) -> Steps[tuple[WriteResult | Unreached, ...]]:
+) -> Steps[Sequence[WriteResult | Unreached]]:
     """Execute each item, and return the results in order.
 
     The copies that *earlier* writes have outdated are dropped in the same round. Unless
@@ -98,58 +109,149 @@ def write(  # noqa: C901, PLR0912 - one write from start to end
     if runtime is None:
         is_disabled = _check_disabled(region, verb.name.lower())
         get_result = _result_when_disabled if is_disabled else _result_when_ignored
-        return tuple(get_result(verb, item) for item in items)
+        return [get_result(verb, item) for item in items]
     if not made and (call := start_write(region, runtime, verb, items)):
         yield Subject("write", region.name, call.list_hashes(), verb)
         return (yield from _write_compiled(region, runtime, verb, items, earlier, call))
-    store, started = runtime.store, monotonic()
+    started, log = monotonic(), WriteLog([each.part for each, _ in made], [*earlier])
     keys = [(item.key, key_hash(item.key)) for item in items]
+    results = yield from _execute(
+        region, runtime, verb, items, keys, log, may_overtake=may_overtake, made=made
+    )
+    if not log.outdated and not log.executed:
+        return results
+    yield _describe(region, verb, keys)
+    log.executed = _select_backed_up(region, verb, items, log.executed)
+    if doubtful := (yield from tell_holders(region, runtime, log)):
+        indexes = [index for index, item in enumerate(items) if item.key in doubtful]
+        again = [items[index] for index in indexes]
+        repeated = yield from _repeat(region, runtime, verb, again, started)
+        for index, result in zip(indexes, repeated, strict=True):
+            results[index] = result
+    return results
+
+
+def _execute(  # noqa: PLR0917
+    region: Region,
+    runtime: Runtime,
+    verb: Verb,
+    items: Sequence[Item],
+    keys: Keys,
+    log: WriteLog,
+    *,
+    may_overtake: bool = False,
+    made: Made = (),
+) -> Steps[list[WriteResult | Unreached]]:
+    """Have the owners execute the items, and keep the outbox in step with that."""
+    store, awaited = runtime.store, set[float]()
     results: list[WriteResult | Unreached] = [NOT_OURS] * len(items)
-    outdated, sent, awaited = [*earlier], [each.part for each, _ in made], set[float]()
     try:
         if runtime.connections.abandoned and not may_overtake:
             yield _describe(region, verb, keys)
             awaited = yield from await_abandoned(runtime, (key[1] for key in keys))
-        if started >= store.shared.trusted_until:
+        if (began := monotonic()) >= store.shared.trusted_until:
             subject = _describe(region, verb, keys)
             yield from wait_until_caught_up(runtime, subject, region.outage_timeout)
+            began = monotonic()
         pending = runtime.recovery.pending and not made
         queued = find_queued(runtime, verb, items, awaited) if pending else None
-        remote = []
-        for index, (_, hashed) in enumerate(keys):
-            if not made and store.holds(hashed):
-                steps = _write_here(region, runtime, verb, items[index], hashed)
+        for index, key in () if made else enumerate(keys):
+            if store.holds(key[1]):
+                steps = _write_here(region, runtime, verb, items[index], key[1])
                 results[index] = yield from steps
-            if results[index] is NOT_OURS:
-                remote.append(index)
-            elif holders := store.readers.find_holders(hashed, monotonic()):
-                outdated.append(StaleCopies(hashed, store.shared.host, holders))
-        if remote:
+                log.add_local(runtime, key, results[index], began)
+        if remote := [index for index, done in enumerate(results) if done is NOT_OURS]:
             yield _describe(region, verb, keys)
-            yield from () if store.shared.is_opened else await_cluster(region, runtime)
+            yield from await_cluster(region, runtime)
             theirs = [*map(items.__getitem__, remote)], [*map(keys.__getitem__, remote)]
-            writing = write_remote(region, runtime, verb, *theirs, outdated, sent, made)
+            writing = write_remote(region, runtime, verb, *theirs, log, made)
             for index, result in zip(remote, (yield from writing), strict=True):
                 results[index] = result
     except BaseException:
         unconfirmed = compress(items, (done is NOT_OURS for done in results))
-        abandon_writes(runtime, verb, [*unconfirmed], sent)
+        abandon_writes(runtime, verb, [*unconfirmed], log.sent)
         raise
     if Unreached in map(type, results):
-        # Before any wait for readers, which a crash could end.
-        yield from drop_copies(runtime, outdated, wait=False)
-        yield from record_failures(runtime, verb, items, results)
+        yield from _queue_unconfirmed(runtime, verb, items, results, log)
     if queued:
         yield from cancel_queued(runtime, queued, results)
-    changes = (
-        list_backup_changes(verb, items, results) if runtime.config.replicas else ()
-    )
-    if changes or outdated:
-        timeout = runtime.config.request_timeout
-        written_at = max([started, *(part.expires - timeout for part in sent)])
-        yield _describe(region, verb, keys)
-        yield from spread_changes(region, runtime, outdated, changes, written_at)
-    return tuple(results)
+    return results
+
+
+def _queue_unconfirmed(
+    runtime: Runtime,
+    verb: Verb,
+    items: Sequence[Item],
+    results: list[WriteResult | Unreached],
+    log: WriteLog,
+) -> Steps[None]:
+    """Have the keys of failed writes deleted, at their owners and in their backups."""
+    # Before any wait for readers, which a crash could end.
+    yield from drop_copies(runtime, log.outdated, wait=False)
+    yield from record_failures(runtime, verb, items, results)
+    if runtime.has_backups:  # Or a backup would keep answering for a silent owner.
+        failed = list_failed(verb, items, results)
+        log.executed += (ExecutedWrite(k, key_hash(k), 0, None) for k in failed)
+
+
+def _select_backed_up(
+    region: Region, verb: Verb, items: Sequence[Item], executed: list[ExecutedWrite]
+) -> list[ExecutedWrite]:
+    """Return the writes that have changed something, and must wait for backups."""
+    changes = [each for each in executed if each.version or not each.owner]
+    if region.waits_for_backup or (verb is Verb.SET and items[0].when == When.NOTHING):
+        return changes
+    return [each for each in changes if each.value is None and not each.must_read]
+
+
+def tell_holders(region: Region, runtime: Runtime, log: WriteLog) -> Steps[set[bytes]]:
+    """Tell the hosts with copies and with backups; return the keys left in doubt."""
+    doubtful: set[bytes] = set()
+    drops = drop_copies(runtime, log.outdated, wait=region.waits_for_readers)
+    if not log.executed:
+        yield from drops
+    elif log.outdated:
+        yield from run_together(drops, update_backups(runtime, log.executed, doubtful))
+    else:
+        yield from update_backups(runtime, log.executed, doubtful)
+    return doubtful
+
+
+def _repeat(
+    region: Region, runtime: Runtime, verb: Verb, items: list[Item], started: float
+) -> Steps[list[WriteResult | Unreached]]:
+    """Execute writes again whose owner has failed before their backups had them."""
+    results: list[WriteResult | Unreached] = [IN_DOUBT] * len(items)
+    wait = OutageWait(runtime, started, region.outage_timeout)
+    left = [index for index, item in enumerate(items) if is_unconditional(verb, item)]
+    try:
+        while left and not region.lenient and (yield from wait.pause()):
+            again, log = [items[index] for index in left], WriteLog()
+            keys = [(item.key, key_hash(item.key)) for item in again]
+            repeated = yield from _execute(region, runtime, verb, again, keys, log)
+            log.executed = _select_backed_up(region, verb, again, log.executed)
+            doubtful = yield from tell_holders(region, runtime, log)
+            for index, result in zip(left, repeated, strict=True):
+                if isinstance(result, WriteResult) and items[index].key not in doubtful:
+                    results[index] = result
+            left = [index for index in left if items[index].key in doubtful]
+    except BaseException:
+        abandon_writes(runtime, verb, [items[index] for index in left])
+        raise
+    wait.record_success()
+    yield from record_failures(runtime, verb, items, results)
+    return results
+
+
+def back_up_entry(region: Region, runtime: Runtime, key: bytes) -> Steps[None]:
+    """Send a key's entry to its backups, as after a load that has replaced a value."""
+    if runtime.has_backups and region.waits_for_backup:
+        # No entry has this version, so the owner only names the backup hosts.
+        probe, keys, log = Item(key, b"", 0, when=1), [(key, key_hash(key))], WriteLog()
+        yield from _execute(region, runtime, Verb.SET, [probe], keys, log)
+        for each in log.executed:
+            each.must_read = not each.version
+        yield from tell_holders(region, runtime, log)
 
 
 def _write_compiled(  # noqa: PLR0917
@@ -159,7 +261,7 @@ def _write_compiled(  # noqa: PLR0917
     items: Sequence[Item],
     earlier: Sequence[StaleCopies],
     call: Call,
-) -> Steps[tuple[WriteResult | Unreached, ...]]:
+) -> Steps[Sequence[WriteResult | Unreached]]:
     """Do `write`, beginning with the requests of a compiled *call*."""
     deadline = call.started + runtime.config.request_timeout
     try:
@@ -172,7 +274,7 @@ def _write_compiled(  # noqa: PLR0917
         return (yield from write(region, runtime, verb, items, earlier, made=made))
     if outdated := [*earlier, *call.outdated]:
         yield from drop_copies(runtime, outdated, wait=region.waits_for_readers)
-    return tuple(call.results)
+    return call.results
 
 
 def set_remote(region: Region, runtime: Runtime, item: Item) -> bool | None:
@@ -211,20 +313,6 @@ def set_remote(region: Region, runtime: Runtime, item: Item) -> bool | None:
 
 def _describe(region: Region, verb: Verb, keys: Keys) -> Subject:
     return Subject("write", region.name, [hashed for _, hashed in keys], verb)
-
-
-def spread_changes(
-    region: Region,
-    runtime: Runtime,
-    outdated: Sequence[StaleCopies],
-    changes: Sequence[Item],
-    written_at: float,
-) -> Steps[None]:
-    """Tell the hosts with copies, and the backups, about writes that were executed."""
-    drops = drop_copies(runtime, outdated, wait=region.waits_for_readers)
-    if changes and has_backups(runtime):
-        return run_together(drops, update_backups(runtime, changes, written_at))
-    return drops
 
 
 def _write_here(
@@ -274,8 +362,10 @@ def write_many(  # noqa: PLR0917 - columns of one table
     region.counters.add("deletes" if None in values[:1] else "writes", len(keys))
     now, outcomes = monotonic(), bytearray(len(keys))
     outdated: list[StaleCopies] = []
-    # Removals that must also reach backups take the general path.
-    if runtime is not None and not (has_backups(runtime) and None in values):
+    # Writes that must also reach backups take the general path.
+    if runtime is not None and not (
+        runtime.has_backups and (region.waits_for_backup or None in values)
+    ):
         try:
             if now >= runtime.store.shared.trusted_until:
                 yield from wait_until_caught_up(

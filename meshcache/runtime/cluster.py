@@ -368,12 +368,12 @@ class ClusterRunner:
             stopping=stopping,
         )
         while True:
-            left = runtime.remaining
-            if left and not self._retire():
+            left, kept = runtime.remaining, runtime.backups_left
+            if (left or kept) and not self._retire():
                 # A new process has started, so the host keeps its data.
                 self._meet_siblings(started + timeout)
                 return drain.finish(0)
-            if not drain.should_wait(left, is_alone=runtime.alone):
+            if not drain.should_wait(left + kept, is_alone=runtime.alone):
                 break
             runtime.changes.wait(DRAIN_POLL_INTERVAL)
         if stopping and not left and self._retire():

@@ -291,6 +291,7 @@ class Lifecycle:
         if (runtime := self._runtime) is not None:
             upstreams = runtime.upstreams
             self._incidents.check_links(upstreams.reachability.broken)
+            self._incidents.check_withdrawn(runtime.withdrawn)
             self._incidents.check_seeds(upstreams.counters.seeds_unanswered)
             self._early_drain.poll(self._drain_before_exit)
         runner = self._runner
@@ -407,6 +408,7 @@ class Lifecycle:
             facts = environment.describe_environment(self.config, runtime.handle.path)
             facts["splits"] = self._monitor.describe() if self._monitor else {}
             facts["unreachable"] = [*runtime.upstreams.reachability.broken.values()]
+            facts["withdrawn"] = {f"{s:x}": why for s, why in runtime.withdrawn.items()}
             floors, slow = runtime.store.shared.floors, runtime.calls.list_slow()
             body = report.encode_report(stats, keys, floors, caches, facts, slow=slow)
             runtime.notify(ReportMade(body))

@@ -35,6 +35,7 @@ from meshcache.engine.ops import (
     EndLoad,
     Operation,
     Outcome,
+    ProbeHost,
     ReplaceUpstream,
 )
 from meshcache.host.memory import identify_kernel
@@ -157,6 +158,7 @@ class Runtime:
         self.connections = connections or Connections(
             Keyring(None), 0, lambda _: b"", lambda: False
         )
+        self.read_current: Final = engine.request_handler.read_current
         self.note_read: Final = engine.uses.noted.append
         self.near = Near(config.near_entries, config.near_bytes, self.note_read)
         self.loops = Loops()
@@ -232,6 +234,38 @@ class Runtime:
         """Report that a request to a node has timed out."""
         self._driver.post(lambda engine, now: engine.on_request_timeout(upstream, now))
 
+    def report_slow(self, store: int) -> None:
+        """Report that a call has stopped waiting for one of a key's two hosts."""
+        if self._engine.silences.mark(store, monotonic(), is_silent=False):
+            self.notify(ProbeHost(host_id_of(store)))
+
+    @property
+    def has_slow_hosts(self) -> bool:
+        """Whether `is_slow` may be true of some host."""
+        return bool(
+            self._coherence[Header.ROWS] and self.store.backups.any_slow_until_ms
+        )
+
+    def is_slow(self, store: int) -> bool:
+        """Return whether a host is slow or silent; see `engine.cluster.silences`."""
+        row = self.store.backups.find_row(store) if self.has_slow_hosts else None
+        return row is not None and monotonic() < row.slow_until_ms / 1000
+
+    def is_silent(self, store: int) -> bool:
+        """Return whether no node of a host has answered within a request timeout."""
+        row = self.store.backups.find_row(store) if self.has_slow_hosts else None
+        return row is not None and monotonic() < row.silent_until_ms / 1000
+
+    @property
+    def withdrawn(self) -> dict[int, str]:
+        """A sentence about each host that has withdrawn from placement, by store id."""
+        return self._engine.withdrawal.withdrawn
+
+    @property
+    def has_backups(self) -> bool:
+        """Whether keys are replicated to other hosts."""
+        return bool(self.config.replicas and self._coherence[Header.ROWS])
+
     @property
     def searching(self) -> bool:
         """Whether the seeds have been silent for longer than a request may take."""
@@ -264,6 +298,11 @@ class Runtime:
     def remaining(self) -> int:
         """The partitions left to hand over. This does not wait for the I/O thread."""
         return 0 if self.closed else self._engine.remaining
+
+    @property
+    def backups_left(self) -> int:
+        """The backups that this host must keep until other hosts have them."""
+        return 0 if self.closed else self._engine.backups_left
 
     @property
     def closed(self) -> bool:
@@ -305,7 +344,12 @@ class Runtime:
     # --- this host's store -------------------------------------------------------
 
     def set_now(
-        self, key: bytes, hashed: int, value: Parts, ttl_ms: int
+        self,
+        key: bytes,
+        hashed: int,
+        value: Parts,
+        ttl_ms: int,
+        waits_for_backup: bool,  # noqa: FBT001
     ) -> bool | Holders:
         """Try an unconditional local set without waiting; return whether it was done.
 
@@ -313,15 +357,17 @@ class Runtime:
         caller must invalidate them.
 
         It is not done if another host owns the key, the lock is taken, the key or value
-        is too large, or this host was paused. Nor is a TTL of 0, which is a removal:
-        that has to reach the key's backup too.
+        is too large, or this host was paused. Nor is a write that has to reach a
+        backup, as a TTL of 0 always must, because it is a removal.
         """
         limit = self.config.max_value_bytes  # A tuple of parts has been checked.
         if not ttl_ms or len(key) > self.max_key_bytes or len(value) > limit:
             return False
         store, now, is_clustered = self.store, monotonic(), self._coherence[Header.ROWS]
         if is_clustered and (
-            not store.accepts_writes(hashed) or now >= store.shared.trusted_until
+            not store.accepts_writes(hashed)
+            or now >= store.shared.trusted_until
+            or (waits_for_backup and self.config.replicas)
         ):
             return False
         expires = NEVER if ttl_ms < 0 else now + ttl_ms / 1000

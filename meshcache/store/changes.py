@@ -34,11 +34,13 @@ class WriteResult:
     Attributes:
         number: the encoded result of INCR or of a program.
         version: that of the change; 0 if there was none, or if it is unknown.
+        stored: the value that the change has left, and its expiry. None is a removal.
     """
 
     status: Status
     number: bytes
     version: int = field(default=0, compare=False)
+    stored: tuple[bytes | None, float] | None = field(default=None, compare=False)
 
 
 class Clock(NamedTuple):
@@ -88,7 +90,11 @@ def apply_write(
             deadline=deadline,
             is_fetched=is_fetched,
         )
-        return WriteResult(*served)
+        return (
+            WriteResult(served, b"")
+            if isinstance(served, Status)
+            else WriteResult(Status.HIT, served.encode(), served.version, served.stored)
+        )
     blind = verb is Verb.SET and item.when == When.ANYTHING
     while True:
         entry = None if blind else read_for_write(store, item.key, hashed, clock.now)
@@ -109,16 +115,17 @@ def apply_write(
                 item.key, hashed, value, expires, *clock, expected, deadline
             )
         except LockUnavailable:
-            if not blind and verb is not Verb.DELETE:
+            if store.keeps_entries or (not blind and verb is not Verb.DELETE):
                 raise
             # The new value cannot be stored, but the old one must not be served.
             store.invalidate_partitions((partition_of(hashed),), clock.wall_ns)
             if store.closed and value is not None:
                 raise
-            return result
+            version = store.new_version(clock.wall_ns)
+            return WriteResult(result.status, result.number, version, (value, expires))
         if code != Code.CHANGED:
             return _REFUSALS.get(code) or WriteResult(
-                result.status, result.number, code
+                result.status, result.number, code, (value, expires)
             )
 
 

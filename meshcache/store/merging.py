@@ -13,7 +13,7 @@ from meshcache.store.entries import Entries
 from meshcache.store.eviction import Allocator, Origin
 from meshcache.store.history import written_bits
 from meshcache.store.interface import Code
-from meshcache.store.layout import CLOSED, COPY, LEAVING_BIT, SharedHeader, Words
+from meshcache.store.layout import CLOSED, LEAVING_BIT, SharedHeader, Words
 from meshcache.store.partitions import floor_of
 from meshcache.store.record import Entry
 from meshcache.wire.blocks import LOGGED, OVERSIZED, decode_block
@@ -64,6 +64,8 @@ class Merger:
 
         A replica stores a dead entry as a tombstone, to replace the older value. A
         change also removes the key's other variants there, as the write may have done.
+        An equal version wins there if it discards or restores the entry, as a merge at
+        the owner does. A partition that is leaving is its new owner's replica.
 
         Returns:
             the version if it was stored, else a `Code`.
@@ -71,15 +73,16 @@ class Merger:
         entries, shared = self._entries, self._entries.shared
         partition, (value, version, expires) = hashed >> PARTITION_SHIFT, entry
         floor = shared.floors[partition]
-        if LEAVING_BIT <= floor < COPY or floor == CLOSED:
+        if floor == CLOSED:
             return Code.AWAY
         is_replica = floor >= LEAVING_BIT
         if is_replica and origin != Origin.SNAPSHOT:
             entries.remove_variants(key, hashed)
-        least = stored = entries.version_of(key, hashed)
-        if not is_replica:
+        stored = entries.version_of(key, hashed)
+        least = max(stored - 1, 0)
+        if not is_replica and not stored:
             written = not written_bits(hashed) & ~shared.written[partition]
-            least = stored - 1 if stored else shared.removed[partition] * written
+            least = shared.removed[partition] * written
         if version <= least or version >= MAX_VERSION:
             return Code.NOTHING
         sent = max(version, version_at(wall_ns - _TRANSIT_NS))
@@ -89,6 +92,9 @@ class Merger:
             and not shared.tags.covers(sent, tags_of(value))
         )
         if not is_live and not is_replica:
+            return Code.NOTHING
+        is_repeated = is_replica and version == stored
+        if is_repeated and is_live == bool(entries.live_version(key, hashed, now)):
             return Code.NOTHING
         entry = entry if is_live else Entry(b"", version, 0.0)
         if code := self._allocator.put(key, hashed, entry, now, origin):

@@ -76,11 +76,13 @@ TRANSITIONS: Final[dict[tuple[State, PartitionEvent], State]] = {
     (State.ARRIVING, PartitionEvent.ARRIVED): State.HELD,
     (State.ARRIVING, PartitionEvent.GIVE): State.LEAVING,
     (State.LEAVING, PartitionEvent.FORGET): State.AWAY,
+    (State.LEAVING, PartitionEvent.COPY): State.BACKUP,
     # Only if it is dormant; see `recovery.restart`.
     (State.LEAVING, PartitionEvent.OPEN): State.HELD,
     (State.LEAVING, PartitionEvent.RECEIVE): State.ARRIVING,
     (State.BACKUP, PartitionEvent.OPEN): State.HELD,
     (State.BACKUP, PartitionEvent.ARRIVED): State.HELD,
+    (State.BACKUP, PartitionEvent.GIVE): State.LEAVING,
     (State.BACKUP, PartitionEvent.FORGET): State.AWAY,
 }
 """Every valid transition."""

@@ -98,6 +98,8 @@ def run_program(
             if code == Code.CHANGED:
                 continue
             record.version = code
+            result = Result.render(record, revision, replies)
+            return result._replace(stored=(value, expires))
         return Result.render(record, revision, replies)
 
 
@@ -110,22 +112,21 @@ def serve_program(
     *,
     deadline: float = NEVER,
     is_fetched: bool = False,
-) -> StoreSteps[tuple[Status, bytes, int]]:
+) -> StoreSteps[Result | Status]:
     """Run another host's program. `MISS` means that this release cannot run it."""
     program = Program.decode(encoded)
     if program is None:
-        return Status.MISS, b"", 0
+        return Status.MISS
     limit = program.context.max_bytes + _REPLY_OVERHEAD_BYTES  # It must fit a frame.
-    result = yield from run_program(
-        store,
-        key,
-        hashed,
-        program,
-        clock,
-        max_reply_bytes=limit,
-        deadline=deadline,
-        is_fetched=is_fetched,
+    return (
+        yield from run_program(
+            store,
+            key,
+            hashed,
+            program,
+            clock,
+            max_reply_bytes=limit,
+            deadline=deadline,
+            is_fetched=is_fetched,
+        )
     )
-    if isinstance(result, Result):
-        return Status.HIT, result.encode(), result.version
-    return result, b"", 0

@@ -29,6 +29,7 @@ from meshcache.store.access import (
     StoreSteps,
 )
 from meshcache.store.accounts import Usage, sum_usage
+from meshcache.store.backups import BackupTable
 from meshcache.store.blocks import Selection
 from meshcache.store.coherence.copies import Copies, CopySpace
 from meshcache.store.coherence.readers import Readers, Renewal
@@ -102,6 +103,8 @@ class Store:
 
     Attributes:
         shift: a key's segment is `hashed >> shift`.
+        keeps_entries: whether a write fails if a paused process holds its lock. Else it
+            empties its key's partition, so that the old value is not served.
         lock_retries: how often this process has retried a segment's lock.
         closed: whether this process has left the store.
     """
@@ -121,6 +124,7 @@ class Store:
         "copies",
         "gets",
         "headers",
+        "keeps_entries",
         "lock_retries",
         "me",
         "readers",
@@ -148,6 +152,7 @@ class Store:
         self.shared: Final = shared
         self.segments = tuple(segment for segment, *_ in segments)
         self.shift: Final = 64 - (len(segments) - 1).bit_length()
+        self.keeps_entries = False
         self.lock_retries = 0
         self.closed = self._is_mark_blocked = False
         # The items of these lists change when a segment is resized.
@@ -170,6 +175,11 @@ class Store:
         self.copies: Final = Copies(
             coherence, shared.tags, copy_space, shared.read_trusted_until
         )
+
+    @property
+    def backups(self) -> BackupTable:
+        """Where this host's backups are, and what those that it keeps are worth."""
+        return self.coherence.backups
 
     def get(self, key: bytes, hashed: int, now: float) -> Entry | None:
         """Return the live entry of *key*, if this host has it."""
@@ -372,6 +382,11 @@ class Store:
         """Return the live entry of *key*, even if its partition is not served."""
         hashed = key_hash(key)
         return self.segments[hashed >> self.shift].get_left(key, hashed, now)
+
+    def read_version(self, key: bytes, hashed: int) -> int:
+        """Return the version of a key's entry, dead or alive; 0 if it has none."""
+        memory = cast("mmap", self.headers[hashed >> self.shift].obj)
+        return Entries(self.shared, memory).version_of(key, hashed)
 
     def walk(
         self,

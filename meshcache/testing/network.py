@@ -181,6 +181,7 @@ class MemoryNetwork:
         self._unsent: dict[str, deque[_Outgoing]] = {}
         self._slow: dict[str, float] = {}
         self._cut: dict[tuple[str, str], bool] = {}
+        self._firewalled: set[tuple[str, str]] = set()
         self._behind_cut: dict[tuple[str, str], deque[_Frame]] = {}
         self._flying: list[tuple[float, int, _Flying]] = []
         self._order = 0
@@ -265,9 +266,16 @@ class MemoryNetwork:
             [line for line in there + back if self._is_dialled(line)], now
         )
 
+    def firewall(self, source: str, target: str, now: float) -> None:
+        """Block the connections that *source* makes to *target*, not the reverse."""
+        self._firewalled.add((source, target))
+        lines = [(source, address) for address in self._addresses.get(target, ())]
+        self._schedule_checks([*filter(self._is_dialled, lines)], now)
+
     def heal(self, now: float) -> None:
-        """Undo every `cut` and `between`."""
+        """Undo every `cut`, `firewall` and `between`."""
         self._cut.clear()
+        self._firewalled.clear()
         self._overrides.clear()
         self._schedule_checks(list(self._severed_at), now)
         held, self._behind_cut = self._behind_cut, {}
@@ -289,7 +297,9 @@ class MemoryNetwork:
 
     def send_direct(self, owner: str, target: str, frame: bytes, now: float) -> None:
         """Send a frame of `wire.requests` to a process, on a separate connection."""
-        if target in self._codecs:
+        is_request = frame[:1] != b"\0"
+        is_blocked = is_request and (owner, target) in self._firewalled
+        if target in self._codecs and not is_blocked:
             self._transmit(owner, target, _DIRECT_LINE + target, frame, now)
         else:
             self.lost += 1
@@ -365,9 +375,9 @@ class MemoryNetwork:
         target = self._listening.get(address)
         if target is not None or address in self._dark:
             self._dial(owner, address, now)
-        if target is not None:
+        if target is not None and (owner, target) not in self._firewalled:
             self._transmit(owner, target, address, data, now)
-        elif address in self._dark:
+        elif target is not None or address in self._dark:
             self.lost += 1
         else:
             self._report_lost(owner, address, address, now)
@@ -478,7 +488,8 @@ class MemoryNetwork:
         if address in self._dark:
             return True
         target = self._listening[address]
-        return (owner, target) in self._cut or (target, owner) in self._cut
+        is_cut = (owner, target) in self._cut or (target, owner) in self._cut
+        return is_cut or (owner, target) in self._firewalled
 
     def _schedule_checks(self, lines: list[_Line], now: float) -> None:
         """Schedule the failure or the restoration of these connections."""

@@ -18,6 +18,7 @@ import random
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from heapq import heappop, heappush
+from itertools import product
 from typing import Any, Final, NamedTuple, Protocol, final
 
 from meshcache.clock import NEVER
@@ -262,6 +263,12 @@ class Simulator:
                 if not one_way:
                     self.network.cut(name, near, self.now, hold=hold)
 
+    def firewall(self, some: Iterable[int], others: Iterable[int]) -> None:
+        """Close the ports of *some* to *others*. Their own connections still work."""
+        for target, source in product(some, others):
+            names = self.seats[source].name, self.seats[target].name
+            self.network.firewall(*names, self.now)
+
     def worsen(
         self, some: Iterable[int], others: Iterable[int], conditions: Conditions
     ) -> None:
@@ -272,7 +279,7 @@ class Simulator:
                 self.network.between(self.seats[index].name, name, conditions)
 
     def heal(self) -> None:
-        """Undo every `partition` and `worsen`."""
+        """Undo every `partition`, `firewall` and `worsen`."""
         self.network.heal(self.now)
 
     # --- time -------------------------------------------------------------------

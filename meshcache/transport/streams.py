@@ -53,8 +53,9 @@ class PeerRequest:
     """A request of `wire.requests` to one node, before it is numbered.
 
     Keep-alives can extend the deadline of a `LOAD` up to `wait_until`. A write may be
-    executed until it `expires`, so its caller waits at least that long for a reply.
-    One that must not be sent twice waits on, up to `wait_until`, unless its node dies.
+    executed from `sent_at` until it `expires`, so its caller waits at least that long
+    for a reply. One that must not be sent twice waits on, up to `wait_until`, unless
+    its node dies.
     A request `is_idle` while it is known to be unsent or answered. It `is_answered`
     also if the reply came after its caller had stopped waiting. If it `may_switch`, its
     caller stops waiting for a silent node once a sibling has answered.
@@ -68,6 +69,7 @@ class PeerRequest:
     strings: Sequence[bytes]
     wait_until: float = 0.0
     expires: float = 0.0
+    sent_at: float = 0.0
     is_idle: bool = False
     is_answered: bool = False
     may_switch: bool = True

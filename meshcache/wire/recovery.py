@@ -198,8 +198,40 @@ class Standing(NamedTuple):
     lost_ms: U64
 
 
+class CheckHealth(NamedTuple):
+    """Asks how the host `store` has been doing, and says whether it has withdrawn.
+
+    `ailment` is 0 if it has not, 1 if it kept failing, and 2 if it was unreachable.
+    `is_empty` is true once it has handed over all partitions and backups.
+    """
+
+    rid: U64
+    epoch: U64
+    store: U64
+    ailment: Annotated[int, Bound(0, 255)]
+    is_empty: bool
+
+
+class Health(NamedTuple):
+    """The reply to a `CheckHealth`.
+
+    `owners` counts the hosts with partitions other than the asker. `can_spare` is true
+    if they are enough, and few of them fail. The rest is about the asker: whether it
+    was silent twice within a minute, counts as alive, and has just missed a request.
+    """
+
+    rid: U64
+    owners: U64
+    can_spare: bool
+    keeps_failing: bool
+    is_member: bool
+    is_unreachable: bool
+
+
 Recovery: TypeAlias = (
     CheckStanding
+    | CheckHealth
+    | Health
     | Standing
     | ApplyInvalidations
     | ApplyBroadcast
@@ -215,4 +247,6 @@ RECOVERY: Final[dict[int, type[Any]]] = {
     75: Standing,
     76: ApplyBroadcast,
     77: BroadcastApplied,
+    108: CheckHealth,
+    109: Health,
 }

@@ -1,6 +1,7 @@
 """What it costs to use a value that lies on another host, beside Redis.
 
     python tests/benchmarks/bench_remote.py [--quick] [--json] [--only SERIES] [--lab]
+        [--backups]
 
 This process is a host of its own, and so are four others, which hold all keys that are
 asked for. They have default options and a secret, so their traffic is encrypted. Every
@@ -18,6 +19,9 @@ hundredth of all calls.
 
 At the end the hosts compute, each in a loop of Python that never waits, and Redis has
 the same four beside it.
+
+With `--backups`, only writes are measured. The hosts have `replicas=1`. Redis has a
+replica, and each write is sent together with a `WAIT` for it.
 """
 
 from __future__ import annotations
@@ -60,6 +64,7 @@ ROUNDS = 25
 QUICK_ROUNDS = 3
 VALUE = {"id": 7, "name": "Ada Lovelace", "email": "ada@example.org", "tags": ["a", 1]}
 FEW = 10
+WRITES = {"set", "aset", "set_many", "incr"}
 OURS, REDIS = "meshcache", "redis-py"
 
 
@@ -157,11 +162,12 @@ def work() -> None:
 
 
 def hosts(
-    stack: ExitStack, places: Sequence[Place]
+    stack: ExitStack, places: Sequence[Place], replicas: int = 0
 ) -> tuple[meshcache.Node, list[Popen[str]]]:
     """Start a node here and on the other hosts; return it, and their processes."""
     runtime_dir = stack.enter_context(tempfile.TemporaryDirectory(dir=shared_memory()))
     alike = {"cluster": uuid4().hex, "secret": uuid4().hex, "runtime_dir": runtime_dir}
+    alike["replicas"] = str(replicas)
     node = stack.enter_context(
         meshcache.Node(bind=f"{places[0].address}:0", host_lane=False, **alike)
     )
@@ -172,6 +178,9 @@ def hosts(
         command = [*prefix, sys.executable, __file__, "--worker"]
         others.append(stack.enter_context(running(command, environ)))
     node.wait_ready(peers=HOSTS, timeout=60)
+    end = time.monotonic() + 60
+    while replicas and not node.settled and time.monotonic() < end:
+        time.sleep(0.1)
     return node, others
 
 
@@ -208,6 +217,22 @@ def wrap_redis(plain: Any, aio: Any, server: int) -> Client:
     )
 
 
+def wait_for_replica(client: Client, plain: Any, aio: Any, replica: int) -> Client:
+    """Make the writes of a redis-py client return only when the replica has them."""
+
+    def confirm(pipeline: Any) -> Any:
+        return pipeline.wait(1, 0).execute()
+
+    begin = partial(plain.pipeline, transaction=False)
+    return client._replace(
+        pids=[*client.pids, replica],
+        set=lambda key: confirm(begin().set(key, packb(VALUE))),
+        aset=lambda key: confirm(aio.pipeline(False).set(key, packb(VALUE))),
+        set_many=lambda keys: confirm(begin().mset({k: packb(VALUE) for k in keys})),
+        incr=lambda key: confirm(begin().incr(key)),
+    )
+
+
 class Bench:
     """The hosts, the servers and their clients.
 
@@ -215,18 +240,22 @@ class Bench:
         skipped: why a peer is missing, by its name.
     """
 
-    def __init__(self, stack: ExitStack, places: Sequence[Place]) -> None:
+    def __init__(
+        self, stack: ExitStack, places: Sequence[Place], *, backups: bool
+    ) -> None:
         self.stack, self.place = stack, places[1]
+        self.replica_place = places[2] if backups else None
         self.runner = stack.enter_context(asyncio.Runner())
         self.skipped: dict[str, str] = {}
-        node, self.others = hosts(stack, places)
+        node, self.others = hosts(stack, places, int(backups))
         pids = [process.pid for process in self.others]
         self.clients = {OURS: wrap_cache(node.cache("bench"), pids)}
         self.clients[REDIS], port = self.start_redis(tls=False)
-        for name, connect in {
+        peers = {
             "valkey-glide": partial(self.connect_glide, port),
             "redis-py, TLS": lambda: self.start_redis(tls=True)[0],
-        }.items():
+        }
+        for name, connect in () if backups else peers.items():
             try:
                 self.clients[name] = connect()
             except (Absent, ImportError) as error:
@@ -242,7 +271,19 @@ class Bench:
         port = port_of(plain)
         aio = Redis(host=self.place.address, port=port, ssl=tls, ssl_cert_reqs="none")
         self.stack.callback(lambda: self.runner.run(aio.aclose()))
-        return wrap_redis(plain, aio, server), port
+        client = wrap_redis(plain, aio, server)
+        if self.replica_place:
+            pid, replica = self.stack.enter_context(
+                redis_process(at=self.replica_place)
+            )
+            plain.config_set("repl-diskless-sync-delay", 0)
+            replica.config_set("repl-diskless-load", "swapdb")
+            replica.replicaof(self.place.address, port)
+            assert (
+                1 == plain.pipeline(False).set("linked", 1).wait(1, 4000).execute()[1]
+            )
+            client = wait_for_replica(client, plain, aio, pid)
+        return client, port
 
     def connect_glide(self, port: int) -> Client:
         import glide
@@ -310,17 +351,22 @@ class Bench:
 
 
 def run(
-    *, quick: bool = False, only: str = "", places: Sequence[Place] = LOOPBACK
+    *,
+    quick: bool = False,
+    only: str = "",
+    places: Sequence[Place] = LOOPBACK,
+    backups: bool = False,
 ) -> dict[str, Any]:
     """Measure everything whose name has *only* in it; plain data, fit for JSON."""
     on_core(0)
     with ExitStack() as stack:
         try:
-            bench = Bench(stack, places)
+            bench = Bench(stack, places, backups=backups)
         except Absent as error:
             return {"machine": machine(), "series": {}, "skipped": {REDIS: str(error)}}
         rounds = QUICK_ROUNDS if quick else ROUNDS
-        series = {j.name: bench.compete(j, rounds) for j in JOBS if only in j.name}
+        jobs = [job for job in JOBS if not backups or job.operation in WRITES]
+        series = {j.name: bench.compete(j, rounds) for j in jobs if only in j.name}
     return {"machine": machine(), "series": series, "skipped": bench.skipped}
 
 
@@ -358,6 +404,7 @@ def main() -> None:
     parser.add_argument("--only", default="", metavar="SERIES", help="part of a name")
     parser.add_argument("--worker", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("--lab", action="store_true", help="hosts are namespaces")
+    parser.add_argument("--backups", action="store_true", help="replicated writes")
     parser.add_argument("--places", type=json.loads, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.worker:
@@ -366,7 +413,9 @@ def main() -> None:
     if options.lab and not options.places:
         sys.exit(again_in_lab())
     places = [Place(*each) for each in options.places or LOOPBACK]
-    result = run(quick=options.quick, only=options.only, places=places)
+    result = run(
+        quick=options.quick, only=options.only, places=places, backups=options.backups
+    )
     print(json.dumps(result, indent=2)) if options.json else show(result)
 
 

@@ -22,6 +22,7 @@ COMMANDS = {
     "operations": "bench_operations.py",
     "reads": "bench_reads.py",
     "remote": "bench_remote.py --lab",
+    "backups": "bench_remote.py --lab --backups",
     "values": "bench_values.py",
     "handover": "bench_replication.py sync --entries 1000000 --size 100",
     "failing_host": "bench_failing_host.py",

@@ -5,13 +5,13 @@ Applications on every node change a database and then the cache, by every write 
 from other results. The checker enforces docs/explanation/consistency.md:
 
 - No stale value. No read is older than a confirmed invalidation, also during a fault.
-  The exceptions are splits, and the backups of a silent owner. After recovery, that
-  includes invalidations that raised or were ignored. No value outlives its TTL, and all
-  nodes agree.
+  The exception is a split. After recovery, that includes invalidations that raised or
+  were ignored. No value outlives its TTL, and all nodes agree.
 - No lost value. A key that was stored before a fault, and not changed since, is still
   there after it, unless its only copy was on a host that crashed, its owner has
   evicted it, or the other side of a split has loaded it again.
 - No disruption. While hosts only join and leave, no such key misses and no write fails.
+  With backups, no such key misses while one host fails either.
 
 Untouched keys share their partitions with keys that change and with evicted ones, so
 any doubt that costs a whole partition is noticed.
@@ -70,8 +70,13 @@ FAULTS = (
     "stall",
     "join_and_stall",
     "leave_and_stall",
+    "stutter",
+    "flap",
+    "only_send",
 )
-SPLITS = frozenset(f for f in FAULTS if f.startswith(("split", "outage", "late")))
+SPLITS = frozenset(
+    fault for fault in FAULTS if fault.startswith(("split", "outage", "late", "flap"))
+)
 MIN_HOSTS = 3
 OPERATIONS_PER_SECOND = 25
 LOSSY = Conditions(delay=0.001, jitter=0.004, loss=0.05)
@@ -84,7 +89,7 @@ MAX_SKEW = 2.0
 """Seconds between the hosts' clocks. In a fault, a key changes no more often."""
 
 PROPAGATION = 0.1
-"""Seconds in which a write reaches its backup."""
+"""Seconds in which the stream brings a write to a backup that was skipped."""
 
 RECOVERY = 3.0
 """Seconds after the cluster has settled from which reads are checked again."""
@@ -221,7 +226,7 @@ class History:
         self.draining: set[str] = set()
         self.fault_began, self.is_split = NEVER, False
         self.checked_reads = self.reads_in_faults = 0
-        self.excused: set[Key] = set()
+        self.may_miss = False
         self.confirmed: Counter[str] = Counter()
         self.get_api = cache(self.make_api)
 
@@ -273,17 +278,17 @@ class History:
         return found
 
     async def read(self, seat, key: Key, *, load: bool = False):
-        began, in_fault = self.simulator.now, self.in_fault
+        began, in_fault, may_miss = self.simulator.now, self.in_fault, self.may_miss
         expected = key.must_survive and key.database
         found = await self.fetch(seat, key, load=load)
         if not in_fault and not self.in_fault:
             self.check_read(seat, key, found, began)
-            is_due = self.waits and key.must_survive and expected == key.database
-            if is_due and found is None:
-                raise InvariantBroken(f"lost: {seat.host} at {began:.2f} missed {key}")
-        elif key not in self.excused:
+        elif not self.is_split:
             self.reads_in_faults += 1
             self.check_read(seat, key, found, began, confirmed_only=True)
+        is_due = self.waits and key.must_survive and expected == key.database
+        if is_due and found is None and not (may_miss or self.may_miss):
+            raise InvariantBroken(f"lost: {seat.host} at {began:.2f} missed {key}")
 
     async def load(self, seat, key: Key):
         await self.read(seat, key, load=True)
@@ -499,28 +504,27 @@ class History:
         for seat in seats:
             self.simulator.leave(seat.index)
 
-    def crash(self, host: str = "") -> None:
-        """Kill a host, and excuse what the documentation says that it takes along."""
-        backed_up = self.replicas and not host
-        host = host or self.rng.choice(self.hosts())
+    def crash(self) -> None:
+        host = self.rng.choice(self.hosts())
+        for key in () if self.replicas else self.held_by(host):
+            key.must_survive = False
+        self.mesh.stop_host(host, silent=self.rng.random() < 0.5)
+
+    def crash_in_split(self, host: str) -> None:
+        """Kill a host while another is cut off, which may have its only backups."""
         owned, recent = self.held_by(host), self.simulator.now - PROPAGATION
-        self.excused.update(owned if self.replicas else ())
         self.mesh.stop_host(host, silent=self.rng.random() < 0.5)
         self.simulator.advance(PROPAGATION)  # Its last replies arrive.
         for key in owned:
-            overwrites = [
-                c
-                for c in key.changes
-                if c.effect is not Effect.REMOVES and c.at > recent
+            key.changes = [
+                c for c in key.changes if c.effect is Effect.REMOVES or c.at <= recent
             ]
-            key.changes = [c for c in key.changes if c not in overwrites]
-            key.must_survive &= bool(backed_up) and not overwrites
+            key.must_survive = False
 
     def restart(self) -> None:
         """Kill a host, and start it with its store, before or after that is noticed."""
         host = self.rng.choice(self.hosts())
         owned = self.held_by(host)
-        self.excused.update(owned if self.replicas else ())
         self.mesh.stop_host(host, silent=self.rng.random() < 0.5)
         self.work(seconds := self.rng.choice([0.3, 2, 10, 10]))
         for key in owned if seconds == 10 else ():  # Its keys have new owners.
@@ -547,15 +551,32 @@ class History:
             self.work(2.0)
         self.simulator.crash(index)
 
-    def freeze(self) -> None:
-        seconds = self.rng.uniform(1, 20)
-        host = self.rng.choice(self.hosts())
-        self.excused.update(self.held_by(host) if self.replicas else ())
-        for index in self.nodes([host]):
+    def freeze(self, host: str = "", seconds: float = 0.0) -> None:
+        seconds = seconds or self.rng.uniform(1, 20)
+        for index in self.nodes([host or self.rng.choice(self.hosts())]):
             for key in self.changing:  # Callers may wake before the engine does.
                 self.simulator.after(seconds, partial(self.begin_read, index, key))
             self.simulator.pause(index, seconds)
         self.work(seconds)
+
+    def stutter(self) -> None:
+        host = self.rng.choice(self.hosts())
+        for _ in range(3):
+            self.freeze(host, self.rng.uniform(2, 7))
+            self.work(self.rng.uniform(0.1, 2))
+
+    def flap(self) -> None:
+        sick = self.nodes([self.rng.choice(self.hosts())])
+        for _ in range(3):
+            self.simulator.partition(sick, {*self.nodes(self.hosts())} - {*sick})
+            self.work(self.rng.uniform(2, 7))
+            self.simulator.heal()
+            self.work(self.rng.uniform(0.5, 3))
+
+    def only_send(self) -> None:
+        sick = self.nodes([self.rng.choice(self.hosts())])
+        self.simulator.firewall(sick, {*self.nodes(self.hosts())} - {*sick})
+        self.work(self.rng.uniform(4, 18))
 
     def stall(self) -> None:
         """Pause the process that takes one of the next steps, before or after it."""
@@ -567,12 +588,12 @@ class History:
             if (left := left - 1) >= 0:
                 return start_step(seat, *step)
             del self.mesh._start_step
-            self.excused.update(self.held_by(seat.host) if self.replicas else ())
             if self.rng.random() < 0.5:
                 start_step(seat, *step)
             else:
                 self.mesh._later(seat, 0.0, partial(start_step, seat, *step))
-            if seconds > SHORTEST_DEATH and self.nodes([seat.host]) == [seat.index]:
+            is_host = self.nodes([seat.host]) == [seat.index]
+            if is_host and seconds > SHORTEST_DEATH and not self.replicas:
                 self.simulator.after(
                     SHORTEST_DEATH, partial(self.excuse_released, seat)
                 )
@@ -583,7 +604,7 @@ class History:
         self.work(seconds)
 
     def excuse_released(self, silent) -> None:
-        """Keys that were released to a host are lost if that is declared dead."""
+        """Without backups, keys are lost if their receiver is declared dead."""
         for host in {*self.hosts()} - {silent.host}:
             get_state = self.mesh.places[host].store.shared.get_state
             for key in self.keys:
@@ -637,7 +658,7 @@ class History:
     def split_and_crash(self) -> None:
         _, others = self.cut_off(1)
         self.work(14)
-        self.crash(self.rng.choice(others))
+        self.crash_in_split(self.rng.choice(others))
         self.work(self.rng.uniform(0, 10))
 
     def split_and_join(self) -> None:
@@ -650,11 +671,9 @@ class History:
 
     def split_and_flood(self) -> None:
         (host,), others = self.cut_off(1)
-        recent = self.simulator.now - PROPAGATION
         owned, store = self.held_by(host), self.mesh.places[host].store
         for key in owned:  # The flood may evict the only copy.
             key.must_survive &= bool(self.replicas)
-            key.must_survive &= all(change.at < recent for change in key.changes)
         self.work_until(lambda: self.held_by(host) == self.keys)
         self.work_until(lambda: sum(map(self.mesh.held, others)) == PARTITIONS)
         self.mesh.do(self.nodes([host])[0], self.flood)
@@ -686,16 +705,16 @@ class History:
         self.work(1.0)
         if fault not in {"join", "leave", "slow_invalidations"}:
             self.fault_began = self.simulator.now
-        self.is_split = fault in SPLITS
-        is_excused = self.is_split or (self.replicas and fault == "lose_messages")
-        self.excused = set(self.keys if is_excused else ())
+        self.is_split = fault in SPLITS or (fault == "only_send" and not self.replicas)
+        is_covered = self.replicas and not self.is_split and fault != "restart_all"
+        self.may_miss = self.in_fault and not is_covered
         getattr(self, fault)()
         self.simulator.heal()
         print(f"{self.simulator.now:6.2f}: healed")
         self.work_until(self.mesh.settled)
         print(f"{self.simulator.now:6.2f}: settled")
         self.simulator.advance(RECOVERY)
-        self.fault_began = NEVER
+        self.fault_began, self.may_miss = NEVER, False
         self.check_all()
 
     def run(self) -> None:

@@ -243,6 +243,8 @@ class World:
         store, self.places[host] = place.store, place
         for rows in store.rows:  # A real store notices that their holders are dead.
             rows[:] = array("Q", bytes(rows.nbytes))
+        table = store.backups.memory  # A real restart makes a new coherence file.
+        table[:] = bytes(len(table))
         recovery = RecoveryState(store, self._recovery[host], now)
         prepare_restart(
             store.shared, recovery, Clock(now, int(now * 1e9) + wall_offset_ns)
@@ -342,7 +344,7 @@ class World:
                     ledger.sent_at,
                     self.simulator.now + STALL_TIMEOUT,
                 )
-            remaining = seats[0].machine.remaining
+            remaining = seats[0].machine.remaining + seats[0].machine.backups_left
             had_owner_at = self.simulator.now if remaining else had_owner_at
             is_early = self.simulator.now < had_owner_at + OWNER_TIMEOUT
             is_busy = remaining or (self.held(host) and is_early)

@@ -5,6 +5,7 @@
 
 Each run has three hosts of two workers, and prints one verdict. A seed fixes the faults
 and the calls, but not their timing. The exit status is 1 if a promise was violated.
+The faults `flap` and `only_send` need root and nftables, and are left out otherwise.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The faults. Each gets a settled fleet and its hosts in random order."""
+"""The faults. Each gets a fleet that is ready, and its hosts in random order."""
 
 from __future__ import annotations
 
@@ -84,6 +84,22 @@ def stall(fleet, hosts):
     fleet.pause(workers, fleet.rng.uniform(longest / 3, longest))
 
 
+def stutter(fleet, hosts):
+    for _ in range(3):
+        fleet.pause(fleet.list_workers(hosts[0]), fleet.rng.uniform(2, 4))
+        time.sleep(fleet.rng.uniform(0.5, 1.5))
+
+
+def flap(fleet, hosts):
+    for _ in range(2):
+        fleet.cut_off(hosts[0], fleet.rng.uniform(2, 6), can_send=False)
+        time.sleep(fleet.rng.uniform(1, 3))
+
+
+def only_send(fleet, hosts):
+    fleet.cut_off(hosts[0], fleet.rng.uniform(4, 12), can_send=True)
+
+
 def during_join(fault):
     """Apply *fault* to an old host or the new one during the handover."""
 
@@ -98,6 +114,16 @@ def during_join(fault):
         fleet.stop(fleet.list_workers(hosts[1]))
 
     return inject
+
+
+def crash_during_join(fleet, hosts):
+    """An old host or the new one dies during the handover."""
+    fleet.add_hosts(HOSTS + 1)
+    new = fleet.hosts[-1]
+    for worker in fleet.list_workers(new):
+        fleet.ask(worker, "count_members")
+    time.sleep(fleet.rng.random())
+    fleet.kill(fleet.list_workers(fleet.rng.choice((hosts[0], new))))
 
 
 def restart_all_hosts(fleet, hosts):
@@ -133,4 +159,11 @@ FAULTS = {
     "join+kill": during_join(kill_worker),
     "restart": restart_all_hosts,
     "crashloop": crash_repeatedly,
+    "join+crash": crash_during_join,
+    "stutter": stutter,
+    "flap": flap,
+    "only_send": only_send,
 }
+NEED_A_FIREWALL = "flap", "only_send"
+NEED_BACKUPS = ("join+crash",)
+"""Without backups, the rules cannot tell which keys had reached the crashed host."""

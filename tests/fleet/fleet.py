@@ -15,6 +15,8 @@ import signal
 import time
 from time import monotonic
 
+from meshcache.hashing import PARTITIONS
+from tests.fleet.firewall import drop_connections, find_group, restore_connections
 from tests.fleet.history import Fault, Journal, Outage, Usage, host_of
 from tests.fleet.worker import run_worker, time_until_tick
 
@@ -29,12 +31,14 @@ class NoRecovery(Exception):
 
 
 class Fleet:
-    def __init__(self, run, folder):
+    def __init__(self, run, folder, *, has_firewall):
+        self.has_firewall = has_firewall
         self.rng = random.Random(run.seed)
         self.journal = Journal(folder, "fleet")
         self.run, self._folder = run, folder
         self._processes, self._pipes = {}, {}
         self._outages = []
+        self._has_failed = False
         self._host_numbers, self._worker_numbers = itertools.count(), itertools.count()
         self._network = f"127.{100 + secrets.randbelow(100)}.{secrets.randbelow(250)}"
         self._secret = secrets.token_hex(16)
@@ -61,9 +65,13 @@ class Fleet:
         name = f"{host}w{next(self._worker_numbers)}"
         settings = self._make_settings(host, {host, *self.hosts, *seeds})
         self._pipes[name], theirs = multiprocessing.Pipe()
-        process = multiprocessing.get_context("fork").Process(
-            target=run_worker, args=(self.run, self._folder, name, settings, theirs)
-        )
+
+        def run():
+            if self.has_firewall:
+                os.setgid(find_group(host))
+            run_worker(self.run, self._folder, name, settings, theirs)
+
+        process = multiprocessing.get_context("fork").Process(target=run)
         process.start()
         theirs.close()
         self._processes[name] = process
@@ -114,7 +122,7 @@ class Fleet:
         self._outages += [("down", name, now) for name in workers]
 
     def kill(self, workers):
-        now = self._interrupt(workers, signal.SIGKILL)
+        now, self._has_failed = self._interrupt(workers, signal.SIGKILL), True
         for name in workers:
             self._reap(name)
         for name in workers:
@@ -122,11 +130,21 @@ class Fleet:
             self._outages.append((kind, name, now))
 
     def pause(self, workers, seconds):
-        start = self._interrupt(workers, signal.SIGSTOP)
+        start, self._has_failed = self._interrupt(workers, signal.SIGSTOP), True
         time.sleep(seconds)
         self._signal(workers, signal.SIGCONT)
         for name in workers:
             self.journal.write("outage", *Outage("paused", name, start, monotonic()))
+
+    def cut_off(self, host, seconds, *, can_send):
+        start, address = monotonic(), self._make_address(host).partition(":")[0]
+        self._has_failed = True
+        drop_connections(host, address, outgoing_too=not can_send)
+        time.sleep(seconds)
+        restore_connections()
+        for name in self.list_workers(host):
+            outage = Outage("closed" if can_send else "cut", name, start, monotonic())
+            self.journal.write("outage", *outage)
 
     def _reap(self, name):
         process = self._processes[name]
@@ -170,8 +188,26 @@ class Fleet:
                 states = {name: self.ask(name, "count_partitions") for name in counts}
                 raise NoRecovery(f"not settled after {PATIENCE} s: {counts}; {states}")
 
+    def await_ready(self):
+        """Wait until the workers are `ready`, and after a failure for the backups.
+
+        That is until the gauges show no partition without a complete backup.
+        """
+        deadline = monotonic() + PATIENCE
+        while monotonic() < deadline:
+            answers = {
+                host_of(w): self.ask(w, "count_protected") for w in self._processes
+            }
+            if None not in answers.values() and (
+                not self._has_failed or sum(answers.values()) == PARTITIONS
+            ):
+                self._has_failed = False
+                return
+            time.sleep(0.01)
+        raise NoRecovery(f"not ready after {PATIENCE} s: {answers}")
+
     def record_fault(self, kind, start):
-        end = monotonic()
+        end, self._has_failed = monotonic(), False
         self.journal.write("fault", *Fault(kind, start, end, [*self._processes]))
         while self._outages:
             self.journal.write("outage", *Outage(*self._outages.pop(), end))

@@ -69,7 +69,8 @@ class Fault(NamedTuple):
 class Outage(NamedTuple):
     """A worker is "paused" or "killed", or has "crashed" with all of its host.
 
-    It is "down" while all hosts are stopped.
+    It is "down" while all hosts are stopped, "cut" while its host's packets are
+    dropped, and "closed" while only the connections to its host are.
     """
 
     kind: str

@@ -20,8 +20,6 @@ from tests.fleet.history import TAGS, Call, History, Value, host_of
 from tests.writes import CACHES, REFUSED, Effect
 
 REQUEST_TIMEOUT = 1.0
-BACKUP_SECONDS = 0.25
-"""A write reaches its backup in "about 0.1 s", if the sender gets a CPU at once."""
 OUTBOX_SECONDS = 3.0
 """How long a settled fleet may take to deliver an unconfirmed invalidation."""
 CALL_SECONDS = 12 * REQUEST_TIMEOUT
@@ -32,7 +30,7 @@ MAX_GROWTH = {"threads": 6, "descriptors": 40, "kilobytes": 25_000}
 """The allocator keeps the peak of a worker that has handled several handovers at once.
 That has been 20 MB, after which the worker grew no further."""
 PAUSE_LOSS = 0.01
-"""A write empties its partition if a paused process holds the segment's lock."""
+"""Without backups, a write empties its partition if a paused process holds the lock."""
 
 READS = {
     "get",
@@ -50,7 +48,7 @@ Violations = Iterator[tuple[str, str]]
 
 
 class Split(NamedTuple):
-    """A running host is declared dead, from `start` until the merge has ended."""
+    """A running host is apart from the others, from `start` until they have merged."""
 
     host: str
     silent_since: float
@@ -78,6 +76,11 @@ def list_outages(history: History, kind: str):
     return [outage for outage in history.outages if outage.kind == kind]
 
 
+def list_losses(history: History):
+    """Return the crashes that take entries along: those without backups."""
+    return [] if history.replicas else list_outages(history, "crashed")
+
+
 def find_last_moment(history: History, call: Call) -> float:
     """Return when a call ended, or else its worker or the run."""
     if call.end < math.inf:
@@ -87,8 +90,14 @@ def find_last_moment(history: History, call: Call) -> float:
 
 
 def find_splits(history: History) -> list[Split]:
+    """Return the hosts that were cut off, or without backups were declared dead."""
     splits = []
     for fault in history.faults:
+        if cuts := [o for o in list_outages(history, "cut") if overlaps(o, fault)]:
+            host, start = cuts[0].host, cuts[0].start
+            splits.append(Split(host, start, start, cuts[0].end, fault.end))
+        if cuts or history.replicas:
+            continue
         deaths = [d for d in history.deaths if fault.start < d.time < fault.end]
         for host in sorted({*map(host_of, fault.workers)}):
             workers = {worker for worker in fault.workers if host_of(worker) == host}
@@ -204,8 +213,6 @@ def is_excused(history: History, splits: list[Split], stale: Staleness) -> bool:
     return (
         is_excused_by_outbox(history, stale)
         or is_excused_by_cancellation(history, stale)
-        or is_excused_by_backup(history, stale)
-        or is_excused_by_crash(history, stale)
         or any(is_excused_by_split(history, split, stale) for split in splits)
     )
 
@@ -238,25 +245,6 @@ def is_excused_by_cancellation(history: History, stale: Staleness) -> bool:
     return is_running and (is_final or is_undelivered(history, source, read))
 
 
-def is_excused_by_backup(history: History, stale: Staleness) -> bool:
-    """A silent owner's backup lacks the last overwrites of other hosts."""
-    return stale.read.host != stale.write.host and any(
-        outage.start < stale.read.end
-        and stale.read.start < outage.end + REQUEST_TIMEOUT
-        and is_last_overwrite(history, stale, outage.host, outage.start)
-        for outage in history.outages
-    )
-
-
-def is_excused_by_crash(history: History, stale: Staleness) -> bool:
-    """A host that dies takes its last overwrites with it."""
-    return any(
-        stale.write.start < crash.start < stale.read.end
-        and is_last_overwrite(history, stale, crash.host, crash.start)
-        for crash in list_outages(history, "crashed")
-    )
-
-
 def is_excused_by_split(history: History, split: Split, stale: Staleness) -> bool:
     """A side can read what the other has invalidated; during the merge, any host."""
     read, value, _, write = stale
@@ -265,9 +253,7 @@ def is_excused_by_split(history: History, split: Split, stale: Staleness) -> boo
     is_other_side = (read.host == split.host) != (write.host == split.host)
     # The outbox delivers a failed write once the silent host has a successor.
     since = split.start if is_confirmed(write, value.key) else split.silent_since
-    if write.end > since and (is_other_side or read.end > split.merge_start):
-        return True
-    return is_last_overwrite(history, stale, split.host, split.silent_since)
+    return write.end > since and (is_other_side or read.end > split.merge_start)
 
 
 def was_rewritten(history: History, split: Split, stale: Staleness) -> bool:
@@ -281,26 +267,15 @@ def was_rewritten(history: History, split: Split, stale: Staleness) -> bool:
     )
 
 
-def is_last_overwrite(history: History, stale: Staleness, host, since) -> bool:
-    """Return whether *host* executed the write too late to update its backup."""
-    write = stale.write
-    if not history.replicas or WRITES[write.kind].effect is Effect.REMOVES:
-        return False
-    owner = dict(zip(write.keys, write.owners, strict=False)).get(stale.value.key)
-    # During a handover, a key is not yet at the host to which it is assigned.
-    is_moving = any("join" in f.kind and overlaps(f, write) for f in history.faults)
-    return (owner == host or is_moving) and write.end > since - BACKUP_SECONDS
-
-
 # --- counters, add and locks -----------------------------------------------------
 
 
 def group_exact_calls(history: History, kind: str) -> list[list[Call]]:
-    """Group calls by key, and by the periods between crashes and splits.
+    """Group calls by key, and by the periods between splits and losses.
 
     A call that reaches into one of those may have taken effect in its period.
     """
-    breaks = [*list_outages(history, "crashed"), *find_splits(history)]
+    breaks = [*list_losses(history), *find_splits(history)]
 
     def find_period(time):
         if not any(each.start < time < each.end for each in breaks):
@@ -372,11 +347,9 @@ def check_untouched_keys(history: History) -> Violations:
     """An entry is lost only by eviction, or if its only copy was on a crashed host."""
     for before, after in () if history.is_full else pairwise(history.censuses):
         outages = [o for o in history.outages if before.time < o.start < after.time]
-        crashes = {(o.host, o.start) for o in outages if o.kind == "crashed"}
-        # Backups cover one crash, and the next only after the fleet has settled.
-        crashed = {host for host, _ in crashes if len(crashes) > history.replicas}
+        crashed = {o.host for o in list_losses(history) if o in outages}
         lost = [key for key in after.missing if before.owners[key] not in crashed]
-        was_paused = any(outage.kind == "paused" for outage in outages)
+        was_paused = not history.replicas and any(o.kind == "paused" for o in outages)
         if len(lost) > was_paused * PAUSE_LOSS * len(before.owners):
             hosts = {before.owners[key] for key in lost}
             text = (
@@ -397,10 +370,14 @@ def check_misses(history: History) -> Violations:
 
 
 def is_excused_by_absence(history: History, read: Call) -> bool:
-    """Reads do not outwait a host that has crashed, or that is declared dead."""
-    away = [*list_outages(history, "crashed"), *list_outages(history, "down")]
-    splits = [s._replace(start=s.silent_since) for s in find_splits(history)]
-    return any(overlaps(read, each) for each in away + splits)
+    """Reads miss on a host that is cut off. Without backups, they miss its keys too."""
+    away = [*list_losses(history), *list_outages(history, "down")]
+    away += [
+        split._replace(start=split.silent_since)
+        for split in find_splits(history)
+        if split.host == read.host or not history.replicas
+    ]
+    return any(overlaps(read, each) for each in away)
 
 
 def check_failed_writes(history: History) -> Violations:

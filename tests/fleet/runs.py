@@ -8,11 +8,13 @@ import shutil
 import tempfile
 import time
 from collections import Counter
+from itertools import islice
 from pathlib import Path
 from time import monotonic
 from typing import NamedTuple
 
-from tests.fleet.faults import FAULTS
+from tests.fleet.faults import FAULTS, NEED_A_FIREWALL, NEED_BACKUPS
+from tests.fleet.firewall import enter_namespace
 from tests.fleet.fleet import Fleet, NoRecovery
 from tests.fleet.history import read_history
 from tests.fleet.rules import OUTBOX_SECONDS, check, find_splits, list_reads
@@ -37,16 +39,30 @@ class Run(NamedTuple):
         return f"seed{self.seed}-replicas{self.replicas}" + "-full" * self.is_full
 
 
-def inject_fault(fleet, kind):
+def inject_faults(fleet, kinds):
+    """Inject each fault soon after the fleet is ready, and then let that settle."""
     start = monotonic()
     try:
-        FAULTS[kind](fleet, fleet.rng.sample(fleet.hosts, len(fleet.hosts)))
+        for index, kind in enumerate(kinds):
+            if index:
+                fleet.await_ready()
+                time.sleep(fleet.rng.random() ** 3)
+            FAULTS[kind](fleet, fleet.rng.sample(fleet.hosts, len(fleet.hosts)))
         fleet.settle()
     finally:
-        fleet.record_fault(kind, start)
+        fleet.record_fault(",".join(kinds), start)
     fleet.record_census()
     time.sleep(fleet.rng.uniform(0.5, 2.5))
     fleet.record_usage()
+
+
+def choose_faults(run, fleet):
+    """Yield the faults in random order, as long as the run can have them."""
+    impossible = NEED_A_FIREWALL * (not fleet.has_firewall)
+    impossible += NEED_BACKUPS * (not run.replicas)
+    kinds = [kind for kind in run.faults if kind not in impossible]
+    while kinds:
+        yield from fleet.rng.sample(kinds, len(kinds))
 
 
 def drive_fleet(run, fleet, folder):
@@ -56,10 +72,9 @@ def drive_fleet(run, fleet, folder):
     (folder / "started").touch()
     time.sleep(WARM_UP_SECONDS)
     fleet.record_usage()
-    end, kinds = monotonic() + run.seconds, []
-    while monotonic() < end:
-        kinds = kinds or fleet.rng.sample(run.faults, len(run.faults))
-        inject_fault(fleet, kinds.pop())
+    end, kinds = monotonic() + run.seconds, choose_faults(run, fleet)
+    while monotonic() < end and (some := [*islice(kinds, 1 + run.replicas)]):
+        inject_faults(fleet, some)
     time.sleep(OUTBOX_SECONDS + 1)
     fleet.record_census()
     fleet.record_usage()
@@ -68,7 +83,7 @@ def drive_fleet(run, fleet, folder):
 def record_run(run, folder):
     for module in PRELOADED:
         importlib.import_module(module)
-    fleet = Fleet(run, folder)
+    fleet = Fleet(run, folder, has_firewall=enter_namespace())
     try:
         drive_fleet(run, fleet, folder)
     except NoRecovery as error:

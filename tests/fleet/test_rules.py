@@ -183,29 +183,19 @@ def test_an_outbox_is_lost_only_with_its_own_host():
     assert find(*calls, **outage("crashed", OWNER))
 
 
-def test_a_backup_may_lack_only_recent_overwrites_of_other_hosts():
-    paused, last = outage("paused") | {"replicas": 1}, call("set", 9.9)
-
-    assert not find(last, read(11), **paused)
-    assert find(last, read(11), **outage("paused"))
-    assert find(last, read(11, SIBLING), **paused)
-    assert find(last, read(9.95), **paused)
-    assert find(last, read(17), **paused)
-    assert find(call("set", 9.5), read(11), **paused)
-    assert find(call("delete", 9.9), read(11), **paused)
-    assert find(call("set", 9.9, owners=["h1"]), read(11), **paused)
+@pytest.mark.parametrize("kind", ["paused", "crashed", "closed"])
+def test_one_failing_host_excuses_no_old_value(kind):
+    assert find(call("set", 9.99), read(11), **outage(kind), replicas=1)
+    assert find(call("set", 9.99), read(50), **outage(kind), replicas=1)
 
 
-def test_a_crash_undoes_only_the_last_overwrites_of_its_own_keys():
-    crashed = outage("crashed") | {"replicas": 1}
+def test_with_backups_only_a_host_that_is_cut_off_is_a_split():
+    calls = call("set", 12), read(13, OWNER)
+    cut = outage("cut") | {"faults": [Fault("flap", 10, 20, [])], "replicas": 1}
 
-    assert not find(call("set", 9.9), read(50, SIBLING), **crashed)
-    assert find(call("set", 9.9), read(50), **outage("crashed"))
-    assert find(call("set", 9.9), read(50), **outage("killed"), replicas=1)
-    assert find(call("set", 9.5), read(50), **crashed)
-    assert find(call("set", 20), read(50), **crashed)
-    assert find(call("delete", 9.9), read(50), **crashed)
-    assert find(call("set", 9.9, owners=["h1"]), read(50), **crashed)
+    assert not find(*calls, **cut)
+    assert find(call("set", 12), read(13), **cut)
+    assert find(call("set", 16), read(17, OWNER), **split(), replicas=1)
 
 
 def test_a_split_excuses_only_the_other_side_until_the_merge():
@@ -257,6 +247,7 @@ def test_a_counter_may_restart_only_at_a_crash_a_split_or_an_eviction():
     assert not find(*calls, **outage("crashed"))
     assert not find(*calls, **split())
     assert not find(*calls, is_full=True)
+    assert find(*calls, **outage("crashed"), replicas=1)
     assert find(*calls, **outage("killed"))
     assert find(*calls, **outage("paused"))
     assert find(*calls, call("count", 31, result=1), **outage("crashed"))
@@ -300,15 +291,7 @@ def test_untouched_keys_are_lost_only_with_their_only_copy():
     assert not find(**lose(0), is_full=True)
     assert not find(**lose(0, 1), **outage("paused"))
     assert find(**lose(0, 1, 2), **outage("paused"))
-
-
-def test_a_second_crash_before_the_fleet_has_settled_costs_only_that_share():
-    twice = [Outage("crashed", OWNER, start, 15) for start in (10, 12)]
-    together = [Outage("crashed", worker, 10, 15) for worker in (OWNER, "h2w5")]
-
-    assert not find(**lose(0), outages=twice, replicas=1)
-    assert find(**lose(100), outages=twice, replicas=1)
-    assert find(**lose(0), outages=together, replicas=1)
+    assert find(**lose(0), **outage("paused"), replicas=1)
 
 
 def test_a_key_that_exists_is_missed_only_while_a_host_is_away():
@@ -320,6 +303,8 @@ def test_a_key_that_exists_is_missed_only_while_a_host_is_away():
     assert find(miss, **lose(), **outage("crashed", end=11))
     assert not find(miss, **lose(), **outage("crashed"))
     assert not find(miss, **lose(), **split())
+    assert find(miss, **lose(), **outage("crashed"), replicas=1)
+    assert find(miss, **lose(), **split(), replicas=1)
     assert not find(miss, **lose(), is_full=True)
 
 

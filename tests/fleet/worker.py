@@ -194,6 +194,12 @@ class Worker:
         is_settled = node.ready and node.settled and State.SUSPECT not in states
         return len(states) if is_settled else None
 
+    def count_protected(self):
+        """Count this host's partitions with a complete backup; None until ready."""
+        engine = self._runtime.stats()["engine"]
+        protected = engine["partitions_served"] - engine["partitions_unprotected"]
+        return protected if self._node.ready else None
+
     def count_partitions(self):
         """Return this host's partitions by state, and how many have a backup."""
         shared = self._store.shared

@@ -92,7 +92,9 @@ def restore(make_node):
             if wanted(options + key + value):
                 cache = node.cache(CACHE, **literal_eval(options))
                 name, body = bytes.fromhex(full), bytes.fromhex(stored)
-                assert cache.region.bind().set_now(name, key_hash(name), body, -1)
+                assert cache.region.bind().set_now(
+                    name, key_hash(name), body, -1, False
+                )
                 entries.append((cache, evaluate(key), evaluate(value)))
         assert entries
         return entries

@@ -11,6 +11,7 @@ from meshcache.engine.cluster.hosts import Hosts
 from meshcache.engine.cluster.joining import Joining, Probation
 from meshcache.engine.cluster.peers import Peer, Peers, ReleaseFilter
 from meshcache.engine.cluster.router import Router
+from meshcache.engine.cluster.silences import Silences
 from meshcache.engine.cluster.upstreams import Upstreams
 from meshcache.engine.context import HEARTBEAT_INTERVAL, Context
 from meshcache.engine.dispatch import Dispatch, Signal
@@ -53,6 +54,7 @@ class Cluster:
         member_changed: emitted with each new record, also of this node.
         member_gone: emitted with a member that has died, left or been replaced.
         peer_dropped: emitted with such a peer, or one whose connection is lost.
+        doubted: emitted when this node has stalled (True), or has been suspected.
     """
 
     def __init__(
@@ -67,18 +69,28 @@ class Cluster:
     ) -> None:
         self._context = context
         self._store = manager.store
+        self._ownership = manager.ownership
+        self._ownership.has_two_holders = bool(context.config.replicas)
         self._releases = ReleaseFilter()
         self.member_changed: Final = Signal[[Member]]()
         self.member_gone: Final = Signal[[Member]]()
         self.peer_dropped: Final = Signal[[Peer]]()
+        self.doubted: Final = Signal[[bool]]()
+        self._doubts = 0, 0
         self.peers: Final = Peers()
         peers = self.peers
         self.calls: Final = Calls(context, peers, self._on_timeout)
         self.swim: Final = Swim(context.me, Settings.of(context.config), context.rng)
+        self.silences: Final = Silences(
+            context, self._store, peers, self.calls, self.swim
+        )
+        self.calls.on_answered = self.silences.record_reply
         self.router: Final = Router(context, manager, peers, placement, self.swim)
         parts = context, manager, peers, self.router
         self.upstreams: Final = Upstreams(*parts, self.calls)
-        self.probation: Final = Probation(context, self.router, withheld, self.announce)
+        self.probation: Final = Probation(
+            context, self._store, self.router, withheld, self.announce
+        )
         self.joining: Final = Joining(*parts, self.swim, founder=founder)
         self.hosts: Final = Hosts(
             *parts, joining=self.joining, probation=self.probation
@@ -98,8 +110,10 @@ class Cluster:
         dispatch.on_operation(ops.GetTables, self._tables.collect_digests)
         dispatch.on_operation(ops.SelectUpstreams, self.upstreams.select_all)
         dispatch.on_operation(ops.ReplaceUpstream, self.upstreams.replace)
+        dispatch.on_operation(ops.ProbeHost, self.silences.probe)
         dispatch.on_operation(ops.SelectLoader, self.upstreams.select_loader)
         dispatch.on_operation(ops.FindBackups, self.upstreams.find_backups)
+        dispatch.on_operation(ops.GuessBackups, self.upstreams.guess_backups)
 
     def announce(self, weight: int) -> None:
         """Gossip a new weight for this node."""
@@ -115,7 +129,13 @@ class Cluster:
         staying = sorted(siblings, key=lambda member: -member.weight)
         gossip = Gossip(self.swim.me, tuple(staying[:MAX_TOLD_SIBLINGS]))
         others = [p.member for p in self.peers if p.member not in siblings]
+        if self._store.backups.ailment:
+            others[:0] = siblings  # They follow as soon as they hear of it.
         self._context.out += [Send(m.address, gossip) for m in others[:MAX_TOLD]]
+
+    def resign(self) -> None:
+        """Have the other hosts, which cannot reach this one, regard it as dead."""
+        self.apply(self.swim.resign(self._context.now))
 
     def leave(self) -> None:
         """Announce the leave, and fail all outstanding calls."""
@@ -166,7 +186,14 @@ class Cluster:
             if isinstance(effect, Changed):
                 self._update_member(effect.member)
         if changed:
+            self._ownership.has_two_holders = bool(
+                self._context.config.replicas
+            ) and all(peer.member.waits_for_backups for peer in self.peers)
             self.router.on_members_changed()
+        doubts = self.swim.counters.late, self.swim.counters.refutations
+        if doubts != self._doubts:
+            has_stalled, self._doubts = doubts[0] != self._doubts[0], doubts
+            self.doubted.emit(has_stalled)
 
     def _update_member(self, member: Member) -> None:
         self.member_changed.emit(member)
@@ -182,6 +209,8 @@ class Cluster:
         elif known is not None and known.member.epoch <= member.epoch:
             self._drop_peer(known, left=member.state is State.LEFT)
             self.peers.drop(member)
+            if member.state is State.DEAD and member.host_id not in self.peers.host_ids:
+                self.silences.record_failure(member.store, self._context.now)
             self.member_gone.emit(member)
 
     def _drop_peer(self, peer: Peer, *, left: bool = False) -> None:
@@ -192,6 +221,7 @@ class Cluster:
     def _on_timeout(self, peer: Peer) -> None:
         peer.has_timed_out = True
         self.router.avoid(peer)
+        self.silences.record_timeout(peer)
         self._suspect(peer)
 
     def _suspect(self, peer: Peer) -> None:
@@ -204,6 +234,7 @@ class Cluster:
             if peer.avoided and peer.member.state is State.ALIVE:
                 # Only a few peers ping this node, so do not wait for a ping.
                 self._tables.probe_avoided(peer)
+        self.silences.renew()
         self.hosts.reconcile()
         self.joining.check_seeds()
         self.upstreams.retry_closed_ports()

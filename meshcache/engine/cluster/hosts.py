@@ -42,6 +42,7 @@ class Hosts:
         checking: emitted before the list is checked, and after it has changed.
         current: emitted when the list matches the members.
         losing: emitted with a host that is about to be dropped, and the last contact.
+        returning: emitted with a dead host that is about to be listed again.
     """
 
     def __init__(
@@ -65,6 +66,7 @@ class Hosts:
         self.checking: Final = Signal[[]]()
         self.current: Final = Signal[[]]()
         self.losing: Final = Signal[[int, float]]()
+        self.returning: Final = Signal[[int]]()
         self._joining = joining
         self._probation = probation
         self._seen: set[int] = set()
@@ -131,7 +133,8 @@ class Hosts:
         listed = self._store.shared.list_locations()
         has_moved = any(listed.get(s, at) != at for s, at in self._locate().items())
         is_written = self._ownership.opened or bool(known)
-        if is_written and not (joined or has_moved or gone & set(known)):
+        vanished = self._list_vanished(known)
+        if is_written and not (joined or has_moved or gone & set(known) or vanished):
             self.current.emit()
             return
         self._changing = True
@@ -147,14 +150,35 @@ class Hosts:
             self._seen = (self._seen | gone) - joined.keys()
             context.timers.at(context.now + RETRY_DELAY, lambda _now: self.reconcile())
 
-        context.run(self._change(hosts, gone), done, on_blocked)
+        context.run(self._change(hosts, gone, vanished), done, on_blocked)
 
-    def _change(self, hosts: dict[int, int], gone: set[int]) -> StoreSteps[None]:
+    def _list_vanished(self, listed: Collection[int]) -> list[int]:
+        """Return the hosts that have exited or died after they were taken off the list.
+
+        A node that has just started may not have met a host that is still draining.
+        """
+        context = self._context
+        is_new = context.count_waited(context.started_at) <= UNSEEN_HOST_TIMEOUT
+        return [
+            store
+            for store in self._store.backups.list_living()
+            if store not in listed and not self._peers.list_on_host(host_id_of(store))
+            if not is_new or self._router.has_heard_of(store)
+        ]
+
+    def _change(
+        self, hosts: dict[int, int], gone: set[int], vanished: list[int]
+    ) -> StoreSteps[None]:
         lost = gone & self._ownership.hosts().keys() - {self._store.shared.host}
         for store in lost:
             self._record_loss(store)
+        for store in sorted(hosts.keys() - self._ownership.hosts().keys()):
+            if (row := self._store.backups.find_row(store)) is not None and row.is_dead:
+                self.returning.emit(store)
+        for store in sorted({*lost, *vanished}):
             if not self._peers.list_on_host(host_id_of(store)):
-                yield from self._manager.orphan_backups(store, self._context.now)
+                version = self._find_last_version(store)
+                yield from self._manager.orphan_backups(store, version)
 
         def track(present: Collection[int]) -> None:
             self._outbox.track_hosts(present, self._last_contact, self._context.now)
@@ -165,12 +189,15 @@ class Hosts:
             yield from self._manager.restart_histories(self._context.wall_ns)
 
     def _record_loss(self, store: int) -> None:
-        last_contact = self._last_contact(store)
-        version = version_at(int(last_contact * 1e9) + self._context.wall_offset_ns)
         self._recovery.lineage.add_gap(
-            self._ownership.list_owned(store), version, store
+            self._ownership.list_owned(store), self._find_last_version(store), store
         )
-        self.losing.emit(store, last_contact)
+        self.losing.emit(store, self._last_contact(store))
+
+    def _find_last_version(self, store: int) -> int:
+        """Return the version that this host had at its last contact with another."""
+        at = int(self._last_contact(store) * 1e9) + self._context.wall_offset_ns
+        return version_at(at)
 
     def _last_contact(self, store: int) -> float:
         earliest = self._context.now - MAX_DETECTION_TIME

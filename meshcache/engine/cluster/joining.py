@@ -24,6 +24,7 @@ from meshcache.engine.context import Context
 from meshcache.engine.effects import TableChanged
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.membership.machine import Swim
+from meshcache.store.store import Store
 
 FOUNDING_TIMEOUT: Final = 15.0
 """Seconds of silence before starting a cluster. A resolver gives up after 10."""
@@ -158,7 +159,8 @@ class Joining:
 # A script that only uses a cache starts a node as a side effect, and usually exits
 # within seconds. Moving a share of the cluster's data there and back would put that
 # data at risk for nothing. Such a node therefore joins with weight 0, and announces its
-# real weight once it has lasted, or as soon as the cluster has no other owner.
+# real weight once it has lasted, or as soon as the cluster has no other owner. The
+# nodes of a host that has withdrawn withhold their weight in the same way.
 
 PROBATION_SECONDS: Final = 10.0
 
@@ -170,19 +172,27 @@ class Probation:
     def __init__(
         self,
         context: Context,
+        store: Store,
         router: Router,
         weight: int,
         announce: Callable[[int], None],
     ) -> None:
         self._context = context
+        self._store = store
         self._router = router
         self._announce = announce
         self.weight = weight
 
+    def begin(self) -> None:
+        """Withhold this node's weight, because its host has withdrawn."""
+        if self._context.me.weight and self._store.backups.ailment:
+            self.weight = self._context.me.weight
+            self._announce(0)
+
     def end(self) -> None:
         """Announce the withheld weight, so that this host gets its partitions."""
-        weight, self.weight = self.weight, 0
-        if weight:
+        if self.weight and not self._store.backups.ailment:
+            weight, self.weight = self.weight, 0
             self._announce(weight)
 
     def end_if_due(self) -> bool:

@@ -85,6 +85,10 @@ class Router:
                 return peer
         return first
 
+    def has_heard_of(self, store: int) -> bool:
+        """Return whether this node knows a member of a host, in any state."""
+        return any(member.store == store for member in self._swim.members())
+
     def avoid(self, peer: Peer) -> None:
         """Send no new requests to an unresponsive peer.
 

@@ -132,7 +132,7 @@ class BroadcastCall:
         return bool(peers) and bool(
             any(peer.member.weight for peer in peers)
             or host_id in self._draining
-            or host_id in list_leavers(self._manager.outbox, self._peers.host_ids)
+            or host_id in list_leavers(self._manager.outbox, self._peers.list_holders())
             or self._ownership.review().missing
         )
 
@@ -249,7 +249,7 @@ def serve_invalidations(
         if isinstance(message, ApplyInvalidations):
             _acknowledge(context, manager, route, message.rid, message.store)
             return
-        leavers = list_leavers(manager.outbox, peers.host_ids)
+        leavers = list_leavers(manager.outbox, peers.list_holders())
         draining = tuple(int.from_bytes(host_id[:8]) for host_id in leavers)
         version, listed = (
             manager.store.new_version(context.wall_ns),

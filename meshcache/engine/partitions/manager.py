@@ -6,24 +6,28 @@ switch that they have begun, and no other host can claim the partition until the
 or have given up. A receiver that gives up declines the partition, which makes it
 *dormant*: any owner can claim it, also this host. Without such an answer it is dropped.
 
-A backup stays for as long as its sender wants it, also while the partition moves to a
-new host. If the sender dies, it is *orphaned*, and is kept through further changes of
-the hosts until this host opens it or releases it to the partition's new owner.
+With backups, every write of the new owner also reaches the partition that is leaving.
+It then becomes a backup, or dormant if the new owner dies first.
+
+A backup stays for as long as its sender wants it, whoever owns the partition by now. If
+the sender dies, it is *orphaned*, and is kept until this host opens it or releases it
+to the partition's new owner. `engine.replication.orphans` checks it first.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from itertools import filterfalse
 from typing import Final, final
 
 from meshcache.clock import version_at
-from meshcache.engine.partitions.ownership import Ownership, has_earlier_backups
+from meshcache.engine.partitions.ownership import Ownership
 from meshcache.engine.partitions.sets import States
 from meshcache.hashing import PARTITIONS
 from meshcache.model import host_id_of
 from meshcache.placement.placement import Placement
-from meshcache.placement.sets import members
+from meshcache.placement.sets import both, members
+from meshcache.store.backups import Grade, HostRow
 from meshcache.store.changes import Clock
 from meshcache.store.layout import (
     ARRIVING_BIT,
@@ -67,6 +71,7 @@ class PartitionManager:
     Attributes:
         ownership: answers which host owns a partition, and what has to move.
         stream: reads the store's snapshot and log.
+        on_purged: gets the versions of discarded entries, for their backups.
 
     Args:
         store: this host's store.
@@ -88,6 +93,7 @@ class PartitionManager:
         self.outbox: Final = recovery.outbox
         self.ownership: Final = Ownership(store, placement, recovery.ledger)
         self.stream: Final = StreamReader(store, always_logged=always_logged)
+        self.on_purged: Callable[[dict[bytes, int]], object] = lambda _versions: None
         self._me = host_id_of(store.shared.host)
         self._lineage = recovery.lineage
         self._ledger = recovery.ledger
@@ -124,53 +130,116 @@ class PartitionManager:
             self.ownership.place(old) if known else [],
             self.ownership.host_ids(),
         )
-        hosts = self.ownership.hosts().keys()
-        fed = self.ownership.find_backups_of(hosts)
-        unfed = self.ownership.find_backups_of(old.keys() - hosts)
+        # Hosts of 0.4 leave their backups behind when they shut down.
+        left = () if self.ownership.has_two_holders else old.keys() & gone
+        unfed = self.ownership.find_backups_of(left)
         moving = [p for p in known if before[p] != after[p] or unfed[p]]
 
         def change(partition: int, word: int) -> int:
             state, ledger = state_of(word), self._ledger
             if ledger.is_dormant(partition) or ledger.is_orphaned(partition):
                 return word
-            if state is State.BACKUP and fed[partition] != (
-                after[partition] == self._me
-            ):
-                return word  # Its sender has stayed, or has left it to this host.
+            if state is State.BACKUP and after[partition] == self._me:
+                return word
             if state is State.LEAVING or ledger.is_switching(partition):
                 ledger.mark_stranded(partition)
-            elif state in {State.PRECOPY, State.BACKUP}:
-                # A replica is valid only for the owner that sent it.
+            elif state is State.PRECOPY or unfed[partition]:
                 return apply_event(word, PartitionEvent.FORGET)
             return word
 
         yield from self._transition(moving, change)
 
-    def orphan_backups(self, dead: int, now: float) -> StoreSteps[list[int]]:
-        """Mark the backups of a host that has died, before it is taken off the list.
+    def orphan_backups(self, dead: int, version: int) -> StoreSteps[None]:
+        """Mark what a dead host has left here, before it is taken off the list.
 
-        Those that it had moved to another host lack deletes, and are dropped, unless
-        that was only just due; see `list_newcomers`.
+        That is its backups, and the partitions that it was taking over. *version* is
+        that of the last contact with it.
         """
-        ownership, ledger = self.ownership, self._ledger
-        backups = members(ownership.find_backups_of([dead]))
-        is_recent = has_earlier_backups(self.outbox, self.store.shared, now)
-        owners, host_id = ownership.host_ids(), host_id_of(dead)
-        successors = ownership.find_successors(host_id)
+        table, ledger = self.store.backups, self._ledger
+        row, states = table.find_row(dead), States(self.store.shared.read_floors())
+        backups = members(both(states.backups, ledger.find_sent_by([dead])))
+        is_described, released = row is not None and row.term != 0, list[int]()
+        if row is not None:
+            row.lost_version, row.was_outnumbered, row.is_dead = version, False, True
+            if is_described:
+                released = table.list_released_to(row, members(states.leaving))
 
         def change(partition: int, word: int) -> int:
-            if state_of(word) is not State.BACKUP or ledger.is_orphaned(partition):
-                return word
-            is_current = (owners[partition], successors[partition]) == (
-                host_id,
-                self._me,
-            )
-            if not is_current and not is_recent:
-                return apply_event(word, PartitionEvent.FORGET)
-            ledger.mark_orphaned(partition)
+            state = state_of(word)
+            if state is State.BACKUP and not ledger.is_orphaned(partition):
+                table.unchecked[partition] = is_described
+                self._lineage.reset(partition)
+                ledger.clear_marks(partition)
+                ledger.mark_orphaned(partition)
+            elif state is State.LEAVING and not ledger.is_dormant(partition):
+                table.unchecked[partition] = True
+                ledger.record_sender(partition, dead)
             return word
 
-        return self._transition(backups, change)
+        yield from self._transition(backups + released, change)
+
+    def finish_check(
+        self,
+        partitions: Iterable[int],
+        obsolete: Container[int],
+        horizons: Mapping[int, int],
+    ) -> StoreSteps[list[int]]:
+        """Make unchecked partitions available, or drop them if they are *obsolete*.
+
+        Any key of a backup in *horizons* may have been written up to that version.
+        """
+        table = self.store.backups
+
+        def change(partition: int, word: int) -> int:
+            state = state_of(word)
+            if table.unchecked[partition] and state in {State.BACKUP, State.LEAVING}:
+                if partition in obsolete:
+                    return CLOSED
+                if state is State.LEAVING:
+                    self._ledger.mark_dormant(partition)
+                elif partition in horizons:
+                    self._lineage.reset(partition, horizons[partition])
+            table.unchecked[partition] = False
+            return word
+
+        return self._transition(partitions, change)
+
+    def prepare_orphans_for_merge(
+        self, partitions: Iterable[int]
+    ) -> StoreSteps[list[int]]:
+        """Make the orphaned backups among *partitions* dormant, so they are merged."""
+        ledger = self._ledger
+
+        def change(partition: int, word: int) -> int:
+            if state_of(word) is not State.BACKUP or not ledger.is_orphaned(partition):
+                return word
+            ledger.mark_dormant(partition)
+            return apply_event(word, PartitionEvent.GIVE)
+
+        has_checks = self.ownership.has_two_holders
+        orphans = [*filter(ledger.is_orphaned, partitions)] if has_checks else []
+        return self._transition(orphans, change)
+
+    def keep_as_backups(
+        self, partitions: Iterable[int], sender: int
+    ) -> StoreSteps[list[int]]:
+        """Turn the partitions that host *sender* has taken over into its backups."""
+        table, get_state = self.store.backups, self.store.shared.get_state
+        leaving = (p for p in partitions if get_state(p) is State.LEAVING)
+        row = table.find_row(sender)
+
+        def change(partition: int, word: int) -> int:
+            is_released = not self._ledger.is_dormant(partition)
+            is_released &= not table.unchecked[partition]
+            if state_of(word) is not State.LEAVING or not is_released:
+                return word
+            self._ledger.clear_marks(partition)
+            self._ledger.record_sender(partition, sender)
+            table.grades[partition] = Grade.INHERITED
+            return apply_event(word, PartitionEvent.COPY)
+
+        released = [] if row is None else table.list_released_to(row, leaving)
+        return self._transition(released, change)
 
     def drop_stranded(self, partitions: Iterable[int]) -> StoreSteps[list[int]]:
         """Give up the switch of those *partitions* that are still stranded."""
@@ -215,13 +284,18 @@ class PartitionManager:
         self, partitions: Iterable[int], change: Change
     ) -> StoreSteps[list[int]]:
         """Apply *change* under the segments' locks; return the changed partitions."""
+        table, has_table = self.store.backups, self.store.coherence.is_active
 
         def apply(partition: int, word: int) -> int:
             new = change(partition, word)
+            if new >= LEAVING_BIT and CLOSED not in {word, new}:
+                return new
             if new < LEAVING_BIT <= word:
                 self._ledger.begin_tenure(partition)
-            elif CLOSED in {word, new} or new < LEAVING_BIT:
+            else:
                 self._ledger.clear_marks(partition)
+            if has_table and new != word:
+                table.reset(partition, is_empty=word == CLOSED)
             return new
 
         return self.store.change_partitions(partitions, apply)
@@ -246,10 +320,26 @@ class PartitionManager:
                 return word
             if self._ledger.is_dormant(partition):
                 return apply_event(word, PartitionEvent.OPEN)
-            reset(partition)
+            if not self._ledger.is_orphaned(partition):
+                reset(partition)
             return empty if word == CLOSED else floor_of(word)
 
         return (yield from self._transition(partitions, change))
+
+    def make_dormant(self, version: int) -> StoreSteps[list[int]]:
+        """Stop serving the partitions that this host has had since before *version*."""
+        since, held = (
+            self.store.backups.since,
+            States(self.store.shared.read_floors()).held,
+        )
+
+        def change(partition: int, word: int) -> int:
+            if word & INCOMPLETE or since[partition] > version:
+                return word
+            self._ledger.mark_dormant(partition)
+            return apply_event(word, PartitionEvent.GIVE)
+
+        return self._transition(members(held), change)
 
     def list_dormant(self, partitions: Iterable[int]) -> list[int]:
         """Return those of *partitions* that are leaving, but have no receiver."""
@@ -287,11 +377,27 @@ class PartitionManager:
         is_served, is_dormant = self.store.shared.is_served, self._ledger.is_dormant
         owned = [p for p in partitions if is_served(p) or is_dormant(p)]
         yield from self.store.detach_loads(owned)
-        changed = yield from purge(self.store, owned, is_suspect, read_clock)
-        # Any change of a floor makes the partition's backup start again.
-        yield from self._transition(
-            changed, lambda _, word: with_floor(word, floor_of(word) + 1)
+        changed = yield from purge(
+            self.store, owned, is_suspect, read_clock, self.on_purged
         )
+        if not self.ownership.has_two_holders:
+            # A replica of 0.4 ignores a purge, so it must start again (`read_token`).
+            yield from self._transition(
+                changed, lambda _, word: with_floor(word, floor_of(word) + 1)
+            )
+
+    def inherit(self, partition: int, row: HostRow | None, grade: Grade) -> None:
+        """List the host that a partition comes from as its backup, if it needs one."""
+        table = self.store.backups
+        if row is None:
+            return
+        earlier = table.find_row(table.find_inherited(partition))
+        is_served = self.store.shared.is_served(partition)
+        if earlier is not None and earlier.store != row.store and not earlier.is_dead:
+            # It would keep the entries that this second merge discards.
+            table.inherit(partition, earlier, Grade.FILLING)
+        elif not is_served or not table.has_complete_backup(partition, but=row):
+            table.inherit(partition, row, grade)
 
     def receive(self, given: Collection[int], version: int) -> StoreSteps[list[int]]:
         """Own partitions that another host has released; their entries will follow.
@@ -327,10 +433,12 @@ class PartitionManager:
         gaps: Iterable[HistoryGap] = (),
         *,
         unfinished: Collection[int] = (),
+        version: int = 0,
     ) -> StoreSteps[list[int]]:
         """Complete the handover of arriving partitions, and adopt their histories.
 
-        Those in *unfinished* still expect entries from another host.
+        Those in *unfinished* still expect entries from another host. *version* is the
+        greatest that the previous owner has used.
         """
         for gap in gaps:
             self._lineage.add_gap(unpack(gap.partitions), gap.version, gap.store)
@@ -339,6 +447,7 @@ class PartitionManager:
             if state_of(word) is not State.ARRIVING:
                 return word
             self._lineage.add(partition, histories[partition])
+            self._record_arrival(partition, version)
             return (
                 word
                 if partition in unfinished
@@ -347,18 +456,35 @@ class PartitionManager:
 
         return self._transition(histories, change)
 
+    def _record_arrival(self, partition: int, version: int) -> None:
+        if version and self.store.coherence.is_active:
+            since = self.store.backups.since
+            since[partition] = max(since[partition], version + 1)
+
     def release(
-        self, partitions: Collection[int], wall_ns: int
+        self,
+        partitions: Collection[int],
+        receiver: int,
+        wall_ns: int,
+        backups: Container[int] = (),
     ) -> StoreSteps[list[int]]:
-        """Release partitions to their new owner; return those that are leaving."""
-        get_state = self.store.shared.get_state
+        """Release partitions to the host *receiver*; return those that are leaving.
+
+        A backup is released if it is orphaned, or among *backups*.
+        """
+        get_state, table = self.store.shared.get_state, self.store.backups
+        row = table.find_row(receiver)
         unknown = WriteHistory(self.store.new_version(wall_ns))
 
         def change(partition: int, word: int) -> int:
-            if state_of(word) is State.BACKUP and self._ledger.is_orphaned(partition):
+            is_orphaned = self._ledger.is_orphaned(partition)
+            if state_of(word) is State.BACKUP and (is_orphaned or partition in backups):
+                if not is_orphaned:
+                    self._lineage.reset(partition)
                 self._ledger.begin_tenure(partition)
-                self._lineage.reset(partition)
-                word = apply_event(word, PartitionEvent.OPEN)
+                word = apply_event(word, PartitionEvent.GIVE)
+            if row is not None:
+                table.record_receiver(partition, row)
             if self._ledger.is_dormant(partition):
                 self._ledger.clear_marks(partition)
             if word & LEAVING_BIT:
@@ -384,12 +510,15 @@ class PartitionManager:
         """
         ledger, released = self._ledger, []
         owners, host_id = self.ownership.host_ids(), host_id_of(receiver)
+        row = self.store.backups.find_row(receiver)
 
         def change(partition: int, word: int) -> int:
             if ledger.read_token(partition) != tokens[partition]:
                 return word
             if not word & INCOMPLETE and owners[partition] == host_id:
                 ledger.record_receiver(partition, receiver)
+                if row is not None:
+                    self.store.backups.record_receiver(partition, row)
                 word = apply_event(word, PartitionEvent.GIVE)
             if state_of(word) is State.LEAVING and ledger.is_receiver(
                 partition, receiver
@@ -459,10 +588,12 @@ class PartitionManager:
         is_allowed: Callable[[], bool],
         *,
         receipts: Mapping[int, int],
+        keeper: HostRow | None = None,
     ) -> StoreSteps[list[int]]:
         """Own the replicas in *state*, which have every write of their old owner.
 
-        *is_allowed* is asked under the lock, as a sibling may have restarted them.
+        *is_allowed* is asked under the lock, as a sibling may have restarted them. The
+        old owner becomes their backup if it is given as the *keeper*.
         """
         lineage = self._lineage
         yield from self.store.raise_versions(histories, version)
@@ -476,6 +607,8 @@ class PartitionManager:
             lineage.reset(partition)
             lineage.add(partition, histories[partition])
             lineage.add_receipt(partition, receipts[partition])
+            self._record_arrival(partition, version)
+            self.inherit(partition, keeper, Grade.COMPLETE)
             return apply_event(word, PartitionEvent.ARRIVED)
 
         return (yield from self._transition(histories, change))

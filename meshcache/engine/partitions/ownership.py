@@ -19,7 +19,6 @@ from meshcache.placement.sets import ALL, NONE, both, held_by, members, without
 from meshcache.placement.table import NO_HOST
 from meshcache.store.recovery.ledger import ReplicationState, digest_hosts
 from meshcache.store.recovery.outbox import Outbox
-from meshcache.store.shared import Shared
 from meshcache.store.store import Store
 from meshcache.store.stream import StreamReader
 
@@ -38,6 +37,7 @@ class Review(NamedTuple):
         misplaced: served here, but assigned to another host.
         leaving: released or orphaned, and kept until their new owner has the entries.
         stranded: reassigned while they were changing owners; see `manager`.
+        unchecked: left here by a dead host, and not yet compared with other backups.
     """
 
     missing: list[int]
@@ -45,6 +45,7 @@ class Review(NamedTuple):
     misplaced: list[int]
     leaving: list[int]
     stranded: list[int]
+    unchecked: list[int]
 
 
 class _Assignment(NamedTuple):
@@ -64,11 +65,16 @@ class _Assignment(NamedTuple):
 
 @final
 class Ownership:
-    """Read-only queries about the owners and states of partitions."""
+    """Read-only queries about the owners and states of partitions.
+
+    Attributes:
+        has_two_holders: whether there are backups, and every member waits for them.
+    """
 
     def __init__(
         self, store: Store, placement: Placement, ledger: ReplicationState
     ) -> None:
+        self.has_two_holders = False
         self._store = store
         self._ledger = ledger
         self._me = host_id_of(store.shared.host)
@@ -79,7 +85,7 @@ class Ownership:
             {}, [NO_HOST] * PARTITIONS, NONE, NONE
         )
         self._reviewed: tuple[object, ...] = ()
-        self._review = Review([], [], [], [], [])
+        self._review = Review([], [], [], [], [], [])
 
     @property
     def opened(self) -> bool:
@@ -101,8 +107,18 @@ class Ownership:
         # A partition may be on its way here, which this host has to pass on.
         return here or int(shared.is_handing_over)
 
+    @property
+    def backups_left(self) -> int:
+        """How many backups this host keeps that two other hosts could do without."""
+        others = self.hosts().keys() - {self._store.shared.host}
+        if not self.has_two_holders or len(others) <= 1:
+            return 0
+        return States(self._store.shared.read_floors()).backups.count(1)
+
     def is_complete(self, hosts: Collection[int], replicas: int) -> bool:
         """Return whether no partition is moving, and all backups are complete.
+
+        Those are the backups of this host's partitions, and the ones that it keeps.
 
         Args:
             hosts: the store ids of the owners that membership knows.
@@ -113,9 +129,14 @@ class Ownership:
             return False
         if shared.is_handing_over or known != {*hosts} or any(self.review()):
             return False
-        if not replicas or len(known) <= 1:
+        if not replicas or len(known) <= 1 or shared.host not in known:
             return True
-        if self._ledger.backed_up_among != digest_hosts(shared.read_hosts()):
+        among = digest_hosts(shared.read_hosts())
+        rows = filter(None, map(self._store.backups.find_row, known))
+        if self._ledger.backed_up_among != among or any(
+            row.term and (row.complete_among, row.current_term) != (among, row.term)
+            for row in rows
+        ):
             return False
         stream = StreamReader(self._store, always_logged=True)
         cursors = enumerate(self._ledger.read_cursors())
@@ -142,7 +163,7 @@ class Ownership:
 
     def find_served(self) -> bytes:
         """Return the set of partitions that this host serves."""
-        return without(ALL, States(self._store.shared.read_floors()).closed)
+        return States(self._store.shared.read_floors()).served
 
     def _read_assignment(self) -> _Assignment:
         hosts = self.hosts()
@@ -213,16 +234,19 @@ class Ownership:
         """Return the partitions that have to move, or are moving."""
         shared = self._store.shared
         stranded, orphaned = self._ledger.find_stranded(), self._ledger.find_orphaned()
-        seen = shared.read_floors(), self.hosts(), stranded, orphaned
+        unchecked = self._store.backups.unchecked.tobytes()
+        seen = shared.read_floors(), self.hosts(), stranded, orphaned, unchecked
         if seen == self._reviewed:
             return self._review
         owned, states = self._read_assignment(), States(shared.read_floors())
+        missing = without(both(owned.ours, states.closed), stranded)
         self._review = found = Review(
-            missing=members(without(both(owned.ours, states.closed), stranded)),
+            missing=members(without(missing, unchecked)),
             arriving=members(states.arriving),
             misplaced=members(without(owned.others, states.closed)),
             leaving=members(states.leaving) + members(both(orphaned, owned.others)),
-            stranded=members(stranded),
+            stranded=members(without(stranded, unchecked)),
+            unchecked=members(unchecked),
         )
         self._reviewed = seen
         return found
@@ -230,9 +254,8 @@ class Ownership:
 
 # --- The hosts that have just joined, or are shutting down --------------------------
 #
-# Either moves backups, but an owner that has died before it could follow leaves the
-# only backups where they were. So deletes also go to those earlier backups, an owner
-# that is alive has them dropped, and any that remain are used if it is declared dead.
+# Either moves backups. A caller that has no backup note must allow for that: see
+# `Upstreams.guess_backups`.
 
 NEWCOMER_SECONDS: Final = 30.0
 """Longer than it takes to declare a host dead."""
@@ -256,9 +279,3 @@ def list_leavers(outbox: Outbox, running: Container[bytes]) -> list[bytes]:
     cursors = outbox.cursors.read().values()
     absent = (c.store for c in cursors if c.absent and c.met_at)  # Not observers.
     return [host_id for host_id in map(host_id_of, absent) if host_id in running]
-
-
-def has_earlier_backups(outbox: Outbox, shared: Shared, now: float) -> bool:
-    """Return whether backups here are valid, even if they are due on another host."""
-    is_leaver = shared.host not in shared.list_locations()
-    return is_leaver or bool(list_newcomers(outbox, shared.host, now))

@@ -64,6 +64,9 @@ class PauseRecovery:
     def _list_others(self) -> list[int]:
         return sorted(self._ownership.hosts().keys() - {self._store.shared.host})
 
+    def _has_partitions(self) -> bool:
+        return self._store.shared.owns_partitions or any(self._ownership.find_served())
+
     def _renew(self) -> None:
         now = self._context.now
         if now < self._store.shared.trusted_until:
@@ -77,7 +80,7 @@ class PauseRecovery:
     def _trust(self) -> None:
         shared = self._store.shared
         was_alone = shared.trusted_until == NEVER
-        if shared.owns_partitions and self._list_others():
+        if self._has_partitions() and self._list_others():
             shared.trusted_until = self._context.now + self._seconds
             if was_alone:  # Near entries from until now have no such limit.
                 self._store.invalidate_near(range(PARTITIONS))
@@ -87,7 +90,8 @@ class PauseRecovery:
     def _ask_all(self, now: float) -> None:
         assert self._asking_since is not None
         is_overdue = self._context.count_waited(self._asking_since) >= GIVE_UP_SECONDS
-        if is_overdue or now < self._store.shared.trusted_until:
+        is_trusted = now < self._store.shared.trusted_until
+        if is_overdue or is_trusted or not self._has_partitions():
             self._finish()
             return
 

@@ -142,10 +142,16 @@ class RestartCheck:
         self._context.counters.restarts_discarded += bool(dropped)
 
     def _check_death(self, member: Member) -> None:
-        """Drop what is still dormant if a host dies; it may have had newer entries."""
+        """Drop what is still dormant if a host dies; it may have had newer entries.
+
+        Where it has backups, they take its place in the merge.
+        """
         context = self._context
         if (
             member.state is State.DEAD
+            and not (
+                self._manager.ownership.has_two_holders and member.waits_for_backups
+            )
             and member.host_id != context.me.host_id
             and not self._shared.is_restarting
             and not self._cluster.peers.list_on_host(member.host_id)

@@ -23,6 +23,7 @@ from meshcache.engine.replication.follower import (
 from meshcache.engine.replication.merging import Merge, ReleasedPartitions
 from meshcache.engine.roles import HeldRole
 from meshcache.hashing import key_hash
+from meshcache.store.backups import Grade
 from meshcache.store.layout import SEGMENTS
 from meshcache.store.partitions import State, split_by_segment
 from meshcache.store.record import MAX_KEY_BYTES
@@ -42,10 +43,11 @@ class Backfill(Follower):
     """The partitions that are arriving from one host. Confined to the I/O thread.
 
     *backfills* is a live view of all that are in progress. *on_finished* is called when
-    nothing more will arrive.
+    nothing more will arrive. *on_rejected* gets the versions of the entries that were
+    not merged, which the source must not keep as a backup.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         context: Context,
         manager: PartitionManager,
@@ -54,6 +56,7 @@ class Backfill(Follower):
         *,
         backfills: Iterable[Backfill],
         on_finished: Callable[[], None],
+        on_rejected: Callable[[dict[bytes, int]], object],
         role: HeldRole,
         bandwidth: Bandwidth,
     ) -> None:
@@ -64,18 +67,24 @@ class Backfill(Follower):
         self.merge: Final = Merge(context, manager, host_id)
         self._backfills = backfills
         self._on_finished = on_finished
+        self._on_rejected = on_rejected
         self._is_contested = False
         self.failed: Final[set[int]] = set()
 
     def receive(self, release: ReleasedPartitions) -> StoreSteps[list[int]]:
         """Start serving the released partitions, and return those that are new here."""
         released = release.histories.keys()
+        yield from self._manager.prepare_orphans_for_merge(released)
         self._is_contested |= any(map(self._store.shared.is_served, released))
         self._is_contested |= bool(self._manager.list_dormant(released))
         for other in self._backfills:
             if not released.isdisjoint(other.merge.partitions):
                 self._is_contested = other._is_contested = True  # noqa: SLF001
-        return self.merge.receive(release)
+        keeper = self.find_keeper()
+        grade = Grade.INHERITED if self._is_contested else Grade.COMPLETE
+        for partition in released:
+            self._manager.inherit(partition, keeper, grade)
+        return (yield from self.merge.receive(release))
 
     def add(self, partitions: Iterable[int]) -> None:
         """Fetch the entries of more partitions."""
@@ -142,22 +151,35 @@ class Backfill(Follower):
         return self.is_mover() and not (self._is_contested or lacks_invalidations)
 
     def _store_checked(self, block: bytes) -> StoreSteps[None]:
-        context = self._context
+        context, rejected = self._context, dict[bytes, int]()
         received_at = context.now
         for index, record in enumerate(decode_block(block), 1):
             if not self.is_mover():
                 raise LockUnavailable
-            key, value, version, ttl, flags, _ = record
-            merges = (backfill.merge for backfill in self._backfills)
-            if flags & OVERSIZED:
+            is_wanted = self._store.accepts_writes(key_hash(record.key))
+            if record.flags & OVERSIZED:
                 context.counters.entries_skipped += 1
-            elif self._store.accepts_writes(key_hash(key)) and self.merge.accepts(
-                key, value, version, merges
-            ):
-                entry = key, value, version, received_at + ttl
-                code = yield from self._store.merge(entry, *context.clock)
-                context.counters.entries_arrived += code >= Code.VERSION
-                context.counters.entries_skipped += code == Code.TOO_LARGE
+            elif is_wanted and not (yield from self._merge_record(record, received_at)):
+                rejected[record.key] = record.version
             if not index % RECORDS_PER_TURN:
                 yield TURN_PAUSE
         context.counters.replication_bytes_received += len(block)
+        self._on_rejected(rejected)
+
+    def _merge_record(
+        self, record: BlockRecord, received_at: float
+    ) -> StoreSteps[bool]:
+        """Merge an entry if it is valid; return whether its key has a value then."""
+        context, (key, value, version, ttl, _, _) = self._context, record
+        self.merge.record_entry(hashed := key_hash(key), version)
+        stored = self._store.get(key, hashed, context.now)
+        if stored is not None and stored.version >= version:
+            return True
+        merges = (backfill.merge for backfill in self._backfills)
+        if not self.merge.accepts(key, value, version, merges):
+            return False
+        entry = key, value, version, received_at + ttl
+        code = yield from self._store.merge(entry, *context.clock)
+        context.counters.entries_arrived += code >= Code.VERSION
+        context.counters.entries_skipped += code == Code.TOO_LARGE
+        return code >= Code.VERSION

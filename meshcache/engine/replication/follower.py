@@ -20,12 +20,13 @@ from meshcache.engine.cluster.peers import Peer
 from meshcache.engine.context import Context
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.roles import HeldRole
+from meshcache.store.backups import HostRow
 from meshcache.store.displaced import count_evictions, record_displaced
 from meshcache.store.partitions import State, encode_words, pack, split_by_segment
 from meshcache.store.store import LockUnavailable, StoreSteps
 from meshcache.store.stream import PASS_SHIFT, apply_blocks
 from meshcache.wire.blocks import LOGGED
-from meshcache.wire.messages import Data
+from meshcache.wire.messages import Data, PartitionsTaken
 from meshcache.wire.replication import (
     SNAPSHOT_DONE,
     ReadStream,
@@ -57,6 +58,7 @@ class Lane:
         release: the tokens of the partitions that the next request takes over.
         remaining: the source's estimate of the bytes to come; None before a reply.
         failures: the times of the failures since the last success.
+        is_hot_only: whether the snapshot ends after the entries that were read.
     """
 
     partitions: list[int]
@@ -65,6 +67,7 @@ class Lane:
     bits: bytes = b""
     release: dict[int, int] = field(default_factory=dict)
     remaining: int | None = None
+    is_hot_only: bool = False
     busy: bool = False
     caught_up: bool = True
     asked_at: float = 0.0
@@ -127,10 +130,20 @@ class Follower(ABC):
         """Return whether this node still moves partitions; a sibling may take over."""
         return self._role.is_held and self._role.term == self._term
 
-    def send(self, message: Data) -> None:
-        """Send a message without a reply to the source."""
-        if self._peer is not None:
-            self._context.send(self._peer.member, message)
+    def find_keeper(self) -> HostRow | None:
+        """Return the source's row, if it can keep what it releases as a backup."""
+        peers = self._peers.list_on_host(self.host_id)
+        if (
+            self._context.config.replicas
+            and peers
+            and peers[0].member.waits_for_backups
+        ):
+            return self._store.backups.find_row(peers[0].member.store)
+        return None
+
+    def confirm_taken(self, partitions: Iterable[int]) -> None:
+        """Let the source drop partitions, unless it is to keep them as backups."""
+        confirm_taken(self._context, self._manager, self._peer, partitions)
 
     def advance(self) -> None:
         """Send the requests that are due."""
@@ -224,7 +237,7 @@ class Follower(ABC):
 
         def on_applied(_none: None) -> None:
             lane.cursor, lane.caught_up = data.cursor, data.caught_up
-            if lane.state is State.BACKUP and lane.priority >= HOT_PASSES:
+            if lane.is_hot_only and lane.priority >= HOT_PASSES:
                 lane.cursor = lane.cursor._replace(scan=SNAPSHOT_DONE)
             lane.busy, lane.remaining, lane.failures = False, data.remaining, []
             if not lane.partitions:
@@ -247,6 +260,24 @@ class Follower(ABC):
         lane.busy = True
         self.lanes.remove(lane)
         self.on_lane_closed(lane)
+
+
+def confirm_taken(
+    context: Context,
+    manager: PartitionManager,
+    source: Peer | None,
+    partitions: Iterable[int],
+) -> None:
+    """Let a host drop partitions that it has handed over, unless they are inherited."""
+    store = manager.store
+    store.notify_watchers()  # The backups must follow.
+    if source is not None:
+        row, is_kept = (
+            store.backups.find_row(source.member.store),
+            store.backups.has_entries_at,
+        )
+        if taken := [p for p in partitions if row is None or not is_kept(p, row)]:
+            context.send(source.member, PartitionsTaken(store.shared.host, pack(taken)))
 
 
 # --- Flow control: the size of the next batch, and the optional bandwidth limit -----

@@ -55,6 +55,9 @@ def update_progress(context: Context, manager: PartitionManager) -> None:
     shared, lag_bytes, lag_ms = store.shared, 0, 0
     incoming = ledger.incoming_bytes
     counters.handover_bytes_remaining = incoming if shared.is_handing_over else 0
+    served = counters.partitions_served = manager.ownership.find_served().count(1)
+    unprotected = max(served - store.backups.protected, 0)
+    counters.partitions_unprotected = unprotected if context.config.replicas else 0
     if context.config.replicas and shared.host_count > 1:
         held = States(store.shared.read_floors()).held.count(1)
         incomplete = max(held - shared.backed_up, 0) // len(store.segments)

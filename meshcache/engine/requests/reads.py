@@ -8,9 +8,9 @@ caller sends the waiting form of the request.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import repeat
-from typing import Final, TypeAlias, TypeVar, final
+from typing import Final, Literal, TypeAlias, TypeVar, final
 
 from meshcache import native
 from meshcache.clock import NEVER
@@ -20,6 +20,7 @@ from meshcache.engine.context import Context
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.errors import SerializationError
 from meshcache.hashing import PARTITION_SHIFT, key_hash
+from meshcache.store.backups import Grade
 from meshcache.store.changes import (
     NOT_OURS,
     TOO_LARGE,
@@ -30,10 +31,10 @@ from meshcache.store.changes import (
 )
 from meshcache.store.layout import ROWS
 from meshcache.store.outcomes import FAILED, VALUE, encode_outcome
-from meshcache.store.partitions import State
+from meshcache.store.partitions import State, state_of
 from meshcache.store.record import MAX_KEY_BYTES, Entry
 from meshcache.store.recovery.log import Progress
-from meshcache.store.recovery.purge import update_backup
+from meshcache.store.recovery.purge import accept_changes
 from meshcache.store.remote_leases import record_holder
 from meshcache.store.segment import Segment, look_in_segment
 from meshcache.store.shared import Shared
@@ -53,30 +54,38 @@ from meshcache.wire.requests import (
     INVALIDATE,
     LATE,
     LEASED,
+    MAX_NOTED_BYTES,
     MISS,
     READ_BACKUP,
     READ_COPY,
+    READ_CURRENT,
     REPLICATE,
     TAKE,
     TAKE_COPY,
     WANT_BYTES,
     WRITE,
+    BackupNote,
     Item,
     Request,
+    Stored,
     add_holders,
+    asks_for_notes,
     check_key,
     decode_deadline,
     decode_fill,
     decode_head,
     decode_invalidations,
     decode_leased_key,
+    decode_owner_terms,
     decode_reader,
+    decode_replicate,
     decode_reply,
     decode_request,
     decode_terms,
     decode_want,
     decode_write,
     encode_lease,
+    encode_note,
     encode_renewal,
     encode_reply,
     status_item,
@@ -154,14 +163,64 @@ def encode_entry(entry: Entry | None, now: float, generation: int = 0) -> Item:
     return HIT, entry.value, entry.version, generation, entry.expires - now
 
 
-def describe_write(store: Store, result: WriteResult, hashed: int, now: float) -> Item:
+def describe_write(
+    store: Store, result: WriteResult, hashed: int, now: float, note: bytes = b""
+) -> Item:
     """Return the item for an executed write, with the holders of its key's copies."""
     version = result.version
     if result.status == HIT and not (version or result.number):
         version = store.shared.get_generation(hashed)  # A later one, for a bulk set.
-    item = result.status, result.number, 0, version, 0.0
+    item = result.status, note + result.number, 0, version, 0.0
     found = store.readers.find_holders(hashed, now)
     return item if found is None else add_holders(item, *found)
+
+
+def note_backups(
+    store: Store, change: Change, result: WriteResult, hashed: int, now: float
+) -> bytes:
+    """Return the backup note of a write; nothing unless it has a final result."""
+    if result.status not in {HIT, MISS}:
+        return b""
+    hosts = store.backups.list_awaited(hashed >> PARTITION_SHIFT)
+    value, expires = result.stored or (None, 0.0)
+    if value is None:
+        return encode_note(BackupNote(hosts, Stored.NOTHING, b"", 0.0))
+    if value is change.value or len(value) > MAX_NOTED_BYTES:
+        return encode_note(BackupNote(hosts, Stored.OMITTED, b"", expires - now))
+    return encode_note(BackupNote(hosts, Stored.INCLUDED, value, expires - now))
+
+
+def read_current(
+    manager: PartitionManager, key: bytes, terms: Mapping[int, int], now: float
+) -> Entry | Literal[False] | None:
+    """Return a key's entry in a complete backup; False without one that is current.
+
+    *terms* has the latest terms that the reader knows, by the store ids of owners.
+    """
+    store, hashed = manager.store, key_hash(key)
+    partition, table = hashed >> PARTITION_SHIFT, store.backups
+    word, torn = (
+        store.shared.floors[partition],
+        store.segments[hashed >> store.shift].torn,
+    )
+    owner = next(
+        (s for s in terms if manager.recovery.ledger.is_sender(partition, s)), 0
+    )
+    row = table.find_row(owner)
+    if row is None or row.current_term < max(row.term, terms[owner]):
+        return False
+    # A partition that is moving may have taken writes at its new owner.
+    assigned = int.from_bytes(manager.ownership.known_host_ids[partition][:8])
+    if assigned not in {owner, store.shared.host}:
+        return False
+    if state_of(word) is not State.BACKUP or table.grades[partition] != Grade.COMPLETE:
+        return False
+    entry, segment = (
+        store.get_any_state(key, now),
+        store.segments[hashed >> store.shift],
+    )
+    is_disturbed = store.shared.floors[partition] != word or segment.torn != torn
+    return False if is_disturbed else entry
 
 
 def limit_reply(context: Context, items: Iterable[Item]) -> Iterator[Item]:
@@ -205,6 +264,7 @@ class RequestHandler:
             FAIL: self._fail,
             WRITE: self._write,
             READ_BACKUP: self._read_backups,
+            READ_CURRENT: self._read_current,
             READ_COPY: self._grant_copies,
             TAKE_COPY: self._grant_copies,
             DROP: self._drop,
@@ -270,6 +330,21 @@ class RequestHandler:
     def _read_backups(self, _: Route, request: Request, now: float) -> Iterator[Item]:
         store, keys = self._store, map(check_key, request.strings)
         items = (encode_entry(read_backup(store, key, now), now) for key in keys)
+        return limit_reply(self._context, items)
+
+    def read_current(
+        self, key: bytes, terms: Mapping[int, int], now: float
+    ) -> Entry | Literal[False] | None:
+        """Return the result of `read_current` on this host."""
+        return read_current(self._manager, key, terms, now)
+
+    def _read_current(self, _: Route, request: Request, now: float) -> Iterator[Item]:
+        header, *keys = request.strings
+        terms = decode_owner_terms(header)
+        found = (self.read_current(check_key(key), terms, now) for key in keys)
+        items = (
+            status_item(AWAY) if e is False else encode_entry(e, now) for e in found
+        )
         return limit_reply(self._context, items)
 
     def _read_each(self, route: Route, request: Request, now: float) -> Iterator[Item]:
@@ -392,7 +467,8 @@ class RequestHandler:
         max_bytes = self._context.config.max_value_bytes
         done: list[WriteResult | None] | None = None
         fits = all(len(item.value) <= max_bytes for item in items)
-        if len(items) > 1 and verb is Verb.SET and fits:
+        has_notes = asks_for_notes(request.strings)
+        if len(items) > 1 and verb is Verb.SET and fits and not has_notes:
             steps = apply_sets(self._store, items, clock, deadline)
             done = _try_now(steps, partial=True)
         for item, bulk in zip(items, done or repeat(None), strict=False):
@@ -401,7 +477,11 @@ class RequestHandler:
             if result.status == AWAY:
                 yield redirect(self._context, self._manager, self._cluster, hashed)
             else:
-                yield describe_write(self._store, result, hashed, now)
+                store = self._store
+                note = (
+                    note_backups(store, item, result, hashed, now) if has_notes else b""
+                )
+                yield describe_write(store, result, hashed, now, note)
 
     def _write_one(
         self, verb: Verb, item: Change, hashed: int, clock: Clock, deadline: float
@@ -414,16 +494,10 @@ class RequestHandler:
         return _try_now(steps) or WriteResult(Status.BUSY, b"")
 
     def _replicate(self, _: Route, request: Request, now: float) -> Iterator[Item]:
-        is_late, clock = now > decode_deadline(request.strings), self._clock(now)
-
-        def apply() -> StoreSteps[bool]:
-            for change in decode_write(request.strings)[1]:
-                if not (is_late and change.ttl_ms):
-                    yield from update_backup(self._store, change, clock)
-            return True
-
-        status = BUSY if not _try_now(apply()) else LATE if is_late else HIT
-        yield status, b"", 0, 0, now
+        deadline, owner, changes = decode_replicate(request.strings)
+        clock, is_late = self._clock(now), now > deadline
+        steps = accept_changes(self._store, owner, changes, clock, is_late=is_late)
+        yield _try_now(steps) or BUSY, b"", 0, 0, now
 
     def _invalidate(self, _: Route, request: Request, now: float) -> Iterator[Item]:
         version, records = decode_invalidations(request.strings)

@@ -26,6 +26,7 @@ from meshcache.wire.requests import (
     LOAD,
     READ_WAIT,
     Request,
+    asks_for_notes,
     check_key,
     decode_deadline,
     decode_load,
@@ -99,6 +100,7 @@ class RequestServer:
                     *decode_write(strings),
                     done,
                     deadline=decode_deadline(strings),
+                    has_notes=asks_for_notes(strings),
                 )
         except (struct.error, ValueError):
             done([])

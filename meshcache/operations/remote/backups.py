@@ -1,75 +1,370 @@
-"""Send removals and successful adds to their backups before the write returns.
+"""The caller's requests to backups: send them its writes, and read from them.
 
-The owner's stream brings every change too, a little later. Both carry the version that
-the owner has assigned, so their order does not matter. A value has a deadline, because
-a backup does not keep the removals that have followed it for ever.
+The owner of a key names its backup hosts in the reply to a write, and the write returns
+once they have it. The owner's stream brings the same change a little later. Both carry
+the version that the owner has assigned, so their order does not matter. A value has a
+deadline, because a backup does not keep the removals that have followed it for ever.
+
+A write may return without a silent backup only if its owner agrees, which first makes
+sure that no reader uses that backup (`engine.replication.terms`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Final, cast
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Final, TypeAlias, cast, final
 
-from meshcache.clock import NEVER, monotonic
-from meshcache.engine.cluster.peers import record_time, translate_time
+from meshcache.clock import NEVER, monotonic, time_ns
+from meshcache.engine import ops
+from meshcache.engine.cluster.peers import PATIENCE_SHARE, record_time, translate_time
 from meshcache.engine.cluster.upstreams import Upstream
-from meshcache.engine.ops import BackupChanges, RouteToBackups, SelectUpstreams
-from meshcache.operations.remote.retry import MIN_RETRY_DELAY, split_batches
+from meshcache.engine.requests.reads import read_backup
+from meshcache.hashing import PARTITION_SHIFT
+from meshcache.model import State, host_id_of
+from meshcache.operations.lookups import Keys
+from meshcache.operations.remote.retry import (
+    MIN_BYTES_PER_SECOND,
+    MIN_RETRY_DELAY,
+    find_patience,
+    split_batches,
+)
 from meshcache.operations.steps import SendRequests, Steps
+from meshcache.results import ReadResult, Tier
 from meshcache.runtime.runtime import Runtime
+from meshcache.store.changes import Clock, WriteResult
+from meshcache.store.recovery.purge import accept_changes
+from meshcache.store.store import LockUnavailable
 from meshcache.transport.streams import PeerRequest
-from meshcache.wire.messages import Item, Verb
-from meshcache.wire.requests import HIT, LATE, REPLICATE, encode_change, encode_verb
+from meshcache.wire import requests
+from meshcache.wire.fields import NO_EXPIRY
+from meshcache.wire.messages import Item
+from meshcache.wire.requests import AWAY, BUSY, HIT, LATE, MISS
 
-MAX_ATTEMPTS: Final = 6
+MAX_RETRY_DELAY: Final = 0.01
+MAX_DEAD_OWNERS: Final = 256
+
+DISTRUST_SECONDS: Final = 60.0
+"""An owner of 0.4 cannot say that a backup is behind. By then it has repaired it."""
 
 
-def has_backups(runtime: Runtime) -> bool:
-    """Return whether keys are replicated to other hosts."""
-    return runtime.config.replicas > 0 and not runtime.alone
+@final
+@dataclass(slots=True)
+class ExecutedWrite:
+    """A change that its key's backups must get.
+
+    Attributes:
+        owner: the store id of the host that has confirmed it, or 0.
+        hosts: those of its backup hosts; None unless the owner has named them.
+        version: that of the change; 0 for a removal that has none.
+        value: what it has left, or None for a removal.
+        must_read: whether the value has to be read from the owner first.
+        written_at: a time before which it was not executed.
+    """
+
+    key: bytes
+    hashed: int
+    owner: int
+    hosts: Sequence[int] | None
+    version: int = 0
+    value: bytes | None = None
+    expires: float = 0.0
+    must_read: bool = False
+    written_at: float = 0.0
+
+    def make_change(self, now: float) -> Item:
+        """Return its change for a `REPLICATE`."""
+        if self.value is None or self.expires <= now:
+            return Item(self.key, b"", 0, when=self.version)
+        is_lasting = self.expires == NEVER
+        ttl_ms = NO_EXPIRY if is_lasting else max(int((self.expires - now) * 1000), 1)
+        return Item(self.key, self.value, ttl_ms, when=self.version)
+
+
+_Path: TypeAlias = tuple[int, int]
+"""The store ids of an owner and of one of its backup hosts."""
+_Groups: TypeAlias = dict[_Path, list[ExecutedWrite]]
+_Batch: TypeAlias = tuple[_Path, list[bytes]]
+
+
+def describe_local_write(
+    runtime: Runtime, key: bytes, hashed: int, result: WriteResult, started: float
+) -> ExecutedWrite:
+    """Return what the backups need of a write that this host's store has executed."""
+    store, (value, expires) = runtime.store, result.stored or (None, 0.0)
+    hosts = store.backups.list_awaited(hashed >> PARTITION_SHIFT)
+    place = key, hashed, store.shared.host, hosts
+    return ExecutedWrite(*place, result.version, value, expires, written_at=started)
+
+
+def _reach(runtime: Runtime, host_ids: Iterable[bytes], until: float) -> Steps[None]:
+    """Select an upstream on each of these hosts that has none, up to a time."""
+    upstreams = runtime.upstreams.by_host
+    if lacking := {h for h in host_ids if (up := upstreams.get(h)) is None or up.gone}:
+        yield ops.SelectUpstreams(tuple(sorted(lacking)), max(until - monotonic(), 0.0))
+
+
+# --- Writing --------------------------------------------------------------------------
 
 
 def update_backups(
-    runtime: Runtime, changes: Sequence[Item], written_at: float
+    runtime: Runtime, writes: Sequence[ExecutedWrite], doubtful: set[bytes]
 ) -> Steps[None]:
-    """Apply *changes* on the reachable backups, for one request timeout at most.
+    """Send writes to their backups.
 
-    Their `when` is their version, and a TTL of 0 is a removal. None of them was made
-    before the time *written_at*.
+    A key is added to *doubtful* if its owner has failed before that was done.
     """
-    outcome = yield RouteToBackups(tuple(changes))
-    config, upstreams = runtime.config, runtime.upstreams.by_host
-    until = monotonic() + config.request_timeout
-    has_values = any(change.ttl_ms for change in changes)
-    expires = written_at + 2 * config.request_timeout if has_values else NEVER
-    left: list[tuple[bytes, list[bytes]]] = []
-    for host, items in (
-        outcome.by_host.items() if isinstance(outcome, BackupChanges) else ()
-    ):
-        strings = [*map(encode_change, items)]
-        left += ((host, strings[batch]) for batch in split_batches(config, strings))
-    for attempt in range(MAX_ATTEMPTS):
-        if not left or monotonic() >= until:
-            return
-        if attempt > 1:
-            yield MIN_RETRY_DELAY * 2**attempt
-        if lost := {h for h, _ in left if (up := upstreams.get(h)) is None or up.gone}:
-            yield SelectUpstreams(tuple(lost), until - monotonic())
-        reached = [(up, each) for each in left if (up := upstreams.get(each[0]))]
-        parts = [_build_request(up, strings, expires) for up, (_, strings) in reached]
-        replies, left = (yield SendRequests(parts, until)) if parts else (), []
-        for part, (_, each), reply in zip(parts, reached, replies, strict=True):
-            upstream = cast("Upstream", part.upstream)
-            if reply and reply[0][0] == LATE:
-                record_time(upstream.peer, reply[0][4], monotonic())
-            elif reply is None and monotonic() >= until:
-                runtime.report_timeout(upstream)
-            left += [] if reply and reply[0][0] == HIT else [each]
+    if unnamed := [each for each in writes if each.hosts is None]:
+        outcome = yield ops.GuessBackups(tuple(each.hashed for each in unnamed))
+        if isinstance(outcome, ops.BackupHosts):
+            for each, stores in zip(unnamed, outcome.stores, strict=True):
+                each.hosts = [store for store in stores if store != each.owner]
+    if unread := [each for each in writes if each.must_read and each.hosts]:
+        yield from _read_values(runtime, unread, doubtful)
+    groups: _Groups = {}
+    for each in writes:
+        for host in () if each.must_read else each.hosts or ():
+            groups.setdefault((each.owner, host), []).append(each)
+    statuses = yield from _replicate(runtime, groups)
+    for (owner, host), status in statuses.items():
+        if status == AWAY or not (yield from _skip_backup(runtime, owner, host)):
+            doubtful.update(each.key for each in groups[owner, host])
+
+
+def _read_values(
+    runtime: Runtime, writes: list[ExecutedWrite], doubtful: set[bytes]
+) -> Steps[None]:
+    """Read what writes have left, or a later value, from the owners that made them."""
+    store, now = runtime.store, monotonic()
+    until = now + runtime.config.request_timeout
+    for each in writes:
+        if each.owner == store.shared.host:
+            entry = store.get(each.key, each.hashed, now)
+            each.must_read = entry is None
+            each.value, each.version, each.expires = entry or (None, 0, 0.0)
+    left = [each for each in writes if each.owner != store.shared.host]
+    while left and (now := monotonic()) < until:
+        host_id = host_id_of(left[0].owner)
+        yield from _reach(runtime, [host_id], until)
+        if (upstream := runtime.upstreams.by_host.get(host_id)) is None:
+            break
+        asked = [each for each in left if each.owner == left[0].owner]
+        asked = asked[split_batches(runtime.config, [each.key for each in asked])[0]]
+        part = PeerRequest(upstream, requests.READ, [each.key for each in asked])
+        (items,) = yield SendRequests([part], until)
+        for each, item in zip(asked, items or (), strict=False):
+            left.remove(each)
+            # A partition that has moved took the write along, and left a backup behind.
+            each.must_read = item[0] == AWAY or not (item[0] == HIT or each.version)
+            if item[0] == HIT:
+                each.value, each.version, each.expires = item[1], item[2], now + item[4]
+        if not items:
+            yield MAX_RETRY_DELAY
+    doubtful.update(each.key for each in left if each.version)
+
+
+def _replicate(runtime: Runtime, groups: _Groups) -> Steps[dict[_Path, int]]:
+    """Send each group to its host; return the last status of those that have failed."""
+    started, failed = monotonic(), dict[_Path, int]()
+    batches: list[_Batch] = []
+    for (owner, host), writes in groups.items():
+        changes = [each.make_change(started) for each in writes]
+        if host == runtime.store.shared.host:
+            status = yield from _accept_here(runtime, owner, changes, writes)
+            if status != HIT:
+                failed[owner, host] = status
+        elif runtime.is_slow(host):
+            failed[owner, host] = BUSY
+        else:
+            strings = [*map(requests.encode_change, changes)]
+            slices = split_batches(runtime.config, strings)
+            batches += (((owner, host), strings[each]) for each in slices)
+    size = sum(len(string) for _, strings in batches for string in strings)
+    patience = PATIENCE_SHARE * runtime.config.request_timeout
+    delay, until = MIN_RETRY_DELAY, started + patience + size / MIN_BYTES_PER_SECOND
+    while batches and not runtime.closed:
+        batches = yield from _send_batches(runtime, groups, batches, until, failed)
+        if not batches or monotonic() >= until:
+            break
+        if delay > MIN_RETRY_DELAY:  # The first retry follows a refusal with the time.
+            yield delay
+        delay = min(2 * delay, MAX_RETRY_DELAY)
+    return dict.fromkeys((path for path, _ in batches), BUSY) | failed
+
+
+def _send_batches(
+    runtime: Runtime,
+    groups: _Groups,
+    batches: list[_Batch],
+    until: float,
+    failed: dict[_Path, int],
+) -> Steps[list[_Batch]]:
+    """Make one attempt; add to *failed*, and return the batches that are left."""
+    started, parts, left = monotonic(), [], list[_Batch]()
+    yield from _reach(runtime, (host_id_of(host) for (_, host), _ in batches), until)
+    for path, strings in batches:
+        if (upstream := runtime.upstreams.by_host.get(host_id_of(path[1]))) is None:
+            failed.setdefault(path, BUSY)
+            continue
+        until = max(until, started + find_patience(runtime, upstream))
+        parts.append((path, _build_request(runtime, upstream, groups[path], strings)))
+    replies = yield SendRequests([part for _, part in parts], until)
+    for (path, part), reply in zip(parts, replies, strict=True):
+        upstream, status = cast("Upstream", part.upstream), reply and reply[0][0]
+        if reply and status == LATE:
+            record_time(upstream.peer, reply[0][4], monotonic())
+        elif reply is None and monotonic() >= until and not upstream.is_replaced:
+            runtime.report_slow(path[1])
+        if status == AWAY:
+            failed[path] = AWAY
+        elif status != HIT:
+            left.append((path, [*part.strings[1:]]))
+    return left
+
+
+def _find_deadline(runtime: Runtime, writes: Sequence[ExecutedWrite]) -> float:
+    """Return the time after which backups must refuse the values of *writes*."""
+    oldest = min((w.written_at for w in writes if w.value is not None), default=NEVER)
+    return oldest + 2 * runtime.config.request_timeout
+
+
+def _accept_here(
+    runtime: Runtime, owner: int, changes: list[Item], writes: list[ExecutedWrite]
+) -> Steps[int]:
+    clock = Clock(monotonic(), time_ns())
+    is_late = clock.now > _find_deadline(runtime, writes)
+    try:
+        steps = accept_changes(runtime.store, owner, changes, clock, is_late=is_late)
+        return (yield from steps)
+    except LockUnavailable:
+        return BUSY
 
 
 def _build_request(
-    upstream: Upstream, strings: list[bytes], expires: float
+    runtime: Runtime,
+    upstream: Upstream,
+    writes: list[ExecutedWrite],
+    strings: list[bytes],
 ) -> PeerRequest:
-    upstream.used = True
-    deadline = NEVER if expires == NEVER else translate_time(upstream.peer, expires)
-    return PeerRequest(upstream, REPLICATE, [encode_verb(Verb.SET, deadline), *strings])
+    peer, upstream.used = upstream.peer, True
+    deadline = _find_deadline(runtime, writes)
+    header = requests.encode_replicate(
+        NEVER if deadline == NEVER else translate_time(peer, deadline),
+        writes[0].owner if peer.member.waits_for_backups else 0,
+    )
+    return PeerRequest(upstream, requests.REPLICATE, [header, *strings])
+
+
+def _skip_backup(runtime: Runtime, owner: int, host: int) -> Steps[bool]:
+    """Return whether writes of *owner* may return, although a backup lacks them."""
+    if not owner:
+        return True
+    if any(m.store == owner and not m.waits_for_backups for m in runtime.members()):
+        until = monotonic() + DISTRUST_SECONDS
+        runtime.store.backups.distrusted_until_ms = int(until * 1000)
+        return True
+    until = monotonic() + 2 * runtime.config.request_timeout
+    while not isinstance((yield ops.SkipBackup(owner, host)), ops.Done):
+        if runtime.closed or monotonic() >= until or runtime.is_silent(owner):
+            return False
+        yield MAX_RETRY_DELAY
+    return True
+
+
+# --- Reading --------------------------------------------------------------------------
+
+
+def read_backups(runtime: Runtime, keys: Keys) -> Steps[dict[int, ReadResult | None]]:
+    """Read keys whose owners do not reply; return the answers by position.
+
+    Only a complete and current backup answers. While there are members of 0.4, any
+    backup does, but only with a value.
+    """
+    store, now, found = runtime.store, monotonic(), dict[int, ReadResult | None]()
+    if (
+        now >= store.shared.trusted_until
+        or now < store.backups.distrusted_until_ms / 1000
+    ):
+        return found
+    owners = {runtime.routes[hashed >> PARTITION_SHIFT] for _, hashed in keys}
+    # The backups of a dead owner answer until its successor serves them.
+    dead = [member.store for member in runtime.members() if member.state is State.DEAD]
+    stores = {*dead[-MAX_DEAD_OWNERS:], *(int.from_bytes(each[:8]) for each in owners)}
+    rows = map(store.backups.find_row, stores)
+    terms = {row.store: row.term for row in rows if row is not None}
+    outcome = yield ops.FindBackups(tuple(hashed for _, hashed in keys))
+    for hosts in outcome.candidates if isinstance(outcome, ops.Backups) else ():
+        by_host: dict[bytes, list[int]] = {}
+        for index, host_id in enumerate(hosts):
+            if index not in found and host_id:
+                by_host.setdefault(host_id, []).append(index)
+        for index in by_host.pop(runtime.me.host_id, ()):
+            _read_here(runtime, keys[index][0], terms, index, found)
+        yield from _read_elsewhere(runtime, keys, terms, by_host, found)
+    return found
+
+
+def _read_here(
+    runtime: Runtime,
+    key: bytes,
+    terms: dict[int, int],
+    index: int,
+    found: dict[int, ReadResult | None],
+) -> None:
+    if runtime.upstreams.has_two_holders:
+        entry = runtime.read_current(key, terms, monotonic())
+    else:
+        entry = read_backup(runtime.store, key, monotonic()) or False
+    if entry:
+        found[index] = ReadResult(
+            entry.value, entry.expires, entry.version, Tier.HOST, None
+        )
+    elif entry is None:
+        found[index] = None
+
+
+def _read_elsewhere(
+    runtime: Runtime,
+    keys: Keys,
+    terms: dict[int, int],
+    by_host: dict[bytes, list[int]],
+    found: dict[int, ReadResult | None],
+) -> Steps[None]:
+    """Ask each host for its keys, for as long as its replies make progress."""
+    is_checked, timeout = (
+        runtime.upstreams.has_two_holders,
+        runtime.config.request_timeout,
+    )
+    header = [requests.encode_owner_terms(terms)] if is_checked else []
+    kind = requests.READ_CURRENT if is_checked else requests.READ_BACKUP
+    by_host = {
+        h: i for h, i in by_host.items() if not runtime.is_slow(int.from_bytes(h[:8]))
+    }
+    while by_host:
+        until = monotonic() + (PATIENCE_SHARE if is_checked else 1.0) * timeout
+        yield from _reach(runtime, by_host, until)
+        parts = {}
+        for host_id, indexes in by_host.items():
+            if (upstream := runtime.upstreams.by_host.get(host_id)) is not None:
+                strings = [keys[index][0] for index in indexes]
+                batch = strings[split_batches(runtime.config, strings)[0]]
+                parts[host_id] = PeerRequest(upstream, kind, [*header, *batch])
+                upstream.used = True
+                until = max(until, monotonic() + find_patience(runtime, upstream))
+        replies, asked, by_host = (
+            (yield SendRequests([*parts.values()], until)),
+            by_host,
+            {},
+        )
+        for host_id, items in zip(parts, replies, strict=True):
+            now, indexes = monotonic(), asked[host_id]
+            for index, item in zip(indexes, items or (), strict=False):
+                status, value, version, _, seconds = item
+                if status == HIT:
+                    found[index] = ReadResult(
+                        value, now + seconds, version, Tier.PEER, None
+                    )
+                elif status == MISS and is_checked:
+                    found[index] = None
+            if items and len(items) < len(indexes):
+                by_host[host_id] = indexes[len(items) :]

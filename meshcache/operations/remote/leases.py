@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Final, TypeAlias, TypeVar, final
 
-from meshcache.clock import monotonic
+from meshcache.clock import NEVER, monotonic
 from meshcache.codec.failure import Failure, decode_failure, encode_failure
 from meshcache.engine.cluster.upstreams import Upstream
 from meshcache.engine.ops import EndLoad, Selected, SelectLoader
@@ -25,6 +25,7 @@ from meshcache.operations.remote.reads import (
 from meshcache.operations.remote.retry import (
     Attempt,
     IndexedItem,
+    find_turn,
     find_upstream,
     list_attempts,
 )
@@ -103,10 +104,11 @@ def _ask_for_lease(
     want = encode_want(op.key, op.newer_than)
     if client and (call := client.acquire((key,), copy, terms, want)):
         deadline = call.started + runtime.config.request_timeout
-        (items,) = replies = [*(yield SendRequests(call.parts, deadline))]
+        until = find_turn(runtime, call.parts, call.started)
+        (items,) = replies = [*(yield SendRequests(call.parts, until))]
         if call.take(replies):
             return Attempt(call.parts[0], deadline, items), call.results[0]
-        return list_attempts(call, replies, deadline)[0][0], None
+        return list_attempts(call, replies, deadline, until)[0][0], None
     upstream = find_upstream(runtime, op.hashed)
     if upstream is None or runtime.recovery.pending:
         return None, None
@@ -311,13 +313,13 @@ class _Load(_LeaseCall[LoadFailed | TimedOut | OwnerChanged]):
         )
 
     def handle_reply(self, attempt: Attempt, indexes: list[int]) -> None:
-        part, _, items = attempt
+        part, items = attempt.part, attempt.items
         if part.kind == LOAD:
             # Waiting for a load does not use up the time for retries. If it did, every
             # waiter of a slow load would run the loader when the upstream exits.
             now = monotonic()
             self.deadline += now - self._sent_at
-            attempt = attempt._replace(deadline=self._until)
+            attempt = attempt._replace(deadline=self._until, turns_at=NEVER)
             if now >= self._until and (not items or items[0][0] == BUSY):
                 self.results[0] = TimedOut()
                 return

@@ -1,7 +1,13 @@
 """Read keys that other hosts own.
 
-A copy on this host is used first. If the owner does not reply, the key is read from its
-backup. A read without a loader waits out an outage, and is `UNANSWERED` if that lasts.
+A read asks these in turn, until one has the answer:
+
+    1. A copy on this host (`copies`).
+    2. The owner, unless its host is known to be slow.
+    3. The backup (`backups`), after a quarter of `request_timeout`. It may have evicted
+       the key, so its miss counts only once the owner is silent.
+
+A read without a loader then waits out an outage, and is `UNANSWERED` if that lasts.
 """
 
 from __future__ import annotations
@@ -9,20 +15,20 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import TypeAlias, TypeVar, cast, final
 
-from meshcache.clock import monotonic, time_ns
+from meshcache.clock import monotonic
 from meshcache.engine.cluster.upstreams import Upstream
-from meshcache.engine.ops import Backups, FindBackups
-from meshcache.engine.requests.reads import read_backup
 from meshcache.hashing import PARTITION_SHIFT
 from meshcache.operations.invalidations import is_invalidated, watch_outbox
-from meshcache.operations.lookups import Keys, KeysByHost
+from meshcache.operations.lookups import Keys
 from meshcache.operations.outages import report_unanswered
+from meshcache.operations.remote.backups import read_backups
 from meshcache.operations.remote.copies import CopyRequest, read_copy
 from meshcache.operations.remote.retry import (
     Attempt,
     IndexedItem,
     Made,
     RemoteCall,
+    find_turn,
     find_upstream,
 )
 from meshcache.operations.steps import Replies, SendRequests, Steps
@@ -31,7 +37,7 @@ from meshcache.runtime.runtime import Runtime
 from meshcache.store.generations import NearStamp
 from meshcache.store.record import Entry
 from meshcache.transport.streams import PeerRequest
-from meshcache.wire.requests import COPYING_FORM, HIT, MISS, READ, READ_BACKUP, Item
+from meshcache.wire.requests import COPYING_FORM, HIT, MISS, READ, Item
 
 Other = TypeVar("Other")
 
@@ -79,17 +85,21 @@ def ask_once(
     copies, request, found = runtime.store.copies, None, None
     if copy and copies.scores.is_worth_copying(key[1]):
         request = CopyRequest.start(runtime, cast("Upstream", part.upstream))
-    deadline = monotonic() + runtime.config.request_timeout
+    now = monotonic()
+    deadline, until = (
+        now + runtime.config.request_timeout,
+        find_turn(runtime, [part], now),
+    )
     if request is None:
-        (items,) = yield SendRequests([part], deadline)
+        (items,) = yield SendRequests([part], until)
         if items and (found := decode_hit(items[0])) and copy:
             copies.scores.record_read(key[1], found.version)
     else:
         stamp = copies.make_stamp(key[1])
-        (items,) = yield SendRequests([request.wrap(part)], deadline)
+        (items,) = yield SendRequests([request.wrap(part)], until)
         if (items := request.unwrap(items)) and items[0][0] == HIT:
             found = request.keep(key, items[0], stamp)
-    return Attempt(part, deadline, items), found
+    return Attempt(part, deadline, items, until), found
 
 
 def read_remote(
@@ -125,15 +135,6 @@ def resume_read(
     return call.read(call.resume(made), None, outage_timeout, waits=True)
 
 
-def read_backups(runtime: Runtime, keys: Keys) -> Steps[list[ReadResult | None]]:
-    """Read keys whose owner does not reply from the first candidate host that does."""
-    outcome = yield FindBackups(tuple(hashed for _, hashed in keys))
-    call = _BackupRead(runtime, keys)
-    for hosts in outcome.candidates if isinstance(outcome, Backups) else ():
-        yield from call.read_from(hosts)
-    return call.results
-
-
 def decode_hit(item: Item) -> ReadResult | None:
     """Return the value in an item, without a copy; None unless it is a hit."""
     status, value, version, _, seconds = item
@@ -163,7 +164,7 @@ class Lookup(RemoteCall[ReadResult | Other]):
         super().__init__(runtime, kind, keys, default)
         self._default = default
         self._copies = copy
-        self._overwritten: dict[int, tuple[int, bytes]] = {}
+        self._is_impatient = runtime.upstreams.has_two_holders
 
     def look_up(
         self, indexes: list[int], first: Attempt | None = None
@@ -180,19 +181,7 @@ class Lookup(RemoteCall[ReadResult | Other]):
         yield from attempts
         missing = self.abandoned
         if missing and runtime.config.replicas:
-            found = yield from read_backups(runtime, [keys[i] for i in missing])
-            missing = self._use(missing, [*map(self._check_backup, missing, found)])
-        for index, (version, owner) in self._overwritten.items():
-            got, route = (
-                results[index],
-                runtime.routes[keys[index][1] >> PARTITION_SHIFT],
-            )
-            if (
-                isinstance(got, ReadResult)
-                and got.version == version
-                and route != owner
-            ):
-                results[index] = self._default  # That backup has replaced its owner.
+            missing = yield from self._use_backups(missing)
         for index, key in enumerate(keys) if runtime.recovery.pending else ():
             if is_invalidated(runtime, *key, results[index]):
                 results[index] = self._default
@@ -203,14 +192,47 @@ class Lookup(RemoteCall[ReadResult | Other]):
                 self.cause = "invalidations are being delivered to its host"
         return missing
 
-    def _check_backup(self, index: int, got: ReadResult | None) -> ReadResult | None:
-        """Reject a backup's value that may undo a write which this host has made."""
-        runtime, hashed = self.runtime, self.keys[index][1]
-        if got and runtime.store.stamps.is_overwritten(hashed, got.version, time_ns()):
-            owner = runtime.routes[hashed >> PARTITION_SHIFT]
-            self._overwritten.setdefault(index, (got.version, owner))
-            return None
-        return got
+    def _use_backups(self, indexes: list[int]) -> Steps[list[int]]:
+        """Take the answers of backups; return the positions of the remaining keys."""
+        found = yield from read_backups(self.runtime, [self.keys[i] for i in indexes])
+        values = [*map(found.get, range(len(indexes)))]
+        missed = {indexes[position] for position, got in found.items() if got is None}
+        return [
+            index
+            for index in self._use(indexes, values)
+            if index not in missed
+            or not self.runtime.is_silent(self._find_owner(index))
+        ]
+
+    def _find_owner(self, index: int) -> int:
+        host_id = self.runtime.routes[self.keys[index][1] >> PARTITION_SHIFT]
+        return int.from_bytes(host_id[:8])
+
+    def send(self, indexes: list[int]) -> Steps[None]:
+        """Make one attempt, after asking the backups of slow owners."""
+        runtime = self.runtime
+        if runtime.has_slow_hosts and runtime.upstreams.has_two_holders:
+            owners = {index: self._find_owner(index) for index in indexes}
+            slow = {s for s in {*owners.values()} if runtime.is_slow(s)}
+            slow -= {s for s in slow if runtime.is_silent(s)}  # `try_once` asks those.
+            if asked := [index for index in indexes if owners[index] in slow]:
+                self._is_impatient = False
+                answered = {*asked}.difference((yield from self._use_backups(asked)))
+                indexes = [index for index in indexes if index not in answered]
+        yield from super().send(indexes)
+
+    def on_no_reply(self, attempt: Attempt, indexes: list[int]) -> None:
+        """Turn to the backups if the owner is slow, or else give up on this attempt."""
+        upstream = attempt.upstream
+        is_slow = (
+            attempt.turns_at <= monotonic() and attempt.turns_at < attempt.deadline
+        )
+        if is_slow and not (upstream.gone or upstream.is_replaced):
+            self._is_impatient = False
+            self.runtime.report_slow(upstream.peer.member.store)
+            self.retry(indexes)
+        else:
+            super().on_no_reply(attempt, indexes)
 
     def read_copies(self) -> list[int]:
         """Use this host's copies; return the positions of the remaining keys."""
@@ -232,10 +254,15 @@ class Lookup(RemoteCall[ReadResult | Other]):
         self, requests: list[tuple[PeerRequest, list[int]]], deadline: float
     ) -> Steps[None]:
         """Send the requests of one attempt, asking for copies where possible."""
+        runtime, keys, until = self.runtime, self.keys, deadline
+        if self._is_impatient and self.kind in COPYING_FORM:
+            sent = (part for part, _ in requests)
+            until = min(find_turn(runtime, sent, monotonic()), deadline)
         if not self._copies or self.kind not in COPYING_FORM:
-            yield from super().exchange(requests, deadline)
+            replies: Replies = yield SendRequests([part for part, _ in requests], until)
+            for (part, indexes), items in zip(requests, replies, strict=True):
+                self.handle_reply(Attempt(part, deadline, items, until), indexes)
             return
-        runtime, keys = self.runtime, self.keys
         leases: dict[object, CopyRequest | None] = {}
         copies, parts, stamps = runtime.store.copies, [], dict[int, NearStamp]()
         chosen: list[CopyRequest | None] = []
@@ -252,17 +279,27 @@ class Lookup(RemoteCall[ReadResult | Other]):
             parts.append(part if lease is None else lease.wrap(part))
             if lease is not None:
                 stamps.update(zip(indexes, map(copies.make_stamp, hashes), strict=True))
-        replies: Replies = yield SendRequests(parts, deadline)
+        replies = yield SendRequests(parts, until)
         for (part, indexes), lease, reply in zip(
             requests, chosen, replies, strict=True
         ):
             items = reply if lease is None else lease.unwrap(reply)
-            self.handle_reply(Attempt(part, deadline, items), indexes)
-            for index, item in zip(indexes, items or (), strict=False):
-                if item[0] == HIT and lease is not None:
-                    self.results[index] = lease.keep(keys[index], item, stamps[index])
-                elif item[0] == HIT:
-                    copies.scores.record_read(keys[index][1], item[2])
+            self.handle_reply(Attempt(part, deadline, items, until), indexes)
+            self._keep_hits(zip(indexes, items or (), strict=False), lease, stamps)
+
+    def _keep_hits(
+        self,
+        items: Iterable[IndexedItem],
+        lease: CopyRequest | None,
+        stamps: dict[int, NearStamp],
+    ) -> None:
+        """Keep copies of the values, or count the reads if there is no *lease*."""
+        for index, item in items:
+            key = self.keys[index]
+            if item[0] == HIT and lease is not None:
+                self.results[index] = lease.keep(key, item, stamps[index])
+            elif item[0] == HIT:
+                self.runtime.store.copies.scores.record_read(key[1], item[2])
 
 
 @final
@@ -332,43 +369,4 @@ class _Read(Lookup[Unanswered | None]):
             self.results[index] = _from_entry(entry, stamp)
         elif not store.lacks(key, hashed, now, is_fetched=key in self.fetched):
             self.retry([index])
-        yield from ()
-
-
-@final
-class _BackupRead(RemoteCall[ReadResult | None]):
-    MIN_TIMEOUT_SHARE = 1.0
-
-    def __init__(self, runtime: Runtime, keys: Keys) -> None:
-        super().__init__(runtime, READ_BACKUP, keys, None)
-        self.abandoned = list(range(len(keys)))
-        self._hosts: Sequence[bytes] = ()
-
-    def read_from(self, hosts: Sequence[bytes]) -> Steps[None]:
-        """Read each key that is still unanswered from its host in *hosts*."""
-        indexes, self.abandoned, self._hosts = self.abandoned, [], hosts
-        local = self.runtime.me.host_id
-        for index in indexes:
-            if hosts[index] == local:
-                yield from self.serve_locally(index)
-        yield from self.run([index for index in indexes if hosts[index] != local])
-
-    def group_by_host(self, indexes: list[int]) -> KeysByHost:
-        by_host: KeysByHost = {}
-        for index in indexes:
-            positions, keys = by_host.setdefault(self._hosts[index], ([], []))
-            positions.append(index)
-            keys.append(self.keys[index][0])
-        return by_host
-
-    def accept(
-        self, part: PeerRequest, indexes: list[int], items: Sequence[Item]
-    ) -> Iterable[IndexedItem]:
-        for index, item in zip(indexes, items, strict=False):
-            self.results[index] = decode_hit(item)
-        return ()
-
-    def serve_locally(self, index: int) -> Steps[None]:
-        entry = read_backup(self.runtime.store, self.keys[index][0], monotonic())
-        self.results[index] = _from_entry(entry, None)
         yield from ()

@@ -24,8 +24,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import ClassVar, Final, Generic, NamedTuple, TypeAlias, TypeVar, cast
 
-from meshcache.clock import monotonic
+from meshcache.clock import NEVER, monotonic
 from meshcache.config import Config
+from meshcache.engine.cluster.peers import PATIENCE_SHARE
 from meshcache.engine.cluster.upstreams import Upstream
 from meshcache.engine.ops import (
     FetchArriving,
@@ -35,6 +36,7 @@ from meshcache.engine.ops import (
 )
 from meshcache.engine.requests.waiting import may_arrive
 from meshcache.hashing import PARTITION_SHIFT
+from meshcache.model import State
 from meshcache.operations.lookups import Keys, KeysByHost, group_keys
 from meshcache.operations.outages import OutageWait, Turns
 from meshcache.operations.steps import Replies, SendRequests, Steps
@@ -56,6 +58,9 @@ NO_OWNER: Final = "no host serves its partition yet"
 MIN_RETRY_DELAY: Final = 0.0005
 MAX_RETRY_DELAY: Final = 0.02
 
+MIN_BYTES_PER_SECOND: Final = 4e6
+"""A request gets more time for its transfer, at this rate."""
+
 OWNER_SWITCH_TIME: Final = 0.02
 """Seconds that a partition normally needs to change owner. A call that is still being
 redirected after that uses the waiting form."""
@@ -64,11 +69,15 @@ _PLAIN_FORM: Final = {copying: kind for kind, copying in COPYING_FORM.items()}
 
 
 class Attempt(NamedTuple):
-    """A request that was sent, its deadline, and its reply if there was one."""
+    """A request that was sent, its deadline, and its reply if there was one.
+
+    A read stops waiting at `turns_at`, if that is earlier, and turns to the backup.
+    """
 
     part: PeerRequest
     deadline: float
     items: Sequence[Item] | None
+    turns_at: float = NEVER
 
     @property
     def upstream(self) -> Upstream:
@@ -80,7 +89,23 @@ Made: TypeAlias = Sequence[tuple[Attempt, list[int]]]
 """The first attempts of a call, each with the positions of its keys."""
 
 
-def list_attempts(call: Call, replies: Replies, deadline: float) -> Made:
+def find_patience(runtime: Runtime, upstream: Upstream) -> float:
+    """Return the seconds for which a call waits for one of a key's two hosts."""
+    timeout = runtime.config.request_timeout
+    return min(max(PATIENCE_SHARE * timeout, upstream.patience), timeout)
+
+
+def find_turn(runtime: Runtime, parts: Iterable[PeerRequest], started: float) -> float:
+    """Return when a read that has sent *parts* stops waiting, or turns to backups."""
+    if not runtime.config.replicas or not runtime.upstreams.has_two_holders:
+        return started + runtime.config.request_timeout
+    upstreams = (cast("Upstream", part.upstream) for part in parts)
+    return started + max(find_patience(runtime, upstream) for upstream in upstreams)
+
+
+def list_attempts(
+    call: Call, replies: Replies, deadline: float, turns_at: float = NEVER
+) -> Made:
     """Return the attempts of a compiled call that its *replies* have not completed.
 
     It has kept their leases and copies, so each counts as a plain request.
@@ -88,18 +113,18 @@ def list_attempts(call: Call, replies: Replies, deadline: float) -> Made:
     attempts = []
     for part, items in zip(call.parts, replies, strict=True):
         if (kind := _PLAIN_FORM.get(part.kind)) is None:
-            attempts.append(Attempt(part, deadline, items))
+            attempts.append(Attempt(part, deadline, items, turns_at))
         else:
             plain = PeerRequest(part.upstream, kind, part.strings[:-1])
-            attempts.append(Attempt(plain, deadline, items and [*items][:-1]))
+            attempts.append(Attempt(plain, deadline, items and [*items][:-1], turns_at))
     return [*zip(attempts, call.list_positions(), strict=True)]
 
 
 def find_upstream(runtime: Runtime, hashed: int) -> Upstream | None:
-    """Return the node that serves a remote key, if one is already selected."""
+    """Return the node that serves a remote key, if one is selected and is not slow."""
     host_id = runtime.router.routes.host_ids[hashed >> PARTITION_SHIFT]
     upstream = runtime.upstreams.by_host.get(host_id)
-    if upstream is None or upstream.gone:
+    if upstream is None or upstream.gone or runtime.is_slow(upstream.peer.member.store):
         return None
     upstream.used = True
     return upstream
@@ -293,7 +318,7 @@ class RemoteCall(ABC, Generic[Result]):
 
     def handle_reply(self, attempt: Attempt, indexes: list[int]) -> None:
         """Record the results of an attempt, and decide which keys to retry."""
-        part, _, items = attempt
+        part, items = attempt.part, attempt.items
         if items is None:
             self.on_no_reply(attempt, indexes)
             return
@@ -334,10 +359,12 @@ class RemoteCall(ABC, Generic[Result]):
         """Find an upstream for each key, and set aside the keys that have none."""
         runtime, by_host = self.runtime, self.group_by_host(indexes)
         local, upstreams = runtime.me.host_id, runtime.upstreams.by_host
+        silent = _find_silent(runtime, by_host) if runtime.has_slow_hosts else {}
         missing = tuple(
             host
             for host in by_host
             if host != local and ((known := upstreams.get(host)) is None or known.gone)
+            if host not in silent
         )
         unresponsive: Mapping[bytes, str] = {}
         if missing:
@@ -348,7 +375,9 @@ class RemoteCall(ABC, Generic[Result]):
         routed = []
         for host, keys in by_host.items():
             upstream = upstreams.get(host)
-            if upstream is not None and not upstream.gone:
+            if host in silent:
+                self.on_unreachable(keys[0], silent[host])
+            elif upstream is not None and not upstream.gone:
                 upstream.used = True
                 routed.append((upstream, keys))
             elif host == local:
@@ -399,6 +428,15 @@ class RemoteCall(ABC, Generic[Result]):
                 part.may_switch = not self._has_switched
                 requests.append((part, indexes[batch]))
         return requests
+
+
+def _find_silent(runtime: Runtime, host_ids: Iterable[bytes]) -> dict[bytes, str]:
+    """Return an address of each of these hosts that this host knows to be silent."""
+    silent = {h for h in host_ids if runtime.is_silent(int.from_bytes(h[:8]))}
+    members = (
+        (m for m in runtime.members() if m.state <= State.SUSPECT) if silent else ()
+    )
+    return {m.host_id: m.data_address for m in members if m.host_id in silent}
 
 
 def split_batches(config: Config, strings: list[bytes]) -> list[slice]:

@@ -27,6 +27,9 @@ _DISCARDS: Final = {
     ("engine", "restarts_discarded"): (
         "it restarted, and a host that may have invalidated them meanwhile is gone"
     ),
+    ("engine", "backups_discarded"): (
+        "their owner has died while this host's backups of them were behind"
+    ),
     ("store", "resets"): (
         "a segment of its store was corrupt; check that no other program writes to "
         "the store's files"
@@ -45,6 +48,7 @@ class IncidentLog:
         self._counts: dict[str, int] = {}
         self._quiet_until: dict[str, float] = {}
         self._broken: set[bytes] = set()
+        self._withdrawn: set[int] = set()
         self._has_warned_of_seeds = False
 
     def check_member(self, member: Member, own_host_id: bytes | None) -> None:
@@ -75,6 +79,15 @@ class IncidentLog:
                 broken[host_id],
             )
         self._broken = set(broken)
+
+    def check_withdrawn(self, withdrawn: Mapping[int, str]) -> None:
+        """Warn of each host that has given up its partitions."""
+        for store in withdrawn.keys() - self._withdrawn:
+            _log.warning(
+                "%s; it takes them back once it has been well for a while",
+                withdrawn[store],
+            )
+        self._withdrawn = set(withdrawn)
 
     def check_seeds(self, unanswered: int) -> None:
         """Warn once if the node is alone because its seeds have never answered."""

@@ -15,19 +15,15 @@ from collections.abc import Iterable
 from itertools import count
 from typing import Final, final
 
-from meshcache.clock import version_at
 from meshcache.store.coherence.tables import (
     BUCKET_SHIFT,
     BUCKETS,
     PARTITION_BUCKETS,
-    WRITTEN_SLOTS,
     CoherenceTables,
     draw_number,
 )
 
 _U32: Final = 0xFFFF_FFFF
-_WRITE_MEMORY: Final = version_at(60 * 10**9)
-"""How long a write is remembered. By then a silent owner has been replaced."""
 
 
 @final
@@ -70,16 +66,3 @@ class CopyStamps:
         """End all copies."""
         if self._tables.is_active:
             self._tables.stamps[:] = array("Q", [self._draw()]) * BUCKETS
-
-    def record_write(self, hashed: int, version: int) -> None:
-        """Remember that another host has confirmed a write up to *version*."""
-        if self._tables.is_active:
-            written, slot = self._tables.written, hashed % WRITTEN_SLOTS
-            written[slot] = max(written[slot], version)
-
-    def is_overwritten(self, hashed: int, version: int, wall_ns: int) -> bool:
-        """Return whether a backup's *version* may predate a write of this host."""
-        if not self._tables.is_active:
-            return False
-        written = self._tables.written[hashed % WRITTEN_SLOTS]
-        return version < written > version_at(wall_ns) - _WRITE_MEMORY

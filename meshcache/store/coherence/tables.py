@@ -5,7 +5,7 @@
     interest   for each bucket, the hosts that have copies and a filter of their keys
     last       for each bucket, the position after its latest record in the log
     stamps     for each bucket, a word that changes when its copies are invalidated
-    written    the versions of this host's recent writes to other hosts
+    backups    see store/backups.py
     logs       for each segment, a ring of buckets with the interest that they had
     copies     see copies.py
 
@@ -15,12 +15,13 @@ The file is sparse. Only the header is reserved until a second host appears.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from mmap import mmap
+from mmap import ACCESS_COPY, mmap
 from os import urandom
 from typing import Final, final
 
 from meshcache.hashing import PARTITION_SHIFT
 from meshcache.native import view_shared
+from meshcache.store.backups import BACKUP_TABLE_BYTES, BackupTable
 from meshcache.store.layout import PAGE, SEGMENTS_MAX
 
 COPY_LEASE_SECONDS: Final = 1.0
@@ -30,7 +31,6 @@ BUCKET_SHIFT: Final = 47
 BUCKETS: Final = 1 << 64 - BUCKET_SHIFT
 PARTITION_BUCKETS: Final = 1 << PARTITION_SHIFT - BUCKET_SHIFT
 LOG_RECORDS: Final = 4096
-WRITTEN_SLOTS: Final = 1 << 16
 MAX_ROWS: Final = 256
 """Other hosts that can have copies. Further ones always ask the owner."""
 ROW_WORDS: Final = 80
@@ -67,8 +67,8 @@ _ROWS_AT: Final = PAGE
 _INTEREST_AT: Final = _ROWS_AT + 8 * ROW_WORDS * MAX_ROWS
 _LAST_AT: Final = _INTEREST_AT + 8 * BUCKETS
 _STAMPS_AT: Final = _LAST_AT + 4 * BUCKETS
-_WRITTEN_AT: Final = _STAMPS_AT + 8 * BUCKETS
-_LOGS_AT: Final = _WRITTEN_AT + 8 * WRITTEN_SLOTS
+_BACKUPS_AT: Final = _STAMPS_AT + 8 * BUCKETS
+_LOGS_AT: Final = _BACKUPS_AT + BACKUP_TABLE_BYTES
 _LOG_BYTES: Final = 16 * LOG_RECORDS
 COPIES_AT: Final = _LOGS_AT + _LOG_BYTES * SEGMENTS_MAX
 
@@ -101,8 +101,9 @@ class CoherenceTables:
         self.rows: Final = whole[_ROWS_AT:_INTEREST_AT].cast("Q")
         self.interest: Final = whole[_INTEREST_AT:_LAST_AT].cast("Q")
         self.last: Final = whole[_LAST_AT:_STAMPS_AT].cast("I")
-        self.stamps: Final = whole[_STAMPS_AT:_WRITTEN_AT].cast("Q")
-        self.written: Final = whole[_WRITTEN_AT:_LOGS_AT].cast("Q")
+        self.stamps: Final = whole[_STAMPS_AT:_BACKUPS_AT].cast("Q")
+        self._backups = BackupTable(whole[_BACKUPS_AT:_LOGS_AT])
+        self._no_backups: BackupTable | None = None
         self.logs: Final = whole[_LOGS_AT:COPIES_AT].cast("Q")
         self._reserve = reserve
         self._known_rows: dict[int, int] = {}
@@ -111,6 +112,16 @@ class CoherenceTables:
     def is_active(self) -> bool:
         """Whether this host has met another, and has memory for the tables."""
         return self.header[Header.ROWS] != 0
+
+    @property
+    def backups(self) -> BackupTable:
+        """The table of backups; a private one without hosts unless `is_active`."""
+        if self.header[Header.ROWS]:
+            return self._backups
+        if self._no_backups is None:
+            memory = mmap(-1, BACKUP_TABLE_BYTES, access=ACCESS_COPY)
+            self._no_backups = BackupTable(memoryview(memory))
+        return self._no_backups
 
     @property
     def is_member(self) -> bool:
@@ -141,6 +152,7 @@ class CoherenceTables:
             # Other hosts remember the ids of this host's records from before a restart.
             for segment in range(self.segments):
                 self.header[Header.HEADS + segment] = draw_number() % 2**31
+        self._backups.track_hosts(others)
         for row in self.list_rows():
             rows[row + Row.IS_LISTED] = rows[row + Row.STORE] in listed
         for store in others:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from array import array
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import lru_cache
 from typing import Final, final
 
 from meshcache.hashing import PARTITIONS
@@ -130,10 +131,14 @@ class ReplicationState:
         """Return whether a leaving partition was released to this host."""
         return self._senders[partition] == _digest(0, store)
 
+    def is_sender(self, partition: int, store: int) -> bool:
+        """Return whether a partition's last backup came from this host."""
+        return self.is_receiver(partition, store)
+
     def find_sent_by(self, stores: Iterable[int]) -> bytes:
         """Return the set of the partitions whose last backup came from *stores*."""
-        senders = {_digest(0, store) for store in stores}
-        return bytes(map(senders.__contains__, self._senders))
+        senders = frozenset(_digest(0, store) for store in stores)
+        return _find_among(self.backup_senders(), self._senders.format, senders)
 
     def group_by_sender(
         self, partitions: Iterable[int], stores: Iterable[int]
@@ -188,6 +193,10 @@ class ReplicationState:
         floor = floor_of(self._shared.floors[partition])
         return floor ^ (self._tenures[partition] & _TENURE) << 56
 
+    def digest_token(self, partition: int) -> int:
+        """Return `read_token` in 32 bits."""
+        return _digest(self.read_token(partition), 0)
+
     def record_backups(
         self, backups: Iterable[tuple[int, int, int]], cursors: Sequence[StreamCursor]
     ) -> None:
@@ -236,6 +245,11 @@ class ReplicationState:
 def digest_hosts(hosts: Mapping[int, int]) -> int:
     """Return a number that identifies a result of `Shared.read_hosts`."""
     return sum(store * (2 * word + 1) for store, word in hosts.items()) % 2**64
+
+
+@lru_cache(maxsize=8)
+def _find_among(words: bytes, kind: str, wanted: frozenset[int]) -> bytes:
+    return bytes(map(wanted.__contains__, array(kind, words)))
 
 
 def _digest(token: int, store: int) -> int:

@@ -23,6 +23,7 @@ from meshcache.store.segment import Code
 from meshcache.store.store import Store, StoreSteps
 from meshcache.wire.fields import expiry_of
 from meshcache.wire.messages import Item
+from meshcache.wire.requests import AWAY, BUSY, HIT, LATE
 
 STEP_BYTES: Final = 64_000
 """Bytes of entries that are checked between two pauses."""
@@ -39,29 +40,36 @@ def purge(
     partitions: Collection[int],
     is_suspect: Callable[[Carried], bool],
     read_clock: Callable[[], Clock],
+    on_purged: Callable[[dict[bytes, int]], object] = lambda _versions: None,
 ) -> StoreSteps[set[int]]:
     """Expire the suspect entries of *partitions*; return the partitions changed.
 
     An entry is replaced by an expired one of the same version. So a newer write is left
-    alone, and a host that still has that version can hand it back.
+    alone, and a host that still has that version can hand it back. *on_purged* gets
+    the versions of those in partitions that this host serves, a batch at a time.
     """
     bits, cursor, changed = pack(partitions), 0, set[int]()
     while partitions:
         now, wall_ns = read_clock()
         cursor, entries = store.walk(cursor, bits, now, STEP_BYTES)
-        unserved: list[bytes] = []
+        unserved, served = list[bytes](), dict[bytes, int]()
         past = max(now - BACKDATING, min(now, 1.0))
         for key, _, version, _ in filter(is_suspect, entries):
-            # The store only merges entries that are alive at the time that it is given.
-            code = yield from store.merge((key, b"", version, past), past - 1, wall_ns)
-            partition = partition_of(key_hash(key))
-            changed.add(partition)
-            if code == Code.TOO_LARGE:
-                store.invalidate_partitions((partition,), wall_ns)
-            elif code == Code.AWAY:
+            changed.add(partition := partition_of(key_hash(key)))
+            if store.shared.is_served(partition):
+                # The store only merges entries that are alive at the time it is given.
+                expired = key, b"", version, past
+                if (
+                    yield from store.merge(expired, past - 1, wall_ns)
+                ) == Code.TOO_LARGE:
+                    store.invalidate_partitions((partition,), wall_ns)
+                served[key] = version
+            if not store.shared.is_served(partition):
                 unserved.append(key)
         if unserved:
             yield from _retire(store, unserved)
+        if served:
+            on_purged(served)
         if not cursor:
             break
         yield LocalDelay(STEP_PAUSE)
@@ -70,7 +78,7 @@ def purge(
 
 
 def _retire(store: Store, keys: list[bytes]) -> StoreSteps[None]:
-    """Flag entries of leaving partitions as dead, as nothing can be written there."""
+    """Flag entries of partitions that another host serves as dead."""
 
     def retire(number: int, group: list[bytes]) -> None:
         memory = store.headers[number].obj
@@ -103,16 +111,48 @@ def remove_replica(store: Store, key: bytes, clock: Clock) -> StoreSteps[None]:
 def update_backup(store: Store, change: Item, clock: Clock) -> StoreSteps[None]:
     """Apply a write to its key's backup, if that is here, ahead of the owner's stream.
 
-    Its `when` is its version, or 0 for a removal whose version is unknown.
+    Its `when` is its version, or 0 for a removal whose version is unknown. A partition
+    that this host has released counts as its new owner's backup.
     """
     key, value, ttl_ms, _, version = change
-    if store.shared.get_state(partition_of(key_hash(key))) is not State.BACKUP:
-        return
-    if version >= Code.VERSION:
+    state = store.shared.get_state(partition_of(key_hash(key)))
+    if version >= Code.VERSION and state in {State.BACKUP, State.LEAVING}:
         expires = expiry_of(ttl_ms, clock.now) if ttl_ms else 0.0
-        yield from store.merge((key, value, version, expires), *clock)
-    else:
+        code = yield from store.merge((key, value, version, expires), *clock)
+        if code == Code.TOO_LARGE:  # The older value must go all the same.
+            yield from _retire(store, [key])
+    elif state is State.BACKUP:
         yield from remove_replica(store, key, clock)
+
+
+def accept_changes(
+    store: Store, owner: int, changes: Iterable[Item], clock: Clock, *, is_late: bool
+) -> StoreSteps[int]:
+    """Back up the changes that the host *owner* has executed, and return a status.
+
+    Returns:
+        `HIT` if that is done; `AWAY` if the owner's successor may lack one of them;
+        `LATE` if a value came too late; `BUSY` if this host serves a key without it.
+    """
+    row, status = store.backups.find_row(owner), HIT
+    for change in changes:
+        key, hashed, version = change.key, key_hash(change.key), change.when
+        is_refused = is_late and bool(change.ttl_ms)
+        if not is_refused:
+            yield from update_backup(store, change, clock)
+        state = store.shared.get_state(partition_of(hashed))
+        if state is State.AWAY or not version:
+            continue
+        if row is not None and row.is_dead:
+            # A partition that has been handed on since may have left without it.
+            is_kept = state is not State.LEAVING
+            if not is_kept or store.read_version(key, hashed) != version:
+                return AWAY
+        elif is_refused or store.accepts_writes(hashed):
+            stored = store.read_version(key, hashed)
+            if stored < version and (stored or change.ttl_ms):
+                status = LATE if is_refused else BUSY
+    return status
 
 
 def remove_keys(store: Store, keys: Iterable[bytes], clock: Clock) -> StoreSteps[None]:

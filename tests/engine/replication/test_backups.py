@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from meshcache.hashing import key_hash, partition_of
-from meshcache.operations.remote.reads import read_backups
+from meshcache.operations.remote.backups import read_backups
 from meshcache.store.layout import CLOSED
 from meshcache.store.partitions import State, state_of
 from meshcache.wire.messages import Status, Verb
@@ -89,7 +89,7 @@ def find(mesh, index, keys):
     def ask(seat):
         located = [(key, mesh.hash(key)) for key in keys]
         found = yield from read_backups(mesh.runtime(seat), located)
-        return [None if got is None else got.value for got in found]
+        return [got and got.value for got in map(found.get, range(len(keys)))]
 
     return mesh.do(index, ask)
 

@@ -477,12 +477,12 @@ def test_releasing_an_incomplete_partition_reports_an_unknown_history(world):
             except StopIteration as end:
                 return end.value
 
-    done(manager.release([5], wall))
+    done(manager.release([5], 1, wall))
     done(manager.drop([5]))
     removed = manager.store.new_version(wall)
     done(manager.receive([5], removed + 2))
 
-    assert [5] == done(manager.release([5], wall))
+    assert [5] == done(manager.release([5], 1, wall))
     assert removed < manager.recovery.lineage.get(5).horizon
 
 

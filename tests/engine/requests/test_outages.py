@@ -185,7 +185,7 @@ def test_a_read_that_outlasts_an_owner_does_not_undo_its_hosts_write(
     call(mesh, 0, "aset", key, "new")
     mesh.stop_host("host-1", silent=True)
 
-    assert call(mesh, 0, "aget", key) is None
+    assert "new" == call(mesh, 0, "aget", key)
 
 
 def test_a_read_waits_until_all_hosts_have_restarted(world):

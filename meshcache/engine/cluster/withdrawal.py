@@ -1,0 +1,294 @@
+"""Take a host that keeps failing the others out of placement, until it is well.
+
+The host decides that by itself, so no agreement is needed. When it has stalled or been
+suspected, it asks a few other hosts what they have seen (`silences`). It *withdraws* if
+most of them have found it silent twice within a minute, or cannot connect to it, and if
+few other hosts are failing. Its nodes then announce weight 0, and go on as clients.
+
+Other hosts cannot fetch partitions from a host that they cannot reach. Such a host
+stops serving and reports its own death, so that its backups take over.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final, final
+
+from meshcache.clock import MAX_VERSION, NEVER
+from meshcache.engine.cluster.calls import Answer, Loss
+from meshcache.engine.cluster.cluster import Cluster
+from meshcache.engine.cluster.peers import Peer
+from meshcache.engine.context import HEARTBEAT_INTERVAL, Context
+from meshcache.engine.dispatch import Dispatch
+from meshcache.engine.partitions.manager import PartitionManager
+from meshcache.engine.tasks import Gather
+from meshcache.model import State, host_id_of
+from meshcache.store.backups import Ailment
+from meshcache.wire.outgoing import Route
+from meshcache.wire.recovery import CheckHealth, Health
+
+FAILURE_WINDOW: Final = 60.0
+"""Seconds within which a second failure makes a host withdraw."""
+
+FIRST_ABSENCE: Final = 30.0
+LONGEST_ABSENCE: Final = 960.0
+"""Seconds for which a host must be well before it returns. A relapse doubles them."""
+
+MIN_OWNERS: Final = 2
+"""The hosts that must remain, so that each key can have a backup."""
+
+HOSTS_PER_FAILING_HOST: Final = 4
+"""If more than one in this many of the other hosts is failing too, none withdraws."""
+
+MAX_WITNESSES: Final = 5
+RECHECK_DELAY: Final = 0.1
+
+UNREACHABLE_TIMEOUTS: Final = 2
+CAUTIOUS_TIMEOUTS: Final = 5
+"""Request timeouts for which a host must be unreachable. It is cautious if it has no
+backups, or if it was declared dead, because connections take time after a split."""
+
+_REASONS: Final[dict[int, str]] = {
+    Ailment.FAILING: "it has stopped answering twice within a minute",
+    Ailment.UNREACHABLE: "the other hosts cannot connect to it",
+}
+
+
+@final
+class Withdrawal:
+    """This host's health, and its reports about others. Confined to the I/O thread.
+
+    Attributes:
+        withdrawn: a sentence about each host that has withdrawn, also this one, by
+            store id. Any thread may read it.
+    """
+
+    def __init__(
+        self,
+        context: Context,
+        manager: PartitionManager,
+        cluster: Cluster,
+        dispatch: Dispatch,
+    ) -> None:
+        self._context = context
+        self._manager = manager
+        self._store = manager.store
+        self._cluster = cluster
+        self._peers = cluster.peers
+        self._is_checking = self._is_due = False
+        self._stalled_at = -NEVER
+        self._unreachable_since = NEVER
+        self._was_empty = False
+        self.withdrawn: dict[int, str] = {}
+        cluster.doubted.connect(self._on_doubt)
+        cluster.hosts.returning.connect(lambda _store: self._check_soon())
+        cluster.hosts.checking.connect(self._follow_siblings)
+        cluster.hosts.checking.connect(self._read_table)
+        dispatch.on_request(CheckHealth, self._testify)
+        context.repeat(HEARTBEAT_INTERVAL, self._run_heartbeat)
+
+    def _read_table(self) -> None:
+        table, context = self._store.backups, self._context
+        ailments = table.list_withdrawn(context.now)
+        emptied = table.list_emptied(context.now) if ailments else ()
+        self._peers.emptied = frozenset(map(host_id_of, emptied))
+        if table.ailment:
+            ailments[context.me.store] = table.ailment
+        members = self._cluster.swim.members() if ailments else ()
+        self.withdrawn = {
+            member.store: f"host {member.host!r} at {member.address} has given up its "
+            f"partitions, because {_REASONS.get(ailments[member.store], 'it is sick')}"
+            for member in members
+            if member.store in ailments and member.state is not State.LEFT
+        }
+
+    # --- the host in question ----------------------------------------------------
+
+    def _on_doubt(self, has_stalled: bool) -> None:  # noqa: FBT001
+        context, table = self._context, self._store.backups
+        if has_stalled:
+            self._stalled_at = context.now
+        was_paused = bool(context.pauses) and context.pauses[-1][1] == context.now
+        if table.ailment and (was_paused or not has_stalled):
+            self._extend_absence()
+        self._check_soon(0.0)
+
+    def _run_heartbeat(self) -> None:
+        table, now_ms = self._store.backups, int(self._context.now * 1000)
+        if table.ailment and now_ms >= table.checked_at_ms + 900 * HEARTBEAT_INTERVAL:
+            table.checked_at_ms = now_ms  # One node of the host is enough.
+            self._check_soon(0.0)
+
+    def _check_soon(self, delay: float = RECHECK_DELAY) -> None:
+        if self._is_checking:
+            self._is_due = True
+        else:
+            self._is_checking, self._is_due = True, False
+            self._context.timers.at(self._context.now + delay, self._check)
+
+    def _list_witnesses(self) -> list[Peer]:
+        """Return a node of each other owner, in an order that depends on this host."""
+        me = self._context.me
+        hosts = {peer.member.host_id for peer in self._peers if peer.member.weight}
+        peers = filter(None, map(self._peers.choose, hosts - {me.host_id}))
+        able = (peer for peer in peers if peer.member.reports_health)
+        return sorted(able, key=lambda peer: peer.member.store ^ me.store)
+
+    def _check(self, now: float) -> None:
+        context, ailment = self._context, self._store.backups.ailment
+        witnesses = self._list_witnesses()
+        if not ailment:
+            is_owner = context.me.weight and len(witnesses) >= MIN_OWNERS
+            is_known = all(peer.member.reports_health for peer in self._peers)
+            witnesses = witnesses[:MAX_WITNESSES] if is_owner and is_known else []
+
+        def finish(answers: tuple[Answer | Loss | None, ...]) -> None:
+            replies = [each for each in answers if isinstance(each, Health)]
+            self._is_checking = False
+            if self._is_due:
+                self._check_soon()
+            if self._store.backups.ailment:
+                self._consider_return(replies, len(witnesses))
+            self._consider_withdrawal(replies, len(witnesses), now)
+
+        gather = Gather[Answer | Loss | None](len(witnesses) + 1, None, finish)
+        is_empty = self._was_empty = bool(ailment) and self._is_empty()
+        for index, peer in enumerate(witnesses, 1):
+            self._cluster.calls.request(
+                peer,
+                partial(
+                    CheckHealth,
+                    store=context.me.store,
+                    ailment=ailment,
+                    is_empty=is_empty,
+                ),
+                partial(gather.put, index),
+                timeout=2 * context.config.request_timeout,
+                avoided_too=True,
+                may_be_slow=True,
+            )
+        gather.put(0, None)
+
+    def _is_empty(self) -> bool:
+        ownership = self._manager.ownership
+        return not (
+            self._store.shared.owns_partitions
+            or ownership.remaining
+            or ownership.backups_left
+        )
+
+    def _consider_withdrawal(
+        self, replies: list[Health], asked: int, asked_at: float
+    ) -> None:
+        context, ailment = self._context, self._store.backups.ailment
+        timeout = context.config.request_timeout
+
+        def is_majority(votes: int) -> bool:
+            return 2 * votes > asked
+
+        can_leave = bool(ailment) or is_majority(sum(r.can_spare for r in replies))
+        if not can_leave or not is_majority(sum(r.is_unreachable for r in replies)):
+            self._unreachable_since = NEVER
+        elif ailment != Ailment.UNREACHABLE or any(r.is_member for r in replies):
+            self._unreachable_since = min(self._unreachable_since, asked_at)
+            is_member = all(reply.is_member for reply in replies)
+            is_safe = is_member and self._manager.ownership.has_two_holders
+            patience = timeout * (
+                UNREACHABLE_TIMEOUTS if is_safe else CAUTIOUS_TIMEOUTS
+            )
+            if context.count_waited(self._unreachable_since) >= patience:
+                self._withdraw(Ailment.UNREACHABLE)
+            else:
+                self._check_soon()
+            return
+        has_stalled = asked_at < self._stalled_at + timeout
+        accusers = sum(reply.keeps_failing for reply in replies)
+        if (
+            can_leave
+            and not ailment
+            and accusers
+            and is_majority(accusers + has_stalled)
+        ):
+            self._withdraw(Ailment.FAILING)
+
+    def _withdraw(self, ailment: Ailment) -> None:
+        context, table = self._context, self._store.backups
+        if not table.ailment:
+            is_relapse = context.now < table.out_until_ms / 1000 + LONGEST_ABSENCE
+            longer = 2 * table.absence_seconds if is_relapse else 0
+            table.absence_seconds = int(
+                min(max(longer, FIRST_ABSENCE), LONGEST_ABSENCE)
+            )
+            context.counters.withdrawals += 1
+        table.ailment = ailment
+        self._unreachable_since = NEVER
+        self._extend_absence()
+        self._cluster.probation.begin()
+        self._check_soon(0.0)
+        if ailment is Ailment.UNREACHABLE:
+            steps = self._manager.make_dormant(MAX_VERSION)
+            context.run(steps, lambda _dormant: self._cluster.resign())
+
+    def _extend_absence(self) -> None:
+        table = self._store.backups
+        table.out_until_ms = int((self._context.now + table.absence_seconds) * 1000)
+
+    def _consider_return(self, replies: list[Health], asked: int) -> None:
+        """End the absence if this host has been well for long enough, or is needed."""
+        table, members = self._store.backups, self._cluster.swim.members()
+        if any(reply.is_unreachable for reply in replies):
+            return
+        if asked:
+            is_needed = bool(replies) and all(r.owners < MIN_OWNERS for r in replies)
+        else:  # If the other owners are dead, this host may be the one that is cut off.
+            has_dead = any(m.state is State.DEAD and m.weight for m in members)
+            is_needed = not (has_dead or self._store.shared.host_count)
+        if is_needed or self._context.now >= table.out_until_ms / 1000:
+            table.ailment, table.out_until_ms = (
+                Ailment.NONE,
+                int(self._context.now * 1000),
+            )
+            self._cluster.probation.end()
+
+    def _follow_siblings(self) -> None:
+        """Give up this node's weight if another node has made the host withdraw."""
+        context = self._context
+        if self._store.backups.ailment and context.me.weight:
+            context.timers.at(context.now, lambda _now: self._cluster.probation.begin())
+        elif self._store.backups.ailment and not self._was_empty and self._is_empty():
+            self._check_soon(0.0)
+
+    # --- a witness ---------------------------------------------------------------
+
+    def _testify(self, route: Route, request: CheckHealth) -> None:
+        context, table = self._context, self._store.backups
+        row, now_ms = table.find_row(request.store), int(context.now * 1000)
+        recently = now_ms - int(FAILURE_WINDOW * 1000)
+        if row is not None:
+            until_ms = now_ms + int(FAILURE_WINDOW * 1000) if request.ailment else 0
+            row.set_absence(request.ailment, until_ms, is_empty=request.is_empty)
+            self._read_table()
+        others = {peer.member.store for peer in self._peers if peer.member.weight}
+        others -= {request.store, context.me.store}
+        rows = filter(None, map(table.find_row, others))
+        failing = {each.store for each in rows if each.has_failed_since(recently)}
+        failing |= table.list_withdrawn(context.now).keys() - {request.store}
+        owners = len(others) + self._store.shared.owns_partitions
+        is_healthy = (
+            len(failing) <= len(others | failing | {0}) // HOSTS_PER_FAILING_HOST
+        )
+
+        def reply(is_unreachable: bool) -> None:  # noqa: FBT001
+            health = Health(
+                request.rid,
+                owners,
+                can_spare=is_healthy and owners >= MIN_OWNERS,
+                keeps_failing=row is not None and row.has_failed_twice_since(recently),
+                is_member=host_id_of(request.store) in self._peers.host_ids,
+                is_unreachable=is_unreachable,
+            )
+            context.reply(route, health)
+
+        self._cluster.silences.try_host(
+            request.store, context.config.request_timeout, reply
+        )

@@ -1,0 +1,186 @@
+"""Check what a dead host has left here, before this host or any other serves it.
+
+A partition can have several backups while it moves, and a host can have missed writes
+without knowing it. So this host asks all others, which compare recorded facts:
+
+- A backup is dropped if it was not current in a term that has failed (`terms`).
+- Of several backups, only the best is kept. It is also dropped if another host has
+  received the partition since its owner last served it.
+- A host that received the partition *earlier* has returned from a split, a pause or a
+  restart, and has not merged. A backup does not know which keys were deleted, so that
+  host keeps only the entries that the backup has too, and its own later writes.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final, final
+
+from meshcache.engine.cluster.calls import Answer, Loss
+from meshcache.engine.cluster.cluster import Cluster
+from meshcache.engine.context import Context
+from meshcache.engine.dispatch import Dispatch
+from meshcache.engine.partitions.manager import PartitionManager
+from meshcache.engine.roles import HeldRole
+from meshcache.model import host_id_of
+from meshcache.store.backups import Grade, HostRow
+from meshcache.store.partitions import (
+    State,
+    decode_words,
+    encode_words,
+    pack,
+    unpack,
+)
+from meshcache.wire.outgoing import Route
+from meshcache.wire.replication import BackupsCompared, CompareBackups
+
+RETRY_DELAY: Final = 0.05
+
+SILENCE_TIMEOUT: Final = 10.0
+"""Seconds after which a host that is alive but does not answer is left out."""
+
+
+@dataclass(slots=True)
+class _Check:
+    """The partitions that one dead host has left, and what the others have said."""
+
+    owner: HostRow
+    partitions: list[int]
+    started_at: float
+    failed_term: int
+    unanswered: set[int] = field(default_factory=set)
+    obsolete: set[int] = field(default_factory=set)
+    unmerged: set[int] = field(default_factory=set)
+
+
+@final
+class Orphans:
+    """The unchecked partitions of this host. Confined to the I/O thread."""
+
+    def __init__(
+        self,
+        context: Context,
+        manager: PartitionManager,
+        cluster: Cluster,
+        dispatch: Dispatch,
+        role: HeldRole,
+    ) -> None:
+        self._context = context
+        self._manager = manager
+        self._store = manager.store
+        self._ledger = manager.recovery.ledger
+        self._cluster = cluster
+        self._role = role
+        self._checking: set[int] = set()
+        dispatch.on_request(CompareBackups, self._compare)
+
+    def check(self) -> None:
+        """Start comparing the partitions that are not being compared yet."""
+        unchecked, table = (
+            self._manager.ownership.review().unchecked,
+            self._store.backups,
+        )
+        if not unchecked or not self._role.try_acquire():
+            return
+        groups = self._ledger.group_by_sender(unchecked, table.list_stores())
+        for owner, partitions in groups.items():
+            row = table.find_row(owner)
+            if partitions and row is not None and owner not in self._checking:
+                self._checking.add(owner)
+                self._start(_Check(row, partitions, self._context.now, row.failed_term))
+
+    def _start(self, check: _Check) -> None:
+        hosts = {*self._manager.ownership.hosts(), *self._store.backups.list_living()}
+        hosts -= self._store.backups.list_emptied(self._context.now)
+        me = self._store.shared.host
+        check.unanswered = hosts - {check.owner.store} | {me}
+        for store in sorted(check.unanswered - {me}):
+            self._ask(check, store)
+        self._record(check, me)
+
+    def _ask(self, check: _Check, store: int, _now: float = 0.0) -> None:
+        context, table = self._context, self._store.backups
+        peer, row = self._cluster.peers.choose(host_id_of(store)), table.find_row(store)
+        is_overdue = context.count_waited(check.started_at) >= SILENCE_TIMEOUT
+        is_dead = peer is None and (row is None or row.is_dead)
+        if is_overdue or is_dead or (peer and not peer.member.waits_for_backups):
+            self._record(check, store)
+            return
+
+        def on_answer(answer: Answer | Loss) -> None:
+            if isinstance(answer, BackupsCompared):
+                check.obsolete.update(unpack(answer.obsolete))
+                check.unmerged.update(unpack(answer.unmerged))
+                check.failed_term = max(check.failed_term, answer.failed_term)
+                self._record(check, store)
+            else:
+                retry = partial(self._ask, check, store)
+                context.timers.at(context.now + RETRY_DELAY, retry)
+
+        if peer is None:
+            on_answer(Loss.GONE)
+            return
+        request = partial(
+            CompareBackups,
+            store=self._store.shared.host,
+            owner=check.owner.store,
+            term=check.owner.current_term,
+            partitions=pack(check.partitions),
+            grades=bytes(map(self._get_grade, check.partitions)),
+            since=encode_words([table.since[p] for p in check.partitions]),
+        )
+        self._cluster.calls.request(peer, request, on_answer, avoided_too=True)
+
+    def _get_grade(self, partition: int) -> int:
+        """Return a backup's grade. A released partition is merged, so it wins."""
+        if self._store.shared.get_state(partition) is State.LEAVING:
+            return max(Grade) + 1
+        return self._store.backups.grades[partition]
+
+    def _record(self, check: _Check, store: int) -> None:
+        """Record that a host has answered, and finish the check after the last."""
+        check.unanswered.discard(store)
+        if check.unanswered:
+            return
+        owner, since = check.owner, self._store.backups.since
+        if check.failed_term > owner.current_term:
+            check.obsolete.update(check.partitions)
+            self._context.counters.backups_discarded += len(check.partitions)
+        horizons = {p: max(owner.lost_version, since[p]) for p in check.unmerged}
+
+        def finish(_dropped: object = None) -> None:
+            self._checking.discard(owner.store)
+            hosts = self._cluster.hosts
+            self._context.timers.at(self._context.now, lambda _now: hosts.reconcile())
+
+        steps = self._manager.finish_check(check.partitions, check.obsolete, horizons)
+        self._context.run(steps, finish, finish)
+
+    def _compare(self, route: Route, request: CompareBackups) -> None:
+        table, shared = self._store.backups, self._store.shared
+        row, obsolete, unmerged = table.find_row(request.owner), [], list[int]()
+        term = 0 if row is None else row.current_term
+        theirs = decode_words(request.partitions, request.since)
+        same_owner = self._ledger.find_sent_by([request.owner])
+        for (partition, since), grade in zip(
+            theirs.items(), request.grades, strict=False
+        ):
+            state, is_later = (
+                shared.get_state(partition),
+                table.since[partition] > since,
+            )
+            if state is State.BACKUP and same_owner[partition]:
+                ours = table.grades[partition], term, shared.host
+                if ours > (grade, request.term, request.store):
+                    obsolete.append(partition)
+            elif state is State.BACKUP:
+                if is_later and self._ledger.is_orphaned(partition):
+                    obsolete.append(partition)
+            elif state in {State.HELD, State.LEAVING}:
+                (obsolete if is_later else unmerged).append(partition)
+        failed_term = 0 if row is None else row.failed_term
+        reply = BackupsCompared(
+            request.rid, pack(obsolete), pack(unmerged), failed_term
+        )
+        self._context.reply(route, reply)

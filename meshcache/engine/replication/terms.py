@@ -1,0 +1,301 @@
+"""Let writes return without a silent backup host, and never read what it has missed.
+
+    1. A writer that has waited in vain asks the key's owner to skip that host.
+    2. The owner announces a new *term* to every host. The silent one is not current in
+       it, so no reader that has heard of the term uses its backups.
+    3. Each of them tries the silent host too. If it answers, the owner is the one that
+       is cut off, and the backups are still the best that its successors could get.
+       Otherwise the term has *failed*, and they are dropped if the owner dies.
+    4. The owner stops naming the host to writers, until it answers again. The stream
+       then repairs its backups, and it is told that they are current.
+
+The node with the role `BACKUP` does the owner's part.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from typing import Final, TypeAlias, final
+
+from meshcache.engine import ops
+from meshcache.engine.cluster.calls import Answer, Loss
+from meshcache.engine.cluster.cluster import Cluster
+from meshcache.engine.cluster.peers import PATIENCE_SHARE, Peer
+from meshcache.engine.context import Context
+from meshcache.engine.dispatch import Dispatch, Signal
+from meshcache.engine.partitions.manager import PartitionManager
+from meshcache.engine.roles import HeldRole
+from meshcache.engine.tasks import Gather
+from meshcache.hashing import key_hash, partition_of
+from meshcache.model import host_id_of
+from meshcache.store.backups import HostRow, Lag
+from meshcache.wire.messages import Reason, Refused
+from meshcache.wire.outgoing import Route
+from meshcache.wire.replication import (
+    Acknowledged,
+    AnnounceTerm,
+    RemoveEntries,
+    SkipBackup,
+    TermAccepted,
+)
+
+RELAPSE_SECONDS: Final = 2.0
+"""A host that is skipped again this soon stays so for as long, even if it answers."""
+
+MESSAGE_BYTES: Final = 64_000
+
+Done: TypeAlias = Callable[[bool], object]
+
+
+@final
+class Terms:
+    """This host's terms, and those of the others. Confined to the I/O thread.
+
+    Attributes:
+        skipped: emitted with a host that writers no longer wait for.
+    """
+
+    def __init__(
+        self,
+        context: Context,
+        manager: PartitionManager,
+        cluster: Cluster,
+        dispatch: Dispatch,
+        role: HeldRole,
+    ) -> None:
+        self._context = context
+        self._store = manager.store
+        self._peers = cluster.peers
+        self._calls = cluster.calls
+        self._silences = cluster.silences
+        self._role = role
+        self._patience = PATIENCE_SHARE * context.config.request_timeout
+        self._waiting: dict[int, list[Done]] = {}
+        self._skipped_until: dict[int, float] = {}
+        self.skipped: Final = Signal[[int]]()
+        dispatch.on_request(AnnounceTerm, self._accept)
+        dispatch.on_request(SkipBackup, self._serve_skip)
+        dispatch.on_operation(ops.SkipBackup, self._ask_owner)
+
+    # --- the owner ---------------------------------------------------------------
+
+    def get_standing(self, store: int) -> tuple[int, bool]:
+        """Return this host's term, and whether a backup host is current in it."""
+        table = self._store.backups
+        row = table.find_row(store)
+        is_behind = row is None or bool(row.lag) or store in self._waiting
+        return table.term or self._begin_term(), not is_behind
+
+    def is_due(self, row: HostRow) -> bool:
+        """Return whether a host is skipped, and should be repaired if it answers."""
+        until = self._skipped_until.get(row.store, 0.0)
+        return row.lag == Lag.SKIPPED and self._context.now >= until
+
+    def _begin_term(self) -> int:
+        table = self._store.backups
+        table.term = max(table.term + 1, int(self._context.now * 1e6))
+        return table.term
+
+    def skip(self, store: int, done: Done) -> None:
+        """Let writes return without a backup host; tell *done* whether they may."""
+        row = self._store.backups.find_row(store)
+        if row is None or row.lag == Lag.SKIPPED:
+            done(True)
+        elif store in self._waiting:
+            self._waiting[store].append(done)
+        elif self._role.try_acquire():
+            self._waiting[store] = [done]
+            self._start_skip(row)
+        elif (holder := self._role.find_holder()) is not None:
+            self._request_skip(holder, store, done)
+        else:
+            done(False)
+
+    def _start_skip(self, row: HostRow) -> None:
+        context, store, role_term = self._context, row.store, self._role.term
+        term = self._begin_term()
+        peers = map(
+            self._peers.choose, self._peers.host_ids.keys() - {context.me.host_id}
+        )
+
+        def finish(_replies: object) -> None:
+            is_done = self._role.is_held and self._role.term == role_term
+            waiting = self._waiting.pop(store)
+            if is_done:
+                row.lag = Lag.SKIPPED
+                self._record_skip(store)
+            for done in waiting:
+                done(is_done)
+
+        def confirm(replies: dict[Peer, bool]) -> None:
+            if any(replies.values()):
+                self._announce(replies, term, store, finish, has_failed=True)
+            else:
+                finish(replies)
+
+        told = [peer for peer in peers if peer and peer.member.waits_for_backups]
+        told.sort(key=lambda peer: peer.member.node_id)
+        self._announce(told, term, store, confirm, has_failed=False)
+
+    def _record_skip(self, store: int) -> None:
+        now = self._context.now
+        recent = self._skipped_until = {
+            host: until
+            for host, until in self._skipped_until.items()
+            if now < until + RELAPSE_SECONDS
+        }
+        recent[store] = now + RELAPSE_SECONDS if store in recent else now
+        self._context.counters.backups_skipped += 1
+        self.skipped.emit(store)
+
+    def _announce(
+        self,
+        peers: Iterable[Peer],
+        term: int,
+        silent: int,
+        done: Callable[[dict[Peer, bool]], None],
+        *,
+        has_failed: bool,
+    ) -> None:
+        """Tell hosts a term; *done* gets whether each has found *silent* silent."""
+        told, replies = [*peers], dict[Peer, bool]()
+        gather = Gather[None](len(told) + 1, None, lambda _: done(replies))
+
+        def record(index: int, answer: Answer | Loss) -> None:
+            if isinstance(answer, TermAccepted):
+                replies[told[index]] = answer.has_failed
+            gather.put(index, None)
+
+        for index, peer in enumerate(told):
+            request = partial(
+                AnnounceTerm,
+                store=self._store.shared.host,
+                term=term,
+                is_current=self.get_standing(peer.member.store)[1],
+                silent=0 if has_failed else silent,
+                has_failed=has_failed,
+            )
+            on_reply: Callable[[Answer | Loss], None] = partial(record, index)
+            if peer.member.store == silent or not peer.usable:
+                on_reply = _ignore
+                gather.put(index, None)
+            timeout = 2 * self._patience
+            self._calls.request(
+                peer,
+                request,
+                on_reply,
+                timeout=timeout,
+                avoided_too=True,
+                may_be_slow=True,
+            )
+        gather.put(len(told), None)
+
+    def remove_entries(
+        self,
+        versions: Mapping[bytes, int],
+        done: Callable[[], object] = lambda: None,
+        *,
+        may_be_restored: bool = False,
+    ) -> None:
+        """Send the engine's own removals to the backups, as a writer would."""
+        by_host: dict[int, list[bytes]] = {}
+        for key in versions:
+            for store in self._store.backups.list_awaited(partition_of(key_hash(key))):
+                by_host.setdefault(store, []).append(key)
+        batches = [
+            (store, tuple(keys[at : at + step]))
+            for store, keys in by_host.items()
+            for step in [MESSAGE_BYTES // max(map(len, keys)) + 1]
+            for at in range(0, len(keys), step)
+        ]
+        gather = Gather[object](len(batches) + 1, None, lambda _: _ignore(done()))
+
+        def finish(index: int, answer: Answer | Loss) -> None:
+            if isinstance(answer, Acknowledged):
+                gather.put(index, None)
+            else:
+                self.skip(batches[index][0], partial(gather.put, index))
+
+        for index, (store, keys) in enumerate(batches):
+            peer = self._peers.choose(host_id_of(store))
+            request = partial(
+                RemoveEntries,
+                may_be_restored=may_be_restored,
+                keys=keys,
+                versions=tuple(map(versions.__getitem__, keys)),
+            )
+            if peer is None:
+                finish(index, Loss.GONE)
+            elif peer.member.waits_for_backups:
+                self._calls.request(
+                    peer, request, partial(finish, index), avoided_too=True
+                )
+            else:
+                gather.put(index, None)
+        gather.put(len(batches), None)
+
+    # --- a writer ----------------------------------------------------------------
+
+    def _ask_owner(self, ticket: ops.Ticket, op: ops.SkipBackup) -> None:
+        def complete(is_skipped: bool) -> None:  # noqa: FBT001
+            self._context.complete(ticket, ops.Done() if is_skipped else ops.Closed())
+
+        if op.owner == self._store.shared.host:
+            self.skip(op.silent, complete)
+        elif (peer := self._peers.choose(host_id_of(op.owner))) is not None:
+            self._request_skip(peer, op.silent, complete)
+        else:
+            complete(False)
+
+    def _request_skip(self, peer: Peer, silent: int, done: Done) -> None:
+        self._calls.request(
+            peer,
+            partial(SkipBackup, silent=silent),
+            lambda answer: _ignore(done(isinstance(answer, Acknowledged))),
+            avoided_too=True,
+        )
+
+    def _serve_skip(self, route: Route, request: SkipBackup) -> None:
+        def reply(is_skipped: bool) -> None:  # noqa: FBT001
+            refusal = Refused(request.rid, Reason.TIMED_OUT)
+            self._context.reply(
+                route, Acknowledged(request.rid) if is_skipped else refusal
+            )
+
+        self.skip(request.silent, reply)
+
+    # --- any other host ----------------------------------------------------------
+
+    def _accept(self, route: Route, message: AnnounceTerm) -> None:
+        context, store = self._context, self._store
+
+        def record() -> None:
+            if not store.coherence.is_active:
+                return
+            row = store.backups.add_row(message.store, store.shared.list_hosts())
+            row.term = max(row.term, message.term)
+            if message.is_current:
+                row.current_term = max(row.current_term, message.term)
+            was_paused = bool(context.pauses) and (
+                context.pauses[-1][1] > context.now - context.config.request_timeout
+            )
+            if message.has_failed or (
+                message.silent == store.shared.host and was_paused
+            ):
+                row.failed_term = max(row.failed_term, message.term)
+
+        def reply(has_failed: bool) -> None:  # noqa: FBT001
+            context.reply(route, TermAccepted(message.rid, has_failed))
+
+        def check(_none: None) -> None:
+            if message.silent in {0, store.shared.host}:
+                reply(False)
+            else:
+                self._silences.try_host(message.silent, self._patience, reply)
+
+        context.run(store.with_shared_lock(record), check)
+
+
+def _ignore(_result: object) -> None:
+    """Do nothing with a result."""

@@ -1,0 +1,217 @@
+"""With backups, a write that has returned is on two hosts, and a read finds it."""
+
+from __future__ import annotations
+
+import pytest
+
+from meshcache.codec.keys import full_key
+from meshcache.engine.replication.backup_sender import BackupSender
+from meshcache.hashing import PARTITIONS
+from meshcache.model import State
+from meshcache.store.store import LockUnavailable, Store
+from tests.engine.calls import call, settle, start
+from tests.engine.histories import History
+from tests.writes import WRITES
+
+HOSTS = "host-0", "host-1", "host-2"
+
+
+@pytest.fixture
+def mesh(world):
+    return start(world, replicas=1)
+
+
+def stop_stream(monkeypatch):
+    """Leave it to the writers to reach the backups."""
+    monkeypatch.setattr(BackupSender, "_list_changed", lambda *_: [])
+
+
+def read_stores(mesh, full):
+    found = {}
+    for seat in mesh.simulator.running():
+        now = mesh.simulator.now + seat.clock
+        if entry := mesh.places[seat.host].store.get_any_state(full, now):
+            found[seat.host] = entry.value
+    return found
+
+
+def find_keys(mesh, owner, backup):
+    """Store keys, and return those with this owner and this backup host."""
+    call(mesh, owner, "aset_many", dict.fromkeys(range(60), "old"))
+    fulls = {key: full_key(b"c\0", key)[0] for key in range(60)}
+    return [
+        key
+        for key, full in fulls.items()
+        if mesh.host_of(full) == owner and backup in read_stores(mesh, full)
+    ]
+
+
+def time_call(mesh, *arguments):
+    began = mesh.simulator.now
+    return call(mesh, *arguments), mesh.simulator.now - began
+
+
+def read_stat(mesh, host, name):
+    return mesh.simulator.seats[mesh.node_on(host)].machine.stats()["engine"][name]
+
+
+@pytest.mark.slow
+def test_every_kind_of_write_is_in_the_backup_when_it_returns(world, monkeypatch):
+    history = History(world, 0, hosts=3, replicas=1)
+    mesh, tried = history.mesh, set()
+    stop_stream(monkeypatch)
+    keys = [key for key in history.changing if not key.inner and not key.ttl]
+
+    for number, key in enumerate(keys):
+        for action in key.actions:
+            write = WRITES[action]
+            if write.scope in {"key", "keys"} and (action, number % 3) not in tried:
+                tried.add((action, number % 3))
+                key.busy_until = 0.0
+                mesh.do(number % 3, history.write, [key], key.actions[0])
+                mesh.do(number % 3, history.write, [key], action)
+                values = [*read_stores(mesh, key.full).values()]
+                is_load = "load" in action and len(values) == 1
+                assert is_load or values == values[:1] * 2, action
+
+    assert len({action for action, _ in tried}) > 50
+
+
+def test_a_cache_can_opt_out_except_for_its_deletes(mesh, monkeypatch):
+    key, *_ = find_keys(mesh, "host-1", "host-2")
+    full, cache = full_key(b"c\0", key)[0], mesh.cache
+    stop_stream(monkeypatch)
+
+    mesh.do(0, lambda seat: cache(seat, "c", wait_for_backup=False).aset(key, "new"))
+    assert 2 == len({*read_stores(mesh, full).values()})
+
+    mesh.do(0, lambda seat: cache(seat, "c", wait_for_backup=False).adelete(key))
+    assert {} == read_stores(mesh, full)
+
+
+def test_a_silent_backup_delays_writes_once(mesh):
+    first, *rest = find_keys(mesh, "host-1", "host-2")
+    mesh.simulator.pause(mesh.node_on("host-2"), 3.0)
+
+    _, seconds = time_call(mesh, "host-0", "aset", first, "new")
+    later = [time_call(mesh, host, "aset", rest[0], 1)[1] for host in HOSTS[:2]]
+
+    assert 0.2 < seconds < 0.7
+    assert max(later) < 0.05
+    assert read_stat(mesh, "host-1", "partitions_unprotected") > 0
+
+
+def test_a_backup_that_has_missed_a_write_does_not_answer(mesh):
+    key, *_ = find_keys(mesh, "host-1", "host-2")
+    owner, backup = mesh.node_on("host-1"), mesh.node_on("host-2")
+    mesh.simulator.partition([backup], [owner, mesh.node_on("host-0")])
+    call(mesh, "host-0", "aset", key, "new")
+    mesh.simulator.pause(owner, 2.0)
+    mesh.simulator.heal()
+
+    assert "new" == call(mesh, "host-0", "aget", key)
+
+
+def test_a_backup_that_has_missed_a_delete_is_not_promoted(mesh):
+    key, *_ = find_keys(mesh, "host-1", "host-2")
+    mesh.simulator.partition([mesh.node_on("host-2")], [*map(mesh.node_on, HOSTS[:2])])
+    call(mesh, "host-0", "adelete", key)
+    mesh.stop_host("host-1")
+    mesh.simulator.heal()
+    settle(mesh)
+
+    assert [None, None] == [call(mesh, host, "aget", key) for host in HOSTS[::2]]
+    assert read_stat(mesh, "host-2", "backups_discarded") > 0
+
+
+def test_a_skipped_backup_is_repaired_and_then_takes_over(mesh):
+    key, *_ = find_keys(mesh, "host-1", "host-2")
+    mesh.simulator.pause(mesh.node_on("host-2"), 1.0)
+    call(mesh, "host-0", "aset", key, "new")
+    mesh.simulator.advance(2.0)
+    assert [0, 0, 0] == [read_stat(mesh, h, "partitions_unprotected") for h in HOSTS]
+
+    mesh.stop_host("host-1")
+    settle(mesh)
+
+    assert "new" == call(mesh, "host-0", "aget", key)
+
+
+def test_one_wait_for_a_silent_owner_spares_all_workers_theirs(mesh):
+    first, second, *_ = find_keys(mesh, "host-1", "host-2")
+    sibling = mesh.add_worker("host-0")
+    settle(mesh)
+    mesh.stop_host("host-1", silent=True)
+
+    found, seconds = time_call(mesh, "host-0", "aget", first)
+    began = mesh.simulator.now
+    again = mesh.do(sibling.index, lambda seat: mesh.cache(seat, "c").aget(second))
+
+    assert ("old", "old") == (found, again)
+    assert 0.2 < seconds < 0.4
+    assert mesh.simulator.now - began < 0.1
+
+
+def test_a_write_to_a_lost_owner_ends_after_an_early_verdict(mesh):
+    key, *_ = find_keys(mesh, "host-1", "host-2")
+    mesh.stop_host("host-1", silent=True)
+    call(mesh, "host-0", "aget", key)
+
+    _, seconds = time_call(mesh, "host-0", "aset", key, "new")
+
+    assert seconds < 4.0
+    assert "new" == call(mesh, "host-2", "aget", key)
+
+
+def test_a_host_that_keeps_its_connections_gets_no_early_verdict(mesh):
+    key, *_ = find_keys(mesh, "host-1", "host-2")
+    mesh.simulator.pause(mesh.node_on("host-1"), 4.8)
+
+    call(mesh, "host-0", "aget", key)
+    mesh.simulator.advance(4.4)
+
+    assert mesh.simulator.believed(0, 1) <= State.SUSPECT
+
+
+def test_a_stuck_lock_fails_a_write_and_keeps_the_partition(mesh, monkeypatch):
+    key, *_ = find_keys(mesh, "host-0", "host-1")
+    floors = mesh.places["host-0"].store.shared.read_floors()
+
+    def fail(*_):
+        raise LockUnavailable
+        yield
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Store, "write", fail)
+        cache = mesh.cache
+        lenient = {"on_unreachable": "ignore"}
+        assert not mesh.do(0, lambda seat: cache(seat, "c", **lenient).aset(key, "new"))
+
+    assert floors == mesh.places["host-0"].store.shared.read_floors()
+
+
+def test_the_gauges_count_the_partitions_without_a_backup(mesh):
+    assert PARTITIONS == sum(read_stat(mesh, h, "partitions_served") for h in HOSTS)
+
+    mesh.stop_host("host-1")
+    mesh.stop_host("host-2")
+    settle(mesh)
+
+    assert PARTITIONS == read_stat(mesh, "host-0", "partitions_unprotected")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("old", [HOSTS[:1], HOSTS[1:]])
+def test_a_cluster_with_hosts_that_announce_0_4_survives_a_crash(world, old):
+    mesh = world(replicas=1)
+    mesh.revisions = dict.fromkeys(old, 3)
+    mesh.start(3, hosts=3)
+    call(mesh, "host-0", "aset_many", dict.fromkeys(range(60), "old"))
+    call(mesh, "host-2", "adelete_many", range(30))
+    mesh.simulator.advance(0.5)
+
+    mesh.stop_host("host-1")
+    settle(mesh)
+
+    expected = dict.fromkeys(range(30, 60), "old")
+    assert expected == call(mesh, "host-0", "aget_many", range(60))

@@ -1,0 +1,392 @@
+"""Fail one host at each step of each change of a simulated cluster with backups.
+
+    python -m tests.engine.sweep --parallel 2
+    python -m tests.engine.sweep --run join:7:host-3:kill
+
+The simulator is deterministic, so any run can be repeated. The *steps* of a change are
+the moments at which the hosts' lists, or the states of their partitions, form a new
+combination. At each step the process is forked for each host and fault. Applications
+write and read throughout, and every read, as well as every key at the end, must have
+the last confirmed value.
+
+Only two things are excused, and neither allows an old value after recovery:
+
+- A key may be lost if its only two holders have failed together: before its cluster had
+  reported that it had recovered from the first failure.
+- What a host has confirmed by itself while it was cut off may be lost or undone if that
+  host, or the one that it was merging with, fails before they have merged.
+"""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import os
+import random
+import sys
+from dataclasses import dataclass, field
+from itertools import product
+from typing import NamedTuple
+
+from meshcache.clock import NEVER
+from meshcache.codec.keys import full_key
+from meshcache.errors import PeerUnavailable
+from meshcache.hashing import PARTITIONS
+from meshcache.testing.invariants import InvariantBroken
+from tests.engine.world import World, simulated_runtime
+
+CHANGES = "join", "shutdown", "restart", "quick_restart", "return", "failover"
+FAULTS = "kill", "pause", "cut_off"
+FAULT_SECONDS = 8.0
+"""Long enough for the other hosts to declare a host dead."""
+TICK = 0.002
+MAX_WAITING_READS = 4
+UNTOUCHED, CHANGING, ALONE = 400, 40, 30
+BUSY_RATE, CALM_RATE = 300, 10
+
+
+class Run(NamedTuple):
+    change: str
+    step: int
+    victim: str
+    fault: str
+    seed: int = 1
+
+    def __str__(self) -> str:
+        return ":".join(map(str, self))
+
+
+@dataclass(eq=False)
+class Key:
+    """A key, and until when each of its values may be read. None is a miss."""
+
+    name: str
+    valid_until: dict[int | None, float] = field(default_factory=dict)
+    is_counter: bool = False
+    is_busy: bool = False
+    may_be_lost: bool = False
+
+    @property
+    def current(self) -> list[int | None]:
+        return [value for value, until in self.valid_until.items() if until == NEVER]
+
+
+class Scene:
+    """One play of a change."""
+
+    def __init__(self, world, change: str, seed: int) -> None:
+        self.rng = random.Random(f"{seed} sweep")
+        self.mesh = mesh = world(seed, replicas=1)
+        self.simulator = mesh.simulator
+        hosts = 3 if change in {"join", "restart", "return"} else 4
+        mesh.start(hosts + 1, hosts)  # One host has two workers.
+        self.untouched = [Key(f"untouched:{n}") for n in range(UNTOUCHED)]
+        self.changing = [
+            Key(f"key:{n}", is_counter=n % 4 == 0) for n in range(CHANGING)
+        ]
+        self.alone = [Key(f"alone:{n}") for n in range(ALONE)]
+        self.keys = self.untouched + self.changing + self.alone
+        self.stamp = 0
+        self.reads: list[list[None]] = []
+        self.idle: set[str] = set()
+        self.first_failure: tuple[str, dict[Key, set[str]]] | None = None
+        mesh.do(0, self.fill)
+        self.await_settled()
+        self.is_done = getattr(self, f"start_{change}")()
+
+    # --- applications ------------------------------------------------------------
+
+    def cache(self, seat):
+        return self.mesh.cache(seat, "sweep", ttl=None, near_ttl=0)
+
+    def hosts(self) -> list[str]:
+        return sorted({seat.host for seat in self.simulator.running()})
+
+    def nodes(self, hosts) -> list[int]:
+        return [seat.index for seat in self.simulator.running() if seat.host in hosts]
+
+    async def fill(self, seat) -> None:
+        await self.cache(seat).aset_many({key.name: 0 for key in self.keys})
+        for key in self.keys:
+            key.valid_until = {0: NEVER}
+
+    async def write(self, seat, key: Key, *, is_alone: bool = False) -> None:
+        cache, old = self.cache(seat), key.current
+        self.stamp += 1
+        value = None if self.rng.random() < 0.3 else self.stamp
+        new = [(n or 0) + 1 for n in old] if key.is_counter else [value]
+        key.is_busy = True
+        key.valid_until |= dict.fromkeys(new + [1] * key.may_be_lost, NEVER)
+        try:
+            if key.is_counter:
+                value = await cache.aincr(key.name)
+                if value not in new and not key.may_be_lost:
+                    raise InvariantBroken(f"undone: {seat.host} counted {value}: {key}")
+            elif value is None:
+                await cache.adelete(key.name)
+            else:
+                await cache.aset(key.name, value)
+        except PeerUnavailable:
+            key.may_be_lost |= (
+                not key.is_counter
+            )  # The outbox deletes it, however late.
+        else:
+            if is_alone or seat.host not in self.idle:
+                key.valid_until |= dict.fromkeys(key.current, self.simulator.now)
+                key.valid_until[value] = NEVER
+            key.is_busy = seat.host in self.idle and not is_alone
+
+    async def read(self, seat, keys: list[Key]) -> None:
+        began = self.simulator.now
+        found = await self.cache(seat).aget_many([key.name for key in keys])
+        wrong = [
+            key
+            for key in keys
+            if key.valid_until.get(found.get(key.name), -NEVER) < began
+            if key.name in found or not key.may_be_lost
+        ]
+        if wrong and seat.host not in self.idle:
+            value = found.get(wrong[0].name)
+            raise InvariantBroken(
+                f"{'lost' if value is None else 'stale'}: {seat.host} from {began:.3f} "
+                f"to {self.simulator.now:.3f} read {value} of {wrong[0]}, and "
+                f"{len(wrong) - 1} more of {len(keys)}"
+            )
+
+    def work(self, seconds: float, rate: int) -> None:
+        """Let the applications run."""
+        end, tick = self.simulator.now + seconds, min(seconds, 1 / rate)
+        while self.simulator.now < end - 1e-9:
+            if self.rng.random() < rate * tick:
+                node = self.rng.choice(self.nodes({*self.hosts()} - self.idle))
+                key = self.rng.choice(self.changing)
+                if self.rng.random() < 0.3:
+                    some = self.rng.sample(self.untouched, 20) + self.changing
+                    self.reads = [each for each in self.reads if not each]
+                    if len(self.reads) < MAX_WAITING_READS:
+                        self.reads.append(self.mesh.begin(node, self.read, some))
+                elif not key.is_busy:
+                    self.mesh.begin(node, self.write, key)
+            self.simulator.advance(tick)
+
+    def await_settled(self) -> None:
+        self.simulator.advance_until(self.mesh.settled, within=60.0, every=0.25)
+
+    # --- the changes, which return whether they are done -------------------------
+
+    def start_join(self):
+        self.simulator.start(seeds=(0,))
+        self.mesh.find_each_other()
+        return self.mesh.settled
+
+    def start_shutdown(self):
+        self.idle.add("host-1")
+        self.mesh.drain_host("host-1")
+        return lambda: "host-1" not in self.hosts() and self.mesh.settled()
+
+    def start_restart(self):
+        self.mesh.stop_host("host-1")
+        self.work(FAULT_SECONDS, CALM_RATE)
+        self.await_settled()
+        self.mesh.add_worker("host-1")
+        return self.mesh.settled
+
+    def start_quick_restart(self):
+        self.fail_first("host-1")
+        self.work(0.3, CALM_RATE)
+        seat = self.mesh.add_worker("host-1")
+
+        def is_done() -> bool:
+            if (
+                self.mesh.runtime(seat).settled and seat.machine.complete
+            ):  # It is ready.
+                self.first_failure = None
+            return self.mesh.settled()
+
+        return is_done
+
+    def start_failover(self):
+        self.fail_first("host-1")
+        return self.mesh.settled
+
+    def start_return(self):
+        (node,) = self.nodes(["host-1"])
+        self.idle.add("host-1")
+        self.simulator.partition([node], self.nodes({*self.hosts()} - self.idle))
+        self.work(FAULT_SECONDS, CALM_RATE)
+        self.simulator.advance_until(
+            lambda: self.mesh.held("host-1") == PARTITIONS, within=60.0, every=0.25
+        )
+        for key in self.alone:
+            self.mesh.do(node, lambda seat, k: self.write(seat, k, is_alone=True), key)
+        self.work(1.0, CALM_RATE)
+        self.simulator.heal()
+        self.mesh.find_each_other()
+        return self.mesh.settled
+
+    def fail_first(self, host: str) -> None:
+        holders = {key: {*self.read_stores(key)} for key in self.keys}
+        self.first_failure = host, holders
+        self.mesh.stop_host(host, silent=True)
+
+    def read_stores(self, key: Key) -> dict[str, bytes]:
+        """Return the stored value of a key on each host that has one."""
+        full, found = full_key(b"sweep\0", key.name)[0], {}
+        for seat in self.simulator.running():
+            store = self.mesh.places[seat.host].store
+            if entry := store.get_any_state(full, self.simulator.now + seat.clock):
+                found[seat.host] = entry.value
+        return found
+
+    # --- the fault ---------------------------------------------------------------
+
+    def describe(self) -> object:
+        """Return what changes from one step to the next."""
+        return tuple(
+            (
+                host,
+                place.store.shared.host_count,
+                bool(place.store.shared.backed_up),
+                *sorted(self.mesh.states(host)),
+            )
+            for host, place in sorted(self.mesh.places.items())
+            if host in self.hosts()
+        )
+
+    def play(self):
+        """Yield at each step of the change, and once after it."""
+        seen, end = set(), self.simulator.now + 60
+        changed_at = self.simulator.now
+        while not self.is_done():
+            if (state := self.describe()) not in seen:
+                seen.add(state)
+                changed_at = self.simulator.now
+                yield
+            is_busy = self.simulator.now < changed_at + 0.2
+            self.work(TICK, BUSY_RATE if is_busy else CALM_RATE)
+            if self.simulator.now > end:
+                raise InvariantBroken("the change has not ended within a minute")
+        self.first_failure, self.alone = None, []
+        yield
+
+    def suffer(self, victim: str, fault: str) -> None:
+        if self.first_failure:
+            first, holders = self.first_failure
+            for key in self.keys:
+                key.may_be_lost |= holders[key] <= {first, victim}
+        for key in self.alone:
+            key.may_be_lost, key.valid_until[0] = True, NEVER
+        self.idle.add(victim)
+        self.reads = []
+        others = {*self.hosts()} - {victim}
+        if fault == "kill":
+            self.mesh.stop_host(victim, silent=self.rng.random() < 0.5)
+        elif fault == "pause":
+            for node in self.nodes([victim]):
+                self.simulator.pause(node, FAULT_SECONDS)
+        else:
+            self.simulator.partition(self.nodes([victim]), self.nodes(others))
+        self.mesh.begin(
+            self.nodes(others - self.idle)[0], self.read, self.untouched[:100]
+        )
+        self.work(0.2, BUSY_RATE)
+        self.work(FAULT_SECONDS, CALM_RATE)
+        self.simulator.heal()
+        self.mesh.find_each_other()
+        self.work(0.5, 4 * CALM_RATE)
+        self.await_settled()
+        self.simulator.advance(1.0)
+        self.idle.clear()
+        for host in self.hosts():
+            self.mesh.do(self.nodes([host])[0], self.read, self.keys)
+        self.check_backups()
+
+    def check_backups(self) -> None:
+        """Check that two hosts have each value, so that the next failure is safe."""
+        for key in self.keys:
+            values = [*self.read_stores(key).values()]
+            if values and values != values[:1] * 2:
+                raise InvariantBroken(f"unprotected: {key} is stored as {values}")
+
+
+def list_runs(world, change: str, seed: int = 1) -> list[Run]:
+    """Return a run for each step of a change, each host and each fault."""
+    scene = Scene(world, change, seed)
+    return [
+        Run(change, step, victim, fault, seed)
+        for step, _ in enumerate(scene.play())
+        for victim in scene.hosts()
+        for fault in FAULTS
+    ]
+
+
+def perform(world, run: Run) -> None:
+    """Play a change up to a step, fail a host, and check every key."""
+    scene = Scene(world, run.change, run.seed)
+    for step, _ in enumerate(scene.play()):
+        if step == run.step:
+            scene.suffer(run.victim, run.fault)
+            return
+    raise AssertionError(f"{run} has no such step")
+
+
+def branch(scene: Scene, run: Run) -> int:
+    """Fail a host in a forked copy of the cluster; return the child's pid."""
+    if pid := os.fork():
+        return pid
+    status = 1
+    try:
+        scene.suffer(run.victim, run.fault)
+        status = 0
+    except Exception as error:  # noqa: BLE001 - reported
+        print(f"{run}: {error!r:.300}", flush=True)
+    finally:
+        os._exit(status)
+
+
+def sweep(change: str, seed: int, share: float, parallel: int) -> list[bool]:
+    """Return whether each of a *share* of a change's runs has passed."""
+    scene, rng = Scene(World, change, seed), random.Random(seed)
+    running, passed = 0, []
+    for step, _ in enumerate(scene.play()):
+        for victim, fault in product(scene.hosts(), FAULTS):
+            if rng.random() >= share:
+                continue
+            if running == parallel:
+                running -= 1
+                passed.append(not os.wait()[1])
+            branch(scene, Run(change, step, victim, fault, seed))
+            running += 1
+    return passed + [not os.wait()[1] for _ in range(running)]
+
+
+def parse_run(text: str) -> Run:
+    change, step, victim, fault, *seed = text.split(":")
+    return Run(change, int(step), victim, fault, *map(int, seed))
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(
+        "python -m tests.engine.sweep", description=__doc__
+    )
+    parser.add_argument("--change", choices=CHANGES, action="append")
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument(
+        "--share", type=float, default=1.0, help="of the runs, at random"
+    )
+    parser.add_argument("--run", type=parse_run, help="one run, with its traceback")
+    parser.add_argument("--parallel", type=int, default=1, help="processes")
+    options, failures = parser.parse_args(), 0
+    logging.disable(logging.WARNING)
+    with simulated_runtime():
+        if options.run:
+            perform(World, options.run)
+        for change in () if options.run else options.change or CHANGES:
+            passed = sweep(change, options.seed, options.share, options.parallel)
+            print(f"{change}: {sum(passed)} of {len(passed)} runs passed", flush=True)
+            failures += passed.count(False)
+    return int(failures > 0)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

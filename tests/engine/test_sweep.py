@@ -1,0 +1,38 @@
+"""A sample of the sweep. `python -m tests.engine.sweep` runs all of it."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from meshcache.operations import writes
+from meshcache.testing.invariants import InvariantBroken
+from tests.engine.sweep import CHANGES, Run, perform
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_no_key_is_lost_if_a_host_fails_during_a_change(change):
+    arguments = f"-m tests.engine.sweep --change {change} --share 0.02".split()
+
+    done = subprocess.run(  # It forks, which the threads of pytest would not survive.
+        [sys.executable, *arguments],
+        cwd=Path(__file__).parents[2],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+    assert 0 == done.returncode, done.stdout + done.stderr
+    assert " 0 of 0 " not in done.stdout
+
+
+def test_the_sweep_notices_writes_that_do_not_wait_for_backups(world, monkeypatch):
+    monkeypatch.setattr(writes, "_select_backed_up", lambda *_: [])
+
+    with pytest.raises(InvariantBroken, match=r"^(stale|undone|lost)"):
+        [perform(world, Run("join", step, "host-1", "kill")) for step in (3, 4, 5)]
