@@ -467,7 +467,7 @@ class Runtime:
         self._query_engine(lambda _engine: 0)
 
     def end_probation(self) -> None:
-        """Make a lazily started node take partitions; see `engine.handover`."""
+        """Make a lazily started node take partitions; see `Probation`."""
         if self._engine.probation.weight:
             self._driver.post(Engine.end_probation)
             self._query_engine(lambda _engine: 0)
