@@ -62,7 +62,7 @@ class TableChanged(NamedTuple):
 
 
 class Outdated(NamedTuple):
-    """A node of release 0.1 or 0.2 was refused. Emitted once for each address."""
+    """A node of too old a release was refused. Emitted once for each address."""
 
     address: str
     revision: int

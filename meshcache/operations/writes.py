@@ -318,13 +318,15 @@ def _describe(region: Region, verb: Verb, keys: Keys) -> Subject:
 def _write_here(
     region: Region, runtime: Runtime, verb: Verb, item: Item, hashed: int
 ) -> Steps[WriteResult | Unreached]:
-    """Execute an item in this host's store; `NOT_OURS` if its key has just moved."""
+    """Execute an item in this host's store; `NOT_OURS` if it must be tried again."""
     try:
         clock = Clock(monotonic(), time_ns())
         return (yield from apply_write(runtime.store, verb, item, hashed, clock))
     except LockUnavailable:
         if runtime.store.closed:
             _report_stopped(region, verb.name.lower())
+        elif runtime.store.keeps_entries and not region.lenient:
+            return NOT_OURS  # A failure would cost the key its value.
         return BLOCKED
 
 

@@ -143,13 +143,22 @@ class Silences:
             self._calls.request(peer, GetTableDigest, end, avoided_too=True)
 
     def record_timeout(self, peer: Peer) -> None:
-        """Mark the host of a node that has missed a timeout, if it was its last."""
-        if all(each.avoided for each in self._peers.list_on_host(peer.member.host_id)):
-            self.mark(peer.member.store, self._context.now, is_silent=True)
+        """Mark the host of a node that has missed a timeout, if it was its last.
+
+        If a sibling has had a reply since the last mark, the fault is this node's own.
+        """
+        store, row = peer.member.store, self._store.backups.find_row(peer.member.store)
+        peers = self._peers.list_on_host(peer.member.host_id)
+        if row is None or not all(each.avoided for each in peers):
+            return
+        if row.slow_until_ms or not peer.has_marked_host:
+            peer.has_marked_host = True
+            self.mark(store, self._context.now, is_silent=True)
 
     def record_reply(self, peer: Peer) -> None:
         """End the marks of a host that has answered."""
         self._slow_since.pop(peer.member.store, None)
+        peer.has_marked_host = False
         if (row := self._store.backups.find_row(peer.member.store)) is None:
             return
         if row.slow_until_ms:

@@ -40,8 +40,10 @@ MIN_OWNERS: Final = 2
 HOSTS_PER_FAILING_HOST: Final = 4
 """If more than one in this many of the other hosts is failing too, none withdraws."""
 
-MAX_WITNESSES: Final = 5
+MAX_ASKED: Final = 5
 RECHECK_DELAY: Final = 0.1
+MEETING_TIME: Final = 3.0
+"""Seconds in which a host that returns has met enough others to ask."""
 
 UNREACHABLE_TIMEOUTS: Final = 2
 CAUTIOUS_TIMEOUTS: Final = 5
@@ -76,22 +78,24 @@ class Withdrawal:
         self._cluster = cluster
         self._peers = cluster.peers
         self._is_checking = self._is_due = False
-        self._stalled_at = -NEVER
+        self._stalled_at = self._doubted_at = -NEVER
         self._unreachable_since = NEVER
         self._was_empty = False
         self.withdrawn: dict[int, str] = {}
         cluster.doubted.connect(self._on_doubt)
-        cluster.hosts.returning.connect(lambda _store: self._check_soon())
         cluster.hosts.checking.connect(self._follow_siblings)
         cluster.hosts.checking.connect(self._read_table)
-        dispatch.on_request(CheckHealth, self._testify)
+        dispatch.on_request(CheckHealth, self._report)
         context.repeat(HEARTBEAT_INTERVAL, self._run_heartbeat)
 
     def _read_table(self) -> None:
         table, context = self._store.backups, self._context
         ailments = table.list_withdrawn(context.now)
-        emptied = table.list_emptied(context.now) if ailments else ()
-        self._peers.emptied = frozenset(map(host_id_of, emptied))
+        stores = table.list_emptied(context.now) if ailments else ()
+        emptied, router = frozenset(map(host_id_of, stores)), self._cluster.router
+        for host_id in emptied - self._peers.emptied:  # Callers still ask old owners.
+            router.invalidate_near(router.routes.reroute_from(host_id))
+        self._peers.emptied = emptied
         if table.ailment:
             ailments[context.me.store] = table.ailment
         members = self._cluster.swim.members() if ailments else ()
@@ -106,6 +110,7 @@ class Withdrawal:
 
     def _on_doubt(self, has_stalled: bool) -> None:  # noqa: FBT001
         context, table = self._context, self._store.backups
+        self._doubted_at = context.now
         if has_stalled:
             self._stalled_at = context.now
         was_paused = bool(context.pauses) and context.pauses[-1][1] == context.now
@@ -126,7 +131,7 @@ class Withdrawal:
             self._is_checking, self._is_due = True, False
             self._context.timers.at(self._context.now + delay, self._check)
 
-    def _list_witnesses(self) -> list[Peer]:
+    def _list_other_owners(self) -> list[Peer]:
         """Return a node of each other owner, in an order that depends on this host."""
         me = self._context.me
         hosts = {peer.member.host_id for peer in self._peers if peer.member.weight}
@@ -136,24 +141,27 @@ class Withdrawal:
 
     def _check(self, now: float) -> None:
         context, ailment = self._context, self._store.backups.ailment
-        witnesses = self._list_witnesses()
+        asked = self._list_other_owners()
         if not ailment:
-            is_owner = context.me.weight and len(witnesses) >= MIN_OWNERS
+            is_owner = context.me.weight and len(asked) >= MIN_OWNERS
             is_known = all(peer.member.reports_health for peer in self._peers)
-            witnesses = witnesses[:MAX_WITNESSES] if is_owner and is_known else []
+            asked = asked[:MAX_ASKED] if is_owner and is_known else []
 
         def finish(answers: tuple[Answer | Loss | None, ...]) -> None:
             replies = [each for each in answers if isinstance(each, Health)]
             self._is_checking = False
-            if self._is_due:
+            is_unanswered = len(replies) < MIN_OWNERS and context.me.weight
+            if self._is_due or (
+                is_unanswered and now < self._doubted_at + MEETING_TIME
+            ):
                 self._check_soon()
             if self._store.backups.ailment:
-                self._consider_return(replies, len(witnesses))
-            self._consider_withdrawal(replies, len(witnesses), now)
+                self._consider_return(replies, len(asked))
+            self._consider_withdrawal(replies, len(asked), now)
 
-        gather = Gather[Answer | Loss | None](len(witnesses) + 1, None, finish)
+        gather = Gather[Answer | Loss | None](len(asked) + 1, None, finish)
         is_empty = self._was_empty = bool(ailment) and self._is_empty()
-        for index, peer in enumerate(witnesses, 1):
+        for index, peer in enumerate(asked, 1):
             self._cluster.calls.request(
                 peer,
                 partial(
@@ -258,9 +266,9 @@ class Withdrawal:
         elif self._store.backups.ailment and not self._was_empty and self._is_empty():
             self._check_soon(0.0)
 
-    # --- a witness ---------------------------------------------------------------
+    # --- any other host-----------------------------------------------------------
 
-    def _testify(self, route: Route, request: CheckHealth) -> None:
+    def _report(self, route: Route, request: CheckHealth) -> None:
         context, table = self._context, self._store.backups
         row, now_ms = table.find_row(request.store), int(context.now * 1000)
         recently = now_ms - int(FAILURE_WINDOW * 1000)

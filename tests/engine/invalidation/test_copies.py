@@ -251,7 +251,7 @@ def test_a_backup_does_not_undo_a_confirmed_write_of_the_reader(world):
     hosts.simulator.pause(OWNER, 10.0)
 
     found = hosts.call(READER, "aget_many", [hosts.key, hosts.others[0]])
-    assert found == {hosts.others[0]: 1}
+    assert found == {hosts.key: 2, hosts.others[0]: 1}
 
 
 @pytest.mark.slow

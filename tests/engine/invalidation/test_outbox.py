@@ -119,6 +119,7 @@ def test_a_host_reads_its_pending_invalidations_as_misses(world, monkeypatch, ki
     assert count_old(mesh, 2) == 0
     assert call(mesh, 2, "aget", key) is None
     assert call(mesh, 2, "aget_or_load", key, lambda: "loaded") == "loaded"
+    mesh.simulator.advance(1.1)  # The sibling finds that it can reach that host.
     assert count_old(mesh, 2, "other") == len(KEYS)
 
 
@@ -130,6 +131,7 @@ def test_a_confirmed_write_cancels_the_queued_delete(world, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(Replayer, "wake", lambda *_: None)
         call(mesh, 0, "aset", key, "lost")
+        mesh.simulator.advance(1.1)  # The sibling finds that it can reach that host.
         call(mesh, 2, "aset", key, "retried")
     recover(mesh)
 

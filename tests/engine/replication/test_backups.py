@@ -209,13 +209,15 @@ def test_a_sibling_continues_the_backups_after_their_sender_dies(world):
     mesh.simulator.crash(copier)
     mesh.do(2 - copier, mesh.write, theirs[0], b"", Verb.DELETE)
     mesh.do(2 - copier, mesh.write, theirs[1], b"new")
+    sibling = mesh.simulator.seats[2 - copier].machine
     # As soon as that one has found out that the other is dead.
     mesh.simulator.advance_until(
-        lambda: [None, b"new"] == copied(mesh, theirs[:2]), within=30.0
+        lambda: sibling.stats()["engine"]["entries_copied"], within=30.0
     )
     mesh.simulator.advance(0.1)
 
-    counted = mesh.simulator.seats[2 - copier].machine.stats()["engine"]
+    counted = sibling.stats()["engine"]
+    assert [None, b"new"] == copied(mesh, theirs[:2])
     assert 2 <= counted["entries_copied"] < 10
 
 
@@ -237,4 +239,4 @@ def test_a_second_host_may_die_as_soon_as_the_others_report_settled(world, silen
     mesh.stop_host("host-1")
     mesh.simulator.advance_until(mesh.settled, within=30.0)
 
-    assert None not in find(mesh, 0, KEYS)
+    assert None not in values(mesh, 0)

@@ -33,7 +33,7 @@ def restart_backups(mesh):
     for seat in mesh.simulator.running():
         for backup in seat.machine._replication.backups._backups.values():
             if seat.host == "host-0":
-                backup.set_kept(set())
+                backup.forget(backup.kept.copy())
 
 
 def lose_owner(mesh):

@@ -116,12 +116,7 @@ def test_a_host_that_joins_in_a_split_gets_earlier_tags_of_the_other_side(world)
     assert count_old(mesh, 3, "other") == len(KEYS)
 
 
-@pytest.mark.parametrize("guarded", [True, False])
-def test_a_claim_that_crosses_the_end_of_a_merge_costs_no_data(
-    world, monkeypatch, guarded
-):
-    if not guarded:
-        monkeypatch.setattr(Lineage, "has_receipt", lambda *_: False)
+def test_a_claim_that_crosses_the_end_of_a_merge_costs_no_data(world, monkeypatch):
     mesh = isolate_host_2(world, replicas=1)
     call(mesh, 2, "aset_many", dict.fromkeys(KEYS, "old"), name="late", mode="raise")
     finish, crossed = Arrivals._finish_backfill, set()
@@ -130,13 +125,13 @@ def test_a_claim_that_crosses_the_end_of_a_merge_costs_no_data(
         if (arrivals, host_id) not in crossed:
             crossed.add((arrivals, host_id))
             (peer,) = arrivals._peers.list_on_host(host_id)
-            arrivals._claim(peer, set(range(PARTITIONS)), lambda _refused: None)
+            arrivals._claim(peer, set(range(PARTITIONS)), [], lambda _refused: None)
         finish(arrivals, host_id)
 
     monkeypatch.setattr(Arrivals, "_finish_backfill", claim_again_and_finish)
     recover(mesh)
 
-    assert (count_old(mesh, 0, "late") == len(KEYS)) == guarded
+    assert count_old(mesh, 0, "late") == len(KEYS)
 
 
 @pytest.mark.parametrize("guarded", [True, False])

@@ -170,7 +170,7 @@ def test_a_host_counts_as_empty_only_after_unbroken_silence(
     engine, answers = mesh.simulator.seats[0].machine, []
     (peer,) = engine._cluster.peers
     for _ in range(2 if pause else 11):
-        engine._replication.arrivals._claim(peer, {7}, answers.append)
+        engine._replication.arrivals._claim(peer, {7}, [], answers.append)
         mesh.simulator.advance(1.2 + pause)
 
     assert ({7}, refused) == (answers[0], answers[-1])

@@ -190,6 +190,21 @@ def test_a_stuck_lock_fails_a_write_and_keeps_the_partition(mesh, monkeypatch):
     assert floors == mesh.places["host-0"].store.shared.read_floors()
 
 
+def test_a_write_waits_for_a_stuck_lock(mesh, monkeypatch):
+    key, *_ = find_keys(mesh, "host-0", "host-1")
+    write, until = Store.write, mesh.simulator.now + 3
+
+    def write_later(*arguments):
+        if mesh.simulator.now < until:
+            raise LockUnavailable
+        return (yield from write(*arguments))
+
+    monkeypatch.setattr(Store, "write", write_later)
+
+    assert call(mesh, "host-0", "aset", key, "new")
+    assert "new" == call(mesh, "host-2", "aget", key)
+
+
 def test_the_gauges_count_the_partitions_without_a_backup(mesh):
     assert PARTITIONS == sum(read_stat(mesh, h, "partitions_served") for h in HOSTS)
 
