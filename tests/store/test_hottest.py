@@ -39,7 +39,7 @@ def test_sampling_counts_reads_beyond_the_visited_limit(near):
     found = count_reads([near.entries], lambda: read(near, k1=1000, k2=2))
 
     assert {1: 1000, 2: 2} == {each.key: each.reads for each in found}
-    assert {5} == {each.partition for each in found}
+    assert {5} == {each.hashed >> PARTITION_SHIFT for each in found}
 
 
 def test_sampling_preserves_visited_counts(near):
