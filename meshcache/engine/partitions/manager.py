@@ -7,7 +7,7 @@ or have given up. A receiver that gives up declines the partition, which makes i
 *dormant*: any owner can claim it, also this host. Without such an answer it is dropped.
 
 With backups, every write of the new owner also reaches the partition that is leaving.
-It then becomes a backup, or dormant if the new owner dies first.
+It then becomes a backup, or dormant if the new owner dies or gives no answer.
 
 A backup stays for as long as its sender wants it, whoever owns the partition by now. If
 the sender dies, it is *orphaned*, and is kept until this host opens it or releases it
@@ -243,11 +243,15 @@ class PartitionManager:
 
     def drop_stranded(self, partitions: Iterable[int]) -> StoreSteps[list[int]]:
         """Give up the switch of those *partitions* that are still stranded."""
+        ledger = self._ledger
 
         def change(partition: int, word: int) -> int:
-            if self._ledger.is_stranded(partition) and CLOSED != word >= LEAVING_BIT:
-                return apply_event(word, PartitionEvent.FORGET)
-            return word
+            if not (ledger.is_stranded(partition) and CLOSED != word >= LEAVING_BIT):
+                return word
+            if state_of(word) is State.LEAVING and self.ownership.has_two_holders:
+                ledger.mark_dormant(partition)  # Its receiver may never have merged it.
+                return word
+            return apply_event(word, PartitionEvent.FORGET)
 
         return self._transition(partitions, change)
 

@@ -159,6 +159,7 @@ def test_a_host_that_flaps_withdraws_at_its_second_return(world):
         mesh.simulator.heal()
         mesh.simulator.advance_until(mesh.simulator.agreed, within=30.0)
         read_for(mesh, 3.0)
+    settle(mesh)
 
     assert 0 == mesh.held(SICK)
     assert OLD == call(mesh, "host-0", "aget_many", KEYS)
