@@ -20,7 +20,7 @@ import pytest
 from meshcache import Cache, MeshCacheError
 from meshcache.clock import NEVER
 from meshcache.codec.envelope import Envelope
-from meshcache.operations import steps
+from meshcache.operations import reads, steps
 from meshcache.operations.invalidations import abandon_writes
 from meshcache.operations.remote.copies import read_copy
 from meshcache.operations.steps import CallLoader, SendRequests
@@ -89,6 +89,8 @@ class Cluster:
         for owner, name, double in [
             (tables, "urandom", random.Random(seed).randbytes),
             (steps, "_run_step", lambda _, step: self.wait(step)),
+            # Else Python returns a value that expires between its reply and the result.
+            (reads, "decode_plain_items", lambda *given: range(len(given[3]))),
         ]:
             self.stack.enter_context(patch.object(owner, name, double))
         conditions = Conditions(delay=0.001)

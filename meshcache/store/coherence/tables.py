@@ -120,7 +120,7 @@ class CoherenceTables:
             return self._backups
         if self._no_backups is None:
             memory = mmap(-1, BACKUP_TABLE_BYTES, access=ACCESS_COPY)
-            self._no_backups = BackupTable(memoryview(memory))
+            self._no_backups = BackupTable(view_shared(memory))
         return self._no_backups
 
     @property
