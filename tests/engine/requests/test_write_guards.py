@@ -1,0 +1,39 @@
+"""A write is not lost when its key's partition moves to the writer's own host."""
+
+from __future__ import annotations
+
+import pytest
+
+from meshcache.operations.remote import writes
+from meshcache.store.changes import NOT_OURS
+from meshcache.store.store import LockUnavailable, Store
+from meshcache.wire.messages import Status
+from tests.engine.calls import start
+
+
+def refuse(*_):
+    return NOT_OURS
+    yield
+
+
+def block(*_):
+    raise LockUnavailable
+    yield
+
+
+@pytest.mark.parametrize("fail", [refuse, block])
+def test_a_write_that_fails_once_on_its_own_host_is_retried(world, monkeypatch, fail):
+    mesh = start(world)
+    key, apply_write, failures = mesh.key_on("host-0"), writes.apply_write, [fail]
+    mesh.do(0, mesh.write, key, b"old")
+
+    def fail_once(*arguments, **keywords):
+        return failures.pop()() if failures else apply_write(*arguments, **keywords)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Store, "holds", lambda *_: False)  # As if it were still arriving.
+        patch.setattr(writes, "apply_write", fail_once)
+        result = mesh.do(0, mesh.write, key, b"new")
+
+    assert ([], Status.HIT) == (failures, getattr(result, "status", result))
+    assert b"new" == mesh.do(1, mesh.read, key)

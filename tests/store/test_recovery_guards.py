@@ -1,0 +1,78 @@
+"""Rules of an owner's readers and of the outbox that only rare events depend on."""
+
+from __future__ import annotations
+
+import pytest
+
+from meshcache.hashing import key_hash, partition_of
+from meshcache.host.recovery import map_recovery
+from meshcache.host.stores import open_private_store
+from meshcache.store.layout import CLOSED
+from meshcache.store.recovery.log import Progress, record_size
+from meshcache.store.recovery.outbox import Word
+from meshcache.store.recovery.state import RecoveryState
+from meshcache.wire.recovery import Invalidation, Scope
+
+OTHER_HOST, NOW, HASHED = 7, 100.0, key_hash(b"c\0key")
+PARTITION = partition_of(HASHED)
+
+CHANGES = {
+    "invalidated": lambda store: store.invalidate_partitions([PARTITION], 10**18),
+    "moved": lambda store: [*store.change_partitions([PARTITION], lambda *_: CLOSED)],
+}
+
+
+@pytest.fixture
+def store():
+    store = open_private_store(2_000_000).store
+    store.shared.floors[PARTITION] = 0  # It holds the key.
+    store.track_hosts({store.shared.host, OTHER_HOST}, 0.0)
+    return store
+
+
+@pytest.fixture
+def recovery(store):
+    return RecoveryState(store, map_recovery(store, None), 0.0)
+
+
+def renew(store, cursor):
+    row = store.coherence.find_row(OTHER_HOST)
+    return store.readers.renew(row, cursor, NOW, store._guard)
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_change_of_a_partition_ends_the_copies_of_its_readers(store, change):
+    cursor = renew(store, b"").cursor
+    assert b"" == renew(store, cursor).records
+
+    CHANGES[change](store)
+
+    assert renew(store, cursor).records is None
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_write_after_a_change_of_a_partition_is_owed_to_every_host(store, change):
+    store.readers.settle(0.0)
+    assert store.readers.find_holders(HASHED, NOW) is None
+
+    CHANGES[change](store)
+
+    assert (OTHER_HOST,) == store.readers.find_holders(HASHED, NOW).stores
+
+
+def test_a_full_outbox_overwrites_only_its_oldest_records(recovery):
+    outbox, log = recovery.outbox, recovery.outbox.broadcasts
+    records = []
+    while log.head < 2 * log.capacity:
+        number = len(records) + 1
+        name, tags = bytes(500 + number % 9), (number,) * (number % 4)
+        records.append(Invalidation(number, Scope.TAGS, name, tags))
+        list(outbox.log(records[-1:], float(number), Progress.RECEIVED))
+
+    kept = [logged.record for logged in log.read()]
+    lost = records[: -len(kept)]
+
+    assert records == lost + kept
+    assert sum(map(record_size, [lost[-1], *kept])) > log.capacity
+    assert lost[-1].id == outbox.times[Word.TAGS_LOST_AT]
+    assert not outbox.times[Word.OTHERS_LOST_AT]
