@@ -1,13 +1,15 @@
-"""A write is not lost when its key's partition moves to the writer's own host."""
+"""A write is not given up while it can still be executed."""
 
 from __future__ import annotations
 
 import pytest
 
 from meshcache.operations.remote import writes
+from meshcache.operations.remote.retry import MIN_BYTES_PER_SECOND, find_upstream
 from meshcache.store.changes import NOT_OURS
 from meshcache.store.store import LockUnavailable, Store
-from meshcache.wire.messages import Status
+from meshcache.wire.messages import Status, Verb
+from meshcache.wire.requests import WRITE
 from tests.engine.calls import start
 
 
@@ -37,3 +39,16 @@ def test_a_write_that_fails_once_on_its_own_host_is_retried(world, monkeypatch, 
 
     assert ([], Status.HIT) == (failures, getattr(result, "status", result))
     assert b"new" == mesh.do(1, mesh.read, key)
+
+
+def test_a_large_write_has_more_time_to_arrive_than_a_small_one(world):
+    mesh = start(world)
+    key = mesh.key_on("host-1")
+    mesh.do(0, mesh.write, key, b"old")
+    runtime = mesh.runtime(mesh.simulator.seats[0])
+    upstream = find_upstream(runtime, mesh.hash(key))
+    size = int(MIN_BYTES_PER_SECOND)
+
+    part = writes._build_request(runtime, upstream, WRITE, Verb.SET, [bytes(size)], 0.5)
+
+    assert pytest.approx(1.5) == part.expires - part.sent_at

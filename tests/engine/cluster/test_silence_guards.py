@@ -1,0 +1,21 @@
+"""A third host's verdict decides whether a skipped backup may ever be promoted."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.engine.calls import start
+
+
+@pytest.mark.parametrize("is_silent", [False, True])
+def test_a_host_that_tries_another_reports_whether_it_is_silent(world, is_silent):
+    mesh, verdicts = start(world), []
+    seat, store = mesh.simulator.seats[0], mesh.places["host-2"].store.shared.host
+    silences, timers = seat.machine._cluster.silences, seat.machine._context.timers
+    if is_silent:
+        mesh.simulator.pause(2, 3.0)
+
+    timers.at(0.0, lambda _: silences.try_host(store, 0.25, verdicts.append))
+    mesh.simulator.advance(2.0)
+
+    assert [is_silent] == verdicts

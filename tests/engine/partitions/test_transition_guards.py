@@ -1,0 +1,144 @@
+"""Rules of handovers and merges that only a rare order of events needs."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from meshcache.codec.envelope import Envelope
+from meshcache.engine.partitions.manager import PartitionManager
+from meshcache.engine.replication.merging import Merge, ReleasedPartitions
+from meshcache.hashing import PARTITIONS, key_hash, partition_of
+from meshcache.host.recovery import map_recovery
+from meshcache.host.stores import open_private_store
+from meshcache.model import host_id_of
+from meshcache.placement.placement import Placement
+from meshcache.store.changes import Clock
+from meshcache.store.partitions import State, pack
+from meshcache.store.recovery.cursors import Cursor
+from meshcache.store.recovery.lineage import WriteHistory
+from meshcache.store.recovery.state import RecoveryState
+from meshcache.wire.recovery import HistoryGap
+
+OTHER_HOST, KEY, CLOCK = 7, b"c\0key", Clock(1000.0, 10**18)
+HASHED = key_hash(KEY)
+PARTITION = partition_of(HASHED)
+
+
+def finish(steps):
+    while True:
+        try:
+            next(steps)
+        except StopIteration as end:
+            return end.value
+
+
+@pytest.fixture
+def manager():
+    """That of a host that serves `KEY`, and knows another host."""
+    store = open_private_store(2_000_000).store
+    recovery = RecoveryState(store, map_recovery(store, None), 0.0)
+    manager = PartitionManager(store, Placement(), recovery)
+    finish(manager.update_hosts({store.shared.host: 1, OTHER_HOST: 1}, ()))
+    store.track_hosts({store.shared.host, OTHER_HOST}, 0.0)
+    finish(manager.open([PARTITION]))
+    finish(store.write(KEY, HASHED, b"old", 2000.0, *CLOCK))
+    return manager
+
+
+@pytest.fixture
+def merge(manager):
+    context = SimpleNamespace(now=CLOCK.now, clock=CLOCK, wall_offset_ns=0)
+    return Merge(context, manager, host_id_of(OTHER_HOST))
+
+
+def read(manager):
+    entry = manager.store.get(KEY, HASHED, CLOCK.now)
+    return entry and entry.value
+
+
+def release_rewritten(manager):
+    """Return the other host's side of the partition, where any key may have changed."""
+    version = manager.store.new_version(CLOCK.wall_ns)
+    return ReleasedPartitions({PARTITION: WriteHistory(version)}, (), version)
+
+
+def find_assigned(manager, store):
+    owners = manager.ownership.host_ids()
+    others = (p for p in range(PARTITIONS) if p != PARTITION)
+    return next(p for p in others if owners[p] == host_id_of(store))
+
+
+def test_a_dormant_partition_wakes_without_what_another_host_has_written(
+    manager, merge
+):
+    assert [PARTITION] == finish(manager.make_dormant(0))
+
+    finish(merge.receive(release_rewritten(manager)))
+
+    assert State.ARRIVING is manager.store.shared.get_state(PARTITION)
+    assert read(manager) is None
+
+
+@pytest.mark.parametrize(("is_minority", "kept"), [(False, None), (True, b"old")])
+def test_a_merge_discards_at_once_unless_the_sender_was_outnumbered(
+    manager, merge, is_minority, kept
+):
+    manager.store.backups.find_row(OTHER_HOST).was_outnumbered = is_minority
+
+    finish(merge.receive(release_rewritten(manager)))
+    assert kept == read(manager)
+
+    finish(merge.finish([PARTITION]))
+    assert read(manager) is None
+
+
+def test_a_merge_keeps_a_write_that_is_newer_than_the_release(manager, merge):
+    release = release_rewritten(manager)
+    gap = HistoryGap(
+        version=release.version, store=8, missed=True, partitions=pack([PARTITION])
+    )
+    finish(manager.store.write(KEY, HASHED, b"new", 2000.0, 1000.0, 10**18 + 10**6))
+
+    finish(merge.receive(release._replace(gaps=(gap,))))
+
+    assert b"new" == read(manager)
+
+
+@pytest.mark.parametrize("is_behind", [False, True])
+def test_a_merge_refuses_a_tag_whose_invalidation_the_sender_lacks(
+    manager, merge, is_behind
+):
+    store, value = manager.store, Envelope(b"old", tags=(5,)).wrap()
+    version = store.new_version(CLOCK.wall_ns)
+    finish(store.invalidate_tags([5], CLOCK.wall_ns + 10**6))
+    manager.outbox.cursors.write(Cursor(OTHER_HOST, behind=is_behind, absent=False))
+
+    assert is_behind != merge.accepts(b"c\0tagged", value, version, ())
+
+
+def test_a_partition_that_is_still_served_is_not_reported_as_released(manager):
+    ledger = manager.recovery.ledger
+    ours = find_assigned(manager, manager.store.shared.host)
+    finish(manager.open([ours]))
+    ledger.record_sender(ours, OTHER_HOST)  # It was that host's backup once.
+
+    tokens = {ours: ledger.read_token(ours)}
+
+    assert [] == finish(manager.release_replicated(tokens, OTHER_HOST))
+
+
+@pytest.mark.parametrize("is_stranded", [False, True])
+def test_an_abandoned_switch_drops_a_backup_that_was_reassigned(manager, is_stranded):
+    ledger = manager.recovery.ledger
+    theirs = find_assigned(manager, OTHER_HOST)
+    finish(manager.start_backups([theirs], OTHER_HOST, lambda: True))
+    ledger.mark_switching(theirs)
+    if is_stranded:
+        ledger.mark_stranded(theirs)
+
+    finish(manager.drop_unpromoted([theirs]))
+
+    expected = State.AWAY if is_stranded else State.BACKUP
+    assert expected is manager.store.shared.get_state(theirs)

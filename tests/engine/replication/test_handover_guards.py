@@ -1,0 +1,218 @@
+"""No host answers for a partition before it has the entries, or from a bad backup."""
+
+from __future__ import annotations
+
+import pytest
+
+from meshcache.engine.replication import arrivals
+from meshcache.engine.replication.backfill import Backfill
+from meshcache.engine.replication.follower import Follower
+from meshcache.engine.replication.promotion import Promotions
+from meshcache.engine.replication.source import STALL_TIMEOUT, Departures, StreamSource
+from meshcache.hashing import PARTITIONS, partition_of
+from meshcache.operations.remote.backups import read_backups
+from meshcache.store.backups import Grade
+from meshcache.store.partitions import State, pack, unpack
+from meshcache.wire.messages import ClaimPartitions, Status, Verb, When
+from tests.engine.calls import settle, start
+
+KEYS = [b"c\0%d" % number for number in range(20)]
+
+
+@pytest.fixture
+def lone(world, monkeypatch):
+    """One host with entries. The next one claims its share before it is copied."""
+    monkeypatch.setattr(Promotions, "start", lambda _self, _all, _peers, then: then())
+    mesh = world()
+    mesh.start(1, hosts=1)
+    for key in KEYS:
+        mesh.do(0, mesh.write, key, b"old")
+    return mesh
+
+
+def join(mesh):
+    mesh.simulator.start(1, hosts=2)
+    mesh.find_each_other()
+
+
+def test_a_host_does_not_open_the_partitions_that_it_is_refused(lone, monkeypatch):
+    release, claims = Departures._release, []
+
+    def refuse(departures, request):
+        claims.append(request)
+        reply = yield from release(departures, request._replace(partitions=b""))
+        return reply._replace(refused=request.partitions)
+
+    monkeypatch.setattr(Departures, "_release", refuse)
+    join(lone)
+    lone.simulator.advance_until(lambda: len(claims) > 1, within=10.0)
+
+    assert 0 == lone.held("host-1")
+    assert {b"old"} == {lone.do(1, lone.read, key) for key in KEYS}
+
+
+def test_a_host_refuses_a_claim_to_a_partition_that_it_still_owns(lone):
+    engine = lone.simulator.seats[0].machine
+    departures = Departures(engine._context, engine._manager, engine._cluster)
+
+    with pytest.raises(StopIteration) as end:
+        next(departures._release(ClaimPartitions(1, 0, 7, pack([5]))))
+
+    assert ([], [5]) == (unpack(end.value.value.given), unpack(end.value.value.refused))
+
+
+@pytest.fixture
+def arriving(lone, monkeypatch):
+    """A key that host-1 has taken over, and that no stream brings."""
+    monkeypatch.setattr(Follower, "advance", lambda _: None)
+    join(lone)
+    lone.simulator.advance_until(
+        lambda: lone.states("host-1")[State.ARRIVING], within=10.0
+    )
+    store = lone.places["host-1"].store
+    return next(key for key in KEYS if store.accepts_writes(lone.hash(key)))
+
+
+def test_a_conditional_write_uses_the_value_of_the_previous_owner(lone, arriving):
+    added = lone.do(1, lone.write, arriving, b"new", Verb.SET, When.NOTHING)
+
+    assert Status.MISS is added.status
+    assert b"old" == lone.do(1, lone.read, arriving)
+
+
+def test_a_delete_does_not_need_the_previous_owner(lone, arriving, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(Backfill, "fetch", lambda _, keys, done: done(keys))
+        deleted = lone.do(1, lone.write, arriving, b"", Verb.DELETE)
+
+    assert deleted.status in {Status.HIT, Status.MISS}
+    assert lone.do(1, lone.read, arriving) is None
+
+
+@pytest.mark.slow
+def test_the_refusal_of_a_backup_is_not_taken_for_a_value(world):
+    mesh = start(world, replicas=1)
+    backup = mesh.places["host-2"].store
+    key = next(
+        key
+        for key in (b"c\0%d" % number for number in range(200))
+        if mesh.host_of(key) == "host-1"
+        and backup.shared.get_state(partition_of(mesh.hash(key))) is State.BACKUP
+    )
+    mesh.do(1, mesh.write, key, b"value")
+
+    def read_backup(seat):
+        return read_backups(mesh.runtime(seat), [(key, mesh.hash(key))])
+
+    assert b"value" == mesh.do(0, read_backup)[0].value
+
+    backup.backups.grades[partition_of(mesh.hash(key))] = Grade.FILLING
+    assert {} == mesh.do(0, read_backup)
+
+
+@pytest.mark.slow
+def test_a_former_sender_does_not_overwrite_the_progress_of_a_sibling(world):
+    mesh = world(replicas=1)
+    mesh.start(2, hosts=2)
+    sibling = mesh.add_worker("host-0")
+    mesh.simulator.advance(1.0)
+    shared = mesh.places["host-0"].store.shared
+    (idle,) = (
+        sender
+        for seat in (mesh.simulator.seats[0], sibling)
+        if not (sender := seat.machine._replication.backups)._role.is_held
+    )
+    before = shared.backed_up, bytes(idle._recovery.ledger._backups)
+
+    idle._record_progress(changed=True)
+
+    assert before[0] > 0
+    assert before == (shared.backed_up, bytes(idle._recovery.ledger._backups))
+
+
+def test_a_stranded_partition_is_dropped_when_its_handover_stalls(lone):
+    manager = lone.simulator.seats[0].machine._manager
+    list(manager.release([5], 7, 0))  # That host never fetches it.
+    manager.recovery.ledger.mark_stranded(5)
+
+    lone.simulator.advance(STALL_TIMEOUT + 3.0)
+
+    assert State.HELD is manager.store.shared.get_state(5)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_two_holders", [True, False])
+def test_a_backup_is_reused_without_its_log_only_if_writers_reach_it(
+    world, has_two_holders
+):
+    mesh = world(replicas=1)
+    mesh.start(2, hosts=2)
+    mesh.simulator.advance(1.0)
+    engine = mesh.simulator.seats[0].machine
+    source = StreamSource(engine._context, engine._manager, engine._cluster)
+    engine._manager.ownership.has_two_holders = has_two_holders
+
+    reused = source._list_complete(mesh.places["host-1"].store.shared.host)
+
+    assert has_two_holders * mesh.held("host-0") == len(reused)
+
+
+@pytest.mark.slow
+def test_every_partition_has_a_backup_while_a_host_joins(world):
+    mesh = world(replicas=1)
+    mesh.start(2, hosts=2)
+    mesh.simulator.advance(1.0)
+    tables = [place.store.backups for place in mesh.places.values()]
+    assert PARTITIONS == sum(table.protected for table in tables)
+    mesh.simulator.start(1, hosts=3)
+    mesh.find_each_other()
+
+    def count_holders():
+        states = [*map(mesh.states, mesh.places)]
+        return sum(PARTITIONS - each[State.AWAY] for each in states)
+
+    for _ in range(25):
+        mesh.simulator.advance(0.01)
+        assert count_holders() >= 2 * PARTITIONS
+
+
+@pytest.mark.slow
+def test_deletes_hold_if_their_owner_dies_as_a_split_heals(world):
+    mesh = start(world)
+    for key in KEYS:
+        mesh.do(0, mesh.write, key, b"old")
+    mesh.simulator.partition([2], [0, 1])
+    mesh.simulator.advance_until(
+        lambda: mesh.held("host-0") + mesh.held("host-1") == mesh.held("host-2"),
+        within=60.0,
+        every=0.5,
+    )
+    for key in KEYS:
+        mesh.do(0, mesh.write, key, b"", Verb.DELETE)
+    mesh.stop_host("host-1", silent=True)
+    mesh.simulator.heal()
+    mesh.find_each_other()
+    settle(mesh)
+
+    assert {None} == {mesh.do(0, mesh.read, key) for key in KEYS}
+
+
+@pytest.mark.slow
+def test_dormant_partitions_wait_for_the_invalidations_of_an_absence(
+    world, monkeypatch
+):
+    mesh = start(world)
+    mesh.do(0, mesh.write, mesh.key_on("host-2"), b"old")
+    mesh.stop_host("host-2")
+    settle(mesh)
+    monkeypatch.setattr(arrivals, "can_merge", lambda *_: False)
+    mesh.add_worker("host-2")
+    shared = mesh.places["host-2"].store.shared
+    mesh.simulator.advance_until(lambda: not shared.is_restarting, within=5, every=0.01)
+
+    mesh.simulator.advance(1.0)
+    assert {State.AWAY, State.LEAVING} == mesh.states("host-2").keys()
+
+    monkeypatch.undo()
+    settle(mesh)
+    assert mesh.held("host-2")
