@@ -21,12 +21,17 @@ from tempfile import TemporaryDirectory
 from tests.mutation.mutants import SWITCH, find_mutations, plant
 
 ROOT = Path(__file__).parents[2]
-PACKAGES = (
-    "engine/invalidation",
-    "memoized/identity",
-    "operations/remote",
-    "store/coherence",
-    "store/recovery",
+SOURCES = (
+    "engine/cluster/silences.py",
+    "engine/cluster/withdrawal.py",
+    "engine/invalidation/**/*.py",
+    "engine/partitions/**/*.py",
+    "engine/replication/**/*.py",
+    "memoized/identity/**/*.py",
+    "operations/remote/**/*.py",
+    "store/backups.py",
+    "store/coherence/**/*.py",
+    "store/recovery/**/*.py",
 )
 TESTS = (
     "tests/engine",
@@ -35,10 +40,13 @@ TESTS = (
     "tests/native/test_coherence.py",
     "tests/native/test_invalidator.py",
     "tests/operations",
+    "tests/store/test_backup_guards.py",
     "tests/store/test_copies.py",
     "tests/store/test_cursors.py",
+    "tests/store/test_guards.py",
     "tests/store/test_history.py",
     "tests/store/test_outbox.py",
+    "tests/store/test_recovery_guards.py",
     "tests/store/test_remote_leases.py",
     "tests/test_cache.py",
     "tests/test_cache_writes.py",
@@ -55,8 +63,8 @@ def make_snapshot(folder: Path, seed: int, size: int) -> None:
     shutil.copy(ROOT / "tests/mutation/switch.py", folder / f"meshcache/{SWITCH}.py")
     trees = {
         path.relative_to(folder): ast.parse(path.read_text())
-        for package in PACKAGES
-        for path in sorted((folder / "meshcache" / package).rglob("*.py"))
+        for pattern in SOURCES
+        for path in sorted((folder / "meshcache").glob(pattern))
     }
     found = [(path, each) for path in trees for each in find_mutations(trees[path])]
     sample = random.Random(seed).sample(found, size)
@@ -75,6 +83,8 @@ def make_snapshot(folder: Path, seed: int, size: int) -> None:
 def run_pytest(folder: Path, tests: list[str]) -> None:
     command = [sys.executable, "-m", "pytest", "-p", "tests.mutation.plugin"]
     options = ["-m", "not processes", "--timeout=90", "--tb=line"]
+    # The sweep runs in other processes, where no mutation can be turned on.
+    options.append("--deselect=tests/engine/test_sweep.py::test_no_key_is_lost")
     environment = os.environ | {"CI": "1", "PYTHONPATH": str(folder)}
     with (folder / "pytest.log").open("w") as log, TemporaryDirectory() as scratch:
         subprocess.run(
