@@ -139,6 +139,7 @@ class Context:
         wall_offset_ns: wall time minus monotonic time.
         leaving: whether the node has announced its leave.
         is_real_time: whether `now` is the machine's clock, which the store reads.
+        stalled_at: when a timer last ran half of `request_timeout` late.
         pauses: when the latest pauses of this process began and ended.
         out: collects the effects of the current input.
     """
@@ -151,6 +152,7 @@ class Context:
     wall_offset_ns: int
     leaving: bool = False
     is_real_time: bool = False
+    stalled_at: float = -NEVER
     timers: Timers = field(default_factory=Timers)
     counters: EngineCounters = field(default_factory=EngineCounters)
     pauses: deque[tuple[float, float]] = field(

@@ -216,7 +216,7 @@ class Health(NamedTuple):
     """The reply to a `CheckHealth`.
 
     `owners` counts the hosts with partitions other than the asker. `can_spare` is true
-    if they are enough, and few of them fail. The rest is about the asker: whether it
+    if they are enough, and are healthy. The rest is about the asker: whether it
     was silent twice within a minute, counts as alive, and has just missed a request.
     """
 

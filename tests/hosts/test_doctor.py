@@ -177,6 +177,7 @@ meshcache.host.memory._limits = lambda: [(folder, "max", "used")]
     site.run(2)
     problems = site.diagnose()
 
+    assert "lack a complete backup" in problems.pop("backups")
     assert {"release", "replicas", "clock", "shared memory", "container"} == set(
         problems
     )

@@ -110,7 +110,7 @@ def test_a_wait_for_a_reader_is_logged(hosts, do):
     with paused(others[reader]):
         do(cache, "set", key, 2)
 
-    assert_logged(cache, key, "write", "reader", reader)
+    assert_logged(cache, key, "set", "reader", reader)
 
 
 def test_a_wait_for_a_backup_is_logged(hosts, name, do):

@@ -3,7 +3,7 @@
 The host decides that by itself, so no agreement is needed. When it has stalled or been
 suspected, it asks a few other hosts what they have seen (`silences`). It *withdraws* if
 most of them have found it silent twice within a minute, or cannot connect to it, and if
-few other hosts are failing. Its nodes then announce weight 0, and go on as clients.
+few others stall or fail. Its nodes then announce weight 0, and go on as clients.
 
 Other hosts cannot fetch partitions from a host that they cannot reach. Such a host
 stops serving and reports its own death, so that its backups take over.
@@ -285,6 +285,7 @@ class Withdrawal:
         is_healthy = (
             len(failing) <= len(others | failing | {0}) // HOSTS_PER_FAILING_HOST
         )
+        is_healthy &= context.now > context.stalled_at + FAILURE_WINDOW
 
         def reply(is_unreachable: bool) -> None:  # noqa: FBT001
             health = Health(

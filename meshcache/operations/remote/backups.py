@@ -274,11 +274,14 @@ def _skip_backup(runtime: Runtime, owner: int, host: int) -> Steps[bool]:
 # --- Reading --------------------------------------------------------------------------
 
 
-def read_backups(runtime: Runtime, keys: Keys) -> Steps[dict[int, ReadResult | None]]:
+def read_backups(
+    runtime: Runtime, keys: Keys, *, is_brief: bool = False
+) -> Steps[dict[int, ReadResult | None]]:
     """Read keys whose owners do not reply; return the answers by position.
 
     Only a complete and current backup answers. While there are members of 0.4, any
-    backup does, but only with a value.
+    backup does, but only with a value. If the read *is_brief*, because the owners may
+    still answer, it gives a backup only a part of `request_timeout`.
     """
     store, now, found = runtime.store, monotonic(), dict[int, ReadResult | None]()
     if (
@@ -300,7 +303,12 @@ def read_backups(runtime: Runtime, keys: Keys) -> Steps[dict[int, ReadResult | N
                 by_host.setdefault(host_id, []).append(index)
         for index in by_host.pop(runtime.me.host_id, ()):
             _read_here(runtime, keys[index][0], terms, index, found)
-        yield from _read_elsewhere(runtime, keys, terms, by_host, found)
+        is_passed = runtime.is_slow if is_brief else runtime.is_silent
+        asked = {
+            h: i for h, i in by_host.items() if not is_passed(int.from_bytes(h[:8]))
+        }
+        share = PATIENCE_SHARE if is_brief else 1.0
+        found |= yield from _read_elsewhere(runtime, keys, terms, asked, share)
     return found
 
 
@@ -328,20 +336,17 @@ def _read_elsewhere(
     keys: Keys,
     terms: dict[int, int],
     by_host: dict[bytes, list[int]],
-    found: dict[int, ReadResult | None],
-) -> Steps[None]:
+    timeout_share: float,
+) -> Steps[dict[int, ReadResult | None]]:
     """Ask each host for its keys, for as long as its replies make progress."""
-    is_checked, timeout = (
+    is_checked, found = (
         runtime.upstreams.has_two_holders,
-        runtime.config.request_timeout,
+        dict[int, ReadResult | None](),
     )
     header = [requests.encode_owner_terms(terms)] if is_checked else []
     kind = requests.READ_CURRENT if is_checked else requests.READ_BACKUP
-    by_host = {
-        h: i for h, i in by_host.items() if not runtime.is_slow(int.from_bytes(h[:8]))
-    }
     while by_host:
-        until = monotonic() + (PATIENCE_SHARE if is_checked else 1.0) * timeout
+        until = monotonic() + timeout_share * runtime.config.request_timeout
         yield from _reach(runtime, by_host, until)
         parts = {}
         for host_id, indexes in by_host.items():
@@ -368,3 +373,4 @@ def _read_elsewhere(
                     found[index] = None
             if items and len(items) < len(indexes):
                 by_host[host_id] = indexes[len(items) :]
+    return found

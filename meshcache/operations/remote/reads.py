@@ -192,9 +192,12 @@ class Lookup(RemoteCall[ReadResult | Other]):
                 self.cause = "invalidations are being delivered to its host"
         return missing
 
-    def _use_backups(self, indexes: list[int]) -> Steps[list[int]]:
+    def _use_backups(
+        self, indexes: list[int], *, is_brief: bool = False
+    ) -> Steps[list[int]]:
         """Take the answers of backups; return the positions of the remaining keys."""
-        found = yield from read_backups(self.runtime, [self.keys[i] for i in indexes])
+        keys = [self.keys[index] for index in indexes]
+        found = yield from read_backups(self.runtime, keys, is_brief=is_brief)
         values = [*map(found.get, range(len(indexes)))]
         missed = {indexes[position] for position, got in found.items() if got is None}
         return [
@@ -217,7 +220,8 @@ class Lookup(RemoteCall[ReadResult | Other]):
             slow -= {s for s in slow if runtime.is_silent(s)}  # `try_once` asks those.
             if asked := [index for index in indexes if owners[index] in slow]:
                 self._is_impatient = False
-                answered = {*asked}.difference((yield from self._use_backups(asked)))
+                left = yield from self._use_backups(asked, is_brief=True)
+                answered = {*asked}.difference(left)
                 indexes = [index for index in indexes if index not in answered]
         yield from super().send(indexes)
 
