@@ -199,10 +199,11 @@ def read_current(
     """
     store, hashed = manager.store, key_hash(key)
     partition, table = hashed >> PARTITION_SHIFT, store.backups
-    word, torn = (
-        store.shared.floors[partition],
-        store.segments[hashed >> store.shift].torn,
-    )
+    segment = store.segments[hashed >> store.shift]
+    word, torn = store.shared.floors[partition], segment.torn
+    if store.holds(hashed):  # It has just taken the partition over.
+        is_trusted = now < store.shared.trusted_until
+        return (is_trusted and store.get(key, hashed, now)) or False
     owner = next(
         (s for s in terms if manager.recovery.ledger.is_sender(partition, s)), 0
     )

@@ -13,6 +13,8 @@ from tests.engine.calls import call, settle, start
 from tests.engine.histories import History
 from tests.writes import WRITES
 
+pytestmark = pytest.mark.slow
+
 HOSTS = "host-0", "host-1", "host-2"
 
 
@@ -55,7 +57,6 @@ def read_stat(mesh, host, name):
     return mesh.simulator.seats[mesh.node_on(host)].machine.stats()["engine"][name]
 
 
-@pytest.mark.slow
 def test_every_kind_of_write_is_in_the_backup_when_it_returns(world, monkeypatch):
     history = History(world, 0, hosts=3, replicas=1)
     mesh, tried = history.mesh, set()
@@ -152,6 +153,15 @@ def test_one_wait_for_a_silent_owner_spares_all_workers_theirs(mesh):
     assert mesh.simulator.now - began < 0.1
 
 
+def test_a_host_that_has_just_taken_over_answers_as_the_backup(mesh):
+    key, *_ = find_keys(mesh, "host-1", "host-2")
+    mesh.stop_host("host-1")
+    settle(mesh)
+    seat, full = mesh.simulator.seats[2], full_key(b"c\0", key)[0]
+
+    assert mesh.runtime(seat).read_current(full, {}, mesh.simulator.now + seat.clock)
+
+
 def test_a_write_to_a_lost_owner_ends_after_an_early_verdict(mesh):
     key, *_ = find_keys(mesh, "host-1", "host-2")
     mesh.stop_host("host-1", silent=True)
@@ -215,7 +225,6 @@ def test_the_gauges_count_the_partitions_without_a_backup(mesh):
     assert PARTITIONS == read_stat(mesh, "host-0", "partitions_unprotected")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("old", [HOSTS[:1], HOSTS[1:]])
 def test_a_cluster_with_hosts_that_announce_0_4_survives_a_crash(world, old):
     mesh = world(replicas=1)
