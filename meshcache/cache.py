@@ -781,10 +781,8 @@ class Cache:
         tags: Tags = (),
         load_timeout: Seconds | None = None,
     ) -> LoadRequest:
-        region, timeout = (
-            self.region,
-            resolve_load_timeout(runtime, checked_timeout(load_timeout)),
-        )
+        region = self.region
+        timeout = resolve_load_timeout(runtime, checked_timeout(load_timeout))
         policy = self._make_policy(ttl, tags)
         full, hashed = region.locate_key(runtime, key)
         op = LoadKey(full, hashed, "", 0, b"", current_chain(), timeout, 0, policy.tags)

@@ -314,10 +314,8 @@ class Keyspace:
         if not isinstance(result, Result):
             return (yield from self._send_program(full_key, program))
         self._region.counters.add("writes", bool(commands))
-        log, written = (
-            WriteLog(),
-            WriteResult(Status.HIT, b"", result.version, result.stored),
-        )
+        log = WriteLog()
+        written = WriteResult(Status.HIT, b"", result.version, result.stored)
         log.add_local(runtime, (full_key, hashed), written, began)
         if not result.version:
             log.executed.clear()

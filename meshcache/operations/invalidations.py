@@ -109,11 +109,9 @@ def find_queued(
     A delete that is scheduled for later must follow a write that may still be executed.
     So it stays, unless its time is that of a call that the caller has *awaited*.
     """
-    pending, log, now = (
-        runtime.recovery.pending,
-        runtime.recovery.outbox.keys,
-        monotonic(),
-    )
+    pending = runtime.recovery.pending
+    log = runtime.recovery.outbox.keys
+    now = monotonic()
 
     def is_obsolete(position: int) -> bool:
         logged = log.get(position)

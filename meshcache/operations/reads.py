@@ -177,10 +177,8 @@ def _decode_and_cache(
         return cached.value
     value = region.codec.unpack(encoded, 0, _can_give_up(region, runtime, encoded))
     if region.may_cache_near(encoded):
-        kept, until = (
-            encoded if region.copy else value,
-            min(expires, now + region.near_seconds),
-        )
+        kept = encoded if region.copy else value
+        until = min(expires, now + region.near_seconds)
         runtime.near.put(near_key, kept, until, stamp, len(encoded), now, region.shelf)
     return value
 

@@ -775,12 +775,10 @@ class Store:
         while True:
             turn, now = self.headers[number][Words.TURNS], monotonic()
             if turn != seen:
-                seen, since, until, doubted = (
-                    turn,
-                    now,
-                    now + SLOW_HOLDER_TIMEOUT,
-                    False,
-                )
+                seen = turn
+                since = now
+                until = now + SLOW_HOLDER_TIMEOUT
+                doubted = False
             elif now <= since + PAUSED_HOLDER_TIMEOUT:
                 pass
             elif now < until and self._locks[number].is_slow():

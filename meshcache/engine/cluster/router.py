@@ -69,10 +69,8 @@ class Router:
         The table spreads keys over a host's nodes. If its choice is unresponsive, a
         sibling is returned.
         """
-        host_id, owner = (
-            self.routes.host_ids[partition_of(hashed)],
-            self.table.owner_of(hashed),
-        )
+        host_id = self.routes.host_ids[partition_of(hashed)]
+        owner = self.table.owner_of(hashed)
         if host_id == self._context.me.host_id:
             return None
         first = None

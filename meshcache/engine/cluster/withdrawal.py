@@ -252,10 +252,8 @@ class Withdrawal:
             has_dead = any(m.state is State.DEAD and m.weight for m in members)
             is_needed = not (has_dead or self._store.shared.host_count)
         if is_needed or self._context.now >= table.out_until_ms / 1000:
-            table.ailment, table.out_until_ms = (
-                Ailment.NONE,
-                int(self._context.now * 1000),
-            )
+            table.ailment = Ailment.NONE
+            table.out_until_ms = int(self._context.now * 1000)
             self._cluster.probation.end()
 
     def _follow_siblings(self) -> None:

@@ -251,10 +251,8 @@ def serve_invalidations(
             return
         leavers = list_leavers(manager.outbox, peers.list_holders())
         draining = tuple(int.from_bytes(host_id[:8]) for host_id in leavers)
-        version, listed = (
-            manager.store.new_version(context.wall_ns),
-            manager.ownership.hosts(),
-        )
+        version = manager.store.new_version(context.wall_ns)
+        listed = manager.ownership.hosts()
         context.reply(
             route, BroadcastApplied(message.rid, version, (*listed,), draining)
         )

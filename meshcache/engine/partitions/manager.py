@@ -126,10 +126,8 @@ class PartitionManager:
 
         yield from self.store.with_shared_lock(rewrite)
         known = members(kept)
-        before, after = (
-            self.ownership.place(old) if known else [],
-            self.ownership.host_ids(),
-        )
+        before = self.ownership.place(old) if known else []
+        after = self.ownership.host_ids()
         # Hosts of 0.4 leave their backups behind when they shut down.
         left = () if self.ownership.has_two_holders else old.keys() & gone
         unfed = self.ownership.find_backups_of(left)
@@ -332,10 +330,8 @@ class PartitionManager:
 
     def make_dormant(self, version: int) -> StoreSteps[list[int]]:
         """Stop serving the partitions that this host has had since before *version*."""
-        since, held = (
-            self.store.backups.since,
-            States(self.store.shared.read_floors()).held,
-        )
+        since = self.store.backups.since
+        held = States(self.store.shared.read_floors()).held
 
         def change(partition: int, word: int) -> int:
             if word & INCOMPLETE or since[partition] > version:
@@ -537,10 +533,8 @@ class PartitionManager:
         """Start empty replicas of partitions that this host will take over."""
         if (yield from self.drop(partitions, State.BACKUP)):
             yield from self.store.sweep()
-        owners, empty = (
-            self.ownership.host_ids(),
-            apply_event(CLOSED, PartitionEvent.PRECOPY, 0),
-        )
+        owners = self.ownership.host_ids()
+        empty = apply_event(CLOSED, PartitionEvent.PRECOPY, 0)
         ours = (partition for partition in partitions if owners[partition] == self._me)
         return (
             yield from self._transition(
@@ -567,10 +561,8 @@ class PartitionManager:
         # A mover can start one just after a sibling has listed the new owner.
         yield from self.drop(partitions, State.PRECOPY)
         yield from self.store.sweep()
-        owners, empty = (
-            self.ownership.host_ids(),
-            apply_event(CLOSED, PartitionEvent.COPY, 0),
-        )
+        owners = self.ownership.host_ids()
+        empty = apply_event(CLOSED, PartitionEvent.COPY, 0)
 
         def change(partition: int, word: int) -> int:
             if word != CLOSED or not is_allowed():

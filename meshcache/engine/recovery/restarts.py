@@ -104,15 +104,13 @@ class RestartCheck:
             verdict = Verdict.KEEP  # A sibling has decided.
         elif standings is not None:
             cursors = self._outbox.cursors.read().values()
-            verdict, limit = (
-                judge(
-                    standings,
-                    {cursor.store for cursor in cursors if cursor.lost_at > stopped_at},
-                    context.now - stopped_at,
-                    misses_host=find_latest_loss(self._outbox) > stopped_at,
-                ),
-                FOUNDING_TIMEOUT,
+            verdict = judge(
+                standings,
+                {cursor.store for cursor in cursors if cursor.lost_at > stopped_at},
+                context.now - stopped_at,
+                misses_host=find_latest_loss(self._outbox) > stopped_at,
             )
+            limit = FOUNDING_TIMEOUT
         if verdict is Verdict.KEEP:
             self._finish([])
         elif (

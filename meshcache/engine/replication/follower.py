@@ -272,10 +272,8 @@ def confirm_taken(
     store = manager.store
     store.notify_watchers()  # The backups must follow.
     if source is not None:
-        row, is_kept = (
-            store.backups.find_row(source.member.store),
-            store.backups.has_entries_at,
-        )
+        row = store.backups.find_row(source.member.store)
+        is_kept = store.backups.has_entries_at
         if taken := [p for p in partitions if row is None or not is_kept(p, row)]:
             context.send(source.member, PartitionsTaken(store.shared.host, pack(taken)))
 

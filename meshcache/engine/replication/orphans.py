@@ -77,10 +77,8 @@ class Orphans:
 
     def check(self) -> None:
         """Start comparing the partitions that are not being compared yet."""
-        unchecked, table = (
-            self._manager.ownership.review().unchecked,
-            self._store.backups,
-        )
+        unchecked = self._manager.ownership.review().unchecked
+        table = self._store.backups
         if not unchecked or not self._role.try_acquire():
             return
         groups = self._ledger.group_by_sender(unchecked, table.list_stores())
@@ -166,10 +164,8 @@ class Orphans:
         for (partition, since), grade in zip(
             theirs.items(), request.grades, strict=False
         ):
-            state, is_later = (
-                shared.get_state(partition),
-                table.since[partition] > since,
-            )
+            state = shared.get_state(partition)
+            is_later = table.since[partition] > since
             if state is State.BACKUP and same_owner[partition]:
                 ours = table.grades[partition], term, shared.host
                 if ours > (grade, request.term, request.store):

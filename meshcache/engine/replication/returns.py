@@ -45,10 +45,8 @@ class Returns:
 
     def _tell_if_outnumbered(self, store: int) -> None:
         manager, context = self._manager, self._context
-        cursors, row = (
-            manager.outbox.cursors.read(),
-            manager.store.backups.find_row(store),
-        )
+        cursors = manager.outbox.cursors.read()
+        row = manager.store.backups.find_row(store)
         if row is None or store not in cursors or not manager.ownership.has_two_holders:
             return
         lost_at, members = cursors[store].lost_at, self._cluster.swim.members()

@@ -216,10 +216,8 @@ def read_current(
         return False
     if state_of(word) is not State.BACKUP or table.grades[partition] != Grade.COMPLETE:
         return False
-    entry, segment = (
-        store.get_any_state(key, now),
-        store.segments[hashed >> store.shift],
-    )
+    entry = store.get_any_state(key, now)
+    segment = store.segments[hashed >> store.shift]
     is_disturbed = store.shared.floors[partition] != word or segment.torn != torn
     return False if is_disturbed else entry
 
@@ -276,11 +274,9 @@ class RequestHandler:
 
     def answer(self, route: Route, frame: bytes, now: float) -> bytes | None:
         """Return the reply to a request; None if the frame is for the engine."""
-        store, epoch, max_bytes = (
-            self._store,
-            self._context.me.epoch,
-            self._context.config.max_batch_bytes,
-        )
+        store = self._store
+        epoch = self._context.me.epoch
+        max_bytes = self._context.config.max_batch_bytes
         served = serve_read(store.segments, store.shared, frame, epoch, now, max_bytes)
         if served is not None:
             reply, hits, misses, away = served
@@ -442,11 +438,9 @@ class RequestHandler:
             yield HIT, b"", 0, 0, NEVER
 
     def _fail(self, _: Route, request: Request, now: float) -> Iterator[Item]:
-        store, clock, (failure, *leased) = (
-            self._store,
-            self._clock(now),
-            request.strings,
-        )
+        store = self._store
+        clock = self._clock(now)
+        (failure, *leased) = request.strings
         decode_failure(failure)  # Waiters must be able to decode it.
         for lease, key in map(decode_leased_key, leased):
             if not -1 <= lease.row < ROWS:

@@ -339,10 +339,8 @@ def _read_elsewhere(
     timeout_share: float,
 ) -> Steps[dict[int, ReadResult | None]]:
     """Ask each host for its keys, for as long as its replies make progress."""
-    is_checked, found = (
-        runtime.upstreams.has_two_holders,
-        dict[int, ReadResult | None](),
-    )
+    is_checked = runtime.upstreams.has_two_holders
+    found = dict[int, ReadResult | None]()
     header = [requests.encode_owner_terms(terms)] if is_checked else []
     kind = requests.READ_CURRENT if is_checked else requests.READ_BACKUP
     while by_host:
@@ -356,11 +354,8 @@ def _read_elsewhere(
                 parts[host_id] = PeerRequest(upstream, kind, [*header, *batch])
                 upstream.used = True
                 until = max(until, monotonic() + find_patience(runtime, upstream))
-        replies, asked, by_host = (
-            (yield SendRequests([*parts.values()], until)),
-            by_host,
-            {},
-        )
+        replies = yield SendRequests([*parts.values()], until)
+        asked, by_host = by_host, {}
         for host_id, items in zip(parts, replies, strict=True):
             now, indexes = monotonic(), asked[host_id]
             for index, item in zip(indexes, items or (), strict=False):

@@ -86,10 +86,8 @@ def ask_once(
     if copy and copies.scores.is_worth_copying(key[1]):
         request = CopyRequest.start(runtime, cast("Upstream", part.upstream))
     now = monotonic()
-    deadline, until = (
-        now + runtime.config.request_timeout,
-        find_turn(runtime, [part], now),
-    )
+    deadline = now + runtime.config.request_timeout
+    until = find_turn(runtime, [part], now)
     if request is None:
         (items,) = yield SendRequests([part], until)
         if items and (found := decode_hit(items[0])) and copy:
