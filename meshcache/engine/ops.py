@@ -99,10 +99,15 @@ class GuessBackups(NamedTuple):
 
 
 class SkipBackup(NamedTuple):
-    """Ask a host to let writes return without a backup host; `Done` if it does."""
+    """Ask a host to let writes return without a backup host; `Done` if it does.
+
+    The writes were made in `partitions`, and none has an earlier `version`.
+    """
 
     owner: int
     silent: int
+    version: int
+    partitions: frozenset[int]
 
 
 class DeliverOutbox(NamedTuple):

@@ -159,6 +159,9 @@ class BackupTable:
     protected = SharedWord[int](4)
     """How many of this host's partitions have a complete and current backup."""
 
+    adopted_version = SharedWord[int](9)
+    """This host's version when a backup that was not empty last joined the log."""
+
     ailment = SharedWord[int](5)
     """This host's own `Ailment`."""
     out_until_ms = SharedWord[int](6)

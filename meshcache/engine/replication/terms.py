@@ -30,6 +30,7 @@ from meshcache.engine.tasks import Gather
 from meshcache.hashing import key_hash, partition_of
 from meshcache.model import host_id_of
 from meshcache.store.backups import HostRow, Lag
+from meshcache.store.partitions import pack, unpack
 from meshcache.wire.messages import Reason, Refused
 from meshcache.wire.outgoing import Route
 from meshcache.wire.replication import (
@@ -66,6 +67,7 @@ class Terms:
     ) -> None:
         self._context = context
         self._store = manager.store
+        self._ledger = manager.recovery.ledger
         self._peers = cluster.peers
         self._calls = cluster.calls
         self._silences = cluster.silences
@@ -215,7 +217,9 @@ class Terms:
             if isinstance(answer, Acknowledged):
                 gather.put(index, None)
             else:
-                self.skip(batches[index][0], partial(gather.put, index))
+                store, keys = batches[index]
+                self._restart_unlogged(0, {partition_of(key_hash(k)) for k in keys})
+                self.skip(store, partial(gather.put, index))
 
         for index, (store, keys) in enumerate(batches):
             peer = self._peers.choose(host_id_of(store))
@@ -242,16 +246,26 @@ class Terms:
             self._context.complete(ticket, ops.Done() if is_skipped else ops.Closed())
 
         if op.owner == self._store.shared.host:
+            self._restart_unlogged(op.version, op.partitions)
             self.skip(op.silent, complete)
         elif (peer := self._peers.choose(host_id_of(op.owner))) is not None:
-            self._request_skip(peer, op.silent, complete)
+            self._request_skip(peer, op.silent, complete, op.version, op.partitions)
         else:
             complete(False)
 
-    def _request_skip(self, peer: Peer, silent: int, done: Done) -> None:
+    def _request_skip(
+        self,
+        peer: Peer,
+        silent: int,
+        done: Done,
+        version: int = 0,
+        partitions: Iterable[int] = (),
+    ) -> None:
         self._calls.request(
             peer,
-            partial(SkipBackup, silent=silent),
+            partial(
+                SkipBackup, silent=silent, version=version, partitions=pack(partitions)
+            ),
             lambda answer: _ignore(done(isinstance(answer, Acknowledged))),
             avoided_too=True,
         )
@@ -263,7 +277,17 @@ class Terms:
                 route, Acknowledged(request.rid) if is_skipped else refusal
             )
 
+        self._restart_unlogged(request.version, unpack(request.partitions))
         self.skip(request.silent, reply)
+
+    def _restart_unlogged(self, version: int, partitions: Iterable[int]) -> None:
+        """Start backups again if they may have joined the log after a skipped write.
+
+        Their snapshot would not bring a removal.
+        """
+        if version <= self._store.backups.adopted_version:
+            for partition in filter(self._store.shared.is_served, partitions):
+                self._ledger.begin_tenure(partition)
 
     # --- any other host ----------------------------------------------------------
 
@@ -286,7 +310,8 @@ class Terms:
                 row.failed_term = max(row.failed_term, message.term)
 
         def reply(has_failed: bool) -> None:  # noqa: FBT001
-            context.reply(route, TermAccepted(message.rid, has_failed))
+            term = store.backups.term or context.config.replicas
+            context.reply(route, TermAccepted(message.rid, has_failed, term))
 
         def check(_none: None) -> None:
             if message.silent in {0, store.shared.host}:

@@ -127,8 +127,9 @@ def update_backups(
             groups.setdefault((each.owner, host), []).append(each)
     statuses = yield from _replicate(runtime, groups)
     for (owner, host), status in statuses.items():
-        if status == AWAY or not (yield from _skip_backup(runtime, owner, host)):
-            doubtful.update(each.key for each in groups[owner, host])
+        missed = groups[owner, host]
+        if status == AWAY or not (yield from _skip_backup(runtime, host, missed)):
+            doubtful.update(each.key for each in missed)
 
 
 def _read_values(
@@ -255,16 +256,20 @@ def _build_request(
     return PeerRequest(upstream, requests.REPLICATE, [header, *strings])
 
 
-def _skip_backup(runtime: Runtime, owner: int, host: int) -> Steps[bool]:
-    """Return whether writes of *owner* may return, although a backup lacks them."""
-    if not owner:
+def _skip_backup(
+    runtime: Runtime, host: int, writes: list[ExecutedWrite]
+) -> Steps[bool]:
+    """Return whether an owner's *writes* may return, although a backup lacks them."""
+    if not (owner := writes[0].owner):
         return True
     if any(m.store == owner and not m.waits_for_backups for m in runtime.members()):
         until = monotonic() + DISTRUST_SECONDS
         runtime.store.backups.distrusted_until_ms = int(until * 1000)
         return True
     until = monotonic() + 2 * runtime.config.request_timeout
-    while not isinstance((yield ops.SkipBackup(owner, host)), ops.Done):
+    partitions = frozenset(each.hashed >> PARTITION_SHIFT for each in writes)
+    skip = ops.SkipBackup(owner, host, min(w.version for w in writes), partitions)
+    while not isinstance((yield skip), ops.Done):
         if runtime.closed or monotonic() >= until or runtime.is_silent(owner):
             return False
         yield MAX_RETRY_DELAY
