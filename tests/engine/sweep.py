@@ -9,12 +9,14 @@ combination. At each step the process is forked for each host and fault. Applica
 write and read throughout, and every read, as well as every key at the end, must have
 the last confirmed value.
 
-Only two things are excused, and neither allows an old value after recovery:
+Only three things are excused, and none allows an old value after recovery:
 
 - A key may be lost if its only two holders have failed together: before its cluster had
   reported that it had recovered from the first failure.
 - What a host has confirmed by itself while it was cut off may be lost or undone if that
   host, or the one that it was merging with, fails before they have merged.
+- If a host fails while another is still cut off, that is a split with no majority. Its
+  sides may disagree until they have merged, so the keys are only read afterwards.
 """
 
 from __future__ import annotations
@@ -127,9 +129,8 @@ class Scene:
             else:
                 await cache.aset(key.name, value)
         except PeerUnavailable:
-            key.may_be_lost |= (
-                not key.is_counter
-            )  # The outbox deletes it, however late.
+            # The outbox deletes it, however late.
+            key.may_be_lost |= not key.is_counter
         else:
             if is_alone or seat.host not in self.idle:
                 key.valid_until |= dict.fromkeys(key.current, self.simulator.now)
@@ -157,8 +158,9 @@ class Scene:
         """Let the applications run."""
         end, tick = self.simulator.now + seconds, min(seconds, 1 / rate)
         while self.simulator.now < end - 1e-9:
-            if self.rng.random() < rate * tick:
-                node = self.rng.choice(self.nodes({*self.hosts()} - self.idle))
+            nodes = self.nodes({*self.hosts()} - self.idle)
+            if nodes and self.rng.random() < rate * tick:
+                node = self.rng.choice(nodes)
                 key = self.rng.choice(self.changing)
                 if self.rng.random() < 0.3:
                     some = self.rng.sample(self.untouched, 20) + self.changing
@@ -276,9 +278,12 @@ class Scene:
                 key.may_be_lost |= holders[key] <= {first, victim}
         for key in self.alone:
             key.may_be_lost, key.valid_until[0] = True, NEVER
-        self.idle.add(victim)
-        self.reads = []
-        others = {*self.hosts()} - {victim}
+        others, self.reads = {*self.hosts()} - {victim}, []
+        counts = {
+            self.mesh.places[host].store.shared.host_count for host in self.hosts()
+        }
+        is_apart = bool(self.idle & others) and counts == {1, len(self.hosts()) - 1}
+        self.idle.update(self.hosts() if is_apart else [victim])
         if fault == "kill":
             self.mesh.stop_host(victim, silent=self.rng.random() < 0.5)
         elif fault == "pause":
@@ -286,9 +291,8 @@ class Scene:
                 self.simulator.pause(node, FAULT_SECONDS)
         else:
             self.simulator.partition(self.nodes([victim]), self.nodes(others))
-        self.mesh.begin(
-            self.nodes(others - self.idle)[0], self.read, self.untouched[:100]
-        )
+        for node in self.nodes(others - self.idle)[:1]:
+            self.mesh.begin(node, self.read, self.untouched[:100])
         self.work(0.2, BUSY_RATE)
         self.work(FAULT_SECONDS, CALM_RATE)
         self.simulator.heal()
