@@ -170,6 +170,13 @@ class BackupHost:
         self.has_others = not present <= self.kept
         self.agreed = self.kept == self.wanted and self.listed <= self.kept
 
+    def rewind(self, segment: int, head: StreamCursor) -> None:
+        """Follow a segment's log from *head*, if that is earlier."""
+        at = self.cursors[segment]
+        if at.log_id == head.log_id:
+            small, main = min(at.small, head.small), min(at.main, head.main)
+            self.cursors[segment] = at._replace(small=small, main=main)
+
     def resume(self, finished: set[int], cursors: list[StreamCursor]) -> None:
         """Continue the backups that a sibling has sent, from its positions."""
         kept = finished & self.offered
