@@ -105,7 +105,7 @@ class HostRow:
     lost_version = SharedWord[int](8)
     """The version at the last contact before it was declared dead."""
     was_outnumbered = SharedWord[int](10)
-    """Whether it has returned to a majority that had replaced it."""
+    """Whether it has returned to several hosts that had replaced it."""
     failed_at_ms = SharedWord[int](11)
     failed_before_ms = SharedWord[int](12)
     """When it became silent the last time, and the time before; 0 for never."""
