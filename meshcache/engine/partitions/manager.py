@@ -339,7 +339,8 @@ class PartitionManager:
             self._ledger.mark_dormant(partition)
             return apply_event(word, PartitionEvent.GIVE)
 
-        return self._transition(members(held), change)
+        old = [partition for partition in members(held) if since[partition] <= version]
+        return self._transition(old, change)
 
     def list_dormant(self, partitions: Iterable[int]) -> list[int]:
         """Return those of *partitions* that are leaving, but have no receiver."""

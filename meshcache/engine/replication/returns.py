@@ -11,8 +11,10 @@ from __future__ import annotations
 from functools import partial
 from typing import Final, final
 
+from meshcache.clock import version_at
 from meshcache.engine.cluster.calls import Answer, Loss
 from meshcache.engine.cluster.cluster import Cluster
+from meshcache.engine.cluster.silences import VERDICT_DELAY
 from meshcache.engine.context import Context
 from meshcache.engine.dispatch import Dispatch
 from meshcache.engine.partitions.manager import PartitionManager
@@ -59,12 +61,14 @@ class Returns:
     def _greet(self, store: int) -> None:
         manager = self._manager
         row, side = manager.store.backups.find_row(store), sorted(self._list_side())
-        if row is not None and manager.ownership.has_two_holders:
+        cursor = manager.outbox.cursors.read().get(store)
+        if row is not None and cursor is not None and manager.ownership.has_two_holders:
+            replaced_at = int((cursor.lost_at + VERDICT_DELAY) * 1e9)
             row.was_outnumbered = len(side) > 1
             request = partial(
                 HostReplaced,
                 store=manager.store.shared.host,
-                version=row.lost_version,
+                version=version_at(replaced_at + self._context.wall_offset_ns),
                 side=tuple(side),
             )
             self._tell(store, request, self._context.now + REUNION_TIMEOUT)
@@ -88,18 +92,22 @@ class Returns:
 
     def _stop_serving(self, route: Route, message: HostReplaced) -> None:
         context, manager, peers = self._context, self._manager, self._cluster.peers
+        refusal = Refused(message.rid, Reason.TIMED_OUT)
 
-        def done(_dormant: list[int]) -> None:
-            context.reply(route, Acknowledged(message.rid))
-            self._cluster.hosts.reconcile()
+        def done(dormant: list[int]) -> None:
+            # A partition that was arriving can become dormant only when it has.
+            is_left = manager.ownership.review().arriving
+            context.reply(route, refusal if is_left else Acknowledged(message.rid))
+            if dormant:
+                self._cluster.hosts.reconcile()
 
         others = self._list_side() - {context.me.store, *message.side}
         own_side = 1 + sum(bool(peers.list_usable(host_id_of(s))) for s in others)
         was_paused = context.now >= manager.store.shared.trusted_until
         if message.store not in manager.ownership.hosts():
             # It would claim its partitions from nobody, and serve them again.
-            context.reply(route, Refused(message.rid, Reason.TIMED_OUT))
+            context.reply(route, refusal)
         elif was_paused or len(message.side) > own_side:
             context.run(manager.make_dormant(message.version), done)
         else:
-            done([])
+            context.reply(route, Acknowledged(message.rid))
