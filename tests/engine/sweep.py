@@ -22,6 +22,7 @@ Only three things are excused, and none allows an old value after recovery:
 from __future__ import annotations
 
 import argparse
+import gc
 import logging
 import os
 import random
@@ -338,6 +339,7 @@ def branch(scene: Scene, run: Run) -> int:
     """Fail a host in a forked copy of the cluster; return the child's pid."""
     if pid := os.fork():
         return pid
+    gc.disable()  # The child is short-lived.
     status = 1
     try:
         scene.suffer(run.victim, run.fault)

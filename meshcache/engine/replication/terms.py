@@ -293,10 +293,11 @@ class Terms:
 
     def _accept(self, route: Route, message: AnnounceTerm) -> None:
         context, store = self._context, self._store
+        if not store.coherence.is_active:  # It has listed no other host yet.
+            context.reply(route, Refused(message.rid, Reason.TIMED_OUT))
+            return
 
         def record() -> None:
-            if not store.coherence.is_active:
-                return
             row = store.backups.add_row(message.store, store.shared.list_hosts())
             row.term = max(row.term, message.term)
             if message.is_current:
