@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable
-from enum import IntEnum
+from enum import IntEnum, IntFlag
 from itertools import compress
 from typing import Final, TypeAlias, final
 
@@ -77,6 +77,15 @@ class Ailment(IntEnum):
     UNREACHABLE = 2
 
 
+class Reunion(IntFlag):
+    """The return of a host that was declared dead; see `engine.replication.returns`."""
+
+    OUTNUMBERED = 1
+    """Several hosts had replaced it."""
+    UNTOLD = 2
+    """It has not confirmed that it knows, and may still serve its old entries."""
+
+
 _EMPTY_BIT: Final = 1 << 8
 
 
@@ -104,8 +113,8 @@ class HostRow:
     """The `digest_hosts` of the list for which its backups here are complete, or 0."""
     lost_version = SharedWord[int](8)
     """The version at the last contact before it was declared dead."""
-    was_outnumbered = SharedWord[int](10)
-    """Whether it has returned to several hosts that had replaced it."""
+    reunion = SharedWord[int](10)
+    """The `Reunion` flags of its last return."""
     failed_at_ms = SharedWord[int](11)
     failed_before_ms = SharedWord[int](12)
     """When it became silent the last time, and the time before; 0 for never."""

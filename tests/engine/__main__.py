@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import gc
 import io
 import logging
 import multiprocessing
@@ -30,6 +31,8 @@ def run_history(fault, seed):
 def describe_failure(fault, seed):
     """Return what went wrong in a history, if anything, and its seconds of CPU."""
     began, failure = time.process_time(), ""
+    gc.collect()
+    gc.disable()  # Collecting once for each history saves a sixth of the time.
     with contextlib.redirect_stdout(io.StringIO()) as log:
         try:
             run_history(fault, seed)

@@ -36,3 +36,7 @@ def test_the_sweep_notices_writes_that_do_not_wait_for_backups(world, monkeypatc
 
     with pytest.raises(InvariantBroken, match=r"^(stale|undone|lost)"):
         [perform(world, Run("join", step, "host-1", "kill")) for step in (3, 4, 5)]
+
+
+def test_a_returning_host_is_not_read_from_before_it_knows_that_it_was_replaced(world):
+    perform(world, Run("return", 2, "host-0", "kill"))

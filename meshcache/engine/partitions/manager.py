@@ -158,7 +158,7 @@ class PartitionManager:
         backups = members(both(states.backups, ledger.find_sent_by([dead])))
         is_described, released = row is not None and row.term != 0, list[int]()
         if row is not None:
-            row.lost_version, row.was_outnumbered, row.is_dead = version, False, True
+            row.lost_version, row.reunion, row.is_dead = version, 0, True
             if is_described:
                 released = table.list_released_to(row, members(states.leaving))
 

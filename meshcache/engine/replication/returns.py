@@ -3,7 +3,8 @@
 It may not know that it was replaced, so the other hosts tell it, and name their side.
 If that is larger than its own, or it was only paused, its partitions become dormant, as
 after a restart, and theirs go on serving. This needs backups, from which a partition
-can be merged if one of those hosts dies meanwhile.
+can be merged if one of those hosts dies meanwhile. Until it has been told, no caller of
+theirs is connected to it (`upstreams`).
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from meshcache.engine.dispatch import Dispatch
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.replication.merging import REUNION_TIMEOUT
 from meshcache.model import host_id_of
+from meshcache.store.backups import Reunion
 from meshcache.wire.handover import HostReplaced
 from meshcache.wire.messages import Reason, Refused
 from meshcache.wire.outgoing import Route
@@ -64,7 +66,7 @@ class Returns:
         cursor = manager.outbox.cursors.read().get(store)
         if row is not None and cursor is not None and manager.ownership.has_two_holders:
             replaced_at = int((cursor.lost_at + VERDICT_DELAY) * 1e9)
-            row.was_outnumbered = len(side) > 1
+            row.reunion = Reunion.UNTOLD | Reunion.OUTNUMBERED * (len(side) > 1)
             request = partial(
                 HostReplaced,
                 store=manager.store.shared.host,
@@ -86,8 +88,12 @@ class Returns:
             if not isinstance(answer, Acknowledged) and context.now < until:
                 retry = partial(self._tell, store, request, until)
                 context.timers.at(context.now + RETRY_DELAY, retry)
+            elif row := self._manager.store.backups.find_row(store):
+                row.reunion &= ~Reunion.UNTOLD
 
-        if peer is not None:
+        if peer is None:
+            on_answer(Loss.GONE)
+        else:
             self._cluster.calls.request(peer, request, on_answer, avoided_too=True)
 
     def _stop_serving(self, route: Route, message: HostReplaced) -> None:

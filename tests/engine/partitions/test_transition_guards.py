@@ -14,6 +14,7 @@ from meshcache.host.recovery import map_recovery
 from meshcache.host.stores import open_private_store
 from meshcache.model import host_id_of
 from meshcache.placement.placement import Placement
+from meshcache.store.backups import Reunion
 from meshcache.store.changes import Clock
 from meshcache.store.partitions import State, pack
 from meshcache.store.recovery.cursors import Cursor
@@ -85,7 +86,9 @@ def test_a_dormant_partition_wakes_without_what_another_host_has_written(
 def test_a_merge_discards_at_once_unless_the_sender_was_outnumbered(
     manager, merge, is_minority, kept
 ):
-    manager.store.backups.find_row(OTHER_HOST).was_outnumbered = is_minority
+    manager.store.backups.find_row(OTHER_HOST).reunion = (
+        Reunion.OUTNUMBERED * is_minority
+    )
 
     finish(merge.receive(release_rewritten(manager)))
     assert kept == read(manager)
