@@ -186,9 +186,11 @@ class Cluster:
             if isinstance(effect, Changed):
                 self._update_member(effect.member)
         if changed:
-            self._ownership.has_two_holders = bool(
-                self._context.config.replicas
-            ) and all(peer.member.waits_for_backups for peer in self.peers)
+            members = self._context.me, *(peer.member for peer in self.peers)
+            all_wait = all(member.waits_for_backups for member in members)
+            self._ownership.has_two_holders = (
+                all_wait and self._context.config.replicas > 0
+            )
             self.router.on_members_changed()
         doubts = self.swim.counters.late, self.swim.counters.refutations
         if doubts != self._doubts:
