@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, final
 
+from meshcache.clock import NEVER
 from meshcache.codec.failure import Failure
 from meshcache.store.generations import NearStamp
-from meshcache.wire.messages import LoadLease
+from meshcache.wire.fields import NO_EXPIRY
+from meshcache.wire.messages import Item, LoadLease
 
 
 class Tier(StrEnum):
@@ -107,3 +110,36 @@ class Unreached(NamedTuple):
     address: str
     unknown: bool
     store: int = 0
+
+
+@final
+@dataclass(slots=True)
+class ExecutedWrite:
+    """A change that its key's backups must get.
+
+    Attributes:
+        owner: the store id of the host that has confirmed it, or 0.
+        hosts: those of its backup hosts; None unless the owner has named them.
+        version: that of the change; 0 for a removal that has none.
+        value: what it has left, or None for a removal.
+        must_read: whether the value has to be read from the owner first.
+        written_at: a time before which it was not executed.
+    """
+
+    key: bytes
+    hashed: int
+    owner: int
+    hosts: Sequence[int] | None
+    version: int = 0
+    value: bytes | None = None
+    expires: float = 0.0
+    must_read: bool = False
+    written_at: float = 0.0
+
+    def make_change(self, now: float) -> Item:
+        """Return its change for a `REPLICATE`."""
+        if self.value is None or self.expires <= now:
+            return Item(self.key, b"", 0, when=self.version)
+        is_lasting = self.expires == NEVER
+        ttl_ms = NO_EXPIRY if is_lasting else max(int((self.expires - now) * 1000), 1)
+        return Item(self.key, self.value, ttl_ms, when=self.version)

@@ -75,6 +75,7 @@ class Call:
     parts: list[Any]
     results: list[Any]
     outdated: list[Any]
+    executed: list[Any]
     started: float
     seconds: float
     def take(self, replies: Any, /) -> bool: ...

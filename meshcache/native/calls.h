@@ -48,7 +48,9 @@ typedef struct {
 typedef struct {
     PyObject_HEAD
     client *client;
-    PyObject *requests, *results, *outdated;
+    PyObject *requests, *results, *outdated, *executed;
+    PyObject *changes; /* Of a write, with its `verb`. */
+    uint64_t verb;
     int kind, uses_copies, is_taken;
     double started, seconds;
     uint64_t moves;
@@ -101,6 +103,8 @@ call_dealloc(call *self)
     Py_XDECREF(self->requests);
     Py_XDECREF(self->results);
     Py_XDECREF(self->outdated);
+    Py_XDECREF(self->executed);
+    Py_XDECREF(self->changes);
     type->tp_free(self);
     Py_DECREF(type);
 }
@@ -186,8 +190,9 @@ call_add_request(call *self, const call_part *part, int kind, double expires)
     const client *node = self->client;
     PyObject *fields[] = {Py_NewRef(part->upstream), PyLong_FromLong(kind),
                           Py_NewRef(part->strings), PyFloat_FromDouble(0.0),
-                          PyFloat_FromDouble(expires)};
-    PyObject *request = record_create(node->peer_request, fields, 5);
+                          PyFloat_FromDouble(expires),
+                          PyFloat_FromDouble(kind == REQUEST_WRITE ? self->started : 0.0)};
+    PyObject *request = record_create(node->peer_request, fields, 6);
     int is_added = request && !PyList_Append(self->requests, request) &&
                    !PyObject_SetAttr(part->upstream, NAME(node->state, used), Py_True);
     Py_XDECREF(request);
@@ -412,8 +417,11 @@ call_build_writes(call *self, const write_terms *terms, PyObject *changes)
         if (part->bytes > MAX_PART_BYTES || !part_append(part, encode_change(fields)))
             return 0;
     }
-    if (!(self->requests = PyList_New(0)) || !(self->outdated = PyList_New(0)))
+    if (!(self->requests = PyList_New(0)) || !(self->outdated = PyList_New(0)) ||
+        !(self->executed = PyList_New(0)))
         return 0;
+    self->changes = Py_NewRef(changes);
+    self->verb = terms->verb;
     for (call_part *part = self->parts; part < self->parts + self->part_count; part++)
         if (!call_finish_write(self, part, terms))
             return 0;
@@ -726,21 +734,28 @@ call_take_reads(call *self)
     return 1;
 }
 
+/* Return a tuple of the COUNT store ids AT a place in a reply. */
+static PyObject *
+decode_stores(const char *at, size_t count)
+{
+    PyObject *stores = PyTuple_New((Py_ssize_t)count);
+    for (size_t each = 0; stores && each < count; each++) {
+        PyObject *store_id = PyLong_FromUnsignedLong(GET(uint64_t, at + 8 * each));
+        if (store_id)
+            PyTuple_SET_ITEM(stores, (Py_ssize_t)each, store_id);
+        else
+            Py_CLEAR(stores);
+    }
+    return stores;
+}
+
 /* Add the `StaleCopies` of a written KEY, whose item ends with COUNT store ids. */
 static int
 call_note_holders(const call *self, const call_key *key, size_t count)
 {
     const client *node = self->client;
     const call_item *item = &key->item;
-    PyObject *stores = PyTuple_New((Py_ssize_t)count);
-    for (size_t each = 0; stores && each < count; each++) {
-        const char *at = item->data + item->size - 8 * (count - each);
-        PyObject *holder = PyLong_FromUnsignedLong(GET(uint64_t, at));
-        if (holder)
-            PyTuple_SET_ITEM(stores, (Py_ssize_t)each, holder);
-        else
-            Py_CLEAR(stores);
-    }
+    PyObject *stores = decode_stores(item->data + item->size - 8 * count, count);
     if (!stores)
         return 0;
     PyObject *found = tuple_convert(
@@ -756,6 +771,41 @@ call_note_holders(const call *self, const call_key *key, size_t count)
     return is_added;
 }
 
+/* Add the `ExecutedWrite` of the key at a POSITION, as `_add_value`. Its backup note is taken
+ * from the start of REST. */
+static int
+call_note_backups(const call *self, Py_ssize_t position, string *rest)
+{
+    const call_key *key = self->keys + position;
+    if (rest->size < BACKUP_HEAD)
+        return 0;
+    size_t hosts = GET(uint16_t, rest->at), stored = GET(uint16_t, rest->at + 2);
+    size_t value_at = BACKUP_HEAD + 8 * hosts, size = GET(uint32_t, rest->at + 4);
+    PyObject *const *change = PySequence_Fast_ITEMS(PyTuple_GET_ITEM(self->changes, position));
+    uint64_t when = 0, version = key->item.generation;
+    if (value_at + size > rest->size || !as_word(change[CHANGE_WHEN], &when))
+        return 0;
+    int is_plain = self->verb == (VERB_SET | VERB_BACKED_UP) && when != WHEN_PROGRAM;
+    int is_omitted = stored == STORED_OMITTED;
+    PyObject *fields[] = {
+        Py_NewRef(key->key),
+        PyLong_FromUnsignedLong(key->hashed),
+        PyLong_FromUnsignedLong(self->parts[key->part].owner),
+        decode_stores(rest->at + BACKUP_HEAD, hosts),
+        PyLong_FromUnsignedLong(version < MAX_VERSION ? version : 0),
+        stored == STORED_INCLUDED
+            ? PyBytes_FromStringAndSize(rest->at + value_at, (Py_ssize_t)size)
+            : Py_NewRef(is_omitted && is_plain ? change[CHANGE_VALUE] : Py_None),
+        PyFloat_FromDouble(self->started + GET(double, rest->at + 8)),
+        PyBool_FromLong(is_omitted && !is_plain),
+        PyFloat_FromDouble(self->started)};
+    PyObject *executed = record_create(self->client->executed_write, fields, 9);
+    int is_added = executed && !PyList_Append(self->executed, executed);
+    Py_XDECREF(executed);
+    *rest = (string){rest->at + value_at + size, rest->size - value_at - size};
+    return is_added;
+}
+
 /* Make the `WriteResult` of each key, as `_read_result`. */
 static int
 call_take_writes(call *self)
@@ -766,9 +816,13 @@ call_take_writes(call *self)
         size_t holders = smaller(item->version & 0xFFFF, item->size / 8);
         if (item->version && !call_note_holders(self, self->keys + each, holders))
             return 0;
+        string number = {item->data, item->size - 8 * holders};
+        int has_note = self->verb & VERB_BACKED_UP && item->status <= STATUS_HIT;
+        if (has_note && !call_note_backups(self, each, &number))
+            return 0;
         PyObject *fields[] = {
             Py_NewRef(PyTuple_GET_ITEM(node->statuses, item->status)),
-            PyBytes_FromStringAndSize(item->data, (Py_ssize_t)(item->size - 8 * holders)),
+            PyBytes_FromStringAndSize(number.at, (Py_ssize_t)number.size),
             PyLong_FromUnsignedLong(item->generation)};
         PyObject *result = record_create(node->write_result, fields, 3);
         if (!result || PyList_SetItem(self->results, each, result) < 0)
@@ -887,6 +941,7 @@ static PyMemberDef call_members[] = {
     {"parts", T_OBJECT_EX, offsetof(call, requests), READONLY, NULL},
     {"results", T_OBJECT_EX, offsetof(call, results), READONLY, NULL},
     {"outdated", T_OBJECT_EX, offsetof(call, outdated), READONLY, NULL},
+    {"executed", T_OBJECT_EX, offsetof(call, executed), READONLY, NULL},
     {"started", T_DOUBLE, offsetof(call, started), READONLY, NULL},
     {"seconds", T_DOUBLE, offsetof(call, seconds), READONLY, NULL},
     {NULL, 0, 0, 0, NULL},

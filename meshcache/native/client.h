@@ -19,7 +19,7 @@ enum { SHARED_OPENED = 4, MAX_CLIENT_KEY = 1024 };
     X(router) X(upstreams) X(dropped) X(counters) X(abandoned) X(note_read)            \
     X(make_stamp) X(allocate) X(add_tags) X(is_closed) X(open_scores) X(draw_number)   \
     X(namespace) X(system_clock) X(host_tier) X(peer_tier) X(statuses) X(peer_request) \
-    X(read_result) X(write_result) X(holders) X(stale_copies)
+    X(read_result) X(write_result) X(executed_write) X(holders) X(stale_copies)
 #define CLIENT_BUFFERS(X)                                                              \
     X(shared) X(floors) X(tag_slots) X(tables) X(copies) X(copies_header) X(outbox)
 
@@ -332,7 +332,8 @@ client_is_valid(const client *self, uint64_t copies_start)
     return PyDict_CheckExact(self->upstreams) && PyDict_CheckExact(self->dropped) &&
            PyDict_CheckExact(self->abandoned) && PyTuple_CheckExact(self->statuses) &&
            record_class_is_valid(self->peer_request) && record_class_is_valid(self->read_result) &&
-           record_class_is_valid(self->write_result) && is_tuple_class(self->holders) &&
+           record_class_is_valid(self->write_result) &&
+           record_class_is_valid(self->executed_write) && is_tuple_class(self->holders) &&
            is_tuple_class(self->stale_copies) && self->shared.len >= PAGE &&
            self->floors.len >= 8L * PARTITIONS && self->tag_slots.len >= 8 &&
            self->tables.len >= COHERENCE_BYTES && self->outbox.len >= 8 &&

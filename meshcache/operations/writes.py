@@ -46,7 +46,7 @@ from meshcache.operations.listing import scan_keys
 from meshcache.operations.lookups import Keys
 from meshcache.operations.outages import OutageWait, await_cluster, wait_until_caught_up
 from meshcache.operations.region import Region
-from meshcache.operations.remote.backups import ExecutedWrite, update_backups
+from meshcache.operations.remote.backups import update_backups
 from meshcache.operations.remote.broadcasts import abandon_broadcast, broadcast
 from meshcache.operations.remote.copies import drop_copies, list_outdated
 from meshcache.operations.remote.retry import Made, list_attempts
@@ -61,7 +61,7 @@ from meshcache.operations.steps import SendRequests, Steps, run, run_together
 from meshcache.operations.timing import Subject, time_call
 from meshcache.patterns import compile_glob, find_literal_prefix
 from meshcache.redaction import redact_key
-from meshcache.results import Unreached
+from meshcache.results import ExecutedWrite, Unreached
 from meshcache.runtime.client import Call
 from meshcache.runtime.lifecycle import NodeState
 from meshcache.runtime.metrics.calls import SLOW_SECONDS
@@ -121,6 +121,19 @@ def write(
     if not log.outdated and not log.executed:
         return results
     yield _describe(region, verb, keys)
+    return (yield from _finish(region, runtime, verb, items, results, log, started))
+
+
+def _finish(  # noqa: PLR0917
+    region: Region,
+    runtime: Runtime,
+    verb: Verb,
+    items: Sequence[Item],
+    results: list[WriteResult | Unreached],
+    log: WriteLog,
+    started: float,
+) -> Steps[Sequence[WriteResult | Unreached]]:
+    """Tell the readers and the backups, and repeat the writes that are in doubt."""
     log.executed = _select_backed_up(region, verb, items, log.executed)
     if doubtful := (yield from tell_holders(region, runtime, log)):
         indexes = [index for index, item in enumerate(items) if item.key in doubtful]
@@ -272,9 +285,27 @@ def _write_compiled(  # noqa: PLR0917
         raise
     if made:
         return (yield from write(region, runtime, verb, items, earlier, made=made))
-    if outdated := [*earlier, *call.outdated]:
+    return (yield from _finish_compiled(region, runtime, verb, items, earlier, call))
+
+
+def _finish_compiled(  # noqa: PLR0917
+    region: Region,
+    runtime: Runtime,
+    verb: Verb,
+    items: Sequence[Item],
+    earlier: Sequence[StaleCopies],
+    call: Call,
+) -> Steps[Sequence[WriteResult | Unreached]]:
+    """Do `_finish` for a compiled *call* whose owners have all answered."""
+    results, outdated = call.results, [*earlier, *call.outdated]
+    if call.executed:
+        log = WriteLog(call.parts, outdated, call.executed)
+        return (
+            yield from _finish(region, runtime, verb, items, results, log, call.started)
+        )
+    if outdated:
         yield from drop_copies(runtime, outdated, wait=region.waits_for_readers)
-    return call.results
+    return results
 
 
 def set_remote(region: Region, runtime: Runtime, item: Item) -> bool | None:
@@ -296,14 +327,14 @@ def set_remote(region: Region, runtime: Runtime, item: Item) -> bool | None:
         time_call(runtime, "write", region.name, call, began, Verb.SET).finish()
         raise
     results: Sequence[WriteResult | Unreached] = call.results
-    if made or call.outdated or (seconds := perf_counter() - began) >= SLOW_SECONDS:
+    is_done = not (made or call.outdated or call.executed)
+    if not is_done or (seconds := perf_counter() - began) >= SLOW_SECONDS:
         timer = time_call(runtime, "write", region.name, call, began, Verb.SET)
         if made:
             steps = write(region, runtime, Verb.SET, items, made=made)
-            results = run(runtime, steps, timer)
         else:
-            wait = region.waits_for_readers
-            run(runtime, drop_copies(runtime, call.outdated, wait=wait), timer)
+            steps = _finish_compiled(region, runtime, Verb.SET, items, (), call)
+        results = run(runtime, steps, timer)
     else:
         runtime.calls.count("write", seconds)
     if type(result := results[0]) is not WriteResult or result.status > Status.HIT:

@@ -15,7 +15,7 @@ from meshcache import clock, native
 from meshcache.config import Config
 from meshcache.engine.cluster.peers import MIN_CLOCK_RATE
 from meshcache.engine.engine import Engine
-from meshcache.results import ReadResult, Tier
+from meshcache.results import ExecutedWrite, ReadResult, Tier
 from meshcache.store.changes import WriteResult
 from meshcache.store.coherence.readers import Holders, StaleCopies
 from meshcache.store.coherence.tables import draw_number
@@ -23,7 +23,7 @@ from meshcache.store.store import Store
 from meshcache.transport.connections import Connections
 from meshcache.transport.streams import PeerRequest
 from meshcache.wire.messages import Item as Change
-from meshcache.wire.messages import Status, Verb
+from meshcache.wire.messages import Status
 from meshcache.wire.requests import MAX_STRINGS, Item
 
 
@@ -35,6 +35,7 @@ class Call(Protocol):
         results: for each key a `WriteResult`, or a `ReadResult` or None. Before `take`
             it has only the values of this host's copies.
         outdated: the copies that the writes have outdated.
+        executed: the writes that backups must get, if the verb has `BACKED_UP`.
         started: the time at which it was built.
         seconds: for a drop, when the last holder's lease ends.
     """
@@ -42,6 +43,7 @@ class Call(Protocol):
     parts: list[PeerRequest]
     results: list[Any]
     outdated: list[StaleCopies]
+    executed: list[ExecutedWrite]
     started: float
     seconds: float
 
@@ -82,7 +84,7 @@ class Client(Protocol):
         """Ask for a key's value or its lease. The result of a lease is None."""
 
     def write(
-        self, verb: Verb, items: Sequence[Change], lifetime: float, rate: float, /
+        self, verb: int, items: Sequence[Change], lifetime: float, rate: float, /
     ) -> Call | None:
         """Ask for writes that expire *lifetime* after their transfer at this *rate*."""
 
@@ -123,6 +125,7 @@ def create_client(
         peer_request=_describe(PeerRequest),
         read_result=_describe(ReadResult),
         write_result=_describe(WriteResult),
+        executed_write=_describe(ExecutedWrite),
         holders=Holders,
         stale_copies=StaleCopies,
     )

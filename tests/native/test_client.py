@@ -33,7 +33,14 @@ from meshcache.transport.streams import PeerRequest
 from meshcache.wire import requests
 from meshcache.wire.messages import Item, Verb
 from meshcache.wire.recovery import Invalidation, Scope
-from meshcache.wire.requests import AWAY, BUSY, encode_reply, parse_reply, status_item
+from meshcache.wire.requests import (
+    AWAY,
+    BACKED_UP,
+    BUSY,
+    encode_reply,
+    parse_reply,
+    status_item,
+)
 from tests.engine import world as worlds
 from tests.fuzz.test_seeded import mutate
 
@@ -285,7 +292,7 @@ def test_both_paths_make_the_same_requests_and_changes(fault_share, replicas):
     built = compare(1, 500, fault_share=fault_share, replicas=replicas)
 
     assert min(built[name] for name in ("read", "read_copy", "acquire", "drop")) > 3
-    assert replicas or built["write"] > 20
+    assert built["write"] > 20
 
 
 @pytest.mark.slow
@@ -428,12 +435,15 @@ def test_mutated_replies_are_taken_or_left_without_harm(warm):
     tagged = b"\xc1" + bytes(13) + b"\2" + draw.randbytes(20)
     hit, lease = (1, tagged, 7, 1, 9.0), requests.encode_renewal(bytes(16), bytes(16))
     holders = requests.add_holders(status_item(1, b"\5"), [3, 4], 9, 1.0)
+    note = requests.encode_note(requests.BackupNote([3, 4], 2, b"value", 9.0))
+    noted = requests.add_holders(status_item(1, note + b"\5"), [3], 9, 1.0)
     for _ in range(6000):
         key = next(remote)
         call, items = draw.choice([
             lambda: (client.read([key], True), [hit, lease]),  # noqa: B023
             lambda: (client.acquire((key,), True, b"", b""), [hit, lease]),  # noqa: B023
             lambda: (client.write(Verb.SET, [Item(key[0], b"", 1)], 1, 1), [holders]),  # noqa: B023
+            lambda: (client.write(BACKED_UP, [Item(key[0], b"", 1)], 1, 1), [noted]),  # noqa: B023
         ])()  # fmt: skip
         reply = parse_reply(mutate(draw, encode_reply(1, 1, items)))
         items = reply and draw.choice([reply[2], [*reply[2]]])
@@ -471,6 +481,7 @@ def test_calls_keep_no_reference(warm, check_leaks):
     client, key, renewal = runtime.client, next(remote), status_item(requests.RESTARTED)
     owner = client.read([key], False).parts[0].upstream
     holders = requests.add_holders(status_item(1), [owner.peer.member.store], 0, 1.0)
+    note = requests.encode_note(requests.BackupNote([3], 1, b"", 9.0))
 
     def work():
         assert client.read([key], True).take([[(1, b"v", 7, 0, 9.0), renewal]])
@@ -479,6 +490,8 @@ def test_calls_keep_no_reference(warm, check_leaks):
         call = client.write(Verb.SET, [Item(key[0], b"v", 1)], 1.0, 1e6)
         assert call.take([[holders]])
         assert client.drop(call.outdated).take([[status_item(1)]])
+        call = client.write(BACKED_UP, [Item(key[0], b"v", 1)], 1.0, 1e6)
+        assert call.take([[status_item(1, note)]])
         assert None is client.write(Verb.SET, [Item(key[0], bytes(99_999), 1)], 1, 1)
 
     check_leaks(work, owner, key[0], client.client)

@@ -12,8 +12,7 @@ sure that no reader uses that backup (`engine.replication.terms`).
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
-from typing import Final, TypeAlias, cast, final
+from typing import Final, TypeAlias, cast
 
 from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.engine import ops
@@ -30,14 +29,13 @@ from meshcache.operations.remote.retry import (
     split_batches,
 )
 from meshcache.operations.steps import SendRequests, Steps
-from meshcache.results import ReadResult, Tier
+from meshcache.results import ExecutedWrite, ReadResult, Tier
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.changes import Clock, WriteResult
 from meshcache.store.recovery.purge import accept_changes
 from meshcache.store.store import LockUnavailable
 from meshcache.transport.streams import PeerRequest
 from meshcache.wire import requests
-from meshcache.wire.fields import NO_EXPIRY
 from meshcache.wire.messages import Item
 from meshcache.wire.requests import AWAY, BUSY, HIT, LATE, MISS
 
@@ -46,40 +44,6 @@ MAX_DEAD_OWNERS: Final = 256
 
 DISTRUST_SECONDS: Final = 60.0
 """An owner of 0.4 cannot say that a backup is behind. By then it has repaired it."""
-
-
-@final
-@dataclass(slots=True)
-class ExecutedWrite:
-    """A change that its key's backups must get.
-
-    Attributes:
-        owner: the store id of the host that has confirmed it, or 0.
-        hosts: those of its backup hosts; None unless the owner has named them.
-        version: that of the change; 0 for a removal that has none.
-        value: what it has left, or None for a removal.
-        must_read: whether the value has to be read from the owner first.
-        written_at: a time before which it was not executed.
-    """
-
-    key: bytes
-    hashed: int
-    owner: int
-    hosts: Sequence[int] | None
-    version: int = 0
-    value: bytes | None = None
-    expires: float = 0.0
-    must_read: bool = False
-    written_at: float = 0.0
-
-    def make_change(self, now: float) -> Item:
-        """Return its change for a `REPLICATE`."""
-        if self.value is None or self.expires <= now:
-            return Item(self.key, b"", 0, when=self.version)
-        is_lasting = self.expires == NEVER
-        ttl_ms = NO_EXPIRY if is_lasting else max(int((self.expires - now) * 1000), 1)
-        return Item(self.key, self.value, ttl_ms, when=self.version)
-
 
 _Path: TypeAlias = tuple[int, int]
 """The store ids of an owner and of one of its backup hosts."""
