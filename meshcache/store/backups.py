@@ -78,10 +78,10 @@ class Ailment(IntEnum):
 
 
 class Reunion(IntFlag):
-    """The return of a host that was declared dead; see `engine.replication.returns`."""
+    """The death and the return of a host; see `engine.replication.returns`."""
 
     OUTNUMBERED = 1
-    """Several hosts had replaced it."""
+    """A third host was heard during the suspicion, so this one was not cut off."""
     UNTOLD = 2
     """It has not confirmed that it knows, and may still serve its old entries."""
 
@@ -98,8 +98,8 @@ class HostRow:
     store = SharedWord[int](0)
     lag = SharedWord[int](1)
     """Its `Lag`, as a backup host of this one."""
-    is_dead = SharedWord[int](2)
-    """Whether it was declared dead, and has not returned."""
+    dead_version = SharedWord[int](2)
+    """The version at which it was declared dead; 0 once it is listed again."""
     term = SharedWord[int](3)
     """Its latest term that this host has heard of."""
     current_term = SharedWord[int](4)
@@ -114,7 +114,7 @@ class HostRow:
     lost_version = SharedWord[int](8)
     """The version at the last contact before it was declared dead."""
     reunion = SharedWord[int](10)
-    """The `Reunion` flags of its last return."""
+    """The `Reunion` flags of its last death."""
     failed_at_ms = SharedWord[int](11)
     failed_before_ms = SharedWord[int](12)
     """When it became silent the last time, and the time before; 0 for never."""
@@ -127,6 +127,11 @@ class HostRow:
     def __init__(self, number: int, words: memoryview[int]) -> None:
         self.number: Final = number
         self.words: Final = words
+
+    @property
+    def is_dead(self) -> bool:
+        """Whether it was declared dead, and has not been listed again."""
+        return self.dead_version != 0
 
     def has_failed_since(self, time_ms: int) -> bool:
         """Return whether it has become silent after a time, or still is."""
@@ -240,7 +245,7 @@ class BackupTable:
         """Give each listed host a row. Requires the lock of the shared part."""
         for store in listed:
             row = self.add_row(store, listed)
-            row.is_dead = False
+            row.dead_version = 0
             row.set_absence(Ailment.NONE, 0, is_empty=False)
 
     def add_row(self, store: int, listed: Collection[int]) -> HostRow:

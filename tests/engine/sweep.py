@@ -28,7 +28,7 @@ import os
 import random
 import sys
 from dataclasses import dataclass, field
-from itertools import product
+from itertools import permutations, product
 from typing import NamedTuple
 
 from meshcache.clock import NEVER
@@ -36,6 +36,7 @@ from meshcache.codec.keys import full_key
 from meshcache.errors import PeerUnavailable
 from meshcache.hashing import PARTITIONS
 from meshcache.testing.invariants import InvariantBroken
+from meshcache.testing.network import Conditions
 from tests.engine.world import World, simulated_runtime
 
 CHANGES = "join", "shutdown", "restart", "quick_restart", "return", "failover"
@@ -77,11 +78,11 @@ class Key:
 class Scene:
     """One play of a change."""
 
-    def __init__(self, world, change: str, seed: int) -> None:
+    def __init__(self, world, change: str | None, seed: int) -> None:
         self.rng = random.Random(f"{seed} sweep")
         self.mesh = mesh = world(seed, replicas=1)
         self.simulator = mesh.simulator
-        hosts = 3 if change in {"join", "restart", "return"} else 4
+        hosts = 3 if change in {"join", "restart", "return", None} else 4
         mesh.start(hosts + 1, hosts)  # One host has two workers.
         self.untouched = [Key(f"untouched:{n}") for n in range(UNTOUCHED)]
         self.changing = [
@@ -95,7 +96,7 @@ class Scene:
         self.first_failure: tuple[str, dict[Key, set[str]]] | None = None
         mesh.do(0, self.fill)
         self.await_settled()
-        self.is_done = getattr(self, f"start_{change}")()
+        self.is_done = change and getattr(self, f"start_{change}")()
 
     # --- applications ------------------------------------------------------------
 
@@ -296,6 +297,31 @@ class Scene:
             self.mesh.begin(node, self.read, self.untouched[:100])
         self.work(0.2, BUSY_RATE)
         self.work(FAULT_SECONDS, CALM_RATE)
+        self.recover()
+
+    def flap(self, victim: str) -> None:
+        """Cut a host off three times, and check that it never has a key's only copy."""
+        rng, self.idle, self.alone = self.rng, {victim}, []
+        sides = self.nodes({*self.hosts()} - self.idle), self.nodes([victim])
+        kind = {"one_way": rng.random() < 0.7, "hold": rng.random() < 0.5}
+        for _ in range(3):
+            self.simulator.partition(*sides, **kind)
+            self.work(rng.uniform(3, 8), CALM_RATE)
+            self.simulator.heal()
+            self.mesh.find_each_other()
+            for ends in permutations(sides):  # As if each step took a while.
+                self.simulator.worsen(*ends, Conditions(jitter=rng.uniform(0, 0.08)))
+            for _ in range(rng.randrange(10, 100)):
+                self.work(0.02, CALM_RATE)
+                for key in self.untouched[:40]:
+                    if not self.read_stores(key).keys() - self.idle:
+                        raise InvariantBroken(
+                            f"unprotected at {self.simulator.now}: {key}"
+                        )
+        self.recover()
+
+    def recover(self) -> None:
+        """End the fault, and check every key on every host."""
         self.simulator.heal()
         self.mesh.find_each_other()
         self.work(0.5, 4 * CALM_RATE)

@@ -30,6 +30,9 @@ UNSEEN_HOST_TIMEOUT: Final = 10.0
 SIBLING_LAG: Final = 2.0
 """Seconds by which a node may learn later than its siblings that a host has left."""
 
+WITNESS_SECONDS: Final = 2.0
+"""Less than any suspicion lasts. Hosts gossip about it during that time."""
+
 MAX_DETECTION_TIME: Final = 30.0
 """A host that is declared dead is assumed to have been reachable this long before."""
 
@@ -177,8 +180,12 @@ class Hosts:
                 self.returning.emit(store)
         for store in sorted({*lost, *vanished}):
             if not self._peers.list_on_host(host_id_of(store)):
-                version = self._find_last_version(store)
-                yield from self._manager.orphan_backups(store, version)
+                yield from self._manager.orphan_backups(
+                    store,
+                    self._find_last_version(store),
+                    self._context.wall_ns,
+                    has_witness=self._has_witness(store),
+                )
 
         def track(present: Collection[int]) -> None:
             self._outbox.track_hosts(present, self._last_contact, self._context.now)
@@ -187,6 +194,12 @@ class Hosts:
         yield from self._manager.update_hosts(hosts, gone, track, self._locate())
         if lost:
             yield from self._manager.restart_histories(self._context.wall_ns)
+
+    def _has_witness(self, lost: int) -> bool:
+        """Return whether a third host was heard from while one was suspected."""
+        since = self._context.now - WITNESS_SECONDS
+        heard = {store for store, at in self._peers.contacts.items() if at > since}
+        return bool(heard - {lost, self._store.shared.host})
 
     def _record_loss(self, store: int) -> None:
         self._recovery.lineage.add_gap(

@@ -285,14 +285,15 @@ class Withdrawal:
         )
         is_healthy &= context.now > context.stalled_at + FAILURE_WINDOW
 
-        def reply(is_unreachable: bool) -> None:  # noqa: FBT001
+        def reply(is_silent: bool) -> None:  # noqa: FBT001
+            has_recovered = row is not None and row.answered_at_ms > now_ms
             health = Health(
                 request.rid,
                 owners,
                 can_spare=is_healthy and owners >= MIN_OWNERS,
                 keeps_failing=row is not None and row.has_failed_twice_since(recently),
                 is_member=host_id_of(request.store) in self._peers.host_ids,
-                is_unreachable=is_unreachable,
+                is_unreachable=is_silent and not has_recovered,
             )
             context.reply(route, health)
 

@@ -27,7 +27,7 @@ from meshcache.hashing import PARTITIONS
 from meshcache.model import host_id_of
 from meshcache.placement.placement import Placement
 from meshcache.placement.sets import both, members
-from meshcache.store.backups import Grade, HostRow
+from meshcache.store.backups import Grade, HostRow, Reunion
 from meshcache.store.changes import Clock
 from meshcache.store.layout import (
     ARRIVING_BIT,
@@ -147,18 +147,22 @@ class PartitionManager:
 
         yield from self._transition(moving, change)
 
-    def orphan_backups(self, dead: int, version: int) -> StoreSteps[None]:
+    def orphan_backups(
+        self, dead: int, version: int, wall_ns: int, *, has_witness: bool
+    ) -> StoreSteps[None]:
         """Mark what a dead host has left here, before it is taken off the list.
 
         That is its backups, and the partitions that it was taking over. *version* is
-        that of the last contact with it.
+        that of the last contact with it. This host *has_witness* if it has just heard
+        from a third host.
         """
         table, ledger = self.store.backups, self._ledger
         row, states = table.find_row(dead), States(self.store.shared.read_floors())
         backups = members(both(states.backups, ledger.find_sent_by([dead])))
         is_described, released = row is not None and row.term != 0, list[int]()
         if row is not None:
-            row.lost_version, row.reunion, row.is_dead = version, 0, True
+            row.lost_version, row.reunion = version, Reunion.OUTNUMBERED * has_witness
+            row.dead_version = self.store.new_version(wall_ns)
             if is_described:
                 released = table.list_released_to(row, members(states.leaving))
 
@@ -180,11 +184,12 @@ class PartitionManager:
         self,
         partitions: Iterable[int],
         obsolete: Container[int],
-        horizons: Mapping[int, int],
+        unmerged: Container[int],
+        horizon: int,
     ) -> StoreSteps[list[int]]:
         """Make unchecked partitions available, or drop them if they are *obsolete*.
 
-        Any key of a backup in *horizons* may have been written up to that version.
+        Any key of an *unmerged* backup may have been written up to *horizon*.
         """
         table = self.store.backups
 
@@ -195,8 +200,8 @@ class PartitionManager:
                     return CLOSED
                 if state is State.LEAVING:
                     self._ledger.mark_dormant(partition)
-                elif partition in horizons:
-                    self._lineage.reset(partition, horizons[partition])
+                elif partition in unmerged:
+                    self._lineage.reset(partition, horizon)
             table.unchecked[partition] = False
             return word
 
@@ -341,6 +346,14 @@ class PartitionManager:
 
         old = [partition for partition in members(held) if since[partition] <= version]
         return self._transition(old, change)
+
+    def forget_backups_on(self, store: int, version: int) -> None:
+        """Invalidate the backups that a host has taken over at *version*."""
+        table = self.store.backups
+        for (host, _), partitions in table.list_backups().items():
+            for partition in partitions if host == store else ():
+                if table.since[partition] <= version:
+                    self._ledger.begin_tenure(partition)
 
     def list_dormant(self, partitions: Iterable[int]) -> list[int]:
         """Return those of *partitions* that are leaving, but have no receiver."""

@@ -63,7 +63,6 @@ class Backfill(Follower):
         super().__init__(
             context, manager, cluster, host_id, role=role, bandwidth=bandwidth
         )
-        self._outbox = manager.outbox
         self.merge: Final = Merge(context, manager, host_id)
         self._backfills = backfills
         self._on_finished = on_finished
@@ -146,9 +145,7 @@ class Backfill(Follower):
 
     def _is_plain(self) -> bool:
         """Return whether the store's own checks are all that `Merge.accepts` does."""
-        sender = self._outbox.cursors.read().get(int.from_bytes(self.host_id[:8]))
-        lacks_invalidations = sender is not None and sender.behind and not sender.absent
-        return self.is_mover() and not (self._is_contested or lacks_invalidations)
+        return self.is_mover() and not (self._is_contested or self.merge.find_backlog())
 
     def _store_checked(self, block: bytes) -> StoreSteps[None]:
         context, rejected = self._context, dict[bytes, int]()

@@ -145,14 +145,17 @@ class Orphans:
         if check.failed_term > owner.current_term:
             check.obsolete.update(check.partitions)
             self._context.counters.backups_discarded += len(check.partitions)
-        horizons = {p: max(owner.lost_version, since[p]) for p in check.unmerged}
+        latest = max(map(since.__getitem__, check.unmerged), default=0)
+        owner.lost_version = horizon = max(owner.lost_version, latest)
 
         def finish(_dropped: object = None) -> None:
             self._checking.discard(owner.store)
             hosts = self._cluster.hosts
             self._context.timers.at(self._context.now, lambda _now: hosts.reconcile())
 
-        steps = self._manager.finish_check(check.partitions, check.obsolete, horizons)
+        steps = self._manager.finish_check(
+            check.partitions, check.obsolete, check.unmerged, horizon
+        )
         self._context.run(steps, finish, finish)
 
     def _compare(self, route: Route, request: CompareBackups) -> None:

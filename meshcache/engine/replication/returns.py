@@ -12,10 +12,8 @@ from __future__ import annotations
 from functools import partial
 from typing import Final, final
 
-from meshcache.clock import version_at
 from meshcache.engine.cluster.calls import Answer, Loss
 from meshcache.engine.cluster.cluster import Cluster
-from meshcache.engine.cluster.silences import VERDICT_DELAY
 from meshcache.engine.context import Context
 from meshcache.engine.dispatch import Dispatch
 from meshcache.engine.partitions.manager import PartitionManager
@@ -62,16 +60,13 @@ class Returns:
 
     def _greet(self, store: int) -> None:
         manager = self._manager
-        row, side = manager.store.backups.find_row(store), sorted(self._list_side())
-        cursor = manager.outbox.cursors.read().get(store)
-        if row is not None and cursor is not None and manager.ownership.has_two_holders:
-            replaced_at = int((cursor.lost_at + VERDICT_DELAY) * 1e9)
+        me, row = manager.store.shared.host, manager.store.backups.find_row(store)
+        if row is not None and manager.ownership.has_two_holders:
+            # A host that was cut off still lists those that it had not given up yet.
+            side = self._list_side() if row.reunion & Reunion.OUTNUMBERED else {me}
             row.reunion = Reunion.UNTOLD | Reunion.OUTNUMBERED * (len(side) > 1)
             request = partial(
-                HostReplaced,
-                store=manager.store.shared.host,
-                version=version_at(replaced_at + self._context.wall_offset_ns),
-                side=tuple(side),
+                HostReplaced, store=me, version=row.dead_version, side=(*sorted(side),)
             )
             self._tell(store, request, self._context.now + REUNION_TIMEOUT)
 
@@ -107,6 +102,8 @@ class Returns:
             if dormant:
                 self._cluster.hosts.reconcile()
 
+        # Or the sender could take a partition that it released for that backup.
+        manager.forget_backups_on(message.store, message.version)
         others = self._list_side() - {context.me.store, *message.side}
         own_side = 1 + sum(bool(peers.list_usable(host_id_of(s))) for s in others)
         was_paused = context.now >= manager.store.shared.trusted_until
