@@ -417,9 +417,10 @@ class Cache:
                     runtime, StaleCopies(hashed, runtime.me.store, done)
                 )
         item = Item(full, join_parts(parts), ttl_ms, 0, when)
-        is_stored = set_remote(region, runtime, item) if may_block and runtime else None
-        if is_stored is not None:
-            return is_stored
+        if may_block and runtime is not None and not runtime.store.holds(hashed):
+            is_stored = set_remote(region, runtime, item)
+            if is_stored is not None:
+                return is_stored
         region.checked_key(runtime, full)
         return self._write(runtime, Verb.SET, item)
 
@@ -567,7 +568,7 @@ class Cache:
         first = encode_counter(region.codec, number)
         item = region.make_item(runtime, key, first, region.ttl_ms(ttl))
         when = When.SOMETHING if initial is None else When.ANYTHING
-        item = item._replace(delta=delta, when=when)
+        item = Item(item.key, first, item.ttl_ms, delta, when)
         result = yield from write_one(region, runtime, Verb.INCR, item)
         if result.status is Status.MISS:
             raise KeyMissing(

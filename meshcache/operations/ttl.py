@@ -49,6 +49,8 @@ def checked_entry_ttl(ttl: object) -> float | None:
     Raises:
         ConfigError: it is not a finite duration of up to ten years.
     """
+    if (type(ttl) is int or type(ttl) is float) and 0 <= ttl <= MAX_TTL:
+        return float(ttl)
     seconds = _to_seconds(ttl)
     if seconds is not None and seconds < 0:
         return 0.0

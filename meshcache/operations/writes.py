@@ -113,7 +113,9 @@ def write(
     if not made and (call := start_write(region, runtime, verb, items)):
         yield Subject("write", region.name, call.list_hashes(), verb)
         return (yield from _write_compiled(region, runtime, verb, items, earlier, call))
-    started, log = monotonic(), WriteLog([each.part for each, _ in made], [*earlier])
+    started, log = monotonic(), WriteLog([], [*earlier], [])
+    for attempt, _ in made:
+        log.sent.append(attempt.part)
     keys = [(item.key, key_hash(item.key)) for item in items]
     results = yield from _execute(
         region, runtime, verb, items, keys, log, may_overtake=may_overtake, made=made
@@ -144,7 +146,7 @@ def _finish(  # noqa: PLR0917
     return results
 
 
-def _execute(  # noqa: PLR0917
+def _execute(  # noqa: C901, PLR0917
     region: Region,
     runtime: Runtime,
     verb: Verb,
@@ -166,14 +168,18 @@ def _execute(  # noqa: PLR0917
             subject = _describe(region, verb, keys)
             yield from wait_until_caught_up(runtime, subject, region.outage_timeout)
             began = monotonic()
-        pending = runtime.recovery.pending and not made
-        queued = find_queued(runtime, verb, items, awaited) if pending else None
-        for index, key in () if made else enumerate(keys):
-            if store.holds(key[1]):
+        queued, remote = None, []
+        if runtime.recovery.pending and not made:
+            queued = find_queued(runtime, verb, items, awaited)
+        for index, key in enumerate(keys):
+            if not made and store.holds(key[1]):
                 steps = _write_here(region, runtime, verb, items[index], key[1])
                 results[index] = yield from steps
+            if results[index] is NOT_OURS:
+                remote.append(index)
+            elif store.coherence.is_active:
                 log.add_local(runtime, key, results[index], began)
-        if remote := [index for index, done in enumerate(results) if done is NOT_OURS]:
+        if remote:
             yield _describe(region, verb, keys)
             yield from await_cluster(region, runtime)
             theirs = [*map(items.__getitem__, remote)], [*map(keys.__getitem__, remote)]
