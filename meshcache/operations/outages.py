@@ -103,7 +103,8 @@ class OutageWait:
             return
         if len(outages) >= MAX_OUTAGES:
             outages.clear()
-        outages[self._timeout] = Outage(self._started, monotonic())
+        began_at = max(self._started, self._runtime.table_changed_at)
+        outages[self._timeout] = Outage(began_at, monotonic())
 
     def pause(self, hashes: Iterable[int] = ()) -> Steps[bool]:
         """Wait before another attempt for these keys; return False to give up."""

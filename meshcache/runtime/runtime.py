@@ -132,6 +132,7 @@ class Runtime:
         recovery: this host's outbox, and its index.
         upstreams: the node to read from on each other host.
         outages: the current one, for each `outage_timeout` that calls have.
+        table_changed_at: when partitions last changed owners, which ends all outages.
         client: the compiled client, if there is one and there are *connections*.
     """
 
@@ -167,6 +168,7 @@ class Runtime:
         self.changes = ChangeNotifier()
         self.router: Final = engine.router
         self.outages: Final[dict[float, Outage]] = {}
+        self.table_changed_at = -NEVER
         self.unanswered_logged_at = -NEVER
         self.retries: Final = RetryQueues()
         self.calls: Final = CallLog()
@@ -199,6 +201,7 @@ class Runtime:
             log_change(self.me, event)
         elif isinstance(event, TableChanged):
             self.outages.clear()  # A silent host's keys may have another owner now.
+            self.table_changed_at = monotonic()
         self.changes.notify_all()
 
     def close(self) -> None:

@@ -365,6 +365,10 @@ class BackupTable:
         """Note the host that a partition is released to."""
         self._receivers[partition] = row.number
 
+    def was_released(self, partition: int) -> bool:
+        """Return whether a leaving partition was released to any host."""
+        return self._receivers[partition] != 0
+
     def list_released_to(self, row: HostRow, partitions: Iterable[int]) -> list[int]:
         """Return those of the leaving *partitions* that were released to a host."""
         receivers, number = self._receivers, row.number

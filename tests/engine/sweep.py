@@ -30,9 +30,11 @@ import sys
 from dataclasses import dataclass, field
 from itertools import permutations, product
 from typing import NamedTuple
+from unittest.mock import patch
 
 from meshcache.clock import NEVER
 from meshcache.codec.keys import full_key
+from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.errors import PeerUnavailable
 from meshcache.hashing import PARTITIONS
 from meshcache.testing.invariants import InvariantBroken
@@ -76,14 +78,20 @@ class Key:
 
 
 class Scene:
-    """One play of a change."""
+    """One play of a change.
 
-    def __init__(self, world, change: str | None, seed: int) -> None:
+    One host has two workers. If it *is_busy*, all do, and they compete for locks.
+    """
+
+    def __init__(
+        self, world, change: str | None, seed: int, *, is_busy: bool = False
+    ) -> None:
         self.rng = random.Random(f"{seed} sweep")
+        self.is_busy = is_busy
         self.mesh = mesh = world(seed, replicas=1)
         self.simulator = mesh.simulator
         hosts = 3 if change in {"join", "restart", "return", None} else 4
-        mesh.start(hosts + 1, hosts)  # One host has two workers.
+        mesh.start(2 * hosts if is_busy else hosts + 1, hosts)
         self.untouched = [Key(f"untouched:{n}") for n in range(UNTOUCHED)]
         self.changing = [
             Key(f"key:{n}", is_counter=n % 4 == 0) for n in range(CHANGING)
@@ -299,25 +307,31 @@ class Scene:
         self.work(FAULT_SECONDS, CALM_RATE)
         self.recover()
 
-    def flap(self, victim: str) -> None:
-        """Cut a host off three times, and check that it never has a key's only copy."""
+    def flap(self, seed: int) -> None:
+        """Fail a host three times, and check that it never has a key's only copy."""
+        self.rng.seed(seed)
+        victim = f"host-{seed % 3}"
         rng, self.idle, self.alone = self.rng, {victim}, []
         sides = self.nodes({*self.hosts()} - self.idle), self.nodes([victim])
         kind = {"one_way": rng.random() < 0.7, "hold": rng.random() < 0.5}
+        shortest, jitter = (4.5, 0.03) if self.is_busy else (3, 0.08)
         for _ in range(3):
-            self.simulator.partition(*sides, **kind)
-            self.work(rng.uniform(3, 8), CALM_RATE)
+            seconds = rng.uniform(shortest, 8)
+            if self.is_busy and seed % 2:
+                for node in sides[1]:
+                    self.simulator.pause(node, seconds)
+            else:
+                self.simulator.partition(*sides, **kind)
+            self.work(seconds, CALM_RATE)
             self.simulator.heal()
             self.mesh.find_each_other()
             for ends in permutations(sides):  # As if each step took a while.
-                self.simulator.worsen(*ends, Conditions(jitter=rng.uniform(0, 0.08)))
+                self.simulator.worsen(*ends, Conditions(jitter=rng.uniform(0, jitter)))
             for _ in range(rng.randrange(10, 100)):
                 self.work(0.02, CALM_RATE)
                 for key in self.untouched[:40]:
                     if not self.read_stores(key).keys() - self.idle:
-                        raise InvariantBroken(
-                            f"unprotected at {self.simulator.now}: {key}"
-                        )
+                        raise InvariantBroken(f"unprotected: {key}")
         self.recover()
 
     def recover(self) -> None:
@@ -338,6 +352,21 @@ class Scene:
             values = [*self.read_stores(key).values()]
             if values and values != values[:1] * 2:
                 raise InvariantBroken(f"unprotected: {key} is stored as {values}")
+
+
+def flap(world, seed: int, *, is_busy: bool) -> None:
+    """Play `Scene.flap`. On busy hosts, most changes of state wait for their lock."""
+    scene, rng = Scene(world, None, 1, is_busy=is_busy), random.Random(seed)
+    transition = PartitionManager._transition
+
+    def wait_for_lock(manager, partitions, change):
+        partitions = [*partitions]
+        if is_busy and partitions and rng.random() < 0.6:
+            yield rng.uniform(0, 0.1)
+        return (yield from transition(manager, partitions, change))
+
+    with patch.object(PartitionManager, "_transition", wait_for_lock):
+        scene.flap(seed)
 
 
 def list_runs(world, change: str, seed: int = 1) -> list[Run]:
@@ -407,13 +436,19 @@ def main() -> int:
         "--share", type=float, default=1.0, help="of the runs, at random"
     )
     parser.add_argument("--run", type=parse_run, help="one run, with its traceback")
+    parser.add_argument("--flap", type=int, metavar="SEED", help="one flapping link")
+    parser.add_argument("--busy", action="store_true", help="flap between busy hosts")
     parser.add_argument("--parallel", type=int, default=1, help="processes")
     options, failures = parser.parse_args(), 0
     logging.disable(logging.WARNING)
     with simulated_runtime():
         if options.run:
             perform(World, options.run)
-        for change in () if options.run else options.change or CHANGES:
+            return 0
+        if options.flap is not None:
+            flap(World, options.flap, is_busy=options.busy)
+            return 0
+        for change in options.change or CHANGES:
             passed = sweep(change, options.seed, options.share, options.parallel)
             print(f"{change}: {sum(passed)} of {len(passed)} runs passed", flush=True)
             failures += passed.count(False)

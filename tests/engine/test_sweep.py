@@ -10,7 +10,7 @@ import pytest
 
 from meshcache.operations import writes
 from meshcache.testing.invariants import InvariantBroken
-from tests.engine.sweep import CHANGES, Run, perform
+from tests.engine.sweep import CHANGES, Run, Scene, flap, perform
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -40,3 +40,24 @@ def test_the_sweep_notices_writes_that_do_not_wait_for_backups(world, monkeypatc
 
 def test_a_returning_host_is_not_read_from_before_it_knows_that_it_was_replaced(world):
     perform(world, Run("return", 2, "host-0", "kill"))
+
+
+def test_a_merged_write_is_in_the_backup_when_its_sender_drops_it(world):
+    scene = Scene(world, "return", 1)
+    assert len([*scene.play()]) > 1
+
+    scene.suffer("host-2", "kill")
+
+
+@pytest.mark.parametrize("seed", [2, 9, 15, 25, 31])
+def test_a_flapping_host_never_has_the_only_copy_of_a_key(world, seed):
+    flap(world, seed, is_busy=False)
+
+
+@pytest.mark.parametrize("seed", [1, 2])
+def test_a_busy_host_that_keeps_failing_never_has_the_only_copy_of_a_key(world, seed):
+    flap(world, seed, is_busy=True)
+
+
+def test_a_read_finds_the_holder_of_a_partition_that_is_yet_to_move_here(world):
+    flap(world, 42, is_busy=True)

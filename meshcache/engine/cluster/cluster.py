@@ -55,6 +55,7 @@ class Cluster:
         member_gone: emitted with a member that has died, left or been replaced.
         peer_dropped: emitted with such a peer, or one whose connection is lost.
         doubted: emitted when this node has stalled (True), or has been suspected.
+        is_checking_health: whether it is then asking if its host must withdraw.
     """
 
     def __init__(
@@ -76,6 +77,7 @@ class Cluster:
         self.member_gone: Final = Signal[[Member]]()
         self.peer_dropped: Final = Signal[[Peer]]()
         self.doubted: Final = Signal[[bool]]()
+        self.is_checking_health = False
         self._doubts = 0, 0
         self.peers: Final = Peers()
         peers = self.peers

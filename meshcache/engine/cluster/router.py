@@ -52,6 +52,7 @@ class Router:
         self._context = context
         self._store = manager.store
         self._ownership = manager.ownership
+        self._ledger = manager.recovery.ledger
         self._peers = peers
         self._placement = placement
         self._swim = swim
@@ -97,6 +98,23 @@ class Router:
         host_id = peer.member.host_id
         if not any(sibling.usable for sibling in self._peers.list_on_host(host_id)):
             self.invalidate_near(self.routes.reroute_from(host_id))
+
+    def correct_route(self, partition: int) -> bytes:
+        """Return the host to ask for a partition that is not served here. Thread-safe.
+
+        A redirect can name this host before it has taken over. If it has the backup,
+        the route goes back to the host that sends it.
+        """
+        routes, ledger = self.routes, self._ledger
+        if (
+            routes.host_ids[partition] == self._context.me.host_id
+            and self._store.shared.get_state(partition) is State.BACKUP
+            and not (ledger.is_orphaned(partition) or ledger.is_switching(partition))
+        ):
+            for host_id in routes.reachable:
+                if ledger.is_sender(partition, int.from_bytes(host_id[:8])):
+                    routes.host_ids[partition] = host_id
+        return routes.host_ids[partition]
 
     def follow_redirect(self, hashed: int, host_id: bytes, holder: int = 0) -> bool:
         """Record that a host does not own a key. Thread-safe.

@@ -77,7 +77,7 @@ class Withdrawal:
         self._store = manager.store
         self._cluster = cluster
         self._peers = cluster.peers
-        self._is_checking = self._is_due = False
+        self._is_due = False
         self._stalled_at = self._doubted_at = -NEVER
         self._unreachable_since = NEVER
         self._was_empty = False
@@ -125,10 +125,10 @@ class Withdrawal:
             self._check_soon(0.0)
 
     def _check_soon(self, delay: float = RECHECK_DELAY) -> None:
-        if self._is_checking:
+        if self._cluster.is_checking_health:
             self._is_due = True
         else:
-            self._is_checking, self._is_due = True, False
+            self._cluster.is_checking_health, self._is_due = True, False
             self._context.timers.at(self._context.now + delay, self._check)
 
     def _list_other_owners(self) -> list[Peer]:
@@ -149,7 +149,7 @@ class Withdrawal:
 
         def finish(answers: tuple[Answer | Loss | None, ...]) -> None:
             replies = [each for each in answers if isinstance(each, Health)]
-            self._is_checking = False
+            self._cluster.is_checking_health = False
             is_unanswered = len(replies) < MIN_OWNERS and context.me.weight
             if self._is_due or (
                 is_unanswered and now < self._doubted_at + MEETING_TIME

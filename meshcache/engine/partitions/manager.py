@@ -17,7 +17,6 @@ to the partition's new owner. `engine.replication.orphans` checks it first.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Container, Iterable, Mapping
-from itertools import filterfalse
 from typing import Final, final
 
 from meshcache.clock import version_at
@@ -56,6 +55,11 @@ from meshcache.wire.recovery import HistoryGap
 
 GAP_LIFETIME: Final = version_at(3600 * 10**9)
 """How long a lost owner is expected back, so that its partitions keep their filters."""
+
+_LEFTOVERS: Final = frozenset({State.LEAVING, State.PRECOPY})
+
+Keeper = tuple[HostRow, Grade]
+"""The host that keeps a partition which it has released, and that backup's grade."""
 
 Change = Callable[[int, int], int]
 """Takes a partition and its word, and returns its next one."""
@@ -97,6 +101,7 @@ class PartitionManager:
         self._me = host_id_of(store.shared.host)
         self._lineage = recovery.lineage
         self._ledger = recovery.ledger
+        self._swept: set[int] = set()
 
     def update_hosts(
         self,
@@ -216,6 +221,7 @@ class PartitionManager:
         def change(partition: int, word: int) -> int:
             if state_of(word) is not State.BACKUP or not ledger.is_orphaned(partition):
                 return word
+            ledger.begin_tenure(partition)
             ledger.mark_dormant(partition)
             return apply_event(word, PartitionEvent.GIVE)
 
@@ -258,6 +264,25 @@ class PartitionManager:
 
         return self._transition(partitions, change)
 
+    def drop_leftovers(self, partitions: Iterable[int]) -> StoreSteps[list[int]]:
+        """Drop the old entries of partitions that return to this host.
+
+        One that is still leaving may be its receiver's only backup, so it is stranded.
+        """
+        ledger, get_state = self._ledger, self.store.shared.get_state
+
+        def change(partition: int, word: int) -> int:
+            state = state_of(word)
+            if state not in _LEFTOVERS or ledger.is_dormant(partition):
+                return word
+            if state is State.LEAVING and self.ownership.has_two_holders:
+                ledger.mark_stranded(partition)
+                return word
+            return apply_event(word, PartitionEvent.FORGET)
+
+        known = [p for p in partitions if get_state(p) in _LEFTOVERS]
+        return self._transition(known, change)
+
     def drop_unpromoted(self, partitions: Iterable[int]) -> StoreSteps[list[int]]:
         """Give up replicas whose release was asked for. Useful backups stay."""
         ledger = self._ledger
@@ -295,30 +320,50 @@ class PartitionManager:
 
         def apply(partition: int, word: int) -> int:
             new = change(partition, word)
+            if new != word:
+                self._swept.discard(partition)
             if new >= LEAVING_BIT and CLOSED not in {word, new}:
                 return new
-            if new < LEAVING_BIT <= word:
+            if new < LEAVING_BIT <= word and (
+                new & ARRIVING_BIT or not self.is_unreplaced(partition)
+            ):
                 self._ledger.begin_tenure(partition)
-            else:
-                self._ledger.clear_marks(partition)
+            self._ledger.clear_marks(partition)
             if has_table and new != word:
                 table.reset(partition, is_empty=word == CLOSED)
             return new
 
         return self.store.change_partitions(partitions, apply)
 
+    def sweep(self, partitions: Iterable[int]) -> StoreSteps[set[int]]:
+        """Remove the entries of closed *partitions*; return those that can start empty.
+
+        One that a sibling closes meanwhile may keep entries, which would come back.
+        """
+        get_state = self.store.shared.get_state
+        closed = {p for p in partitions if get_state(p) is State.AWAY}
+        if closed and self.store.has_entries:
+            yield from self.store.sweep()
+        self._swept |= closed
+        return closed
+
+    def _drop_replicas(
+        self, partitions: Collection[int], *states: State
+    ) -> StoreSteps[set[int]]:
+        """Drop and `sweep`, but keep the result of the sweep before the claims."""
+        yield from self.drop(partitions, *states)
+        yield from self.sweep({*partitions} - self._swept)
+        return self._swept.intersection(partitions)
+
     def open(self, partitions: Collection[int]) -> StoreSteps[list[int]]:
         """Own partitions that no reachable host holds.
 
         They start empty, except for backups whose owner is gone, and dormant ones.
         """
-        store, reset = self.store, self._lineage.reset
-        fresh = self._exclude_dormant(partitions)
-        if fresh and store.has_entries:
-            # A floor would hide leftovers too, but it would also reject the entries
-            # that a later merge brings.
-            yield from self.drop(fresh, State.LEAVING, State.PRECOPY)
-            yield from store.sweep()
+        reset = self._lineage.reset
+        # A floor would hide leftovers too, but also the entries of a later merge.
+        yield from self.drop_leftovers(partitions)
+        swept = yield from self.sweep(partitions)
         yield from self.store.detach_loads(partitions)
         empty = apply_event(CLOSED, PartitionEvent.OPEN, 0)
 
@@ -327,6 +372,8 @@ class PartitionManager:
                 return word
             if self._ledger.is_dormant(partition):
                 return apply_event(word, PartitionEvent.OPEN)
+            if state_of(word) is not State.BACKUP and partition not in swept:
+                return word  # A sibling has just released or dropped it.
             if not self._ledger.is_orphaned(partition):
                 reset(partition)
             return empty if word == CLOSED else floor_of(word)
@@ -355,12 +402,22 @@ class PartitionManager:
                 if table.since[partition] <= version:
                     self._ledger.begin_tenure(partition)
 
+    def is_unreplaced(self, partition: int) -> bool:
+        """Return whether a partition is dormant, and has backups that may be valid.
+
+        Only this host has written to it. A host that has replaced it voids its own.
+        """
+        table = self.store.backups
+        return (
+            self._ledger.is_dormant(partition)
+            and self.ownership.has_two_holders
+            and table.has_backups(partition)
+            and not table.was_released(partition)
+        )
+
     def list_dormant(self, partitions: Iterable[int]) -> list[int]:
         """Return those of *partitions* that are leaving, but have no receiver."""
         return [*filter(self._ledger.is_dormant, partitions)]
-
-    def _exclude_dormant(self, partitions: Iterable[int]) -> list[int]:
-        return [*filterfalse(self._ledger.is_dormant, partitions)]
 
     def drop_dormant(self, clock: Clock) -> StoreSteps[list[int]]:
         """Drop the dormant partitions, and return them."""
@@ -400,11 +457,14 @@ class PartitionManager:
                 changed, lambda _, word: with_floor(word, floor_of(word) + 1)
             )
 
-    def inherit(self, partition: int, row: HostRow | None, grade: Grade) -> None:
-        """List the host that a partition comes from as its backup, if it needs one."""
-        table = self.store.backups
-        if row is None:
+    def _inherit(self, partition: int, keeper: Keeper | None) -> None:
+        """List the host that a partition comes from as its backup, if it needs one.
+
+        This is done as its state changes, or the sender could offer the backup early.
+        """
+        if keeper is None:
             return
+        table, (row, grade) = self.store.backups, keeper
         earlier = table.find_row(table.find_inherited(partition))
         is_served = self.store.shared.is_served(partition)
         if earlier is not None and earlier.store != row.store and not earlier.is_dead:
@@ -413,24 +473,28 @@ class PartitionManager:
         elif not is_served or not table.has_complete_backup(partition, but=row):
             table.inherit(partition, row, grade)
 
-    def receive(self, given: Collection[int], version: int) -> StoreSteps[list[int]]:
+    def receive(
+        self, given: Collection[int], version: int, keeper: Keeper | None = None
+    ) -> StoreSteps[list[int]]:
         """Own partitions that another host has released; their entries will follow.
 
         *version* is the greatest that the other host has used.
         """
         # A replica may lack the last writes.
-        if (yield from self.drop(given, State.BACKUP, State.PRECOPY)):
-            yield from self.store.sweep()
+        swept = yield from self._drop_replicas(given, State.BACKUP, State.PRECOPY)
         yield from self.store.raise_versions(given, version)
         yield from self._prepare_arrival(given)
         empty = apply_event(CLOSED, PartitionEvent.RECEIVE, 0)
 
         def change(partition: int, word: int) -> int:
+            is_empty = word == CLOSED and partition in swept
+            is_dormant = self._ledger.is_dormant(partition)
+            if word & LEAVING_BIT and not (is_empty or is_dormant):
+                return word
+            self._inherit(partition, keeper)
             if word == CLOSED:
                 self._lineage.reset(partition)
                 return empty
-            if word & LEAVING_BIT and not self._ledger.is_dormant(partition):
-                return word
             return apply_event(word, PartitionEvent.RECEIVE)
 
         return (yield from self._transition(given, change))
@@ -496,6 +560,7 @@ class PartitionManager:
                 if not is_orphaned:
                     self._lineage.reset(partition)
                 self._ledger.begin_tenure(partition)
+                self._ledger.clear_marks(partition)
                 word = apply_event(word, PartitionEvent.GIVE)
             if row is not None:
                 table.record_receiver(partition, row)
@@ -529,11 +594,14 @@ class PartitionManager:
         def change(partition: int, word: int) -> int:
             if ledger.read_token(partition) != tokens[partition]:
                 return word
-            if not word & INCOMPLETE and owners[partition] == host_id:
+            is_whole = not word & INCOMPLETE or self.is_unreplaced(partition)
+            if is_whole and owners[partition] == host_id:
+                ledger.clear_marks(partition)
                 ledger.record_receiver(partition, receiver)
                 if row is not None:
                     self.store.backups.record_receiver(partition, row)
-                word = apply_event(word, PartitionEvent.GIVE)
+                if not word & LEAVING_BIT:
+                    word = apply_event(word, PartitionEvent.GIVE)
             if state_of(word) is State.LEAVING and ledger.is_receiver(
                 partition, receiver
             ):
@@ -545,11 +613,10 @@ class PartitionManager:
 
     def start_precopies(self, partitions: Collection[int]) -> StoreSteps[list[int]]:
         """Start empty replicas of partitions that this host will take over."""
-        if (yield from self.drop(partitions, State.BACKUP)):
-            yield from self.store.sweep()
+        swept = yield from self._drop_replicas(partitions, State.BACKUP)
         owners = self.ownership.host_ids()
         empty = apply_event(CLOSED, PartitionEvent.PRECOPY, 0)
-        ours = (partition for partition in partitions if owners[partition] == self._me)
+        ours = (partition for partition in swept if owners[partition] == self._me)
         return (
             yield from self._transition(
                 ours, lambda _, word: empty if word == CLOSED else word
@@ -574,7 +641,7 @@ class PartitionManager:
         yield from self.drop_backups(partitions, is_allowed)
         # A mover can start one just after a sibling has listed the new owner.
         yield from self.drop(partitions, State.PRECOPY)
-        yield from self.store.sweep()
+        swept = yield from self.sweep(partitions)
         owners = self.ownership.host_ids()
         empty = apply_event(CLOSED, PartitionEvent.COPY, 0)
 
@@ -585,9 +652,7 @@ class PartitionManager:
             return empty
 
         host_id = host_id_of(sender)
-        yield from self._transition(
-            (p for p in partitions if owners[p] == host_id), change
-        )
+        yield from self._transition((p for p in swept if owners[p] == host_id), change)
 
     def promote(
         self,
@@ -598,7 +663,7 @@ class PartitionManager:
         is_allowed: Callable[[], bool],
         *,
         receipts: Mapping[int, int],
-        keeper: HostRow | None = None,
+        keeper: Keeper | None = None,
     ) -> StoreSteps[list[int]]:
         """Own the replicas in *state*, which have every write of their old owner.
 
@@ -618,7 +683,7 @@ class PartitionManager:
             lineage.add(partition, histories[partition])
             lineage.add_receipt(partition, receipts[partition])
             self._record_arrival(partition, version)
-            self.inherit(partition, keeper, Grade.COMPLETE)
+            self._inherit(partition, keeper)
             return apply_event(word, PartitionEvent.ARRIVED)
 
         return (yield from self._transition(histories, change))

@@ -6,7 +6,7 @@ merged by version. A key that a request needs before it has arrived is fetched a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from typing import Final, final
 
@@ -15,6 +15,7 @@ from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.context import Context
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.replication.follower import (
+    RETRY_DELAY,
     Bandwidth,
     Follower,
     Lane,
@@ -73,17 +74,16 @@ class Backfill(Follower):
     def receive(self, release: ReleasedPartitions) -> StoreSteps[list[int]]:
         """Start serving the released partitions, and return those that are new here."""
         released = release.histories.keys()
-        yield from self._manager.prepare_orphans_for_merge(released)
+        orphans = yield from self._manager.prepare_orphans_for_merge(released)
         self._is_contested |= any(map(self._store.shared.is_served, released))
         self._is_contested |= bool(self._manager.list_dormant(released))
         for other in self._backfills:
             if not released.isdisjoint(other.merge.partitions):
                 self._is_contested = other._is_contested = True  # noqa: SLF001
-        keeper = self.find_keeper()
-        grade = Grade.INHERITED if self._is_contested else Grade.COMPLETE
-        for partition in released:
-            self._manager.inherit(partition, keeper, grade)
-        return (yield from self.merge.receive(release))
+        keeper = self.find_keeper(
+            Grade.INHERITED if self._is_contested else Grade.COMPLETE
+        )
+        return (yield from self.merge.receive(release, orphans, keeper))
 
     def add(self, partitions: Iterable[int]) -> None:
         """Fetch the entries of more partitions."""
@@ -102,6 +102,31 @@ class Backfill(Follower):
         self.failed.update(lane.partitions)
         if not self.lanes:
             self._on_finished()
+
+    def confirm_backed_up(self, partitions: Collection[int]) -> None:
+        """Let the source drop partitions, once their backups have the merged entries.
+
+        If that takes long, the source offers them again, and is answered then.
+        """
+        context, stream = self._context, self._manager.stream
+        heads = [*map(stream.read_head, range(len(self._store.segments)))]
+        is_needed = self._is_contested and self._manager.ownership.has_two_holders
+        until = context.now + context.config.request_timeout
+
+        def check(now: float) -> None:
+            if not is_needed or all(
+                at.log_id != head.log_id
+                or (at.small >= head.small and at.main >= head.main)
+                for at, head in zip(
+                    self._recovery.ledger.read_cursors(), heads, strict=False
+                )
+            ):
+                self.confirm_taken(partitions)
+            elif now < until:
+                context.timers.at(now + RETRY_DELAY, check)
+
+        self._store.notify_watchers()
+        check(context.now)
 
     def store(self, blocks: Sequence[bytes]) -> StoreSteps[None]:
         """Merge blocks: whole, unless a split requires checking each entry."""

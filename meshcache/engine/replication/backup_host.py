@@ -148,16 +148,18 @@ class BackupHost:
         read_head: Callable[[int], StreamCursor],
     ) -> None:
         """Record that the host has the backups *present* after an *assignment*."""
-        gone = assignment.listed - present
+        # These were inherited meanwhile, so the reply says nothing about them.
+        renewed = (self.offered & self.invalid) - present
+        gone = assignment.listed - present - renewed
         self.table.remove_backups(gone, self.row)
         self.listed -= gone
-        self.forget(assignment.empty & self.offered)
+        self.forget((assignment.empty - renewed) & self.offered)
         valid = (present & self.wanted) - self.invalid
         started = assignment.offered & self.offered & valid
         for partition in assignment.empty & valid:
             if self.table.set_backup(partition, self.row, Grade.FILLING):
                 started.add(partition)
-        self.offered -= assignment.offered | gone
+        self.offered -= (assignment.offered - renewed) | gone
         self.listed |= started
         self.unsent |= started
         self.incomplete -= started

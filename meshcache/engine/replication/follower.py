@@ -18,9 +18,9 @@ from meshcache.engine.cluster.calls import Answer, Loss
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.cluster.peers import Peer
 from meshcache.engine.context import Context
-from meshcache.engine.partitions.manager import PartitionManager
+from meshcache.engine.partitions.manager import Keeper, PartitionManager
 from meshcache.engine.roles import HeldRole
-from meshcache.store.backups import HostRow
+from meshcache.store.backups import Grade
 from meshcache.store.displaced import count_evictions, record_displaced
 from meshcache.store.partitions import State, encode_words, pack, split_by_segment
 from meshcache.store.store import LockUnavailable, StoreSteps
@@ -130,16 +130,13 @@ class Follower(ABC):
         """Return whether this node still moves partitions; a sibling may take over."""
         return self._role.is_held and self._role.term == self._term
 
-    def find_keeper(self) -> HostRow | None:
-        """Return the source's row, if it can keep what it releases as a backup."""
+    def find_keeper(self, grade: Grade = Grade.COMPLETE) -> Keeper | None:
+        """Return the source, if it can keep what it releases as a backup."""
         peers = self._peers.list_on_host(self.host_id)
-        if (
-            self._context.config.replicas
-            and peers
-            and peers[0].member.waits_for_backups
-        ):
-            return self._store.backups.find_row(peers[0].member.store)
-        return None
+        if not (self._context.config.replicas and peers):
+            return None
+        row = self._store.backups.find_row(peers[0].member.store)
+        return (row, grade) if row and peers[0].member.waits_for_backups else None
 
     def confirm_taken(self, partitions: Iterable[int]) -> None:
         """Let the source drop partitions, unless it is to keep them as backups."""

@@ -240,7 +240,7 @@ def redirect(
     if manager.store.accepts_writes(hashed):
         return status_item(AWAY)  # Its entry is arriving; the waiting form fetches it.
     partition = hashed >> PARTITION_SHIFT
-    host_id = cluster.router.routes.host_ids[partition]
+    host_id = cluster.router.correct_route(partition)
     if host_id == context.me.host_id:  # No longer, or not yet.
         host_id = manager.ownership.known_host_ids[partition]
     return AWAY, b"", int.from_bytes(host_id), 0, 0.0

@@ -390,9 +390,11 @@ class RemoteCall(ABC, Generic[Result]):
 
     def _route_locally(self, indexes: list[int]) -> None:
         for index in indexes:
-            if self.runtime.store.accepts_writes(self.keys[index][1]):
+            runtime, hashed = self.runtime, self.keys[index][1]
+            if runtime.store.accepts_writes(hashed):
                 self.retry([index])
             else:
+                runtime.router.correct_route(hashed >> PARTITION_SHIFT)
                 self.wait_for_owner([index])
 
     def _serve_local_keys(self, indexes: list[int]) -> Steps[list[int]]:

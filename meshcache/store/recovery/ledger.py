@@ -179,7 +179,8 @@ class ReplicationState:
 
     def begin_tenure(self, partition: int) -> None:
         """Invalidate a partition's replicas, as when this host becomes its owner."""
-        self._tenures[partition] = self._tenures[partition] + 1 & _TENURE
+        old = self._tenures[partition]
+        self._tenures[partition] = old & ~_TENURE | old + 1 & _TENURE
 
     def backup_tenures(self) -> bytes:
         """Return a byte for each partition that `begin_tenure` changes."""

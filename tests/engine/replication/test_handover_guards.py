@@ -153,7 +153,7 @@ def test_a_backup_is_reused_without_its_log_only_if_writers_reach_it(
     source = StreamSource(engine._context, engine._manager, engine._cluster)
     engine._manager.ownership.has_two_holders = has_two_holders
 
-    reused = source._list_complete(mesh.places["host-1"].store.shared.host)
+    reused = source._list_useful(mesh.places["host-1"].store.shared.host)
 
     assert has_two_holders * mesh.held("host-0") == len(reused)
 
