@@ -131,18 +131,25 @@ class Withdrawal:
             self._cluster.is_checking_health, self._is_due = True, False
             self._context.timers.at(self._context.now + delay, self._check)
 
-    def _list_other_owners(self) -> list[Peer]:
-        """Return a node of each other owner, in an order that depends on this host."""
+    def _list_hosts(self, *, are_owners: bool) -> list[Peer]:
+        """Return a node of each other owner, or of each other host that is none.
+
+        The order depends on this host.
+        """
         me = self._context.me
         hosts = {peer.member.host_id for peer in self._peers if peer.member.weight}
+        hosts = hosts if are_owners else self._peers.host_ids.keys() - hosts
         peers = filter(None, map(self._peers.choose, hosts - {me.host_id}))
         able = (peer for peer in peers if peer.member.reports_health)
         return sorted(able, key=lambda peer: peer.member.store ^ me.store)
 
     def _check(self, now: float) -> None:
         context, ailment = self._context, self._store.backups.ailment
-        asked = self._list_other_owners()
-        if not ailment:
+        asked = self._list_hosts(are_owners=True)
+        if ailment and len(asked) < MIN_OWNERS:
+            # The last owner may be dead, while another host has entries to hand over.
+            asked += self._list_hosts(are_owners=False)[:MAX_ASKED]
+        elif not ailment:
             is_owner = context.me.weight and len(asked) >= MIN_OWNERS
             is_known = all(peer.member.reports_health for peer in self._peers)
             asked = asked[:MAX_ASKED] if is_owner and is_known else []
@@ -274,12 +281,13 @@ class Withdrawal:
             until_ms = now_ms + int(FAILURE_WINDOW * 1000) if request.ailment else 0
             row.set_absence(request.ailment, until_ms, is_empty=request.is_empty)
             self._read_table()
-        others = {peer.member.store for peer in self._peers if peer.member.weight}
-        others -= {request.store, context.me.store}
+        weighted = {peer.member.store for peer in self._peers if peer.member.weight}
+        is_owner = bool(context.me.weight) or context.me.store in weighted
+        others = weighted - {request.store, context.me.store}
         rows = filter(None, map(table.find_row, others))
         failing = {each.store for each in rows if each.has_failed_since(recently)}
         failing |= table.list_withdrawn(context.now).keys() - {request.store}
-        owners = len(others) + self._store.shared.owns_partitions
+        owners = len(others) + (is_owner and self._store.shared.owns_partitions)
         is_healthy = (
             len(failing) <= len(others | failing | {0}) // HOSTS_PER_FAILING_HOST
         )

@@ -150,6 +150,21 @@ def test_a_host_returns_early_if_only_one_other_is_left(world):
     assert OLD == call(mesh, SICK, "aget_many", KEYS)
 
 
+@pytest.mark.parametrize("delay", [0.0, 2.0, 3.5, 4.5])
+def test_a_host_returns_if_one_other_dies_and_the_last_shuts_down(world, delay):
+    mesh = fill(start(world, replicas=1))
+    stutter(mesh, 2)
+    settle(mesh)
+    assert 0 == mesh.held(SICK)
+
+    mesh.stop_host("host-0", silent=True)
+    mesh.simulator.advance(delay)
+    mesh.drain_host("host-1")
+    mesh.simulator.advance(15.0)
+
+    assert OLD == call(mesh, SICK, "aget_many", KEYS)
+
+
 def test_a_host_that_flaps_withdraws_at_its_second_return(world):
     mesh = fill(start(world, replicas=1))
 
