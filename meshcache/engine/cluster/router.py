@@ -102,18 +102,21 @@ class Router:
     def correct_route(self, partition: int) -> bytes:
         """Return the host to ask for a partition that is not served here. Thread-safe.
 
-        A redirect can name this host before it has taken over. If it has the backup,
-        the route goes back to the host that sends it.
+        A redirect can name this host before it has taken over, or before it has handed
+        over. The route then goes to the host that sends its backup, or to the owner.
         """
-        routes, ledger = self.routes, self._ledger
-        if (
-            routes.host_ids[partition] == self._context.me.host_id
-            and self._store.shared.get_state(partition) is State.BACKUP
-            and not (ledger.is_orphaned(partition) or ledger.is_switching(partition))
-        ):
-            for host_id in routes.reachable:
-                if ledger.is_sender(partition, int.from_bytes(host_id[:8])):
-                    routes.host_ids[partition] = host_id
+        routes, ledger, mine = self.routes, self._ledger, self._context.me.host_id
+        if routes.host_ids[partition] != mine:
+            return routes.host_ids[partition]
+        is_backup = self._store.shared.get_state(partition) is State.BACKUP and not (
+            ledger.is_orphaned(partition) or ledger.is_switching(partition)
+        )
+        senders = (
+            host_id
+            for host_id in (routes.reachable if is_backup else ())
+            if ledger.is_sender(partition, int.from_bytes(host_id[:8]))
+        )
+        routes.follow_redirect(partition, mine, next(senders, NO_HOST))
         return routes.host_ids[partition]
 
     def follow_redirect(self, hashed: int, host_id: bytes, holder: int = 0) -> bool:

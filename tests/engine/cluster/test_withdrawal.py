@@ -85,6 +85,17 @@ def test_a_host_that_has_withdrawn_delays_no_call(world, replicas):
     assert {} == call(mesh, SICK, "aget_many", KEYS)
 
 
+def test_a_redirect_to_a_host_that_has_handed_over_since_does_not_last(world):
+    mesh = fill(start(world))
+    stutter(mesh, 2)
+    settle(mesh)
+    runtime = mesh.runtime(mesh.simulator.seats[mesh.node_on(SICK)])
+    for partition, owner in enumerate(runtime.table.host_ids):
+        runtime.router.routes.follow_redirect(partition, owner, runtime.me.host_id)
+
+    assert OLD == call(mesh, SICK, "aget_many", KEYS)
+
+
 def test_a_host_returns_when_it_is_well_and_later_after_a_relapse(world):
     mesh = fill(start(world))
     stutter(mesh, 2)
