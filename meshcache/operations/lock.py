@@ -26,6 +26,7 @@ from meshcache.errors import (
 from meshcache.forks import watch_forks
 from meshcache.model import UNSET, Unset
 from meshcache.operations.entry import CacheEntry, read_entry
+from meshcache.operations.outages import get_outage_timeout
 from meshcache.operations.region import Region
 from meshcache.operations.steps import Steps, arun, run
 from meshcache.operations.ttl import Seconds, Ttl, checked_ttl
@@ -33,7 +34,7 @@ from meshcache.operations.writes import write_one
 from meshcache.redaction import are_keys_shown, redact_key
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.changes import DONE, WriteResult
-from meshcache.wire.messages import Status, Verb, When
+from meshcache.wire.messages import Item, Status, Verb, When
 
 LOCK_CACHE: Final = "meshcache.locks"
 FIRST_RETRY_DELAY: Final = 0.002
@@ -46,8 +47,11 @@ class _Grant(NamedTuple):
     token: int
 
 
-def make_lock_region(cache: Region) -> Region:
-    """Return the reserved region for locks, on the node that *cache* uses."""
+def make_lock_region(cache: Region, timeout: float | None = None) -> Region:
+    """Return the reserved region for locks, on the node that *cache* uses.
+
+    A *timeout* replaces the cache's `outage_timeout`.
+    """
     return Region(
         LOCK_CACHE,
         codec=codec("msgpack"),
@@ -56,7 +60,7 @@ def make_lock_region(cache: Region) -> Region:
         jitter=0.0,
         copy=False,
         node_source=lambda: cache.node,
-        outage_timeout=cache.outage_timeout,
+        outage_timeout=cache.outage_timeout if timeout is None else timeout,
     )
 
 
@@ -217,27 +221,32 @@ class Lock:
         if not self._in_use.acquire(blocking=False):
             return False
         holder, grant = os.urandom(16) if self._holder is None else self._holder, None
+        started = monotonic()
         try:
             self._grant = grant = yield from self._request_grant(runtime, holder)
         except BaseException as error:
             # After a timeout or a cancellation the entry may have been written.
-            if type(error) not in {GeneratorExit, PeerUnavailable}:
+            if runtime and type(error) not in {GeneratorExit, PeerUnavailable}:
                 with suppress(MeshCacheError):
-                    yield from self._withdraw(runtime, holder)
+                    yield from self._withdraw(runtime, holder, monotonic() - started)
             raise
         finally:
             if grant is None:
                 self._in_use.release()
         return grant is not None
 
-    def _withdraw(self, runtime: Runtime | None, holder: bytes) -> Steps[None]:
+    def _withdraw(self, runtime: Runtime, holder: bytes, waited: float) -> Steps[None]:
         """Delete the entry, and again after a cancelled request can no longer add it.
 
-        The first is sent at once, because anyio also cancels every later wait.
+        The first is sent at once, because anyio also cancels every later wait. The
+        seconds that the request has *waited* count towards the `outage_timeout`.
         """
-        delete = runtime, Verb.DELETE, When.SAME, holder
-        if (yield from self._write(*delete, may_overtake=True)) != DONE:
-            yield from self._write(*delete)
+        timeout = get_outage_timeout(runtime, self._region.outage_timeout)
+        region = make_lock_region(self._region, max(timeout - int(waited), 0))
+        item = self._make_item(runtime, When.SAME, holder, 0)
+        delete = region, runtime, Verb.DELETE, item
+        if (yield from write_one(*delete, may_overtake=True)) != DONE:
+            yield from write_one(*delete)
 
     def _request_grant(
         self, runtime: Runtime | None, holder: bytes
@@ -294,15 +303,17 @@ class Lock:
         when: int,
         holder: bytes,
         ttl: float | None = 0,
-        *,
-        may_overtake: bool = False,
     ) -> Steps[WriteResult]:
+        item = self._make_item(runtime, when, holder, ttl)
+        return write_one(self._region, runtime, verb, item)
+
+    def _make_item(
+        self, runtime: Runtime | None, when: int, holder: bytes, ttl: float | None
+    ) -> Item:
         region = self._region
         value = region.codec.encode(holder)
         item = region.make_item(runtime, self._key, value, region.ttl_ms(ttl))
-        return write_one(
-            region, runtime, verb, item._replace(when=when), may_overtake=may_overtake
-        )
+        return item._replace(when=when)
 
 
 def assign_holder(lock: Lock, holder: bytes, *, is_held: bool) -> None:

@@ -333,7 +333,9 @@ class _Read(Lookup[Unanswered | None]):
             missing and waits and (yield from wait.pause(keys[i][1] for i in missing))
         ):
             self.kind = READ
-            missing = yield from self.try_once(self.start_over(missing))
+            missing = yield from self.try_once(
+                self.start_over(missing, wait.find_end())
+            )
         wait.record_success()
         for index in missing:
             self.results[index] = UNANSWERED

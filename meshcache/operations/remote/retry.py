@@ -155,6 +155,7 @@ class RemoteCall(ABC, Generic[Result]):
         self.cause = NO_OWNER
         self.fetched: Container[bytes] = ()
         self.deadline = monotonic() + runtime.config.request_timeout
+        self._end = NEVER
         self._made: Made = ()
         self._pending: list[int] = []
         self._redirected: set[tuple[int, int]] = set()
@@ -265,7 +266,7 @@ class RemoteCall(ABC, Generic[Result]):
             yield from self.send(indexes)
         runtime, delay = self.runtime, MIN_RETRY_DELAY
         self._is_retrying = True
-        self.deadline = monotonic() + runtime.config.request_timeout
+        self.deadline = min(monotonic() + runtime.config.request_timeout, self._end)
         turns: Turns | None = None
         while self._pending:
             indexes, self._pending = sorted(self._pending), []
@@ -284,9 +285,12 @@ class RemoteCall(ABC, Generic[Result]):
         if turns is not None:
             turns.leave()
 
-    def start_over(self, indexes: list[int]) -> Steps[None]:
-        """Run the call again for keys that it has abandoned."""
-        self.abandoned, self._is_retrying = [], False
+    def start_over(self, indexes: list[int], end: float) -> Steps[None]:
+        """Run the call again for keys that it has abandoned.
+
+        After the time *end*, it neither retries nor waits long for a connection.
+        """
+        self.abandoned, self._is_retrying, self._end = [], False, end
         self._redirected.clear()
         self.deadline = monotonic() + self.runtime.config.request_timeout
         return self.run(indexes)
@@ -368,7 +372,8 @@ class RemoteCall(ABC, Generic[Result]):
         )
         unresponsive: Mapping[bytes, str] = {}
         if missing:
-            outcome = yield SelectUpstreams(missing)
+            left = max(self._end - monotonic(), MAX_RETRY_DELAY)
+            outcome = yield SelectUpstreams(missing, None if left == NEVER else left)
             if not isinstance(outcome, Unresponsive):  # This node is stopping or busy.
                 outcome = Unresponsive(dict.fromkeys(missing, ""))
             unresponsive, by_host = outcome.addresses, self.group_by_host(indexes)

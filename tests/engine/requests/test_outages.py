@@ -156,6 +156,27 @@ def test_a_write_gives_up_after_the_timeout(world):
     assert 2.0 <= mesh.simulator.now - started < 3.1
 
 
+def test_a_lock_that_has_timed_out_does_not_wait_again_to_withdraw(world):
+    mesh = fill(world(outage_timeout=2.0))
+    runtime, longest = mesh.runtime(mesh.simulator.seats[0]), 0.0
+
+    def acquire(seat):
+        lock = mesh.cache(seat, "c").lock(started)
+        lock._region.rebind(runtime)
+        return lock.aacquire()
+
+    for _ in range(4):  # Some of the locks are on the other host.
+        started = mesh.simulator.now
+        mesh.simulator.pause(1, 5.0)
+        with suppress(PeerUnavailable):
+            mesh.do(0, acquire)
+        longest = max(longest, mesh.simulator.now - started)
+        mesh.simulator.advance(6.0)
+        runtime.outages.clear()
+
+    assert 2.0 <= longest < 3.5
+
+
 def test_each_outage_gets_the_whole_timeout(world):
     mesh = fill(world(outage_timeout=3.0))
     for key in [k for k in KEYS if k >= key_on(mesh, "host-1")][:1] * 2:
