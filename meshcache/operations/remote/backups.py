@@ -32,6 +32,7 @@ from meshcache.operations.steps import SendRequests, Steps
 from meshcache.results import ExecutedWrite, ReadResult, Tier
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.changes import Clock, WriteResult
+from meshcache.store.partitions import State as PartitionState
 from meshcache.store.recovery.purge import accept_changes
 from meshcache.store.store import LockUnavailable
 from meshcache.transport.streams import PeerRequest
@@ -83,6 +84,7 @@ def update_backups(
         if isinstance(outcome, ops.BackupHosts):
             for each, stores in zip(unnamed, outcome.stores, strict=True):
                 each.hosts = [store for store in stores if store != each.owner]
+    _add_own_backup(runtime, writes)
     if unread := [each for each in writes if each.must_read and each.hosts]:
         yield from _read_values(runtime, unread, doubtful)
     groups: _Groups = {}
@@ -94,6 +96,22 @@ def update_backups(
         missed = groups[owner, host]
         if status == AWAY or not (yield from _skip_backup(runtime, host, missed)):
             doubtful.update(each.key for each in missed)
+
+
+def _add_own_backup(runtime: Runtime, writes: Sequence[ExecutedWrite]) -> None:
+    """Name this host where it keeps a backup that the owner has left out.
+
+    An owner that cannot reach this host could not tell it that the backup is behind.
+    """
+    shared, mine = runtime.store.shared, runtime.store.shared.host
+    for each in writes:
+        partition, hosts = each.hashed >> PARTITION_SHIFT, each.hosts or ()
+        if (
+            mine not in hosts
+            and shared.get_state(partition) is PartitionState.BACKUP
+            and runtime.recovery.ledger.is_sender(partition, each.owner)
+        ):
+            each.hosts = [*hosts, mine]
 
 
 def _read_values(

@@ -113,6 +113,16 @@ def test_a_backup_that_has_missed_a_write_does_not_answer(mesh):
     assert "new" == call(mesh, "host-0", "aget", key)
 
 
+def test_a_backup_that_was_skipped_unawares_gets_the_writes_of_its_own_host(mesh):
+    key, *_ = find_keys(mesh, "host-1", "host-2")
+    mesh.simulator.firewall([mesh.node_on("host-2")], [*map(mesh.node_on, HOSTS[:2])])
+    call(mesh, "host-0", "aset", key, "new")
+
+    call(mesh, "host-2", "adelete", key)
+
+    assert {} == read_stores(mesh, full_key(b"c\0", key)[0])
+
+
 def test_a_backup_that_has_missed_a_delete_is_not_promoted(mesh):
     key, *_ = find_keys(mesh, "host-1", "host-2")
     mesh.simulator.partition([mesh.node_on("host-2")], [*map(mesh.node_on, HOSTS[:2])])
