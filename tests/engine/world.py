@@ -351,8 +351,9 @@ class World:
             if is_busy and self.simulator.now < give_up_at:
                 self.simulator.after(0.002, poll)
                 return
-            for seat in seats:
-                self.simulator.leave(seat.index)
+            for seat in self.simulator.running():  # A fault may have killed some.
+                if seat in seats:
+                    self.simulator.leave(seat.index)
 
         for seat in seats:
             self._apply(seat, seat.machine.retire(self._now(seat)))
