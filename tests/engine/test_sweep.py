@@ -42,6 +42,10 @@ def test_a_returning_host_is_not_read_from_before_it_knows_that_it_was_replaced(
     perform(world, Run("return", 2, "host-0", "kill"))
 
 
+def test_an_unfinished_backup_does_not_overrule_the_host_that_has_handed_over(world):
+    perform(world, Run("shutdown", 12, "host-3", "kill"))
+
+
 def test_a_merged_write_is_in_the_backup_when_its_sender_drops_it(world):
     scene = Scene(world, "return", 1)
     assert len([*scene.play()]) > 1

@@ -9,6 +9,8 @@ without knowing it. So this host asks all others, which compare recorded facts:
 - A host that received the partition *earlier* has returned from a split, a pause or a
   restart, and has not merged. A backup does not know which keys were deleted, so that
   host keeps only the entries that the backup has too, and its own later writes.
+  But a host that has handed the partition to the dead one was its backup until another
+  was complete, so it keeps everything if that one was still filling.
 """
 
 from __future__ import annotations
@@ -164,6 +166,7 @@ class Orphans:
         term = 0 if row is None else row.current_term
         theirs = decode_words(request.partitions, request.since)
         same_owner = self._ledger.find_sent_by([request.owner])
+        released = {*table.list_released_to(row, theirs)} if row is not None else ()
         for (partition, since), grade in zip(
             theirs.items(), request.grades, strict=False
         ):
@@ -176,8 +179,13 @@ class Orphans:
             elif state is State.BACKUP:
                 if is_later and self._ledger.is_orphaned(partition):
                     obsolete.append(partition)
-            elif state in {State.HELD, State.LEAVING}:
-                (obsolete if is_later else unmerged).append(partition)
+            elif state in {State.HELD, State.LEAVING} and is_later:
+                obsolete.append(partition)
+            elif state is State.HELD or (
+                state is State.LEAVING
+                and not (grade == Grade.FILLING and partition in released)
+            ):
+                unmerged.append(partition)
         failed_term = 0 if row is None else row.failed_term
         reply = BackupsCompared(
             request.rid, pack(obsolete), pack(unmerged), failed_term
