@@ -46,6 +46,10 @@ def test_an_unfinished_backup_does_not_overrule_the_host_that_has_handed_over(wo
     perform(world, Run("shutdown", 12, "host-3", "kill"))
 
 
+def test_a_host_that_was_cut_off_in_a_handover_does_not_refute_what_it_lacks(world):
+    perform(world, Run("restart", 9, "host-1", "cut_off"))
+
+
 def test_a_merged_write_is_in_the_backup_when_its_sender_drops_it(world):
     scene = Scene(world, "return", 1)
     assert len([*scene.play()]) > 1

@@ -182,7 +182,7 @@ class Hosts:
             if not self._peers.list_on_host(host_id_of(store)):
                 yield from self._manager.orphan_backups(
                     store,
-                    self._find_last_version(store),
+                    self.find_last_version(store),
                     self._context.wall_ns,
                     has_witness=self._has_witness(store),
                 )
@@ -203,11 +203,11 @@ class Hosts:
 
     def _record_loss(self, store: int) -> None:
         self._recovery.lineage.add_gap(
-            self._ownership.list_owned(store), self._find_last_version(store), store
+            self._ownership.list_owned(store), self.find_last_version(store), store
         )
         self.losing.emit(store, self._last_contact(store))
 
-    def _find_last_version(self, store: int) -> int:
+    def find_last_version(self, store: int) -> int:
         """Return the version that this host had at its last contact with another."""
         at = int(self._last_contact(store) * 1e9) + self._context.wall_offset_ns
         return version_at(at)
