@@ -50,6 +50,10 @@ def test_a_host_that_was_cut_off_in_a_handover_does_not_refute_what_it_lacks(wor
     perform(world, Run("restart", 9, "host-1", "cut_off"))
 
 
+def test_a_dead_owner_does_not_refute_what_a_new_host_has_written_since(world):
+    perform(world, Run("failover", 9, "host-0", "pause"))
+
+
 def test_a_merged_write_is_in_the_backup_when_its_sender_drops_it(world):
     scene = Scene(world, "return", 1)
     assert len([*scene.play()]) > 1
