@@ -61,10 +61,13 @@ spec:
             httpGet: {path: /live, port: http}
             periodSeconds: 2
             failureThreshold: 60
+          # While another pod fails, all workers can be waiting for it. Three timeouts in
+          # a row outlast that; see "A failing host" in docs/explanation/performance.md.
           readinessProbe:
             httpGet: {path: /ready, port: http}
             periodSeconds: 2
             timeoutSeconds: 3
+            failureThreshold: 3
           # Liveness must not depend on the cache or on other pods.
           livenessProbe:
             httpGet: {path: /live, port: http}
