@@ -281,13 +281,12 @@ class Withdrawal:
             until_ms = now_ms + int(FAILURE_WINDOW * 1000) if request.ailment else 0
             row.set_absence(request.ailment, until_ms, is_empty=request.is_empty)
             self._read_table()
-        weighted = {peer.member.store for peer in self._peers if peer.member.weight}
-        is_owner = bool(context.me.weight) or context.me.store in weighted
-        others = weighted - {request.store, context.me.store}
+        others = {peer.member.store for peer in self._peers if peer.member.weight}
+        others -= {request.store, context.me.store}
         rows = filter(None, map(table.find_row, others))
         failing = {each.store for each in rows if each.has_failed_since(recently)}
         failing |= table.list_withdrawn(context.now).keys() - {request.store}
-        owners = len(others) + (is_owner and self._store.shared.owns_partitions)
+        owners = len(others) + self._store.shared.owns_partitions
         is_healthy = (
             len(failing) <= len(others | failing | {0}) // HOSTS_PER_FAILING_HOST
         )
