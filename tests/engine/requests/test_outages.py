@@ -6,6 +6,7 @@ from contextlib import suppress
 
 import pytest
 
+from meshcache.engine.replication.arrivals import Arrivals
 from meshcache.engine.replication.backup_sender import BackupSender
 from meshcache.errors import PeerUnavailable
 from meshcache.wire.requests import DROP
@@ -154,6 +155,22 @@ def test_a_write_gives_up_after_the_timeout(world):
         call(mesh, 0, "aset", key, "new", mode="raise")
 
     assert 2.0 <= mesh.simulator.now - started < 3.1
+
+
+@pytest.mark.parametrize("arguments", [("aget",), ("aset", "new")])
+def test_the_retries_for_a_key_without_an_owner_end_with_the_timeout(
+    world, monkeypatch, arguments
+):
+    mesh = world()
+    mesh.start(3, hosts=3)
+    key = key_on(mesh, "host-1")
+    monkeypatch.setattr(Arrivals, "_acquire", lambda *_: None)  # Nobody takes over.
+    mesh.stop_host("host-1")
+    mesh.simulator.advance(15.0)
+
+    (seconds,) = time_calls(mesh, 1.3, arguments[0], key, *arguments[1:])
+
+    assert 1.3 <= seconds < 1.5
 
 
 def test_a_lock_that_has_timed_out_does_not_wait_again_to_withdraw(world):
