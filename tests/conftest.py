@@ -190,19 +190,21 @@ def solo(make_standing) -> meshcache.Node:
     return make_standing({})[0]
 
 
+_PORTS = random.sample(range(20_000, 30_000), 2000)
+
+
+def find_free_port() -> int:
+    """Return a free port of loopback, below those that the system gives to sockets."""
+    while True:
+        port = _PORTS.pop()
+        with socket.socket() as listener, suppress(OSError):
+            listener.bind(("127.0.0.1", port))
+            return port
+
+
 @pytest.fixture(scope="session")
 def free_port() -> Callable[[], int]:
-    """A port of loopback that nobody listens on, nor is given who asks for any."""
-    ports = random.sample(range(20_000, 30_000), 1000)
-
-    def find() -> int:
-        while True:
-            port = ports.pop()
-            with socket.socket() as listener, suppress(OSError):
-                listener.bind(("127.0.0.1", port))
-                return port
-
-    return find
+    return find_free_port
 
 
 @pytest.fixture

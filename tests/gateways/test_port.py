@@ -20,13 +20,9 @@ from meshcache.errors import ConfigError
 from meshcache.gateways.port import open_listener
 from meshcache.gateways.redis.commands import COMMANDS
 from meshcache.testing import isolated
+from tests.conftest import find_free_port
 
 PASSWORD = "open-sesame"
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        return taken.getsockname()[1]
 
 
 # --- authentication and TLS ----------------------------------------------------------
@@ -164,7 +160,7 @@ def test_a_port_in_use_is_reported(make_node):
 def test_sibling_takes_over_the_port_when_its_holder_stops(
     make_node, cluster, tmp_path, wire, until
 ):
-    port = free_port()
+    port = find_free_port()
     code = (
         "import meshcache, sys, time; meshcache.start(); print('up', flush=True)\n"
         "sys.stdin.read()"
@@ -193,7 +189,7 @@ def test_sibling_takes_over_the_port_when_its_holder_stops(
 
 @pytest.mark.slow
 def test_a_failing_takeover_is_logged_once(make_node, monkeypatch, caplog, until):
-    port, failures = free_port(), iter(range(4))
+    port, failures = find_free_port(), iter(range(4))
 
     def open_after_failures(address):
         if next(failures, None) is not None:

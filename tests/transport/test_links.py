@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 from time import sleep
 
 import pytest
@@ -11,6 +10,7 @@ from meshcache.clock import monotonic
 from meshcache.config import Config
 from meshcache.transport.links import MAX_QUEUE_AGE
 from meshcache.transport.zeromq import ZmqTransport
+from tests.conftest import find_free_port
 
 pytestmark = [pytest.mark.slow]
 
@@ -26,12 +26,6 @@ def make():
     yield transport
     for one in made:
         one.close()
-
-
-def free_port():
-    with socket.socket() as listener:
-        listener.bind(("127.0.0.1", 0))
-        return listener.getsockname()[1]
 
 
 def turn(transports, done, patience=10.0):
@@ -50,7 +44,7 @@ def turn(transports, done, patience=10.0):
 def test_only_the_last_expired_control_frame_is_sent(make, plane):
     sender = make()
     sender.open()
-    to, address = getattr(sender, plane), f"127.0.0.1:{free_port()}"
+    to, address = getattr(sender, plane), f"127.0.0.1:{find_free_port()}"
     for number in range(3):
         sender.send(address, b"old %d" % number, to)
     sleep(MAX_QUEUE_AGE + 0.1)

@@ -9,7 +9,8 @@ import pytest
 from meshcache.transport import ports, tunnels
 from meshcache.transport.ports import worker_ports
 from meshcache.wire.relay import RelayEnvelope, RelayKind, unwrap_frame
-from tests.transport.test_zeromq import SECRET, Peer, free_port, until
+from tests.conftest import find_free_port
+from tests.transport.test_zeromq import SECRET, Peer, until
 
 CLOSED_PORT = "127.0.0.1:1"
 
@@ -23,7 +24,7 @@ def worker(monkeypatch):
     """Start transports that share their settings, as the workers of a host do."""
     monkeypatch.setattr(ports, "TAKEOVER_INTERVAL", 0.01)
     monkeypatch.setattr(tunnels, "TAKEOVER_GRACE", 60)
-    shared = {"bind": f"127.0.0.1:{free_port()}", "data_port": free_port()}
+    shared = {"bind": f"127.0.0.1:{find_free_port()}", "data_port": find_free_port()}
     with ExitStack() as stack:
         yield lambda **own: stack.enter_context(
             closing(Peer(secret=SECRET, **shared, **own))

@@ -25,6 +25,7 @@ from meshcache.transport.inflow import MAX_PARTIAL_MESSAGES
 from meshcache.transport.links import MAX_QUEUE_AGE, MAX_QUEUED
 from meshcache.transport.sockets import FRAMES_PER_TURN
 from meshcache.transport.zeromq import ZmqTransport
+from tests.conftest import find_free_port
 from tests.transport.by_hand import (
     GREETING,
     READY,
@@ -124,11 +125,6 @@ def raw() -> Iterator[Callable[[int], Any]]:
         each.disable_monitor()
         each.close(0)
     context.destroy(0)
-
-
-def free_port() -> int:
-    with closing(socket.create_server(("127.0.0.1", 0))) as listening:
-        return listening.getsockname()[1]
 
 
 @pytest.fixture
@@ -245,7 +241,7 @@ def test_a_reply_to_a_closed_peer_is_counted_and_its_route_is_dead(pair):
 
 def test_a_refused_connection_is_reported_once(peer):
     ann = peer()
-    nowhere = f"127.0.0.1:{free_port()}"
+    nowhere = f"127.0.0.1:{find_free_port()}"
     ann.send(nowhere, b"hello?")
     until(lambda: ann.lost, ann)
     some_turns(ann)
@@ -266,7 +262,7 @@ def test_a_connection_that_breaks_is_reported_once(pair):
 
 
 def test_a_restored_connection_can_be_lost_again(peer):
-    port = free_port()
+    port = find_free_port()
     ann = peer()
     address = f"127.0.0.1:{port}"
     for round_ in range(1, 3):
@@ -279,7 +275,7 @@ def test_a_restored_connection_can_be_lost_again(peer):
 
 
 def test_every_completed_handshake_reports_a_connection(peer):
-    port = free_port()
+    port = find_free_port()
     ann = peer()
     address = f"127.0.0.1:{port}"
     for round_ in range(1, 3):
@@ -404,7 +400,7 @@ def test_the_socket_limit_suffices_for_a_large_cluster(peer):
 
 
 def test_frames_sent_before_the_connection_is_made_arrive(peer):
-    address = f"127.0.0.1:{free_port()}"
+    address = f"127.0.0.1:{find_free_port()}"
     ann = peer()
     for number in range(3):
         ann.send(address, b"%d" % number)
@@ -429,7 +425,7 @@ def test_the_send_queue_is_bounded_and_drops_the_oldest_frame(peer, silent):
 
 
 def test_expired_frames_are_not_sent(peer):
-    address = f"127.0.0.1:{free_port()}"
+    address = f"127.0.0.1:{find_free_port()}"
     ann = peer()
     for frame in (b"old", b"older", b"new"):
         ann.send(address, frame, "data")
@@ -446,7 +442,7 @@ def test_expired_frames_are_not_sent(peer):
 
 
 def test_the_last_control_frame_is_sent_at_any_age(peer):
-    address = f"127.0.0.1:{free_port()}"
+    address = f"127.0.0.1:{find_free_port()}"
     ann = peer()
     ann.send(address, b"first")
     ann.send(address, b"last")
@@ -700,7 +696,7 @@ def test_close_does_not_wait_for_unsent_frames(peer, silent):
     ann = peer()
     for _ in range(MAX_QUEUED):
         ann.send(silent, bytes(10_000), "data")
-        ann.send(f"127.0.0.1:{free_port()}", b"x")
+        ann.send(f"127.0.0.1:{find_free_port()}", b"x")
     began = monotonic()
     ann.close()
 
@@ -726,7 +722,7 @@ def test_a_transport_that_was_never_opened_can_be_closed():
 
 
 def test_close_frees_the_port(peer):
-    address = f"127.0.0.1:{free_port()}"
+    address = f"127.0.0.1:{find_free_port()}"
     for _ in range(3):
         ann = peer(bind=address)
         assert address == ann.control
@@ -834,7 +830,7 @@ def test_a_frame_for_a_data_address_uses_the_control_link_of_its_node(pair):
 
 
 def test_a_data_port_in_use_is_skipped(peer):
-    port = free_port()
+    port = find_free_port()
     first, second = peer(data_port=port), peer(data_port=port)
 
     assert f"127.0.0.1:{port}" == first.data != second.data
