@@ -335,8 +335,11 @@ reply_fill(reply *to, const shelf *from, const char *start, size_t size, double 
     lease by = {GET(int64_t, of[0].at), GET(uint64_t, of[0].at + 8),
                 GET(uint64_t, of[0].at + 16)};
     double seconds = GET(double, of[0].at + LEASE_BYTES);
-    if (load(segment_at(from->segments, 0)->entries.shared + SHARED_CLOSED_UNTIL) > to_millis(now))
-        return 0;
+    uint64_t closed_until = load(segment_at(from->segments, 0)->entries.shared + SHARED_CLOSED_UNTIL);
+    uint64_t version = closed_until ? version_at(wall_time()) : 0;
+    uint64_t age_ms = version > by.born ? ((version - by.born) >> 16) + 1 : 0;
+    if (closed_until + age_ms > to_millis(now))
+        return 0; /* The load may have begun in a closure. */
     request load = {.key = (const uint8_t *)of[1].at,
                     .length = of[1].size,
                     .value = (const uint8_t *)of[2].at,

@@ -392,15 +392,18 @@ class Runtime:
 
     def end_load(self, done: EndLoad, outcome: bytes | None) -> None:
         """End a load without waiting: at once if possible, else on the I/O thread."""
-        shared, value, now = self.store.shared, done.value, monotonic()
-        is_closed = value is not None and shared.closures.covers(done.key, value, now)
+        shared, value = self.store.shared, done.value
+        now, wall_ns = monotonic(), time_ns()
+        is_closed = value is not None and shared.closures.covers_load(
+            done.key, value, done.lease.version, now, wall_ns
+        )
         if done.store != shared.host or is_closed:
             self.notify(done)
             return
         value = value if done.ttl_ms else None
         expires = expiry_of(done.ttl_ms, now)
         finish = self.store.segments[done.hashed >> self.store.shift].finish
-        arguments = done.lease, done.key, done.hashed, value, expires, now, time_ns()
+        arguments = done.lease, done.key, done.hashed, value, expires, now, wall_ns
         if finish(*arguments, outcome) in {Code.BUSY, *range(Code.RESERVE, 64)}:
             self.notify(done)
 

@@ -7,7 +7,8 @@ its tags or its cache on each host: no load that it covers is stored, and no cop
 kept. The second round starts when all hosts have had the first, and opens them again.
 
 A closure is a lease. It ends by itself if its caller dies, and a caller that has been
-too slow starts over.
+too slow starts over. A backlog has no second round, so a record that arrives late is
+closed for a whole lease, in which the other hosts that have missed it get it too.
 
 A row has a record's id, a Bloom filter of its tags or its cache, and its end. Rows with
 one filter are interchangeable. `native/invalidator.h` changes them in the same way.
@@ -22,6 +23,7 @@ from typing import Final, final
 
 from xxhash import xxh3_64_intdigest
 
+from meshcache.clock import time_of
 from meshcache.codec.envelope import tags_of
 from meshcache.hashing import strip_variant
 from meshcache.wire.recovery import Invalidation, Scope
@@ -81,6 +83,15 @@ class Closures:
             row = max(rows, key=lambda row: words[_ENDS + row])
             words[_IDS + row] = words[_ENDS + row] = 0
         words[0] = max(words[_ENDS:].tolist())
+
+    def covers_load(
+        self, key: bytes, value: bytes, version: int, now: float, wall_ns: int
+    ) -> bool:
+        """Return whether the load of *version* began or ends in a closure."""
+        if not self._words[0]:
+            return False
+        began = now - max(wall_ns - time_of(version), 0) / 1e9
+        return self.covers(key, value, now) or self.covers(key, value, began)
 
     def covers(self, key: bytes, value: bytes, now: float) -> bool:
         """Return whether the cache of a full key, or a tag of its value, is closed."""

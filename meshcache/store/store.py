@@ -350,7 +350,8 @@ class Store:
         """
         partition = hashed >> PARTITION_SHIFT
         generation = self.shared.generations[partition]
-        if end[0] is not None and self.shared.closures.covers(key, end[0], end[2]):
+        covers = self.shared.closures.covers_load
+        if end[0] is not None and covers(key, end[0], lease.version, end[2], end[3]):
             end = None, 0.0, *end[2:4], None  # A waiter loads next.
         code: int = yield from self.call(
             hashed >> self.shift, "finish", (lease, key, hashed, *end)

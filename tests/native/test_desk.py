@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import time
 from array import array
 from contextlib import suppress
 
@@ -12,6 +13,7 @@ from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.engine.requests.reads import serve_read
 from meshcache.hashing import PARTITION_SHIFT, PARTITIONS, key_hash
 from meshcache.host.stores import open_private_store
+from meshcache.store.closures import CLOSURE_SECONDS
 from meshcache.store.labels import make_label
 from meshcache.store.layout import (
     ARRIVING_BIT,
@@ -26,6 +28,7 @@ from meshcache.store.layout import (
 from meshcache.store.remote_leases import list_member_leases, list_request_leases
 from meshcache.transport.channel import Channel
 from meshcache.wire.messages import Item, LoadLease, Verb, When
+from meshcache.wire.recovery import Invalidation, Scope
 from meshcache.wire.requests import (
     FILL,
     HIT,
@@ -244,6 +247,18 @@ def test_fills_and_sets_are_stored_and_acknowledged(office, store):
     assert (HIT, b"", 0, generation, 0.0) == written
     assert b"w" == held(store)
     assert (1, 1) == office.desk.counted()[4:]
+
+
+@pytest.mark.parametrize("began_in_closure", [False, True])
+def test_the_fill_of_a_load_that_began_in_a_closure_falls_back_to_python(
+    office, store, began_in_closure
+):
+    lease = begin(store)
+    closed_at = monotonic() - CLOSURE_SECONDS - (0 if began_in_closure else 5)
+    store.shared.closures.close(Invalidation(1, Scope.TAGS, b"", (3,)), closed_at)
+    time.sleep(0.11)  # The closure ends.
+
+    assert began_in_closure == (bring(office, lease) is None)
 
 
 def test_a_write_reports_that_watchers_must_be_notified(office, store):

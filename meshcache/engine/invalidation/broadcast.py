@@ -272,12 +272,12 @@ def _apply_all(
         records = tuple(dict.fromkeys(r for r in records if r.id not in known))
     invalidator = manager.recovery.invalidator
     for record in records:
-        is_broadcast = not late and record.scope in {Scope.TAGS, Scope.CACHE}
-        is_first_round = message.delivery is Delivery.LIVE and record.id
-        if is_broadcast and is_first_round:
+        is_broadcast = record.scope in {Scope.TAGS, Scope.CACHE}
+        closes = late or (message.delivery is Delivery.LIVE and record.id)
+        if is_broadcast and closes:
             yield from invalidator.close(record, context.now)
         yield from apply_record(context, manager, record, message.version)
-        if is_broadcast and not is_first_round:
+        if is_broadcast and not closes:
             yield from invalidator.open(record, context.now)
     relays = message.delivery is Delivery.RELAY
     if logged := [record for record in records if record.id]:

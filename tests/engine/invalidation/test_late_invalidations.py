@@ -19,6 +19,7 @@ from meshcache.operations import writes
 from meshcache.operations.lock import LOCK_CACHE
 from meshcache.operations.remote import broadcasts
 from meshcache.results import Unreached
+from meshcache.store.closures import CLOSURE_SECONDS
 from meshcache.wire.recovery import Invalidation, Scope
 from tests.engine.invalidation.test_outbox import (
     KEYS,
@@ -28,6 +29,7 @@ from tests.engine.invalidation.test_outbox import (
     key_on,
     recover,
 )
+from tests.engine.world import Loader
 
 pytestmark = pytest.mark.slow
 
@@ -54,6 +56,37 @@ def test_a_late_tag_covers_values_derived_while_it_was_pending(world, monkeypatc
 
     assert count_old(mesh, 0) == count_old(mesh, 1) == 0
     assert count_old(mesh, 0, "other") == len(KEYS)
+
+
+@pytest.mark.parametrize("seconds", [0.0, CLOSURE_SECONDS + 1])
+@pytest.mark.parametrize("loader", [0, 2])
+def test_no_load_is_stored_while_a_late_tag_reaches_the_hosts_one_by_one(
+    world, monkeypatch, loader, seconds
+):
+    mesh = fill(world(), 3, 3)
+    source, derived = key_on(mesh, "host-2"), key_on(mesh, "host-0")
+    send_all = Backlogs.send_all
+    last = mesh.places["host-2"].store.shared.host
+
+    def send_to_first(backlogs, cursors):
+        send_all(backlogs, [cursor for cursor in cursors if cursor.store != last])
+
+    mesh.simulator.partition([1], [0, 2])
+    call(mesh, 1, "ainvalidate_tags", "red")
+    with monkeypatch.context() as patch:
+        patch.setattr(Backlogs, "send_all", send_to_first)
+        mesh.simulator.heal()
+        mesh.simulator.advance_until(
+            lambda: call(mesh, 0, "aget", derived) is None, within=5.0, every=0.05
+        )
+        assert "old" == call(mesh, 2, "aget", source)
+        load = Loader(lambda: "old", seconds)
+        call(mesh, loader, "aget_or_load", derived, load, tags=["red"])
+    recover(mesh)
+
+    assert [0] * 3 == [count_old(mesh, node) for node in range(3)]
+    call(mesh, loader, "aget_or_load", derived, lambda: "new", tags=["red"])
+    assert "new" == call(mesh, 1, "aget", derived)
 
 
 def test_locks_survive_the_overrun_of_another_hosts_log(world):
