@@ -158,13 +158,18 @@ class Hosts:
     def _list_vanished(self, listed: Collection[int]) -> list[int]:
         """Return the hosts that have exited or died after they were taken off the list.
 
-        A node that has just started may not have met a host that is still draining.
+        A host stays among them until all of its backups are orphaned. A node that has
+        just started may not have met a host that is still draining.
         """
-        context = self._context
+        context, table = self._context, self._store.backups
+        stores, find_backups = table.list_living(), self._ownership.find_backups_of
+        dead = {*table.list_stores()}.difference(stores)
+        if dead and 1 in find_backups(dead):
+            stores += (store for store in dead if 1 in find_backups([store]))
         is_new = context.count_waited(context.started_at) <= UNSEEN_HOST_TIMEOUT
         return [
             store
-            for store in self._store.backups.list_living()
+            for store in stores
             if store not in listed and not self._peers.list_on_host(host_id_of(store))
             if not is_new or self._router.has_heard_of(store)
         ]

@@ -171,6 +171,11 @@ class PartitionManager:
             if is_described:
                 released = table.list_released_to(row, members(states.leaving))
 
+        def is_awaited(partition: int) -> bool:
+            # A sibling may have orphaned a backup, and released it to another host.
+            is_theirs = row is not None and table.list_released_to(row, [partition])
+            return bool(is_theirs) and not ledger.is_dormant(partition)
+
         def change(partition: int, word: int) -> int:
             state = state_of(word)
             if state is State.BACKUP and not ledger.is_orphaned(partition):
@@ -178,7 +183,7 @@ class PartitionManager:
                 self._lineage.reset(partition)
                 ledger.clear_marks(partition)
                 ledger.mark_orphaned(partition)
-            elif state is State.LEAVING and not ledger.is_dormant(partition):
+            elif state is State.LEAVING and is_awaited(partition):
                 table.unchecked[partition] = True
                 ledger.record_sender(partition, dead)
             return word
@@ -578,6 +583,7 @@ class PartitionManager:
         leaving = [p for p in here if get_state(p) is State.LEAVING]
         for partition in leaving:  # The claimant serves them, whatever it has declined.
             self._ledger.record_receiver(partition, 0)
+            table.unchecked[partition] = False  # Without a sender, no check would end.
         return leaving
 
     def release_replicated(

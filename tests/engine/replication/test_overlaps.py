@@ -9,11 +9,14 @@ from itertools import repeat
 
 import pytest
 
+from meshcache.engine.partitions.manager import PartitionManager
+from meshcache.engine.replication.arrivals import Arrivals
 from meshcache.engine.replication.source import Departures
 from meshcache.hashing import partition_of
 from meshcache.operations.loads import batch
 from meshcache.store.layout import CLOSED
 from meshcache.store.partitions import PartitionEvent, State, apply_event
+from meshcache.store.store import LockUnavailable
 from meshcache.testing.network import Conditions
 from meshcache.wire.messages import Verb
 from tests.engine.replication.test_handover import filled, values
@@ -187,3 +190,35 @@ def test_hosts_that_redirect_to_each_other_do_not_hide_a_key(world):
         routes[partition_of(mesh.hash(key))] = mesh.runtime(seats[named]).me.host_id
 
     assert b"value" == mesh.do(0, mesh.read, key)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_a_new_host_waits_for_the_backups_of_one_that_died_while_it_stopped(
+    world, monkeypatch, is_interrupted
+):
+    mesh, transition = world(replicas=1), PartitionManager._transition
+    filled(mesh, 3, hosts=3)
+    mesh.simulator.advance(1.0)
+    leaver, delayed = mesh.places["host-0"].store.shared.host, set()
+
+    def wait_for_lock(manager, partitions, change):
+        row = manager.store.backups.find_row(leaver)
+        if row is not None and row.is_dead and manager not in delayed:
+            delayed.add(manager)
+            yield 2.5
+            if is_interrupted:
+                raise LockUnavailable
+        return (yield from transition(manager, partitions, change))
+
+    monkeypatch.setattr(PartitionManager, "_transition", wait_for_lock)
+    with monkeypatch.context() as patch:
+        patch.setattr(Arrivals, "_acquire", lambda self, *_: self._retry_later())
+        mesh.drain_host("host-0")
+        mesh.simulator.advance(0.5)
+        mesh.stop_host("host-0", silent=True)
+        mesh.add_worker("host-3")
+        mesh.simulator.advance(0.5)
+    mesh.simulator.advance_until(mesh.settled, within=60.0, every=0.2)
+
+    assert 0 == values(mesh, mesh.node_on("host-1")).count(None)
