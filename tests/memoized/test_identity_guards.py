@@ -3,13 +3,22 @@
 from __future__ import annotations
 
 import json
-from types import SimpleNamespace
+import py_compile
+import sys
+from types import ModuleType, SimpleNamespace
 
 import pytest
 
 from meshcache.memoized.identity.dependencies import Walk
 from meshcache.memoized.identity.inspection import get_namespace
 from meshcache.memoized.identity.installed import _Distribution, _list_needed
+from meshcache.memoized.identity.project import (
+    MAX_DEPTH_WITHOUT_CODE,
+    find_root,
+    list_files,
+)
+from meshcache.memoized.identity.release import _get_last_import
+from meshcache.memoized.identity.snapshots import _read_files
 from meshcache.memoized.identity.variables import match_release
 
 
@@ -61,3 +70,65 @@ def test_only_an_editable_library_has_a_project(tmp_path, is_editable, folder):
     (tmp_path / "direct_url.json").write_text(json.dumps(origin))
 
     assert folder == _Distribution.editable_project.func(SimpleNamespace(path=tmp_path))
+
+
+def list_parts(function, root):
+    return Walk(function, str(root)).run(function, {}, ()).parts
+
+
+def test_a_variable_of_a_closure_counts_and_not_the_global_of_its_name(tmp_path):
+    def list_parts_with(rate):
+        app = {"__file__": str(tmp_path / "app.py"), "rate": 0}
+        exec("def make(rate): return lambda: rate\ndef price(): return tax()", app)
+        app["tax"] = app["make"](rate)
+        return list_parts(app["price"], tmp_path)
+
+    assert list_parts_with(1) == list_parts_with(1) != list_parts_with(2)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "def price(): return len(sys.argv)",
+        "options = iter(sys.argv)\ndef price(): return next(options)",
+    ],
+)
+def test_the_arguments_of_a_program_count_but_not_its_path(tmp_path, monkeypatch, text):
+    (tmp_path / "app.py").write_text(text := f"import sys\n{text}")
+
+    def list_parts_with(*argv):
+        monkeypatch.setattr(sys, "argv", [*argv])
+        app = {"__file__": str(tmp_path / "app.py")}
+        exec(text, app)
+        return list_parts(app["price"], tmp_path)
+
+    euros = list_parts_with("app.py", "--euros")
+    assert euros == list_parts_with("/srv/app.py", "--euros")
+    assert euros != list_parts_with("app.py", "--dollars")
+
+
+def test_a_package_without_an_init_file_is_inside_its_project(tmp_path):
+    assert str(tmp_path) == find_root(str(tmp_path / "shop/views.py"), "shop")
+
+
+def test_code_is_found_below_folders_that_have_none(tmp_path):
+    file = tmp_path.joinpath(*["folder"] * MAX_DEPTH_WITHOUT_CODE, "app.py")
+    file.parent.mkdir(parents=True)
+    file.touch()
+
+    assert [str(file)] == list_files(str(tmp_path))
+
+
+def test_an_import_is_noticed_after_a_module_without_a_spec(monkeypatch):
+    monkeypatch.setitem(sys.modules, "first_without_spec", ModuleType("first"))
+    first = _get_last_import()
+    monkeypatch.setitem(sys.modules, "second_without_spec", ModuleType("second"))
+
+    assert first is not _get_last_import()
+
+
+def test_the_variables_of_a_project_without_sources_are_found(tmp_path):
+    (tmp_path / "app.py").write_text("import os\nRATE = os.environ['SHOP_RATE']")
+    compiled = py_compile.compile(tmp_path / "app.py", str(tmp_path / "app.pyc"))
+
+    assert "SHOP_RATE" in _read_files(str(tmp_path), [compiled])

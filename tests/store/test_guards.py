@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from meshcache.hashing import key_hash, partition_of
 from meshcache.host.recovery import map_recovery
 from meshcache.host.stores import open_private_store
 from meshcache.store.changes import Clock
+from meshcache.store.coherence.tables import Row
 from meshcache.store.recovery.log import Progress
 from meshcache.store.recovery.purge import purge
 from meshcache.store.recovery.state import RecoveryState
@@ -55,3 +58,25 @@ def test_a_reader_that_looked_at_the_clock_before_a_purge_gets_no_empty_value():
     list(purge(store, [partition_of(hashed)], bool, lambda: clock))
 
     assert store.get(key, hashed, clock.now - 30) is None
+
+
+def test_resetting_a_partition_ends_its_copies_and_no_others():
+    store = open_private_store(2_000_000).store
+    store.track_hosts({store.shared.host, OTHER_HOST}, 0.0)
+    hashes = [key_hash(b"c\0%d" % n) for n in range(2)]
+    stamps = [*map(store.copies.make_stamp, hashes)]
+    store.stamps.reset([partition_of(hashes[0])])
+
+    assert [False, True] == [stamp.is_current for stamp in stamps]
+
+
+@pytest.mark.parametrize("granted_until_ms", [0, 9000])
+def test_a_host_that_has_left_keeps_its_row_while_it_may_have_copies(granted_until_ms):
+    store = open_private_store(2_000_000).store
+    tables, me = store.coherence, store.shared.host
+    store.track_hosts({me, OTHER_HOST}, 0.0)
+    row = tables.find_row(OTHER_HOST)
+    tables.rows[row + Row.GRANTED_UNTIL] = granted_until_ms
+    store.track_hosts({me, 8}, 5.0)
+
+    assert bool(granted_until_ms) == (row != tables.find_row(8))

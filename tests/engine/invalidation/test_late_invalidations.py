@@ -19,7 +19,7 @@ from meshcache.operations import writes
 from meshcache.operations.lock import LOCK_CACHE
 from meshcache.operations.remote import broadcasts
 from meshcache.results import Unreached
-from meshcache.store.closures import CLOSURE_SECONDS
+from meshcache.store.closures import CLOSURE_SECONDS, Closures
 from meshcache.wire.recovery import Invalidation, Scope
 from tests.engine.invalidation.test_outbox import (
     KEYS,
@@ -144,6 +144,8 @@ def test_a_value_read_during_an_unconfirmed_tag_invalidation_is_hidden_at_once(
 
     @coroutine
     def read_and_fail(*_):
+        if error is PeerUnavailable:  # The second round has opened the tag.
+            monkeypatch.setattr(Closures, "covers", lambda *_: False)
         for _ in range(3):  # Until it is in the near cache.
             assert "old" == (yield from cache.aget(name))
             yield 0.01

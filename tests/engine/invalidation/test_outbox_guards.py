@@ -2,9 +2,19 @@
 
 from __future__ import annotations
 
+import pytest
+
 from meshcache.engine.invalidation.backlog import take_batch
+from meshcache.engine.invalidation.broadcast import _apply_all
+from meshcache.store.recovery.cursors import Cursor
 from meshcache.store.recovery.log import Log, Progress
-from meshcache.wire.recovery import MAX_BATCH_RECORDS, Invalidation, Scope
+from meshcache.wire.recovery import (
+    MAX_BATCH_RECORDS,
+    ApplyInvalidations,
+    Delivery,
+    Invalidation,
+    Scope,
+)
 
 
 def test_a_batch_of_small_records_fits_into_one_message():
@@ -26,3 +36,41 @@ def test_a_shutdown_hands_over_a_pending_clear_that_was_scanned_already(world):
     undelivered = engine._invalidations.replayer._read_undelivered()
 
     assert [clear] == [logged.record for logged in undelivered]
+
+
+def test_a_new_host_gets_an_older_clear_only_until_that_is_delivered(world):
+    mesh = world()
+    mesh.start(1, hosts=1)
+    engine, clear = mesh.simulator.seats[0].machine, Invalidation(1, Scope.CACHE, b"c")
+    outbox, backlogs = engine.recovery.outbox, engine._invalidations.replayer._backlogs
+    list(outbox.log([clear], 1.0, Progress.PENDING))
+    (logged,) = outbox.broadcasts.read()
+    assert backlogs._is_needed(logged, Cursor(7), since=2.0)
+
+    list(outbox.release_broadcasts())
+
+    assert not backlogs._is_needed(logged, Cursor(7), since=2.0)
+
+
+def test_a_late_invalidation_ends_the_copies_of_other_hosts_values(world):
+    mesh = world()
+    mesh.start(2, hosts=2)
+    engine = mesh.simulator.seats[0].machine
+    record = Invalidation(1, Scope.TAGS, numbers=(5,))
+    stamp = engine._manager.store.copies.make_stamp(mesh.hash(b"other\0key"))
+    message = ApplyInvalidations(1, 0, 7, Delivery.BACKLOG, 0, (record,))
+    assert stamp.is_current
+
+    list(_apply_all(engine._context, engine._manager, message))
+
+    assert not stamp.is_current
+
+
+@pytest.mark.parametrize(("offset", "known"), [(22, Scope), (23, Progress)])
+def test_a_record_of_an_unknown_kind_counts_as_corrupt(offset, known):
+    log = Log(memoryview(bytearray(256)))
+    position = log.append(Invalidation(1, Scope.CACHE, b"c"), 0.0, Progress.PENDING)
+    assert log.get(position)
+    log._ring[position + offset] = len(known)
+
+    assert None is log.get(position)

@@ -13,8 +13,11 @@ from meshcache.hashing import PARTITIONS, partition_of
 from meshcache.operations.remote.backups import read_backups
 from meshcache.store.backups import Grade
 from meshcache.store.partitions import State, pack, unpack
+from meshcache.store.recovery.purge import remove_keys
 from meshcache.wire.messages import ClaimPartitions, Status, Verb, When
+from meshcache.wire.replication import SNAPSHOT_DONE
 from tests.engine.calls import settle, start
+from tests.engine.invalidation.test_outbox import split
 
 KEYS = [b"c\0%d" % number for number in range(20)]
 
@@ -217,3 +220,81 @@ def test_dormant_partitions_wait_for_the_invalidations_of_an_absence(
     monkeypatch.undo()
     settle(mesh)
     assert mesh.held("host-2")
+
+
+def test_a_partition_whose_mover_and_source_are_gone_stops_arriving(lone):
+    manager = lone.simulator.seats[0].machine._manager
+    list(manager.release([5], 7, 0))
+    list(manager.drop([5]))
+    list(manager.receive([5], 1))
+    assert State.ARRIVING is manager.store.shared.get_state(5)
+
+    lone.simulator.advance(2.0)
+
+    assert State.HELD is manager.store.shared.get_state(5)
+
+
+def test_other_merges_know_of_a_backfill_before_it_waits_for_a_lock(lone, monkeypatch):
+    receive, are_known = Backfill.receive, []
+
+    def record(backfill, release):
+        are_known.append(backfill in backfill._backfills)
+        return receive(backfill, release)
+
+    monkeypatch.setattr(Backfill, "receive", record)
+    join(lone)
+    lone.simulator.advance_until(lambda: bool(are_known), within=10.0)
+
+    assert all(are_known)
+
+
+def test_an_answered_claim_ends_the_silence_of_a_host(world):
+    mesh = world()
+    mesh.start(2, hosts=2)
+    engine = mesh.simulator.seats[0].machine
+    claimant, context = engine._replication.arrivals, engine._context
+    (peer,) = claimant._list_hosts()
+    claimant._extend_silence(peer.member.host_id, context.now)
+    claimant._claim(peer, set(), [], lambda _refused: None)
+    mesh.simulator.advance(1.5)
+
+    assert 0 == claimant._extend_silence(peer.member.host_id, context.now)
+
+
+def test_a_replica_that_has_lost_the_log_does_not_keep_deleted_keys(world, monkeypatch):
+    mesh, read_log, lost = world(), StreamSource._read_log, set()
+    mesh.start(1, hosts=1)
+    for key in KEYS:
+        mesh.do(0, mesh.write, key, b"old")
+
+    def lose_deletes(source, request, batch, segment, bits):
+        if request.cursor.scan != SNAPSHOT_DONE or segment in lost:
+            return (yield from read_log(source, request, batch, segment, bits))
+        lost.add(segment)
+        store = source._store
+        keys = [key for key in KEYS if mesh.hash(key) >> store.shift == segment]
+        return (yield from remove_keys(store, keys, source._context.clock))
+
+    monkeypatch.setattr(StreamSource, "_read_log", lose_deletes)
+    join(mesh)
+    settle(mesh)
+
+    assert lost
+    assert {None} == {mesh.do(1, mesh.read, key) for key in KEYS}
+
+
+@pytest.mark.slow
+def test_a_host_repeats_its_offer_quickly_after_a_split(world, monkeypatch):
+    offers = []
+    monkeypatch.setattr(
+        arrivals.Arrivals, "on_offered", lambda self, *_: offers.append(self)
+    )
+    mesh = world()
+    mesh.start(2, hosts=2)
+    split(mesh)
+    mesh.simulator.heal()
+    mesh.find_each_other()
+    mesh.simulator.advance_until(lambda: bool(offers), within=10.0, every=0.01)
+    mesh.simulator.advance(1.0)
+
+    assert 8 <= offers.count(offers[0])

@@ -1,0 +1,189 @@
+"""Rules that keep a backup equal to its owner, and that decide when it takes over."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from meshcache.clock import NEVER
+from meshcache.codec.keys import full_key
+from meshcache.engine.replication.backup_sender import BackupSender
+from meshcache.engine.replication.merging import find_unmerged
+from meshcache.engine.replication.orphans import Orphans
+from meshcache.engine.replication.source import StreamSource
+from meshcache.engine.replication.terms import Terms
+from meshcache.errors import PeerUnavailable
+from meshcache.hashing import PARTITIONS, key_hash, partition_of
+from meshcache.store.backups import Grade
+from meshcache.store.partitions import State, encode_words, pack, unpack
+from meshcache.store.recovery.cursors import Cursor
+from meshcache.store.shared import Role
+from meshcache.wire.messages import Reason, Refused
+from meshcache.wire.replication import CompareBackups
+from tests.engine.calls import call, start
+from tests.engine.replication.test_two_holders import (
+    find_keys,
+    read_stat,
+    read_stores,
+    stop_stream,
+)
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def mesh(world):
+    return start(world, replicas=1, outage_timeout=0)
+
+
+@pytest.fixture
+def key(mesh):
+    """A stored key of host-1, with its backup on host-2."""
+    key = find_keys(mesh, "host-1", "host-2")[0]
+    mesh.simulator.advance(0.5)
+    return key
+
+
+def get_engine(mesh, host):
+    return mesh.simulator.seats[mesh.node_on(host)].machine
+
+
+def encode(key):
+    return full_key(b"c\0", key)[0]
+
+
+def test_a_delete_from_the_outbox_reaches_the_backup(mesh, key, monkeypatch):
+    stop_stream(monkeypatch)
+    engine = get_engine(mesh, "host-0")
+    list(engine.recovery.outbox.queue_keys([encode(key)], engine._context.clock))
+    mesh.simulator.advance(2.0)
+
+    assert {} == read_stores(mesh, encode(key))
+
+
+def test_a_discarded_entry_leaves_the_backup_too(mesh, key, monkeypatch):
+    stop_stream(monkeypatch)
+    engine, partition = get_engine(mesh, "host-1"), partition_of(key_hash(encode(key)))
+    list(engine._manager.discard([partition], bool, lambda: engine._context.clock))
+    mesh.simulator.advance(1.0)
+
+    assert {} == read_stores(mesh, encode(key))
+
+
+def test_the_stream_sends_a_change_once(mesh, key):
+    sent = read_stat(mesh, "host-1", "entries_backed_up")
+    call(mesh, "host-1", "aset", key, "new")
+    mesh.simulator.advance(1.0)
+
+    assert sent + 1 == read_stat(mesh, "host-1", "entries_backed_up")
+
+
+def test_a_write_fails_if_the_successor_of_its_owner_has_a_later_one(mesh, key):
+    successor, clock = mesh.places["host-2"].store, get_engine(mesh, "host-2")._context
+    later = successor.new_version(clock.wall_ns + 60 * 10**9)
+    list(successor.merge((encode(key), b"later", later, NEVER), *clock.clock))
+    successor.backups.find_row(mesh.places["host-1"].store.shared.host).dead_version = 1
+
+    with pytest.raises(PeerUnavailable):
+        call(mesh, "host-0", "aset", key, "new")
+
+
+def test_a_writer_asks_again_if_the_owner_could_not_skip_a_backup(
+    mesh, key, monkeypatch
+):
+    skip, refused = Terms.skip, []
+
+    def refuse_once(terms, store, done):
+        refused.append(store)
+        return done(False) if len(refused) == 1 else skip(terms, store, done)
+
+    monkeypatch.setattr(Terms, "skip", refuse_once)
+    mesh.simulator.pause(mesh.node_on("host-2"), 2.5)
+    call(mesh, "host-0", "aset", key, "new")
+
+    assert 1 < len(refused)
+    assert "new" == call(mesh, "host-0", "aget", key)
+
+
+def test_a_former_sender_assigns_no_backups(mesh, monkeypatch):
+    engine, assigned = get_engine(mesh, "host-0"), []
+    sender = engine._replication.backups
+    backup = next(iter(sender._backups.values()))
+    monkeypatch.setattr(BackupSender, "_assign", lambda *_: assigned.append(True))
+    backup.busy = backup.agreed = False
+    engine._manager.store.shared.write_role(Role.BACKUP, 7, engine._context.now + 1)
+
+    sender._advance(backup)
+
+    assert [] == assigned
+
+
+def test_a_host_does_not_claim_the_backups_that_it_knows_of(mesh):
+    engine, shared = get_engine(mesh, "host-0"), mesh.places["host-0"].store.shared
+    others = [p for p in range(PARTITIONS) if not shared.is_served(p)]
+
+    assert others == engine._replication.arrivals._list_lost(range(PARTITIONS))
+
+
+def test_backups_stay_while_their_owner_does_not_open_its_stream(world, monkeypatch):
+    open_stream, leavers = StreamSource.open, []
+
+    def refuse(source, route, request):
+        if not leavers:
+            return open_stream(source, route, request)
+        return source._context.reply(route, Refused(request.rid, Reason.TIMED_OUT))
+
+    monkeypatch.setattr(StreamSource, "open", refuse)
+    mesh = start(world, replicas=1)
+    held = mesh.held("host-1")
+    leavers.append("host-1")
+    mesh.drain_host("host-1")
+    mesh.simulator.advance(2.0)
+
+    assert held == mesh.held("host-1")
+
+
+@pytest.mark.parametrize("is_later", [False, True])
+def test_a_backup_is_obsolete_if_a_later_owner_has_left_another(mesh, is_later):
+    manager, replies = get_engine(mesh, "host-0")._manager, []
+    store, ledger = manager.store, manager.recovery.ledger
+    get_state = store.shared.get_state
+    partition = next(p for p in range(PARTITIONS) if get_state(p) is State.BACKUP)
+    ledger.mark_orphaned(partition)
+    store.backups.since[partition] = 3 if is_later else 1
+    context = SimpleNamespace(reply=lambda _route, reply: replies.append(reply))
+    orphans = SimpleNamespace(_store=store, _ledger=ledger, _context=context)
+    theirs = pack([partition]), bytes([Grade.COMPLETE]), encode_words([2])
+
+    Orphans._compare(orphans, None, CompareBackups(1, 0, 7, 8, 1, *theirs))
+
+    assert [partition] * is_later == unpack(replies[0].obsolete)
+
+
+@pytest.mark.parametrize(
+    ("are_new", "is_draining", "emptied"),
+    [((True, True), False, []), ((True, False), False, [5]), ((False,), True, [])],
+)
+def test_a_loss_before_a_merge_empties_only_what_no_host_can_check(
+    are_new, is_draining, emptied
+):
+    lost, returned = 7, 8
+    cursors = {
+        lost: Cursor(lost, met_at=1.0, absent=False),
+        returned: Cursor(returned, lost_at=10.0, met_at=31.0, absent=False),
+    }
+    nodes = [SimpleNamespace(store=lost, waits_for_backups=new) for new in are_new]
+    manager = SimpleNamespace(
+        ownership=SimpleNamespace(
+            has_two_holders=True, list_owned=lambda *_, **__: [5]
+        ),
+        outbox=SimpleNamespace(cursors=SimpleNamespace(read=lambda: cursors)),
+    )
+    cluster = SimpleNamespace(
+        swim=SimpleNamespace(members=lambda: nodes),
+        peers=SimpleNamespace(list_on_host=lambda _: nodes * is_draining, contacts={}),
+        router=SimpleNamespace(table=SimpleNamespace(members=[])),
+    )
+
+    assert emptied == find_unmerged(SimpleNamespace(now=32), manager, cluster, lost, 30)
