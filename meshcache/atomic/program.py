@@ -79,11 +79,18 @@ class Result(NamedTuple):
     stored: tuple[bytes | None, float] | None = None
 
     @staticmethod
-    def render(record: Record, revision: int, replies: list[Reply]) -> Result:
+    def render(
+        record: Record,
+        revision: int,
+        replies: list[Reply],
+        stored: tuple[bytes | None, float] | None = None,
+    ) -> Result:
         """Build the result, after the record has been given its new version."""
         encoded = [r if isinstance(r, bytes) else r() for r in replies]
         is_deleted = record.changed and record.value is None
-        return Result(revision, encoded, is_deleted, record.changed and record.version)
+        return Result(
+            revision, encoded, is_deleted, record.changed and record.version, stored
+        )
 
     def encode(self) -> bytes:
         """Return this tuple as a msgpack array, for sending to another node."""

@@ -35,7 +35,8 @@ from meshcache.nodes import Node
 from meshcache.operations import writes
 from meshcache.operations.listing import scan_keys
 from meshcache.operations.outages import wait_until_caught_up
-from meshcache.operations.remote.copies import drop_copies
+from meshcache.operations.remote.backups import describe_local_write
+from meshcache.operations.remote.copies import drop_copies, list_outdated
 from meshcache.operations.remote.reads import read_remote
 from meshcache.operations.remote.writes import WriteLog
 from meshcache.operations.steps import Steps
@@ -296,8 +297,8 @@ class Keyspace:
             item = Item(full_key, b"", 0)
             yield from writes.write_one(self._region, runtime, Verb.DELETE, item)
         result: Result | Status | None = None
-        subject = Subject("write", self._region.name, (hashed,))
         if store.coherence.is_active:
+            subject = Subject("write", self._region.name, (hashed,))
             yield from wait_until_caught_up(runtime, subject, None)
         began = monotonic()
         if store.holds(hashed):
@@ -314,13 +315,13 @@ class Keyspace:
         if not isinstance(result, Result):
             return (yield from self._send_program(full_key, program))
         self._region.counters.add("writes", bool(commands))
-        log = WriteLog()
-        written = WriteResult(Status.HIT, b"", result.version, result.stored)
-        log.add_local(runtime, (full_key, hashed), written, began)
-        if not result.version:
-            log.executed.clear()
-        if log.outdated or log.executed:
-            yield subject
+        outdated, executed = list_outdated(runtime, [hashed]), []
+        if result.version and runtime.has_backups:
+            written = WriteResult(Status.HIT, b"", result.version, result.stored)
+            executed = [describe_local_write(runtime, full_key, hashed, written, began)]
+        if outdated or executed:
+            yield Subject("write", self._region.name, (hashed,))
+            log = WriteLog(outdated=outdated, executed=executed)
             if (yield from writes.tell_holders(self._region, runtime, log)):
                 writes.check_result(Item(full_key, b"", 0), writes.IN_DOUBT)
         return result

@@ -98,8 +98,7 @@ def run_program(
             if code == Code.CHANGED:
                 continue
             record.version = code
-            result = Result.render(record, revision, replies)
-            return result._replace(stored=(value, expires))
+            return Result.render(record, revision, replies, (value, expires))
         return Result.render(record, revision, replies)
 
 
