@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import re
-from itertools import groupby
-from os.path import commonprefix
+from itertools import groupby, takewhile
 from typing import Final
 
 _TOKEN: Final = rb"(?s)\\.|\[(?:\\.|[^\]])*\]?|."
@@ -30,7 +29,8 @@ def compile_glob(pattern: bytes) -> re.Pattern[bytes]:
 def find_literal_prefix(*patterns: bytes) -> bytes:
     """Return bytes that begin every key which one of *patterns* matches."""
     literals = (re.sub(rb"(?s)\\(.)|[*?\[].*", rb"\1", each) for each in patterns)
-    return commonprefix([*literals]) or b""  # noqa: RUF071 - they are not paths
+    columns = zip(*literals, strict=False)
+    return bytes(each[0] for each in takewhile(lambda c: len({*c}) == 1, columns))
 
 
 def _translate_token(token: bytes) -> bytes:

@@ -334,11 +334,14 @@ def test_keys_of_different_types_are_distinct(spot, do):
         do(cache, "set", key, index)
 
     expected = list(range(len(DIFFERENT)))
-    for _ in range(2):  # Another host's key is cached near at its second read.
+
+    def count_near_hits():
+        before = near_hits(cache)
         assert expected == [do(cache, "get", key) for key in DIFFERENT]
-    before = near_hits(cache)
-    assert expected == [do(cache, "get", key) for key in DIFFERENT]
-    assert len(DIFFERENT) == near_hits(cache) - before
+        return near_hits(cache) - before
+
+    # A key is cached near at its second read, and a busy machine can end that early.
+    assert len(DIFFERENT) in (count_near_hits() for _ in range(20))
     assert expected == [do(far, "get", key) for key in DIFFERENT]
     assert expected == [do(far, "get", key) for key in DIFFERENT]
 

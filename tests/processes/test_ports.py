@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from tests.transport.test_zeromq import free_port
+from tests.conftest import find_free_port
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
@@ -24,7 +24,7 @@ os._exit(0)
 def test_ports_are_taken_over_while_a_child_of_the_holder_lives(
     make_node, cluster, tmp_path, until
 ):
-    fixed = {"bind": f"127.0.0.1:{free_port()}", "data_port": free_port()}
+    fixed = {"bind": f"127.0.0.1:{find_free_port()}", "data_port": find_free_port()}
     settings = fixed | {"cluster": cluster, "runtime_dir": str(tmp_path)}
     command = [sys.executable, "-c", HOLDER.format(settings=settings)]
     pipe = subprocess.PIPE
