@@ -720,16 +720,19 @@ call_take_reads(call *self)
     uint32_t *scores = self->uses_copies ? client_scores(self->client) : NULL;
     if ((self->uses_copies && !scores) || !client_read_clock(self->client, &now))
         return 0;
-    for (call_part *part = self->parts; part < self->parts + self->part_count; part++)
+    /* Host by host, as in Python, because a key's score depends on those before it. */
+    for (Py_ssize_t number = 0; number < self->part_count; number++) {
+        call_part *part = self->parts + number;
         if (part->row && part_count_items(part) && !call_renew_lease(self, part))
             return 0;
-    for (Py_ssize_t each = 0; each < self->key_count; each++) {
-        const call_key *key = self->keys + each;
-        if (key->part == NO_PART || key->item.status != STATUS_HIT)
-            continue;
-        PyObject *result = call_take_hit(self, key, scores, now);
-        if (!result || PyList_SetItem(self->results, each, result) < 0)
-            return 0;
+        for (Py_ssize_t each = 0; each < self->key_count; each++) {
+            const call_key *key = self->keys + each;
+            if (key->part != number || key->item.status != STATUS_HIT)
+                continue;
+            PyObject *result = call_take_hit(self, key, scores, now);
+            if (!result || PyList_SetItem(self->results, each, result) < 0)
+                return 0;
+        }
     }
     return 1;
 }
