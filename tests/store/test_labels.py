@@ -47,6 +47,10 @@ def test_a_matching_key_has_the_literal_prefix(glob, other):
         assert key.startswith(find_literal_prefix(other, glob))
 
 
+def test_patterns_share_the_longest_common_prefix():
+    assert b"user:" == find_literal_prefix(b"user:1*", b"user:2?")
+
+
 def test_a_load_of_the_previous_release_may_have_any_key():
     assert all(may_start_with(tags, b"c\0s:1:") for tags in (0, key_hash(b"red")))
 

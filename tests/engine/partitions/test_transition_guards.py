@@ -145,3 +145,28 @@ def test_an_abandoned_switch_drops_a_backup_that_was_reassigned(manager, is_stra
 
     expected = State.AWAY if is_stranded else State.BACKUP
     assert expected is manager.store.shared.get_state(theirs)
+
+
+def test_a_released_partition_no_longer_waits_for_a_check(manager):
+    manager.store.backups.unchecked[PARTITION] = True
+
+    assert [PARTITION] == finish(manager.release([PARTITION], OTHER_HOST, 0))
+    assert [] == manager.ownership.review().unchecked
+
+
+def test_a_backup_that_a_sibling_has_released_is_not_orphaned_again(
+    manager, monkeypatch
+):
+    theirs, transition = find_assigned(manager, OTHER_HOST), manager._transition
+    finish(manager.start_backups([theirs], OTHER_HOST, lambda: True))
+
+    def release_first(partitions, change):
+        monkeypatch.undo()
+        finish(manager.release([theirs], 8, 0, backups=[theirs]))
+        return transition(partitions, change)
+
+    monkeypatch.setattr(manager, "_transition", release_first)
+    finish(manager.orphan_backups(OTHER_HOST, 1, CLOCK.wall_ns, has_witness=True))
+
+    assert State.LEAVING is manager.store.shared.get_state(theirs)
+    assert [] == manager.ownership.review().unchecked
