@@ -51,3 +51,9 @@ def set_hash(items: list[bytes]) -> int:
     """Return a 64-bit hash of byte strings that does not depend on their order."""
     joined = b"".join(len(item).to_bytes(4, "big") + item for item in sorted(items))
     return xxh3_64_intdigest(joined)
+
+
+def list_caches(key: bytes) -> tuple[bytes, bytes]:
+    """Return the caches whose clear covers a full key. `a|b` is a part of `a`."""
+    cache = strip_variant(key).partition(b"\0")[0]
+    return cache, cache.partition(b"|")[0]

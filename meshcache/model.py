@@ -19,6 +19,7 @@ It never stands for a feature. Each feature has a named check with its own numbe
 
 _TWO_HOLDERS_REVISION: Final = 4
 _WITHDRAWAL_REVISION: Final = 4
+_DATED_BACKLOG_REVISION: Final = 4
 _UUID_VERSION_BYTE: Final = 6
 _CUSTOM_UUID: Final = 0x80
 
@@ -107,6 +108,11 @@ class Member(NamedTuple):
     def reports_health(self) -> bool:
         """Whether its release tells another host how that has been doing."""
         return self.revision >= _WITHDRAWAL_REVISION
+
+    @property
+    def dates_backlogs(self) -> bool:
+        """Whether its release applies a missed invalidation as of its own time."""
+        return self.revision >= _DATED_BACKLOG_REVISION
 
     @property
     def location(self) -> int:

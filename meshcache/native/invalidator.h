@@ -353,7 +353,7 @@ static int
 invalidation_is_plain(const invalidation *self)
 {
     if (self->scope == SCOPE_TAGS)
-        return self->size && self->size % 8 == 0 && self->size / 8 <= TAG_BATCH;
+        return self->size % 8 == 0 && self->size / 8 <= TAG_BATCH;
     return self->scope == SCOPE_CACHE && self->size <= CACHE_NAME_MAX;
 }
 

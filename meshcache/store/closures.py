@@ -25,7 +25,7 @@ from xxhash import xxh3_64_intdigest
 
 from meshcache.clock import time_of
 from meshcache.codec.envelope import tags_of
-from meshcache.hashing import strip_variant
+from meshcache.hashing import list_caches
 from meshcache.wire.recovery import Invalidation, Scope
 
 CLOSURE_SECONDS: Final = 3.0
@@ -97,8 +97,7 @@ class Closures:
         """Return whether the cache of a full key, or a tag of its value, is closed."""
         if self._words[0] <= now * 1000:
             return False
-        cache = strip_variant(key).partition(b"\0")[0]
-        names = map(xxh3_64_intdigest, (cache, cache.partition(b"|")[0]))
+        names = map(xxh3_64_intdigest, list_caches(key))
         caches, tags = [*map(_make_bits, names)], [*map(_make_bits, tags_of(value))]
         filters = (self._words[_FILTERS + row] for row in self._list_closed_rows(now))
         return any(

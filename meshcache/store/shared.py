@@ -26,7 +26,7 @@ from xxhash import xxh3_64_intdigest
 
 from meshcache.clock import MAX_VERSION, NEVER, version_at
 from meshcache.codec.envelope import tags_of
-from meshcache.hashing import PARTITION_SHIFT, PARTITIONS, strip_variant
+from meshcache.hashing import PARTITION_SHIFT, PARTITIONS, list_caches
 from meshcache.native import view_shared
 from meshcache.store import layout as at
 from meshcache.store.closures import CLOSURE_WORDS, Closures
@@ -316,15 +316,10 @@ class Shared:
         self._publish_marks()
 
     def covers_key(self, version: int, key: bytes) -> bool:
-        """Return whether the cache of the full *key* was cleared at *version* or above.
-
-        A cache `a|b` is a part of `a`, and cleared with it.
-        """
+        """Return whether a clear at *version* or above covers the full *key*."""
         if version >= self.words[SharedHeader.CLEARED]:
             return False
-        cache = strip_variant(key).partition(b"\0")[0]
-        names = cache, cache.partition(b"|")[0]
-        return self.cleared.covers(version, map(xxh3_64_intdigest, names))
+        return self.cleared.covers(version, map(xxh3_64_intdigest, list_caches(key)))
 
     def covers_load(self, born: int, key: bytes, value: bytes) -> bool:
         """Return whether a clear or tag invalidated a load that began at *born*."""

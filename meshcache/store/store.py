@@ -532,23 +532,28 @@ class Store:
 
     # --- invalidating ------------------------------------------------------------
 
-    def clear(self, cache: bytes, wall_ns: int) -> StoreSteps[None]:
-        """Invalidate the entries of *cache*, and its loads in progress."""
+    def clear(self, cache: bytes, wall_ns: int, up_to: int = 0) -> StoreSteps[None]:
+        """Invalidate the entries and loads of *cache*: all, or *up_to* a version."""
 
         def mark() -> None:
-            self.shared.clear(cache, self.new_version(wall_ns))
+            self.shared.clear(cache, up_to or self.new_version(wall_ns))
             self.shared.history.reset_all(self._number())
             self.stamps.reset_all()
 
         return self._mark(mark)
 
-    def invalidate_tags(self, tags: Sequence[int], wall_ns: int) -> StoreSteps[None]:
-        """Invalidate the entries and loads that have one of *tags*."""
+    def invalidate_tags(
+        self, tags: Sequence[int], wall_ns: int, up_to: int = 0
+    ) -> StoreSteps[None]:
+        """Invalidate the entries and loads with one of *tags*, as `clear` does.
+
+        Even without tags, later writes get versions above the mark.
+        """
 
         def mark(batch: Sequence[int]) -> None:
-            self.shared.mark_tags(batch, self.new_version(wall_ns))
+            self.shared.mark_tags(batch, up_to or self.new_version(wall_ns))
 
-        for first in range(0, len(tags), TAG_BATCH):
+        for first in range(0, len(tags) or 1, TAG_BATCH):
             batch = tags[first : first + TAG_BATCH]
             yield from self._scrub_tags(len(batch))
             yield from self._mark(partial(mark, batch))
@@ -624,6 +629,10 @@ class Store:
         """Return a version above everything that was stored or cleared here."""
         stamped = (header[Words.STAMPED] for header in self.headers)
         return self.shared.mark_version(stamped, wall_ns)
+
+    def has_versions_above(self, version: int) -> bool:
+        """Return whether an entry may be newer than *version*."""
+        return any(header[Words.STAMPED] > version for header in self.headers)
 
     def repair_marks(self, wall_ns: int) -> bool:
         """Run `Shared.repair_marks`."""

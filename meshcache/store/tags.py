@@ -84,6 +84,11 @@ class Sketch:
         for place in (tag & mask, tag >> 32 & mask):
             slots[place] = max(slots[place], bound)
 
+    def find_mark(self, tag: int) -> int:
+        """Return the version up to which *tag* is invalidated; 0 if there is none."""
+        slots, mask = self.slots, self._mask
+        return max(min(slots[tag & mask], slots[tag >> 32 & mask]) - 1, 0)
+
     def quiet_since(self, seen: int) -> bool:
         """Return whether no invalidation has run since `moves` was *seen*."""
         return self.moves == seen and not seen & 1
@@ -150,17 +155,21 @@ class Tags(Sketch):
             return False
         return any(
             self._may_cover(version, tag)
-            and (self._is_recent(version, tag or 1) or version < self.state[horizon])
+            and (version < self._find_bound(tag or 1) or version < self.state[horizon])
             for tag in tags
         )
 
-    def _is_recent(self, version: int, tag: int) -> bool:
-        table = self._table
+    def find_mark(self, tag: int) -> int:
+        """Return the version of the tag's mark; 0 if the table has forgotten it."""
+        return max(self._find_bound(tag or 1) - 1, 0)
+
+    def _find_bound(self, tag: int) -> int:
+        table, bound = self._table, 0
         for half in (0, 1):
             at = self._find(half, tag)
-            if table[at] == tag and version < table[at + 1]:
-                return True
-        return False
+            if table[at] == tag:
+                bound = max(bound, table[at + 1])
+        return bound
 
     def _find(self, half: int, tag: int) -> int:
         """Return the first word of the tag's row, or of a free row for it."""

@@ -35,6 +35,10 @@ class Scope(IntEnum):
     EVERYTHING = 5
 
 
+MARKED_SCOPES: Final = frozenset({Scope.TAGS, Scope.CACHE})
+"""The scopes that a store applies with a mark; see `store.tags`."""
+
+
 class Delivery(IntEnum):
     """Why invalidations are sent.
 
@@ -61,6 +65,10 @@ class Invalidation(NamedTuple):
     scope: Scope
     name: Annotated[bytes, Bound(0, 65_536)] = b""
     numbers: Annotated[tuple[U64, ...], Bound(0, MAX_INVALIDATED_TAGS)] = ()
+
+
+NO_TAGS: Final = Invalidation(0, Scope.TAGS)
+"""Invalidates nothing. Its receiver only draws later versions above the message's."""
 
 
 def make_pattern_record(glob: bytes) -> Invalidation:
@@ -95,6 +103,21 @@ class ApplyInvalidations(NamedTuple):
     store: U64
     delivery: Delivery
     version: U64
+    records: Annotated[tuple[Invalidation, ...], Bound(0, MAX_BATCH_RECORDS)]
+
+
+class ApplyBacklog(NamedTuple):
+    """As `ApplyInvalidations` for a backlog, with a version for each record.
+
+    The sender has applied the record to the entries up to that version, so newer ones
+    that it hands over are valid. The version is 0 if some hosts still lack the record.
+    """
+
+    rid: U64
+    epoch: U64
+    store: U64
+    delivery: Delivery
+    versions: Annotated[tuple[U64, ...], Bound(0, MAX_BATCH_RECORDS)]
     records: Annotated[tuple[Invalidation, ...], Bound(0, MAX_BATCH_RECORDS)]
 
 
@@ -234,6 +257,7 @@ Recovery: TypeAlias = (
     | Health
     | Standing
     | ApplyInvalidations
+    | ApplyBacklog
     | ApplyBroadcast
     | BroadcastApplied
     | InvalidationsApplied
@@ -247,6 +271,7 @@ RECOVERY: Final[dict[int, type[Any]]] = {
     75: Standing,
     76: ApplyBroadcast,
     77: BroadcastApplied,
+    78: ApplyBacklog,
     108: CheckHealth,
     109: Health,
 }

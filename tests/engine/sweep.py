@@ -7,7 +7,8 @@ The simulator is deterministic, so any run can be repeated. The *steps* of a cha
 the moments at which the hosts' lists, or the states of their partitions, form a new
 combination. At each step the process is forked for each host and fault. Applications
 write and read throughout, and every read, as well as every key at the end, must have
-the last confirmed value.
+the last confirmed value. While a host is away, a tag is invalidated and its keys are
+set again.
 
 Only three things are excused, and none allows an old value after recovery:
 
@@ -47,7 +48,7 @@ FAULT_SECONDS = 8.0
 """Long enough for the other hosts to declare a host dead."""
 TICK = 0.002
 MAX_WAITING_READS = 4
-UNTOUCHED, CHANGING, ALONE = 400, 40, 30
+UNTOUCHED, CHANGING, ALONE, TAGGED = 400, 40, 30, 30
 BUSY_RATE, CALM_RATE = 300, 10
 
 
@@ -97,7 +98,8 @@ class Scene:
             Key(f"key:{n}", is_counter=n % 4 == 0) for n in range(CHANGING)
         ]
         self.alone = [Key(f"alone:{n}") for n in range(ALONE)]
-        self.keys = self.untouched + self.changing + self.alone
+        self.tagged = [Key(f"tagged:{n}") for n in range(TAGGED)]
+        self.keys = self.untouched + self.changing + self.alone + self.tagged
         self.stamp = 0
         self.reads: list[list[None]] = []
         self.idle: set[str] = set()
@@ -118,9 +120,20 @@ class Scene:
         return [seat.index for seat in self.simulator.running() if seat.host in hosts]
 
     async def fill(self, seat) -> None:
-        await self.cache(seat).aset_many({key.name: 0 for key in self.keys})
-        for key in self.keys:
+        keys = self.untouched + self.changing + self.alone
+        await self.cache(seat).aset_many({key.name: 0 for key in keys})
+        for key in keys:
             key.valid_until = {0: NEVER}
+        await self.renew(seat)
+
+    async def renew(self, seat) -> None:
+        """Invalidate the tagged keys, and set two thirds of them again."""
+        cache, self.stamp = self.cache(seat), self.stamp + 1
+        values = {key.name: self.stamp for key in self.rng.sample(self.tagged, 20)}
+        await cache.ainvalidate_tags("red")
+        await cache.aset_many(values, tags=["red"])
+        for key in self.tagged:
+            key.valid_until, key.may_be_lost = {values.get(key.name): NEVER}, False
 
     async def write(self, seat, key: Key, *, is_alone: bool = False) -> None:
         cache, old = self.cache(seat), key.current
@@ -200,6 +213,7 @@ class Scene:
         self.mesh.stop_host("host-1")
         self.work(FAULT_SECONDS, CALM_RATE)
         self.await_settled()
+        self.mesh.do(0, self.renew)
         self.mesh.add_worker("host-1")
         return self.mesh.settled
 
@@ -232,6 +246,7 @@ class Scene:
         for key in self.alone:
             self.mesh.do(node, lambda seat, k: self.write(seat, k, is_alone=True), key)
         self.work(1.0, CALM_RATE)
+        self.mesh.do(0, self.renew)
         self.simulator.heal()
         self.mesh.find_each_other()
         return self.mesh.settled
@@ -304,7 +319,10 @@ class Scene:
         for node in self.nodes(others - self.idle)[:1]:
             self.mesh.begin(node, self.read, self.untouched[:100])
         self.work(0.2, BUSY_RATE)
-        self.work(FAULT_SECONDS, CALM_RATE)
+        self.work(FAULT_SECONDS - 1, CALM_RATE)
+        for node in self.nodes(others - self.idle)[:1]:
+            self.mesh.do(node, self.renew)
+        self.work(1.0, CALM_RATE)
         self.recover()
 
     def flap(self, seed: int) -> None:

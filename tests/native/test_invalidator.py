@@ -206,7 +206,6 @@ def test_the_server_leaves_a_request_with_an_unusual_record_to_python(host, ask)
         [version],
         [version[:7], tag],
         [version, tag, tag[:-1]],
-        [version, tag, tag[:9]],
         [version, tag, tag[:8]],
         requests.encode_invalidations(0, [TAG, many]),
         requests.encode_invalidations(0, [TAG, CLEAR._replace(scope=Scope.EVERYTHING)]),

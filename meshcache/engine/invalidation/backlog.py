@@ -1,8 +1,17 @@
-"""Send a host the broadcasts that it may have missed, one batch at a time."""
+"""Send a host the broadcasts that it may have missed, one batch at a time.
+
+A mark also rejects the entries that a host is handed later. So a host that serves
+nothing, as at a join or a return, marks each record only up to the version that the
+sender gives it, and keeps what the others have stored since. Its own newer entries may
+have been made from stale ones, and it purges those before any partition moves
+(`replay`). No partition is released to it until it has its backlog (`source`).
+
+A host that is serving cannot wait for a purge, and marks everything up to now.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Final, final
 
@@ -16,7 +25,9 @@ from meshcache.model import host_id_of
 from meshcache.store.recovery.cursors import Cursor
 from meshcache.store.recovery.log import Logged, Progress
 from meshcache.wire.recovery import (
+    MARKED_SCOPES,
     MAX_BATCH_RECORDS,
+    ApplyBacklog,
     ApplyInvalidations,
     Delivery,
     Invalidation,
@@ -59,6 +70,8 @@ class Backlogs:
         self._outbox = manager.outbox
         self._peers = cluster.peers
         self._router = cluster.router
+        self._upstreams = cluster.upstreams
+        self._invalidator = manager.recovery.invalidator
         self._calls = cluster.calls
         self._progressed = progressed
         self._sending: set[int] = set()
@@ -70,7 +83,9 @@ class Backlogs:
             del self._created_at[store]
         for cursor in cursors:
             peers = self._peers.list_usable(host_id_of(cursor.store))
-            if peers and cursor.store not in self._sending:
+            # Once it is told that it was replaced, it serves nothing.
+            is_due = peers and not self._upstreams.is_untold(peers[0].member)
+            if is_due and cursor.store not in self._sending:
                 self._sending.add(cursor.store)
                 self._send_next(cursor, self._context.rng.choice(peers))
 
@@ -88,29 +103,39 @@ class Backlogs:
             context.run(self._outbox.reset_broadcasts(context.now), lambda _: None)
             return
         since = max(cursor.since, self._created_at.get(cursor.store, 0.0))
-        records = [e.record for e in batch if self._is_needed(e, cursor, since)]
+        needed = [e for e in batch if self._is_needed(e, cursor, since)]
+        records, versions = [e.record for e in needed], [*map(self._date, needed)]
         if cursor.start < (batch[0].position if batch else start):
             records += self._list_overwritten(since)
         end = batch[-1].end if batch else start
         done = partial(self._finish, cursor, end)
         context.counters.outbox_sent += len(records)
         if end >= cursor.end:
-            self.send(peer, records, Delivery.BACKLOG_END, done)
+            self.send(peer, records, Delivery.BACKLOG_END, done, versions)
         elif records:
-            self.send(peer, records, Delivery.BACKLOG, done)
+            self.send(peer, records, Delivery.BACKLOG, done, versions)
         else:
             self._finish(cursor, end, delivered=True)
 
     def _is_needed(self, logged: Logged, cursor: Cursor, since: float) -> bool:
-        outbox, record = self._outbox, logged.record
+        record = logged.record
         if record.scope is Scope.KEY:
             # The host may have executed this write after it was declared dead.
             stalled = record.numbers == (cursor.store,) and logged.at < cursor.met_at
             return stalled and logged.at >= since
+        # Even a new host may have been handed entries that a pending record covers.
+        return self._is_pending(logged) or logged.at >= since
+
+    def _is_pending(self, logged: Logged) -> bool:
+        outbox = self._outbox
         recent = outbox.pending_from <= logged.position < outbox.pending_to
-        if logged.progress is Progress.PENDING and recent:
-            return True  # Even a new host may have been handed entries that it covers.
-        return logged.at >= since
+        return logged.progress is Progress.PENDING and recent
+
+    def _date(self, logged: Logged) -> int:
+        """Return a record's version for an `ApplyBacklog`."""
+        if logged.record.scope not in MARKED_SCOPES or self._is_pending(logged):
+            return 0
+        return self._invalidator.find_mark(logged.record)
 
     def _list_overwritten(self, since: float) -> Iterator[Invalidation]:
         outbox = self._outbox
@@ -139,6 +164,7 @@ class Backlogs:
         records: list[Invalidation],
         delivery: Delivery,
         done: Callable[[bool], None],
+        versions: Sequence[int] = (),
     ) -> None:
         """Send one batch, and tell *done* whether the peer has applied it."""
         sent_at = self._context.now
@@ -152,7 +178,10 @@ class Backlogs:
                     )
             done(isinstance(answer, InvalidationsApplied))
 
-        body = self._store.shared.host, delivery, 0, tuple(records)
-        self._calls.request(
-            peer, lambda rid, epoch: ApplyInvalidations(rid, epoch, *body), answered
-        )
+        def build(rid: int, epoch: int) -> ApplyBacklog | ApplyInvalidations:
+            head = rid, epoch, self._store.shared.host, delivery
+            if versions and peer.member.dates_backlogs:
+                return ApplyBacklog(*head, (*versions,), (*records,))
+            return ApplyInvalidations(*head, 0, (*records,))
+
+        self._calls.request(peer, build, answered)

@@ -6,6 +6,10 @@ second invalidates again and opens. It carries the greatest version of any host,
 it also covers entries on their way from a host whose clock is ahead. If the first round
 missed a host, the second asks the others to deliver the record too.
 
+Each host marks by its own clock. A backup whose clock is ahead of its owner's would
+take the next writes for invalidated, so with backups a third round, without tags, moves
+every host's versions above all marks.
+
 This node may not have heard of a host that has just joined. So each reply names the
 hosts that its sender knows, and a round ends when all of those have confirmed it.
 """
@@ -14,8 +18,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Final, final
+from typing import Final, TypeAlias, final
 
+from meshcache.clock import MAX_VERSION
 from meshcache.engine.cluster.calls import Answer, Loss
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.cluster.peers import Peers
@@ -34,6 +39,9 @@ from meshcache.store.recovery.log import Progress
 from meshcache.store.store import StoreSteps
 from meshcache.wire.outgoing import Route
 from meshcache.wire.recovery import (
+    MARKED_SCOPES,
+    NO_TAGS,
+    ApplyBacklog,
     ApplyBroadcast,
     ApplyInvalidations,
     BroadcastApplied,
@@ -46,6 +54,8 @@ from meshcache.wire.recovery import (
 
 RETRY_DELAY: Final = 0.02
 UNKNOWN_HOST_DELAY: Final = 0.1
+
+Incoming: TypeAlias = ApplyInvalidations | ApplyBacklog | ApplyBroadcast
 
 
 @final
@@ -81,7 +91,7 @@ class BroadcastCall:
         self._draining: set[bytes] = set()
 
     def start(self) -> None:
-        """Run both rounds, and complete the ticket with the hosts that were missed."""
+        """Run the rounds, and complete the ticket with the hosts that were missed."""
         if not self._ownership.has_cluster:
             unknown = Unreached("the cluster (no seed has answered)", unknown=False)
             self._context.complete(self._ticket, WriteResults((unknown,)))
@@ -106,7 +116,20 @@ class BroadcastCall:
         else:
             self._records = tuple(record._replace(id=0) for record in self._records)
         self._context.run(
-            self._apply_here(closes=False), lambda _: self._run_round(self._finish)
+            self._apply_here(closes=False),
+            lambda _: self._run_round(self._start_third_round),
+        )
+
+    def _start_third_round(self) -> None:
+        context = self._context
+        if self._list_failures() or not self._ownership.has_two_holders:
+            self._finish()
+            return
+        self._version = max(self._version, self._store.new_version(context.wall_ns))
+        self._records = (NO_TAGS,)
+        context.run(
+            apply_record(context, self._manager, NO_TAGS, self._version),
+            lambda _: self._run_round(self._finish),
         )
 
     def _finish(self) -> None:
@@ -241,12 +264,12 @@ def serve_invalidations(
     manager: PartitionManager,
     peers: Peers,
     route: Route,
-    message: ApplyInvalidations | ApplyBroadcast,
+    message: Incoming,
 ) -> None:
     """Apply and log a peer's records, and then reply."""
 
     def reply(_none: None) -> None:
-        if isinstance(message, ApplyInvalidations):
+        if not isinstance(message, ApplyBroadcast):
             _acknowledge(context, manager, route, message.rid, message.store)
             return
         leavers = list_leavers(manager.outbox, peers.list_holders())
@@ -257,42 +280,73 @@ def serve_invalidations(
             route, BroadcastApplied(message.rid, version, (*listed,), draining)
         )
 
-    context.run(_apply_all(context, manager, message), reply)
+    is_late = message.delivery in {Delivery.BACKLOG, Delivery.BACKLOG_END}
+    if is_late or isinstance(message, ApplyBacklog):
+        context.run(_apply_backlog(context, manager, peers, message), reply)
+    else:
+        context.run(_apply_live(context, manager, message), reply)
 
 
-def _apply_all(
+def _apply_live(
     context: Context,
     manager: PartitionManager,
     message: ApplyInvalidations | ApplyBroadcast,
 ) -> StoreSteps[None]:
-    outbox, records = manager.outbox, message.records
-    late = message.delivery in {Delivery.BACKLOG, Delivery.BACKLOG_END}
-    if late:
-        known = outbox.broadcasts.find_ids(record.id for record in records)
-        records = tuple(dict.fromkeys(r for r in records if r.id not in known))
     invalidator = manager.recovery.invalidator
-    for record in records:
-        is_broadcast = record.scope in {Scope.TAGS, Scope.CACHE}
-        closes = late or (message.delivery is Delivery.LIVE and record.id)
-        if is_broadcast and closes:
+    for record in message.records:
+        closes = message.delivery is Delivery.LIVE and record.id
+        if record.scope in MARKED_SCOPES and closes:
             yield from invalidator.close(record, context.now)
         yield from apply_record(context, manager, record, message.version)
-        if is_broadcast and not closes:
+        if record.scope in MARKED_SCOPES and not closes:
             yield from invalidator.open(record, context.now)
     relays = message.delivery is Delivery.RELAY
-    if logged := [record for record in records if record.id]:
+    if logged := [record for record in message.records if record.id]:
         progress = Progress.PENDING if relays else Progress.RECEIVED
+        yield from manager.outbox.log(logged, context.now, progress)
+
+
+def _apply_backlog(
+    context: Context, manager: PartitionManager, peers: Peers, message: Incoming
+) -> StoreSteps[None]:
+    """Apply the records that this host has missed; see `backlog`."""
+    store, outbox = manager.store, manager.outbox
+    invalidator = manager.recovery.invalidator
+    known = outbox.broadcasts.find_ids(record.id for record in message.records)
+    missed = dict.fromkeys((r for r in message.records if r.id not in known), 0)
+    if isinstance(message, ApplyBacklog) and _is_idle(context, manager, peers):
+        dates = zip(message.records, message.versions, strict=False)
+        missed |= {r: v for r, v in dates if r in missed and v < MAX_VERSION}
+    for record, version in missed.items():
+        if record.scope in MARKED_SCOPES:
+            yield from invalidator.close(record, context.now)
+            yield from invalidator.mark(record, 0, context.wall_ns, up_to=version)
+        else:
+            yield from apply_record(context, manager, record)
+    oldest = min(filter(None, missed.values()), default=0)
+    if oldest:
+        yield from store.detach_loads(None)
+    if logged := [record for record in missed if record.id]:
         position = outbox.broadcasts.head
-        yield from outbox.log(logged, context.now, progress)
-        if late:
-            yield from outbox.forward_backlog(message.store, position)
-        if late and any(read_pattern(record) is not None for record in logged):
-            yield from outbox.queue_patterns(position)
-    if late and records:
+        yield from outbox.log(logged, context.now, Progress.RECEIVED)
+        has_pattern = any(read_pattern(record) is not None for record in logged)
+        if has_pattern or (oldest and store.has_versions_above(oldest)):
+            yield from outbox.queue_purge(position, is_dated=bool(oldest))
+        yield from outbox.forward_backlog(message.store, position)
+    if missed:
         # Other hosts may have cached the stale values after their own invalidation.
-        manager.store.invalidate_near(range(PARTITIONS))
+        store.invalidate_near(range(PARTITIONS))
     if message.delivery is Delivery.BACKLOG_END:
         yield from outbox.mark_synced(message.store)
+
+
+def _is_idle(context: Context, manager: PartitionManager, peers: Peers) -> bool:
+    """Return whether this host will serve none of its entries until it is purged."""
+    siblings = peers.list_on_host(context.me.host_id)
+    return all(peer.member.dates_backlogs for peer in siblings) and (
+        context.now >= manager.store.shared.trusted_until
+        or not any(manager.ownership.find_served())
+    )
 
 
 def _acknowledge(

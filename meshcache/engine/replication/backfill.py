@@ -73,6 +73,8 @@ class Backfill(Follower):
 
     def receive(self, release: ReleasedPartitions) -> StoreSteps[list[int]]:
         """Start serving the released partitions, and return those that are new here."""
+        if self._manager.outbox.is_catching_up:
+            raise LockUnavailable  # The claim has crossed a backlog, and is repeated.
         released = release.histories.keys()
         orphans = yield from self._manager.prepare_orphans_for_merge(released)
         self._is_contested |= any(map(self._store.shared.is_served, released))

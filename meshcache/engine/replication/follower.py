@@ -152,7 +152,8 @@ class Follower(ABC):
         is_draining = not any(peer.member.weight for peer in peers)
         allowed = self._flow.batch_bytes if is_draining else self._flow.snapshot_bytes
         for index, lane in enumerate(lanes):
-            if lane.busy or context.now < lane.retry_at:
+            is_held = lane.release and self._manager.outbox.is_catching_up
+            if lane.busy or is_held or context.now < lane.retry_at:
                 continue
             if self._peer is None or not self.is_mover():
                 self._close(lane)

@@ -1,8 +1,8 @@
 """Apply clears and tag invalidations on this host, and then on all others.
 
-The caller sends both rounds (`engine/invalidation/broadcast.py`) as direct requests,
+The caller sends the rounds (`engine/invalidation/broadcast.py`) as direct requests,
 which need no other host's engine or GIL. If any host cannot be asked that way, or does
-not confirm at once, or names a host that was not asked, the engine runs both rounds
+not confirm at once, or names a host that was not asked, the engine runs the rounds
 again, with its retries and relays. Applying a record twice costs a miss at most. The
 outbox has the record throughout.
 """
@@ -33,7 +33,7 @@ from meshcache.store.recovery.invalidator import LogEntry
 from meshcache.store.recovery.log import Progress
 from meshcache.store.store import LockUnavailable
 from meshcache.transport.streams import PeerRequest
-from meshcache.wire.recovery import Invalidation, read_pattern
+from meshcache.wire.recovery import NO_TAGS, Invalidation, read_pattern
 from meshcache.wire.requests import HIT, INVALIDATE, decode_hosts, encode_invalidations
 
 MAX_BROADCAST_RECORDS: Final = 32
@@ -145,7 +145,7 @@ def _send_directly(
     second: Sequence[Invalidation],
     started: float,
 ) -> Steps[bool]:
-    """Run both rounds; return whether every host has confirmed them.
+    """Run the rounds; return whether every host has confirmed them.
 
     The records of the *second* have no ids, so that they are logged once.
     """
@@ -159,8 +159,15 @@ def _send_directly(
     apply = runtime.recovery.invalidator.apply
     for record in second:
         yield from apply(record, None, version, monotonic(), time_ns())
-    is_confirmed = (yield from _run_round(runtime, second, version)) is not None
-    return is_confirmed and monotonic() < started + CLOSURE_SECONDS
+    newest = runtime.store.new_version(time_ns())
+    version = yield from _run_round(runtime, second, version)
+    if version is None or monotonic() >= started + CLOSURE_SECONDS:
+        return False
+    if not runtime.upstreams.has_two_holders:
+        return True
+    version = max(version, newest)
+    yield from apply(NO_TAGS, None, version, monotonic(), time_ns())
+    return (yield from _run_round(runtime, [NO_TAGS], version)) is not None
 
 
 def _run_round(

@@ -10,6 +10,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, TypeAlias, final
 
+from xxhash import xxh3_64_intdigest
+
 from meshcache import native
 from meshcache.clock import MAX_VERSION, time_of
 from meshcache.patterns import find_literal_prefix
@@ -86,17 +88,27 @@ class Invalidator:
         return (logged[0][0].id, logged[0][1]) if logged else None
 
     def mark(
-        self, record: Invalidation, version: int, wall_ns: int
+        self, record: Invalidation, version: int, wall_ns: int, up_to: int = 0
     ) -> StoreSteps[None]:
-        """Invalidate what *record* covers. A pattern's keys are left to its caller."""
+        """Invalidate what *record* covers: all of it, or only *up_to* a version.
+
+        A pattern's keys are left to the caller.
+        """
         store, wall_ns = self._store, advance_clock(wall_ns, version)
         if record.scope is Scope.TAGS:
-            yield from store.invalidate_tags(record.numbers, wall_ns)
+            yield from store.invalidate_tags(record.numbers, wall_ns, up_to)
             return
-        yield from store.clear(record.name, wall_ns)
+        yield from store.clear(record.name, wall_ns, up_to)
         if (glob := read_pattern(record)) is not None:
             with suppress(LockUnavailable):
                 yield from store.detach_loads(None, find_literal_prefix(glob))
+
+    def find_mark(self, record: Invalidation) -> int:
+        """Return a version up to which all that *record* covers is invalid here."""
+        shared = self._store.shared
+        if record.scope is Scope.TAGS:
+            return min(map(shared.tags.find_mark, record.numbers), default=0) or 1
+        return shared.cleared.find_mark(xxh3_64_intdigest(record.name)) or 1
 
     def close(self, record: Invalidation, now: float) -> StoreSteps[None]:
         """Close what *record* covers; see `store.closures`."""

@@ -64,8 +64,9 @@ class Word:
     DISCARD_ALL: Final = 10  # and all entries up to this one.
     OVERFLOWS: Final = 11
     LAST_ID: Final = 12
-    PATTERNS_FROM: Final = 13  # The log's patterns from this position must be applied,
-    PATTERNS_TO: Final = 14  # up to this one.
+    PURGE_FROM: Final = 13  # The log's patterns from this position must be purged,
+    PURGE_TO: Final = 14  # up to this one,
+    DATED_TO: Final = 15  # and its tags and clears up to this one.
 
 
 @final
@@ -77,8 +78,9 @@ class Outbox:
     pending_to = SharedWord[int](Word.PENDING_TO)
     discard_tagged = SharedWord[int](Word.DISCARD_TAGGED)
     discard_all = SharedWord[int](Word.DISCARD_ALL)
-    patterns_from = SharedWord[int](Word.PATTERNS_FROM)
-    patterns_to = SharedWord[int](Word.PATTERNS_TO)
+    purge_from = SharedWord[int](Word.PURGE_FROM)
+    purge_to = SharedWord[int](Word.PURGE_TO)
+    dated_to = SharedWord[int](Word.DATED_TO)
     overflows = SharedWord[int](Word.OVERFLOWS)
     created_at = SharedWord[float](Word.CREATED_AT, "times")
     gap_at = SharedWord[float](Word.GAP_AT, "times")
@@ -100,16 +102,26 @@ class Outbox:
     @property
     def must_discard(self) -> bool:
         """Whether this host has entries that missed invalidations may cover."""
-        has_patterns = self.patterns_from < self.patterns_to
-        return bool(self.discard_tagged or self.discard_all or has_patterns)
+        must_purge = self.purge_from < self.purge_to
+        return bool(self.discard_tagged or self.discard_all or must_purge)
 
-    def queue_patterns(self, start: int) -> StoreSteps[None]:
-        """Record that this host has missed the patterns in its log from *start*."""
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether a purge must end before partitions move to this host, or from it."""
+        return self.purge_from < self.dated_to
+
+    def queue_purge(self, start: int, *, is_dated: bool) -> StoreSteps[None]:
+        """Record that this host has missed the patterns in its log from *start*.
+
+        If that part *is_dated*, its marks may not cover this host's newest entries.
+        """
 
         def queue() -> None:
-            if self.patterns_from >= self.patterns_to:
-                self.patterns_from = start
-            self.patterns_to = self.broadcasts.head
+            if self.purge_from >= self.purge_to:
+                self.purge_from = start
+            if is_dated:
+                self.dated_to = self.broadcasts.head
+            self.purge_to = self.broadcasts.head
 
         return self._change(queue)
 

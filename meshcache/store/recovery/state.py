@@ -8,7 +8,7 @@ from mmap import mmap
 from typing import Final, TypeAlias, final
 
 from meshcache.codec.envelope import tags_of
-from meshcache.hashing import key_hash, partition_of, strip_variant
+from meshcache.hashing import key_hash, list_caches, partition_of, strip_variant
 from meshcache.native import view_shared
 from meshcache.store.recovery.invalidator import Invalidator
 from meshcache.store.recovery.ledger import LEDGER_BYTES, ReplicationState
@@ -111,10 +111,8 @@ class PendingIndex:
             return False
         log, start = self._outbox.broadcasts, self._words[Word.PENDING_FROM]
         self._broadcasts = index = self._broadcasts.refresh(log, start)
-        cache = strip_variant(key).partition(b"\0")[0]
         subjects: list[_Subject] = [
-            (Scope.CACHE, cache),
-            (Scope.CACHE, cache.partition(b"|")[0]),
+            *((Scope.CACHE, cache) for cache in list_caches(key)),
             (Scope.PARTITIONS, partition_of(key_hash(key))),
             *((Scope.TAGS, tag) for tag in tags_of(value)),
         ]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from meshcache.engine.invalidation.backlog import take_batch
-from meshcache.engine.invalidation.broadcast import _apply_all
+from meshcache.engine.invalidation.broadcast import _apply_backlog
 from meshcache.store.recovery.cursors import Cursor
 from meshcache.store.recovery.log import Log, Progress
 from meshcache.wire.recovery import (
@@ -61,7 +61,7 @@ def test_a_late_invalidation_ends_the_copies_of_other_hosts_values(world):
     message = ApplyInvalidations(1, 0, 7, Delivery.BACKLOG, 0, (record,))
     assert stamp.is_current
 
-    list(_apply_all(engine._context, engine._manager, message))
+    list(_apply_backlog(engine._context, engine._manager, None, message))
 
     assert not stamp.is_current
 
