@@ -188,6 +188,24 @@ def test_what_a_host_stored_while_it_missed_an_invalidation_is_gone_when_it_retu
     assert len(KEYS) == len(mesh.do(2, lambda _: other.aget_many(KEYS)))
 
 
+def test_a_host_that_is_serving_does_not_leave_a_missed_invalidation_to_a_purge(
+    world, monkeypatch
+):
+    mesh = start(world)
+    cut_off(mesh)
+    await_takeover(mesh)
+    invalidate(mesh, "host-0", "tag")
+    store(mesh, "host-2", KEYS, "made from an old value")
+    monkeypatch.setattr(Replayer, "_purge_missed", lambda *_: iter(()))
+    log = mesh.simulator.seats[2].machine.recovery.outbox.broadcasts
+    head = log.head
+    mesh.simulator.heal()
+    mesh.find_each_other()
+    mesh.simulator.advance_until(lambda: log.head > head, within=60.0)
+
+    assert not any(count_holders(mesh, key) for key in KEYS)
+
+
 @pytest.mark.parametrize(("kind", "absence"), [("tag", pause), ("clear", restart)])
 def test_a_returning_host_drops_old_entries_although_its_clock_is_ahead(
     world, kind, absence
