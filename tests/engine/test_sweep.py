@@ -43,15 +43,11 @@ def test_a_returning_host_is_not_read_from_before_it_knows_that_it_was_replaced(
 
 
 def test_an_unfinished_backup_does_not_overrule_the_host_that_has_handed_over(world):
-    perform(world, Run("shutdown", 12, "host-3", "kill"))
+    perform(world, Run("shutdown", 13, "host-3", "kill"))
 
 
 def test_a_host_that_was_cut_off_in_a_handover_does_not_refute_what_it_lacks(world):
     perform(world, Run("restart", 9, "host-1", "cut_off"))
-
-
-def test_a_dead_owner_does_not_refute_what_a_new_host_has_written_since(world):
-    perform(world, Run("failover", 9, "host-0", "pause"))
 
 
 def test_a_merged_write_is_in_the_backup_when_its_sender_drops_it(world):

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from meshcache.clock import version_at
 from meshcache.codec.envelope import Envelope
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.replication.merging import Merge, ReleasedPartitions
@@ -18,7 +19,7 @@ from meshcache.store.backups import Reunion
 from meshcache.store.changes import Clock
 from meshcache.store.partitions import State, pack
 from meshcache.store.recovery.cursors import Cursor
-from meshcache.store.recovery.lineage import WriteHistory
+from meshcache.store.recovery.lineage import NO_WRITES, WriteHistory
 from meshcache.store.recovery.state import RecoveryState
 from meshcache.wire.recovery import HistoryGap
 
@@ -107,6 +108,22 @@ def test_a_merge_keeps_a_write_that_is_newer_than_the_release(manager, merge):
     finish(merge.receive(release._replace(gaps=(gap,))))
 
     assert b"new" == read(manager)
+
+
+@pytest.mark.parametrize(("seconds", "is_merged"), [(-2, False), (5, True)])
+def test_a_dead_owner_does_not_refute_what_a_new_host_has_written_since(
+    manager, merge, seconds, is_merged
+):
+    merge._context.me = SimpleNamespace(store=manager.store.shared.host)
+    merge._context.wall_offset_ns = CLOCK.wall_ns - int(CLOCK.now * 1e9)
+    manager.outbox.cursors.write(Cursor(OTHER_HOST, met_at=CLOCK.now, absent=False))
+    manager.recovery.lineage.add_gap([PARTITION], version_at(CLOCK.wall_ns - 10**9), 8)
+    finish(manager.discard([PARTITION], lambda _: True, lambda: CLOCK))
+    written = version_at(CLOCK.wall_ns + seconds * 10**9)
+
+    finish(merge.receive(ReleasedPartitions({PARTITION: NO_WRITES}, (), written)))
+
+    assert is_merged == merge.accepts(KEY, b"theirs", written, ())
 
 
 @pytest.mark.parametrize("is_behind", [False, True])
