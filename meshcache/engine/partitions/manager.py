@@ -620,14 +620,14 @@ class PartitionManager:
     def start_precopies(self, partitions: Collection[int]) -> StoreSteps[list[int]]:
         """Start empty replicas of partitions that this host will take over."""
         swept = yield from self._drop_replicas(partitions, State.BACKUP)
-        owners = self.ownership.host_ids()
         empty = apply_event(CLOSED, PartitionEvent.PRECOPY, 0)
-        ours = (partition for partition in swept if owners[partition] == self._me)
-        return (
-            yield from self._transition(
-                ours, lambda _, word: empty if word == CLOSED else word
-            )
-        )
+
+        def change(partition: int, word: int) -> int:
+            # The hosts can change during the wait for a lock.
+            is_ours = self.ownership.host_ids()[partition] == self._me
+            return empty if word == CLOSED and is_ours else word
+
+        return (yield from self._transition(swept, change))
 
     def drop_backups(
         self, partitions: Iterable[int], is_allowed: Callable[[], bool]

@@ -164,6 +164,22 @@ def test_an_abandoned_switch_drops_a_backup_that_was_reassigned(manager, is_stra
     assert expected is manager.store.shared.get_state(theirs)
 
 
+def test_no_replica_starts_of_a_partition_that_was_reassigned_meanwhile(
+    manager, monkeypatch
+):
+    ours = find_assigned(manager, manager.store.shared.host)
+    transition = manager._transition
+
+    def withdraw_first(partitions, change):
+        if partitions := [*partitions]:
+            manager.store.shared.write_hosts({OTHER_HOST: 1})
+        return transition(partitions, change)
+
+    monkeypatch.setattr(manager, "_transition", withdraw_first)
+
+    assert [] == finish(manager.start_precopies([ours]))
+
+
 def test_a_released_partition_no_longer_waits_for_a_check(manager):
     manager.store.backups.unchecked[PARTITION] = True
 
