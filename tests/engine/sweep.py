@@ -283,8 +283,9 @@ class Scene:
     def play(self):
         """Yield at each step of the change, and once after it."""
         seen, end = set(), self.simulator.now + 60
-        changed_at = self.simulator.now
+        changed_at, protected = self.simulator.now, set[Key]()
         while not self.is_done():
+            protected = self.check_holders(protected)
             if (state := self.describe()) not in seen:
                 seen.add(state)
                 changed_at = self.simulator.now
@@ -295,6 +296,16 @@ class Scene:
                 raise InvariantBroken("the change has not ended within a minute")
         self.first_failure, self.alone = None, []
         yield
+
+    def check_holders(self, protected: set[Key]) -> set[Key]:
+        """Return some keys that have two holders, which *protected* must still have.
+
+        This sees the moments between two steps, too.
+        """
+        found = {key for key in self.untouched[:40] if len(self.read_stores(key)) > 1}
+        for key in protected - found:
+            raise InvariantBroken(f"unprotected: the change has left one copy of {key}")
+        return found
 
     def suffer(self, victim: str, fault: str) -> None:
         if self.first_failure:
