@@ -6,11 +6,12 @@ import pytest
 
 from meshcache.codec.keys import full_key
 from meshcache.engine.replication.backup_sender import BackupSender
+from meshcache.errors import PeerUnavailable
 from meshcache.hashing import PARTITIONS
 from meshcache.model import State
 from meshcache.store.store import LockUnavailable, Store
 from meshcache.testing.network import Conditions
-from tests.engine.calls import call, settle, start
+from tests.engine.calls import bind, call, settle, start
 from tests.engine.histories import History
 from tests.writes import WRITES
 
@@ -270,3 +271,60 @@ def test_a_backup_on_0_4_is_filled_although_a_host_leaves_meanwhile(
 
     fulls = [full_key(b"c\0", key)[0] for key in range(60)]
     assert {2} == {len(read_stores(mesh, full)) for full in fulls}
+
+
+@pytest.mark.parametrize("seconds", [0.01, 0.1])
+def test_a_host_that_restarts_at_once_and_crashes_again_costs_no_entry(
+    mesh, monkeypatch, seconds
+):
+    expected = dict.fromkeys(range(30, 90), "old")
+    call(mesh, "host-0", "aset_many", dict.fromkeys(range(90), "old"))
+    call(mesh, "host-0", "adelete_many", range(30))
+    mesh.stop_host("host-1", silent=True)
+    monkeypatch.setattr(BackupSender, "_push", lambda *_: None)  # A long snapshot.
+    mesh.add_worker("host-1")
+    mesh.simulator.advance_until(lambda: mesh.held("host-1"), within=9.0, every=0.002)
+    mesh.simulator.advance(seconds)
+
+    mesh.stop_host("host-1", silent=True)
+
+    assert expected == call(mesh, "host-0", "aget_many", range(90))
+
+
+def test_a_restarted_host_does_not_take_deleted_keys_from_a_backup_that_is_behind(
+    mesh, monkeypatch
+):
+    keys = find_keys(mesh, "host-1", "host-2")
+    mesh.simulator.advance(1.0)
+    stop_stream(monkeypatch)
+    mesh.simulator.partition([2], [0, 1])
+    call(mesh, "host-1", "adelete_many", keys)
+    mesh.stop_host("host-1", silent=True)
+    monkeypatch.undo()
+    mesh.simulator.heal()
+    assert "host-2" in read_stores(mesh, full_key(b"c\0", keys[0])[0])
+
+    mesh.add_worker("host-1")
+    settle(mesh)
+    mesh.simulator.advance(1.0)
+
+    assert not any(read_stores(mesh, full_key(b"c\0", key)[0]) for key in keys)
+
+
+@pytest.mark.parametrize("arguments", [("aincr",), ("aadd", 7), ("atouch", 60)])
+def test_a_write_that_waits_while_its_host_is_cut_off_does_not_undo_the_others(
+    mesh, arguments
+):
+    key = find_keys(mesh, "host-0", "host-1")[0]
+    call(mesh, "host-0", "aset", key, 100)
+    mesh.simulator.partition([2], [0, 1])
+    mesh.begin(2, bind(mesh, "aget", key))  # It finds the owner silent.
+    mesh.simulator.advance(1.5)
+
+    with pytest.raises(PeerUnavailable, match="the rest of the cluster"):
+        call(mesh, "host-2", arguments[0], key, *arguments[1:])
+    mesh.simulator.heal()
+    mesh.find_each_other()
+    settle(mesh)
+
+    assert 101 == call(mesh, "host-2", "aincr", key)
