@@ -165,22 +165,23 @@ def test_unsupported_value_error_is_not_mistaken_for_an_interrupt():
 def test_exception_from_a_signal_handler_propagates():
     rows = [{"id": i, "at": (i, str(i))} for i in range(10_000)]
     codec = ENCODE["msgpack"]
-    came = []
+    raised = []
 
     def over(*_):
+        raised.append(True)
         raise TimeLimitExceeded
+
+    def encode_until_the_alarm(seconds):
+        raised.clear()
+        signal.setitimer(signal.ITIMER_REAL, seconds)
+        while not raised:
+            codec.encode(rows)
 
     before = signal.signal(signal.SIGALRM, over)
     try:
-        for turn in range(8):
-            try:
-                signal.setitimer(signal.ITIMER_REAL, 0.001 + turn * 0.001)
-                codec.encode(rows)
-                signal.setitimer(signal.ITIMER_REAL, 0)
-            except TimeLimitExceeded as error:
-                came.append(type(error))
+        for turn in range(1, 9):
+            with pytest.raises(TimeLimitExceeded):
+                encode_until_the_alarm(turn * 0.001)
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
         signal.signal(signal.SIGALRM, before)
-
-    assert came
