@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import threading
 from pathlib import Path
 
@@ -73,6 +74,7 @@ def test_the_node_starts_only_at_first_use():
 def test_the_node_uses_no_thread_descriptor_or_file(tmp_path):
     with isolated():
         users.get("k")  # what is made once for all
+    gc.collect()  # Garbage of earlier tests can still hold descriptors.
     threads = set(threading.enumerate())
     descriptors = set(Path("/proc/self/fd").iterdir())
     with isolated(runtime_dir=str(tmp_path)):
