@@ -161,7 +161,7 @@ class Inflow:
             self._enforce_total_limit()
 
     def _read_monitor(self, monitor: Socket) -> None:
-        while monitor.poll(0):
+        while monitors.has_event(monitor):
             accepted = monitors.next_accepted(monitor)
             if accepted is None:
                 self._traffic.refused_keys += 1

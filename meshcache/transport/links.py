@@ -174,7 +174,7 @@ class Links:
                 yield Arrival(frame, link.address, inbound=False)
 
     def _read_monitor(self, link: Link) -> None:
-        while link.monitor.poll(0):
+        while monitors.has_event(link.monitor):
             event, descriptor = monitors.next_event(link.monitor)
             if event is monitors.Event.BEGUN:
                 link.tunnelled = False

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import sys
 from enum import Enum
-from typing import Final
+from typing import Final, cast
 
 import zmq
 
@@ -36,6 +36,11 @@ class Event(Enum):
     MADE = "made"
     REFUSED = "refused"
     BROKEN = "broken"
+
+
+def has_event(monitor: zmq.Socket[bytes]) -> bool:
+    """Return whether *monitor* is readable."""
+    return bool(cast("int", monitor.getsockopt(zmq.EVENTS)) & zmq.POLLIN)
 
 
 def next_event(monitor: zmq.Socket[bytes]) -> tuple[Event, int]:

@@ -14,12 +14,14 @@ one frame each      no option limits the number of parts; `inflow` does
 
 from __future__ import annotations
 
+import sys
 from math import ceil
-from typing import Final, NamedTuple, TypeAlias, final
+from typing import Any, Final, NamedTuple, TypeAlias, final
 
 import zmq
 from zmq.utils import z85
 
+from meshcache.clock import SYSTEM_CLOCK
 from meshcache.config import Config
 from meshcache.transport import monitors
 from meshcache.transport.descriptors import HARD_RESERVE_DIVISOR, Descriptors
@@ -84,6 +86,17 @@ class Sockets:
         self.inflow: Final = Inflow(
             self.descriptors, self.max_frame, self.traffic, guarded=key is not None
         )
+
+    def poll(self, wait_ms: int | None) -> dict[Any, int]:
+        """Return the sockets and descriptors that are ready within *wait_ms*."""
+        try:
+            return dict(self.poller.poll(wait_ms))
+        except OverflowError:
+            # pyzmq keeps `time.monotonic()` in 32 bits, and freezegun replaces that
+            # clock with the frozen date. Dates after 2038 do not fit.
+            backend = sys.modules[zmq.zmq_poll.__module__]
+            vars(backend)["monotonic"] = SYSTEM_CLOCK[0]
+            return dict(self.poller.poll(wait_ms))
 
     def create_listener(self) -> Socket:
         """Return a ROUTER that is polled, but not bound yet."""

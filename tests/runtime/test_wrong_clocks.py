@@ -80,6 +80,32 @@ def test_frozen_dates_are_keys_and_values_like_plain_ones(node, freeze):
     assert [moment.date(), moment] == cache.get(moment.date()) == stamp(moment.date())
 
 
+LATE_DATE = """
+import freezegun, meshcache
+with meshcache.Node(host_lane=False) as one, freezegun.freeze_time("2099-01-01"):
+    with meshcache.Node(host_lane=False) as two:
+        for node in (one, two):
+            node.wait_ready(peers=1)
+        values = {number: "value" for number in range(20)}
+        one.cache("dates").set_many(values)
+        assert values == two.cache("dates").get_many(values)
+        two.cache("dates").delete_many(values)  # Or the last node warns as it stops.
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_nodes_meet_under_a_date_frozen_after_2038(tmp_path, monkeypatch, cluster):
+    pytest.importorskip("freezegun")
+    monkeypatch.setenv("MESHCACHE_RUNTIME_DIR", str(tmp_path))
+    monkeypatch.setenv("MESHCACHE_CLUSTER", cluster)
+
+    command = [sys.executable, "-c", LATE_DATE]
+    done = subprocess.run(command, capture_output=True, check=False, timeout=60)
+
+    assert (0, b"") == (done.returncode, done.stderr)
+
+
 FIRST_IMPORT = """
 import datetime, freezegun
 import msgpack  # It warns if its own import finds the dates replaced.
