@@ -73,6 +73,13 @@ groups:
         annotations:
           summary: Some partitions lack a complete backup, so one failure would lose keys. Run meshcache doctor.
 
+      - alert: MeshcacheHostCutOff
+        expr: meshcache_engine_cut_off > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: This host has lost all others, and refuses counts, add and locks. Run meshcache doctor there.
+
       - alert: MeshcacheHostWithdrawn
         expr: meshcache_engine_withdrawn > 0
         for: 5m

@@ -41,6 +41,8 @@ tests:
       - {series: 'meshcache_engine_partitions_served{job="faulty"}', values: 100+0x60}
       - {series: 'meshcache_engine_partitions_unprotected{job="healthy"}', values: 0+0x58 50 50}
       - {series: 'meshcache_engine_partitions_unprotected{job="faulty"}', values: 1+0x60}
+      - {series: 'meshcache_engine_cut_off{job="healthy"}', values: 0+0x58 1 1}
+      - {series: 'meshcache_engine_cut_off{job="faulty"}', values: 1+0x60}
       - {series: 'meshcache_engine_withdrawn{job="healthy"}', values: 0+0x58 1 1}
       - {series: 'meshcache_engine_withdrawn{job="faulty"}', values: 1+0x60}
       - {series: 'meshcache_slow_owner_total{job="healthy"}', values: 0+1x60}
@@ -55,4 +57,4 @@ tests:
       - expr: count by (job) (ALERTS{alertstate="firing"})
         eval_time: 1h
         exp_samples:
-          - {labels: '{job="faulty"}', value: 15}
+          - {labels: '{job="faulty"}', value: 16}

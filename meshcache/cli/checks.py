@@ -28,6 +28,8 @@ REMEDIES: Final = {
     "MESHCACHE_ADVERTISE and MESHCACHE_ADVERTISE_DATA_PORT.",
     "health": "Check that host for swapping, a flapping link and firewall rules. It "
     "takes its partitions back by itself once it is well.",
+    "cut off": "Check that host's network. If the other hosts are gone, start one, or "
+    "stop all processes of that host and start them again.",
     "backups": "Run at least two hosts of release 0.5 or later. If hosts have just "
     "joined or left, wait for the backups before you stop another.",
     "slow host": "Check that host for pauses, CPU throttling and packet loss. "
@@ -148,12 +150,23 @@ def check_reports(
         if len(groups) > 1:
             parts = (f"{value} on {', '.join(at)}" for value, at in groups.items())
             yield Problem(name, f"nodes differ: {'; '.join(parts)}")
+    yield from _check_health(reports)
+    for function, names in collect_splits(reports.values()).items():
+        yield Problem("identity", describe_split(function, names))
+
+
+def _check_health(reports: Mapping[str, Mapping[str, Any]]) -> Iterator[Problem]:
     for link in list_broken_links(reports):
         yield Problem("link", link)
     for sentence in list_withdrawn(reports.values()):
         yield Problem("health", sentence)
-    for function, names in collect_splits(reports.values()).items():
-        yield Problem("identity", describe_split(function, names))
+    for address, report in reports.items():
+        if report["stats"].get("engine", {}).get("cut_off"):
+            yield Problem(
+                "cut off",
+                f"{address} has lost all other hosts at once, so it refuses "
+                "incr, add, touch and locks",
+            )
 
 
 def check_zones(

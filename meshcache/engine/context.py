@@ -63,6 +63,9 @@ class EngineCounters(Counters):
         "times that this host gave up its partitions, because it kept failing others"
     )
     withdrawn: int = gauge("1 while this host owns no partitions for that reason")
+    cut_off: int = gauge(
+        "1 while this host has lost all others, and so refuses conditional writes"
+    )
     partitions_moved: int = counter("partitions that came to this host or left it")
     entries_arrived: int = counter("entries that other hosts handed over to this one")
     entries_backed_up: int = counter("entries sent to backups")

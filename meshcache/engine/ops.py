@@ -108,6 +108,11 @@ class SkipBackup(NamedTuple):
     silent: int
     version: int
     partitions: frozenset[int]
+    may_be_alone: bool
+
+
+class FindWitness(NamedTuple):
+    """Try to extend `BackupTable.witnessed_until_ms`. The outcome is `Done`."""
 
 
 class DeliverOutbox(NamedTuple):
@@ -193,6 +198,7 @@ Awaited: TypeAlias = (
     | Broadcast
     | GuessBackups
     | SkipBackup
+    | FindWitness
     | HandOverOutbox
     | FindKeys
     | GetTables

@@ -301,7 +301,8 @@ class Keyspace:
             subject = Subject("write", self._region.name, (hashed,))
             yield from wait_until_caught_up(runtime, subject, None)
         began = monotonic()
-        if store.holds(hashed):
+        must_wait = runtime.config.replicas and runtime.lacks_witness(began)
+        if store.holds(hashed) and (not must_wait or program.is_readonly):
             clock = began, wall_ns
             try:
                 result = yield from run_program(store, full_key, hashed, program, clock)
@@ -321,7 +322,7 @@ class Keyspace:
             executed = [describe_local_write(runtime, full_key, hashed, written, began)]
         if outdated or executed:
             yield Subject("write", self._region.name, (hashed,))
-            log = WriteLog(outdated=outdated, executed=executed)
+            log = WriteLog(outdated=outdated, executed=executed, is_conditional=True)
             if (yield from writes.tell_holders(self._region, runtime, log)):
                 writes.check_result(Item(full_key, b"", 0), writes.IN_DOUBT)
         return result

@@ -168,6 +168,12 @@ class Swim:
         """Return all members in any state; the same tuple until one changes."""
         return self._core.roster.members()
 
+    def list_presumed_dead(self) -> list[Member]:
+        """Return the dead members that are not known to have exited."""
+        dead = (m.node_id for m in self.members() if m.state is State.DEAD)
+        records = filter(None, map(self._core.roster.get, dead))
+        return [record.member for record in records if not record.proven]
+
     def member(self, node_id: NodeId) -> Member | None:
         """Return a member by its id, if it is known."""
         record = self._core.roster.get(node_id)

@@ -211,6 +211,7 @@ class CallTimer:
             ops.SkipBackup: ("backup", host_id_of(silent_backup)),
             ops.FetchArriving: ("handover", self._runtime.me.host_id),
             ops.GuessBackups: ("backup", None),
+            ops.FindWitness: ("backup", None),
         }
         if isinstance(step, ops.Awaited):
             return causes.get(type(step))

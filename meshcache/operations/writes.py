@@ -3,6 +3,7 @@
 Each operation is a generator of steps. `write` deals with everybody in this order:
 
     1. The owner executes the write: this host's store, or another (`remote.writes`).
+       With backups, this host first needs a witness for a conditional write.
     2. The outbox gets a delete for each write that its owner has not confirmed.
     3. The readers drop their copies (`remote.copies`), while the backups get the write
        (`remote.backups`).
@@ -52,8 +53,10 @@ from meshcache.operations.remote.copies import drop_copies, list_outdated
 from meshcache.operations.remote.retry import Made, list_attempts
 from meshcache.operations.remote.writes import (
     BLOCKED,
+    CUT_OFF,
     WriteLog,
     await_abandoned,
+    find_witness,
     start_write,
     write_remote,
 )
@@ -137,6 +140,7 @@ def _finish(  # noqa: PLR0917
 ) -> Steps[Sequence[WriteResult | Unreached]]:
     """Tell the readers and the backups, and repeat the writes that are in doubt."""
     log.executed = _select_backed_up(region, verb, items, log.executed)
+    log.is_conditional = not all(is_unconditional(verb, item) for item in items)
     if doubtful := (yield from tell_holders(region, runtime, log)):
         indexes = [index for index, item in enumerate(items) if item.key in doubtful]
         again = [items[index] for index in indexes]
@@ -229,10 +233,14 @@ def tell_holders(region: Region, runtime: Runtime, log: WriteLog) -> Steps[set[b
     drops = drop_copies(runtime, log.outdated, wait=region.waits_for_readers)
     if not log.executed:
         yield from drops
-    elif log.outdated:
-        yield from run_together(drops, update_backups(runtime, log.executed, doubtful))
+        return doubtful
+    updates = update_backups(
+        runtime, log.executed, doubtful, are_conditional=log.is_conditional
+    )
+    if log.outdated:
+        yield from run_together(drops, updates)
     else:
-        yield from update_backups(runtime, log.executed, doubtful)
+        yield from updates
     return doubtful
 
 
@@ -264,13 +272,17 @@ def _repeat(
 
 def back_up_entry(region: Region, runtime: Runtime, key: bytes) -> Steps[None]:
     """Send a key's entry to its backups, as after a load that has replaced a value."""
-    if runtime.has_backups and region.waits_for_backup:
-        # No entry has this version, so the owner only names the backup hosts.
-        probe, keys, log = Item(key, b"", 0, when=1), [(key, key_hash(key))], WriteLog()
-        yield from _execute(region, runtime, Verb.SET, [probe], keys, log)
-        for each in log.executed:
-            each.must_read = not each.version
-        yield from tell_holders(region, runtime, log)
+    if not runtime.has_backups or not region.waits_for_backup:
+        return
+    hashed, log = key_hash(key), WriteLog()
+    if runtime.store.holds(hashed) and not (yield from find_witness(runtime)):
+        return  # This host is cut off, and discards its loads when it returns.
+    # No entry has this version, so the owner only names the backup hosts.
+    probe = Item(key, b"", 0, when=1)
+    yield from _execute(region, runtime, Verb.SET, [probe], [(key, hashed)], log)
+    for each in log.executed:
+        each.must_read = not each.version
+    yield from tell_holders(region, runtime, log)
 
 
 def _write_compiled(  # noqa: PLR0917
@@ -356,8 +368,14 @@ def _write_here(
     region: Region, runtime: Runtime, verb: Verb, item: Item, hashed: int
 ) -> Steps[WriteResult | Unreached]:
     """Execute an item in this host's store; `NOT_OURS` if it must be tried again."""
+    clock = Clock(monotonic(), time_ns())
+    if (
+        runtime.config.replicas
+        and runtime.lacks_witness(clock.now)
+        and not is_unconditional(verb, item)
+    ):
+        return NOT_OURS
     try:
-        clock = Clock(monotonic(), time_ns())
         return (yield from apply_write(runtime.store, verb, item, hashed, clock))
     except LockUnavailable:
         if runtime.store.closed:
@@ -663,6 +681,11 @@ def _unreachable_error(item: Item, result: Unreached) -> PeerUnavailable:
     """Return the error for a write that its owner did not confirm."""
     what = f"key {redact_key(item.key)}"
     where = result.address or "its owner"
+    if result is CUT_OFF:
+        return PeerUnavailable(
+            f"{what}: {where} cannot be reached and may have changed it, so the write "
+            "was not done; if the other hosts are gone, start one or restart this one"
+        )
     if result.unknown:
         return PeerTimeout(
             f"{what}: {where} did not answer, so the write may or may not have been "

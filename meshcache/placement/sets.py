@@ -51,9 +51,13 @@ def members(partitions: bytes) -> list[int]:
 
 def both(some: bytes, others: bytes) -> bytes:
     """Return the partitions that are in both sets."""
+    if NONE in (some, others):
+        return NONE
     return (int.from_bytes(some) & int.from_bytes(others)).to_bytes(PARTITIONS)
 
 
 def without(some: bytes, others: bytes) -> bytes:
     """Return the partitions of the first set that are not in the second."""
+    if NONE in (some, others):
+        return some
     return (int.from_bytes(some) & ~int.from_bytes(others)).to_bytes(PARTITIONS)

@@ -292,6 +292,7 @@ class Lifecycle:
             upstreams = runtime.upstreams
             self._incidents.check_links(upstreams.reachability.broken)
             self._incidents.check_withdrawn(runtime.withdrawn)
+            self._incidents.check_cut_off(is_cut_off=runtime.is_cut_off)
             self._incidents.check_seeds(upstreams.counters.seeds_unanswered)
             self._early_drain.poll(self._drain_before_exit)
         runner = self._runner

@@ -270,6 +270,15 @@ class Runtime:
         return bool(self.config.replicas and self._coherence[Header.ROWS])
 
     @property
+    def is_cut_off(self) -> bool:
+        """Whether this host has lost all others, and so refuses conditional writes."""
+        return self._engine.is_cut_off
+
+    def lacks_witness(self, now: float) -> bool:
+        """Return whether a conditional write of this host's key must find one first."""
+        return self.has_backups and now >= self.store.backups.witnessed_until_ms / 1000
+
+    @property
     def searching(self) -> bool:
         """Whether the seeds have been silent for longer than a request may take."""
         return self._engine.searching

@@ -184,6 +184,13 @@ class BackupTable:
     checked_at_ms = SharedWord[int](8)
     """When it has last told the other hosts of that."""
 
+    witnessed_until_ms = SharedWord[int](10)
+    """Until when it may make conditional writes; see `engine.replication.witnesses`."""
+    unconfirmed_loss = SharedWord[int](11)
+    """The first host that it has declared dead since it last had a witness, or 0."""
+    alone_since = SharedWord[int](12)
+    """The version from which its loads must be discarded after a return, or 0."""
+
     def __init__(self, memory: memoryview) -> None:
         self.memory: Final = memory
         self.words: Final = memory[:_HOSTS_AT].cast("Q")

@@ -93,7 +93,8 @@ class Sockets:
             return dict(self.poller.poll(wait_ms))
         except OverflowError:
             # pyzmq keeps `time.monotonic()` in 32 bits, and freezegun replaces that
-            # clock with the frozen date. Dates after 2038 do not fit.
+            # clock with the frozen date. Dates after 2038 do not fit. So pyzmq gets the
+            # system's clock, for every poll of this process from now on.
             backend = sys.modules[zmq.zmq_poll.__module__]
             vars(backend)["monotonic"] = SYSTEM_CLOCK[0]
             return dict(self.poller.poll(wait_ms))

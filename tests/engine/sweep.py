@@ -8,9 +8,10 @@ the moments at which the hosts' lists, or the states of their partitions, form a
 combination. At each step the process is forked for each host and fault. Applications
 write and read throughout, and every read, as well as every key at the end, must have
 the last confirmed value. While a host is away, a tag is invalidated and its keys are
-set again.
+set again. All hosts, also the failing one, raise the same counters, and each count
+must be exact.
 
-Only three things are excused, and none allows an old value after recovery:
+Only four things are excused, and none allows an old value after recovery:
 
 - A key may be lost if its only two holders have failed together: before its cluster had
   reported that it had recovered from the first failure.
@@ -18,6 +19,8 @@ Only three things are excused, and none allows an old value after recovery:
   host, or the one that it was merging with, fails before they have merged.
 - If a host fails while another is still cut off, that is a split with no majority. Its
   sides may disagree until they have merged, so the keys are only read afterwards.
+- A host that knows only one other cannot tell which of them is cut off. It does not
+  count meanwhile.
 """
 
 from __future__ import annotations
@@ -28,6 +31,8 @@ import logging
 import os
 import random
 import sys
+from collections import Counter
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import permutations, product
 from typing import NamedTuple
@@ -48,7 +53,8 @@ FAULT_SECONDS = 8.0
 """Long enough for the other hosts to declare a host dead."""
 TICK = 0.002
 MAX_WAITING_READS = 4
-UNTOUCHED, CHANGING, ALONE, TAGGED = 400, 40, 30, 30
+UNTOUCHED, CHANGING, ALONE, TAGGED, TALLIES = 400, 40, 30, 30, 9
+MAX_WAITING_COUNTS = 3
 BUSY_RATE, CALM_RATE = 300, 10
 
 
@@ -78,6 +84,14 @@ class Key:
         return [value for value, until in self.valid_until.items() if until == NEVER]
 
 
+@dataclass(eq=False)
+class Tally(Key):
+    """A counter that all hosts raise at once, also one that is cut off."""
+
+    counts: list[int] = field(default_factory=lambda: [0], repr=False)
+    attempts: int = 0
+
+
 class Scene:
     """One play of a change.
 
@@ -99,7 +113,10 @@ class Scene:
         ]
         self.alone = [Key(f"alone:{n}") for n in range(ALONE)]
         self.tagged = [Key(f"tagged:{n}") for n in range(TAGGED)]
+        self.tallies = [Tally(f"tally:{n}") for n in range(TALLIES)]
         self.keys = self.untouched + self.changing + self.alone + self.tagged
+        self.counting: Counter[str] = Counter()
+        self.uncounted: set[str] = set()
         self.stamp = 0
         self.reads: list[list[None]] = []
         self.idle: set[str] = set()
@@ -120,7 +137,7 @@ class Scene:
         return [seat.index for seat in self.simulator.running() if seat.host in hosts]
 
     async def fill(self, seat) -> None:
-        keys = self.untouched + self.changing + self.alone
+        keys = self.untouched + self.changing + self.alone + self.tallies
         await self.cache(seat).aset_many({key.name: 0 for key in keys})
         for key in keys:
             key.valid_until = {0: NEVER}
@@ -160,6 +177,36 @@ class Scene:
                 key.valid_until[value] = NEVER
             key.is_busy = seat.host in self.idle and not is_alone
 
+    async def count(self, seat, tally: Tally) -> None:
+        """Raise a counter. The result must be new, and above all earlier ones."""
+        least = max(tally.counts)
+        tally.attempts += 1
+        count = await self.cache(seat).aincr(tally.name)
+        is_exact = least < count <= tally.attempts and count not in tally.counts
+        if not is_exact and not tally.may_be_lost:
+            raise InvariantBroken(
+                f"undone: {seat.host} at {self.simulator.now:.3f} counted {count} "
+                f"after {tally.counts[-5:]}: {tally}"
+            )
+        tally.counts.append(count)
+
+    async def compete(self, seat) -> None:
+        """Count, or make a conditional write that must leave its key as it is."""
+        cache, key = self.cache(seat), self.rng.choice(self.untouched[100:])
+        self.counting[seat.host] += 1
+        with suppress(PeerUnavailable):
+            if key.may_be_lost or self.rng.random() < 0.7:
+                await self.count(seat, self.rng.choice(self.tallies))
+            elif await cache.aadd(key.name, 0) and not key.may_be_lost:
+                raise InvariantBroken(f"lost: {seat.host} has added {key}")
+        self.counting[seat.host] -= 1
+
+    def begin_competing(self) -> None:
+        seat = self.rng.choice(self.simulator.running())
+        is_free = self.counting[seat.host] < MAX_WAITING_COUNTS
+        if is_free and not seat.paused_until and seat.host not in self.uncounted:
+            self.mesh.begin(seat.index, self.compete)
+
     async def read(self, seat, keys: list[Key]) -> None:
         began = self.simulator.now
         found = await self.cache(seat).aget_many([key.name for key in keys])
@@ -183,6 +230,7 @@ class Scene:
         while self.simulator.now < end - 1e-9:
             nodes = self.nodes({*self.hosts()} - self.idle)
             if nodes and self.rng.random() < rate * tick:
+                self.begin_competing()
                 node = self.rng.choice(nodes)
                 key = self.rng.choice(self.changing)
                 if self.rng.random() < 0.3:
@@ -252,7 +300,7 @@ class Scene:
         return self.mesh.settled
 
     def fail_first(self, host: str) -> None:
-        holders = {key: {*self.read_stores(key)} for key in self.keys}
+        holders = {key: {*self.read_stores(key)} for key in self.keys + self.tallies}
         self.first_failure = host, holders
         self.mesh.stop_host(host, silent=True)
 
@@ -310,7 +358,7 @@ class Scene:
     def suffer(self, victim: str, fault: str) -> None:
         if self.first_failure:
             first, holders = self.first_failure
-            for key in self.keys:
+            for key in holders:
                 key.may_be_lost |= holders[key] <= {first, victim}
         for key in self.alone:
             key.may_be_lost, key.valid_until[0] = True, NEVER
@@ -320,6 +368,9 @@ class Scene:
         }
         is_apart = bool(self.idle & others) and counts == {1, len(self.hosts()) - 1}
         self.idle.update(self.hosts() if is_apart else [victim])
+        shared = self.mesh.places[victim].store.shared
+        if fault == "cut_off" and len(shared.list_hosts().keys() - {shared.host}) == 1:
+            self.uncounted.add(victim)
         if fault == "kill":
             self.mesh.stop_host(victim, silent=self.rng.random() < 0.5)
         elif fault == "pause":
@@ -373,6 +424,8 @@ class Scene:
         self.idle.clear()
         for host in self.hosts():
             self.mesh.do(self.nodes([host])[0], self.read, self.keys)
+        for tally in self.tallies:
+            self.mesh.do(self.nodes(self.hosts())[0], self.count, tally)
         self.check_backups()
 
     def check_backups(self) -> None:

@@ -57,7 +57,7 @@ def test_a_merged_write_is_in_the_backup_when_its_sender_drops_it(world):
     scene.suffer("host-2", "kill")
 
 
-@pytest.mark.parametrize("seed", [2, 9, 15, 25, 31])
+@pytest.mark.parametrize("seed", [1, 9, 15, 25, 31])
 def test_a_flapping_host_never_has_the_only_copy_of_a_key(world, seed):
     flap(world, seed, is_busy=False)
 

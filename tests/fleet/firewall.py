@@ -2,6 +2,8 @@
 
 The run moves into a network namespace of its own, so the rules touch nothing else.
 Packets on loopback do not show their sender, so each host's workers have a group id.
+Only the ports in `LISTENING` are closed. Direct requests to any other still arrive, so
+a host that is cut off can execute other hosts' writes for a moment.
 """
 
 from __future__ import annotations

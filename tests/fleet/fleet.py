@@ -140,8 +140,12 @@ class Fleet:
         start, address = monotonic(), self._make_address(host).partition(":")[0]
         self._has_failed = True
         drop_connections(host, address, outgoing_too=not can_send)
+        first = self.list_workers(host)[0]
+        is_even = not can_send and self.ask(first, "count_other_owners") <= 1
         time.sleep(seconds)
         restore_connections()
+        if is_even:
+            self.journal.write("outage", *Outage("halved", first, start, monotonic()))
         for name in self.list_workers(host):
             outage = Outage("closed" if can_send else "cut", name, start, monotonic())
             self.journal.write("outage", *outage)

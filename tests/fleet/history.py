@@ -70,7 +70,8 @@ class Outage(NamedTuple):
     """A worker is "paused" or "killed", or has "crashed" with all of its host.
 
     It is "down" while all hosts are stopped, "cut" while its host's packets are
-    dropped, and "closed" while only the connections to its host are.
+    dropped, and "closed" while only the connections to its host are. A cut has also
+    "halved" the cluster if that had only one other host with partitions.
     """
 
     kind: str

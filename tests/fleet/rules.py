@@ -273,9 +273,15 @@ def was_rewritten(history: History, split: Split, stale: Staleness) -> bool:
 def group_exact_calls(history: History, kind: str) -> list[list[Call]]:
     """Group calls by key, and by the periods between splits and losses.
 
-    A call that reaches into one of those may have taken effect in its period.
+    A call that reaches into one of those may have taken effect in its period. With
+    backups, a host that is cut off must refuse these calls, unless it is one of two.
     """
-    breaks = [*list_losses(history), *find_splits(history)]
+    breaks = list_losses(history) + [
+        split
+        for split in find_splits(history)
+        if not history.replicas
+        or any(overlaps(split, each) for each in list_outages(history, "halved"))
+    ]
 
     def find_period(time):
         if not any(each.start < time < each.end for each in breaks):

@@ -236,6 +236,15 @@ def test_each_increment_counts_once():
     assert find(*count(1, 3), call("count", 1.5, outcome="PeerUnavailable"))
 
 
+def test_with_backups_a_cut_excuses_a_lost_increment_only_among_two_hosts():
+    calls = call("count", 12, result=1), call("count", 13, OWNER, result=1)
+    cut = outage("cut") | {"faults": [Fault("flap", 10, 20, [])], "replicas": 1}
+    assert {"increment lost"} == find(*calls, **cut)
+
+    cut["outages"] += outage("halved")["outages"]
+    assert set() == find(*calls, **cut)
+
+
 def test_an_increment_that_returns_during_a_split_may_count_before_it():
     assert not find(*count(1, 3), call("count", 9, end=16, result=2), **split())
     assert find(*count(1, 3), call("count", 16, result=2), **split())

@@ -200,6 +200,10 @@ class Worker:
         protected = engine["partitions_served"] - engine["partitions_unprotected"]
         return protected if self._node.ready else None
 
+    def count_other_owners(self):
+        shared = self._store.shared
+        return len(shared.list_hosts().keys() - {shared.host})
+
     def count_partitions(self):
         """Return this host's partitions by state, and how many have a backup."""
         shared = self._store.shared

@@ -126,6 +126,13 @@ class Told:
     def get_all(self, keys: int) -> list[str | None]:
         return [shop.get(key) for key in range(keys)]
 
+    def count_all(self, keys: int) -> list[int | None]:
+        counts: list[int | None] = [None] * keys
+        for key in range(keys):
+            with suppress(meshcache.PeerUnavailable):
+                counts[key] = shop.incr(key)
+        return counts
+
     def fill(self, keys: int) -> None:
         for at in range(0, keys, 1000):
             shop.set_many(dict.fromkeys(range(at, min(at + 1000, keys)), bytes(100)))

@@ -137,7 +137,7 @@ def read_log(shop) -> str:
 def fill(other: Node) -> Cache:
     things = Cache("things", ttl=600, node=other)
     assert [] == things.set_many(dict.fromkeys(KEYS, "value"))
-    owners = {other.explain("things", key).owner == other.me for key in KEYS}
+    owners = {other.explain("things", key).owner.name == other.me.name for key in KEYS}
     assert {True, False} == owners
     return things
 

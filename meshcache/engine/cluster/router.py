@@ -302,6 +302,8 @@ class Routes:
 
     def reroute_from(self, host_id: bytes) -> list[int]:
         """Reroute the moving partitions of an unreachable host, and return them."""
+        if self.host_ids == self._owners:  # Each call that waits for it asks again.
+            return []
         moving = differing(self.host_ids, self._owners)
         return self._route_to_owners(
             members(both(moving, held_by(self.host_ids, {host_id}))), host_id

@@ -385,14 +385,18 @@ class PartitionManager:
 
         return (yield from self._transition(partitions, change))
 
-    def make_dormant(self, version: int) -> StoreSteps[list[int]]:
-        """Stop serving the partitions that this host has had since before *version*."""
-        since = self.store.backups.since
+    def make_dormant(self, version: int, alone_since: int = 0) -> StoreSteps[list[int]]:
+        """Stop serving the partitions that this host has had since before *version*.
+
+        None of them moves until the loads after the version *alone_since* are gone.
+        """
+        table, since = self.store.backups, self.store.backups.since
         held = States(self.store.shared.read_floors()).held
 
         def change(partition: int, word: int) -> int:
             if word & INCOMPLETE or since[partition] > version:
                 return word
+            table.alone_since = table.alone_since or alone_since
             self._ledger.mark_dormant(partition)
             return apply_event(word, PartitionEvent.GIVE)
 

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Collection, Container, Iterable, Mapping
 from typing import Final, NamedTuple, final
 
+from xxhash import xxh3_64_intdigest
+
 from meshcache.clock import NEVER
 from meshcache.engine.partitions.sets import States
 from meshcache.hashing import PARTITIONS
@@ -63,6 +65,11 @@ class _Assignment(NamedTuple):
     others: bytes
 
 
+def digest_stores(hosts: Iterable[int]) -> int:
+    """Return the checksum by which hosts compare their lists of store ids."""
+    return xxh3_64_intdigest(b"".join(map(host_id_of, sorted(hosts))))
+
+
 @final
 class Ownership:
     """Read-only queries about the owners and states of partitions.
@@ -114,6 +121,24 @@ class Ownership:
         if not self.has_two_holders or len(others) <= 1:
             return 0
         return States(self._store.shared.read_floors()).backups.count(1)
+
+    @property
+    def needs_witness(self) -> bool:
+        """Whether this host must take the silence of all others for its own fault."""
+        is_in_doubt = self.has_two_holders and self._store.backups.unconfirmed_loss
+        return bool(is_in_doubt) or self.is_outnumbered_by(self.hosts())
+
+    def is_outnumbered_by(self, stores: Iterable[int]) -> bool:
+        """Return whether those of *stores* that are listed would not all fail as one.
+
+        They would if they are one host, zone or machine, whose backups are here.
+        """
+        shared = self._store.shared
+        others = (self.hosts().keys() & stores) - {shared.host}
+        if not self.has_two_holders or not others:
+            return False
+        domain = find_domain(shared.list_locations(), min(others))
+        return not others <= domain
 
     def is_complete(self, hosts: Collection[int], replicas: int) -> bool:
         """Return whether no partition is moving, and all backups are complete.

@@ -11,11 +11,9 @@ sent it all invalidations, and has handed its partitions back.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 from typing import Final, final
-
-from xxhash import xxh3_64_intdigest
 
 from meshcache.clock import NEVER
 from meshcache.engine.cluster.calls import Answer, Loss
@@ -23,6 +21,7 @@ from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.context import HEARTBEAT_INTERVAL, Context
 from meshcache.engine.dispatch import Dispatch
 from meshcache.engine.partitions.manager import PartitionManager
+from meshcache.engine.partitions.ownership import digest_stores
 from meshcache.engine.tasks import Gather
 from meshcache.hashing import PARTITIONS
 from meshcache.model import host_id_of
@@ -127,7 +126,7 @@ class PauseRecovery:
 
         standing = Standing(
             request.rid,
-            _digest_hosts(ownership.hosts()),
+            digest_stores(ownership.hosts()),
             informed=is_listed and cursor is not None and not cursor.behind,
             returned=all(owners[partition] != asker for partition in kept),
             serves=any(ownership.find_served()),
@@ -155,7 +154,7 @@ def collect_standings(
     of hosts, and this host has applied all of their invalidations.
     """
     hosts, me = manager.ownership.hosts(), manager.store.shared.host
-    digest, others = _digest_hosts(hosts), sorted(hosts.keys() - {me})
+    digest, others = digest_stores(hosts), sorted(hosts.keys() - {me})
     standings: dict[int, Standing] = {}
 
     def finish(confirmed: tuple[bool, ...]) -> None:
@@ -176,7 +175,3 @@ def collect_standings(
             request, reply = partial(CheckStanding, store=me), partial(on_answer, index)
             cluster.calls.request(peer, request, reply, avoided_too=True)
     gather.put(len(others), True)
-
-
-def _digest_hosts(hosts: Iterable[int]) -> int:
-    return xxh3_64_intdigest(b"".join(map(host_id_of, sorted(hosts))))

@@ -199,10 +199,13 @@ class Backfill(Follower):
         stored = self._store.get(key, hashed, context.now)
         if stored is not None and stored.version >= version:
             return True
+        expires, own = received_at + ttl, self.merge.withheld.pop(key, None)
+        if own is not None and own[2] > version:
+            _, value, version, expires = own
         merges = (backfill.merge for backfill in self._backfills)
         if not self.merge.accepts(key, value, version, merges):
             return False
-        entry = key, value, version, received_at + ttl
+        entry = key, value, version, expires
         code = yield from self._store.merge(entry, *context.clock)
         context.counters.entries_arrived += code >= Code.VERSION
         context.counters.entries_skipped += code == Code.TOO_LARGE

@@ -63,7 +63,9 @@ class Returns:
         me, row = manager.store.shared.host, manager.store.backups.find_row(store)
         if row is not None and manager.ownership.has_two_holders:
             # A host that was cut off still lists those that it had not given up yet.
-            side = self._list_side() if row.reunion & Reunion.OUTNUMBERED else {me}
+            is_confirmed = not manager.store.backups.unconfirmed_loss
+            has_others = is_confirmed and row.reunion & Reunion.OUTNUMBERED
+            side = self._list_side() if has_others else {me}
             row.reunion = Reunion.UNTOLD | Reunion.OUTNUMBERED * (len(side) > 1)
             request = partial(
                 HostReplaced, store=me, version=row.dead_version, side=(*sorted(side),)
@@ -91,6 +93,13 @@ class Returns:
         else:
             self._cluster.calls.request(peer, request, on_answer, avoided_too=True)
 
+    def _find_separation(self, message: HostReplaced) -> int:
+        """Return the version from which this host has served alone; 0 if it has not."""
+        store, since = self._manager.store, message.version
+        if loss := store.backups.find_row(store.backups.unconfirmed_loss):
+            since = min(since, loss.lost_version)
+        return since if store.has_versions_above(since) else 0
+
     def _stop_serving(self, route: Route, message: HostReplaced) -> None:
         context, manager, peers = self._context, self._manager, self._cluster.peers
         refusal = Refused(message.rid, Reason.TIMED_OUT)
@@ -111,6 +120,7 @@ class Returns:
             # It would claim its partitions from nobody, and serve them again.
             context.reply(route, refusal)
         elif was_paused or len(message.side) > own_side:
-            context.run(manager.make_dormant(message.version), done)
+            alone_since = self._find_separation(message)
+            context.run(manager.make_dormant(message.version, alone_since), done)
         else:
             context.reply(route, Acknowledged(message.rid))

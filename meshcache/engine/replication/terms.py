@@ -9,6 +9,10 @@
     4. The owner stops naming the host to writers, until it answers again. The stream
        then repairs its backups, and it is told that they are current.
 
+An owner that may itself be cut off leaves step 4 out. Otherwise it would confirm the
+other hosts' writes without a backup when it is back, and lose them if it fails again.
+It lets only its own callers' sets and deletes return. The rest try the backup again.
+
 The node with the role `BACKUP` does the owner's part.
 """
 
@@ -54,7 +58,7 @@ class Terms:
     """This host's terms, and those of the others. Confined to the I/O thread.
 
     Attributes:
-        skipped: emitted with a host that writers no longer wait for.
+        skipped: emitted with a host that has missed a write.
     """
 
     def __init__(
@@ -67,14 +71,17 @@ class Terms:
     ) -> None:
         self._context = context
         self._store = manager.store
+        self._ownership = manager.ownership
         self._ledger = manager.recovery.ledger
         self._peers = cluster.peers
         self._calls = cluster.calls
         self._silences = cluster.silences
+        self._upstreams = cluster.upstreams
         self._role = role
         self._patience = PATIENCE_SHARE * context.config.request_timeout
-        self._waiting: dict[int, list[Done]] = {}
+        self._waiting: dict[int, list[tuple[Done, bool]]] = {}
         self._skipped_until: dict[int, float] = {}
+        self._spared_at: dict[int, float] = {}
         self.skipped: Final = Signal[[int]]()
         dispatch.on_request(AnnounceTerm, self._accept)
         dispatch.on_request(SkipBackup, self._serve_skip)
@@ -99,46 +106,82 @@ class Terms:
         table.term = max(table.term + 1, int(self._context.now * 1e6))
         return table.term
 
-    def skip(self, store: int, done: Done) -> None:
-        """Let writes return without a backup host; tell *done* whether they may."""
+    def skip(self, store: int, done: Done, *, may_be_alone: bool = True) -> None:
+        """Let writes return without a backup host; tell *done* whether they may.
+
+        Unless they *may_be_alone*, they may not if this host could be cut off.
+        """
         row = self._store.backups.find_row(store)
         if row is None or row.lag == Lag.SKIPPED:
             done(True)
         elif store in self._waiting:
-            self._waiting[store].append(done)
+            self._waiting[store].append((done, may_be_alone))
         elif self._role.try_acquire():
-            self._waiting[store] = [done]
+            self._waiting[store] = [(done, may_be_alone)]
             self._start_skip(row)
         elif (holder := self._role.find_holder()) is not None:
-            self._request_skip(holder, store, done)
+            op = ops.SkipBackup(
+                holder.member.store, store, 0, frozenset(), may_be_alone
+            )
+            self._request_skip(holder, op, done)
         else:
             done(False)
 
     def _start_skip(self, row: HostRow) -> None:
         context, store, role_term = self._context, row.store, self._role.term
         term = self._begin_term()
-        peers = map(
-            self._peers.choose, self._peers.host_ids.keys() - {context.me.host_id}
-        )
+        host_ids = self._peers.host_ids.keys() - {context.me.host_id}
+        has_third_host = self._ownership.has_two_holders and len(host_ids) > 1
+        needs_witness = not row.is_dead and self._ownership.needs_witness
+        is_sure = row.is_dead or not (has_third_host or needs_witness)
 
-        def finish(_replies: object) -> None:
+        def finish(replies: dict[Peer, bool]) -> None:
             is_done = self._role.is_held and self._role.term == role_term
             waiting = self._waiting.pop(store)
-            if is_done:
+            is_to_blame = is_sure or self._is_to_blame(store, replies)
+            if is_done and (is_to_blame or row.is_dead):
                 row.lag = Lag.SKIPPED
                 self._record_skip(store)
-            for done in waiting:
-                done(is_done)
+            elif is_done:
+                row.lag = Lag.REPAIRING
+                self.skipped.emit(store)
+            is_alone = needs_witness and not is_to_blame
+            for done, may_be_alone in waiting:
+                done(is_done and (may_be_alone or not is_alone))
 
         def confirm(replies: dict[Peer, bool]) -> None:
             if any(replies.values()):
-                self._announce(replies, term, store, finish, has_failed=True)
+                self._announce(
+                    replies, term, store, lambda _: finish(replies), has_failed=True
+                )
             else:
                 finish(replies)
 
+        peers = map(self._peers.choose, host_ids)
         told = [peer for peer in peers if peer and peer.member.waits_for_backups]
+        if row.lag and not is_sure and not any(peer.usable for peer in told):
+            told = []  # Each write of a host that is cut off would queue messages.
         told.sort(key=lambda peer: peer.member.node_id)
         self._announce(told, term, store, confirm, has_failed=False)
+
+    def _is_to_blame(self, store: int, replies: dict[Peer, bool]) -> bool:
+        """Return whether a backup host has failed, rather than this host's network.
+
+        It has if a third host finds it silent too, if its link has long been broken,
+        or if it answers this node and writers still fail when they try it again.
+        """
+        host_id, now = host_id_of(store), self._context.now
+        if any(replies.values()) or (replies and self._upstreams.is_cut_off(host_id)):
+            return True
+        spared = self._spared_at = {
+            host: at
+            for host, at in self._spared_at.items()
+            if now < at + 2 * self._context.config.request_timeout
+        }
+        if not replies or self._peers.find_usable(host_id) is None:
+            spared.pop(store, None)
+            return False
+        return now >= spared.setdefault(store, now) + 3 * self._patience
 
     def _record_skip(self, store: int) -> None:
         now = self._context.now
@@ -247,24 +290,21 @@ class Terms:
 
         if op.owner == self._store.shared.host:
             self._restart_unlogged(op.version, op.partitions)
-            self.skip(op.silent, complete)
+            self.skip(op.silent, complete, may_be_alone=op.may_be_alone)
         elif (peer := self._peers.choose(host_id_of(op.owner))) is not None:
-            self._request_skip(peer, op.silent, complete, op.version, op.partitions)
+            self._request_skip(peer, op, complete)
         else:
             complete(False)
 
-    def _request_skip(
-        self,
-        peer: Peer,
-        silent: int,
-        done: Done,
-        version: int = 0,
-        partitions: Iterable[int] = (),
-    ) -> None:
+    def _request_skip(self, peer: Peer, op: ops.SkipBackup, done: Done) -> None:
         self._calls.request(
             peer,
             partial(
-                SkipBackup, silent=silent, version=version, partitions=pack(partitions)
+                SkipBackup,
+                silent=op.silent,
+                version=op.version,
+                partitions=pack(op.partitions),
+                may_be_alone=op.may_be_alone,
             ),
             lambda answer: _ignore(done(isinstance(answer, Acknowledged))),
             avoided_too=True,
@@ -278,7 +318,7 @@ class Terms:
             )
 
         self._restart_unlogged(request.version, unpack(request.partitions))
-        self.skip(request.silent, reply)
+        self.skip(request.silent, reply, may_be_alone=request.may_be_alone)
 
     def _restart_unlogged(self, version: int, partitions: Iterable[int]) -> None:
         """Start backups again if they may have joined the log after a skipped write.

@@ -73,11 +73,16 @@ def _reach(runtime: Runtime, host_ids: Iterable[bytes], until: float) -> Steps[N
 
 
 def update_backups(
-    runtime: Runtime, writes: Sequence[ExecutedWrite], doubtful: set[bytes]
+    runtime: Runtime,
+    writes: Sequence[ExecutedWrite],
+    doubtful: set[bytes],
+    *,
+    are_conditional: bool,
 ) -> Steps[None]:
     """Send writes to their backups.
 
-    A key is added to *doubtful* if its owner has failed before that was done.
+    A key is added to *doubtful* if its owner has failed before that was done. For
+    writes that *are_conditional*, this host has failed too if it is cut off.
     """
     if unnamed := [each for each in writes if each.hosts is None]:
         outcome = yield ops.GuessBackups(tuple(each.hashed for each in unnamed))
@@ -91,11 +96,29 @@ def update_backups(
     for each in writes:
         for host in () if each.must_read else each.hosts or ():
             groups.setdefault((each.owner, host), []).append(each)
-    statuses = yield from _replicate(runtime, groups)
-    for (owner, host), status in statuses.items():
-        missed = groups[owner, host]
-        if status == AWAY or not (yield from _skip_backup(runtime, host, missed)):
-            doubtful.update(each.key for each in missed)
+    yield from _send_or_skip(runtime, groups, doubtful, are_conditional=are_conditional)
+
+
+def _send_or_skip(
+    runtime: Runtime, groups: _Groups, doubtful: set[bytes], *, are_conditional: bool
+) -> Steps[None]:
+    """Send each group until its host has it, or its owner lets it skip that host."""
+    until = NEVER
+    while groups and (statuses := (yield from _replicate(runtime, groups))):
+        until = min(until, monotonic() + 2 * runtime.config.request_timeout)
+        sent, groups = groups, {}
+        for (owner, host), status in statuses.items():
+            missed = sent[owner, host]
+            skip = _skip_backup(runtime, host, missed, are_conditional=are_conditional)
+            if status != AWAY and (yield from skip):
+                continue
+            has_failed = status == AWAY or runtime.is_silent(owner)
+            if has_failed or runtime.closed or monotonic() >= until:
+                doubtful.update(each.key for each in missed)
+            else:
+                groups[owner, host] = missed
+        if groups:
+            yield MAX_RETRY_DELAY
 
 
 def _add_own_backup(runtime: Runtime, writes: Sequence[ExecutedWrite]) -> None:
@@ -239,7 +262,7 @@ def _build_request(
 
 
 def _skip_backup(
-    runtime: Runtime, host: int, writes: list[ExecutedWrite]
+    runtime: Runtime, host: int, writes: list[ExecutedWrite], *, are_conditional: bool
 ) -> Steps[bool]:
     """Return whether an owner's *writes* may return, although a backup lacks them."""
     if not (owner := writes[0].owner):
@@ -248,14 +271,11 @@ def _skip_backup(
         until = monotonic() + DISTRUST_SECONDS
         runtime.store.backups.distrusted_until_ms = int(until * 1000)
         return True
-    until = monotonic() + 2 * runtime.config.request_timeout
     partitions = frozenset(each.hashed >> PARTITION_SHIFT for each in writes)
-    skip = ops.SkipBackup(owner, host, min(w.version for w in writes), partitions)
-    while not isinstance((yield skip), ops.Done):
-        if runtime.closed or monotonic() >= until or runtime.is_silent(owner):
-            return False
-        yield MAX_RETRY_DELAY
-    return True
+    version = min(each.version for each in writes)
+    may_be_alone = owner == runtime.store.shared.host and not are_conditional
+    outcome = yield ops.SkipBackup(owner, host, version, partitions, may_be_alone)
+    return isinstance(outcome, ops.Done)
 
 
 # --- Reading --------------------------------------------------------------------------

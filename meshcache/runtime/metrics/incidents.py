@@ -50,6 +50,7 @@ class IncidentLog:
         self._broken: set[bytes] = set()
         self._withdrawn: set[int] = set()
         self._has_warned_of_seeds = False
+        self._is_cut_off = False
 
     def check_member(self, member: Member, own_host_id: bytes | None) -> None:
         """Warn if *member* was the last process of another host, and did not leave."""
@@ -88,6 +89,16 @@ class IncidentLog:
                 withdrawn[store],
             )
         self._withdrawn = set(withdrawn)
+
+    def check_cut_off(self, *, is_cut_off: bool) -> None:
+        """Warn when this host begins to refuse conditional writes."""
+        if is_cut_off and not self._is_cut_off:
+            _log.warning(
+                "this host has lost all others at once. They may be serving without "
+                "it, so it refuses incr, add, touch and locks. If they are gone, start "
+                "another host, or stop all processes of this one and start them again"
+            )
+        self._is_cut_off = is_cut_off
 
     def check_seeds(self, unanswered: int) -> None:
         """Warn once if the node is alone because its seeds have never answered."""

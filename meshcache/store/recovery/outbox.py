@@ -102,13 +102,13 @@ class Outbox:
     @property
     def must_discard(self) -> bool:
         """Whether this host has entries that missed invalidations may cover."""
-        must_purge = self.purge_from < self.purge_to
+        must_purge = self.purge_from < self.purge_to or self._store.backups.alone_since
         return bool(self.discard_tagged or self.discard_all or must_purge)
 
     @property
     def is_catching_up(self) -> bool:
         """Whether a purge must end before partitions move to this host, or from it."""
-        return self.purge_from < self.dated_to
+        return self.purge_from < self.dated_to or bool(self._store.backups.alone_since)
 
     def queue_purge(self, start: int, *, is_dated: bool) -> StoreSteps[None]:
         """Record that this host has missed the patterns in its log from *start*.

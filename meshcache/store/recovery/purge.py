@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Container, Iterable
 from functools import partial
-from itertools import groupby
+from itertools import compress, count, groupby
 from mmap import mmap
 from typing import Final
 
@@ -15,8 +15,10 @@ from meshcache.clock import LocalDelay
 from meshcache.hashing import VARIANT, key_hash, partition_of
 from meshcache.store.changes import Clock
 from meshcache.store.entries import Entries
+from meshcache.store.layout import WAYS
 from meshcache.store.partitions import State, pack
 from meshcache.store.record import Carried
+from meshcache.store.recovery.lineage import Lineage
 from meshcache.store.recovery.log import Progress
 from meshcache.store.recovery.outbox import Outbox
 from meshcache.store.segment import Code
@@ -28,6 +30,7 @@ from meshcache.wire.requests import AWAY, BUSY, HIT, LATE
 STEP_BYTES: Final = 64_000
 """Bytes of entries that are checked between two pauses."""
 
+STEP_SLOTS: Final = 1024
 STEP_PAUSE: Final = 0.0001
 
 BACKDATING: Final = 600.0
@@ -81,9 +84,7 @@ def _retire(store: Store, keys: list[bytes]) -> StoreSteps[None]:
     """Flag entries of partitions that another host serves as dead."""
 
     def retire(number: int, group: list[bytes]) -> None:
-        memory = store.headers[number].obj
-        assert isinstance(memory, mmap)
-        entries = Entries(store.shared, memory)
+        entries = _view_entries(store, number)
         for key in group:
             hashed = key_hash(key)
             _, offset = entries.find(key, hashed)
@@ -92,6 +93,45 @@ def _retire(store: Store, keys: list[bytes]) -> StoreSteps[None]:
 
     for number, group in groupby(keys, lambda key: key_hash(key) >> store.shift):
         yield from store.with_segment_lock(number, partial(retire, number, [*group]))
+
+
+def _view_entries(store: Store, number: int) -> Entries:
+    memory = store.headers[number].obj
+    assert isinstance(memory, mmap)
+    return Entries(store.shared, memory)
+
+
+def remove_loads(
+    store: Store, lineage: Lineage, partitions: Container[int], since: int
+) -> StoreSteps[None]:
+    """Remove the entries after version *since* that no write of this host has stored.
+
+    Unlike a purge, this takes expired ones too and leaves no version behind, which
+    would keep another host's older entry out.
+    """
+    removed = store.shared.removed
+
+    def remove(number: int, steps: list[int]) -> None:
+        entries, first = _view_entries(store, number), steps.pop()
+        used = entries.index.count_sets() * WAYS
+        if (end := min(first + STEP_SLOTS, used)) < used:
+            steps.append(end)
+        for slot in compress(count(first), entries.offsets[first:end]):
+            key = entries.key_at(offset := entries.offsets[slot])
+            if not key or (version := entries.stamp_at(offset)[0]) <= since:
+                continue
+            partition = partition_of(hashed := key_hash(key))
+            is_written = lineage.get(partition).may_supersede(hashed, version)
+            if partition in partitions and not is_written:
+                last_write = removed[partition]
+                entries.unlink(slot)
+                removed[partition] = last_write
+
+    for number in range(len(store.segments)):
+        steps = [0]
+        while steps:
+            yield from store.with_segment_lock(number, partial(remove, number, steps))
+            yield LocalDelay(STEP_PAUSE)
 
 
 # --- Remove keys on this host before their owner has deleted them -------------------

@@ -28,6 +28,15 @@ def test_only_the_death_of_a_hosts_last_process_is_logged(caplog):
     assert 1 == len(caplog.records) == caplog.text.count("'h3'")
 
 
+def test_each_loss_of_all_other_hosts_is_logged_once(caplog):
+    log = IncidentLog()
+
+    for is_cut_off in (False, True, True, False, True):
+        log.check_cut_off(is_cut_off=is_cut_off)
+
+    assert 2 == caplog.text.count("refuses incr")
+
+
 def test_repeated_discards_are_one_incident(make_node, caplog):
     node = make_node()
     assert {"outbox_overruns", "outbox_overflows"} <= node.stats()["engine"].keys()

@@ -1,0 +1,140 @@
+"""Keep a host that is cut off from making conditional writes on its own entries.
+
+The other hosts go on from its backups. A count, an `add` or a `touch` on its side would
+start from an old or a missing entry, and its result would replace theirs in the merge.
+So its own callers make such a write only if a *witness*, which is any other host, has
+just confirmed that this host is alive and has not been replaced.
+
+A host cannot tell whether it is cut off or all others have died. So it needs no witness
+where one failure explains their silence (`Ownership.needs_witness`). Its own verdicts
+do not end that need, until a witness has the same list of hosts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from itertools import chain, filterfalse, islice, zip_longest
+from typing import Final, final
+
+from meshcache.engine import ops
+from meshcache.engine.cluster.calls import Answer, Loss
+from meshcache.engine.cluster.cluster import Cluster
+from meshcache.engine.cluster.peers import Peer
+from meshcache.engine.context import Context
+from meshcache.engine.dispatch import Dispatch
+from meshcache.engine.partitions.manager import PartitionManager
+from meshcache.engine.partitions.ownership import digest_stores
+from meshcache.model import State, host_id_of
+from meshcache.wire.messages import Reason, Refused
+from meshcache.wire.outgoing import Route
+from meshcache.wire.replication import Acknowledged, AskWitness
+
+CONFIRMATION_SECONDS: Final = 1.0
+"""How long a confirmation holds. It takes longer to declare a live host dead."""
+
+MAX_ASKED: Final = 4
+
+
+@final
+class Witnesses:
+    """Both sides of asking for a witness. Confined to the I/O thread."""
+
+    def __init__(
+        self,
+        context: Context,
+        manager: PartitionManager,
+        cluster: Cluster,
+        dispatch: Dispatch,
+    ) -> None:
+        self._context = context
+        self._store = manager.store
+        self._ownership = manager.ownership
+        self._cluster = cluster
+        self._waiting: list[Callable[[], None]] = []
+        cluster.hosts.losing.connect(self._record_loss)
+        cluster.hosts.current.connect(self._confirm_loss)
+        dispatch.on_operation(ops.FindWitness, self._find_for_caller)
+        dispatch.on_request(AskWitness, self._serve)
+
+    def _record_loss(self, store: int, _last_contact: float) -> None:
+        """Remember the first host that is dropped only because it was silent."""
+        table, cluster = self._store.backups, self._cluster
+        silent = {
+            member.store
+            for member in cluster.swim.list_presumed_dead()
+            if member.weight and member.host_id not in cluster.peers.host_ids
+        }
+        # A node that was started in a split has never met them.
+        silent.update(filterfalse(cluster.router.has_heard_of, self._ownership.hosts()))
+        if store not in silent:
+            table.unconfirmed_loss = 0  # News of a shutdown has reached this host.
+        elif not table.unconfirmed_loss and self._ownership.is_outnumbered_by(
+            silent.union(cluster.hosts.weights())
+        ):
+            table.unconfirmed_loss, table.witnessed_until_ms = store, 0
+
+    def _confirm_loss(self) -> None:
+        if self._store.backups.unconfirmed_loss and not self._waiting:
+            self._find(lambda: None)
+
+    def _find_for_caller(self, ticket: ops.Ticket, _op: ops.FindWitness) -> None:
+        self._find(partial(self._context.complete, ticket, ops.Done()))
+
+    def _find(self, done: Callable[[], None]) -> None:
+        """Extend `witnessed_until_ms` if a witness allows it, and then call *done*."""
+        self._waiting.append(done)
+        if len(self._waiting) > 1:
+            return
+        context, table, waiting = self._context, self._store.backups, self._waiting
+        until_ms = int((context.now + CONFIRMATION_SECONDS) * 1000)
+        hosts, loss = self._ownership.hosts().keys(), table.unconfirmed_loss
+        is_needed = self._ownership.needs_witness
+        asked = self._choose_witnesses() if is_needed else []
+        left = len(asked)
+
+        def finish(*, is_confirmed: bool) -> None:
+            if is_confirmed and table.unconfirmed_loss in {0, loss}:
+                table.witnessed_until_ms = max(table.witnessed_until_ms, until_ms)
+                if loss and hosts == self._ownership.hosts().keys():
+                    table.unconfirmed_loss = 0
+            self._waiting = []
+            for each in waiting:
+                each()
+
+        def on_answer(answer: Answer | Loss) -> None:
+            nonlocal left
+            left, is_confirmed = left - 1, isinstance(answer, Acknowledged)
+            if self._waiting is waiting and (is_confirmed or not left):
+                finish(is_confirmed=is_confirmed)
+
+        if not asked:
+            finish(is_confirmed=not is_needed)
+        digest = digest_stores(hosts) if loss else 0
+        request = partial(AskWitness, store=context.me.store, hosts=digest)
+        for peer in asked:
+            self._cluster.calls.request(peer, request, on_answer, may_be_slow=True)
+
+    def _choose_witnesses(self) -> list[Peer]:
+        """Return a few nodes of other hosts, and of as many hosts as possible."""
+        me, peers = self._store.shared.host, self._cluster.peers
+        others = self._ownership.hosts().keys() - {me}
+        has_returned = self._store.backups.unconfirmed_loss in others
+        if has_returned and self._ownership.review().misplaced:
+            return []  # It still serves the partitions that it has taken from them.
+        # A fixed order keeps the number of connections low.
+        ordered = sorted(others, key=lambda store: store ^ me)
+        turns = zip_longest(*(peers.list_usable(host_id_of(s)) for s in ordered))
+        return [*islice(filter(None, chain.from_iterable(turns)), MAX_ASKED)]
+
+    def _serve(self, route: Route, request: AskWitness) -> None:
+        row = self._store.backups.find_row(request.store)
+        nodes = self._cluster.peers.list_on_host(host_id_of(request.store))
+        is_alive = any(node.member.state is State.ALIVE for node in nodes)
+        is_untold = any(self._cluster.upstreams.is_untold(n.member) for n in nodes)
+        is_replaced = is_untold or (row is not None and row.is_dead)
+        agrees = request.hosts in {0, digest_stores(self._ownership.hosts())}
+        if is_alive and agrees and not is_replaced:
+            self._context.reply(route, Acknowledged(request.rid))
+        else:
+            self._context.reply(route, Refused(request.rid, Reason.TIMED_OUT))

@@ -1,0 +1,239 @@
+"""With backups, a host that is cut off does not undo what the others confirm."""
+
+from __future__ import annotations
+
+import pytest
+
+from meshcache.cli.checks import check_reports
+from meshcache.codec.keys import full_key
+from meshcache.engine.replication.backup_receiver import BackupReceiver
+from meshcache.errors import PeerTimeout, PeerUnavailable
+from meshcache.hashing import PARTITIONS
+from meshcache.store.recovery import purge
+from meshcache.store.store import LockUnavailable
+from tests.engine.calls import bind, call, settle, start
+from tests.engine.histories import History, find_names
+from tests.engine.replication.test_two_holders import (
+    HOSTS,
+    find_keys,
+    read_stat,
+    read_stores,
+    stop_stream,
+    time_call,
+)
+from tests.writes import WRITES, Effect, get_plain_writes
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def mesh(world):
+    return start(world, replicas=1)
+
+
+def cut_off(mesh):
+    alone = {mesh.node_on("host-2")}
+    mesh.simulator.partition(alone, {s.index for s in mesh.simulator.running()} - alone)
+
+
+def await_takeover(mesh, *hosts):
+    mesh.simulator.advance_until(
+        lambda: sum(map(mesh.held, hosts)) == PARTITIONS, within=60.0, every=0.05
+    )
+
+
+def heal(mesh):
+    mesh.simulator.heal()
+    mesh.find_each_other()
+    settle(mesh)
+
+
+def test_no_kind_of_write_builds_on_the_entries_of_a_host_that_is_cut_off(world):
+    history = History(world, 0, hosts=3, replicas=1, waits=False)
+    mesh, keys = history.mesh, [k for k in history.changing if not (k.inner or k.ttl)]
+    keys = [key for key in keys if get_plain_writes(key.shape)[0] in key.actions]
+    for key in keys:
+        mesh.do(0, history.write, [key], get_plain_writes(key.shape)[0])
+    before = [mesh.do(0, history.fetch, key) for key in keys]
+    cut_off(mesh)
+    await_takeover(mesh, "host-2")
+    edits = [
+        (key, action)
+        for key in keys
+        for action in key.actions
+        if WRITES[action].effect in {Effect.EDITS, Effect.KEEPS}
+    ]
+
+    done = {a for key, a in edits if mesh.do(2, history.write, [key], a) is True}
+    heal(mesh)
+
+    assert len({action for _, action in edits}) > 20
+    assert set() == done
+    assert before == [mesh.do(0, history.fetch, key) for key in keys]
+
+
+def test_a_host_does_not_count_before_it_has_noticed_that_it_was_replaced(mesh):
+    key = find_keys(mesh, "host-2", "host-0")[0]
+    call(mesh, "host-2", "aset", key, 100)
+    assert 101 == call(mesh, "host-2", "aincr", key)
+    cut_off(mesh)
+    mesh.begin(0, bind(mesh, "aget", key))
+    await_takeover(mesh, "host-0", "host-1")
+    assert 111 == call(mesh, "host-0", "aincr", key, 10)
+    assert 3 == mesh.places["host-2"].store.shared.host_count
+
+    counted = mesh.begin(2, bind(mesh, "aincr", key))
+    mesh.simulator.advance(0.1)
+    heal(mesh)
+
+    assert [112] == counted
+
+
+def test_a_count_that_no_other_host_has_heard_of_is_not_confirmed(mesh):
+    key = find_keys(mesh, "host-2", "host-0")[0]
+    call(mesh, "host-2", "aset", key, 100)
+    call(mesh, "host-2", "aincr", key)
+    cut_off(mesh)
+
+    with pytest.raises(PeerTimeout):
+        call(mesh, "host-2", "aincr", key)
+
+
+@pytest.mark.parametrize("owners", [3, 2])
+def test_a_host_that_is_back_does_not_confirm_writes_without_its_backup(
+    mesh, monkeypatch, owners
+):
+    if owners == 2:  # The third host is only a client.
+        seat = mesh.simulator.seats[1]
+        mesh._apply(seat, seat.machine.retire(mesh._now(seat)))
+        mesh.simulator.advance(3.0)
+    first, second, *_ = find_keys(mesh, "host-2", "host-0")
+    stop_stream(monkeypatch)
+    cut_off(mesh)
+    call(mesh, "host-2", "aset", first, "alone")
+    mesh.simulator.heal()
+
+    call(mesh, "host-1", "aset", second, "new")
+    mesh.stop_host("host-2")
+
+    assert "new" == call(mesh, "host-1", "aget", second)
+
+
+def test_a_count_waits_for_a_backup_that_only_its_owner_has_yet_to_reach(
+    mesh, monkeypatch
+):
+    key = find_keys(mesh, "host-2", "host-0")[0]
+    call(mesh, "host-2", "aset", key, 100)
+    stop_stream(monkeypatch)
+    mesh.simulator.partition([2], [0])
+    mesh.simulator.after(0.6, mesh.simulator.heal)
+
+    assert 101 == call(mesh, "host-2", "aincr", key)
+    mesh.stop_host("host-2")
+
+    assert 101 == call(mesh, "host-1", "aget", key)
+
+
+def test_a_backup_that_answers_but_takes_no_writes_delays_them_once(mesh, monkeypatch):
+    key = find_keys(mesh, "host-2", "host-0")[0]
+    call(mesh, "host-2", "aset", key, 100)
+
+    def fail(*_):
+        raise LockUnavailable
+        yield
+
+    monkeypatch.setattr(purge, "update_backup", fail)
+    monkeypatch.setattr(BackupReceiver, "_apply", fail)
+    first, second = (time_call(mesh, "host-2", "aincr", key) for _ in range(2))
+
+    assert (101, 102) == (first[0], second[0])
+    assert second[1] < 0.1 < first[1] < 1.5
+
+
+def test_a_write_that_was_confirmed_alone_reaches_the_backup_afterwards(mesh):
+    key = find_keys(mesh, "host-2", "host-0")[0]
+    cut_off(mesh)
+    call(mesh, "host-2", "aset", key, "alone")
+    assert read_stat(mesh, "host-2", "partitions_unprotected") > 0
+
+    heal(mesh)
+
+    one, other = read_stores(mesh, full_key(b"c\0", key)[0]).values()
+    assert one == other
+
+
+def test_the_later_set_wins_and_a_load_replaces_nothing(mesh):
+    names = find_names("c", "key", 120)  # They share their partitions.
+    both, loaded, later = names[:30], names[30:60], names[60:]
+    cut_off(mesh)
+    await_takeover(mesh, "host-2")
+    await_takeover(mesh, "host-0", "host-1")
+    call(mesh, "host-0", "aset_many", dict.fromkeys(both + loaded, "first"))
+    call(mesh, "host-2", "aset_many", dict.fromkeys(both + later, "alone"))
+    for key, ttl in zip(loaded, [0.1, 60] * 15, strict=True):
+        call(mesh, "host-2", "aget_or_load", key, lambda: "default", ttl=ttl)
+    mesh.simulator.advance(0.2)
+    call(mesh, "host-0", "aset_many", dict.fromkeys(later[:30], "last"))
+    call(mesh, "host-0", "adelete_many", later[30:])
+
+    heal(mesh)
+
+    expected = dict.fromkeys(both, "alone") | dict.fromkeys(loaded, "first")
+    expected |= dict.fromkeys(later[:30], "last")
+    for host in HOSTS:
+        assert expected == call(mesh, host, "aget_many", names)
+    for key in expected:
+        one, other = read_stores(mesh, full_key(b"c\0", key)[0]).values()
+        assert one == other
+
+
+def test_the_last_of_three_hosts_counts_again_once_another_has_joined(mesh):
+    key = find_keys(mesh, "host-0", "host-1")[0]
+    call(mesh, "host-0", "aset", key, 100)
+    mesh.stop_host("host-1", silent=True)
+    mesh.stop_host("host-2", silent=True)
+    settle(mesh)
+    stats = mesh.simulator.seats[0].machine.stats() | {"store": {"max_bytes": 0}}
+    (problem,) = check_reports({"host-0": {"stats": stats}}, 0.0, 0.0)
+    assert "refuses incr" in str(problem)
+    with pytest.raises(PeerUnavailable, match="start one or restart this one"):
+        call(mesh, "host-0", "aincr", key)
+
+    mesh.add_worker("host-3")
+    settle(mesh)
+
+    assert 0 == read_stat(mesh, "host-0", "cut_off")
+    assert 101 == call(mesh, "host-0", "aincr", key)
+
+
+@pytest.mark.parametrize(
+    "how", ["in_turn", "stop", "crash_and_stop", "zone", "restart"]
+)
+def test_the_last_host_counts_if_the_others_cannot_be_serving(world, how):
+    mesh = world(replicas=1)
+    if how == "zone":
+        mesh.zones = {"host-0": "a", "host-1": "b", "host-2": "b"}
+    mesh.start(3, hosts=3)
+
+    (mesh.drain_host if how == "stop" else mesh.stop_host)("host-1")
+    if how == "in_turn":
+        settle(mesh)
+    (mesh.drain_host if "stop" in how else mesh.stop_host)("host-2")
+    await_takeover(mesh, "host-0")
+    if how == "restart":
+        mesh.stop_host("host-0")
+        mesh.add_worker("host-0")
+        settle(mesh)
+
+    assert 1 == call(mesh, "host-0", "aincr", "visits")
+
+
+def test_one_witness_is_enough(mesh):
+    key = find_keys(mesh, "host-0", "host-1")[0]
+    call(mesh, "host-0", "aset", key, 100)
+    cut_off(mesh)
+
+    count, seconds = time_call(mesh, "host-0", "aincr", key)
+
+    assert 101 == count
+    assert seconds < 0.1
