@@ -34,7 +34,7 @@ from meshcache.errors import (
     PeerUnavailable,
     ValueTooLarge,
 )
-from meshcache.hashing import key_hash
+from meshcache.hashing import key_hash, partition_of
 from meshcache.operations.freshness import limit_tags
 from meshcache.operations.invalidations import (
     abandon_writes,
@@ -368,14 +368,16 @@ def _write_here(
     region: Region, runtime: Runtime, verb: Verb, item: Item, hashed: int
 ) -> Steps[WriteResult | Unreached]:
     """Execute an item in this host's store; `NOT_OURS` if it must be tried again."""
-    clock = Clock(monotonic(), time_ns())
-    if (
-        runtime.config.replicas
-        and runtime.lacks_witness(clock.now)
-        and not is_unconditional(verb, item)
-    ):
-        return NOT_OURS
+    needs_witness = runtime.config.replicas and not is_unconditional(verb, item)
+    if needs_witness and runtime.lacks_witness(monotonic()):
+        yield Subject("write", region.name, (hashed,), verb)
+        if not (yield from find_witness(runtime)):
+            # The route of a partition that is served here can be out of date.
+            routes = runtime.router.routes
+            routes.record_owner([partition_of(hashed)], runtime.me.host_id)
+            return CUT_OFF if region.lenient else NOT_OURS
     try:
+        clock = Clock(monotonic(), time_ns())
         return (yield from apply_write(runtime.store, verb, item, hashed, clock))
     except LockUnavailable:
         if runtime.store.closed:

@@ -6,9 +6,12 @@ import pytest
 
 from meshcache.cli.checks import check_reports
 from meshcache.codec.keys import full_key
+from meshcache.engine.replication.arrivals import Arrivals
 from meshcache.engine.replication.backup_receiver import BackupReceiver
 from meshcache.errors import PeerTimeout, PeerUnavailable
 from meshcache.hashing import PARTITIONS
+from meshcache.store.backups import Ailment
+from meshcache.store.partitions import State
 from meshcache.store.recovery import purge
 from meshcache.store.store import LockUnavailable
 from tests.engine.calls import bind, call, settle, start
@@ -226,6 +229,29 @@ def test_the_last_host_counts_if_the_others_cannot_be_serving(world, how):
         settle(mesh)
 
     assert 1 == call(mesh, "host-0", "aincr", "visits")
+
+
+def test_partitions_that_a_withdrawn_host_never_got_are_soon_served_again(
+    mesh, monkeypatch
+):
+    key = find_keys(mesh, "host-2", "host-0")[0]
+    cut_off(mesh)
+    await_takeover(mesh, "host-0", "host-1")
+    mesh.simulator.advance(1.0)
+    with monkeypatch.context() as patch:
+        patch.setattr(Arrivals, "_on_released", lambda *_: None)
+        mesh.simulator.heal()
+        mesh.find_each_other()
+        mesh.simulator.advance_until(
+            lambda: mesh.states("host-0")[State.LEAVING], within=9.0, every=0.05
+        )
+        mesh.simulator.advance(0.1)
+    mesh.simulator.seats[2].machine.withdrawal._withdraw(Ailment.FAILING)
+
+    is_touched, seconds = time_call(mesh, "host-0", "atouch", key, 60)
+
+    assert is_touched
+    assert seconds < 5.0
 
 
 def test_one_witness_is_enough(mesh):
