@@ -191,6 +191,9 @@ class BackupTable:
     alone_since = SharedWord[int](12)
     """The version from which its loads must be discarded after a return, or 0."""
 
+    overlaps = SharedWord[int](13)
+    """How often a sender of backups may have written after it was replaced."""
+
     def __init__(self, memory: memoryview) -> None:
         self.memory: Final = memory
         self.words: Final = memory[:_HOSTS_AT].cast("Q")

@@ -2,7 +2,10 @@
 
 import pytest
 
+from meshcache.engine.replication.backup_host import BackupHost
+from meshcache.engine.replication.backup_sender import BackupSender
 from meshcache.engine.roles import TERM_SECONDS, HeldRole
+from meshcache.store.backups import Grade
 from meshcache.store.shared import Role
 from meshcache.wire.replication import AssignBackups
 
@@ -18,6 +21,15 @@ def find_sender(mesh, host):
     seats = [seat for seat in mesh.simulator.running() if seat.host == host]
     (sender,) = (s for s in seats if s.machine._replication.backups._role.is_held)
     return sender
+
+
+def hand_to_sibling(mesh, host):
+    """Do what happens while a host's sender stalls in the middle of a turn."""
+    former = find_sender(mesh, host)
+    (seat,) = (s for s in mesh.simulator.running() if s.host == host and s != former)
+    mesh.places[host].store.shared.write_role(Role.BACKUP, 0, 0.0)
+    seat.machine._context.advance(mesh.simulator.now + seat.clock)
+    seat.machine._replication.backups.poll()
 
 
 def read_backup(mesh, key):
@@ -87,3 +99,55 @@ def test_a_late_request_of_a_replaced_sender_does_not_empty_the_backup(
     mesh.simulator.advance(8.0)
 
     assert read_backup(mesh, key) == b"value"
+
+
+@pytest.mark.slow
+def test_a_join_ends_although_a_replaced_sender_adopts_its_backups(world, monkeypatch):
+    mesh = world(replicas=1)
+    mesh.start(1, hosts=1)
+    mesh.do(0, mesh.write, b"c\0key", b"value")
+    adopt, stalled = BackupSender._adopt_inherited, []
+
+    def stall_once(sender, inherited, floors):
+        if stalled:  # The successor has just read the list of backups.
+            monkeypatch.undo()
+            adopt(*stalled)
+        elif any(inherited):
+            stalled.extend((sender, inherited, floors))
+            return hand_to_sibling(mesh, "host-1")
+        return adopt(sender, inherited, floors)
+
+    monkeypatch.setattr(BackupSender, "_adopt_inherited", stall_once)
+    mesh.add_worker("host-1")
+    mesh.add_worker("host-1")
+
+    mesh.simulator.advance_until(mesh.settled, within=10.0, every=0.25)
+    assert stalled
+    assert mesh.held("host-1") == mesh.places["host-1"].store.backups.protected
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("step", ["accept", "acknowledge"])
+def test_a_backup_that_a_replaced_sender_unlists_is_listed_again(
+    world, monkeypatch, step
+):
+    mesh = world(replicas=1)
+    mesh.start(3, hosts=2)
+    mesh.simulator.advance_until(mesh.settled, within=10.0, every=0.25)
+    table, perform = mesh.places["host-0"].store.backups, getattr(BackupHost, step)
+    former, listing = find_sender(mesh, "host-0"), table.list_backups()
+
+    def stall_once(backup, *arguments):
+        perform(backup, *arguments)
+        if backup.table is table:
+            monkeypatch.undo()
+            hand_to_sibling(mesh, "host-0")
+            table.remove_backups(listing[backup.store, Grade.COMPLETE], backup.row)
+
+    monkeypatch.setattr(BackupHost, step, stall_once)
+    for backup in former.machine._replication.backups._backups.values():
+        backup.agreed = False
+    mesh.simulator.advance(5.0)
+
+    assert former is not find_sender(mesh, "host-0")
+    assert listing == table.list_backups()

@@ -189,8 +189,7 @@ class Fleet:
             counts = {name: self.ask(name, "count_members") for name in self._processes}
             rounds = rounds + 1 if {*counts.values()} == {len(counts)} else 0
             if not rounds and monotonic() > deadline:
-                states = {name: self.ask(name, "count_partitions") for name in counts}
-                raise NoRecovery(f"not settled after {PATIENCE} s: {counts}; {states}")
+                self._give_up(f"not settled after {PATIENCE} s: {counts}")
 
     def await_ready(self):
         """Wait until the workers are `ready`, and after a failure for the backups.
@@ -208,7 +207,11 @@ class Fleet:
                 self._has_failed = False
                 return
             time.sleep(0.01)
-        raise NoRecovery(f"not ready after {PATIENCE} s: {answers}")
+        self._give_up(f"not ready after {PATIENCE} s: {answers}")
+
+    def _give_up(self, reason):
+        states = {name: self.ask(name, "count_partitions") for name in self._processes}
+        raise NoRecovery(f"{reason}; {states}")
 
     def record_fault(self, kind, start):
         end, self._has_failed = monotonic(), False

@@ -42,7 +42,8 @@ def run_checker(logs, arguments):
 def test_a_fleet_keeps_its_promises_under_faults(tmp_path):
     done = run_checker(tmp_path, "--seconds 20 --replicas 0-1 --parallel 2")
 
-    assert 0 == done.returncode, done.stdout + done.stderr
+    reports = [path.read_text()[:4000] for path in tmp_path.glob("*/report")]
+    assert 0 == done.returncode, "\n".join([done.stdout, done.stderr, *reports])
     assert 2 == done.stdout.count("KEPT")
 
 
