@@ -109,9 +109,9 @@ class BackupHost:
         """Whether the host has replied since it started, and has missed no write."""
         return self.replied_at != -NEVER and not self.row.lag
 
-    def list_finished(self) -> set[int]:
-        """Return the targets that need nothing but the log."""
-        return (self.targets & self.kept) - self.unsent
+    def count_finished(self) -> int:
+        """Return how many targets need nothing but the log; 0 until it has agreed."""
+        return len(self.targets) - len(self.incomplete) if self.agreed else 0
 
     def offer(self, partitions: Iterable[int], grade: Grade) -> None:
         """Record that the host has backups of this *grade*, and is listed for them."""
@@ -186,18 +186,22 @@ class BackupHost:
         self.cursors = dict(enumerate(cursors))
         self._set_kept(kept)
 
-    def lose_log(self, segment: int, *, has_removals: bool) -> None:
-        """Send a segment's snapshot again, because its log was overwritten.
+    def lose_log(self, heads: dict[int, StreamCursor], *, has_removals: bool) -> None:
+        """Send the snapshots of segments again, because their logs were overwritten.
 
-        The backups start empty, unless writers have sent the host all removals.
+        The backups start empty, unless writers have sent the host all removals. In that
+        case they go on from *heads*: an assignment could outlast the log once more.
         """
-        lost = {*split_by_segment(self.kept, self.segments).get(segment, ())}
-        if has_removals and not self.row.lag:
-            self.offered |= lost
-            self._set_kept(self.kept - lost)
-            self.agreed = False
-        else:
+        kept = split_by_segment(self.kept, self.segments)
+        lost = {partition for segment in heads for partition in kept.get(segment, ())}
+        if not has_removals:
             self.forget(lost)
+            return
+        for segment in heads.keys() & kept.keys():
+            scan = SNAPSHOT_DONE if self.targets.isdisjoint(kept[segment]) else 0
+            self.cursors[segment] = heads[segment]._replace(scan=scan)
+        self.unsent |= lost
+        self._set_incomplete((self.incomplete - lost) | (lost & self.targets))
 
     def acknowledge(self, cursors: dict[int, StreamCursor]) -> None:
         """Record that the host has applied everything before *cursors*."""

@@ -7,7 +7,11 @@ from itertools import count
 
 import pytest
 
+from meshcache.engine.replication.backup_sender import BackupSender
+from meshcache.hashing import partition_of
 from meshcache.host.resize import warn_if_displaced, warn_if_too_small
+from meshcache.model import host_id_of
+from meshcache.store.backups import Lag
 from meshcache.store.displaced import count_evictions
 from meshcache.store.partitions import State
 
@@ -141,3 +145,57 @@ def test_a_host_is_not_settled_once_its_backup_has_missed_a_write_for_good(world
     assert not engine.complete  # Its sender has not run yet.
     mesh.simulator.advance_until(lambda: engine.complete, within=5.0)
     assert mesh.states("host-1")[State.BACKUP] == mesh.held("host-0")
+
+
+def overwrite_log(mesh):
+    """Write past the backup of host-0 until its log is lost, and return the keys."""
+    keys = [k for n in range(1000) if mesh.host_of(k := b"c\0%d" % n) == "host-0"]
+    store = mesh.places["host-0"].store
+    context = mesh.simulator.seats[0].machine._context
+    for key in keys:
+        list(store.write(key, mesh.hash(key), VALUE, context.now + 99, *context.clock))
+    return keys
+
+
+def test_a_backup_that_has_lost_the_log_needs_no_assignment(world, monkeypatch):
+    mesh = world(replicas=1)
+    mesh.start(2, hosts=2)
+    mesh.simulator.advance(0.2)
+    engine = mesh.simulator.seats[0].machine
+    monkeypatch.delattr(BackupSender, "_assign")
+
+    keys = overwrite_log(mesh)
+    mesh.simulator.advance_until(lambda: engine.complete, within=5.0, every=0.001)
+
+    assert engine.stats()["engine"]["backups_restarted"]
+    assert all(mesh.places["host-1"].store.get_any_state(key, 0.0) for key in keys)
+
+
+@pytest.mark.parametrize("moment", ["before", "during", "after"])
+def test_a_skipped_delete_reaches_a_backup_that_has_lost_the_log(world, moment):
+    mesh = world(replicas=1)
+    mesh.start(3, hosts=3)
+    key, engine = mesh.key_on("host-0", 1000), mesh.simulator.seats[0].machine
+    mesh.do(0, mesh.write, key, VALUE)
+    mesh.simulator.advance(0.5)
+    owner, *others = (place.store for place in mesh.places.values())
+    (backup,) = (store for store in others if store.get_any_state(key, 0.0))
+    terms, sender = engine._replication.terms, engine._replication.backups
+    version = owner.new_version(engine._context.wall_ns)
+    list(owner.write(key, mesh.hash(key), None, 0.0, *engine._context.clock))
+    overwrite_log(mesh)
+
+    if moment == "after":
+        sender.poll()
+    terms._restart_unlogged(version, [partition_of(mesh.hash(key))])
+    if moment == "before":
+        owner.backups.find_row(backup.shared.host).lag = Lag.REPAIRING
+    else:
+        terms.skip(backup.shared.host, lambda _is_skipped: None)
+    if moment == "during":
+        list(sender._read(sender._backups[host_id_of(backup.shared.host)]))
+    mesh.simulator.advance(3.0)
+
+    assert mesh.settled()
+    assert engine.stats()["engine"]["backups_restarted"]
+    assert backup.get_any_state(key, 0.0) is None
