@@ -16,6 +16,7 @@ from __future__ import annotations
 import errno
 import time
 from _thread import RLock  # not patched by gevent
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import count
@@ -23,7 +24,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, final
 from weakref import WeakKeyDictionary, finalize
 
 from meshcache import native
-from meshcache.clock import monotonic
+from meshcache.clock import NEVER, monotonic
 from meshcache.transport.keys import Keyring
 from meshcache.transport.streams import (
     MERGED_KINDS,
@@ -62,6 +63,10 @@ MAX_NONBLOCKING_BYTES: Final = 1 << 16
 """A larger write of a task is sent from a thread, because sending it may block."""
 
 MAX_IDLE_PER_NODE: Final = 64
+
+MAX_DELIVERING: Final = 64
+DELIVERY_TIMEOUT: Final = 30.0
+"""The limits on connections that stay open only until their data has arrived."""
 
 MAX_WAITING_THREADS: Final = 128
 """Threads and greenlets that may each hold a connection while they wait for a load."""
@@ -116,6 +121,7 @@ class Connections:
         self._closed = False
         self._numbers = count(1)  # Unique, so a late reply matches no other request.
         self._idle: dict[str, list[TcpSocket]] = {}
+        self._delivering: deque[tuple[TcpSocket, float]] = deque()
         self._waiting_loads: set[int] = set()
         self._connecting: dict[tuple[object, str], asyncio.Future[bool]] = {}
         self._loops: WeakKeyDictionary[asyncio.AbstractEventLoop, dict[str, Stream]]
@@ -272,7 +278,9 @@ class Connections:
         if part.kind in LEASING_KINDS:
             with suppress(OSError):
                 socket.channel.send(self._encode_cancel(number), 1)
-        socket.close()
+            self._close_when_delivered(socket)
+        else:
+            socket.close()
 
     # --- the pool ----------------------------------------------------------------
 
@@ -325,7 +333,7 @@ class Connections:
         idle.append(socket)
         # Checked after appending, so that a concurrent `close` cannot miss the socket.
         if self._closed or len(idle) > MAX_IDLE_PER_NODE:
-            _close_one(idle)
+            self._close_one(idle)
 
     def prepare(self, address: str) -> bool:
         """Add a connection to the pool; return whether that succeeded."""
@@ -451,7 +459,7 @@ class Connections:
             if idle:
                 self._release(address, socket)
             else:
-                socket.close()
+                self._close_when_delivered(socket)
 
         try:
             return Stream(loop, socket, self._numbers, self._encode_cancel, release)
@@ -461,11 +469,33 @@ class Connections:
 
     # --- closing -----------------------------------------------------------------
 
+    def _close_when_delivered(self, socket: TcpSocket, until: float = NEVER) -> None:
+        """Close a connection, or leave that to `sweep` if it has data on the way.
+
+        A request can arrive long after a network fault. Its reply would reset a closed
+        connection before the cancellation has followed, and its lease would remain.
+        """
+        now = monotonic()
+        may_wait = now < until and not self._closed
+        if may_wait and len(self._delivering) < MAX_DELIVERING and socket.is_delivering:
+            self._delivering.append((socket, min(until, now + DELIVERY_TIMEOUT)))
+            if self._closed:  # A concurrent `close` may have missed it.
+                self._close_idle(())
+        else:
+            socket.close()
+
+    def _close_one(self, idle: list[TcpSocket]) -> None:
+        with suppress(IndexError):
+            self._close_when_delivered(idle.pop())
+
     def _close_idle(self, keep: Collection[str]) -> None:
+        with suppress(IndexError):  # Another thread is doing the same.
+            for _ in range(len(self._delivering)):
+                self._close_when_delivered(*self._delivering.popleft())
         for address in set(self._idle).difference(keep):
             idle = self._idle[address]
             while idle:
-                _close_one(idle)
+                self._close_one(idle)
 
     def sweep(self, keep: Collection[str]) -> None:
         """Close the connections of closed loops, and to addresses not in *keep*."""
@@ -488,11 +518,6 @@ class Connections:
 def _may_block(part: PeerRequest) -> bool:
     has_values = part.kind in WRITING_KINDS
     return has_values and sum(map(len, part.strings)) > MAX_NONBLOCKING_BYTES
-
-
-def _close_one(idle: list[TcpSocket]) -> None:
-    with suppress(IndexError):
-        idle.pop().close()
 
 
 def _close_streams(streams: dict[str, Stream]) -> None:

@@ -10,6 +10,7 @@ import errno
 import os
 import socket as network
 import struct
+import sys
 from _socket import socket as Socket  # noqa: N812 - not patched by gevent
 from collections.abc import Callable
 from contextlib import suppress
@@ -26,6 +27,10 @@ from meshcache.transport.channel import (
     report_handshake_failure,
 )
 from meshcache.transport.keys import Keyring
+
+if sys.platform == "linux":
+    from fcntl import ioctl
+    from termios import TIOCOUTQ
 
 CONNECT_TIMEOUT: Final = 0.5
 """Seconds allowed for each step of connecting."""
@@ -71,6 +76,14 @@ class TcpSocket:
     def fileno(self) -> int:
         """Return the descriptor."""
         return self._socket.fileno()
+
+    @property
+    def is_delivering(self) -> bool:
+        """Whether the other end has yet to acknowledge some data. Only Linux tells."""
+        if sys.platform == "linux":
+            with suppress(OSError, ValueError):
+                return any(ioctl(self.fileno(), TIOCOUTQ, bytes(4)))
+        return False
 
     def recv(self, flags: int = 0) -> bytes:
         """Return the next frame.

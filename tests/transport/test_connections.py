@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import gc
+import os
 import socket
+import struct
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from typing import Any
 
 import pytest
@@ -466,3 +471,33 @@ def test_requests_for_copies_are_merged_only_with_the_same_cursor(node):
     assert [[*strings] for strings in asked] == values(asyncio.run(read_all()))
     merged = [[b"first", b"old"], [b"a", b"c", b"old"], [b"b", b"new"]]
     assert merged == owner.asked[1:]
+
+
+@contextmanager
+def drop_incoming_packets(descriptor: int) -> Iterator[None]:
+    attach, detach, return_zero = 26, 27, struct.pack("HBBI", 6, 0, 0, 0)
+    program = ctypes.create_string_buffer(return_zero)
+    with socket.socket(fileno=os.dup(descriptor)) as twin:
+        description = struct.pack("HP", 1, ctypes.addressof(program))
+        twin.setsockopt(socket.SOL_SOCKET, attach, description)
+        yield
+        twin.setsockopt(socket.SOL_SOCKET, detach, 0)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="needs socket filters")
+def test_a_lease_request_that_arrives_late_is_still_cancelled(node, read, until):
+    mine, owner = connections_of(node()), node()
+    read(mine, owner.part(b"first"))
+    clients = owner.transport._tcp._clients
+
+    with drop_incoming_packets(*clients):
+        part = PeerRequest(owner.upstream, TAKE, (b"terms", b"want"))
+        assert [None] == read(mine, part, seconds=0.5)
+        gc.collect()  # The event loop has ended.
+        mine.sweep(())
+        mine.sweep(())
+
+    until(lambda: owner.handed_on)
+    assert isinstance(FrameCodec("t").decode(owner.handed_on[0]), Cancel)
+    until(lambda: mine.sweep(()) or not clients)
