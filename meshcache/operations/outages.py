@@ -12,7 +12,7 @@ import logging
 from collections.abc import Hashable, Iterable
 from typing import Final, final
 
-from meshcache.clock import LocalDelay, monotonic
+from meshcache.clock import NEVER, LocalDelay, monotonic
 from meshcache.engine.cluster.joining import FOUNDING_TIMEOUT
 from meshcache.hashing import PARTITION_SHIFT
 from meshcache.operations.region import Region
@@ -128,12 +128,16 @@ class OutageWait:
 
 
 def wait_until_caught_up(
-    runtime: Runtime, subject: Subject, outage_timeout: float | None
+    runtime: Runtime,
+    subject: Subject,
+    outage_timeout: float | None,
+    since: float = NEVER,
 ) -> Steps[bool]:
     """Wait for a paused host to catch up; return whether its entries may be read.
 
     That usually takes one round trip; see `engine.recovery.pauses`. The wait lasts for
-    *outage_timeout*, but at least for the time that one request may take.
+    *outage_timeout*, but at least for the time that one request may take. It counts
+    from *since* if the call has been waiting since then.
     """
     shared, started = runtime.store.shared, monotonic()
     if started < shared.trusted_until:
@@ -143,7 +147,7 @@ def wait_until_caught_up(
     timeout, turns = max(least, get_outage_timeout(runtime, outage_timeout)), Turns()
     try:
         while (now := monotonic()) >= shared.trusted_until:
-            end = min(started, shared.doubted_at_ms / 1000 or started) + timeout
+            end = min(since, started, shared.doubted_at_ms / 1000 or NEVER) + timeout
             if runtime.closed or now >= end:
                 return False
             yield from turns.wait(("catching up", timeout), CAUGHT_UP_DELAY, end)

@@ -170,7 +170,9 @@ def _execute(  # noqa: C901, PLR0917
             awaited = yield from await_abandoned(runtime, (key[1] for key in keys))
         if (began := monotonic()) >= store.shared.trusted_until:
             subject = _describe(region, verb, keys)
-            yield from wait_until_caught_up(runtime, subject, region.outage_timeout)
+            yield from wait_until_caught_up(
+                runtime, subject, region.outage_timeout, log.since
+            )
             began = monotonic()
         queued, remote = None, []
         if runtime.recovery.pending and not made:
@@ -253,7 +255,7 @@ def _repeat(
     left = [index for index, item in enumerate(items) if is_unconditional(verb, item)]
     try:
         while left and not region.lenient and (yield from wait.pause()):
-            again, log = [items[index] for index in left], WriteLog()
+            again, log = [items[index] for index in left], WriteLog(since=started)
             keys = [(item.key, key_hash(item.key)) for item in again]
             repeated = yield from _execute(region, runtime, verb, again, keys, log)
             log.executed = _select_backed_up(region, verb, again, log.executed)

@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from meshcache.atomic.program import Result
 from meshcache.clock import NEVER
 from meshcache.codec.counters import increment_counter
 from meshcache.codec.envelope import MARK, Envelope, Kind, unwrap
@@ -90,11 +91,7 @@ def apply_write(
             deadline=deadline,
             is_fetched=is_fetched,
         )
-        return (
-            WriteResult(served, b"")
-            if isinstance(served, Status)
-            else WriteResult(Status.HIT, served.encode(), served.version, served.stored)
-        )
+        return _convert_served(served)
     blind = verb is Verb.SET and item.when == When.ANYTHING
     while True:
         entry = None if blind else read_for_write(store, item.key, hashed, clock.now)
@@ -127,6 +124,13 @@ def apply_write(
             return _REFUSALS.get(code) or WriteResult(
                 result.status, result.number, code, (value, expires)
             )
+
+
+def _convert_served(served: Result | Status) -> WriteResult:
+    """Return the result of a program. Callers compare `NOT_OURS` by identity."""
+    if isinstance(served, Status):
+        return NOT_OURS if served is Status.NOT_OWNER else WriteResult(served, b"")
+    return WriteResult(Status.HIT, served.encode(), served.version, served.stored)
 
 
 def apply_sets(

@@ -295,10 +295,15 @@ class RemoteCall(ABC, Generic[Result]):
         self.deadline = monotonic() + self.runtime.config.request_timeout
         return self.run(indexes)
 
-    def begin_wait(self, first: Attempt | None, timeout: float | None) -> OutageWait:
-        """Return the wait for this call. Call this before `run`."""
+    def begin_wait(
+        self, first: Attempt | None, timeout: float | None, since: float = NEVER
+    ) -> OutageWait:
+        """Return the wait for this call. Call this before `run`.
+
+        It counts from *since*, if that is before the *first* attempt.
+        """
         deadline = self.deadline if first is None else first.deadline
-        started = deadline - self.runtime.config.request_timeout
+        started = min(since, deadline - self.runtime.config.request_timeout)
         return OutageWait(self.runtime, started, timeout)
 
     def send(self, indexes: list[int]) -> Steps[None]:

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import pytest
 
+from meshcache.atomic.program import Program
+from meshcache.atomic.record import ProgramContext
 from meshcache.cli.checks import check_reports
 from meshcache.codec.keys import full_key
 from meshcache.engine.replication.arrivals import Arrivals
 from meshcache.engine.replication.backup_receiver import BackupReceiver
 from meshcache.errors import PeerTimeout, PeerUnavailable
 from meshcache.hashing import PARTITIONS
+from meshcache.operations import writes
 from meshcache.store.backups import Ailment
 from meshcache.store.partitions import State
 from meshcache.store.recovery import purge
 from meshcache.store.store import LockUnavailable
+from meshcache.wire.messages import Status, Verb, When
 from tests.engine.calls import bind, call, settle, start
 from tests.engine.histories import History, find_names
 from tests.engine.replication.test_two_holders import (
@@ -263,3 +267,42 @@ def test_one_witness_is_enough(mesh):
 
     assert 101 == count
     assert seconds < 0.1
+
+
+def test_a_command_follows_a_key_that_moves_while_it_awaits_a_witness(
+    mesh, monkeypatch
+):
+    full, store = mesh.key_on("host-2"), mesh.places["host-2"].store
+    program = Program(ProgramContext(2, 0, 1000), [[b"incr", b"key"]])
+
+    def hand_over(_runtime):
+        mesh.drain_host("host-2")
+        while store.holds(mesh.hash(full)):
+            yield 0.001
+        return True
+
+    monkeypatch.setattr(writes, "find_witness", hand_over)
+    monkeypatch.setattr(mesh.simulator, "leave", lambda _index: None)
+
+    result = mesh.do(2, mesh.write, full, program.encode(), Verb.SET, When.PROGRAM)
+
+    assert Status.HIT is result.status
+
+
+def test_a_write_that_is_repeated_waits_for_one_timeout_in_all(mesh, monkeypatch):
+    key = find_keys(mesh, "host-2", "host-1")[0]
+    runtime = mesh.runtime(mesh.simulator.seats[0])
+
+    def fail_late(_runtime, executed, doubtful, **_options):
+        monkeypatch.undo()
+        yield 9.0
+        cut_off(mesh)
+        doubtful.update(each.key for each in executed)
+        mesh.simulator.after(0.1, runtime.outages.clear)  # Another call has succeeded.
+
+    monkeypatch.setattr(writes, "update_backups", fail_late)
+    started = mesh.simulator.now
+
+    with pytest.raises(PeerTimeout):
+        call(mesh, "host-0", "aset", key, 1)
+    assert 10.0 <= mesh.simulator.now - started < 12.0
