@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from meshcache import model
 from meshcache.atomic.program import Program
 from meshcache.atomic.record import ProgramContext
 from meshcache.cli.checks import check_reports
 from meshcache.codec.keys import full_key
+from meshcache.engine.partitions.ownership import digest_stores
 from meshcache.engine.replication.arrivals import Arrivals
 from meshcache.engine.replication.backup_receiver import BackupReceiver
 from meshcache.errors import PeerTimeout, PeerUnavailable
@@ -18,6 +20,7 @@ from meshcache.store.partitions import State
 from meshcache.store.recovery import purge
 from meshcache.store.store import LockUnavailable
 from meshcache.wire.messages import Status, Verb, When
+from meshcache.wire.replication import Acknowledged, AskWitness
 from tests.engine.calls import bind, call, settle, start
 from tests.engine.histories import History, find_names
 from tests.engine.replication.test_two_holders import (
@@ -306,3 +309,17 @@ def test_a_write_that_is_repeated_waits_for_one_timeout_in_all(mesh, monkeypatch
     with pytest.raises(PeerTimeout):
         call(mesh, "host-0", "aset", key, 1)
     assert 10.0 <= mesh.simulator.now - started < 12.0
+
+
+@pytest.mark.parametrize("doubt", [None, "suspect", "other hosts"])
+def test_a_witness_confirms_only_a_live_host_with_the_same_list(mesh, doubt):
+    witness, _, asker = (seat.machine for seat in mesh.simulator.seats)
+    me, hosts = asker._context.me, {*asker._manager.ownership.hosts()}
+    if doubt == "suspect":
+        peer = witness._cluster.peers.get(me.node_id)
+        peer.member = peer.member._replace(state=model.State.SUSPECT)
+    digest = digest_stores({me.store} if doubt == "other hosts" else hosts)
+
+    witness._replication._witnesses._serve(b"", AskWitness(1, 0, me.store, digest))
+
+    assert (doubt is None) == (witness._context.out.pop().message == Acknowledged(1))
