@@ -28,7 +28,7 @@ from meshcache.transport.channel import (
 )
 from meshcache.transport.keys import Keyring
 
-if sys.platform == "linux":
+with suppress(ImportError):  # Windows lacks them.
     from fcntl import ioctl
     from termios import TIOCOUTQ
 

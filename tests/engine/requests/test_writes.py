@@ -8,7 +8,7 @@ import pytest
 
 from meshcache.clock import NEVER
 from meshcache.hashing import key_hash, partition_of
-from meshcache.operations.remote.writes import write_remote
+from meshcache.operations.remote.writes import WriteLog, write_remote
 from meshcache.results import Unreached
 from meshcache.store.partitions import PartitionEvent, apply_event
 from meshcache.store.recovery.purge import purge
@@ -129,7 +129,7 @@ def test_a_lenient_cache_does_not_wait_for_a_silent_owner(world):
     def hastily(seat, key):
         batch = Verb.SET, [Item(key, ONE, NO_EXPIRY)], [(key, key_hash(key))]
         region = mesh.cache(seat, "c", on_unreachable="ignore").region
-        steps = write_remote(region, mesh.runtime(seat), *batch, [], [])
+        steps = write_remote(region, mesh.runtime(seat), *batch, WriteLog())
         return (yield from steps)[0]
 
     patient, hasty = mesh.begin(0, mesh.write, key, ONE), mesh.begin(0, hastily, key)
