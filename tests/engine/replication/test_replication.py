@@ -77,6 +77,47 @@ def test_a_shutdown_that_runs_out_of_time_saves_the_hot_entries(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("seconds_left", [0.05, 0.3])
+def test_a_shutdown_that_runs_out_of_time_in_a_join_keeps_what_has_a_backup(
+    world, monkeypatch, seconds_left
+):
+    mesh = world(replicas=1)
+    start(mesh, 3, hosts=3)
+    monkeypatch.setattr(follower, "MAX_BATCH_BYTES", 300)
+    mesh.runtime(mesh.simulator.seats[0]).recovery.ledger.cutoff = 1
+    mesh.add_worker("host-3")
+    mesh.simulator.advance_until(
+        lambda: stat(mesh, 3, "entries_arrived"), within=10.0, every=0.001
+    )
+    retire(mesh, 0)
+    mesh.simulator.advance(seconds_left)
+    mesh.simulator.leave(0)
+
+    assert 0 == values(mesh, 1).count(None)
+    mesh.simulator.advance_until(mesh.settled, within=30.0, every=0.25)
+    assert [VALUE] * len(KEYS) == values(mesh, 3)
+
+
+@pytest.mark.slow
+def test_hosts_that_run_out_of_time_together_hand_over_what_they_can(
+    world, monkeypatch
+):
+    mesh = world(replicas=1)
+    start(mesh, 2, hosts=2)
+    monkeypatch.setattr(follower, "MAX_BATCH_BYTES", 300)
+    mesh.add_worker("host-2")
+    mesh.simulator.advance_until(
+        lambda: stat(mesh, 2, "entries_arrived"), within=10.0, every=0.001
+    )
+    ledger = mesh.runtime(mesh.simulator.seats[0]).recovery.ledger
+    ledger.cutoff = 1
+    retire(mesh, 1)
+    mesh.simulator.advance_until(retire(mesh, 0), within=10.0)
+
+    assert ledger.cut_partitions > 0
+
+
+@pytest.mark.slow
 def test_a_partition_invalidated_during_its_copy_stays_invalid(world):
     mesh = world(replication_bandwidth=20_000)
     start(mesh, 1, hosts=1)
