@@ -22,8 +22,9 @@ from meshcache.config import Config
 from meshcache.engine.cluster.peers import Peer
 from meshcache.engine.cluster.upstreams import Upstream
 from meshcache.model import Member, NodeId, State
-from meshcache.transport.connections import Connections
+from meshcache.transport.connections import DELIVERY_TIMEOUT, Connections
 from meshcache.transport.streams import POLL_INTERVAL, PeerRequest
+from meshcache.transport.tcp import TcpSocket
 from meshcache.transport.zeromq import ZmqTransport
 from meshcache.wire.frames import FrameCodec
 from meshcache.wire.messages import Cancel
@@ -501,3 +502,24 @@ def test_a_lease_request_that_arrives_late_is_still_cancelled(node, read, until)
     until(lambda: owner.handed_on)
     assert isinstance(FrameCodec("t").decode(owner.handed_on[0]), Cancel)
     until(lambda: mine.sweep(()) or not clients)
+
+
+def test_connections_that_never_deliver_are_limited_in_number_and_time(
+    node, until, monkeypatch
+):
+    mine, owner = connections_of(node()), node()
+    monkeypatch.setattr(TcpSocket, "is_delivering", True)
+    monkeypatch.setattr("meshcache.transport.connections.MAX_DELIVERING", 2)
+    for _ in range(3):
+        assert mine.prepare(owner.upstream.address)
+        mine.sweep(())
+    until(lambda: owner.callers == 2)
+
+    for share in 0.5, 1.0:
+        now = monotonic() + share * DELIVERY_TIMEOUT
+        monkeypatch.setattr(
+            "meshcache.transport.connections.monotonic", lambda n=now: n
+        )
+        mine.sweep(())
+
+    until(lambda: not owner.callers)

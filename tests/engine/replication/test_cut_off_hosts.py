@@ -292,7 +292,10 @@ def test_a_command_follows_a_key_that_moves_while_it_awaits_a_witness(
     assert Status.HIT is result.status
 
 
-def test_a_write_that_is_repeated_waits_for_one_timeout_in_all(mesh, monkeypatch):
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_a_write_that_is_repeated_waits_for_one_timeout_in_all(
+    mesh, monkeypatch, is_paused
+):
     key = find_keys(mesh, "host-2", "host-1")[0]
     runtime = mesh.runtime(mesh.simulator.seats[0])
 
@@ -300,6 +303,9 @@ def test_a_write_that_is_repeated_waits_for_one_timeout_in_all(mesh, monkeypatch
         monkeypatch.undo()
         yield 9.0
         cut_off(mesh)
+        if is_paused:  # The caller's host does not catch up.
+            distrust = property(lambda _: 0.0, lambda *_: None)
+            monkeypatch.setattr(type(runtime.store.shared), "trusted_until", distrust)
         doubtful.update(each.key for each in executed)
         mesh.simulator.after(0.1, runtime.outages.clear)  # Another call has succeeded.
 
