@@ -134,6 +134,34 @@ def test_a_cancelled_set_that_overtakes_another_process_is_deleted(scene, node):
     assert [7, "late", None] == scene.watch()
 
 
+@pytest.mark.parametrize("is_late", [False, True])
+def test_a_result_made_from_a_cancelled_set_ends_with_the_next_invalidation(
+    scene, is_late
+):
+    """An invalidation that the set has overtaken is not the next one."""
+    mesh = scene.mesh
+
+    async def load_result(seat):
+        async def read_value():
+            return await mesh.cache(seat, "c").aget(scene.key)
+
+        return await mesh.cache(seat, "c").aget_or_load("result", read_value)
+
+    scene.pause_upstream()
+    scene.cancel("aset", scene.key, "cancelled", tags=["red"])
+    if is_late:
+        call(mesh, SIBLING, "ainvalidate_tags", "red")
+    assert call(mesh, OTHER, "aget", scene.key) is None
+    mesh.simulator.advance(0.4)
+    assert mesh.do(OTHER, load_result) == "cancelled"
+    assert call(mesh, SIBLING, "aget", "result") == "cancelled"
+
+    call(mesh, SIBLING, "ainvalidate_tags", "red")
+
+    for node in range(5):
+        assert not call(mesh, node, "aget_many", [scene.key, "result"])
+
+
 def test_a_cancelled_write_hides_the_old_value_at_once(scene):
     call(scene.mesh, CALLER, "aset", scene.key, "old")
     scene.pause_upstream()
