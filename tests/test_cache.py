@@ -328,7 +328,9 @@ def test_caches_with_different_options_do_not_share_near_entries(solo, name):
 # --- keys ------------------------------------------------------------------------
 
 
-def test_keys_of_different_types_are_distinct(spot, do):
+def test_keys_of_different_types_are_distinct(spot, do, until, request):
+    # Under a random name, two keys could share the score that admits them near.
+    spot = spot._replace(name=f"types-{request.node.callspec.id}")
     cache, far = spot.cache(), spot.far()
     for index, key in enumerate(DIFFERENT):
         do(cache, "set", key, index)
@@ -341,7 +343,7 @@ def test_keys_of_different_types_are_distinct(spot, do):
         return near_hits(cache) - before
 
     # A key is cached near at its second read, and a busy machine can end that early.
-    assert len(DIFFERENT) in (count_near_hits() for _ in range(20))
+    until(lambda: count_near_hits() == len(DIFFERENT))
     assert expected == [do(far, "get", key) for key in DIFFERENT]
     assert expected == [do(far, "get", key) for key in DIFFERENT]
 

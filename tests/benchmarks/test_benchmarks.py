@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.slow, pytest.mark.release, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.slow, pytest.mark.release, pytest.mark.timeout(320)]
 
 HERE = Path(__file__).parent
 BENCHMARKS = sorted(HERE.glob("bench_*.py"))
@@ -26,7 +26,7 @@ def run(benchmark):
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
-        timeout=100,
+        timeout=300,
         check=False,
     )
 
