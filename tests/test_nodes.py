@@ -88,6 +88,7 @@ def test_start_is_idempotent(node):
     assert me == node.me
 
 
+@pytest.mark.slow
 def test_a_restarted_node_is_a_new_member(node):
     before = node.me
     node.stop()
@@ -144,6 +145,7 @@ def test_an_insecure_runtime_directory_logs_a_warning_and_reads_still_work(
     assert [] == list(folder.iterdir())
 
 
+@pytest.mark.slow
 def test_a_concurrent_stop_is_never_overwritten(node, together):
     cache = node.cache("c")
 
@@ -197,6 +199,7 @@ def test_a_pair_agrees_on_members_and_owners(pair, until):
     assert names == {m.name for m in owners}
 
 
+@pytest.mark.slow
 def test_a_new_node_is_ready_once_its_host_has_its_partitions(
     make_node, tmp_path, until
 ):
@@ -223,6 +226,7 @@ def test_wait_ready_times_out_with_advice(node):
         node.wait_ready(peers=1, timeout=0)
 
 
+@pytest.mark.slow
 def test_nodes_of_different_clusters_do_not_join(node, tmp_path):
     with Node(cluster="another", runtime_dir=tmp_path) as other:
         other.wait_ready()
@@ -240,6 +244,7 @@ def test_a_leave_is_noticed_and_its_keys_move(make_pair, until):
     assert all(one.owner("c", key) == one.me for key in range(20))
 
 
+@pytest.mark.slow
 def test_an_observer_on_its_own_host_does_not_wait_for_partitions(make_node):
     make_node()
     observer = make_node(observer=True, host_lane=False)
@@ -247,6 +252,7 @@ def test_an_observer_on_its_own_host_does_not_wait_for_partitions(make_node):
     assert observer._runtime.settled
 
 
+@pytest.mark.slow
 def test_an_observer_is_a_member_that_owns_nothing(make_node):
     node, watcher = make_node(), make_node(observer=True)
     watcher.wait_ready(peers=1)
@@ -309,6 +315,7 @@ def test_explain_reports_no_ttl_for_a_key_without_expiry(node):
 # --- stats -----------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_stats_have_the_documented_sections(node):
     stats = node.stats()
 
@@ -348,6 +355,7 @@ def test_reads_are_counted_by_the_tier_that_answered(pair, name, owned_by):
     assert 1 == after["raised"] - before["raised"]
 
 
+@pytest.mark.slow
 def test_counts_survive_the_garbage_collection_of_their_cache(node):
     for n in range(20):
         node.cache("c").get(n)
@@ -369,6 +377,7 @@ def test_clearing_a_function_does_not_decrease_the_node_counters(node):
     }
 
 
+@pytest.mark.slow
 def test_an_unreferenced_stopped_node_is_garbage_collected(cluster, tmp_path):
     node = Node(cluster=cluster, runtime_dir=tmp_path)
     node.cache("c").set("k", 1)

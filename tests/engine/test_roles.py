@@ -37,6 +37,7 @@ def read_backup(mesh, key):
     return entry and entry.value
 
 
+@pytest.mark.slow
 def test_only_one_of_two_nodes_that_have_not_met_gets_a_role(world):
     mesh = world()
     mesh.simulator.start(2, hosts=1, seeds=())
@@ -60,6 +61,7 @@ def test_a_role_passes_on_when_its_holder_is_paused(world):
     assert (first.is_held, second.is_held) == (False, True)
 
 
+@pytest.mark.slow
 def test_backups_continue_while_their_sender_is_paused(world):
     mesh = world(replicas=1)
     mesh.start(3, hosts=2)

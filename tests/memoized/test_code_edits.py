@@ -15,6 +15,8 @@ import pytest
 import meshcache
 from meshcache.memoized.identity import dependencies
 
+pytestmark = pytest.mark.slow
+
 RATES = {"store/__init__.py": "", "store/rates.py": "VAT = 19\nOTHER = 'winter'"}
 
 
@@ -480,7 +482,7 @@ def test_an_unknown_identity_is_rejected():
         meshcache.memoize(identity="source")
 
 
-@pytest.mark.slow
+@pytest.mark.processes
 def test_workers_of_a_real_application_agree():
     script = Path(__file__).with_name("framework_app.py")
 

@@ -128,6 +128,7 @@ def test_invalid_times_are_rejected(options):
 # These come last: `meshcache_time` restarts the nodes that the tests above share.
 
 
+@pytest.mark.slow
 def test_an_expired_holder_cannot_disturb_the_next(meshcache_time, do):
     late, current = Cache("jobs").lock("job", 5), Cache("jobs").lock("job", 5)
     late.acquire()

@@ -38,6 +38,7 @@ def test_getting_the_default_node_does_not_start_it():
     assert meshcache.node() is meshcache.node()
 
 
+@pytest.mark.slow
 def test_starting_again_with_the_same_settings_returns_the_same_node(monkeypatch):
     monkeypatch.setenv("MESHCACHE_MAX_BYTES", "1GB")
     settings = {"near_entries": 5000, "max_value_bytes": "100MB", "near_ttl": "20s"}

@@ -100,6 +100,7 @@ def test_unsubscribing_stops_calls_and_keeps_the_dropped_count(events, until):
     assert {"subscribers": 0, "dropped": 2, "failed": 0} == events.stats()
 
 
+@pytest.mark.slow
 def test_a_node_reports_joins_and_leaves(make_node, until):
     one = make_node()
     told = []
@@ -115,6 +116,7 @@ def test_a_node_reports_joins_and_leaves(make_node, until):
     ]
 
 
+@pytest.mark.slow
 def test_a_subscription_survives_a_restart(make_node, until):
     node = make_node()
     told = []
@@ -127,6 +129,7 @@ def test_a_subscription_survives_a_restart(make_node, until):
     assert told[-1].member.node_id == node.me.node_id
 
 
+@pytest.mark.slow
 def test_a_subscriber_may_stop_the_node(make_node, until):
     one, two = make_node(), make_node()
     two.wait_ready(peers=1)
@@ -138,6 +141,7 @@ def test_a_subscriber_may_stop_the_node(make_node, until):
     assert 0 == one.stats()["events"]["failed"]
 
 
+@pytest.mark.slow
 def test_changes_can_be_iterated_on_a_loop(make_node, runner):
     node = make_node()
 

@@ -32,6 +32,7 @@ def test_node_stays_ready_while_partitions_move(node, until, start_moving):
     assert (True, False) == (node.ready, node.settled)
 
 
+@pytest.mark.slow
 def test_new_worker_of_a_ready_host_is_ready(make_node, until, start_moving):
     first = make_node(gossip_interval=0.01)
     until(lambda: first.ready)
@@ -52,6 +53,7 @@ def test_host_stays_ready_after_taking_over_partitions(make_node, until, start_m
     assert make_node(gossip_interval=0.01).ready
 
 
+@pytest.mark.slow
 def test_new_worker_finds_its_siblings_while_dns_is_slow(make_node, until):
     answered = threading.Event()
 
@@ -67,6 +69,7 @@ def test_new_worker_finds_its_siblings_while_dns_is_slow(make_node, until):
         answered.set()
 
 
+@pytest.mark.slow
 def test_restarted_host_must_settle_again(node, until, start_moving):
     until(lambda: node.ready)
     node.stop()

@@ -91,6 +91,7 @@ def test_a_start_that_times_out_is_rolled_back(config, tmp_path, monkeypatch, un
     assert [] == stores(tmp_path)
 
 
+@pytest.mark.slow
 def test_a_node_restarts_with_a_new_store_when_its_store_is_removed(
     make_node, tmp_path, until
 ):
@@ -107,6 +108,7 @@ def test_a_node_restarts_with_a_new_store_when_its_store_is_removed(
     assert node._runtime.handle.is_current
 
 
+@pytest.mark.slow
 def test_wait_ready_continues_across_a_change_of_store(make_node, tmp_path, until):
     here, there = tmp_path / "here", tmp_path / "there"
     here.mkdir()
@@ -123,6 +125,7 @@ def test_wait_ready_continues_across_a_change_of_store(make_node, tmp_path, unti
         assert node is waiting.result()
 
 
+@pytest.mark.slow
 def test_an_outbid_node_rejoins_as_a_new_member(make_node, until):
     node = make_node()
     users = node.cache("c")

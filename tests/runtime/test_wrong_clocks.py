@@ -138,6 +138,7 @@ def test_first_import_under_a_frozen_date(tmp_path, monkeypatch):
     assert (0, b"") == (done.returncode, done.stderr)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("years", [-50, 50])
 def test_wrong_date_and_its_correction_lose_nothing(make_node, years):
     with wrong_date(years):

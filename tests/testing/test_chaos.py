@@ -42,6 +42,7 @@ def test_a_larger_cluster_converges_after_faults():
         assert run(seed, nodes=40).settled_in < 40.0
 
 
+@pytest.mark.slow
 def test_a_run_is_deterministic():
     assert run(5, nodes=5, seconds=20.0) == run(5, nodes=5, seconds=20.0)
     assert (

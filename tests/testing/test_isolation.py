@@ -71,6 +71,7 @@ def test_the_node_starts_only_at_first_use():
     assert NodeState.STOPPED is node.state
 
 
+@pytest.mark.slow
 def test_the_node_uses_no_thread_descriptor_or_file(tmp_path):
     with isolated():
         users.get("k")  # what is made once for all
@@ -139,6 +140,7 @@ def test_the_node_is_ready_and_has_no_peers():
             node.wait_ready(peers=1, timeout=0.01)
 
 
+@pytest.mark.slow
 def test_nested_blocks_have_separate_nodes():
     with isolated() as outer:
         users.set("k", "outer")

@@ -33,6 +33,7 @@ def suite(pytester):
     return run
 
 
+@pytest.mark.slow
 def test_each_test_finds_an_empty_cache(suite):
     result = suite(
         """
@@ -66,6 +67,7 @@ def test_each_test_finds_an_empty_cache(suite):
     result.assert_outcomes(passed=5)
 
 
+@pytest.mark.slow
 def test_the_configuration_can_isolate_every_test(suite, pytester):
     pytester.makeini("[pytest]\nmeshcache_isolate = true\n")
     result = suite(
@@ -90,6 +92,7 @@ def test_the_configuration_can_isolate_every_test(suite, pytester):
     result.assert_outcomes(passed=4)
 
 
+@pytest.mark.slow
 def test_what_a_failed_test_stored_is_gone(suite):
     result = suite(
         """

@@ -35,6 +35,7 @@ def first_death(simulator: Simulator, index: int) -> float:
 # --- joining ------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_eight_nodes_with_one_seed_agree_within_a_second():
     for seed in range(20):
         simulator = Simulator(seed)
@@ -315,6 +316,7 @@ def test_a_partition_heals_after_dead_members_have_expired():
         assert simulator.advance_until(simulator.agreed, within=60.0) < 60.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cut", [8.0, 30.0])
 def test_a_reconnected_node_does_not_kill_reachable_members(cut):
     """It took everybody for dead, and says so to all when it is back."""
@@ -407,6 +409,7 @@ def test_a_quiet_cluster_sends_no_gossip():
     assert [0] * 8 == [seat.swim.queued for seat in simulator.seats]
 
 
+@pytest.mark.slow
 def test_every_frame_of_a_large_cluster_fits_the_control_plane():
     simulator = cluster(64)
 
@@ -495,6 +498,7 @@ def test_claiming_the_address_of_a_member_does_not_harm_it():
 # --- time ---------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_suspended_machine_rejoins_soon_after_it_wakes():
     simulator = cluster(8)
     simulator.pause(2, 300.0)
@@ -507,6 +511,7 @@ def test_a_suspended_machine_rejoins_soon_after_it_wakes():
     assert 0 == simulator.seats[2].swim.counters.accusations
 
 
+@pytest.mark.slow
 def test_a_slow_node_suspects_no_member():
     simulator = cluster(8)
     simulator.slow(5, 1.5)

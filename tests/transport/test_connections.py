@@ -415,6 +415,7 @@ def test_cancelling_a_task_does_not_affect_others(node):
     assert [[b"b"]] == values(asyncio.run(main()))
 
 
+@pytest.mark.slow
 def test_a_new_event_loop_reuses_the_connection_of_the_previous_one(node):
     caller, owner = node(), node()
     mine = connections_of(caller)

@@ -387,6 +387,7 @@ def test_connections_over_the_socket_limit_are_reported_as_lost():
         transport.close()
 
 
+@pytest.mark.slow
 def test_the_socket_limit_suffices_for_a_large_cluster(peer):
     """libzmq's own default is 1023 sockets, and a link takes a few."""
     ann = peer()
@@ -607,6 +608,7 @@ def test_a_member_with_an_endless_message_is_disconnected(peer):
     assert [b"I am one of you"] == bob.frames()
 
 
+@pytest.mark.slow
 def test_a_peer_with_an_endless_reply_is_disconnected(peer):
     ann = peer(insecure=True, **SMALL)
     with socket.create_server(("127.0.0.1", 0)) as listening, in_turn(ann):
@@ -905,6 +907,7 @@ def test_a_wrong_secret_is_reported_in_the_log(peer, caplog):
     assert 1 == caplog.text.count(bob.control)
 
 
+@pytest.mark.slow
 def test_a_silent_listener_is_not_reported_as_a_wrong_secret(peer, caplog):
     """Such as a process that stands still."""
     ann, accepted = peer(secret=SECRET, handshake_timeout=0.1), []
@@ -987,6 +990,7 @@ def an_application_works() -> bool:
     return True
 
 
+@pytest.mark.slow
 def test_outgoing_connections_leave_descriptors_for_the_application(
     peer, few_descriptors, caplog
 ):

@@ -8,6 +8,8 @@ from meshcache.engine.cluster.router import STEP_PAUSE
 from meshcache.model import make_node_id
 from meshcache.wire.messages import Gossip, Status, Verb
 
+pytestmark = pytest.mark.slow
+
 
 def test_each_partition_has_the_owner_that_the_table_names(world):
     mesh = world()
@@ -87,7 +89,6 @@ def test_released_entries_do_not_return_after_the_new_owner_dies(world):
     assert {b"old"} == {mesh.do(0, mesh.read, key) for key in rest}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("skew", [-1.5e9, -2.0, 2.0, 1.5e9])
 def test_clock_skew_loses_no_write_or_clear(world, skew):
     mesh = world(skew={"host-1": skew})
@@ -108,7 +109,6 @@ def test_clock_skew_loses_no_write_or_clear(world, skew):
         assert b"after" == mesh.do(forgetful, mesh.read, b"c\0%d" % 5)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("skew", [-2.0, 2.0])
 @pytest.mark.parametrize("writer", [0, 1])
 def test_a_clock_that_is_set_back_drops_no_write_and_no_clear(world, skew, writer):
@@ -127,7 +127,6 @@ def test_a_clock_that_is_set_back_drops_no_write_and_no_clear(world, skew, write
         assert {value} == {mesh.do(i, mesh.read, key) for key in keys for i in (0, 1)}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("years", [-50, 50])
 def test_a_host_with_a_wrong_date_takes_and_returns_its_share(world, years):
     mesh = world(skew={"host-1": years * 365 * 86_400.0})
@@ -270,7 +269,6 @@ def test_waiters_continue_when_the_owner_is_killed(world):
     assert 1 == mesh.loads[key]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("late", [0.0, 0.4, 0.8, 1.1, 1.6, 2.5])
 def test_a_load_waits_at_most_one_timeout_for_a_dead_owner(world, late):
     mesh = world()
@@ -320,7 +318,6 @@ def test_a_sibling_replaces_an_upstream_that_dies_while_it_is_selected(world):
     assert [b"value"] == found
 
 
-@pytest.mark.slow
 def test_every_avoided_peer_is_probed_again(world):
     ours = world()
     ours.start(12, hosts=12)

@@ -9,6 +9,8 @@ from meshcache.engine.cluster.upstreams import SILENCE_SECONDS
 from meshcache.hashing import PARTITIONS
 from tests.engine.invalidation.test_outbox import KEYS, call, count_old, fill, stats
 
+pytestmark = pytest.mark.slow
+
 
 def start_with_refusing_seed(mesh, address):
     [seat] = mesh.simulator.start(1, hosts=1)
@@ -50,7 +52,6 @@ def test_unanswered_seeds_are_reported_until_another_host_appears(world):
     assert [0, 0] == [stats(mesh, node)["seeds_unanswered"] for node in (0, 1)]
 
 
-@pytest.mark.slow
 def test_deletes_pass_a_broken_link_through_a_third_host(world):
     mesh = fill(world(), nodes=3, hosts=3)
     mesh.simulator.partition([0], [1])

@@ -6,6 +6,8 @@ from meshcache.engine.effects import Outdated
 from meshcache.model import make_node_id
 from meshcache.wire.messages import Gossip, PushPull
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("revision", [0, 2])
 def test_an_outdated_node_is_refused_and_reported_once(world, revision):

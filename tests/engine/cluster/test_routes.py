@@ -95,6 +95,7 @@ def test_a_host_that_announces_partitions_is_asked_for_those_assigned_to_it():
     assert (BOB, ANN, ANN) == (*routes.host_ids[:2], routes.host_ids[-1])
 
 
+@pytest.mark.slow
 def test_one_redirect_reroutes_a_whole_group_of_partitions(world):
     mesh = world()
     filled(mesh, 3, hosts=3)
@@ -107,6 +108,7 @@ def test_one_redirect_reroutes_a_whole_group_of_partitions(world):
     assert 0 < reader.stats()["engine"]["not_owner_received"] <= 2 * groups
 
 
+@pytest.mark.slow
 def test_a_redirect_to_this_host_is_followed_only_if_the_store_agrees(world):
     mesh = world()
     mesh.start(2, hosts=2)

@@ -6,6 +6,8 @@ import pytest
 
 from tests.engine.calls import start
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("is_silent", [False, True])
 def test_a_host_that_tries_another_reports_whether_it_is_silent(world, is_silent):

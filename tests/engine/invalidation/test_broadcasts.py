@@ -17,6 +17,8 @@ from tests.engine.invalidation.test_outbox import (
     operation,
 )
 
+pytestmark = pytest.mark.slow
+
 pytestmark = pytest.mark.parametrize("kind", ["tag", "clear"])
 
 

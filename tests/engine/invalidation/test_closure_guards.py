@@ -8,6 +8,8 @@ from meshcache.engine.cluster.upstreams import Upstreams
 from meshcache.engine.invalidation.broadcast import BroadcastCall
 from tests.engine.calls import bind, call, start
 
+pytestmark = pytest.mark.slow
+
 KEYS = range(12)
 
 

@@ -16,6 +16,8 @@ from meshcache.wire.requests import BAR, DROP, READ, READ_COPY
 from tests.engine.invalidation.test_outbox import call, fill, key_on
 from tests.engine.world import Loader
 
+pytestmark = pytest.mark.slow
+
 OWNER, READER, WRITER = 0, 1, 2
 
 
@@ -78,7 +80,6 @@ def hosts(world):
     return Hosts(world)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("writer", [OWNER, READER, WRITER])
 def test_every_kind_of_write_invalidates_copies_before_it_returns(hosts, writer):
     for name, describe in WRITES.items():
@@ -100,7 +101,6 @@ def test_a_write_tells_only_the_hosts_that_have_a_copy(hosts):
     assert hosts.call(READER, "aget", hosts.key) == 4
 
 
-@pytest.mark.slow
 def test_the_workers_of_a_host_share_one_copy(world):
     hosts = Hosts(world, nodes=5)
     hosts.copy()
@@ -110,7 +110,6 @@ def test_the_workers_of_a_host_share_one_copy(world):
     assert hosts.mesh.requests.total() == before
 
 
-@pytest.mark.slow
 def test_copies_outlast_their_lease_and_one_request_renews_them_all(hosts):
     values = dict.fromkeys(hosts.others, 1)
     hosts.call(OWNER, "aset_many", values, None)
@@ -122,7 +121,6 @@ def test_copies_outlast_their_lease_and_one_request_renews_them_all(hosts):
     assert hosts.mesh.requests[READ_COPY] == before + 1
 
 
-@pytest.mark.slow
 def test_a_silent_reader_delays_one_write_by_a_lease(hosts):
     hosts.copy()
     hosts.call(OWNER, "aset", hosts.others[0], 1)
@@ -136,7 +134,6 @@ def test_a_silent_reader_delays_one_write_by_a_lease(hosts):
     assert hosts.call(READER, "aget", hosts.others[0]) == 2
 
 
-@pytest.mark.slow
 def test_a_second_writer_waits_for_a_reader_that_the_first_has_not_reached(hosts):
     hosts.copy()
     hosts.simulator.partition([WRITER], [READER])
@@ -147,7 +144,6 @@ def test_a_second_writer_waits_for_a_reader_that_the_first_has_not_reached(hosts
     assert hosts.call(READER, "aget", hosts.key) == 3
 
 
-@pytest.mark.slow
 def test_a_reader_that_writers_cannot_reach_stops_getting_copies(hosts):
     hosts.simulator.partition([WRITER], [READER])
     delays = []
@@ -159,7 +155,6 @@ def test_a_reader_that_writers_cannot_reach_stops_getting_copies(hosts):
     assert max(delays[3:]) < 0.05
 
 
-@pytest.mark.slow
 def test_a_write_that_does_not_wait_arrives_within_a_lease(hosts):
     hosts.copy()
     hosts.call(WRITER, "aset", hosts.key, 2, options={"wait_for_readers": False})
@@ -170,7 +165,6 @@ def test_a_write_that_does_not_wait_arrives_within_a_lease(hosts):
     assert hosts.call(READER, "aget", hosts.key) == 2
 
 
-@pytest.mark.slow
 def test_an_invalidation_that_overtakes_a_reply_wins(hosts):
     hosts.call(OWNER, "aset", hosts.key, 1)
     hosts.simulator.worsen([OWNER], [READER], Conditions(delay=0.2))
@@ -183,7 +177,6 @@ def test_an_invalidation_that_overtakes_a_reply_wins(hosts):
     assert hosts.call(READER, "aget", hosts.key) == 2
 
 
-@pytest.mark.slow
 def test_a_reader_that_has_missed_more_than_the_log_holds_discards_its_copies(hosts):
     hosts.copy()
     hosts.simulator.advance(2.0)
@@ -200,7 +193,6 @@ def test_a_reader_that_has_missed_more_than_the_log_holds_discards_its_copies(ho
     assert hosts.call(READER, "aget", hosts.key) == 2
 
 
-@pytest.mark.slow
 def test_invalidating_a_partition_without_its_lock_ends_its_copies(hosts):
     hosts.copy()
     engine = hosts.simulator.seats[OWNER].machine
@@ -215,7 +207,6 @@ def test_invalidating_a_partition_without_its_lock_ends_its_copies(hosts):
     assert hosts.call(READER, "aget", hosts.key) is None
 
 
-@pytest.mark.slow
 def test_a_host_that_owns_nothing_keeps_no_copies(hosts):
     (observer,) = hosts.simulator.start(1, weight=0)
     hosts.mesh.find_each_other()
@@ -228,7 +219,6 @@ def test_a_host_that_owns_nothing_keeps_no_copies(hosts):
     assert hosts.call(observer.index, "aget", hosts.key) is None
 
 
-@pytest.mark.slow
 def test_a_cancelled_write_hides_the_old_value_on_its_own_host(hosts):
     hosts.copy()
     seat = hosts.simulator.seats[READER]
@@ -241,7 +231,6 @@ def test_a_cancelled_write_hides_the_old_value_on_its_own_host(hosts):
     assert hosts.mesh.requests[READ_COPY] == before + 1
 
 
-@pytest.mark.slow
 def test_a_backup_does_not_undo_a_confirmed_write_of_the_reader(world):
     hosts = Hosts(world, replicas=1, outage_timeout=0)
     hosts.call(OWNER, "aset_many", {hosts.key: 1, hosts.others[0]: 1})
@@ -254,7 +243,6 @@ def test_a_backup_does_not_undo_a_confirmed_write_of_the_reader(world):
     assert found == {hosts.key: 2, hosts.others[0]: 1}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_guard", [True, False])
 def test_a_host_that_was_declared_dead_reads_no_old_value_when_it_wakes(
     world, monkeypatch, has_guard
@@ -275,7 +263,6 @@ def test_a_host_that_was_declared_dead_reads_no_old_value_when_it_wakes(
     assert hosts.call(OWNER, "aget", hosts.others[0]) == 1
 
 
-@pytest.mark.slow
 def test_a_short_pause_costs_no_hit(hosts):
     hosts.call(OWNER, "aset", hosts.key, 1)
     hosts.simulator.pause(OWNER, 3.2)
@@ -284,7 +271,6 @@ def test_a_short_pause_costs_no_hit(hosts):
     assert hosts.call(OWNER, "aget", hosts.key) == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_no_read_is_old_while_hosts_join_and_leave_and_a_reader_pauses(world, seed):
     mesh, rng, confirmed, writing = world(seed), random.Random(seed), {}, set()

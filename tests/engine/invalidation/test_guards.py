@@ -19,6 +19,8 @@ from meshcache.wire.messages import Verb
 from tests.engine.calls import KEYS, OLD, call, settle, start
 from tests.engine.world import EPOCH_NS
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def world(world):
@@ -73,7 +75,6 @@ def clear_during_an_outage(mesh):
     mesh.simulator.heal()
 
 
-@pytest.mark.slow
 def test_copies_made_before_a_late_clear_arrives_end_with_it(world, monkeypatch):
     mesh = start(world)
     with monkeypatch.context() as patch:
@@ -88,7 +89,6 @@ def test_copies_made_before_a_late_clear_arrives_end_with_it(world, monkeypatch)
     assert {} == call(mesh, "host-0", "aget_many", KEYS)
 
 
-@pytest.mark.slow
 def test_delivering_a_late_clear_keeps_the_backups(world):
     mesh = start(world, replicas=1)
     before = mesh.states("host-0")
@@ -127,7 +127,6 @@ def test_a_batch_that_refreshes_a_value_does_not_accept_its_copy(world):
     assert [Granted] == [*map(type, mesh.do(1, refresh))]
 
 
-@pytest.mark.slow
 def test_an_increment_whose_connection_breaks_is_not_repeated(world, monkeypatch):
     mesh = start(world)
     key = mesh.key_on("host-0")
@@ -145,7 +144,6 @@ def test_an_increment_whose_connection_breaks_is_not_repeated(world, monkeypatch
     assert (1, True) == (len(sent), result.unknown)
 
 
-@pytest.mark.slow
 def test_a_host_that_wakes_from_a_long_pause_serves_no_replaced_value(world):
     mesh = start(world)
     call(mesh, "host-0", "aset_many", OLD)
@@ -158,7 +156,6 @@ def test_a_host_that_wakes_from_a_long_pause_serves_no_replaced_value(world):
     assert "old" not in call(mesh, "host-2", "aget_many", KEYS).values()
 
 
-@pytest.mark.slow
 def test_a_late_verdict_does_not_discard_what_a_sibling_has_kept(world, monkeypatch):
     mesh, checks, decide = start(world), [], RestartCheck._decide
     call(mesh, "host-0", "aset_many", OLD)

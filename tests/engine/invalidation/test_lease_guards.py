@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from meshcache.operations.remote.copies import read_copy
 from tests.engine.calls import start
+
+pytestmark = pytest.mark.slow
 
 
 def test_a_renewal_that_starts_over_ends_the_earlier_copies(world):

@@ -77,6 +77,7 @@ def recover(mesh):
     mesh.simulator.advance(4.0)
 
 
+@slow
 @every_kind
 def test_an_ignored_invalidation_is_delivered_after_an_outage(world, kind):
     mesh = world()

@@ -52,6 +52,7 @@ def test_a_new_host_gets_an_older_clear_only_until_that_is_delivered(world):
     assert not backlogs._is_needed(logged, Cursor(7), since=2.0)
 
 
+@pytest.mark.slow
 def test_a_late_invalidation_ends_the_copies_of_other_hosts_values(world):
     mesh = world()
     mesh.start(2, hosts=2)

@@ -16,6 +16,8 @@ from meshcache.wire.requests import DROP, INVALIDATE, READ, REPLICATE
 from tests.engine.invalidation.test_outbox import call, operation, recover
 from tests.engine.world import Loader
 
+pytestmark = pytest.mark.slow
+
 NAMES = [f"price:{number}" for number in range(30)]
 
 
@@ -161,7 +163,6 @@ def count_stored_loads(mesh, cache, invalidate):
     return len(call(mesh, 0, "aget_many", keys, name=cache))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", INVALIDATIONS)
 @pytest.mark.parametrize(("cache", "expected"), [("c", 0), ("reports", 6)])
 def test_an_invalidation_ends_only_its_own_caches_loads(world, kind, cache, expected):

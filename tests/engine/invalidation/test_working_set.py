@@ -7,11 +7,12 @@ import pytest
 from meshcache.testing.network import Conditions
 from tests.engine.invalidation.test_outbox import call, count_old
 
+pytestmark = pytest.mark.slow
+
 HOSTS, NODES, KEYS = 4, 16, 400
 READS_PER_SECOND, SECONDS = 150, 3
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("delay", [0.0002, 0.05])
 def test_at_most_two_percent_of_reads_leave_the_host(world, delay):
     mesh, draw = world(), random.Random(1)

@@ -10,6 +10,8 @@ from meshcache.store.layout import CLOSED
 from meshcache.store.partitions import State, state_of
 from meshcache.wire.messages import Status, Verb
 
+pytestmark = pytest.mark.slow
+
 KEYS = [b"c\0%d" % number for number in range(300)]
 
 
@@ -39,7 +41,6 @@ def test_each_partition_gets_one_backup(world):
     assert all(seat.machine.complete for seat in mesh.simulator.running())
 
 
-@pytest.mark.slow
 def test_the_death_of_a_host_loses_no_entry(world):
     mesh = world(replicas=1)
     filled(mesh, 6, hosts=3)
@@ -53,7 +54,6 @@ def test_the_death_of_a_host_loses_no_entry(world):
     assert before == values(mesh, 2)
 
 
-@pytest.mark.slow
 def test_deletes_and_counters_survive_the_death_of_their_host(world):
     mesh = world(replicas=1)
     filled(mesh, 4, hosts=2)
@@ -94,7 +94,6 @@ def find(mesh, index, keys):
     return mesh.do(index, ask)
 
 
-@pytest.mark.slow
 def test_backups_serve_reads_until_their_owner_is_declared_dead(world):
     mesh = world(replicas=1)
     filled(mesh, 3, hosts=3)
@@ -106,7 +105,6 @@ def test_backups_serve_reads_until_their_owner_is_declared_dead(world):
     assert len(mesh.simulator.seats[1].machine.table.members) == 3
 
 
-@pytest.mark.slow
 def test_a_backup_receives_each_write_within_a_tenth_of_a_second(world):
     mesh = world(replicas=1)
     filled(mesh, 3, hosts=3)
@@ -126,7 +124,6 @@ def test_a_backup_receives_each_write_within_a_tenth_of_a_second(world):
     assert [b"after"] == copied(mesh, [cleared])
 
 
-@pytest.mark.slow
 def test_a_busy_backup_does_not_delay_another(world):
     mesh = world(replicas=1)
     filled(mesh, 3, hosts=3)
@@ -139,7 +136,6 @@ def test_a_busy_backup_does_not_delay_another(world):
         assert [b"one", b"two"] == copied(mesh, theirs[number : number + 2])
 
 
-@pytest.mark.slow
 def test_a_rolling_replacement_keeps_entries_and_backups(world):
     mesh = world(replicas=1)
     filled(mesh, 3, hosts=3)
@@ -159,7 +155,6 @@ def test_a_rolling_replacement_keeps_entries_and_backups(world):
     assert 16_384 == sum(copies(mesh, seat.host) for seat in mesh.simulator.running())
 
 
-@pytest.mark.slow
 def test_a_backup_that_falls_behind_restarts(world):
     mesh = world(replicas=1)
     filled(mesh, 2, hosts=2)
@@ -178,7 +173,6 @@ def test_a_backup_that_falls_behind_restarts(world):
     assert [None, b"new"] == copied(mesh, theirs[:2])
 
 
-@pytest.mark.slow
 def test_lost_backups_are_sent_again(world):
     mesh = world(replicas=1)
     filled(mesh, 2, hosts=2)
@@ -195,7 +189,6 @@ def test_lost_backups_are_sent_again(world):
     assert 0 == mesh.simulator.seats[0].machine.stats()["engine"]["backups_restarted"]
 
 
-@pytest.mark.slow
 def test_a_sibling_continues_the_backups_after_their_sender_dies(world):
     mesh = world(replicas=1)
     filled(mesh, 4, hosts=2)
@@ -221,7 +214,6 @@ def test_a_sibling_continues_the_backups_after_their_sender_dies(world):
     assert 2 <= counted["entries_copied"] < 10
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("silent", [False, True])
 def test_a_second_host_may_die_as_soon_as_the_others_report_settled(world, silent):
     mesh = world(replicas=1)

@@ -16,6 +16,8 @@ from meshcache.engine.replication.arrivals import Arrivals
 from meshcache.engine.replication.promotion import Promotions
 from meshcache.store.partitions import State
 
+pytestmark = pytest.mark.slow
+
 SEEDS = range(100) if os.environ.get("TESTS_LONG") else (3, 5)
 NAMES = range(600)
 KEYS = [full_key(b"c\0", name) for name in NAMES]
@@ -119,7 +121,6 @@ class Deploy:
             self.work(self.rng.random() * 1.5)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("replicas", [0, 1])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_overlapping_events_on_busy_hosts_lose_nothing(world, seed, replicas):

@@ -20,6 +20,8 @@ from meshcache.store.shared import Role
 from meshcache.wire.messages import Status, Verb, When
 from meshcache.wire.requests import AWAY, READ, READ_WAIT, decode_reply, encode_request
 
+pytestmark = pytest.mark.slow
+
 KEYS = [b"c\0%d" % number for number in range(300)]
 
 
@@ -79,7 +81,6 @@ def test_a_joining_host_receives_its_share(world):
         assert [b"value"] * len(KEYS) == values(mesh, index)
 
 
-@pytest.mark.slow
 def test_a_node_waits_to_meet_listed_hosts_before_opening_partitions(world):
     """Another process of its host has, and has entered them into the common store."""
     mesh = world()
@@ -111,7 +112,6 @@ def test_a_partition_is_copied_before_it_is_taken_over(world, slow_handover):
     assert [b"value"] * len(KEYS) == values(mesh, 1)
 
 
-@pytest.mark.slow
 def test_a_read_follows_a_moving_partition_without_the_engine(world):
     """It is given up before it is taken over, and nobody has it for a moment."""
     mesh = world()
@@ -128,7 +128,6 @@ def test_a_read_follows_a_moving_partition_without_the_engine(world):
     assert not mesh.requests[READ_WAIT]
 
 
-@pytest.mark.slow
 def test_entries_read_during_a_handover_are_copied(world, slow_handover):
     """It went from what is read seldom to what is read often, which was copied."""
     mesh = world()
@@ -142,7 +141,6 @@ def test_entries_read_during_a_handover_are_copied(world, slow_handover):
     assert [b"value"] * len(KEYS) == values(mesh, 1)
 
 
-@pytest.mark.slow
 def test_a_key_loaded_during_a_handover_is_loaded_once(world, slow_handover):
     mesh = world()
     filled(mesh, 1, hosts=1)
@@ -158,7 +156,6 @@ def test_a_key_loaded_during_a_handover_is_loaded_once(world, slow_handover):
     assert len(keys) == mesh.loads.total() > 50
 
 
-@pytest.mark.slow
 def test_a_redirect_names_the_current_owner(world, slow_handover):
     mesh = world()
     filled(mesh, 2, hosts=2)
@@ -220,7 +217,6 @@ def some_copied(mesh, host="host-1"):
     return copied()
 
 
-@pytest.mark.slow
 def test_writes_during_a_precopy_reach_the_new_owner(world, slow_handover):
     mesh = world()
     filled(mesh, 1, hosts=1)
@@ -235,7 +231,6 @@ def test_writes_during_a_precopy_reach_the_new_owner(world, slow_handover):
         assert mesh.do(index, mesh.read, deleted) is None
 
 
-@pytest.mark.slow
 def test_an_unfinished_precopy_of_a_dead_owner_is_dropped(world, slow_handover):
     """What was written there since, nobody knows."""
     mesh = world()
@@ -374,7 +369,6 @@ def test_a_retiring_host_hands_over_its_entries(world):
         assert [b"value"] * len(KEYS) == values(mesh, index)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("dumb", [0, 2])
 def test_a_handover_asks_a_sibling_of_a_silent_node(world, monkeypatch, dumb):
     """All was taken over at once, and readers waited for what had not come."""
@@ -397,7 +391,6 @@ def test_a_handover_asks_a_sibling_of_a_silent_node(world, monkeypatch, dumb):
     assert [b"value"] * len(KEYS) == values(mesh, 1)
 
 
-@pytest.mark.slow
 def test_all_hosts_are_replaced_and_nothing_is_loaded_again(world):
     mesh = world()
     mesh.start(3, hosts=3)
@@ -418,7 +411,6 @@ def test_all_hosts_are_replaced_and_nothing_is_loaded_again(world):
     assert len(KEYS) == mesh.loads.total()
 
 
-@pytest.mark.slow
 def test_both_sides_of_a_split_converge_on_the_newest_value(world):
     mesh = world()
     filled(mesh, 2, hosts=2, value=b"old")
@@ -441,7 +433,6 @@ def test_both_sides_of_a_split_converge_on_the_newest_value(world):
         assert len(KEYS) / 2 < found.count(b"second")
 
 
-@pytest.mark.slow
 def test_a_host_that_joins_a_healing_split_revives_no_deleted_key(world, slow_handover):
     """What one half has deleted is still with the other."""
     mesh = world()
@@ -496,7 +487,6 @@ def test_the_role_of_a_departed_node_is_released(world):
     assert mesh.simulator.seats[0].machine.complete
 
 
-@pytest.mark.slow
 def test_partitions_reassigned_during_a_handover_are_not_copied(world, slow_handover):
     mesh = world()
     filled(mesh, 1, hosts=1)

@@ -38,6 +38,7 @@ def join(mesh):
     mesh.find_each_other()
 
 
+@pytest.mark.slow
 def test_a_host_does_not_open_the_partitions_that_it_is_refused(lone, monkeypatch):
     release, claims = Departures._release, []
 
@@ -76,6 +77,7 @@ def arriving(lone, monkeypatch):
     return next(key for key in KEYS if store.accepts_writes(lone.hash(key)))
 
 
+@pytest.mark.slow
 def test_a_conditional_write_uses_the_value_of_the_previous_owner(lone, arriving):
     added = lone.do(1, lone.write, arriving, b"new", Verb.SET, When.NOTHING)
 
@@ -83,6 +85,7 @@ def test_a_conditional_write_uses_the_value_of_the_previous_owner(lone, arriving
     assert b"old" == lone.do(1, lone.read, arriving)
 
 
+@pytest.mark.slow
 def test_a_delete_does_not_need_the_previous_owner(lone, arriving, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(Backfill, "fetch", lambda _, keys, done: done(keys))
@@ -234,6 +237,7 @@ def test_a_partition_whose_mover_and_source_are_gone_stops_arriving(lone):
     assert State.HELD is manager.store.shared.get_state(5)
 
 
+@pytest.mark.slow
 def test_other_merges_know_of_a_backfill_before_it_waits_for_a_lock(lone, monkeypatch):
     receive, are_known = Backfill.receive, []
 
@@ -248,6 +252,7 @@ def test_other_merges_know_of_a_backfill_before_it_waits_for_a_lock(lone, monkey
     assert all(are_known)
 
 
+@pytest.mark.slow
 def test_an_answered_claim_ends_the_silence_of_a_host(world):
     mesh = world()
     mesh.start(2, hosts=2)
@@ -261,6 +266,7 @@ def test_an_answered_claim_ends_the_silence_of_a_host(world):
     assert 0 == claimant._extend_silence(peer.member.host_id, context.now)
 
 
+@pytest.mark.slow
 def test_a_replica_that_has_lost_the_log_does_not_keep_deleted_keys(world, monkeypatch):
     mesh, read_log, lost = world(), StreamSource._read_log, set()
     mesh.start(1, hosts=1)

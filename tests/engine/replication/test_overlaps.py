@@ -179,6 +179,7 @@ def test_a_host_counts_as_empty_only_after_unbroken_silence(
     assert ({7}, refused) == (answers[0], answers[-1])
 
 
+@pytest.mark.slow
 def test_hosts_that_redirect_to_each_other_do_not_hide_a_key(world):
     mesh = world()
     mesh.start(4, hosts=4)

@@ -10,6 +10,8 @@ from meshcache.runtime.draining import Drain
 from meshcache.wire.messages import Verb
 from tests.engine.replication.test_handover import KEYS, join, some_copied, values
 
+pytestmark = pytest.mark.slow
+
 VALUE = bytes(200)
 
 
@@ -32,7 +34,6 @@ def stat(mesh, index, name):
     return mesh.simulator.seats[index].machine.stats()["engine"][name]
 
 
-@pytest.mark.slow
 def test_a_backup_is_promoted_with_the_last_writes_and_without_a_copy(world):
     mesh = world(replicas=1)
     changed, deleted, *_ = start(mesh, 3, hosts=2)
@@ -76,7 +77,6 @@ def test_a_shutdown_that_runs_out_of_time_saves_the_hot_entries(
     assert values(mesh, 1).count(None) == pytest.approx(warning.args[0], abs=2)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seconds_left", [0.05, 0.3])
 def test_a_shutdown_that_runs_out_of_time_in_a_join_keeps_what_has_a_backup(
     world, monkeypatch, seconds_left
@@ -98,7 +98,6 @@ def test_a_shutdown_that_runs_out_of_time_in_a_join_keeps_what_has_a_backup(
     assert [VALUE] * len(KEYS) == values(mesh, 3)
 
 
-@pytest.mark.slow
 def test_hosts_that_run_out_of_time_together_hand_over_what_they_can(
     world, monkeypatch
 ):
@@ -117,7 +116,6 @@ def test_hosts_that_run_out_of_time_together_hand_over_what_they_can(
     assert ledger.cut_partitions > 0
 
 
-@pytest.mark.slow
 def test_a_partition_invalidated_during_its_copy_stays_invalid(world):
     mesh = world(replication_bandwidth=20_000)
     start(mesh, 1, hosts=1)
@@ -132,7 +130,6 @@ def test_a_partition_invalidated_during_its_copy_stays_invalid(world):
     assert mesh.do(1, mesh.read, key) is None
 
 
-@pytest.mark.slow
 def test_the_bandwidth_is_limited_and_the_rest_is_reported(world):
     mesh = world(replication_bandwidth=20_000)
     start(mesh, 1, hosts=1)

@@ -20,6 +20,8 @@ from tests.engine.invalidation.test_outbox import (
     stats,
 )
 
+pytestmark = pytest.mark.slow
+
 READS = {
     "get": lambda key: (("aget", key), "old"),
     "get_many": lambda key: (("aget_many", [key]), {key: "old"}),
@@ -285,9 +287,7 @@ def time_calls(mesh, outage_timeout, *arguments, count=1):
 
 
 @pytest.mark.parametrize("kind", [*READS, "set", "delete", "add", "touch"])
-@pytest.mark.parametrize(
-    "outage_timeout", [0, pytest.param(0.1, marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize("outage_timeout", [0, 0.1])
 def test_a_cache_with_a_short_timeout_gives_up_soon(world, kind, outage_timeout):
     mesh = fill(world())
     arguments, _ = (READS | WRITES)[kind](key_on(mesh, "host-1"))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from meshcache.engine.effects import Complete, MakeReport
 from meshcache.engine.ops import GetReports, ReportMade, Reports
 from meshcache.engine.requests.reports import MAX_WAITERS
@@ -55,6 +57,7 @@ def test_report_requests_over_the_limit_are_refused(world):
     assert isinstance(refused.message, Refused)
 
 
+@pytest.mark.slow
 def test_a_node_that_is_slow_to_report_is_omitted_but_not_avoided(world):
     ours = world()
     ours.start(2, hosts=2)

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from itertools import islice
 
+import pytest
+
 from meshcache.engine.requests.reads import RequestHandler
 from meshcache.wire.requests import WRITE
 from tests.engine.invalidation.test_outbox import KEYS, call, count_old
+
+pytestmark = pytest.mark.slow
 
 
 def test_a_batch_is_not_sent_again_after_every_taken_lock(world, monkeypatch):

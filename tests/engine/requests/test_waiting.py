@@ -10,6 +10,8 @@ from meshcache.store.layout import ARRIVING_BIT
 from meshcache.wire.messages import Verb
 from meshcache.wire.requests import LOAD, READ_BACKUP, READ_WAIT, WRITE_WAIT
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def mesh(world):

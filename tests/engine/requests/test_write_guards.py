@@ -12,6 +12,8 @@ from meshcache.wire.messages import Status, Verb
 from meshcache.wire.requests import WRITE
 from tests.engine.calls import start
 
+pytestmark = pytest.mark.slow
+
 
 def refuse(*_):
     return NOT_OURS

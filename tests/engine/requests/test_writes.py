@@ -16,6 +16,8 @@ from meshcache.testing.network import Conditions
 from meshcache.wire.fields import NO_EXPIRY
 from meshcache.wire.messages import Item, Status, Verb
 
+pytestmark = pytest.mark.slow
+
 KEYS = [b"c\0%d" % number for number in range(40)]
 ONE = b"\1"
 DEAF = Conditions(loss=1.0)
@@ -45,7 +47,6 @@ def leave(mesh, host):
             mesh.simulator.leave(seat.index)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("verb", [Verb.SET, Verb.DELETE, Verb.INCR])
 def test_no_write_fails_because_a_host_leaves(world, verb):
     mesh = world()
@@ -57,7 +58,6 @@ def test_no_write_fails_because_a_host_leaves(world, verb):
     assert 400 == came[Status.HIT] + came[Status.MISS]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("verb", [Verb.SET, Verb.DELETE])
 def test_idempotent_writes_survive_the_death_of_a_process(world, verb):
     mesh = world()
@@ -66,7 +66,6 @@ def test_idempotent_writes_survive_the_death_of_a_process(world, verb):
     assert 0 == writing(mesh, verb, lambda: mesh.simulator.crash(1))["lost"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("dies", [False, True])
 def test_no_clear_fails_because_a_member_leaves_or_dies(world, dies):
     mesh = world()
@@ -83,7 +82,6 @@ def test_no_clear_fails_because_a_member_leaves_or_dies(world, dies):
     assert [None] * 400 == came
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("verb", "result", "left"),
     [
@@ -161,7 +159,6 @@ def test_a_write_that_waited_for_a_paused_worker_is_not_executed_later(
         assert store.get(key, key_hash(key), 0.0) is None
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("node", [0, 1])
 def test_a_counter_that_a_merge_discards_while_incr_waits_does_not_restart(world, node):
     mesh = world()

@@ -92,6 +92,7 @@ def test_a_key_that_its_host_does_not_hold_yet_is_requested_with_a_wait(runtime)
     assert [b"1", b"2"] == end(steps, [[hit(b"1")]])
 
 
+@pytest.mark.slow
 def test_redirects_are_retried_with_a_growing_delay_for_one_timeout(runtime):
     delays, not_yet = [], [[(AWAY, b"", 1, 0, 0.0)]]
     with time_travel() as time:

@@ -61,6 +61,7 @@ def test_a_long_name_has_one_row(solo):
     assert (1, 1) == (row["loads"], row["entries"])
 
 
+@pytest.mark.slow
 def test_totals_survive_restarts_and_need_no_running_node(node, cluster, tmp_path):
     cache = node.cache("c")
     for _ in range(2):
@@ -94,6 +95,7 @@ def test_counts_wait_while_the_file_is_locked(node, until):
     assert 1 == node.host_stats()["reads"]["miss"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", [1, 0.5])
 def test_a_damaged_file_does_not_stop_a_node(node, tmp_path, share):
     node.stop()
