@@ -5,10 +5,12 @@ from __future__ import annotations
 import json
 import py_compile
 import sys
+import threading
 from types import ModuleType, SimpleNamespace
 
 import pytest
 
+from meshcache.memoized.identity import imports, inspection, project, snapshots
 from meshcache.memoized.identity.dependencies import Walk
 from meshcache.memoized.identity.inspection import get_namespace
 from meshcache.memoized.identity.installed import _Distribution, _list_needed
@@ -19,7 +21,7 @@ from meshcache.memoized.identity.project import (
 )
 from meshcache.memoized.identity.release import _get_last_import
 from meshcache.memoized.identity.snapshots import _read_files
-from meshcache.memoized.identity.variables import match_release
+from meshcache.memoized.identity.variables import match_literals, match_release
 
 
 def test_a_function_belongs_to_its_globals_whatever_module_it_names():
@@ -132,3 +134,79 @@ def test_the_variables_of_a_project_without_sources_are_found(tmp_path):
     compiled = py_compile.compile(tmp_path / "app.py", str(tmp_path / "app.pyc"))
 
     assert "SHOP_RATE" in _read_files(str(tmp_path), [compiled])
+
+
+def list_parts_of(text, root, **variables):
+    app = {"__file__": str(root / "app.py"), **variables}
+    exec(text, app)
+    return list_parts(app["price"], root)
+
+
+def test_a_variable_that_a_function_names_counts(tmp_path, monkeypatch):
+    text = "def price(read): return read('SHOP_RATE')"
+    monkeypatch.setenv("SHOP_RATE", "19")
+    before = list_parts_of(text, tmp_path)
+    monkeypatch.setenv("SHOP_RATE", "21")
+
+    assert before != list_parts_of(text, tmp_path)
+
+
+def test_a_literal_matches_no_variable_by_chance(monkeypatch):
+    monkeypatch.setenv("_", "/bin/celery")
+    monkeypatch.setenv("SHOP_HOSTNAME", "differs on every host")
+
+    assert [] == match_literals(["_", "SHOP_HOST"])
+
+
+def test_django_settings_that_are_imported_in_the_body_count(tmp_path, monkeypatch):
+    text = "def price():\n from django.conf import settings\n return settings.RATE"
+    monkeypatch.setattr(inspection, "read_django_setting", lambda _: 19)
+    before = list_parts_of(text, tmp_path)
+    monkeypatch.setattr(inspection, "read_django_setting", lambda _: 21)
+
+    assert before != list_parts_of(text, tmp_path)
+
+
+def test_a_default_is_not_taken_for_the_state_of_a_thread(tmp_path):
+    class State(threading.local):
+        rate = 0
+
+    walk = Walk(list_parts, str(tmp_path))
+    walk._is_project = lambda _: True
+
+    assert inspection.UNKNOWN is walk._read_step(State(), "rate")
+
+
+def test_the_code_inside_a_captured_wrapper_counts(tmp_path):
+    text = (
+        "import functools\ndef make(tax): return lambda: tax()\n"
+        "price = make(functools.partial(lambda: {}))"
+    )
+    parts = [list_parts_of(text.format(rate), tmp_path) for rate in (19, 21)]
+
+    assert parts[0] != parts[1]
+
+
+def test_an_edit_is_noticed_although_the_clock_was_set_since_the_start():
+    times, now = imports.ImportTimes(), imports._read_uptime()
+    edited = times._booted_at + now
+    times._booted_at -= 10 * imports.MAX_SKEW + 10
+
+    assert times._is_since(edited, now - 60)
+
+
+def test_the_digest_of_files_that_have_just_changed_is_not_saved(tmp_path, monkeypatch):
+    """A second edit could leave their times as they are."""
+    (file := tmp_path / "app.py").write_text("RATE = 19")
+    monkeypatch.setattr(snapshots, "read_wall_time", lambda: file.stat().st_ctime)
+
+    snapshots._take_snapshot(str(tmp_path), tmp_path)
+
+    assert [file] == [*tmp_path.iterdir()]
+
+
+def test_an_upgrade_of_meshcache_does_not_count(monkeypatch):
+    monkeypatch.setattr(project, "_LIBRARY_FOLDERS", ("", "/site-packages/meshcache/"))
+
+    assert not project.is_installed_file("/site-packages/meshcache/cache.py")
+    assert project.is_installed_file("/site-packages/taxes/rates.py")

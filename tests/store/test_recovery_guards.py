@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import pytest
 
+from meshcache.clock import version_at
 from meshcache.hashing import key_hash, partition_of
 from meshcache.host.recovery import map_recovery
 from meshcache.host.stores import open_private_store
+from meshcache.store.changes import Clock
 from meshcache.store.layout import CLOSED
 from meshcache.store.recovery.log import Progress, record_size
 from meshcache.store.recovery.outbox import Word
+from meshcache.store.recovery.restart import record_unknown_writes
 from meshcache.store.recovery.state import RecoveryState
 from meshcache.wire.recovery import Invalidation, Scope
 
@@ -76,3 +79,21 @@ def test_a_full_outbox_overwrites_only_its_oldest_records(recovery):
     assert sum(map(record_size, [lost[-1], *kept])) > log.capacity
     assert lost[-1].id == outbox.times[Word.TAGS_LOST_AT]
     assert not outbox.times[Word.OTHERS_LOST_AT]
+
+
+def test_each_logged_broadcast_gets_an_id_of_its_own(recovery):
+    """A host skips the records of a backlog whose ids it knows."""
+    clears = [Invalidation(0, Scope.CACHE, name) for name in (b"a", b"b")]
+
+    list(recovery.outbox.log(clears, NOW, Progress.PENDING))
+
+    assert 2 == len({each.record.id for each in recovery.outbox.broadcasts.read()})
+
+
+def test_the_unknown_writes_of_a_restart_reach_up_to_its_stop(store, recovery):
+    store.shared.running_at_ms = int(NOW - 10) * 1000
+
+    record_unknown_writes(store.shared, recovery, [PARTITION], Clock(NOW, 10**18))
+
+    (gap,) = recovery.lineage.list_gaps([PARTITION], lambda *_: True)
+    assert version_at(10**18 - 10**10) == gap.version

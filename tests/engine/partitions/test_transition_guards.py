@@ -9,18 +9,21 @@ import pytest
 from meshcache.clock import version_at
 from meshcache.codec.envelope import Envelope
 from meshcache.engine.partitions.manager import PartitionManager
-from meshcache.engine.replication.merging import Merge, ReleasedPartitions
+from meshcache.engine.partitions.ownership import list_newcomers
+from meshcache.engine.replication.merging import Merge, ReleasedPartitions, can_merge
 from meshcache.hashing import PARTITIONS, key_hash, partition_of
 from meshcache.host.recovery import map_recovery
 from meshcache.host.stores import open_private_store
 from meshcache.model import host_id_of
 from meshcache.placement.placement import Placement
-from meshcache.store.backups import Reunion
+from meshcache.store.backups import Grade, Reunion
 from meshcache.store.changes import Clock
 from meshcache.store.partitions import State, pack
+from meshcache.store.recovery import purge
 from meshcache.store.recovery.cursors import Cursor
 from meshcache.store.recovery.lineage import NO_WRITES, WriteHistory
 from meshcache.store.recovery.state import RecoveryState
+from meshcache.wire.messages import Item
 from meshcache.wire.recovery import HistoryGap
 
 OTHER_HOST, KEY, CLOCK = 7, b"c\0key", Clock(1000.0, 10**18)
@@ -203,3 +206,111 @@ def test_a_backup_that_a_sibling_has_released_is_not_orphaned_again(
 
     assert State.LEAVING is manager.store.shared.get_state(theirs)
     assert [] == manager.ownership.review().unchecked
+
+
+def test_a_partition_whose_receiver_died_is_served_again_after_its_check(manager):
+    finish(manager.release([PARTITION], OTHER_HOST, 0))
+    manager.store.backups.unchecked[PARTITION] = True
+
+    finish(manager.finish_check([PARTITION], (), (), 0))
+    finish(manager.open([PARTITION]))
+
+    assert b"old" == read(manager)
+
+
+def test_an_abandoned_switch_drops_a_precopy(manager):
+    ours = find_assigned(manager, manager.store.shared.host)
+    assert [ours] == finish(manager.start_precopies([ours]))
+    manager.recovery.ledger.mark_switching(ours)
+
+    assert [ours] == finish(manager.drop_unpromoted([ours]))
+
+
+def test_a_dormant_partition_that_no_host_has_taken_keeps_its_backup(manager):
+    table, ledger = manager.store.backups, manager.recovery.ledger
+    manager.ownership.has_two_holders = True
+    table.set_backup(PARTITION, table.find_row(OTHER_HOST), Grade.COMPLETE)
+    token = ledger.read_token(PARTITION)
+    finish(manager.make_dormant(0))
+
+    assert [PARTITION] == finish(manager.open([PARTITION]))
+    assert token == ledger.read_token(PARTITION)
+
+
+def test_a_partition_is_not_received_before_its_old_entries_are_swept(
+    manager, monkeypatch
+):
+    def drop_meanwhile(_partitions):
+        yield from manager.release([PARTITION], OTHER_HOST, 0)
+        yield from manager.drop([PARTITION])
+
+    monkeypatch.setattr(manager, "_prepare_arrival", drop_meanwhile)
+
+    assert [] == finish(manager.receive([PARTITION], 1))
+
+
+@pytest.mark.parametrize(("others", "is_needed"), [([7], False), ([7, 8], True)])
+def test_a_host_needs_a_witness_if_two_others_could_replace_it(
+    manager, others, is_needed
+):
+    finish(manager.update_hosts(dict.fromkeys(others, 1), ()))
+    manager.ownership.has_two_holders = True
+
+    assert is_needed == manager.ownership.needs_witness
+
+
+def test_a_writer_can_tell_where_a_backup_is_without_its_owner(manager):
+    ours = find_assigned(manager, manager.store.shared.host)
+
+    assert [host_id_of(OTHER_HOST)] == manager.ownership.find_backups([ours])
+
+
+def test_a_host_that_is_gone_does_not_hide_the_last_join(manager):
+    for store, met_at in (7, 1.0), (8, 100.0), (9, 103.0):
+        manager.outbox.cursors.write(Cursor(store, met_at=met_at, absent=store == 9))
+
+    assert {8} == list_newcomers(manager.outbox, 1, 103.0)
+
+
+@pytest.mark.parametrize("is_synced", [False, True])
+def test_a_host_merges_only_after_the_invalidations_that_it_has_missed(
+    manager, is_synced
+):
+    cursor = Cursor(OTHER_HOST, behind=False, absent=False, synced=is_synced)
+    manager.outbox.cursors.write(cursor)
+
+    assert is_synced == can_merge(SimpleNamespace(count_waited=lambda _: 0), manager)
+
+
+def test_a_merge_withholds_what_this_host_wrote_in_its_absence(manager, merge):
+    absence = HistoryGap(1, manager.store.shared.host, False, pack([PARTITION]))
+
+    finish(merge.receive(release_rewritten(manager)._replace(gaps=(absence,))))
+
+    assert read(manager) is None
+    assert b"old" == merge.withheld[KEY][1]
+
+
+def test_the_loads_of_an_absence_are_removed_from_the_whole_index(manager, monkeypatch):
+    store, everything = manager.store, range(PARTITIONS)
+    monkeypatch.setattr(purge, "STEP_SLOTS", 8)
+    finish(manager.open(everything))
+    keys = [b"c\0%d" % number for number in range(100)]
+    for key in keys:
+        finish(store.write(key, key_hash(key), b"loaded", 2000.0, *CLOCK))
+    lineage = SimpleNamespace(get=lambda _: NO_WRITES)
+
+    finish(purge.remove_loads(store, lineage, everything, 0))
+
+    assert not any(store.get(key, key_hash(key), CLOCK.now) for key in keys)
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+def test_a_backup_stores_no_value_that_comes_late(manager, is_late):
+    store = manager.store
+    finish(manager.release([PARTITION], OTHER_HOST, 0))
+    change = Item(KEY, b"new", 1000, when=store.new_version(CLOCK.wall_ns + 10**6))
+
+    finish(purge.accept_changes(store, OTHER_HOST, [change], CLOCK, is_late=is_late))
+
+    assert is_late == (store.read_version(KEY, HASHED) < change.when)

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from meshcache.clock import NEVER
 from meshcache.codec.keys import full_key
+from meshcache.engine.partitions.ownership import NO_HOST, Ownership
+from meshcache.engine.replication import backup_sender
 from meshcache.engine.replication.backup_sender import BackupSender
 from meshcache.engine.replication.merging import find_unmerged
-from meshcache.engine.replication.orphans import Orphans
-from meshcache.engine.replication.source import StreamSource
+from meshcache.engine.replication.orphans import Orphans, _Check
+from meshcache.engine.replication.source import Departures, StreamSource
 from meshcache.engine.replication.terms import Terms
 from meshcache.errors import PeerUnavailable
 from meshcache.hashing import PARTITIONS, key_hash, partition_of
@@ -19,9 +22,11 @@ from meshcache.store.backups import Grade
 from meshcache.store.partitions import State, encode_words, pack, unpack
 from meshcache.store.recovery.cursors import Cursor
 from meshcache.store.shared import Role
-from meshcache.wire.messages import Reason, Refused
+from meshcache.wire.handover import HostReplaced
+from meshcache.wire.messages import ClaimPartitions, Reason, Refused
 from meshcache.wire.replication import CompareBackups
 from tests.engine.calls import call, start
+from tests.engine.partitions.test_transition_guards import finish
 from tests.engine.replication.test_two_holders import (
     find_keys,
     read_stat,
@@ -187,3 +192,86 @@ def test_a_loss_before_a_merge_empties_only_what_no_host_can_check(
     )
 
     assert emptied == find_unmerged(SimpleNamespace(now=32), manager, cluster, lost, 30)
+
+
+def get_store_id(mesh, host):
+    return mesh.places[host].store.shared.host
+
+
+def find_row(mesh, host, other):
+    """Return what *host* has recorded about *other*."""
+    return mesh.places[host].store.backups.find_row(get_store_id(mesh, other))
+
+
+def test_a_write_goes_to_the_backup_that_its_owner_names(mesh, key, monkeypatch):
+    stop_stream(monkeypatch)
+    monkeypatch.setattr(Ownership, "find_backups", lambda *_: [NO_HOST])
+
+    call(mesh, "host-0", "aset", key, "new")
+
+    stored = read_stores(mesh, encode(key))
+    assert stored["host-1"] == stored["host-2"]
+
+
+def test_a_third_host_learns_that_a_backup_has_missed_a_write(mesh, key):
+    mesh.simulator.pause(mesh.node_on("host-2"), 2.5)
+
+    call(mesh, "host-1", "aset", key, "new")
+
+    failed_term = find_row(mesh, "host-0", "host-1").failed_term
+    assert failed_term > find_row(mesh, "host-2", "host-1").current_term
+
+
+def test_a_backup_that_cannot_be_told_of_a_removal_is_skipped(mesh, key, monkeypatch):
+    terms, skipped = get_engine(mesh, "host-1")._replication.terms, []
+    monkeypatch.setattr(terms, "_peers", SimpleNamespace(choose=lambda _: None))
+    monkeypatch.setattr(terms, "skip", lambda store, _: skipped.append(store))
+
+    terms.remove_entries({encode(key): 1})
+
+    assert [get_store_id(mesh, "host-2")] == skipped
+
+
+def test_an_orphan_stays_unchecked_until_every_host_has_answered(mesh):
+    engine, table = get_engine(mesh, "host-0"), mesh.places["host-0"].store.backups
+    orphans = Orphans(engine._context, engine._manager, engine._cluster, Mock(), None)
+    check = _Check(find_row(mesh, "host-0", "host-1"), [5], 0.0, 0, {7, 8})
+    table.unchecked[5] = True
+
+    orphans._record(check, 7)
+    assert table.unchecked[5]
+
+    orphans._record(check, 8)
+    assert not table.unchecked[5]
+
+
+def test_a_backup_is_void_once_its_host_has_replaced_the_owner(mesh, key):
+    engine, partition = get_engine(mesh, "host-1"), partition_of(key_hash(encode(key)))
+    token = engine.recovery.ledger.read_token(partition)
+    version = engine._manager.store.new_version(engine._context.wall_ns)
+
+    for host, is_void in ("host-0", False), ("host-2", True):
+        message = HostReplaced(1, 0, get_store_id(mesh, host), version, ())
+        engine._replication._returns._stop_serving(None, message)
+        assert is_void == (token != engine.recovery.ledger.read_token(partition))
+
+
+def test_the_backups_of_a_dead_host_are_refused_until_they_are_orphaned(mesh, key):
+    engine, partition = get_engine(mesh, "host-2"), partition_of(key_hash(encode(key)))
+    claimant = get_store_id(mesh, "host-0")
+    departures = Departures(engine._context, engine._manager, engine._cluster)
+    departures._peers = Mock(host_ids=())
+    engine._manager.store.shared.write_hosts({claimant: 1})
+    find_row(mesh, "host-2", "host-1").dead_version = 1
+    claim = ClaimPartitions(1, 0, claimant, pack([partition]))
+
+    assert [partition] == unpack(finish(departures._release(claim)).refused)
+
+
+def test_a_large_store_gets_time_to_make_room_for_backups(world, monkeypatch):
+    monkeypatch.setattr(backup_sender, "SWEEP_BYTES_PER_SECOND", 100_000)
+
+    mesh = start(world, replicas=1)
+
+    tables = [place.store.backups for place in mesh.places.values()]
+    assert PARTITIONS == sum(table.protected for table in tables)

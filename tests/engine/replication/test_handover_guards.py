@@ -13,7 +13,9 @@ from meshcache.hashing import PARTITIONS, partition_of
 from meshcache.operations.remote.backups import read_backups
 from meshcache.store.backups import Grade
 from meshcache.store.partitions import State, pack, unpack
+from meshcache.store.recovery.outbox import Outbox
 from meshcache.store.recovery.purge import remove_keys
+from meshcache.wire.blocks import BlockRecord
 from meshcache.wire.messages import ClaimPartitions, Status, Verb, When
 from meshcache.wire.replication import SNAPSHOT_DONE
 from tests.engine.calls import settle, start
@@ -304,3 +306,35 @@ def test_a_host_repeats_its_offer_quickly_after_a_split(world, monkeypatch):
     mesh.simulator.advance(1.0)
 
     assert 8 <= offers.count(offers[0])
+
+
+@pytest.mark.slow
+def test_a_host_takes_no_partition_while_it_purges(lone, monkeypatch):
+    first = lone.places["host-0"].store.shared.host
+    is_second = property(lambda outbox: outbox._store.shared.host != first)
+    monkeypatch.setattr(Outbox, "is_catching_up", is_second)
+
+    join(lone)
+    lone.simulator.advance(2.0)
+
+    assert PARTITIONS == lone.held("host-0")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_valid", [False, True])
+def test_only_a_refused_entry_is_left_out_and_removed_from_the_backup(
+    lone, arriving, monkeypatch, is_valid
+):
+    engine = lone.simulator.seats[1].machine
+    (backfill,) = engine._replication.arrivals._backfills.values()
+    version, rejected = backfill.merge.version, {}
+    record = BlockRecord(arriving, b"theirs", version, 60.0, 0, 0)
+    monkeypatch.setattr(f"{Backfill.__module__}.decode_block", lambda _: [record])
+    backfill.merge.accepts = lambda *_: is_valid
+    backfill._on_rejected = rejected.update
+
+    list(backfill._store_checked(b""))
+
+    stored = backfill._store.read_version(arriving, lone.hash(arriving))
+    assert is_valid == (stored == version)
+    assert is_valid == (arriving not in rejected)

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from meshcache.operations.remote import writes
+from meshcache.operations.remote.reads import read_remote
 from meshcache.operations.remote.retry import MIN_BYTES_PER_SECOND, find_upstream
 from meshcache.store.changes import NOT_OURS
 from meshcache.store.store import LockUnavailable, Store
-from meshcache.wire.messages import Status, Verb
-from meshcache.wire.requests import WRITE
+from meshcache.wire.messages import Item, Status, Verb
+from meshcache.wire.requests import HIT, WRITE
 from tests.engine.calls import start
 
 pytestmark = pytest.mark.slow
@@ -54,3 +57,30 @@ def test_a_large_write_has_more_time_to_arrive_than_a_small_one(world):
     part = writes._build_request(runtime, upstream, WRITE, Verb.SET, [bytes(size)], 0.5)
 
     assert pytest.approx(1.5) == part.expires - part.sent_at
+
+
+def test_a_set_that_removes_its_key_on_0_4_sends_no_value_to_the_backup():
+    executed = writes.ExecutedWrite(b"c\0key", 1, 0, None)
+    strings = [bytes([Verb.SET])] * writes._STRINGS_OF_ONE_CHANGE
+    part = SimpleNamespace(strings=strings, sent_at=1.0)
+
+    writes._add_value(executed, part, Item(executed.key, b"value", 0), HIT, None)
+
+    assert executed.value is None
+
+
+def test_a_bulk_read_misses_a_key_whose_delete_is_queued(world):
+    mesh = start(world)
+    key, engine = mesh.key_on("host-1"), mesh.simulator.seats[0].machine
+    mesh.do(0, mesh.write, key, b"old")
+    later = engine._context.clock._replace(now=engine._context.now + 1)
+    list(engine.recovery.outbox.queue_keys([key], later))
+
+    def consume(_indexes, items):
+        pytest.fail(f"{items} have bypassed the outbox")
+
+    def read(seat):
+        keys = [(key, mesh.hash(key))]
+        return read_remote(mesh.runtime(seat), keys, consume, ask_owner=True)
+
+    assert [None] == mesh.do(0, read)
