@@ -623,7 +623,10 @@ class PartitionManager:
 
     def start_precopies(self, partitions: Collection[int]) -> StoreSteps[list[int]]:
         """Start empty replicas of partitions that this host will take over."""
-        swept = yield from self._drop_replicas(partitions, State.BACKUP)
+        # The backup of one that was reassigned meanwhile must last until it has moved.
+        owners = self.ownership.host_ids()
+        ours = [p for p in partitions if owners[p] == self._me]
+        swept = yield from self._drop_replicas(ours, State.BACKUP)
         empty = apply_event(CLOSED, PartitionEvent.PRECOPY, 0)
 
         def change(partition: int, word: int) -> int:

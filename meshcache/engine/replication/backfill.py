@@ -64,12 +64,15 @@ class Backfill(Follower):
         super().__init__(
             context, manager, cluster, host_id, role=role, bandwidth=bandwidth
         )
-        self.merge: Final = Merge(context, manager, host_id)
+        self.merge: Final = Merge(context, manager, host_id, self._list_other_merges)
         self._backfills = backfills
         self._on_finished = on_finished
         self._on_rejected = on_rejected
         self._is_contested = False
         self.failed: Final[set[int]] = set()
+
+    def _list_other_merges(self) -> list[Merge]:
+        return [other.merge for other in self._backfills if other is not self]
 
     def receive(self, release: ReleasedPartitions) -> StoreSteps[list[int]]:
         """Start serving the released partitions, and return those that are new here."""
@@ -176,24 +179,27 @@ class Backfill(Follower):
 
     def _store_checked(self, block: bytes) -> StoreSteps[None]:
         context, rejected = self._context, dict[bytes, int]()
-        received_at = context.now
+        received_at, held = context.now, dict[bytes, int]()
         for index, record in enumerate(decode_block(block), 1):
             if not self.is_mover():
                 raise LockUnavailable
             is_wanted = self._store.accepts_writes(key_hash(record.key))
             if record.flags & OVERSIZED:
                 context.counters.entries_skipped += 1
-            elif is_wanted and not (yield from self._merge_record(record, received_at)):
+            elif is_wanted and not (
+                yield from self._merge_record(record, received_at, held)
+            ):
                 rejected[record.key] = record.version
             if not index % RECORDS_PER_TURN:
                 yield TURN_PAUSE
         context.counters.replication_bytes_received += len(block)
         self._on_rejected(rejected)
+        self._manager.on_purged(held)
 
     def _merge_record(
-        self, record: BlockRecord, received_at: float
+        self, record: BlockRecord, received_at: float, held: dict[bytes, int]
     ) -> StoreSteps[bool]:
-        """Merge an entry if it is valid; return whether its key has a value then."""
+        """Merge an entry, or add it to those *held* back; False if it is rejected."""
         context, (key, value, version, ttl, _, _) = self._context, record
         self.merge.record_entry(hashed := key_hash(key), version)
         stored = self._store.get(key, hashed, context.now)
@@ -202,10 +208,12 @@ class Backfill(Follower):
         expires, own = received_at + ttl, self.merge.withheld.pop(key, None)
         if own is not None and own[2] > version:
             _, value, version, expires = own
-        merges = (backfill.merge for backfill in self._backfills)
-        if not self.merge.accepts(key, value, version, merges):
+        if not self.merge.accepts(key, value, version):
             return False
         entry = key, value, version, expires
+        if (yield from self.merge.hold_back(entry)):
+            held[key] = version
+            return True
         code = yield from self._store.merge(entry, *context.clock)
         context.counters.entries_arrived += code >= Code.VERSION
         context.counters.entries_skipped += code == Code.TOO_LARGE

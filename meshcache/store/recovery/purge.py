@@ -53,19 +53,13 @@ def purge(
     """
     bits, cursor, changed = pack(partitions), 0, set[int]()
     while partitions:
-        now, wall_ns = read_clock()
-        cursor, entries = store.walk(cursor, bits, now, STEP_BYTES)
+        clock = read_clock()
+        cursor, entries = store.walk(cursor, bits, clock.now, STEP_BYTES)
         unserved, served = list[bytes](), dict[bytes, int]()
-        past = max(now - BACKDATING, min(now, 1.0))
         for key, _, version, _ in filter(is_suspect, entries):
             changed.add(partition := partition_of(key_hash(key)))
             if store.shared.is_served(partition):
-                # The store only merges entries that are alive at the time it is given.
-                expired = key, b"", version, past
-                if (
-                    yield from store.merge(expired, past - 1, wall_ns)
-                ) == Code.TOO_LARGE:
-                    store.invalidate_partitions((partition,), wall_ns)
+                yield from expire(store, key, version, clock)
                 served[key] = version
             if not store.shared.is_served(partition):
                 unserved.append(key)
@@ -78,6 +72,15 @@ def purge(
         yield LocalDelay(STEP_PAUSE)
     store.notify_watchers()
     return changed
+
+
+def expire(store: Store, key: bytes, version: int, clock: Clock) -> StoreSteps[None]:
+    """Store an expired entry, which keeps out the versions before *version*."""
+    # The store only merges entries that are alive at the time it is given.
+    past = max(clock.now - BACKDATING, min(clock.now, 1.0))
+    code = yield from store.merge((key, b"", version, past), past - 1, clock.wall_ns)
+    if code == Code.TOO_LARGE:
+        store.invalidate_partitions((partition_of(key_hash(key)),), clock.wall_ns)
 
 
 def _retire(store: Store, keys: list[bytes]) -> StoreSteps[None]:

@@ -39,16 +39,22 @@ def finish(steps):
             return end.value
 
 
-@pytest.fixture
-def manager():
-    """That of a host that serves `KEY`, and knows another host."""
+def make_manager():
+    """Return that of an empty host, which knows another host."""
     store = open_private_store(2_000_000).store
     recovery = RecoveryState(store, map_recovery(store, None), 0.0)
     manager = PartitionManager(store, Placement(), recovery)
     finish(manager.update_hosts({store.shared.host: 1, OTHER_HOST: 1}, ()))
     store.track_hosts({store.shared.host, OTHER_HOST}, 0.0)
+    return manager
+
+
+@pytest.fixture
+def manager():
+    """That of a host that serves `KEY`."""
+    manager = make_manager()
     finish(manager.open([PARTITION]))
-    finish(store.write(KEY, HASHED, b"old", 2000.0, *CLOCK))
+    finish(manager.store.write(KEY, HASHED, b"old", 2000.0, *CLOCK))
     return manager
 
 
@@ -126,7 +132,7 @@ def test_a_dead_owner_does_not_refute_what_a_new_host_has_written_since(
 
     finish(merge.receive(ReleasedPartitions({PARTITION: NO_WRITES}, (), written)))
 
-    assert is_merged == merge.accepts(KEY, b"theirs", written, ())
+    assert is_merged == merge.accepts(KEY, b"theirs", written)
 
 
 @pytest.mark.parametrize("is_behind", [False, True])
@@ -138,7 +144,7 @@ def test_a_merge_refuses_a_tag_whose_invalidation_the_sender_lacks(
     finish(store.invalidate_tags([5], CLOCK.wall_ns + 10**6))
     manager.outbox.cursors.write(Cursor(OTHER_HOST, behind=is_behind, absent=False))
 
-    assert is_behind != merge.accepts(b"c\0tagged", value, version, ())
+    assert is_behind != merge.accepts(b"c\0tagged", value, version)
 
 
 def test_a_partition_that_is_still_served_is_not_reported_as_released(manager):
@@ -181,6 +187,15 @@ def test_no_replica_starts_of_a_partition_that_was_reassigned_meanwhile(
     monkeypatch.setattr(manager, "_transition", withdraw_first)
 
     assert [] == finish(manager.start_precopies([ours]))
+
+
+def test_a_precopy_that_comes_too_late_leaves_the_backup(manager):
+    theirs = find_assigned(manager, OTHER_HOST)
+    finish(manager.start_backups([theirs], OTHER_HOST, lambda: True))
+
+    finish(manager.start_precopies([theirs]))
+
+    assert State.BACKUP is manager.store.shared.get_state(theirs)
 
 
 def test_a_released_partition_no_longer_waits_for_a_check(manager):

@@ -1,0 +1,76 @@
+"""A host that receives both sides of a partition, in every order of their steps."""
+
+from __future__ import annotations
+
+from itertools import combinations
+from unittest.mock import Mock
+
+import pytest
+
+from meshcache import Config
+from meshcache.engine.context import EngineCounters
+from meshcache.engine.replication.backfill import Backfill
+from meshcache.engine.replication.merging import ReleasedPartitions
+from meshcache.model import host_id_of
+from meshcache.store.recovery.lineage import WriteHistory
+from meshcache.wire.blocks import LOGGED, BlockRecord
+from tests.engine.partitions.test_transition_guards import (
+    CLOCK,
+    KEY,
+    PARTITION,
+    finish,
+    make_manager,
+    read,
+)
+
+pytestmark = pytest.mark.slow
+
+OLD = 10**15
+NEW, RELEASED = OLD + 1, OLD + 2
+
+
+def send(manager, backfills, rejected, store, version):
+    """Yield after the release, the entry and the end of one sender's handover."""
+    context = Mock(now=CLOCK.now, clock=CLOCK, wall_offset_ns=0)
+    context.config, context.counters = Config(), EngineCounters()
+    backfill = Backfill(
+        *(context, manager, Mock(), host_id_of(store)),
+        backfills=backfills,
+        on_finished=None,
+        on_rejected=rejected.update,
+        role=Mock(),
+        bandwidth=None,
+    )
+    backfills.append(backfill)
+    histories = {PARTITION: WriteHistory(RELEASED)}  # It may have written any key.
+    yield finish(backfill.receive(ReleasedPartitions(histories, (), RELEASED)))
+
+    record = BlockRecord(KEY, b"%d" % version, version, 60.0, LOGGED)
+    yield finish(backfill.store([record.encode()] if version else []))
+
+    backfills.remove(backfill)
+    for other in backfills:
+        other.merge.inherit(backfill.merge)
+    unfinished = [PARTITION] if backfills else []
+    yield finish(manager.finish_arrival(histories, unfinished=unfinished))
+
+
+def merge_in_every_order(*versions):
+    """Yield the version that is left, and whether the backups were to remove it."""
+    for turns in combinations(range(6), 3):
+        manager, backfills, rejected = make_manager(), [], {}
+        first, second = (
+            send(manager, backfills, rejected, *each) for each in enumerate(versions, 8)
+        )
+        for turn in range(6):
+            next(first if turn in turns else second)
+        yield int(read(manager) or 0), KEY in rejected
+
+
+def test_a_key_that_both_senders_have_is_kept():
+    assert {(OLD, False)} == {*merge_in_every_order(OLD, OLD)}
+
+
+@pytest.mark.parametrize("later", [0, NEW], ids=["deleted", "overwritten"])
+def test_a_value_that_one_sender_has_replaced_does_not_return(later):
+    assert {0, later} >= {left for left, _ in merge_in_every_order(OLD, later)}

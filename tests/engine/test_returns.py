@@ -1,0 +1,98 @@
+"""A host joins while another is away, so it merges with a host that it never lost."""
+
+from __future__ import annotations
+
+import os
+from itertools import permutations, product
+
+import pytest
+
+from meshcache.engine.replication.backfill import Backfill
+from meshcache.engine.replication.promotion import Promotions
+from meshcache.testing.network import Conditions
+from tests.engine.sweep import CALM_RATE, FAULT_SECONDS, Scene
+
+pytestmark = pytest.mark.slow
+
+VICTIM, NEW = "host-2", "host-3"
+
+IS_LONG = bool(os.environ.get("TESTS_LONG"))
+FAULTS = "only_send", "cut_off", "pause", "crash"
+CHANGES = "joined", "replaced", "leaving", "joining", "claiming"
+ALL = [*product(FAULTS, CHANGES, ("stays", "stops", "dies"))]
+SAMPLE = [
+    ("only_send", "claiming", "dies"),
+    ("cut_off", "claiming", "stops"),
+    ("cut_off", "replaced", "stays"),
+    ("crash", "joined", "dies"),
+]
+
+
+def fail(scene, fault):
+    """Keep the victim away until the others have replaced it."""
+    simulator = scene.simulator
+    scene.idle.add(VICTIM)
+    sides = scene.nodes([VICTIM]), scene.nodes({*scene.hosts()} - {VICTIM})
+    if fault == "only_send":
+        simulator.firewall(*sides)
+    elif fault == "cut_off":
+        simulator.partition(*sides)
+    elif fault == "pause":
+        simulator.pause(*sides[0], FAULT_SECONDS + 0.01)
+    elif sides[0]:
+        scene.mesh.stop_host(VICTIM)
+    scene.work(FAULT_SECONDS, CALM_RATE)
+
+
+def await_merge(scene, monkeypatch):
+    """Return once the victim has released partitions to the new host, if it has any."""
+    add, pairs = Backfill.add, set()
+    victim = scene.simulator.seats[scene.mesh.node_on(VICTIM)].machine
+
+    def record(backfill, partitions):
+        pairs.add((backfill._context.me.host, backfill.host_id))
+        add(backfill, partitions)
+
+    monkeypatch.setattr(Backfill, "add", record)
+    for _ in range(1000):
+        scene.work(0.01, CALM_RATE)
+        has_discarded = victim._context.counters.restarts_discarded
+        if has_discarded or (NEW, victim.me.host_id) in pairs:
+            return
+    pytest.fail("the new host has not merged with the victim")
+
+
+def drain(scene, host):
+    scene.idle.add(host)
+    scene.mesh.drain_host(host)
+
+
+@pytest.mark.parametrize(("fault", "change", "end"), ALL if IS_LONG else SAMPLE)
+def test_a_change_around_a_return_loses_no_key(world, monkeypatch, fault, change, end):
+    scene = Scene(world, None, 1)
+    mesh, simulator = scene.mesh, scene.simulator
+    fail(scene, fault)
+    mesh.add_worker(NEW)
+    if change == "replaced":
+        drain(scene, "host-1")
+    if change in {"joined", "replaced", "leaving"}:
+        fail(scene, fault)
+    if change == "leaving":
+        drain(scene, "host-1")
+    if change == "claiming":  # Its streams have timed out, so it asks both sides.
+        monkeypatch.setattr(Promotions, "start", lambda *arguments: arguments[-1]())
+    if fault == "crash":
+        mesh.add_worker(VICTIM)
+    simulator.heal()
+    mesh.find_each_other()
+    for ends in permutations(scene.nodes(scene.hosts()), 2):
+        simulator.worsen(ends[:1], ends[1:], Conditions(jitter=0.03))
+    await_merge(scene, monkeypatch)
+
+    if end == "dies":
+        mesh.stop_host(VICTIM, silent=True)
+    elif end == "stops":
+        drain(scene, VICTIM)
+    scene.work(2.0, CALM_RATE)
+
+    scene.recover()
