@@ -1,8 +1,9 @@
-"""A host joins while another is away, so it merges with a host that it never lost."""
+"""Hosts join and leave while a failed one is away, or just as it returns."""
 
 from __future__ import annotations
 
 import os
+import random
 from itertools import permutations, product
 
 import pytest
@@ -20,6 +21,7 @@ IS_LONG = bool(os.environ.get("TESTS_LONG"))
 FAULTS = "only_send", "cut_off", "pause", "crash"
 CHANGES = "joined", "replaced", "leaving", "joining", "claiming"
 ALL = [*product(FAULTS, CHANGES, ("stays", "stops", "dies"))]
+SEEDS = range(120) if IS_LONG else (9, 17, 25, 61)
 SAMPLE = [
     ("only_send", "claiming", "dies"),
     ("cut_off", "claiming", "stops"),
@@ -42,6 +44,31 @@ def fail(scene, fault):
     elif sides[0]:
         scene.mesh.stop_host(VICTIM)
     scene.work(FAULT_SECONDS, CALM_RATE)
+
+
+def heal(scene, jitter):
+    if VICTIM not in scene.hosts():
+        scene.mesh.add_worker(VICTIM)
+    scene.simulator.heal()
+    scene.mesh.find_each_other()
+    slow_down(scene, jitter)
+
+
+def slow_down(scene, jitter):
+    for ends in permutations(scene.nodes(scene.hosts()), 2):
+        scene.simulator.worsen(ends[:1], ends[1:], Conditions(jitter=jitter))
+
+
+def finish(scene, fault, end):
+    """Let the victim meet its *end*, and check every key."""
+    if end == "dies":
+        scene.mesh.stop_host(VICTIM, silent=True)
+    elif end == "stops":
+        drain(scene, VICTIM)
+    elif end == "again":
+        fail(scene, fault)
+    scene.work(2.0, CALM_RATE)
+    scene.recover()
 
 
 def await_merge(scene, monkeypatch):
@@ -70,9 +97,8 @@ def drain(scene, host):
 @pytest.mark.parametrize(("fault", "change", "end"), ALL if IS_LONG else SAMPLE)
 def test_a_change_around_a_return_loses_no_key(world, monkeypatch, fault, change, end):
     scene = Scene(world, None, 1)
-    mesh, simulator = scene.mesh, scene.simulator
     fail(scene, fault)
-    mesh.add_worker(NEW)
+    scene.mesh.add_worker(NEW)
     if change == "replaced":
         drain(scene, "host-1")
     if change in {"joined", "replaced", "leaving"}:
@@ -81,18 +107,31 @@ def test_a_change_around_a_return_loses_no_key(world, monkeypatch, fault, change
         drain(scene, "host-1")
     if change == "claiming":  # Its streams have timed out, so it asks both sides.
         monkeypatch.setattr(Promotions, "start", lambda *arguments: arguments[-1]())
-    if fault == "crash":
-        mesh.add_worker(VICTIM)
-    simulator.heal()
-    mesh.find_each_other()
-    for ends in permutations(scene.nodes(scene.hosts()), 2):
-        simulator.worsen(ends[:1], ends[1:], Conditions(jitter=0.03))
+    heal(scene, jitter=0.03)
     await_merge(scene, monkeypatch)
 
-    if end == "dies":
-        mesh.stop_host(VICTIM, silent=True)
-    elif end == "stops":
-        drain(scene, VICTIM)
-    scene.work(2.0, CALM_RATE)
+    finish(scene, fault, end)
 
-    scene.recover()
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_changes_at_the_moment_of_a_return_lose_no_key(world, monkeypatch, seed):
+    rng, scene = random.Random(seed), Scene(world, None, seed + 2)
+    fault, change = FAULTS[seed % 4], rng.choice(["join", "leave", "leave", "both"])
+    end = rng.choice(["stays", "stops", "dies", "again"])
+    if change == "leave":
+        scene.mesh.add_worker(NEW)
+        scene.await_settled()
+    fail(scene, fault)
+    if rng.random() < 0.25 and change == "join":
+        monkeypatch.setattr(Promotions, "start", lambda *arguments: arguments[-1]())
+    heal(scene, jitter := rng.choice([0.005, 0.03, 0.08]))
+    scene.work(0.001 + rng.random() ** 3 * 1.2, CALM_RATE)
+    if change != "leave":
+        scene.mesh.add_worker(NEW)
+        slow_down(scene, jitter)
+        scene.work(0.001 + rng.random() * 1.2, CALM_RATE)
+    if change != "join":
+        drain(scene, "host-1")
+    scene.work(0.001 + rng.random() ** 2 * 3.5, CALM_RATE)
+
+    finish(scene, fault, end)

@@ -114,6 +114,7 @@ class Returns:
         # Or the sender could take a partition that it released for that backup.
         manager.forget_backups_on(message.store, message.version)
         others = self._list_side() - {context.me.store, *message.side}
+        others -= self._cluster.upstreams.list_new_hosts()  # They took no side.
         own_side = 1 + sum(bool(peers.list_usable(host_id_of(s))) for s in others)
         was_paused = context.now >= manager.store.shared.trusted_until
         if message.store not in manager.ownership.hosts():

@@ -25,6 +25,7 @@ from meshcache.engine.context import Context
 from meshcache.engine.dispatch import Dispatch
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.partitions.ownership import digest_stores
+from meshcache.engine.replication.merging import has_reunited
 from meshcache.model import State, host_id_of
 from meshcache.wire.messages import Reason, Refused
 from meshcache.wire.outgoing import Route
@@ -48,6 +49,7 @@ class Witnesses:
         dispatch: Dispatch,
     ) -> None:
         self._context = context
+        self._manager = manager
         self._store = manager.store
         self._ownership = manager.ownership
         self._cluster = cluster
@@ -68,7 +70,8 @@ class Witnesses:
         # A node that was started in a split has never met them.
         silent.update(filterfalse(cluster.router.has_heard_of, self._ownership.hosts()))
         if store not in silent:
-            table.unconfirmed_loss = 0  # News of a shutdown has reached this host.
+            if not has_reunited(self._context, self._manager):
+                table.unconfirmed_loss = 0  # News of a shutdown has reached this host.
         elif not table.unconfirmed_loss and self._ownership.is_outnumbered_by(
             silent.union(cluster.hosts.weights())
         ):
@@ -122,6 +125,8 @@ class Witnesses:
         has_returned = self._store.backups.unconfirmed_loss in others
         if has_returned and self._ownership.review().misplaced:
             return []  # It still serves the partitions that it has taken from them.
+        # A host that has just joined may not know that this one was replaced.
+        others = others - self._cluster.upstreams.list_new_hosts() or others
         # A fixed order keeps the number of connections low.
         ordered = sorted(others, key=lambda store: store ^ me)
         turns = zip_longest(*(peers.list_usable(host_id_of(s)) for s in ordered))
