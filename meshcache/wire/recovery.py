@@ -111,12 +111,14 @@ class ApplyBacklog(NamedTuple):
 
     The sender has applied the record to the entries up to that version, so newer ones
     that it hands over are valid. The version is 0 if some hosts still lack the record.
+    The oldest record is `age_ms` old.
     """
 
     rid: U64
     epoch: U64
     store: U64
     delivery: Delivery
+    age_ms: U64
     versions: Annotated[tuple[U64, ...], Bound(0, MAX_BATCH_RECORDS)]
     records: Annotated[tuple[Invalidation, ...], Bound(0, MAX_BATCH_RECORDS)]
 

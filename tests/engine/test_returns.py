@@ -21,12 +21,13 @@ IS_LONG = bool(os.environ.get("TESTS_LONG"))
 FAULTS = "only_send", "cut_off", "pause", "crash"
 CHANGES = "joined", "replaced", "leaving", "joining", "claiming"
 ALL = [*product(FAULTS, CHANGES, ("stays", "stops", "dies"))]
-SEEDS = range(120) if IS_LONG else (9, 17, 25, 61)
+SEEDS = range(120) if IS_LONG else (9, 10, 17, 25, 32, 53)
 SAMPLE = [
     ("only_send", "claiming", "dies"),
     ("cut_off", "claiming", "stops"),
     ("cut_off", "replaced", "stays"),
     ("crash", "joined", "dies"),
+    ("crash", "claiming", "dies"),
 ]
 
 
@@ -44,6 +45,13 @@ def fail(scene, fault):
     elif sides[0]:
         scene.mesh.stop_host(VICTIM)
     scene.work(FAULT_SECONDS, CALM_RATE)
+
+
+def miss_invalidation(scene, fault):
+    fail(scene, fault)
+    if fault == "pause":
+        scene.simulator.pause(*scene.nodes([VICTIM]), 0.3)
+    scene.mesh.do(0, scene.renew)
 
 
 def heal(scene, jitter):
@@ -97,7 +105,7 @@ def drain(scene, host):
 @pytest.mark.parametrize(("fault", "change", "end"), ALL if IS_LONG else SAMPLE)
 def test_a_change_around_a_return_loses_no_key(world, monkeypatch, fault, change, end):
     scene = Scene(world, None, 1)
-    fail(scene, fault)
+    miss_invalidation(scene, fault)
     scene.mesh.add_worker(NEW)
     if change == "replaced":
         drain(scene, "host-1")
@@ -121,7 +129,7 @@ def test_changes_at_the_moment_of_a_return_lose_no_key(world, monkeypatch, seed)
     if change == "leave":
         scene.mesh.add_worker(NEW)
         scene.await_settled()
-    fail(scene, fault)
+    miss_invalidation(scene, fault)
     if rng.random() < 0.25 and change == "join":
         monkeypatch.setattr(Promotions, "start", lambda *arguments: arguments[-1]())
     heal(scene, jitter := rng.choice([0.005, 0.03, 0.08]))

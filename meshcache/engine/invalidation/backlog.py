@@ -104,16 +104,15 @@ class Backlogs:
             return
         since = max(cursor.since, self._created_at.get(cursor.store, 0.0))
         needed = [e for e in batch if self._is_needed(e, cursor, since)]
-        records, versions = [e.record for e in needed], [*map(self._date, needed)]
+        records = [e.record for e in needed]
         if cursor.start < (batch[0].position if batch else start):
             records += self._list_overwritten(since)
         end = batch[-1].end if batch else start
         done = partial(self._finish, cursor, end)
         context.counters.outbox_sent += len(records)
-        if end >= cursor.end:
-            self.send(peer, records, Delivery.BACKLOG_END, done, versions)
-        elif records:
-            self.send(peer, records, Delivery.BACKLOG, done, versions)
+        if records or end >= cursor.end:
+            delivery = Delivery.BACKLOG_END if end >= cursor.end else Delivery.BACKLOG
+            self.send(peer, records, delivery, done, needed)
         else:
             self._finish(cursor, end, delivered=True)
 
@@ -164,10 +163,13 @@ class Backlogs:
         records: list[Invalidation],
         delivery: Delivery,
         done: Callable[[bool], None],
-        versions: Sequence[int] = (),
+        dated: Sequence[Logged] = (),
     ) -> None:
-        """Send one batch, and tell *done* whether the peer has applied it."""
-        sent_at = self._context.now
+        """Send one batch, and tell *done* whether the peer has applied it.
+
+        In a backlog, *dated* has the log's entries for the first *records*.
+        """
+        sent_at, versions = self._context.now, [*map(self._date, dated)]
 
         def answered(answer: Answer | Loss) -> None:
             if isinstance(answer, InvalidationsApplied):
@@ -181,7 +183,8 @@ class Backlogs:
         def build(rid: int, epoch: int) -> ApplyBacklog | ApplyInvalidations:
             head = rid, epoch, self._store.shared.host, delivery
             if versions and peer.member.dates_backlogs:
-                return ApplyBacklog(*head, (*versions,), (*records,))
+                age = max(sent_at - min(logged.at for logged in dated), 0.0)
+                return ApplyBacklog(*head, int(age * 1000), (*versions,), (*records,))
             return ApplyInvalidations(*head, 0, (*records,))
 
         self._calls.request(peer, build, answered)

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from itertools import groupby
 from typing import Final, TypeAlias, final
 
 from meshcache.clock import MAX_VERSION
@@ -36,6 +37,7 @@ from meshcache.store.changes import DONE
 from meshcache.store.closures import CLOSURE_SECONDS
 from meshcache.store.recovery.invalidator import advance_clock
 from meshcache.store.recovery.log import Progress
+from meshcache.store.recovery.outbox import LOOKBACK
 from meshcache.store.store import StoreSteps
 from meshcache.wire.outgoing import Route
 from meshcache.wire.recovery import (
@@ -314,7 +316,9 @@ def _apply_backlog(
     invalidator = manager.recovery.invalidator
     known = outbox.broadcasts.find_ids(record.id for record in message.records)
     missed = dict.fromkeys((r for r in message.records if r.id not in known), 0)
+    dated_at = context.now
     if isinstance(message, ApplyBacklog) and _is_idle(context, manager, peers):
+        dated_at = _backdate(context, manager, message)
         dates = zip(message.records, message.versions, strict=False)
         missed |= {r: v for r, v in dates if r in missed and v < MAX_VERSION}
     for record, version in missed.items():
@@ -328,7 +332,9 @@ def _apply_backlog(
         yield from store.detach_loads(None)
     if logged := [record for record in missed if record.id]:
         position = outbox.broadcasts.head
-        yield from outbox.log(logged, context.now, Progress.RECEIVED)
+        for is_dated, records in groupby(logged, lambda record: missed[record] > 0):
+            at = dated_at if is_dated else context.now
+            yield from outbox.log([*records], at, Progress.RECEIVED)
         has_pattern = any(read_pattern(record) is not None for record in logged)
         if has_pattern or (oldest and store.has_versions_above(oldest)):
             yield from outbox.queue_purge(position, is_dated=bool(oldest))
@@ -338,6 +344,29 @@ def _apply_backlog(
         store.invalidate_near(range(PARTITIONS))
     if message.delivery is Delivery.BACKLOG_END:
         yield from outbox.mark_synced(message.store)
+
+
+def _backdate(
+    context: Context, manager: PartitionManager, message: ApplyBacklog
+) -> float:
+    """Return the time at which to log the records that this host has missed.
+
+    A host that has joined since would take them for new, and drop valid entries. It
+    needs them only if it has entries from this one. Absent hosts need them in any case.
+    """
+    cursors = manager.outbox.cursors.read().values()
+    losses = (c.lost_at for c in cursors if c.store == message.store and not c.synced)
+    since = min([context.now - message.age_ms / 1000, *filter(None, losses)])
+    handed_at = (manager.recovery.ledger.sent_at + 1) / 1000
+    keepers = {store for store, _ in manager.store.backups.list_backups()}
+    has_heir = any(
+        c.met_at <= handed_at or (c.store in keepers and not c.lost_at)
+        for c in cursors
+        if c.met_at > since
+    )
+    if has_heir or not manager.ownership.has_two_holders:
+        return context.now
+    return max([since - LOOKBACK, *(c.since for c in cursors if c.absent)])
 
 
 def _is_idle(context: Context, manager: PartitionManager, peers: Peers) -> bool:

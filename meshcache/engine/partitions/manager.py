@@ -76,6 +76,7 @@ class PartitionManager:
         ownership: answers which host owns a partition, and what has to move.
         stream: reads the store's snapshot and log.
         on_purged: gets the versions of discarded entries, for their backups.
+        informed_at: when all hosts last confirmed their backlogs after a pause.
 
     Args:
         store: this host's store.
@@ -98,10 +99,15 @@ class PartitionManager:
         self.ownership: Final = Ownership(store, placement, recovery.ledger)
         self.stream: Final = StreamReader(store, always_logged=always_logged)
         self.on_purged: Callable[[dict[bytes, int]], object] = lambda _versions: None
+        self.informed_at = 0.0
         self._me = host_id_of(store.shared.host)
         self._lineage = recovery.lineage
         self._ledger = recovery.ledger
         self._swept: set[int] = set()
+
+    def is_uninformed(self, now: float) -> bool:
+        """Return whether this host was paused, and may still lack invalidations."""
+        return self.informed_at < self.store.shared.trusted_until <= now
 
     def update_hosts(
         self,

@@ -95,6 +95,8 @@ class PauseRecovery:
             return
 
         def on_answers(standings: dict[int, Standing] | None) -> None:
+            if standings is not None:
+                self._manager.informed_at = now
             # After another pause, the answers may be out of date.
             is_recent = self._context.now < now + self._seconds
             if (

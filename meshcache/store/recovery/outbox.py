@@ -278,7 +278,9 @@ class Outbox:
         cursors = self.cursors.read()
         for store, cursor in cursors.items():
             if not cursor.absent and store not in present:
-                lost = _rewind(cursor, 0, last_contact(store) - LOOKBACK)
+                # Its first backlog is not repeated: that has skipped the older records.
+                start = 0 if cursor.since else cursor.start
+                lost = _rewind(cursor, start, last_contact(store) - LOOKBACK)
                 lost_at = max(last_contact(store), now - MIN_DETECTION_TIME)
                 lost = lost._replace(absent=True, synced=False, lost_at=lost_at)
                 self.cursors.write(lost)

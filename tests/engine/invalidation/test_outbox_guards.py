@@ -56,6 +56,22 @@ def test_a_new_host_gets_an_older_clear_only_until_that_is_delivered(world):
     assert not backlogs._is_needed(logged, Cursor(7), since=2.0)
 
 
+def test_a_host_that_is_lost_again_needs_only_what_followed_its_first_backlog(world):
+    mesh = world()
+    mesh.start(1, hosts=1)
+    outbox = mesh.simulator.seats[0].machine.recovery.outbox
+    before, after = (Invalidation(n, Scope.CACHE, b"c") for n in (1, 2))
+    list(outbox.log([before], 10.0, Progress.RECEIVED))
+    outbox.track_hosts([7], lambda _: 10.0, 10.0)
+    list(outbox.advance(outbox.cursors.read()[7], outbox.broadcasts.head))
+    list(outbox.log([after], 11.0, Progress.RECEIVED))
+
+    outbox.track_hosts([], lambda _: 11.0, 15.0)
+
+    backlog = outbox.broadcasts.read(outbox.cursors.read()[7].start)
+    assert [after] == [logged.record for logged in backlog]
+
+
 @pytest.mark.slow
 def test_a_late_invalidation_ends_the_copies_of_other_hosts_values(world):
     mesh = world()

@@ -10,7 +10,7 @@ import pytest
 from meshcache import Config
 from meshcache.engine.context import EngineCounters
 from meshcache.engine.replication.backfill import Backfill
-from meshcache.engine.replication.merging import ReleasedPartitions
+from meshcache.engine.replication.merging import Merge, ReleasedPartitions
 from meshcache.model import host_id_of
 from meshcache.store.recovery.lineage import WriteHistory
 from meshcache.wire.blocks import LOGGED, BlockRecord
@@ -48,6 +48,7 @@ def send(manager, backfills, rejected, store, version):
     record = BlockRecord(KEY, b"%d" % version, version, 60.0, LOGGED)
     yield finish(backfill.store([record.encode()] if version else []))
 
+    finish(backfill.merge.finish([PARTITION]))
     backfills.remove(backfill)
     for other in backfills:
         other.merge.inherit(backfill.merge)
@@ -71,6 +72,11 @@ def test_a_key_that_both_senders_have_is_kept():
     assert {(OLD, False)} == {*merge_in_every_order(OLD, OLD)}
 
 
-@pytest.mark.parametrize("later", [0, NEW], ids=["deleted", "overwritten"])
-def test_a_value_that_one_sender_has_replaced_does_not_return(later):
-    assert {0, later} >= {left for left, _ in merge_in_every_order(OLD, later)}
+def test_a_key_that_one_sender_has_deleted_does_not_return():
+    assert {0} == {left for left, _ in merge_in_every_order(OLD, 0)}
+
+
+def test_a_new_host_keeps_the_newer_of_two_values(monkeypatch):
+    monkeypatch.setattr(Merge, "_has_joined_others", lambda *_: True)
+
+    assert {(NEW, False)} == {*merge_in_every_order(OLD, NEW)}
