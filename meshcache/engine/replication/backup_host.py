@@ -51,6 +51,7 @@ class BackupHost:
         has_others: whether it also keeps backups from before this host's restart.
         digest: that of the partitions that it has reported.
         changed: whether the complete partitions differ from those in the ledger.
+        has_progressed: whether the ledger lacks the start or the end of a snapshot.
         announced: the last term that it has confirmed, and whether it was current.
         description, described: what it should be told, and has confirmed in which term.
         is_checked: whether it has answered a batch since its last assignment.
@@ -86,6 +87,7 @@ class BackupHost:
     has_others: bool = False
     digest: int = 0
     changed: bool = False
+    has_progressed: bool = False
     announced: tuple[int, bool] = 0, False
     description: Description = 0, frozenset(), frozenset()
     described: object = None
@@ -212,6 +214,7 @@ class BackupHost:
                 }
                 for partition in done - self.complete:
                     self.table.set_backup(partition, self.row, Grade.COMPLETE)
+                    self.changed = True
                 self.complete |= done
                 self.inherited -= done
                 self.unsent -= done
@@ -221,7 +224,7 @@ class BackupHost:
     def _set_kept(self, kept: set[int]) -> None:
         for segment in split_by_segment(self.kept ^ kept, self.segments):
             self.ahead.discard(segment)  # It was read for other partitions.
-        self.kept, self.kept_bits = kept, pack(kept)
+        self.kept, self.kept_bits, self.changed = kept, pack(kept), True
         self.unsent &= kept
         self.complete &= kept | self.offered
         self.inherited &= kept | self.offered
@@ -237,7 +240,9 @@ class BackupHost:
 
     def _set_incomplete(self, partitions: set[int]) -> None:
         self.incomplete, self.incomplete_bits = partitions, pack(partitions)
-        self.changed = True
+        self.has_progressed = True
+        # After a lost log, a review of all backups could outlast the next one.
+        self.changed |= not (self.description[0] and partitions <= self.complete)
 
 
 # --- Keep the log for a backup in memory while that host has not replied yet --------

@@ -199,10 +199,18 @@ class ReplicationState:
         return _digest(self.read_token(partition), 0)
 
     def record_backups(
-        self, backups: Iterable[tuple[int, int, int]], cursors: Sequence[StreamCursor]
+        self,
+        partitions: Iterable[int],
+        backups: Iterable[tuple[int, int, int]],
+        cursors: Sequence[StreamCursor],
     ) -> None:
-        """Replace the complete backups: each a partition, its token and a store id."""
-        digests = array("I", bytes(4 * PARTITIONS))
+        """Replace the complete backups of *partitions*.
+
+        Each of *backups* is a partition, its token and a store id.
+        """
+        digests = array("I", self._backups.tobytes())
+        for partition in partitions:
+            digests[partition] = 0
         for partition, token, store in backups:
             digests[partition] = _digest(token, store)
         sequence = self.words[_Word.SEQUENCE] & 0xFFFF_FFFF | 1

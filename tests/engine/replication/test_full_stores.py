@@ -8,7 +8,7 @@ from itertools import count
 import pytest
 
 from meshcache.engine.replication.backup_sender import BackupSender
-from meshcache.hashing import partition_of
+from meshcache.hashing import PARTITIONS, partition_of
 from meshcache.host.resize import warn_if_displaced, warn_if_too_small
 from meshcache.model import host_id_of
 from meshcache.store.backups import Lag
@@ -169,6 +169,43 @@ def test_a_backup_that_has_lost_the_log_needs_no_assignment(world, monkeypatch):
 
     assert engine.stats()["engine"]["backups_restarted"]
     assert all(mesh.places["host-1"].store.get_any_state(key, 0.0) for key in keys)
+
+
+def test_a_lost_log_costs_a_complete_backup_nothing_but_a_snapshot(world, monkeypatch):
+    mesh = world(replicas=1)
+    mesh.start(2, hosts=2)
+    mesh.simulator.advance(2.0)
+    engine, store = mesh.simulator.seats[0].machine, mesh.places["host-0"].store
+    ledger, other = engine.recovery.ledger, mesh.places["host-1"].store.shared.host
+    owned = filter(store.shared.is_served, range(PARTITIONS))
+    tokens = {partition: ledger.read_token(partition) for partition in owned}
+    monkeypatch.delattr(BackupSender, "_send_description")
+    monkeypatch.delattr(BackupSender, "_choose_hosts")
+
+    overwrite_log(mesh)
+    mesh.simulator.advance_until(
+        lambda: engine._context.counters.backups_restarted, within=5.0, every=0.0002
+    )
+
+    assert not engine.complete
+    assert ledger.find_backups(other, tokens)[0] < tokens.keys()
+    mesh.simulator.advance_until(lambda: engine.complete, within=5.0)
+    assert ledger.find_backups(other, tokens)[0] == tokens.keys()
+
+
+def test_a_host_stays_settled_while_its_log_turns_over_quickly(world):
+    mesh = world(replicas=1)
+    mesh.start(2, hosts=2)
+    mesh.simulator.advance(0.2)
+    engine, answers = mesh.simulator.seats[0].machine, []
+    key = mesh.key_on("host-0")
+
+    for _ in range(400):
+        mesh.begin(0, mesh.write, key, VALUE)
+        mesh.simulator.advance(0.002)
+        answers.append(engine.complete)
+
+    assert all(answers[200:])
 
 
 @pytest.mark.parametrize("moment", ["before", "during", "after"])
