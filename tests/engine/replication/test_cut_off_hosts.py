@@ -245,8 +245,14 @@ def test_partitions_that_a_withdrawn_host_never_got_are_soon_served_again(
     cut_off(mesh)
     await_takeover(mesh, "host-0", "host-1")
     mesh.simulator.advance(1.0)
+    on_released = Arrivals._on_released
+
+    def lose_partitions(arrivals, peer, answer, done):
+        if not any(answer.given):  # An early claim is refused, and must be repeated.
+            on_released(arrivals, peer, answer, done)
+
     with monkeypatch.context() as patch:
-        patch.setattr(Arrivals, "_on_released", lambda *_: None)
+        patch.setattr(Arrivals, "_on_released", lose_partitions)
         mesh.simulator.heal()
         mesh.find_each_other()
         mesh.simulator.advance_until(
