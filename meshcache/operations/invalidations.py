@@ -155,6 +155,9 @@ def abandon_writes(
     if keys := [item.key for item in items if _supersedes(verb, item)]:
         change_or_defer(outbox.queue_keys(keys, clock))
         runtime.notify(DeliverOutbox())
+    for key in keys:  # It may have moved here. A cancelled caller waits for no lock.
+        with suppress(LockUnavailable):
+            next(remove_keys(runtime.store, [key], Clock(monotonic(), time_ns())), None)
 
 
 def change_or_defer(steps: StoreSteps[object]) -> None:

@@ -141,7 +141,13 @@ def _finish(  # noqa: PLR0917
     """Tell the readers and the backups, and repeat the writes that are in doubt."""
     log.executed = _select_backed_up(region, verb, items, log.executed)
     log.is_conditional = not all(is_unconditional(verb, item) for item in items)
-    if doubtful := (yield from tell_holders(region, runtime, log)):
+    try:
+        doubtful = yield from tell_holders(region, runtime, log)
+    except BaseException:
+        if log.executed:  # A backup would bring the old value back if the owner died.
+            abandon_writes(runtime, verb, items)
+        raise
+    if doubtful:
         indexes = [index for index, item in enumerate(items) if item.key in doubtful]
         again = [items[index] for index in indexes]
         repeated = yield from _repeat(region, runtime, verb, again, started)
@@ -193,8 +199,8 @@ def _execute(  # noqa: C901, PLR0917
             for index, result in zip(remote, (yield from writing), strict=True):
                 results[index] = result
     except BaseException:
-        unconfirmed = compress(items, (done is NOT_OURS for done in results))
-        abandon_writes(runtime, verb, [*unconfirmed], log.sent)
+        unconfirmed = (done is NOT_OURS or runtime.has_backups for done in results)
+        abandon_writes(runtime, verb, [*compress(items, unconfirmed)], log.sent)
         raise
     if Unreached in map(type, results):
         yield from _queue_unconfirmed(runtime, verb, items, results, log)

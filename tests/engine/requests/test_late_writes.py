@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 
 from meshcache.codec.keys import full_key
 from meshcache.engine.invalidation.backlog import Backlogs
 from meshcache.engine.invalidation.replay import Replayer
+from meshcache.engine.replication.backup_sender import BackupSender
 from meshcache.errors import PeerTimeout
 from meshcache.hashing import key_hash
+from meshcache.operations import writes
 from meshcache.operations.invalidations import abandon_writes
 from meshcache.operations.steps import SendRequests
 from meshcache.store.recovery.invalidator import Invalidator
@@ -175,6 +178,51 @@ def test_a_cancelled_write_hides_the_old_value_at_once(scene):
         return [*pending.find_key(full_key(b"c\0", scene.key)[0])]
 
     assert scene.mesh.do(CALLER, cancel)
+
+
+def test_a_cancelled_write_hides_an_old_value_that_has_just_moved_to_its_host(world):
+    mesh = fill(world())
+    key, begun = key_on(mesh, "host-0"), []
+
+    def begin(seat):
+        begun.append(operation(mesh, "aset", key, "new")(seat))
+        begun[0].send(None)
+        yield from ()
+
+    async def cancel_and_read(seat):
+        begun[0].close()
+        return await operation(mesh, "aget", key)(seat)
+
+    mesh.do(1, begin)
+    mesh.drain_host("host-0")
+    mesh.simulator.advance(2.0)
+
+    assert mesh.do(1, cancel_and_read) is None
+
+
+@pytest.mark.parametrize("owner", ["host-0", "host-1"])
+@pytest.mark.parametrize("write", [("aset", "new"), ("adelete",)])
+def test_a_write_that_is_cancelled_before_its_backup_has_it_is_delivered(
+    world, monkeypatch, write, owner
+):
+    mesh = fill(world(replicas=1), 3, 3)
+    key = key_on(mesh, owner)
+
+    async def cancel(seat):
+        with pytest.raises(asyncio.CancelledError):
+            await operation(mesh, write[0], key, *write[1:])(seat)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(BackupSender, "_advance", lambda *_: None)
+        patch.setattr(
+            writes, "update_backups", Mock(side_effect=asyncio.CancelledError)
+        )
+        mesh.do(1, cancel)
+        mesh.simulator.advance(0.1)
+        mesh.stop_host(owner)
+    mesh.simulator.advance_until(mesh.settled, within=30.0, every=0.1)
+
+    assert call(mesh, 2, "aget", key) is None
 
 
 def test_a_delete_that_is_cancelled_at_a_lock_of_its_own_store_is_delivered(scene):
