@@ -169,7 +169,8 @@ class BackupTable:
     """Until when no backup is read, after a write to a host of 0.4 has skipped one."""
 
     term = SharedWord[int](3)
-    """This host's own term."""
+    first_term = SharedWord[int](14)
+    """This host's own term, and its first one since it has started."""
     protected = SharedWord[int](4)
     """How many of this host's partitions have a complete and current backup."""
 

@@ -10,8 +10,8 @@ With backups, every write of the new owner also reaches the partition that is le
 It then becomes a backup, or dormant if the new owner dies or gives no answer.
 
 A backup stays for as long as its sender wants it, whoever owns the partition by now. If
-the sender dies, it is *orphaned*, and is kept until this host opens it or releases it
-to the partition's new owner. `engine.replication.orphans` checks it first.
+the sender dies or restarts, it is *orphaned*, and is kept until this host opens it or
+releases it to the partition's owner. `engine.replication.orphans` checks it first.
 """
 
 from __future__ import annotations
@@ -161,21 +161,36 @@ class PartitionManager:
     def orphan_backups(
         self, dead: int, version: int, wall_ns: int, *, has_witness: bool
     ) -> StoreSteps[None]:
-        """Mark what a dead host has left here, before it is taken off the list.
+        """Record a death, and mark what it has left here, before the list changes.
 
-        That is its backups, and the partitions that it was taking over. *version* is
-        that of the last contact with it. This host *has_witness* if it has just heard
-        from a third host.
+        *version* is that of the last contact with the host. This one *has_witness* if
+        it has just heard from a third.
         """
-        table, ledger = self.store.backups, self._ledger
-        row, states = table.find_row(dead), States(self.store.shared.read_floors())
-        backups = members(both(states.backups, ledger.find_sent_by([dead])))
-        is_described, released = row is not None and row.term != 0, list[int]()
-        if row is not None:
+        if (row := self.store.backups.find_row(dead)) is not None:
             row.lost_version, row.reunion = version, Reunion.OUTNUMBERED * has_witness
             row.dead_version = self.store.new_version(wall_ns)
-            if is_described:
-                released = table.list_released_to(row, members(states.leaving))
+        yield from self._mark_orphans(dead, lambda: True)
+
+    def orphan_forgotten(
+        self, restarted: int, is_allowed: Callable[[], bool]
+    ) -> StoreSteps[list[int]]:
+        """Treat a restart as a death. *is_allowed* is asked under the lock.
+
+        The host may have lost its partitions, and claims none that has been reassigned.
+        """
+        self._lineage.clear_gaps(members(self.ownership.find_backups_of([restarted])))
+        return self._mark_orphans(restarted, is_allowed)
+
+    def _mark_orphans(
+        self, host: int, is_allowed: Callable[[], bool]
+    ) -> StoreSteps[list[int]]:
+        """Mark a host's backups, and the partitions that it was taking over."""
+        table, ledger = self.store.backups, self._ledger
+        row, states = table.find_row(host), States(self.store.shared.read_floors())
+        backups = members(both(states.backups, ledger.find_sent_by([host])))
+        is_described, released = row is not None and row.term != 0, list[int]()
+        if row is not None and is_described:
+            released = table.list_released_to(row, members(states.leaving))
 
         def is_awaited(partition: int) -> bool:
             # A sibling may have orphaned a backup, and released it to another host.
@@ -184,6 +199,8 @@ class PartitionManager:
 
         def change(partition: int, word: int) -> int:
             state = state_of(word)
+            if not is_allowed():
+                return word
             if state is State.BACKUP and not ledger.is_orphaned(partition):
                 table.unchecked[partition] = is_described
                 self._lineage.reset(partition)
@@ -191,10 +208,10 @@ class PartitionManager:
                 ledger.mark_orphaned(partition)
             elif state is State.LEAVING and is_awaited(partition):
                 table.unchecked[partition] = True
-                ledger.record_sender(partition, dead)
+                ledger.record_sender(partition, host)
             return word
 
-        yield from self._transition(backups + released, change)
+        return self._transition(backups + released, change)
 
     def finish_check(
         self,
@@ -382,6 +399,7 @@ class PartitionManager:
             if word < LEAVING_BIT:
                 return word
             if self._ledger.is_dormant(partition):
+                self._lineage.end_merge(partition)
                 return apply_event(word, PartitionEvent.OPEN)
             if state_of(word) is not State.BACKUP and partition not in swept:
                 return word  # A sibling has just released or dropped it.
@@ -539,6 +557,7 @@ class PartitionManager:
         def change(partition: int, word: int) -> int:
             if state_of(word) is not State.ARRIVING:
                 return word
+            self._lineage.end_merge(partition)
             self._lineage.add(partition, histories[partition])
             self._record_arrival(partition, version)
             return (

@@ -164,7 +164,8 @@ class Ownership:
         ):
             return False
         stream = StreamReader(self._store, always_logged=True)
-        cursors = enumerate(self._ledger.read_cursors())
+        # Writes that wait for their backups do not depend on the log.
+        cursors = enumerate(() if self.has_two_holders else self._ledger.read_cursors())
         if any(cursor.log_id and stream.is_lost(n, cursor) for n, cursor in cursors):
             return False  # The sender may be paused, or waiting for a reply.
         return shared.backed_up == States(shared.read_floors()).held.count(1)

@@ -12,7 +12,7 @@ same partitions.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from enum import Enum
 from math import ceil
 from typing import Final, final
@@ -75,11 +75,19 @@ def judge(
 
 @final
 class RestartCheck:
-    """Records that this host runs, and judges a restart. Confined to the I/O thread."""
+    """Records that this host runs, and judges a restart. Confined to the I/O thread.
+
+    *announce* tells the other hosts of the restart, and then calls back.
+    """
 
     def __init__(
-        self, context: Context, manager: PartitionManager, cluster: Cluster
+        self,
+        context: Context,
+        manager: PartitionManager,
+        cluster: Cluster,
+        announce: Callable[[Callable[[], None]], None],
     ) -> None:
+        self._announce = announce
         self._context = context
         self._manager = manager
         self._cluster = cluster
@@ -132,6 +140,12 @@ class RestartCheck:
 
     def _finish(self, dropped: list[int]) -> None:
         self._count_dropped(dropped)
+        if self._shared.is_restarting:
+            self._announce(self._allow_claims)
+        else:
+            self._allow_claims()
+
+    def _allow_claims(self) -> None:
         self._shared.is_restarting = self._is_asking = False
         hosts = self._cluster.hosts
         self._context.timers.at(self._context.now, lambda _now: hosts.reconcile())

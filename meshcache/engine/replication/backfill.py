@@ -85,7 +85,7 @@ class Backfill(Follower):
         for other in self._backfills:
             if not released.isdisjoint(other.merge.partitions):
                 self._is_contested = other._is_contested = True  # noqa: SLF001
-        keeper = self.find_keeper(
+        keeper = yield from self.find_keeper(
             Grade.INHERITED if self._is_contested else Grade.COMPLETE
         )
         return (yield from self.merge.receive(release, orphans, keeper))

@@ -112,7 +112,9 @@ class BackupHost:
         return self.replied_at != -NEVER and not self.row.lag
 
     def count_finished(self) -> int:
-        """Return how many targets need nothing but the log; 0 until it has agreed."""
+        """Return how many targets have had their snapshot; 0 until it has agreed."""
+        if self.description[0]:  # A repeated snapshot does not count.
+            return len(self.targets)
         return len(self.targets) - len(self.incomplete) if self.agreed else 0
 
     def offer(self, partitions: Iterable[int], grade: Grade) -> None:

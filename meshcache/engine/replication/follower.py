@@ -130,13 +130,23 @@ class Follower(ABC):
         """Return whether this node still moves partitions; a sibling may take over."""
         return self._role.is_held and self._role.term == self._term
 
-    def find_keeper(self, grade: Grade = Grade.COMPLETE) -> Keeper | None:
+    def find_keeper(self, grade: Grade = Grade.COMPLETE) -> StoreSteps[Keeper | None]:
         """Return the source, if it can keep what it releases as a backup."""
-        peers = self._peers.list_on_host(self.host_id)
+        peers, store = self._peers.list_on_host(self.host_id), self._store
         if not (self._context.config.replicas and peers):
             return None
-        row = self._store.backups.find_row(peers[0].member.store)
-        return (row, grade) if row and peers[0].member.waits_for_backups else None
+        source = peers[0].member
+
+        def add_row() -> None:
+            store.backups.add_row(source.store, store.shared.list_hosts())
+
+        if not source.waits_for_backups:
+            return None
+        if store.coherence.is_active and not store.backups.find_row(source.store):
+            # It was already shutting down when this host started.
+            yield from store.with_shared_lock(add_row)
+        row = store.backups.find_row(source.store)
+        return (row, grade) if row else None
 
     def confirm_taken(self, partitions: Iterable[int]) -> None:
         """Let the source drop partitions, unless it is to keep them as backups."""

@@ -60,7 +60,8 @@ def update_progress(context: Context, manager: PartitionManager) -> None:
     counters.partitions_unprotected = unprotected if context.config.replicas else 0
     if context.config.replicas and shared.host_count > 1:
         held = States(store.shared.read_floors()).held.count(1)
-        incomplete = max(held - shared.backed_up, 0) // len(store.segments)
+        finished = min(shared.backed_up, ledger.count_backups())
+        incomplete = max(held - finished, 0) // len(store.segments)
         for segment, cursor in enumerate(ledger.read_cursors()):
             lag_bytes += manager.stream.measure_lag(segment, cursor)
             lag_bytes += estimate_snapshot(store, segment, incomplete)[1]

@@ -14,6 +14,9 @@ other hosts' writes without a backup when it is back, and lose them if it fails 
 It lets only its own callers' sets and deletes return. The rest try the backup again.
 
 The node with the role `BACKUP` does the owner's part.
+
+A host that restarts has forgotten its backups and its handovers. Its first term tells
+the others so, and they treat what it has left with them as after its death (`orphans`).
 """
 
 from __future__ import annotations
@@ -35,6 +38,7 @@ from meshcache.hashing import key_hash, partition_of
 from meshcache.model import host_id_of
 from meshcache.store.backups import HostRow, Lag
 from meshcache.store.partitions import pack, unpack
+from meshcache.store.store import StoreSteps
 from meshcache.wire.messages import Reason, Refused
 from meshcache.wire.outgoing import Route
 from meshcache.wire.replication import (
@@ -49,6 +53,7 @@ RELAPSE_SECONDS: Final = 2.0
 """A host that is skipped again this soon stays so for as long, even if it answers."""
 
 MESSAGE_BYTES: Final = 64_000
+RETRY_DELAY: Final = 0.02
 
 Done: TypeAlias = Callable[[bool], object]
 
@@ -70,9 +75,11 @@ class Terms:
         role: HeldRole,
     ) -> None:
         self._context = context
+        self._manager = manager
         self._store = manager.store
         self._ownership = manager.ownership
         self._ledger = manager.recovery.ledger
+        self._hosts = cluster.hosts
         self._peers = cluster.peers
         self._calls = cluster.calls
         self._silences = cluster.silences
@@ -103,8 +110,41 @@ class Terms:
 
     def _begin_term(self) -> int:
         table = self._store.backups
-        table.term = max(table.term + 1, int(self._context.now * 1e6))
-        return table.term
+        term = max(table.term + 1, int(self._context.now * 1e6))
+        table.first_term = table.first_term or term
+        table.term = term
+        return term
+
+    def announce_restart(self, done: Callable[[], None]) -> None:
+        """Tell all hosts the first term, for `request_timeout` at most."""
+        context, table = self._context, self._store.backups
+        until = context.now + context.config.request_timeout
+
+        def begin() -> None:
+            table.term = table.term or self._begin_term()
+
+        def announce(_now: float | None) -> None:
+            peers = self._choose_peers()
+            on_replies = partial(check, len(peers))
+            self._announce(peers, table.term, 0, on_replies, has_failed=False)
+
+        def check(count: int, replies: dict[Peer, bool]) -> None:
+            if len(replies) < count and context.now < until:
+                context.timers.at(context.now + RETRY_DELAY, announce)
+            else:
+                done()
+
+        if self._ownership.has_two_holders and self._store.coherence.is_active:
+            context.run(self._store.with_shared_lock(begin), announce, done)
+        else:
+            done()
+
+    def _choose_peers(self) -> list[Peer]:
+        """Return a node of each other host that knows terms."""
+        host_ids = self._peers.host_ids.keys() - {self._context.me.host_id}
+        peers = map(self._peers.choose, host_ids)
+        told = (peer for peer in peers if peer and peer.member.waits_for_backups)
+        return sorted(told, key=lambda peer: peer.member.node_id)
 
     def skip(self, store: int, done: Done, *, may_be_alone: bool = True) -> None:
         """Let writes return without a backup host; tell *done* whether they may.
@@ -157,11 +197,9 @@ class Terms:
             else:
                 finish(replies)
 
-        peers = map(self._peers.choose, host_ids)
-        told = [peer for peer in peers if peer and peer.member.waits_for_backups]
+        told = self._choose_peers()
         if row.lag and not is_sure and not any(peer.usable for peer in told):
             told = []  # Each write of a host that is cut off would queue messages.
-        told.sort(key=lambda peer: peer.member.node_id)
         self._announce(told, term, store, confirm, has_failed=False)
 
     def _is_to_blame(self, store: int, replies: dict[Peer, bool]) -> bool:
@@ -220,6 +258,7 @@ class Terms:
                 is_current=self.get_standing(peer.member.store)[1],
                 silent=0 if has_failed else silent,
                 has_failed=has_failed,
+                first_term=self._store.backups.first_term,
             )
             on_reply: Callable[[Answer | Loss], None] = partial(record, index)
             if peer.member.store == silent or not peer.usable:
@@ -337,10 +376,30 @@ class Terms:
             context.reply(route, Refused(message.rid, Reason.TIMED_OUT))
             return
 
+        def reply(has_failed: bool) -> None:  # noqa: FBT001
+            term = store.backups.term or context.config.replicas
+            context.reply(route, TermAccepted(message.rid, has_failed, term))
+
+        def check(is_accepted: bool) -> None:  # noqa: FBT001
+            if not is_accepted:
+                context.reply(route, Refused(message.rid, Reason.TIMED_OUT))
+                self._hosts.reconcile()
+            elif message.silent in {0, store.shared.host}:
+                reply(False)
+            else:
+                self._silences.try_host(message.silent, self._patience, reply)
+
+        context.run(self._record_term(message), check)
+
+    def _record_term(self, message: AnnounceTerm) -> StoreSteps[bool]:
+        """Record another host's term; return False if it must announce that again."""
+        context, store = self._context, self._store
+        has_unchecked = yield from self._orphan_after_restart(message)
+
         def record() -> None:
             row = store.backups.add_row(message.store, store.shared.list_hosts())
             row.term = max(row.term, message.term)
-            if message.is_current:
+            if message.is_current and not has_unchecked:
                 row.current_term = max(row.current_term, message.term)
             was_paused = bool(context.pauses) and (
                 context.pauses[-1][1] > context.now - context.config.request_timeout
@@ -350,17 +409,23 @@ class Terms:
             ):
                 row.failed_term = max(row.failed_term, message.term)
 
-        def reply(has_failed: bool) -> None:  # noqa: FBT001
-            term = store.backups.term or context.config.replicas
-            context.reply(route, TermAccepted(message.rid, has_failed, term))
+        yield from store.with_shared_lock(record)
+        return not has_unchecked
 
-        def check(_none: None) -> None:
-            if message.silent in {0, store.shared.host}:
-                reply(False)
-            else:
-                self._silences.try_host(message.silent, self._patience, reply)
+    def _orphan_after_restart(self, message: AnnounceTerm) -> StoreSteps[bool]:
+        """Orphan a restarted host's backups, and return whether any is unchecked.
 
-        context.run(store.with_shared_lock(record), check)
+        Their check needs the last term in which they were current.
+        """
+        row, first = self._store.backups.find_row(message.store), message.first_term
+        if row is None or not 0 < row.current_term < first:
+            return False
+        if self._ownership.has_two_holders:
+            yield from self._manager.orphan_forgotten(
+                row.store, lambda: row.term < first
+            )
+        unchecked = self._ownership.review().unchecked
+        return any(self._ledger.is_sender(p, row.store) for p in unchecked)
 
 
 def _ignore(_result: object) -> None:

@@ -219,6 +219,10 @@ class ReplicationState:
         self.record_cursors(cursors)
         self.words[_Word.SEQUENCE] = sequence + 1
 
+    def count_backups(self) -> int:
+        """Return how many partitions have a backup that needs nothing but the log."""
+        return PARTITIONS - self._backups.tolist().count(0)
+
     def record_cursors(self, cursors: Sequence[StreamCursor]) -> None:
         """Record the position in each segment that all backups have reached."""
         words = (word for cursor in cursors for word in cursor[:_CURSOR_WORDS])

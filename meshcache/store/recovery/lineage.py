@@ -11,7 +11,8 @@ and only if the old owner does not come back with its own history.
 
 A *receipt* identifies another side's entries that this host has merged. That side drops
 them when it gets the confirmation, which a second claim can cross. Merging the reply
-would discard the written keys again, with nowhere to restore them from.
+would discard the written keys again, with nowhere to restore them from. Until it has
+its receipt, a merge that begins by discarding entries is recorded as *unfinished*.
 """
 
 from __future__ import annotations
@@ -34,6 +35,9 @@ GAP_MARGIN: Final = version_at(30 * 10**9)
 
 SATURATED_BITS: Final = 24
 """A filter with more bits set matches over 5 % of the keys that were not written."""
+
+_UNFINISHED: Final = 2
+"""It takes the place of the latest receipt. Receipts are odd."""
 
 
 class WriteHistory(NamedTuple):
@@ -123,11 +127,25 @@ class Lineage:
 
     def add_receipt(self, partition: int, receipt: int) -> None:
         """Record a receipt of 32 bits. A partition keeps its latest two."""
+        self.end_merge(partition)
         self._receipts[partition] = self._receipts[partition] % 2**32 << 32 | receipt
 
     def has_receipt(self, partition: int, receipt: int) -> bool:
         """Return whether this host has merged the entries with this receipt."""
         return receipt in divmod(self._receipts[partition], 2**32)
+
+    def begin_merge(self, partition: int) -> None:
+        """Record that entries are discarded, which another side may restore."""
+        self.add_receipt(partition, _UNFINISHED)
+
+    def has_unfinished_merge(self, partition: int) -> bool:
+        """Return whether no merge has ended since `begin_merge`."""
+        return self._receipts[partition] % 2**32 == _UNFINISHED
+
+    def end_merge(self, partition: int) -> None:
+        """Record that the discarded entries stay so."""
+        if self.has_unfinished_merge(partition):
+            self._receipts[partition] >>= 32
 
     def find_saturated(self, partitions: Iterable[int], before: int) -> list[int]:
         """Return partitions with a full filter, and no gap after version *before*."""

@@ -132,11 +132,12 @@ def test_a_backup_that_replies_slowly_does_not_start_over(world):
     assert find_stored(mesh, keys) == keys
 
 
-def test_a_host_is_not_settled_once_its_backup_has_missed_a_write_for_good(world):
+def test_a_lost_log_unsettles_a_host_if_writers_do_not_wait_for_backups(world):
     mesh = world(replicas=1)
     mesh.start(2, hosts=2)
     mesh.simulator.advance(0.2)
     engine, keys = mesh.simulator.seats[0].machine, (b"c\0%d" % n for n in range(800))
+    engine._manager.ownership.has_two_holders = False  # As beside a host of 0.4.
     assert engine.complete
 
     for key in keys:
@@ -157,6 +158,10 @@ def overwrite_log(mesh):
     return keys
 
 
+def count_lag(engine):
+    return engine.stats()["engine"]["backup_lag_bytes"]
+
+
 def test_a_backup_that_has_lost_the_log_needs_no_assignment(world, monkeypatch):
     mesh = world(replicas=1)
     mesh.start(2, hosts=2)
@@ -165,7 +170,7 @@ def test_a_backup_that_has_lost_the_log_needs_no_assignment(world, monkeypatch):
     monkeypatch.delattr(BackupSender, "_assign")
 
     keys = overwrite_log(mesh)
-    mesh.simulator.advance_until(lambda: engine.complete, within=5.0, every=0.001)
+    mesh.simulator.advance_until(lambda: not count_lag(engine), within=5.0, every=0.01)
 
     assert engine.stats()["engine"]["backups_restarted"]
     assert all(mesh.places["host-1"].store.get_any_state(key, 0.0) for key in keys)
@@ -187,25 +192,31 @@ def test_a_lost_log_costs_a_complete_backup_nothing_but_a_snapshot(world, monkey
         lambda: engine._context.counters.backups_restarted, within=5.0, every=0.0002
     )
 
-    assert not engine.complete
+    assert engine.complete
+    assert count_lag(engine)
     assert ledger.find_backups(other, tokens)[0] < tokens.keys()
-    mesh.simulator.advance_until(lambda: engine.complete, within=5.0)
+    mesh.simulator.advance_until(lambda: not count_lag(engine), within=5.0)
     assert ledger.find_backups(other, tokens)[0] == tokens.keys()
 
 
-def test_a_host_stays_settled_while_its_log_turns_over_quickly(world):
+def test_a_host_that_keeps_losing_its_log_is_settled_and_can_die(world):
     mesh = world(replicas=1)
     mesh.start(2, hosts=2)
     mesh.simulator.advance(0.2)
-    engine, answers = mesh.simulator.seats[0].machine, []
-    key = mesh.key_on("host-0")
+    engine, filler = mesh.simulator.seats[0].machine, mesh.key_on("host-0", 1000)
+    keys = [k for n in range(20) if mesh.host_of(k := b"c\0%d" % n) == "host-0"]
 
-    for _ in range(400):
-        mesh.begin(0, mesh.write, key, VALUE)
-        mesh.simulator.advance(0.002)
-        answers.append(engine.complete)
+    for key in keys:
+        mesh.simulator.advance(0.05)
+        mesh.do(0, mesh.write, key, VALUE)
+        for _ in range(200):
+            mesh.begin(0, mesh.write, filler, VALUE)
+        assert engine.complete
 
-    assert all(answers[200:])
+    assert engine.stats()["engine"]["backups_restarted"]
+    mesh.stop_host("host-0")
+    mesh.simulator.advance_until(mesh.settled, within=30.0, every=0.1)
+    assert find_stored(mesh, keys) == keys
 
 
 @pytest.mark.parametrize("moment", ["before", "during", "after"])

@@ -160,7 +160,7 @@ def test_a_host_that_stops_before_a_death_is_declared_costs_no_entry(
     mesh.drain_host("host-2")
     settle(mesh)
 
-    assert not list_engines(mesh, "host-2")
+    mesh.simulator.advance_until(lambda: not list_engines(mesh, "host-2"), within=2.0)
     assert read_all(mesh, 1) == expected
 
 

@@ -9,6 +9,7 @@ from meshcache.engine.replication.backup_sender import BackupSender
 from meshcache.errors import PeerUnavailable
 from meshcache.hashing import PARTITIONS
 from meshcache.model import State
+from meshcache.store.partitions import State as PartitionState
 from meshcache.store.store import LockUnavailable, Store
 from meshcache.testing.network import Conditions
 from tests.engine.calls import bind, call, settle, start
@@ -328,3 +329,22 @@ def test_a_write_that_waits_while_its_host_is_cut_off_does_not_undo_the_others(
     settle(mesh)
 
     assert 101 == call(mesh, "host-2", "aincr", key)
+
+
+def test_a_backup_that_became_unwanted_during_its_assignment_is_dropped(world):
+    mesh = world(replicas=1)
+    mesh.start(3, hosts=3)
+    mesh.simulator.advance(1.0)
+    sender = mesh.simulator.seats[0].machine._replication.backups
+    backup, other = sender._backups.values()
+    wanted, peer = backup.wanted, sender._peers.find_usable(backup.host_id)
+
+    backup.wanted, backup.busy = wanted | other.wanted, True
+    sender._assign(backup, peer)
+    backup.wanted = wanted
+    mesh.simulator.advance(3.0)
+
+    assert (
+        sum(mesh.states(host)[PartitionState.BACKUP] for host in mesh.places)
+        == PARTITIONS
+    )
