@@ -81,7 +81,7 @@ class Reunion(IntFlag):
     """The death and the return of a host; see `engine.replication.returns`."""
 
     OUTNUMBERED = 1
-    """A third host was heard during the suspicion, so this one was not cut off."""
+    """This host was not cut off: it heard a third, or the other has restarted."""
     UNTOLD = 2
     """It has not confirmed that it knows, and may still serve its old entries."""
 

@@ -7,6 +7,7 @@ import random
 import pytest
 
 from meshcache.engine.replication.backfill import Backfill
+from meshcache.engine.replication.source import StreamSource
 from meshcache.hashing import PARTITIONS
 from meshcache.store.partitions import State
 from tests.engine.sweep import CALM_RATE, Scene
@@ -111,6 +112,24 @@ def test_a_host_that_began_to_stop_before_a_restart_backs_up_its_handover(
         scene.work(0.01, CALM_RATE)
         for key in scene.untouched[:40]:
             assert scene.read_stores(key).keys() - {VICTIM}
+    scene.recover()
+
+
+def test_a_host_that_restarts_only_to_stop_can_crash_in_its_handover(
+    world, monkeypatch
+):
+    scene = Scene(world, None, 1)
+    crash(scene)
+    with monkeypatch.context() as patch:
+        patch.setattr(StreamSource, "_read", lambda *_: (yield 60.0))
+        scene.mesh.add_worker(VICTIM).machine._replication.arrivals._claiming = True
+        scene.work(1.0, CALM_RATE)
+        drain(scene, VICTIM)
+        scene.simulator.advance_until(
+            lambda: scene.mesh.states("host-0")[State.ARRIVING], within=5.0, every=0.05
+        )
+        scene.mesh.stop_host(VICTIM)
+
     scene.recover()
 
 

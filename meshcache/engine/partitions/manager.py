@@ -178,7 +178,11 @@ class PartitionManager:
 
         The host may have lost its partitions, and claims none that has been reassigned.
         """
-        self._lineage.clear_gaps(members(self.ownership.find_backups_of([restarted])))
+        backups = members(self.ownership.find_backups_of([restarted]))
+        row = self.store.backups.find_row(restarted)
+        if backups and row is not None and is_allowed():
+            row.reunion |= Reunion.OUTNUMBERED
+            self._lineage.clear_gaps(backups)
         return self._mark_orphans(restarted, is_allowed)
 
     def _mark_orphans(
