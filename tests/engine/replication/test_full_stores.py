@@ -192,6 +192,7 @@ def test_a_lost_log_costs_a_complete_backup_nothing_but_a_snapshot(world, monkey
         lambda: engine._context.counters.backups_restarted, within=5.0, every=0.0002
     )
 
+    engine._replication.backups._count_protected()  # As after any other change.
     assert engine.complete
     assert count_lag(engine)
     assert ledger.find_backups(other, tokens)[0] < tokens.keys()

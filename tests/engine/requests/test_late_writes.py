@@ -225,6 +225,21 @@ def test_a_write_that_is_cancelled_before_its_backup_has_it_is_delivered(
     assert call(mesh, 2, "aget", key) is None
 
 
+def test_a_cancelled_batch_queues_the_local_writes_that_their_backups_lack(world):
+    mesh = fill(world(replicas=1))
+    own, other = key_on(mesh, "host-0"), key_on(mesh, "host-1")
+
+    def cancel(seat):
+        steps = operation(mesh, "adelete_many", [own, other])(seat)
+        steps.send(None)
+        steps.close()
+        yield from ()
+        pending = mesh.runtime(seat).recovery.pending
+        return [*pending.find_key(full_key(b"c\0", own)[0])]
+
+    assert mesh.do(0, cancel)
+
+
 def test_a_delete_that_is_cancelled_at_a_lock_of_its_own_store_is_delivered(scene):
     store = scene.mesh.places["host-0"].store
     segment = store.segments[full_key(b"c\0", scene.key)[1] >> store.shift]
