@@ -22,6 +22,7 @@ from meshcache.results import (
 from meshcache.store.changes import WriteResult
 from meshcache.wire.messages import LoaderName, LoadLease
 from meshcache.wire.recovery import Invalidation
+from meshcache.wire.replication import Writer
 
 Ticket: TypeAlias = Hashable
 
@@ -108,7 +109,7 @@ class SkipBackup(NamedTuple):
     silent: int
     version: int
     partitions: frozenset[int]
-    may_be_alone: bool
+    writer: Writer
 
 
 class FindWitness(NamedTuple):

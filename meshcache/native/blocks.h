@@ -234,7 +234,7 @@ segment_read_log(PyObject *object, PyObject *arguments)
 typedef struct {
     const uint8_t *bytes;
     Py_ssize_t size, position, stored, skipped;
-    unsigned long long number, state, wall, others;
+    unsigned long long number, state, wall, others, read_at;
     double now;
     int refused;
 } block_reader;
@@ -271,7 +271,7 @@ block_parse(block_reader *block, block_record *record)
     return 1;
 }
 
-/* Apply one record under the lock; return 0, or RESERVE plus a ring. */
+/* Apply one record under the lock; return 0, TOO_LATE, or RESERVE plus a ring. */
 static int
 block_apply_record(segment *self, block_reader *block, const block_record *record)
 {
@@ -284,8 +284,9 @@ block_apply_record(segment *self, block_reader *block, const block_record *recor
     uint64_t size = block->size > BLOCK_BYTES_MIN ? (uint64_t)block->size : BLOCK_BYTES_MIN;
     int logged = is_large(target, size) ? FROM_BACKLOG : FROM_PEER;
     uint64_t code = segment_merged(self, entry, header->version,
-                                   header->flags & BLOCK_LOGGED ? logged : FROM_SNAPSHOT);
-    if (code >= RESERVE && code < VERSION && !(block->refused >> code & 1))
+                                   header->flags & BLOCK_LOGGED ? logged : FROM_SNAPSHOT,
+                                   block->read_at);
+    if (code >= TOO_LATE && code < VERSION && !(block->refused >> code & 1))
         return (int)code;
     int failed = code >= TOO_LARGE && code < VERSION;
     if (failed && block->state & LEAVING)
@@ -344,14 +345,15 @@ block_apply_batch(segment *self, block_reader *block)
     return outcome;
 }
 
-/* (block, position, number, state, refused, now, wall_ns)
+/* (block, position, number, state, refused, now, wall_ns[, read_at])
  * -> (code, position, stored, skipped, others) */
 static PyObject *
 segment_apply_block(PyObject *object, PyObject *arguments)
 {
-    block_reader block = {0};
-    if (!PyArg_ParseTuple(arguments, "y#nKKidK", &block.bytes, &block.size, &block.position,
-                          &block.number, &block.state, &block.refused, &block.now, &block.wall))
+    block_reader block = {.read_at = MAX_VERSION};
+    if (!PyArg_ParseTuple(arguments, "y#nKKidK|K", &block.bytes, &block.size, &block.position,
+                          &block.number, &block.state, &block.refused, &block.now, &block.wall,
+                          &block.read_at))
         return NULL;
     int code = block.position < 0 ? BLOCK_MALFORMED : NOTHING;
     PyThreadState *thread = PyEval_SaveThread();

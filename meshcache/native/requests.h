@@ -484,7 +484,7 @@ reply_replica(const shelf *from, change *one)
         return 0;
     uint64_t floor = load(in->entries.floors + (of->hashed >> PARTITION_SHIFT));
     uint64_t code = (floor & FLAGS) == (LEAVING | BACKUP)
-                        ? segment_merged(in, of, one->when, FROM_PEER)
+                        ? segment_merged(in, of, one->when, FROM_PEER, 0)
                         : AWAY;
     segment_unlock(in);
     return code == NOTHING || code >= VERSION;

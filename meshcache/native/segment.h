@@ -748,7 +748,8 @@ segment_finish(PyObject *object, PyObject *const *given, Py_ssize_t count)
 /* --- between hosts -------------------------------------------------------------- */
 
 static uint64_t
-segment_merged(segment *self, const request *of, uint64_t version, int origin)
+segment_merged(segment *self, const request *of, uint64_t version, int origin,
+               uint64_t read_at)
 {
     entries *in = &self->entries;
     uint64_t partition = of->hashed >> PARTITION_SHIFT, there = 0;
@@ -780,6 +781,9 @@ segment_merged(segment *self, const request *of, uint64_t version, int origin)
     if (copied && version == there &&
         live == (entries_present(in, of->key, of->length, of->hashed, of->now) != 0))
         return NOTHING;
+    if (live && !there && (floor & FLAGS) == (LEAVING | BACKUP) &&
+        load(in->removed + partition) > (version > read_at ? version : read_at))
+        return TOO_LATE;
     request tombstone = tombstone_of(of);
     int code = entries_put(in, live ? of : &tombstone, version, origin);
     if (code)
@@ -809,7 +813,7 @@ segment_merge(PyObject *object, PyObject *const *given, Py_ssize_t count)
     }
     if (!segment_enter(self))
         return PyLong_FromLong(BUSY);
-    return segment_left(self, segment_merged(self, &of, version, FROM_PEER));
+    return segment_left(self, segment_merged(self, &of, version, FROM_PEER, 0));
 }
 
 /* Defined in blocks.h. */

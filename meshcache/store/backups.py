@@ -80,8 +80,8 @@ class Ailment(IntEnum):
 class Reunion(IntFlag):
     """The death and the return of a host; see `engine.replication.returns`."""
 
-    OUTNUMBERED = 1
-    """This host was not cut off: it heard a third, or the other has restarted."""
+    AT_FAULT = 1
+    """It has failed, and not this host: it has restarted, or a third one was heard."""
     UNTOLD = 2
     """It has not confirmed that it knows, and may still serve its old entries."""
 

@@ -42,7 +42,7 @@ class Code:
     AWAY: Final = 2  # This host does not own the partition.
     CHANGED: Final = 3  # The stored version is not the expected one.
     TOO_LARGE: Final = TOO_LARGE
-    LATE: Final = 5  # The write's deadline has passed.
+    LATE: Final = 5  # The write's deadline has passed, or it may be outdated.
     RESERVE: Final = RESERVE  # Plus the number of the ring that needs more memory.
     VERSION: Final = 1 << 16  # Every code is below this.
 

@@ -14,7 +14,7 @@ from meshcache.store.eviction import Allocator, Origin
 from meshcache.store.history import written_bits
 from meshcache.store.interface import Code
 from meshcache.store.layout import CLOSED, LEAVING_BIT, SharedHeader, Words
-from meshcache.store.partitions import floor_of
+from meshcache.store.partitions import State, floor_of, state_of
 from meshcache.store.record import Entry
 from meshcache.wire.blocks import LOGGED, OVERSIZED, decode_block
 
@@ -55,6 +55,7 @@ class Merger:
         wall_ns: int,
         *,
         origin: Origin = Origin.PEER,
+        read_at: int = 0,
     ) -> int:
         """Store an entry unless it is outdated.
 
@@ -66,6 +67,10 @@ class Merger:
         change also removes the key's other variants there, as the write may have done.
         An equal version wins there if it discards or restores the entry, as a merge at
         the owner does. A partition that is leaving is its new owner's replica.
+
+        A backup does not keep tombstones for long. So an absent key is `LATE` if the
+        partition has lost an entry that was written since this one was read from the
+        owner's store. That was at the version *read_at*, or else at its own.
 
         Returns:
             the version if it was stored, else a `Code`.
@@ -91,11 +96,14 @@ class Merger:
             and entries.is_valid(version, key, floor_of(floor), value)
             and not shared.tags.covers(sent, tags_of(value))
         )
-        if not is_live and not is_replica:
-            return Code.NOTHING
         is_repeated = is_replica and version == stored
-        if is_repeated and is_live == bool(entries.live_version(key, hashed, now)):
+        if not (is_live or is_replica) or (
+            is_repeated and is_live == bool(entries.live_version(key, hashed, now))
+        ):
             return Code.NOTHING
+        is_overtaken = not stored and shared.removed[partition] > max(version, read_at)
+        if is_overtaken and is_live and state_of(floor) is State.BACKUP:
+            return Code.LATE
         entry = entry if is_live else Entry(b"", version, 0.0)
         if code := self._allocator.put(key, hashed, entry, now, origin):
             return code
@@ -119,6 +127,7 @@ class Merger:
         refused: int,
         now: float,
         wall_ns: int,
+        read_at: int = MAX_VERSION,
     ) -> BlockResult:
         """Merge some records of a block. Those that do not fit are skipped.
 
@@ -127,9 +136,10 @@ class Merger:
             position: where to start in it.
             number: this segment's index in the store.
             state: the state bits that a record's partition must have.
-            refused: a bit for each `RESERVE` code that the system had no memory for.
+            refused: a bit for each code, `LATE` or `RESERVE`, that skips a record.
             now: monotonic seconds.
             wall_ns: wall time.
+            read_at: see `merge`.
 
         Raises:
             ValueError: the block is malformed.
@@ -145,8 +155,10 @@ class Merger:
             elif word ^ floor_of(word) == state and version >= Code.VERSION:
                 entry = Entry(value, version, now + ttl)
                 origin = self._find_origin(block, flags)
-                code = self.merge(key, hashed, entry, now, wall_ns, origin=origin)
-                if Code.RESERVE <= code < Code.VERSION and not refused >> code & 1:
+                code = self.merge(
+                    key, hashed, entry, now, wall_ns, origin=origin, read_at=read_at
+                )
+                if Code.LATE <= code < Code.VERSION and not refused >> code & 1:
                     return code, position, stored, skipped, others
                 failed = Code.TOO_LARGE <= code < Code.VERSION
                 if failed and state & LEAVING_BIT:

@@ -19,9 +19,17 @@ from meshcache.host.stores import open_private_store
 from meshcache.store.changes import Clock
 from meshcache.store.layout import MAIN, Ring, SharedHeader, Words
 from meshcache.store.partitions import STATE_BITS, State, pack
-from meshcache.store.stream import StreamBatch, StreamReader, apply_blocks
+from meshcache.store.recovery.purge import accept_changes
+from meshcache.store.stream import (
+    OutdatedBatch,
+    StreamBatch,
+    StreamReader,
+    apply_blocks,
+)
 from meshcache.wire.blocks import LOGGED, BlockRecord, decode_block
+from meshcache.wire.messages import Item
 from meshcache.wire.replication import SNAPSHOT_DONE, StreamCursor
+from meshcache.wire.requests import HIT, LATE
 from tests.fuzz import stream_target
 
 ALL = pack(range(PARTITIONS))
@@ -229,3 +237,46 @@ def test_a_snapshot_that_does_not_fit_displaces_old_and_unread_entries(replica):
     kept = {key for key in keys if replica.get_any_state(key, CLOCK.now)}
     assert kept >= {*read, *recent}
     assert len(kept) < len(keys) / 2
+
+
+@pytest.fixture
+def backup():
+    """A backup whose ring has overwritten the tombstone of `KEYS[0]`, at `VERSION`."""
+    store = make_store(State.BACKUP)
+    finish(store.merge((KEYS[0], b"", VERSION, 0.0), *CLOCK))
+    for version in range(VERSION, VERSION + 300):
+        finish(store.merge((KEYS[1], bytes(1000), version, NEVER), *CLOCK))
+    assert not store.read_version(KEYS[0], key_hash(KEYS[0]))
+    return store
+
+
+def push(backup, keys, read_at, size=1):
+    records = (BlockRecord(key, bytes(size), VERSION - 9, NEVER) for key in keys)
+    block = b"".join(record.encode() for record in records)
+    return finish(apply_blocks(backup, [block], State.BACKUP, CLOCK, [read_at]))
+
+
+@pytest.mark.parametrize(("step", "status"), [(-1, LATE), (1, HIT)])
+def test_a_backup_refuses_a_write_from_before_a_forgotten_delete(backup, step, status):
+    change = Item(KEYS[0], b"value", 9000, when=VERSION + step)
+
+    assert status == finish(accept_changes(backup, 7, [change], CLOCK, is_late=False))
+    assert (status == HIT) == bool(backup.get_any_state(KEYS[0], CLOCK.now))
+
+
+def test_a_backup_skips_a_record_that_was_read_before_a_forgotten_delete(backup):
+    with pytest.raises(OutdatedBatch):
+        push(backup, [KEYS[0], KEYS[2]], VERSION - 1)
+
+    assert not backup.get_any_state(KEYS[0], CLOCK.now)
+    assert backup.get_any_state(KEYS[2], CLOCK.now)
+
+
+def test_a_backup_stores_an_old_record_that_was_read_after_the_last_delete(backup):
+    assert (1, 0) == push(backup, KEYS[:1], VERSION)
+
+
+def test_a_full_backup_does_not_ask_for_skipped_records_again(backup):
+    _, skipped = push(backup, EVERY_KEY, VERSION - 1, size=8000)
+
+    assert skipped == 1

@@ -167,7 +167,7 @@ class PartitionManager:
         it has just heard from a third.
         """
         if (row := self.store.backups.find_row(dead)) is not None:
-            row.lost_version, row.reunion = version, Reunion.OUTNUMBERED * has_witness
+            row.lost_version, row.reunion = version, Reunion.AT_FAULT * has_witness
             row.dead_version = self.store.new_version(wall_ns)
         yield from self._mark_orphans(dead, lambda: True)
 
@@ -181,7 +181,7 @@ class PartitionManager:
         backups = members(self.ownership.find_backups_of([restarted]))
         row = self.store.backups.find_row(restarted)
         if backups and row is not None and is_allowed():
-            row.reunion |= Reunion.OUTNUMBERED
+            row.reunion |= Reunion.AT_FAULT
             self._lineage.clear_gaps(backups)
         return self._mark_orphans(restarted, is_allowed)
 
@@ -691,6 +691,7 @@ class PartitionManager:
             if word != CLOSED or not is_allowed():
                 return word
             self._ledger.record_sender(partition, sender)
+            self.store.shared.removed[partition] = 0  # It was by another host's clock.
             return empty
 
         host_id = host_id_of(sender)

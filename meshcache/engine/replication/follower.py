@@ -361,14 +361,17 @@ def store_blocks(
     blocks: Sequence[bytes],
     state: State,
     may_continue: Callable[[], bool] = lambda: True,
+    *,
+    read_at: Sequence[int] = (),
 ) -> StoreSteps[int]:
     """Store the records of partitions in *state*, and return how many were stored.
 
     Raises:
         LockUnavailable: also for a malformed block, or if *may_continue* returned False
             after a pause. The batch must not be acknowledged.
+        OutdatedBatch: see `apply_blocks`.
     """
-    steps = apply_blocks(manager.store, blocks, state, context.clock)
+    steps = apply_blocks(manager.store, blocks, state, context.clock, read_at)
     evictions = count_evictions(manager.store)
     try:
         while may_continue():

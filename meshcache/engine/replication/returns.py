@@ -64,9 +64,9 @@ class Returns:
         if row is not None and manager.ownership.has_two_holders:
             # A host that was cut off still lists those that it had not given up yet.
             is_confirmed = not manager.store.backups.unconfirmed_loss
-            has_others = is_confirmed and row.reunion & Reunion.OUTNUMBERED
+            has_others = is_confirmed and row.reunion & Reunion.AT_FAULT
             side = self._list_side() if has_others else {me}
-            row.reunion = Reunion.UNTOLD | Reunion.OUTNUMBERED * (len(side) > 1)
+            row.reunion = Reunion.UNTOLD | Reunion.AT_FAULT * (len(side) > 1)
             request = partial(
                 HostReplaced, store=me, version=row.dead_version, side=(*sorted(side),)
             )

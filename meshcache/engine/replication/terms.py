@@ -3,15 +3,14 @@
     1. A writer that has waited in vain asks the key's owner to skip that host.
     2. The owner announces a new *term* to every host. The silent one is not current in
        it, so no reader that has heard of the term uses its backups.
-    3. Each of them tries the silent host too. If it answers, the owner is the one that
-       is cut off, and the backups are still the best that its successors could get.
-       Otherwise the term has *failed*, and they are dropped if the owner dies.
+    3. Each of them tries the silent host too. If the fault is that host's, the owner
+       tells them that the term has *failed*, so the backups are dropped if it dies.
     4. The owner stops naming the host to writers, until it answers again. The stream
        then repairs its backups, and it is told that they are current.
 
-An owner that may itself be cut off leaves step 4 out. Otherwise it would confirm the
-other hosts' writes without a backup when it is back, and lose them if it fails again.
-It lets only its own callers' sets and deletes return. The rest try the backup again.
+Otherwise the owner may be the one that fails, and the backups are the best that its
+successors could get. It then leaves step 4 out, and lets only its own callers' writes
+return. The other hosts' writers try the backup again.
 
 The node with the role `BACKUP` does the owner's part.
 
@@ -47,6 +46,7 @@ from meshcache.wire.replication import (
     RemoveEntries,
     SkipBackup,
     TermAccepted,
+    Writer,
 )
 
 RELAPSE_SECONDS: Final = 2.0
@@ -86,9 +86,8 @@ class Terms:
         self._upstreams = cluster.upstreams
         self._role = role
         self._patience = PATIENCE_SHARE * context.config.request_timeout
-        self._waiting: dict[int, list[tuple[Done, bool]]] = {}
+        self._waiting: dict[int, list[tuple[Done, Writer]]] = {}
         self._skipped_until: dict[int, float] = {}
-        self._spared_at: dict[int, float] = {}
         self.skipped: Final = Signal[[int]]()
         dispatch.on_request(AnnounceTerm, self._accept)
         dispatch.on_request(SkipBackup, self._serve_skip)
@@ -146,23 +145,18 @@ class Terms:
         told = (peer for peer in peers if peer and peer.member.waits_for_backups)
         return sorted(told, key=lambda peer: peer.member.node_id)
 
-    def skip(self, store: int, done: Done, *, may_be_alone: bool = True) -> None:
-        """Let writes return without a backup host; tell *done* whether they may.
-
-        Unless they *may_be_alone*, they may not if this host could be cut off.
-        """
+    def skip(self, store: int, done: Done, writer: Writer = Writer.LOCAL) -> None:
+        """Let writes return without a backup host; tell *done* whether they may."""
         row = self._store.backups.find_row(store)
         if row is None or row.lag == Lag.SKIPPED:
             done(True)
         elif store in self._waiting:
-            self._waiting[store].append((done, may_be_alone))
+            self._waiting[store].append((done, writer))
         elif self._role.try_acquire():
-            self._waiting[store] = [(done, may_be_alone)]
+            self._waiting[store] = [(done, writer)]
             self._start_skip(row)
         elif (holder := self._role.find_holder()) is not None:
-            op = ops.SkipBackup(
-                holder.member.store, store, 0, frozenset(), may_be_alone
-            )
+            op = ops.SkipBackup(holder.member.store, store, 0, frozenset(), writer)
             self._request_skip(holder, op, done)
         else:
             done(False)
@@ -175,27 +169,30 @@ class Terms:
         needs_witness = not row.is_dead and self._ownership.needs_witness
         is_sure = row.is_dead or not (has_third_host or needs_witness)
 
-        def finish(replies: dict[Peer, bool]) -> None:
+        def finish(*, is_heard: bool, has_failed: bool) -> None:
             is_done = self._role.is_held and self._role.term == role_term
             waiting = self._waiting.pop(store)
-            is_to_blame = is_sure or self._is_to_blame(store, replies)
-            if is_done and (is_to_blame or row.is_dead):
+            if is_done and (is_sure or has_failed or row.is_dead):
                 row.lag = Lag.SKIPPED
                 self._record_skip(store)
             elif is_done:
                 row.lag = Lag.REPAIRING
                 self.skipped.emit(store)
-            is_alone = needs_witness and not is_to_blame
-            for done, may_be_alone in waiting:
-                done(is_done and (may_be_alone or not is_alone))
+            is_for_all = is_sure or has_failed or not (needs_witness or is_heard)
+            for done, writer in waiting:
+                has_witness = is_heard and Writer.RETRIED in writer
+                is_risky = Writer.CONDITIONAL in writer and needs_witness
+                must_retry = Writer.REMOTE in writer or (is_risky and not has_witness)
+                done(is_done and (is_for_all or not must_retry))
+
+        def on_recorded(replies: dict[Peer, bool]) -> None:
+            finish(is_heard=bool(replies), has_failed=bool(replies))
 
         def confirm(replies: dict[Peer, bool]) -> None:
-            if any(replies.values()):
-                self._announce(
-                    replies, term, store, lambda _: finish(replies), has_failed=True
-                )
+            if self._is_to_blame(store, replies):
+                self._announce(replies, term, store, on_recorded, has_failed=True)
             else:
-                finish(replies)
+                finish(is_heard=bool(replies), has_failed=False)
 
         told = self._choose_peers()
         if row.lag and not is_sure and not any(peer.usable for peer in told):
@@ -206,20 +203,14 @@ class Terms:
         """Return whether a backup host has failed, rather than this host's network.
 
         It has if a third host finds it silent too, if its link has long been broken,
-        or if it answers this node and writers still fail when they try it again.
+        or if another host's writer keeps failing there.
         """
-        host_id, now = host_id_of(store), self._context.now
-        if any(replies.values()) or (replies and self._upstreams.is_cut_off(host_id)):
-            return True
-        spared = self._spared_at = {
-            host: at
-            for host, at in self._spared_at.items()
-            if now < at + 2 * self._context.config.request_timeout
-        }
-        if not replies or self._peers.find_usable(host_id) is None:
-            spared.pop(store, None)
-            return False
-        return now >= spared.setdefault(store, now) + 3 * self._patience
+        writers = (writer for _, writer in self._waiting[store])
+        return (
+            any(replies.values())
+            or self._upstreams.is_cut_off(host_id_of(store))
+            or any(Writer.REMOTE | Writer.RETRIED in writer for writer in writers)
+        )
 
     def _record_skip(self, store: int) -> None:
         now = self._context.now
@@ -329,7 +320,7 @@ class Terms:
 
         if op.owner == self._store.shared.host:
             self._restart_unlogged(op.version, op.partitions)
-            self.skip(op.silent, complete, may_be_alone=op.may_be_alone)
+            self.skip(op.silent, complete, op.writer)
         elif (peer := self._peers.choose(host_id_of(op.owner))) is not None:
             self._request_skip(peer, op, complete)
         else:
@@ -343,7 +334,7 @@ class Terms:
                 silent=op.silent,
                 version=op.version,
                 partitions=pack(op.partitions),
-                may_be_alone=op.may_be_alone,
+                writer=int(op.writer),
             ),
             lambda answer: _ignore(done(isinstance(answer, Acknowledged))),
             avoided_too=True,
@@ -357,7 +348,7 @@ class Terms:
             )
 
         self._restart_unlogged(request.version, unpack(request.partitions))
-        self.skip(request.silent, reply, may_be_alone=request.may_be_alone)
+        self.skip(request.silent, reply, Writer(request.writer))
 
     def _restart_unlogged(self, version: int, partitions: Iterable[int]) -> None:
         """Start backups again if they may have joined the log after a skipped write.

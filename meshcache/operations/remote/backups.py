@@ -38,6 +38,7 @@ from meshcache.store.store import LockUnavailable
 from meshcache.transport.streams import PeerRequest
 from meshcache.wire import requests
 from meshcache.wire.messages import Item
+from meshcache.wire.replication import Writer
 from meshcache.wire.requests import AWAY, BUSY, HIT, LATE, MISS
 
 MAX_RETRY_DELAY: Final = 0.01
@@ -103,13 +104,19 @@ def _send_or_skip(
     runtime: Runtime, groups: _Groups, doubtful: set[bytes], *, are_conditional: bool
 ) -> Steps[None]:
     """Send each group until its host has it, or its owner lets it skip that host."""
-    until = NEVER
+    failed_at, timeout = NEVER, runtime.config.request_timeout
     while groups and (statuses := (yield from _replicate(runtime, groups))):
-        until = min(until, monotonic() + 2 * runtime.config.request_timeout)
-        sent, groups = groups, {}
+        failed_at = min(failed_at, monotonic())
+        until, sent, groups = failed_at + 2 * timeout, groups, {}
+        is_retried = monotonic() >= failed_at + (1 - PATIENCE_SHARE) * timeout
         for (owner, host), status in statuses.items():
             missed = sent[owner, host]
-            skip = _skip_backup(runtime, host, missed, are_conditional=are_conditional)
+            writer = Writer.CONDITIONAL if are_conditional else Writer.LOCAL
+            if owner != runtime.store.shared.host:
+                writer |= Writer.REMOTE
+            if is_retried and status != LATE:  # That is not the backup's fault.
+                writer |= Writer.RETRIED
+            skip = _skip_backup(runtime, host, missed, writer)
             if status != AWAY and (yield from skip):
                 continue
             has_failed = status == AWAY or runtime.is_silent(owner)
@@ -172,7 +179,7 @@ def _read_values(
 def _replicate(runtime: Runtime, groups: _Groups) -> Steps[dict[_Path, int]]:
     """Send each group to its host; return the last status of those that have failed."""
     started, failed = monotonic(), dict[_Path, int]()
-    batches: list[_Batch] = []
+    batches, late = list[_Batch](), set[_Path]()
     for (owner, host), writes in groups.items():
         changes = [each.make_change(started) for each in writes]
         if host == runtime.store.shared.host:
@@ -189,13 +196,14 @@ def _replicate(runtime: Runtime, groups: _Groups) -> Steps[dict[_Path, int]]:
     patience = PATIENCE_SHARE * runtime.config.request_timeout
     delay, until = MIN_RETRY_DELAY, started + patience + size / MIN_BYTES_PER_SECOND
     while batches and not runtime.closed:
-        batches = yield from _send_batches(runtime, groups, batches, until, failed)
+        attempt = _send_batches(runtime, groups, batches, until, failed, late=late)
+        batches = yield from attempt
         if not batches or monotonic() >= until:
             break
         if delay > MIN_RETRY_DELAY:  # The first retry follows a refusal with the time.
             yield delay
         delay = min(2 * delay, MAX_RETRY_DELAY)
-    return dict.fromkeys((path for path, _ in batches), BUSY) | failed
+    return {path: LATE if path in late else BUSY for path, _ in batches} | failed
 
 
 def _send_batches(
@@ -204,8 +212,10 @@ def _send_batches(
     batches: list[_Batch],
     until: float,
     failed: dict[_Path, int],
+    *,
+    late: set[_Path],
 ) -> Steps[list[_Batch]]:
-    """Make one attempt; add to *failed*, and return the batches that are left."""
+    """Make one attempt; add to *failed* and *late*, and return the batches left."""
     started, parts, left = monotonic(), [], list[_Batch]()
     yield from _reach(runtime, (host_id_of(host) for (_, host), _ in batches), until)
     for path, strings in batches:
@@ -218,6 +228,7 @@ def _send_batches(
     for (path, part), reply in zip(parts, replies, strict=True):
         upstream, status = cast("Upstream", part.upstream), reply and reply[0][0]
         if reply and status == LATE:
+            late.add(path)
             record_time(upstream.peer, reply[0][4], monotonic())
         elif reply is None and monotonic() >= until and not upstream.is_replaced:
             runtime.report_slow(path[1])
@@ -262,7 +273,7 @@ def _build_request(
 
 
 def _skip_backup(
-    runtime: Runtime, host: int, writes: list[ExecutedWrite], *, are_conditional: bool
+    runtime: Runtime, host: int, writes: list[ExecutedWrite], writer: Writer
 ) -> Steps[bool]:
     """Return whether an owner's *writes* may return, although a backup lacks them."""
     if not (owner := writes[0].owner):
@@ -273,8 +284,7 @@ def _skip_backup(
         return True
     partitions = frozenset(each.hashed >> PARTITION_SHIFT for each in writes)
     version = min(each.version for each in writes)
-    may_be_alone = owner == runtime.store.shared.host and not are_conditional
-    outcome = yield ops.SkipBackup(owner, host, version, partitions, may_be_alone)
+    outcome = yield ops.SkipBackup(owner, host, version, partitions, writer)
     return isinstance(outcome, ops.Done)
 
 

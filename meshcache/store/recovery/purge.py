@@ -151,11 +151,14 @@ def remove_replica(store: Store, key: bytes, clock: Clock) -> StoreSteps[None]:
         yield from store.merge((key, b"", version, 0.0), *clock)
 
 
-def update_backup(store: Store, change: Item, clock: Clock) -> StoreSteps[None]:
+def update_backup(store: Store, change: Item, clock: Clock) -> StoreSteps[bool]:
     """Apply a write to its key's backup, if that is here, ahead of the owner's stream.
 
     Its `when` is its version, or 0 for a removal whose version is unknown. A partition
     that this host has released counts as its new owner's backup.
+
+    Returns:
+        False if the value may be older than a removal that is forgotten.
     """
     key, value, ttl_ms, _, version = change
     state = store.shared.get_state(partition_of(key_hash(key)))
@@ -164,8 +167,10 @@ def update_backup(store: Store, change: Item, clock: Clock) -> StoreSteps[None]:
         code = yield from store.merge((key, value, version, expires), *clock)
         if code == Code.TOO_LARGE:  # The older value must go all the same.
             yield from _retire(store, [key])
-    elif state is State.BACKUP:
+        return code != Code.LATE
+    if state is State.BACKUP:
         yield from remove_replica(store, key, clock)
+    return True
 
 
 def accept_changes(
@@ -182,7 +187,7 @@ def accept_changes(
         key, hashed, version = change.key, key_hash(change.key), change.when
         is_refused = is_late and bool(change.ttl_ms)
         if not is_refused:
-            yield from update_backup(store, change, clock)
+            is_refused = not (yield from update_backup(store, change, clock))
         state = store.shared.get_state(partition_of(hashed))
         if state is State.AWAY or not version:
             continue

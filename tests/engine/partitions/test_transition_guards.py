@@ -96,9 +96,7 @@ def test_a_dormant_partition_wakes_without_what_another_host_has_written(
 def test_a_merge_discards_at_once_unless_the_sender_was_outnumbered(
     manager, merge, is_minority, kept
 ):
-    manager.store.backups.find_row(OTHER_HOST).reunion = (
-        Reunion.OUTNUMBERED * is_minority
-    )
+    manager.store.backups.find_row(OTHER_HOST).reunion = Reunion.AT_FAULT * is_minority
 
     finish(merge.receive(release_rewritten(manager)))
     assert kept == read(manager)

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from itertools import count
+
 import pytest
 
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.replication.backup_receiver import BackupReceiver
+from meshcache.hashing import key_hash, partition_of
+from meshcache.store.entries import Entries
 from meshcache.wire.messages import Verb
-from meshcache.wire.replication import PushBackup
 from tests.engine.replication.test_zones import KEYS, read_all, settle, start
 
 pytestmark = pytest.mark.slow
@@ -15,14 +18,14 @@ pytestmark = pytest.mark.slow
 STALL = 4.0
 
 
-def stall_once(monkeypatch, owner, name, is_wanted):
+def stall_once(monkeypatch, owner, name, is_wanted, seconds=STALL):
     """Delay the first wanted call of a method that returns steps; return a flag."""
     method, stalled = getattr(owner, name), []
 
     def delay(self, *args):
         if not stalled and is_wanted(self, *args):
             stalled.append(True)
-            yield STALL
+            yield seconds
         return (yield from method(self, *args))
 
     monkeypatch.setattr(owner, name, delay)
@@ -49,7 +52,7 @@ def test_a_late_request_does_not_empty_complete_backups(world, monkeypatch, meth
     mesh = start(world, "--")
 
     def is_wanted(self, *request):
-        return not any(isinstance(each, PushBackup) for each in request)
+        return not any(hasattr(each, "blocks") for each in request)
 
     stalled = stall_once(monkeypatch, *method, is_wanted)
     restart_backups(mesh)
@@ -80,3 +83,43 @@ def test_a_late_push_does_not_revive_a_deleted_key(world, monkeypatch, is_admitt
     found = lose_owner(mesh)
     assert found[KEYS.index(key)] is None
     assert found.count(None) == 1
+
+
+def delete_during_push(mesh, monkeypatch, key, write):
+    """Delete *key*, and drop its backup's tombstone before the last push is stored."""
+
+    def has_blocks(_self, request):
+        return getattr(request, "blocks", ())
+
+    stalled = stall_once(monkeypatch, BackupReceiver, "_handle", has_blocks, 0.5)
+    write()
+    mesh.simulator.advance_until(lambda: bool(stalled), within=5.0, every=0.01)
+    mesh.do(0, mesh.write, key, b"", Verb.DELETE)
+    store, hashed = mesh.places["host-1"].store, key_hash(key)
+    Entries(store.shared, store.headers[hashed >> store.shift].obj).remove(key, hashed)
+
+
+def test_a_push_that_outlasts_a_tombstone_does_not_revive_its_key(world, monkeypatch):
+    mesh = start(world, "--")
+    key = next(key for key in KEYS if mesh.host_of(key) == "host-0")
+
+    delete_during_push(
+        mesh, monkeypatch, key, lambda: mesh.do(0, mesh.write, key, b"v")
+    )
+
+    assert [None if each == key else each for each in KEYS] == lose_owner(mesh)
+
+
+def test_the_other_keys_of_such_a_push_are_sent_again(world, monkeypatch):
+    mesh = start(world, "--")
+    key = next(key for key in KEYS if mesh.host_of(key) == "host-0")
+    keys, partition = (key + b"-%d" % n for n in count()), partition_of(key_hash(key))
+    other = next(each for each in keys if partition_of(key_hash(each)) == partition)
+
+    def load():
+        mesh.do(0, mesh.load, other, lambda: b"loaded")
+
+    delete_during_push(mesh, monkeypatch, key, load)
+    mesh.simulator.advance(1.0)
+
+    assert mesh.places["host-1"].store.read_version(other, key_hash(other))

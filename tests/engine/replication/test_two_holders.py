@@ -6,12 +6,14 @@ import pytest
 
 from meshcache.codec.keys import full_key
 from meshcache.engine.replication.backup_sender import BackupSender
+from meshcache.engine.requests import reads
 from meshcache.errors import PeerUnavailable
 from meshcache.hashing import PARTITIONS
 from meshcache.model import State
 from meshcache.store.partitions import State as PartitionState
 from meshcache.store.store import LockUnavailable, Store
 from meshcache.testing.network import Conditions
+from meshcache.wire.requests import BUSY, LATE
 from tests.engine.calls import bind, call, settle, start
 from tests.engine.histories import History
 from tests.writes import WRITES
@@ -138,6 +140,74 @@ def test_a_backup_that_has_missed_a_delete_is_not_promoted(mesh):
     assert read_stat(mesh, "host-2", "backups_discarded") > 0
 
 
+def refuse_changes(monkeypatch, status):
+    """Let backup hosts answer every request, but store no change."""
+
+    def refuse(*_, **__):
+        return status
+        yield
+
+    monkeypatch.setattr(reads, "accept_changes", refuse)
+    monkeypatch.setattr(BackupSender, "_push", lambda *_: None)
+
+
+def read_after_crash(mesh, keys):
+    """Kill host-1, and return the values once its backups have taken over."""
+    mesh.stop_host("host-1")
+    mesh.simulator.advance(10.0)
+    return call(mesh, "host-2", "aget_many", keys)
+
+
+@pytest.mark.parametrize("zones", [{}, dict(zip(HOSTS, "aba", strict=True))])
+def test_a_skipped_backup_is_not_promoted_although_its_host_has_answered(
+    world, monkeypatch, zones
+):
+    mesh = world(replicas=1)
+    mesh.zones = zones
+    mesh.start(3, hosts=3)
+    key, *_ = find_keys(mesh, "host-1", "host-2")
+    refuse_changes(monkeypatch, BUSY)
+
+    assert call(mesh, "host-0", "adelete", key)
+
+    assert {} == read_after_crash(mesh, [key])
+
+
+def test_a_backup_behind_a_broken_link_is_not_promoted(mesh):
+    keys = find_keys(mesh, "host-1", "host-2")[:2]
+    mesh.simulator.partition([mesh.node_on("host-1")], [mesh.node_on("host-2")])
+    mesh.simulator.advance(25.0)
+
+    assert call(mesh, "host-1", "adelete", keys[0])
+    assert call(mesh, "host-0", "adelete", keys[1])
+
+    assert {} == read_after_crash(mesh, keys)
+
+
+def test_the_failures_of_an_owners_own_writer_do_not_cost_the_backups(
+    mesh, monkeypatch
+):
+    own, other, *rest = find_keys(mesh, "host-1", "host-2")
+    accept = reads.accept_changes
+    refuse_changes(monkeypatch, BUSY)
+
+    assert call(mesh, "host-1", "atouch", own, 500)
+    monkeypatch.setattr(reads, "accept_changes", accept)
+    assert call(mesh, "host-0", "adelete", other)
+
+    assert dict.fromkeys(rest, "old") == read_after_crash(mesh, [other, *rest])
+
+
+def test_a_write_that_comes_too_late_does_not_cost_the_backups(mesh, monkeypatch):
+    key, *rest = find_keys(mesh, "host-1", "host-2")
+    refuse_changes(monkeypatch, LATE)
+
+    with pytest.raises(PeerUnavailable):
+        call(mesh, "host-0", "atouch", key, 500)
+
+    assert dict.fromkeys(rest, "old") == read_after_crash(mesh, rest)
+
+
 def test_a_skipped_backup_is_repaired_and_then_takes_over(mesh):
     key, *_ = find_keys(mesh, "host-1", "host-2")
     mesh.simulator.pause(mesh.node_on("host-2"), 1.0)
@@ -149,6 +219,18 @@ def test_a_skipped_backup_is_repaired_and_then_takes_over(mesh):
     settle(mesh)
 
     assert "new" == call(mesh, "host-0", "aget", key)
+
+
+def test_a_shutdown_outlasts_the_wait_for_a_backup_that_stays_behind(mesh, monkeypatch):
+    keys, simulator = find_keys(mesh, "host-1", "host-2"), mesh.simulator
+    monkeypatch.setattr(BackupSender, "_finish_repair", lambda *_: None)
+    simulator.pause(mesh.node_on("host-2"), 1.0)
+    call(mesh, "host-0", "aset_many", dict.fromkeys(keys, "new"))
+
+    mesh.drain_host("host-1")
+    simulator.advance(20.0)
+
+    assert dict.fromkeys(keys, "new") == call(mesh, "host-0", "aget_many", keys)
 
 
 def test_one_wait_for_a_silent_owner_spares_all_workers_theirs(mesh):
