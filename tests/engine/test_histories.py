@@ -115,7 +115,13 @@ DEFECTS = {
         "split",
         "lost",
     ),
-    "blocks are dropped": (StreamBatch, "add", lambda _, read: read[0], "join", "lost"),
+    "blocks are dropped": (
+        StreamBatch,
+        "add",
+        lambda _, read, _stamped: read[0],
+        "join",
+        "lost",
+    ),
 }
 
 

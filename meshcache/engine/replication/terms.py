@@ -203,13 +203,12 @@ class Terms:
         """Return whether a backup host has failed, rather than this host's network.
 
         It has if a third host finds it silent too, if its link has long been broken,
-        or if another host's writer keeps failing there.
+        or if a writer keeps failing there through no fault of this host.
         """
-        writers = (writer for _, writer in self._waiting[store])
         return (
             any(replies.values())
             or self._upstreams.is_cut_off(host_id_of(store))
-            or any(Writer.REMOTE | Writer.RETRIED in writer for writer in writers)
+            or any(Writer.ACCUSING in writer for _, writer in self._waiting[store])
         )
 
     def _record_skip(self, store: int) -> None:

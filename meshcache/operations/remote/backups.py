@@ -105,17 +105,20 @@ def _send_or_skip(
 ) -> Steps[None]:
     """Send each group until its host has it, or its owner lets it skip that host."""
     failed_at, timeout = NEVER, runtime.config.request_timeout
-    while groups and (statuses := (yield from _replicate(runtime, groups))):
+    refusals: dict[_Path, int] = {}
+    while groups and (statuses := (yield from _replicate(runtime, groups, refusals))):
         failed_at = min(failed_at, monotonic())
         until, sent, groups = failed_at + 2 * timeout, groups, {}
         is_retried = monotonic() >= failed_at + (1 - PATIENCE_SHARE) * timeout
         for (owner, host), status in statuses.items():
-            missed = sent[owner, host]
+            missed, refusal = sent[owner, host], refusals.get((owner, host))
             writer = Writer.CONDITIONAL if are_conditional else Writer.LOCAL
             if owner != runtime.store.shared.host:
                 writer |= Writer.REMOTE
-            if is_retried and status != LATE:  # That is not the backup's fault.
+            if is_retried and refusal != LATE:  # That is not the backup's fault.
                 writer |= Writer.RETRIED
+                if refusal == BUSY or Writer.REMOTE in writer:
+                    writer |= Writer.ACCUSING
             skip = _skip_backup(runtime, host, missed, writer)
             if status != AWAY and (yield from skip):
                 continue
@@ -176,16 +179,21 @@ def _read_values(
     doubtful.update(each.key for each in left if each.version)
 
 
-def _replicate(runtime: Runtime, groups: _Groups) -> Steps[dict[_Path, int]]:
-    """Send each group to its host; return the last status of those that have failed."""
+def _replicate(
+    runtime: Runtime, groups: _Groups, refusals: dict[_Path, int]
+) -> Steps[dict[_Path, int]]:
+    """Send each group to its host; return the status of those that have failed.
+
+    *refusals* gets the last answer of those that have given one.
+    """
     started, failed = monotonic(), dict[_Path, int]()
-    batches, late = list[_Batch](), set[_Path]()
+    batches: list[_Batch] = []
     for (owner, host), writes in groups.items():
         changes = [each.make_change(started) for each in writes]
         if host == runtime.store.shared.host:
             status = yield from _accept_here(runtime, owner, changes, writes)
             if status != HIT:
-                failed[owner, host] = status
+                failed[owner, host] = refusals[owner, host] = status
         elif runtime.is_slow(host):
             failed[owner, host] = BUSY
         else:
@@ -196,14 +204,16 @@ def _replicate(runtime: Runtime, groups: _Groups) -> Steps[dict[_Path, int]]:
     patience = PATIENCE_SHARE * runtime.config.request_timeout
     delay, until = MIN_RETRY_DELAY, started + patience + size / MIN_BYTES_PER_SECOND
     while batches and not runtime.closed:
-        attempt = _send_batches(runtime, groups, batches, until, failed, late=late)
+        attempt = _send_batches(
+            runtime, groups, batches, until, failed, refusals=refusals
+        )
         batches = yield from attempt
         if not batches or monotonic() >= until:
             break
         if delay > MIN_RETRY_DELAY:  # The first retry follows a refusal with the time.
             yield delay
         delay = min(2 * delay, MAX_RETRY_DELAY)
-    return {path: LATE if path in late else BUSY for path, _ in batches} | failed
+    return dict.fromkeys((path for path, _ in batches), BUSY) | failed
 
 
 def _send_batches(
@@ -213,9 +223,9 @@ def _send_batches(
     until: float,
     failed: dict[_Path, int],
     *,
-    late: set[_Path],
+    refusals: dict[_Path, int],
 ) -> Steps[list[_Batch]]:
-    """Make one attempt; add to *failed* and *late*, and return the batches left."""
+    """Make one attempt; add to *failed*, and return the batches that are left."""
     started, parts, left = monotonic(), [], list[_Batch]()
     yield from _reach(runtime, (host_id_of(host) for (_, host), _ in batches), until)
     for path, strings in batches:
@@ -228,7 +238,6 @@ def _send_batches(
     for (path, part), reply in zip(parts, replies, strict=True):
         upstream, status = cast("Upstream", part.upstream), reply and reply[0][0]
         if reply and status == LATE:
-            late.add(path)
             record_time(upstream.peer, reply[0][4], monotonic())
         elif reply is None and monotonic() >= until and not upstream.is_replaced:
             runtime.report_slow(path[1])
@@ -236,6 +245,8 @@ def _send_batches(
             failed[path] = AWAY
         elif status != HIT:
             left.append((path, [*part.strings[1:]]))
+            if reply:
+                refusals[path] = reply[0][0]
     return left
 
 

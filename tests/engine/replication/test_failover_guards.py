@@ -99,9 +99,9 @@ def test_a_writer_asks_again_if_the_owner_could_not_skip_a_backup(
 ):
     skip, refused = Terms.skip, []
 
-    def refuse_once(terms, store, done, **how):
+    def refuse_once(terms, store, done, *how):
         refused.append(store)
-        return done(False) if len(refused) == 1 else skip(terms, store, done, **how)
+        return done(False) if len(refused) == 1 else skip(terms, store, done, *how)
 
     monkeypatch.setattr(Terms, "skip", refuse_once)
     mesh.simulator.pause(mesh.node_on("host-2"), 2.5)

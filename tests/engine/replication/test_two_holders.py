@@ -10,6 +10,7 @@ from meshcache.engine.requests import reads
 from meshcache.errors import PeerUnavailable
 from meshcache.hashing import PARTITIONS
 from meshcache.model import State
+from meshcache.runtime.runtime import Runtime
 from meshcache.store.partitions import State as PartitionState
 from meshcache.store.store import LockUnavailable, Store
 from meshcache.testing.network import Conditions
@@ -173,6 +174,15 @@ def test_a_skipped_backup_is_not_promoted_although_its_host_has_answered(
     assert {} == read_after_crash(mesh, [key])
 
 
+def test_a_writer_that_keeps_failing_at_a_backup_gets_it_skipped(mesh, monkeypatch):
+    key, *_ = find_keys(mesh, "host-1", "host-2")
+    backup = mesh.places["host-2"].store.shared.host
+    monkeypatch.setattr(Runtime, "is_slow", lambda _, host: host == backup)
+
+    assert call(mesh, "host-0", "atouch", key, 500)
+    assert 1 == read_stat(mesh, "host-1", "backups_skipped")
+
+
 def test_a_backup_behind_a_broken_link_is_not_promoted(mesh):
     keys = find_keys(mesh, "host-1", "host-2")[:2]
     mesh.simulator.partition([mesh.node_on("host-1")], [mesh.node_on("host-2")])
@@ -188,11 +198,11 @@ def test_the_failures_of_an_owners_own_writer_do_not_cost_the_backups(
     mesh, monkeypatch
 ):
     own, other, *rest = find_keys(mesh, "host-1", "host-2")
-    accept = reads.accept_changes
-    refuse_changes(monkeypatch, BUSY)
+    monkeypatch.setattr(BackupSender, "_push", lambda *_: None)
 
-    assert call(mesh, "host-1", "atouch", own, 500)
-    monkeypatch.setattr(reads, "accept_changes", accept)
+    with monkeypatch.context() as patch:
+        patch.setattr(Runtime, "is_slow", lambda *_: True)
+        assert call(mesh, "host-1", "atouch", own, 500)
     assert call(mesh, "host-0", "adelete", other)
 
     assert dict.fromkeys(rest, "old") == read_after_crash(mesh, [other, *rest])
