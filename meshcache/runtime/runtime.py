@@ -275,8 +275,14 @@ class Runtime:
         return self._engine.is_cut_off
 
     def lacks_witness(self, now: float) -> bool:
-        """Return whether a conditional write of this host's key must find one first."""
-        return self.has_backups and now >= self.store.backups.witnessed_until_ms / 1000
+        """Return whether a conditional write of this host's key must find one first.
+
+        No witness counts while this host catches up after a pause.
+        """
+        return self.has_backups and (
+            now >= self.store.backups.witnessed_until_ms / 1000
+            or now >= self.store.shared.trusted_until
+        )
 
     @property
     def searching(self) -> bool:

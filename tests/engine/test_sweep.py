@@ -50,6 +50,18 @@ def test_a_host_that_was_cut_off_in_a_handover_does_not_refute_what_it_lacks(wor
     perform(world, Run("restart", 9, "host-1", "cut_off"))
 
 
+def test_a_count_that_has_waited_through_a_pause_waits_for_the_merge(world):
+    perform(world, Run("restart", 7, "host-1", "pause"))
+
+
+def test_a_count_from_before_a_pause_fails_if_the_successor_lacked_it(world):
+    perform(world, Run("restart", 7, "host-2", "pause"))
+
+
+def test_a_dead_writers_delete_reaches_the_backup_of_a_restarted_host(world):
+    perform(world, Run("quick_restart", 7, "host-0", "kill"))
+
+
 def test_a_merged_write_is_in_the_backup_when_its_sender_drops_it(world):
     scene = Scene(world, "return", 1)
     assert len([*scene.play()]) > 1

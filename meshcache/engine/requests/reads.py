@@ -490,6 +490,9 @@ class RequestHandler:
 
     def _replicate(self, _: Route, request: Request, now: float) -> Iterator[Item]:
         deadline, owner, changes = decode_replicate(request.strings)
+        if owner and deadline == -NEVER:  # The caller needs this host's time first.
+            yield LATE, b"", 0, 0, now
+            return
         clock, is_late = self._clock(now), now > deadline
         steps = accept_changes(self._store, owner, changes, clock, is_late=is_late)
         yield _try_now(steps) or BUSY, b"", 0, 0, now

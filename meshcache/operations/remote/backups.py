@@ -120,7 +120,10 @@ def _send_or_skip(
                 if refusal == BUSY or Writer.REMOTE in writer:
                     writer |= Writer.ACCUSING
             skip = _skip_backup(runtime, host, missed, writer)
-            if status != AWAY and (yield from skip):
+            is_skipped = status != AWAY and (yield from skip)
+            # By now, the backup may have taken over without the write.
+            is_old = monotonic() > _find_deadline(runtime, missed) + timeout
+            if is_skipped and not (are_conditional and is_old):
                 continue
             has_failed = status == AWAY or runtime.is_silent(owner)
             if has_failed or runtime.closed or monotonic() >= until:

@@ -18,7 +18,7 @@ from meshcache.store.entries import Entries
 from meshcache.store.layout import WAYS
 from meshcache.store.partitions import State, pack
 from meshcache.store.record import Carried
-from meshcache.store.recovery.lineage import Lineage
+from meshcache.store.recovery.lineage import GAP_MARGIN, Lineage
 from meshcache.store.recovery.log import Progress
 from meshcache.store.recovery.outbox import Outbox
 from meshcache.store.segment import Code
@@ -189,6 +189,15 @@ def accept_changes(
         if not is_refused:
             is_refused = not (yield from update_backup(store, change, clock))
         state = store.shared.get_state(partition_of(hashed))
+        # The owner may have been replaced since the write, and have returned. A later
+        # version is then no proof that the write has counted.
+        may_be_replaced = is_late and row and version < row.lost_version + GAP_MARGIN
+        if (
+            may_be_replaced
+            and version
+            and (state is State.AWAY or store.read_version(key, hashed) > version)
+        ):
+            return AWAY
         if state is State.AWAY or not version:
             continue
         if row is not None and row.is_dead:

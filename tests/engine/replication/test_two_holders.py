@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import pytest
 
 from meshcache.codec.keys import full_key
@@ -10,6 +12,7 @@ from meshcache.engine.requests import reads
 from meshcache.errors import PeerUnavailable
 from meshcache.hashing import PARTITIONS
 from meshcache.model import State
+from meshcache.operations.remote import backups
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.partitions import State as PartitionState
 from meshcache.store.store import LockUnavailable, Store
@@ -241,6 +244,47 @@ def test_a_shutdown_outlasts_the_wait_for_a_backup_that_stays_behind(mesh, monke
     simulator.advance(20.0)
 
     assert dict.fromkeys(keys, "new") == call(mesh, "host-0", "aget_many", keys)
+
+
+@pytest.mark.parametrize("hosts", [2, 3])
+def test_a_count_is_not_confirmed_after_its_backup_has_counted_without_it(
+    world, monkeypatch, hosts
+):
+    mesh = world(replicas=1)
+    mesh.start(hosts, hosts=hosts)
+    key, *_ = find_keys(mesh, "host-1", "host-0")
+    call(mesh, "host-1", "aset", key, 0)
+    owner = mesh.node_on("host-1")
+
+    async def count(seat):
+        with suppress(PeerUnavailable):
+            return await mesh.cache(seat, "c").aincr(key)
+
+    with monkeypatch.context() as patch:
+        stop_stream(patch)
+        refuse_changes(patch, BUSY)
+        counted = mesh.begin(owner, count)
+        mesh.simulator.advance(0.1)
+        mesh.simulator.pause(owner, 9.0)
+        mesh.simulator.advance(8.0)
+    assert 1 == call(mesh, "host-0", "aincr", key)
+    mesh.simulator.advance(5.0)
+
+    assert [None] == counted
+
+
+def test_a_count_that_is_old_enough_to_be_replaced_skips_no_backup(mesh, monkeypatch):
+    key, *_ = find_keys(mesh, "host-1", "host-2")
+    call(mesh, "host-1", "aset", key, 0)
+
+    def fail_late(_runtime, groups, _refusals):
+        yield 3.1
+        return dict.fromkeys(groups, BUSY)
+
+    monkeypatch.setattr(backups, "_replicate", fail_late)
+
+    with pytest.raises(PeerUnavailable):
+        call(mesh, "host-1", "aincr", key)
 
 
 def test_one_wait_for_a_silent_owner_spares_all_workers_theirs(mesh):
