@@ -52,7 +52,7 @@ from meshcache.store.layout import SharedHeader
 from meshcache.store.partitions import State, state_of
 from meshcache.store.recovery.restart import can_restart, prepare_restart
 from meshcache.store.recovery.state import RecoveryState
-from meshcache.testing.network import Arrival, Conditions
+from meshcache.testing.network import _DIRECT_LINE, Arrival, Conditions
 from meshcache.testing.simulator import Seat, Simulator
 from meshcache.testing.timetravel import _exchange
 from meshcache.transport.streams import POLL_INTERVAL, PeerRequest
@@ -544,7 +544,7 @@ class World:
                 return
             del self._waiting[number]
             if part.kind in LEASING_KINDS:
-                network.send(seat.name, upstream.address, Cancel(number), simulator.now)
+                self._send_cancel(seat, server, number)
             was_refused = closed and not connected and self._now(seat) < until
             done([] if was_refused else part.reply_if_lost if reset else None)
 
@@ -554,6 +554,14 @@ class World:
         frame = encode_request(part.kind, number, upstream.epoch, part.strings)
         network.send_direct(seat.name, server.name, frame, simulator.now)
         self._later(seat, POLL_INTERVAL, check_timeout)
+
+    def _send_cancel(self, seat: Seat, server: Seat, number: int) -> None:
+        """Cancel a request. Both use one connection, so they arrive in order."""
+        network = self.simulator.network
+        latest, line = network._latest, (seat.name, server.data_address)
+        requested_at = latest.get((seat.name, _DIRECT_LINE + server.name), 0.0)
+        latest[line] = max(latest.get(line, 0.0), requested_at)
+        network.send(*line, Cancel(number), self.simulator.now)
 
     def _handle_effect(self, seat: Seat, effect: Any, now: float) -> None:
         assert not isinstance(effect, RunLoader)
