@@ -12,7 +12,7 @@ from meshcache.discovery import Directories, Directory
 from meshcache.errors import ConfigError
 from meshcache.gateways.port import Port
 from meshcache.transport.keys import ClusterKey
-from tests.discovery.test_directory import open_descriptors, record
+from tests.discovery.test_directory import list_descriptors, record
 
 
 @pytest.fixture
@@ -114,10 +114,10 @@ def test_running_nodes_keep_their_key_when_another_appears(enter, register):
 def test_sibling_is_watched_once_and_its_death_removes_all_its_files(enter, register):
     paths = enter(session="session")
     one, two = register(1, paths), register(2, paths)
-    before = open_descriptors()
+    before = list_descriptors()
 
     assert ((record(2),), ()) == one.scan()
-    assert before + 1 == open_descriptors()
+    assert 1 == len(list_descriptors() - before)
     two.abandon_after_fork()  # Releases its locks, as the kernel does at an exit.
     assert ((), (record(2),)) == one.scan()
     assert ((), ()) == one.scan()

@@ -4,11 +4,11 @@ A lock belongs to the open file, so two directories here are as apart as two pro
 `die` drops a lock as the kernel does when it ends a process.
 """
 
-import gc
 import json
 import os
 import resource
 import socket
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -55,9 +55,13 @@ def files(place):
     return lambda: sorted(path.name for path in place.iterdir())
 
 
-def open_descriptors():
-    gc.collect()  # Garbage of other tests could close descriptors later.
-    return len(list(Path("/dev/fd").iterdir()))
+def list_descriptors():
+    """Return each with its inode. Those that earlier tests left can close any time."""
+    found = set()
+    for path in [*Path("/dev/fd").iterdir()]:
+        with suppress(OSError):
+            found.add((path.name, os.fstat(int(path.name)).st_ino))
+    return found
 
 
 def test_scan_lists_siblings_but_not_the_node_itself(make):
@@ -207,7 +211,7 @@ def test_forked_child_does_not_keep_a_dead_parent_alive(make):
 
 
 def test_no_descriptor_is_leaked(make):
-    before = open_descriptors()
+    before = list_descriptors()
     one, two, three = make(1), make(2), make(3)
     for directory in (one, two, three):
         directory.scan()
@@ -217,7 +221,7 @@ def test_no_descriptor_is_leaked(make):
     two.abandon_after_fork()
     three.abandon_after_fork()
 
-    assert before == open_descriptors()
+    assert before >= list_descriptors()
 
 
 @pytest.mark.parametrize(
@@ -279,11 +283,11 @@ def test_foreign_files_are_ignored_and_kept(make, place, tmp_path, monkeypatch):
     with socket.socket(socket.AF_UNIX) as listener:
         monkeypatch.chdir(place)  # the path of a socket is at most 107 bytes
         listener.bind("socket.node")
-        before = open_descriptors()
+        before = list_descriptors()
 
         assert ((), ()) == one.scan()
 
-        assert before == open_descriptors()
+        assert before >= list_descriptors()
     assert "precious" == target.read_text()
     assert 8 == len(list(place.iterdir()))
 
@@ -327,12 +331,12 @@ def test_register_fails_after_the_last_attempt(make, place):
     taken = [temporary(place, 2, n) for n in range(module.REGISTER_ATTEMPTS)]
     for path in taken:
         path.write_text("")
-    before = open_descriptors()
+    before = list_descriptors()
 
     with pytest.raises(BlockingIOError, match="another process locks"):
         make(2)
 
-    assert before == open_descriptors()
+    assert before >= list_descriptors()
 
 
 @pytest.mark.parametrize("swept_when", ["before the lock", "after the lock"])
@@ -381,7 +385,7 @@ def test_register_survives_a_cleanup_that_holds_the_lock(make, place, monkeypatc
 
 def test_failed_write_leaves_no_file_or_descriptor(place, make):
     directory = make()
-    before = open_descriptors()
+    before = list_descriptors()
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (0, hard))
     try:
@@ -391,20 +395,20 @@ def test_failed_write_leaves_no_file_or_descriptor(place, make):
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
 
     assert [] == list(place.iterdir())
-    assert before == open_descriptors()
+    assert before >= list_descriptors()
     directory.register(*record(1))
 
 
 def test_failed_rename_leaves_no_file_or_descriptor(place, make, files):
     make(2)
     (place / f"{'01' * 16}.node").mkdir()
-    before = open_descriptors()
+    before = list_descriptors()
 
     with pytest.raises(OSError, match="Is a directory"):
         make(1)
 
     assert [f"{'01' * 16}.node", f"{'02' * 16}.node"] == files()
-    assert before == open_descriptors()
+    assert before >= list_descriptors()
 
 
 @pytest.mark.parametrize("directory_too", [False, True])

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import threading
-from pathlib import Path
 
 import pytest
 
@@ -14,6 +12,7 @@ from meshcache import MISSING, Cache, LoadTimeout, NodeState, NotReady
 from meshcache.engine.ops import Closed, GetTables, TableDigests
 from meshcache.runtime.default import _default, override
 from meshcache.testing import isolated
+from tests.discovery.test_directory import list_descriptors
 
 users = Cache("isolated-users")
 
@@ -75,15 +74,14 @@ def test_the_node_starts_only_at_first_use():
 def test_the_node_uses_no_thread_descriptor_or_file(tmp_path):
     with isolated():
         users.get("k")  # what is made once for all
-    gc.collect()  # Garbage of earlier tests can still hold descriptors.
     threads = set(threading.enumerate())
-    descriptors = set(Path("/proc/self/fd").iterdir())
+    descriptors = list_descriptors()
     with isolated(runtime_dir=str(tmp_path)):
         users.set("k", 1)
         load_user(7)
 
-        assert threads == set(threading.enumerate())
-        assert len(descriptors) == len(set(Path("/proc/self/fd").iterdir()))
+        assert threads >= set(threading.enumerate())
+        assert descriptors >= list_descriptors()
     assert [] == list(tmp_path.iterdir())
 
 
