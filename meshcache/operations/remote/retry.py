@@ -39,7 +39,7 @@ from meshcache.hashing import PARTITION_SHIFT
 from meshcache.model import State
 from meshcache.operations.lookups import Keys, KeysByHost, group_keys
 from meshcache.operations.outages import OutageWait, Turns
-from meshcache.operations.steps import Replies, SendRequests, Steps
+from meshcache.operations.steps import Replies, Steps
 from meshcache.runtime.client import Call
 from meshcache.runtime.runtime import Runtime
 from meshcache.transport.streams import PeerRequest
@@ -164,6 +164,12 @@ class RemoteCall(ABC, Generic[Result]):
         self._has_switched = False
 
     # --- for subclasses ----------------------------------------------------------
+
+    @abstractmethod
+    def exchange(
+        self, requests: list[tuple[PeerRequest, list[int]]], deadline: float
+    ) -> Steps[None]:
+        """Send requests, each with its keys' positions, and call `handle_reply`."""
 
     @abstractmethod
     def accept(
@@ -312,14 +318,6 @@ class RemoteCall(ABC, Generic[Result]):
         requests = self._build_requests(by_host)
         if requests:
             yield from self.exchange(requests, self._compute_reply_deadline())
-
-    def exchange(
-        self, requests: list[tuple[PeerRequest, list[int]]], deadline: float
-    ) -> Steps[None]:
-        """Send requests, each with its keys' positions, and handle the replies."""
-        replies: Replies = yield SendRequests([part for part, _ in requests], deadline)
-        for (part, positions), items in zip(requests, replies, strict=True):
-            self.handle_reply(Attempt(part, deadline, items), positions)
 
     def _compute_reply_deadline(self) -> float:
         least = self.MIN_TIMEOUT_SHARE * self.runtime.config.request_timeout
