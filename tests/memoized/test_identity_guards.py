@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import py_compile
 import sys
 import threading
@@ -12,6 +13,7 @@ import pytest
 
 from meshcache.memoized.identity import imports, inspection, project, snapshots
 from meshcache.memoized.identity.dependencies import Walk
+from meshcache.memoized.identity.fingerprint import find_files
 from meshcache.memoized.identity.inspection import get_namespace
 from meshcache.memoized.identity.installed import _Distribution, _list_needed
 from meshcache.memoized.identity.project import (
@@ -19,7 +21,7 @@ from meshcache.memoized.identity.project import (
     find_root,
     list_files,
 )
-from meshcache.memoized.identity.release import _get_last_import
+from meshcache.memoized.identity.release import Release, _get_last_import
 from meshcache.memoized.identity.snapshots import _read_files
 from meshcache.memoized.identity.variables import match_literals, match_release
 
@@ -210,3 +212,54 @@ def test_an_upgrade_of_meshcache_does_not_count(monkeypatch):
 
     assert not project.is_installed_file("/site-packages/meshcache/cache.py")
     assert project.is_installed_file("/site-packages/taxes/rates.py")
+
+
+def test_an_edit_is_noticed_although_it_keeps_the_modification_time(tmp_path):
+    (file := tmp_path / "app.py").touch()
+    os.utime(file, (1, 1))
+
+    assert 1 < snapshots._read_statuses([str(file)])[str(file)].changed
+
+
+def test_an_absolute_path_leads_to_its_file(tmp_path):
+    (file := tmp_path / "rates.json").touch()
+
+    assert [str(file)] == find_files(str(file), [str(tmp_path)])
+
+
+def test_an_installed_application_ends_at_its_package(monkeypatch):
+    monkeypatch.setattr(project, "is_library_file", lambda _: True)
+
+    assert "/site-packages/shop" == find_root("/site-packages/shop/views.py", "shop")
+
+
+def test_the_files_that_an_application_writes_are_not_its_release(tmp_path):
+    for name in "app.py", "app.log":
+        (tmp_path / name).touch()
+
+    assert [str(tmp_path / "app.py")] == list_files(str(tmp_path))
+
+
+def test_the_reload_of_one_module_ends_a_release():
+    release, kept = object.__new__(Release), object()
+    release._checked, release._last_import = 1.0, None
+    release._imports, release._list_imports = [kept, "old"], lambda: [kept, "new"]
+
+    assert not release.is_current(0.0)
+
+
+def test_a_table_that_a_function_fills_does_not_count(tmp_path):
+    text = "def price(key):\n calls[key] = 1"
+
+    assert list_parts_of(text, tmp_path, calls={}) == list_parts_of(
+        text, tmp_path, calls={1: 1}
+    )
+
+
+def test_an_installed_module_that_a_function_uses_counts_as_a_library(tmp_path):
+    app = {"__file__": str(tmp_path / "app.py"), "pytest": pytest}
+    exec("def price(): return pytest.approx(1)", app)
+
+    found = Walk(app["price"], str(tmp_path)).run(app["price"], {}, ())
+
+    assert "pytest" == found.libraries.get(pytest.__file__)

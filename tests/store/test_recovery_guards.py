@@ -10,6 +10,7 @@ from meshcache.host.recovery import map_recovery
 from meshcache.host.stores import open_private_store
 from meshcache.store.changes import Clock
 from meshcache.store.layout import CLOSED
+from meshcache.store.recovery.cursors import Cursor
 from meshcache.store.recovery.log import Progress, record_size
 from meshcache.store.recovery.outbox import Word
 from meshcache.store.recovery.restart import record_unknown_writes
@@ -97,3 +98,31 @@ def test_the_unknown_writes_of_a_restart_reach_up_to_its_stop(store, recovery):
 
     (gap,) = recovery.lineage.list_gaps([PARTITION], lambda *_: True)
     assert version_at(10**18 - 10**10) == gap.version
+
+
+def test_a_new_worker_does_not_make_its_store_look_younger(store):
+    """A backlog leaves out what is older than the store."""
+    memory = map_recovery(store, None)
+    RecoveryState(store, memory, 1.0)
+
+    assert 1.0 == RecoveryState(store, memory, NOW).outbox.created_at
+
+
+def test_a_backlog_dates_a_clear_by_its_mark(store, recovery):
+    clear, invalidator = Invalidation(1, Scope.CACHE, b"c"), recovery.invalidator
+    assert 1 == invalidator.find_mark(clear)  # 0 would cover everything up to now.
+    before = store.new_version(10**18)
+
+    list(invalidator.mark(clear, 0, 10**18 + 10**6))
+
+    assert before < invalidator.find_mark(clear) < store.new_version(10**18 + 10**9)
+
+
+def test_a_delivered_clear_stops_hiding_values_during_a_later_backlog(recovery):
+    outbox = recovery.outbox
+    list(outbox.log([Invalidation(1, Scope.CACHE, b"c")], NOW, Progress.PENDING))
+    outbox.cursors.write(Cursor(OTHER_HOST, outbox.broadcasts.head, absent=False))
+
+    list(outbox.release_broadcasts())
+
+    assert not recovery.pending

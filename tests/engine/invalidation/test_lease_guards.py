@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from meshcache.operations.remote.copies import read_copy
+from meshcache.operations.remote.copies import CopyRequest, read_copy
+from meshcache.store.coherence.tables import COPY_LEASE_SECONDS
+from meshcache.wire.requests import HIT, RENEWED
 from tests.engine.calls import start
 
 pytestmark = pytest.mark.slow
@@ -25,3 +27,21 @@ def test_a_renewal_that_starts_over_ends_the_earlier_copies(world):
     mesh.do(1, mesh.read, other)
 
     assert not mesh.do(1, has_copy)
+
+
+@pytest.mark.parametrize(("records", "is_kept"), [(b"", True), (b"cut", False)])
+def test_a_copy_needs_a_whole_renewal_and_ends_with_it(world, records, is_kept):
+    mesh = start(world)
+    key, store = mesh.key_on("host-0"), mesh.places["host-1"].store
+    row = store.coherence.find_row(mesh.places["host-0"].store.shared.host)
+    mesh.do(1, mesh.read, key)
+
+    async def keep(seat):
+        request, located = CopyRequest(mesh.runtime(seat), row), (key, mesh.hash(key))
+        stamp = store.copies.make_stamp(mesh.hash(key))
+        request.unwrap([(RENEWED, records, 0, 0, 0.0)])
+        request.keep(located, (HIT, b"value", 99, 1, 60.0), stamp)
+        assert not is_kept or stamp.until <= mesh._now(seat) + COPY_LEASE_SECONDS
+        return read_copy(mesh.runtime(seat), *located) is not None
+
+    assert is_kept == mesh.do(1, keep)

@@ -6,18 +6,29 @@ from types import SimpleNamespace
 
 import pytest
 
-from meshcache.engine.invalidation.backlog import Backlogs, take_batch
-from meshcache.engine.invalidation.broadcast import _apply_backlog
+from meshcache.codec.envelope import Envelope
+from meshcache.engine.invalidation.backlog import BATCH_RECORDS, Backlogs, take_batch
+from meshcache.engine.invalidation.broadcast import (
+    BroadcastCall,
+    _acknowledge,
+    _apply_backlog,
+    _backdate,
+)
+from meshcache.engine.invalidation.replay import _compile_records
+from meshcache.engine.ops import Broadcast
+from meshcache.model import host_id_of
 from meshcache.store.partitions import State
 from meshcache.store.recovery.cursors import Cursor
 from meshcache.store.recovery.log import Log, Progress
 from meshcache.store.recovery.outbox import Word
 from meshcache.wire.recovery import (
     MAX_BATCH_RECORDS,
+    ApplyBacklog,
     ApplyInvalidations,
     Delivery,
     Invalidation,
     Scope,
+    make_pattern_record,
 )
 
 
@@ -180,3 +191,78 @@ def test_records_that_were_overwritten_after_their_delivery_discard_nothing(
     replayer._backlogs._send_next(Cursor(7), None)
 
     assert [(None, [])] == sent
+
+
+@pytest.mark.parametrize(("lost_at", "scopes"), [(0.0, []), (1.0, [Scope.ALL_TAGS])])
+def test_a_backlog_ends_all_tags_only_if_one_was_overwritten(replayer, lost_at, scopes):
+    replayer._outbox.times[Word.TAGS_LOST_AT] = lost_at
+
+    assert scopes == [each.scope for each in replayer._backlogs._list_overwritten(0.0)]
+
+
+def test_deletes_that_stay_unconfirmed_do_not_hold_up_later_ones(replayer):
+    keys, tried = [b"c\0%d" % number for number in range(BATCH_RECORDS + 1)], []
+    list(replayer._outbox.queue_keys(keys, replayer._context.clock))
+    replayer._deletes.send = lambda batch, done: tried.extend(batch) or done(set())
+
+    replayer._delete_keys()
+    replayer._delete_keys()
+
+    assert keys == tried
+
+
+@pytest.mark.parametrize("scope", [Scope.TAGS, Scope.CACHE])
+@pytest.mark.parametrize("is_dated", [False, True])
+def test_a_purge_repeats_only_the_invalidations_of_a_dated_backlog(scope, is_dated):
+    log, tags = Log(memoryview(bytearray(256))), (5,) * (scope is Scope.TAGS)
+    log.append(Invalidation(1, scope, b"c", tags), 0.0, Progress.RECEIVED)
+
+    matches = _compile_records(log.read(), log.head * is_dated)
+
+    assert is_dated == matches((b"c\0key", Envelope(b"new", tags=(5,)).wrap(), 1, 1.0))
+
+
+def test_a_missed_pattern_ends_a_replica_whose_source_may_lack_it_too(replayer):
+    manager, outbox = replayer._manager, replayer._outbox
+    list(manager.release([5], 7, 0))
+    list(manager.drop([5]))
+    list(manager.start_precopies([5]))
+    list(outbox.log([make_pattern_record(b"c\0*")], 1.0, Progress.RECEIVED))
+    list(outbox.queue_purge(0, is_dated=False))
+    assert State.PRECOPY is replayer._store.shared.get_state(5)
+
+    list(replayer._maintain())
+
+    assert State.AWAY is replayer._store.shared.get_state(5)
+
+
+@pytest.mark.parametrize(("met_at", "is_new"), [(50.0, False), (95.0, True)])
+def test_missed_records_are_new_only_to_a_host_that_got_entries_since(
+    replayer, met_at, is_new
+):
+    manager = replayer._manager
+    manager.ownership.has_two_holders = True
+    manager.outbox.cursors.write(Cursor(8, met_at=met_at, absent=False))
+    manager.recovery.ledger.record_progress(met_at + 1)
+    message = ApplyBacklog(1, 0, 7, Delivery.BACKLOG, 10_000, (), ())
+
+    assert is_new == (100.0 == _backdate(SimpleNamespace(now=100.0), manager, message))
+
+
+def test_a_reply_tells_how_far_back_a_backlog_must_reach(replayer):
+    replies, now = [], replayer._outbox.created_at + 60
+    context = SimpleNamespace(now=now, wall_ns=0, reply=lambda _, r: replies.append(r))
+
+    _acknowledge(context, replayer._manager, None, 1, 7)
+
+    assert pytest.approx(60_000, abs=2) == replies[0].uptime_ms
+
+
+def test_a_broadcast_fails_without_a_host_that_only_a_sibling_has_met(lone):
+    engine = lone.simulator.seats[0].machine
+    parts = engine._context, engine._manager, engine._cluster
+    broadcast = BroadcastCall(*parts, None, Broadcast((), True))
+    engine._manager.store.shared.write_hosts({engine.me.store: 1, 7: 1})
+
+    assert broadcast._can_serve(host_id_of(7))
+    assert not broadcast._can_serve(host_id_of(8))

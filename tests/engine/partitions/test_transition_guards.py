@@ -10,7 +10,12 @@ from meshcache.clock import version_at
 from meshcache.codec.envelope import Envelope
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.partitions.ownership import list_newcomers
-from meshcache.engine.replication.merging import Merge, ReleasedPartitions, can_merge
+from meshcache.engine.replication.merging import (
+    Merge,
+    ReleasedPartitions,
+    can_merge,
+    encode_release,
+)
 from meshcache.hashing import PARTITIONS, key_hash, partition_of
 from meshcache.host.recovery import map_recovery
 from meshcache.host.stores import open_private_store
@@ -22,9 +27,10 @@ from meshcache.store.partitions import State, pack
 from meshcache.store.recovery import purge
 from meshcache.store.recovery.cursors import Cursor
 from meshcache.store.recovery.lineage import NO_WRITES, WriteHistory
+from meshcache.store.recovery.log import Progress
 from meshcache.store.recovery.state import RecoveryState
 from meshcache.wire.messages import Item
-from meshcache.wire.recovery import HistoryGap
+from meshcache.wire.recovery import HistoryGap, make_pattern_record
 
 OTHER_HOST, KEY, CLOCK = 7, b"c\0key", Clock(1000.0, 10**18)
 HASHED = key_hash(KEY)
@@ -327,3 +333,161 @@ def test_a_backup_stores_no_value_that_comes_late(manager, is_late):
     finish(purge.accept_changes(store, OTHER_HOST, [change], CLOCK, is_late=is_late))
 
     assert is_late == (store.read_version(KEY, HASHED) < change.when)
+
+
+def start_backup(manager):
+    theirs = find_assigned(manager, OTHER_HOST)
+    finish(manager.start_backups([theirs], OTHER_HOST, lambda: True))
+    return theirs
+
+
+def test_a_check_drops_no_backup_that_was_started_since(manager):
+    theirs = start_backup(manager)
+
+    assert [] == finish(manager.finish_check([theirs], [theirs], (), 0))
+
+
+def test_a_checked_backup_refutes_the_entries_of_a_host_that_has_not_merged(manager):
+    theirs = start_backup(manager)
+    manager.store.backups.unchecked[theirs] = True
+
+    finish(manager.finish_check([theirs], (), [theirs], 99))
+
+    assert manager.recovery.lineage.get(theirs).may_supersede(HASHED, 99)
+
+
+def test_a_restart_that_a_sibling_has_handled_leaves_the_gaps(manager):
+    theirs, lineage = start_backup(manager), manager.recovery.lineage
+    lineage.add_gap([theirs], 99, 8)
+
+    finish(manager.orphan_forgotten(OTHER_HOST, lambda: False))
+    assert lineage.list_gaps([theirs], lambda *_: True)
+
+    finish(manager.orphan_forgotten(OTHER_HOST, lambda: True))
+    assert not lineage.list_gaps([theirs], lambda *_: True)
+
+
+def test_a_backup_that_its_owner_still_feeds_is_not_released(manager):
+    assert [] == finish(manager.release([start_backup(manager)], 8, 0))
+
+
+def test_a_new_backup_replaces_that_of_an_earlier_owner(manager):
+    theirs, ledger = start_backup(manager), manager.recovery.ledger
+    ledger.record_sender(theirs, 8)
+
+    start_backup(manager)
+
+    assert ledger.is_sender(theirs, OTHER_HOST)
+
+
+def test_a_partition_that_was_streamed_to_its_owner_stays_as_the_backup(manager):
+    theirs = find_assigned(manager, OTHER_HOST)
+    finish(manager.open([theirs]))
+    tokens = {theirs: manager.recovery.ledger.read_token(theirs)}
+    finish(manager.release_replicated(tokens, OTHER_HOST))
+
+    assert [theirs] == finish(manager.keep_as_backups([theirs], OTHER_HOST))
+
+
+def test_a_partition_arrives_until_its_last_sender_has_finished(manager):
+    finish(manager.receive([PARTITION], 1))
+
+    finish(manager.finish_arrival({PARTITION: NO_WRITES}, unfinished=[PARTITION]))
+
+    assert State.ARRIVING is manager.store.shared.get_state(PARTITION)
+
+
+def test_a_finished_merge_keeps_the_writes_of_both_sides(manager, merge):
+    release, lineage = release_rewritten(manager), manager.recovery.lineage
+    finish(merge.receive(release))
+    assert lineage.has_unfinished_merge(PARTITION)
+
+    finish(manager.finish_arrival(release.histories))
+
+    assert not lineage.has_unfinished_merge(PARTITION)
+    assert lineage.get(PARTITION).may_supersede(HASHED + 1, release.version)
+
+
+def test_a_side_without_writes_leaves_no_unfinished_merge(manager, merge):
+    other = make_manager()
+    finish(other.open([PARTITION]))
+    reply = encode_release(CLOCK, other, 1, 8, [PARTITION], refused=b"")
+
+    finish(merge.receive(ReleasedPartitions.decode(reply)))
+
+    assert not manager.recovery.lineage.has_unfinished_merge(PARTITION)
+
+
+def test_a_deferred_merge_keeps_an_entry_that_the_sender_has_too(manager, merge):
+    manager.store.backups.find_row(OTHER_HOST).reunion = Reunion.AT_FAULT
+    finish(merge.receive(release_rewritten(manager)))
+
+    merge.record_entry(HASHED, manager.store.read_version(KEY, HASHED))
+    finish(merge.finish([PARTITION]))
+
+    assert b"old" == read(manager)
+
+
+@pytest.mark.parametrize("was_met", [False, True])
+def test_the_new_keys_of_a_lost_host_count_only_if_it_gets_a_backlog(
+    manager, merge, was_met
+):
+    merge._context.me = SimpleNamespace(store=manager.store.shared.host)
+    finish(manager.discard([PARTITION], bool, lambda: CLOCK))
+    manager.recovery.lineage.add_gap([PARTITION], 1, OTHER_HOST)
+    manager.outbox.cursors.write(Cursor(OTHER_HOST, met_at=was_met * CLOCK.now))
+    written = version_at(CLOCK.wall_ns + 10**9)
+
+    finish(merge.receive(ReleasedPartitions({PARTITION: NO_WRITES}, (), written)))
+
+    assert was_met == merge.accepts(KEY, b"theirs", written)
+
+
+def test_any_entry_of_a_host_that_is_not_listed_may_date_from_its_absence(
+    manager, merge
+):
+    manager.outbox.cursors.write(Cursor(OTHER_HOST, met_at=1.0, absent=True))
+
+    assert version_at(CLOCK.wall_ns) < merge._find_return_version()
+
+
+@pytest.mark.parametrize(("at", "is_merged"), [(4.0, True), (5.0, False)])
+def test_a_merge_refuses_a_pattern_from_the_first_moment_of_an_absence(
+    manager, merge, at, is_merged
+):
+    """A backlog's records can be logged with exactly that time."""
+    finish(manager.outbox.log([make_pattern_record(b"c\0*")], at, Progress.RECEIVED))
+    manager.outbox.cursors.write(Cursor(OTHER_HOST, since=5.0, absent=False))
+
+    assert is_merged == merge.accepts(b"c\0theirs", b"old", 99)
+
+
+def test_a_resumed_merge_restores_no_key_that_this_host_has_deleted(manager, merge):
+    version = manager.store.read_version(KEY, HASHED)
+    finish(manager.store.write(KEY, HASHED, None, 0.0, *CLOCK))
+    manager.recovery.lineage.begin_merge(PARTITION)
+
+    finish(merge.receive(release_rewritten(manager)))
+
+    assert not merge.accepts(KEY, b"old", version)
+
+
+def test_a_resumed_merge_restores_no_key_that_a_third_host_has_deleted(manager, merge):
+    version = manager.store.read_version(KEY, HASHED)
+    third = Merge(merge._context, manager, host_id_of(8))
+    finish(third.receive(release_rewritten(manager)))
+    finish(merge.receive(release_rewritten(manager)))
+    assert merge.accepts(KEY, b"old", version)
+
+    merge.inherit(third)
+
+    assert not merge.accepts(KEY, b"old", version)
+
+
+def test_a_change_for_the_backup_does_not_replace_a_value_that_is_served(manager):
+    finish(manager.receive([PARTITION], 1))
+    version = manager.store.new_version(CLOCK.wall_ns + 10**6)
+
+    finish(purge.update_backup(manager.store, Item(KEY, b"", 0, when=version), CLOCK))
+
+    assert b"old" == read(manager)

@@ -7,24 +7,27 @@ from unittest.mock import Mock
 
 import pytest
 
-from meshcache.clock import NEVER
+from meshcache.clock import NEVER, version_at
 from meshcache.codec.keys import full_key
 from meshcache.engine.partitions.ownership import NO_HOST, Ownership
 from meshcache.engine.replication import backup_sender
 from meshcache.engine.replication.backup_sender import BackupSender
+from meshcache.engine.replication.follower import FIRST_BATCH_BYTES
 from meshcache.engine.replication.merging import find_unmerged
 from meshcache.engine.replication.orphans import Orphans, _Check
 from meshcache.engine.replication.source import Departures, StreamSource
 from meshcache.engine.replication.terms import Terms
-from meshcache.errors import PeerUnavailable
+from meshcache.errors import PeerTimeout, PeerUnavailable
 from meshcache.hashing import PARTITIONS, key_hash, partition_of
-from meshcache.store.backups import Grade
+from meshcache.operations.remote.backups import update_backups
+from meshcache.results import ExecutedWrite
+from meshcache.store.backups import Grade, Reunion
 from meshcache.store.partitions import State, encode_words, pack, unpack
 from meshcache.store.recovery.cursors import Cursor
 from meshcache.store.shared import Role
 from meshcache.wire.handover import HostReplaced
 from meshcache.wire.messages import ClaimPartitions, Reason, Refused
-from meshcache.wire.replication import CompareBackups
+from meshcache.wire.replication import Acknowledged, AskWitness, CompareBackups
 from tests.engine.calls import call, start
 from tests.engine.partitions.test_transition_guards import finish
 from tests.engine.replication.test_two_holders import (
@@ -275,3 +278,130 @@ def test_a_large_store_gets_time_to_make_room_for_backups(world, monkeypatch):
 
     tables = [place.store.backups for place in mesh.places.values()]
     assert PARTITIONS == sum(table.protected for table in tables)
+
+
+@pytest.mark.parametrize("grade", [Grade.FILLING, Grade.COMPLETE])
+def test_a_previous_owner_keeps_all_entries_only_beside_an_unfinished_backup(
+    mesh, grade
+):
+    engine, dead = get_engine(mesh, "host-0"), get_store_id(mesh, "host-1")
+    manager, context = engine._manager, Mock()
+    released = finish(manager.release(manager.ownership.list_assigned()[:1], dead, 0))
+    orphans = Orphans(context, manager, engine._cluster, Mock(), None)
+    since = encode_words([manager.store.new_version(engine._context.wall_ns)])
+    theirs = pack(released), bytes([grade]), since
+
+    orphans._compare(None, CompareBackups(1, 0, 7, dead, 1, *theirs))
+
+    _, reply = context.reply.call_args.args
+    assert released * (grade is Grade.COMPLETE) == unpack(reply.unmerged)
+
+
+def test_a_check_asks_a_host_again_that_has_not_answered(mesh, monkeypatch):
+    engine, other = get_engine(mesh, "host-0"), get_store_id(mesh, "host-2")
+    orphans = Orphans(engine._context, engine._manager, engine._cluster, Mock(), None)
+    row = find_row(mesh, "host-0", "host-1")
+    check = _Check(row, [], engine._context.now, 0, {other})
+    with monkeypatch.context() as patch:
+        patch.setattr(type(engine._cluster.peers), "choose", lambda *_: None)
+        orphans._ask(check, other)
+    assert check.unanswered
+
+    mesh.simulator.advance(1.5)
+
+    assert not check.unanswered
+
+
+def test_a_dead_hosts_backups_are_kept_only_while_its_death_is_in_doubt(mesh):
+    engine, row = get_engine(mesh, "host-0"), find_row(mesh, "host-0", "host-1")
+
+    def is_kept(seconds, reunion):
+        row.dead_version = version_at(engine._context.wall_ns - seconds * 10**9)
+        row.reunion = reunion
+        return engine._replication.backups._may_live(row)
+
+    assert is_kept(1, 0)
+    assert not is_kept(60, 0)
+    assert not is_kept(1, Reunion.AT_FAULT)
+
+
+def test_backups_do_not_count_until_a_host_with_a_new_node_confirms_them(mesh):
+    sender = get_engine(mesh, "host-0")._replication.backups
+    table = mesh.places["host-0"].store.backups
+    member = get_engine(mesh, "host-1").me
+
+    sender._check_restart(member._replace(node_id=bytes(16)))
+    assert table.protected < mesh.held("host-0")
+
+    mesh.simulator.advance(1.5)
+    assert table.protected == mesh.held("host-0")
+
+
+def test_batches_shrink_when_a_backup_is_slow_to_take_them(mesh, key):
+    sender = get_engine(mesh, "host-1")._replication.backups
+    backup = sender._backups[get_engine(mesh, "host-2").me.host_id]
+    mesh.simulator.pause(mesh.node_on("host-2"), 0.9)
+
+    cache = mesh.cache(mesh.simulator.seats[1], "c", wait_for_backup=False)
+    mesh.do(1, lambda _seat: cache.aset(key, "new"))
+    mesh.simulator.advance(1.0)
+
+    assert backup.flow.batch_bytes < FIRST_BATCH_BYTES
+
+
+def test_a_separation_counts_from_the_last_contact_and_not_from_the_verdict(mesh, key):
+    engine, row = get_engine(mesh, "host-1"), find_row(mesh, "host-1", "host-0")
+    store = engine._manager.store
+    row.lost_version = store.read_version(encode(key), key_hash(encode(key))) - 1
+    store.backups.unconfirmed_loss = row.store
+    message = HostReplaced(1, 0, 7, store.new_version(engine._context.wall_ns), ())
+
+    assert row.lost_version == engine._replication._returns._find_separation(message)
+
+
+def test_a_skip_is_refused_while_no_known_node_sends_the_backups(mesh):
+    terms, answers = get_engine(mesh, "host-0")._replication.terms, []
+    terms._role = SimpleNamespace(try_acquire=lambda: False, find_holder=lambda: None)
+
+    terms.skip(get_store_id(mesh, "host-1"), answers.append)
+
+    assert [False] == answers
+
+
+def test_no_witness_confirms_a_host_that_has_yet_to_learn_of_its_replacement(mesh):
+    engine, row = get_engine(mesh, "host-0"), find_row(mesh, "host-0", "host-1")
+    witnesses, cursors = engine._replication._witnesses, engine.recovery.outbox.cursors
+    cursors.write(cursors.read()[row.store]._replace(met_at=engine._context.now))
+    witnesses._context = context = Mock()
+
+    for row.reunion, kind in (Reunion.UNTOLD, Refused), (0, Acknowledged):
+        witnesses._serve(None, AskWitness(1, 0, row.store, 0))
+        assert kind is type(context.reply.call_args.args[1])
+
+
+def test_a_count_fails_if_its_backup_is_neither_reached_nor_skipped(
+    mesh, key, monkeypatch
+):
+    call(mesh, "host-0", "adelete", key)
+    monkeypatch.setattr(Terms, "skip", lambda _terms, _store, done, *_: done(False))
+    mesh.simulator.pause(mesh.node_on("host-2"), 3.0)
+
+    with pytest.raises(PeerTimeout):
+        call(mesh, "host-0", "aincr", key)
+
+
+def test_a_value_that_must_be_read_for_the_backup_can_be_on_this_host(mesh, key):
+    owner, backup = (get_store_id(mesh, host) for host in ("host-1", "host-2"))
+    write = ExecutedWrite(encode(key), key_hash(encode(key)), owner, [backup])
+    write.must_read, doubtful = True, set()
+
+    def update(seat):
+        write.written_at = mesh._now(seat)
+        return update_backups(
+            mesh.runtime(seat), [write], doubtful, are_conditional=False
+        )
+
+    mesh.do(1, update)
+
+    assert not doubtful
+    assert read_stores(mesh, encode(key))["host-1"] == write.value

@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 
 from meshcache.engine.replication import arrivals
 from meshcache.engine.replication.backfill import Backfill
 from meshcache.engine.replication.follower import Follower
+from meshcache.engine.replication.merging import encode_release
 from meshcache.engine.replication.promotion import Promotions
 from meshcache.engine.replication.source import STALL_TIMEOUT, Departures, StreamSource
 from meshcache.hashing import PARTITIONS, partition_of
 from meshcache.operations.remote.backups import read_backups
 from meshcache.store.backups import Grade
 from meshcache.store.partitions import State, pack, unpack
+from meshcache.store.recovery.cursors import Cursor
 from meshcache.store.recovery.outbox import Outbox
 from meshcache.store.recovery.purge import remove_keys
 from meshcache.wire.blocks import BlockRecord
+from meshcache.wire.handover import ClaimMissing
 from meshcache.wire.messages import ClaimPartitions, Status, Verb, When
 from meshcache.wire.replication import SNAPSHOT_DONE
 from tests.engine.calls import settle, start
@@ -338,3 +343,69 @@ def test_only_a_refused_entry_is_left_out_and_removed_from_the_backup(
     stored = backfill._store.read_version(arriving, lone.hash(arriving))
     assert is_valid == (stored == version)
     assert is_valid == (arriving not in rejected)
+
+
+@pytest.fixture
+def claimant(lone):
+    return lone.simulator.seats[0].machine._replication.arrivals
+
+
+@pytest.mark.slow
+def test_a_release_that_crosses_a_purge_is_claimed_again(lone, arriving, monkeypatch):
+    source, receiver = (seat.machine for seat in lone.simulator.seats)
+    claimant, refused = receiver._replication.arrivals, set()
+    (peer,), running = claimant._list_hosts(), claimant._backfills.copy()
+    more = source._manager.ownership.list_assigned()[:1]
+    reply = encode_release(source._context, source._manager, 1, 7, more, refused=b"")
+    monkeypatch.setattr(Outbox, "is_catching_up", True)
+
+    claimant._on_released(peer, reply, refused.update)
+
+    assert ({*more}, running) == (refused, claimant._backfills)
+
+
+@pytest.mark.slow
+def test_a_second_release_joins_the_backfill_that_is_running(lone, arriving):
+    source, receiver = (seat.machine for seat in lone.simulator.seats)
+    claimant = receiver._replication.arrivals
+    (peer,) = claimant._list_hosts()
+    more = source._manager.ownership.list_assigned()[:1]
+    reply = encode_release(source._context, source._manager, 1, 7, more, refused=b"")
+
+    claimant._on_released(peer, reply, lambda _refused: None)
+
+    (backfill,) = claimant._backfills.values()
+    assert {*more, partition_of(lone.hash(arriving))} <= {*backfill.merge.partitions}
+    assert [] == backfill._list_other_merges()
+
+
+@pytest.mark.parametrize(("lost_at", "waiting"), [(0.0, {5}), (1.0, set())])
+def test_only_the_merge_with_a_stranger_waits_for_other_arrivals(
+    claimant, lost_at, waiting
+):
+    peer = Mock(member=Mock(store=7))
+    claimant._ownership.has_two_holders, claimant._finishing = True, {5}
+    claimant._outbox.cursors.write(Cursor(7, lost_at=lost_at))
+
+    assert waiting == claimant._list_unfinished(peer)
+
+
+@pytest.mark.parametrize(
+    ("is_new", "kind"), [(False, ClaimPartitions), (True, ClaimMissing)]
+)
+def test_a_host_of_0_4_gets_a_claim_that_it_can_read(claimant, is_new, kind):
+    claimant._calls = Mock()
+
+    claimant._claim(Mock(member=Mock(waits_for_backups=is_new)), {5}, [5], None)
+
+    _, build, _ = claimant._calls.request.call_args.args
+    assert kind is type(build(1, 0))
+
+
+def test_a_partition_whose_stream_has_failed_can_be_claimed(claimant):
+    promotions = claimant._promotions
+    promotions.in_progress.update([5, 6])
+
+    promotions.abandon([5])
+
+    assert {6} == promotions.in_progress

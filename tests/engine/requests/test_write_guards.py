@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from meshcache.engine.ops import SelectUpstreams
 from meshcache.operations.remote import writes
 from meshcache.operations.remote.reads import read_remote
 from meshcache.operations.remote.retry import MIN_BYTES_PER_SECOND, find_upstream
@@ -84,3 +85,13 @@ def test_a_bulk_read_misses_a_key_whose_delete_is_queued(world):
         return read_remote(mesh.runtime(seat), keys, consume, ask_owner=True)
 
     assert [None] == mesh.do(0, read)
+
+
+def test_a_first_attempt_waits_for_its_connection(world):
+    mesh = start(world)
+    key, runtime = mesh.key_on("host-1"), mesh.runtime(mesh.simulator.seats[0])
+    runtime.upstreams.by_host.clear()
+
+    step = next(read_remote(runtime, [(key, mesh.hash(key))]))
+
+    assert SelectUpstreams((mesh.simulator.seats[1].machine.me.host_id,), None) == step
