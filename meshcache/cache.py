@@ -38,6 +38,7 @@ from meshcache.memoized.handles import AsyncMemoized, Memoized
 from meshcache.model import MISSING, UNSET, Unset
 from meshcache.operations.entry import CacheEntry, read_entry
 from meshcache.operations.freshness import StorePolicy, TtlOf
+from meshcache.operations.invalidations import clear, invalidate_tags
 from meshcache.operations.loads.audit import add_audit
 from meshcache.operations.loads.batch import Batch, load_many
 from meshcache.operations.loads.single import LoadRequest, load, resolve_load_timeout
@@ -66,14 +67,7 @@ from meshcache.operations.remote.copies import drop_copies
 from meshcache.operations.steps import Steps, arun, run
 from meshcache.operations.timing import Subject
 from meshcache.operations.ttl import Seconds, Ttl, checked_timeout, checked_ttl
-from meshcache.operations.writes import (
-    clear,
-    delete_many,
-    invalidate_tags,
-    set_remote,
-    write_many,
-    write_one,
-)
+from meshcache.operations.writes import delete_many, set_remote, write_many, write_one
 from meshcache.redaction import redact_key
 from meshcache.results import LoadKey, Unreached
 from meshcache.runtime.lifecycle import Lifecycle as Node

@@ -28,7 +28,7 @@ from meshcache.gateways.connection import Clients
 from meshcache.gateways.memcached import session as memcached
 from meshcache.gateways.redis import session as redis
 from meshcache.gateways.redis.scripts import _LIMITS_RESET
-from meshcache.operations import steps, writes
+from meshcache.operations import invalidations, steps
 from meshcache.operations.lock import assign_holder
 
 OBJECTS = ("object",)
@@ -308,7 +308,9 @@ async def _(api, t):
     region = api.get_cache(t.cache).region
     runtime, prefix = region.attached(), region.prefix + b"s"
     globs = [prefix + f"{t.group}:*".encode()]
-    await api.run(runtime, writes.delete_matching(region, runtime, prefix, globs))
+    await api.run(
+        runtime, invalidations.delete_matching(region, runtime, prefix, globs)
+    )
 
 
 @write("lock.acquire", ["lock"], STORES, covers=("lock", "lock.acquire"))

@@ -41,7 +41,7 @@ from meshcache.host.lingering import find_lingering
 from meshcache.host.stores import remove_idle_stores
 from meshcache.model import UNSET
 from meshcache.nodes import Node
-from meshcache.operations import writes
+from meshcache.operations import invalidations, writes
 from meshcache.operations.entry import find_stored
 from meshcache.operations.listing import scan_keys
 from meshcache.operations.lock import LOCK_CACHE
@@ -326,7 +326,7 @@ def clear(
             names = sorted({exact} if exact else _find_names(node, cache, function))
             for name in names:
                 region, runtime = _open_region(node, name)
-                run(runtime, writes.clear(region, runtime))
+                run(runtime, invalidations.clear(region, runtime))
             done = [f"cleared {name!r}" for name in names]
     if unknown:
         raise click.ClickException(f"nothing was cleared: {unknown}")

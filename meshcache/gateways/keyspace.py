@@ -32,7 +32,7 @@ from meshcache.errors import (
 from meshcache.gateways.parsing import Request
 from meshcache.hashing import key_hash
 from meshcache.nodes import Node
-from meshcache.operations import writes
+from meshcache.operations import invalidations, writes
 from meshcache.operations.listing import scan_keys
 from meshcache.operations.outages import wait_until_caught_up
 from meshcache.operations.remote.backups import describe_local_write
@@ -250,11 +250,11 @@ class Keyspace:
         """Delete the keys that match a glob pattern, and return how many existed."""
         region = self._region
         globs = [region.prefix + b"[sb]" + pattern]
-        return writes.delete_matching(region, self.runtime, region.prefix, globs)
+        return invalidations.delete_matching(region, self.runtime, region.prefix, globs)
 
     def clear(self) -> Steps[None]:
         """Delete all keys on all hosts."""
-        return writes.clear(self._region, self.runtime)
+        return invalidations.clear(self._region, self.runtime)
 
     def _encode(self, full_key: bytes, value: bytes, flags: int = 0) -> bytes:
         body = encode_value(value)

@@ -8,10 +8,10 @@ from hashlib import sha256
 from typing import Final
 
 from meshcache.cache import Cache
+from meshcache.operations.invalidations import delete_matching
 from meshcache.operations.listing import scan_keys
 from meshcache.operations.region import MAX_KEY
 from meshcache.operations.steps import Steps, run
-from meshcache.operations.writes import delete_matching
 from meshcache.patterns import compile_glob, find_literal_prefix
 from meshcache.runtime.runtime import Runtime
 

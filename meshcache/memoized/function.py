@@ -32,13 +32,13 @@ from meshcache.memoized.names import (
 from meshcache.memoized.return_types import codec_for
 from meshcache.model import MISSING
 from meshcache.operations import lookups, reads
+from meshcache.operations.invalidations import clear
 from meshcache.operations.loads.audit import add_audit
 from meshcache.operations.lookups import are_plain
 from meshcache.operations.options import Settings
 from meshcache.operations.reads import near_value, read_host
 from meshcache.operations.region import Region
 from meshcache.operations.steps import Steps, arun, run
-from meshcache.operations.writes import clear
 from meshcache.runtime.runtime import Runtime
 
 Operation: TypeAlias = Callable[[Runtime | None, Call], Steps[Any]]

@@ -7,10 +7,11 @@ from functools import partial
 from typing import Any, NamedTuple, final
 
 from meshcache.memoized.function import RegionHandles
+from meshcache.operations.invalidations import clear
 from meshcache.operations.region import Region
 from meshcache.operations.remote.broadcasts import MAX_BROADCAST_RECORDS
 from meshcache.operations.steps import run
-from meshcache.operations.writes import clear, delete_many
+from meshcache.operations.writes import delete_many
 from meshcache.runtime.runtime import Runtime
 
 

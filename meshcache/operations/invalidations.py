@@ -1,168 +1,168 @@
-"""Record unconfirmed invalidations in the outbox, and hide the values they cover."""
+"""Invalidate many entries at once, on every host: by cache, by pattern or by tag."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Sequence
+import re
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
-from meshcache.clock import monotonic, time_ns
-from meshcache.engine.ops import DeliverOutbox
-from meshcache.hashing import key_hash, partition_of
-from meshcache.model import host_id_of
+from meshcache.codec.envelope import tag_hash
+from meshcache.errors import ConfigError, PeerTimeout, PeerUnavailable
+from meshcache.operations.freshness import limit_tags
+from meshcache.operations.listing import scan_keys
+from meshcache.operations.outages import await_cluster
+from meshcache.operations.region import Region
+from meshcache.operations.remote.broadcasts import abandon_broadcast, broadcast
 from meshcache.operations.steps import Steps
-from meshcache.results import ReadResult, Unreached
+from meshcache.operations.timing import Subject
+from meshcache.operations.writes import check_disabled, delete_many, report_stopped
+from meshcache.patterns import compile_glob, find_literal_prefix
+from meshcache.redaction import redact_key
+from meshcache.results import Unreached
 from meshcache.runtime.runtime import Runtime
-from meshcache.store.changes import DONE, Clock, WriteResult
-from meshcache.store.recovery.log import Progress
-from meshcache.store.recovery.purge import remove_keys
-from meshcache.store.store import LockUnavailable, StoreSteps
-from meshcache.transport.streams import PeerRequest
-from meshcache.wire.messages import Item, Verb, When
-from meshcache.wire.recovery import Invalidation, Scope
+from meshcache.store.store import LockUnavailable
+from meshcache.wire.fields import MAX_INVALIDATED_TAGS
+from meshcache.wire.recovery import Invalidation, Scope, make_pattern_record
 
 
-def is_invalidated(runtime: Runtime, key: bytes, hashed: int, found: object) -> bool:
-    """Return whether *found* is a value that a pending invalidation covers."""
-    pending = runtime.recovery.pending
-    if not pending or not isinstance(found, ReadResult):
-        return False
-    return pending.covers(key, found.value, runtime.routes[partition_of(hashed)])
+def clear(region: Region, runtime: Runtime | None, *others: Region) -> Steps[None]:
+    """Invalidate regions and their subregions on every host.
 
+    At most `MAX_BROADCAST_RECORDS` can be given. The first reports a failure.
 
-def watch_outbox(
-    runtime: Runtime, keys: Sequence[tuple[bytes, int]]
-) -> Callable[[], set[int]]:
-    """Return a function for the keys whose replies may predate a delivered record.
-
-    Call this before sending a read. By the time of its reply, the outbox may no longer
-    have the invalidation that was due before the read began.
+    Raises:
+        PeerUnavailable, PeerTimeout: a host was not reached.
     """
-    pending, outbox = runtime.recovery.pending, runtime.recovery.outbox
-    queued = {i for i, (key, _) in enumerate(keys) if [*pending.find_key(key)]}
-    cursors = outbox.cursors.read() if outbox.pending_to else {}
-    behind = {store: cursor.start for store, cursor in cursors.items() if cursor.behind}
-
-    def find_doubtful() -> set[int]:
-        now = outbox.cursors.read() if behind else {}
-        advanced = {
-            host_id_of(store)
-            for store, start in behind.items()
-            if store not in now or not now[store].behind or now[store].start != start
-        }
-        owners = (runtime.routes[partition_of(hashed)] for _, hashed in keys)
-        return queued | {i for i, owner in enumerate(owners) if owner in advanced}
-
-    return find_doubtful
-
-
-def _supersedes(verb: Verb, item: Item) -> bool:
-    """Return whether a write makes the old value stale, whatever that value is."""
-    return item.when == When.ANYTHING and (verb is Verb.SET or _removes(verb, item))
-
-
-def _removes(verb: Verb, item: Item) -> bool:
-    if item.when == When.PROGRAM:
-        return False
-    return verb is Verb.DELETE or (verb is not Verb.INCR and not item.ttl_ms)
-
-
-def list_failed(
-    verb: Verb, items: Sequence[Item], results: Sequence[WriteResult | Unreached]
-) -> list[bytes]:
-    """Return the keys of the unconfirmed writes that make their old values stale."""
-    pairs = zip(items, results, strict=True)
-    return [
-        item.key
-        for item, result in pairs
-        if isinstance(result, Unreached) and _supersedes(verb, item)
+    if runtime is None:
+        check_disabled(region, "clear")
+        return
+    names = [each.name for each in (region, *others)]
+    for each in others:
+        each.counters.invalidations()
+    records = [
+        Invalidation(0, Scope.CACHE, name.encode(errors="surrogatepass"))
+        for name in names
     ]
+    if missed := (yield from _broadcast(region, runtime, records, "clear")):
+        what = f"clear of {', '.join(map(repr, names))}"
+        region.report_failed_write(_broadcast_error(what, missed))
 
 
-def record_failures(
-    runtime: Runtime,
-    verb: Verb,
-    items: Sequence[Item],
-    results: Sequence[WriteResult | Unreached],
-) -> Steps[None]:
-    """Queue a delete for each unconfirmed set or delete."""
-    outbox, failed, stalled = runtime.recovery.outbox, [], []
-    for item, result in zip(items, results, strict=True):
-        if isinstance(result, Unreached) and _supersedes(verb, item):
-            failed.append(item.key)
-            if result.unknown and result.store and not _removes(verb, item):
-                # A paused owner executes the set when it resumes, however late.
-                stalled.append(Invalidation(0, Scope.KEY, item.key, (result.store,)))
-    if failed:
-        yield from outbox.queue_keys(failed, Clock(monotonic(), time_ns()))
-        runtime.notify(DeliverOutbox())
-    if stalled:
-        yield from outbox.log(stalled, monotonic(), Progress.CONFIRMED)
-    with suppress(LockUnavailable):  # They may have moved here meanwhile.
-        yield from remove_keys(runtime.store, failed, Clock(monotonic(), time_ns()))
+def delete_matching(
+    region: Region, runtime: Runtime | None, prefix: bytes, globs: Sequence[bytes]
+) -> Steps[int]:
+    """Delete the keys that start with *prefix* and match a glob; return how many.
 
+    A scan finds what the running hosts store. A broadcast then ends their near entries,
+    copies and loads in progress, and goes to absent hosts when they return. A second
+    scan finds the keys that were moving during the first, or were being loaded.
 
-def find_queued(
-    runtime: Runtime, verb: Verb, items: Sequence[Item], awaited: Container[float]
-) -> list[list[int]]:
-    """Return, for each item, the queued deletes that its success makes unnecessary.
-
-    A delete that is scheduled for later must follow a write that may still be executed.
-    So it stays, unless its time is that of a call that the caller has *awaited*.
+    Raises:
+        PeerUnavailable, PeerTimeout: a host was not reached.
     """
-    pending = runtime.recovery.pending
-    log = runtime.recovery.outbox.keys
-    now = monotonic()
+    if runtime is None:
+        check_disabled(region, "delete_pattern")
+        return 0
+    records, patterns = [*map(make_pattern_record, globs)], [*map(compile_glob, globs)]
+    deleted, prefix = 0, max(prefix, find_literal_prefix(*globs), key=len)
+    with suppress(PeerUnavailable):  # The second scan reports a lasting failure.
+        deleted += yield from _scan_and_delete(region, runtime, prefix, patterns)
+    missed = yield from _broadcast(region, runtime, records, "delete_pattern")
+    if missed is None:
+        return deleted
+    if missed:
+        raise _broadcast_error(f"delete_pattern in {region.name!r}", missed)
+    return deleted + (yield from _scan_and_delete(region, runtime, prefix, patterns))
 
-    def is_obsolete(position: int) -> bool:
-        logged = log.get(position)
-        return logged is not None and (logged.at <= now or logged.at in awaited)
 
-    return [
-        [*filter(is_obsolete, pending.find_key(item.key))]
-        if _supersedes(verb, item) or item.when == When.NOTHING
-        else []
-        for item in items
-    ]
+def _scan_and_delete(
+    region: Region, runtime: Runtime, prefix: bytes, patterns: list[re.Pattern[bytes]]
+) -> Steps[int]:
+    deleted, cursor = 0, None
+    while cursor != 0:
+        yield Subject("invalidate", region.name)
+        cursor, page = yield from scan_keys(
+            runtime,
+            prefix,
+            cursor or 0,
+            any_state=True,
+            outage_timeout=region.outage_timeout,
+        )
+        if keys := [key for key in page if any(p.fullmatch(key) for p in patterns)]:
+            deleted += yield from delete_many(region, runtime, keys)
+    return deleted
 
 
-def cancel_queued(
-    runtime: Runtime,
-    queued: list[list[int]],
-    results: Sequence[WriteResult | Unreached],
+def invalidate_tags(
+    region: Region, runtime: Runtime | None, tags: Iterable[str | Iterable[str]]
 ) -> Steps[None]:
-    """Remove the deletes from `find_queued` whose items have succeeded."""
-    pairs = zip(queued, results, strict=True)
-    if obsolete := [at for found, result in pairs if result == DONE for at in found]:
-        yield from runtime.recovery.outbox.confirm_keys(obsolete)
+    """Invalidate the cache's entries that have one of *tags*, on every host.
 
-
-def abandon_writes(
-    runtime: Runtime,
-    verb: Verb,
-    items: Sequence[Item],
-    sent: Sequence[PeerRequest] = (),
-) -> None:
-    """Queue deletes for the writes of a caller that was cancelled or interrupted.
-
-    They are scheduled for when the requests that it has *sent* have expired.
+    Raises:
+        PeerUnavailable, PeerTimeout: a host was not reached.
     """
-    hashes, outbox = [key_hash(item.key) for item in items], runtime.recovery.outbox
-    clock = Clock(
-        runtime.connections.abandoned.add(hashes, sent, monotonic()), time_ns()
+    # A collection would otherwise be hashed as its text, which no entry has as a tag.
+    groups: Iterable[Iterable[object]] = (
+        [tag]
+        if isinstance(tag, str | bytes) or not isinstance(tag, Iterable)
+        else limit_tags(tag)
+        for tag in tags
     )
-    for hashed in hashes:
-        runtime.store.stamps.invalidate(hashed)
-    if keys := [item.key for item in items if _supersedes(verb, item)]:
-        change_or_defer(outbox.queue_keys(keys, clock))
-        runtime.notify(DeliverOutbox())
-    for key in keys:  # It may have moved here. A cancelled caller waits for no lock.
-        with suppress(LockUnavailable):
-            next(remove_keys(runtime.store, [key], Clock(monotonic(), time_ns())), None)
+    names = list(dict.fromkeys(_tag_text(tag) for group in groups for tag in group))
+    if runtime is None:
+        check_disabled(region, "invalidate_tags")
+        return
+    if len(names) > MAX_INVALIDATED_TAGS:
+        raise ConfigError(
+            f"{len(names)} tags were given, but one call can invalidate at most "
+            f"{MAX_INVALIDATED_TAGS}; split them over several calls"
+        )
+    if not names:
+        return
+    hashes = tuple(tag_hash(region.name, name) for name in names)
+    records = [Invalidation(0, Scope.TAGS, b"", hashes)]
+    if missed := (yield from _broadcast(region, runtime, records, "invalidate_tags")):
+        what = f"invalidate_tags of {redact_key(names)} in {region.name!r}"
+        region.report_failed_write(_broadcast_error(what, missed))
 
 
-def change_or_defer(steps: StoreSteps[object]) -> None:
-    """Change the outbox without waiting; it defers the change if its lock is taken."""
-    with suppress(StopIteration):
-        next(steps)
-        while True:
-            steps.throw(LockUnavailable())
+def _tag_text(tag: object) -> str:
+    if isinstance(tag, bytes):
+        return tag.decode(errors="replace")
+    return tag if isinstance(tag, str) else f"{tag}"
+
+
+def _broadcast(
+    region: Region, runtime: Runtime, records: list[Invalidation], method: str
+) -> Steps[list[Unreached] | None]:
+    """Apply *records* on every host, and return the hosts that were missed.
+
+    If the node has stopped, this reports that *method* has failed, and returns None.
+    """
+    _, scope, _, tags = records[0]
+    region.counters.add("invalidations", len(tags) if scope is Scope.TAGS else 1)
+    try:
+        yield Subject("invalidate", region.name)
+        yield from await_cluster(region, runtime)
+    except BaseException:
+        abandon_broadcast(runtime, records)
+        raise
+    patient, timeout = not region.lenient, region.outage_timeout
+    try:
+        return (
+            yield from broadcast(
+                runtime, records, patient=patient, outage_timeout=timeout
+            )
+        )
+    except LockUnavailable:
+        report_stopped(region, method)
+        return None
+
+
+def _broadcast_error(what: str, missed: list[Unreached]) -> PeerUnavailable:
+    names = dict.fromkeys(result.address or "some members" for result in missed)
+    kind = PeerTimeout if any(result.unknown for result in missed) else PeerUnavailable
+    return kind(
+        f"{what} has not reached {', '.join(names)}, which may still serve old values. "
+        "This host keeps retrying while it runs; calling again is safe"
+    )

@@ -1,4 +1,4 @@
-"""Write keys, invalidate tags and clear caches.
+"""Set, delete, touch and increment keys.
 
 Each operation is a generator of steps. `write` deals with everybody in this order:
 
@@ -15,19 +15,15 @@ A write that was not confirmed raises, unless the cache ignores that.
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 from itertools import compress
 from time import perf_counter
 from typing import Final, TypeAlias
 
 from meshcache.clock import monotonic, time_ns
 from meshcache.codec.counters import increment_counter
-from meshcache.codec.envelope import tag_hash
 from meshcache.engine.requests.waiting import is_unconditional
 from meshcache.errors import (
-    ConfigError,
     NodeClosed,
     NotANumber,
     PeerTimeout,
@@ -35,20 +31,17 @@ from meshcache.errors import (
     ValueTooLarge,
 )
 from meshcache.hashing import key_hash, partition_of
-from meshcache.operations.freshness import limit_tags
-from meshcache.operations.invalidations import (
+from meshcache.operations.lookups import Keys
+from meshcache.operations.outages import OutageWait, await_cluster, wait_until_caught_up
+from meshcache.operations.outbox import (
     abandon_writes,
     cancel_queued,
     find_queued,
     list_failed,
     record_failures,
 )
-from meshcache.operations.listing import scan_keys
-from meshcache.operations.lookups import Keys
-from meshcache.operations.outages import OutageWait, await_cluster, wait_until_caught_up
 from meshcache.operations.region import Region
 from meshcache.operations.remote.backups import update_backups
-from meshcache.operations.remote.broadcasts import abandon_broadcast, broadcast
 from meshcache.operations.remote.copies import drop_copies, list_outdated
 from meshcache.operations.remote.retry import Made, list_attempts
 from meshcache.operations.remote.writes import (
@@ -62,7 +55,6 @@ from meshcache.operations.remote.writes import (
 )
 from meshcache.operations.steps import SendRequests, Steps, run, run_together
 from meshcache.operations.timing import Subject, time_call
-from meshcache.patterns import compile_glob, find_literal_prefix
 from meshcache.redaction import redact_key
 from meshcache.results import ExecutedWrite, Unreached
 from meshcache.runtime.client import Call
@@ -80,9 +72,8 @@ from meshcache.store.changes import (
 from meshcache.store.coherence.readers import StaleCopies
 from meshcache.store.segment import LEFT, REMOVED
 from meshcache.store.store import LockUnavailable
-from meshcache.wire.fields import MAX_INVALIDATED_TAGS, ttl_of
+from meshcache.wire.fields import ttl_of
 from meshcache.wire.messages import Item, Status, Verb, When
-from meshcache.wire.recovery import Invalidation, Scope, make_pattern_record
 
 IndexedResult: TypeAlias = tuple[int, Item, WriteResult | Unreached]
 """A write's position in its batch, the write, and its result."""
@@ -110,7 +101,7 @@ def write(
         NodeClosed: the node is not running.
     """
     if runtime is None:
-        is_disabled = _check_disabled(region, verb.name.lower())
+        is_disabled = check_disabled(region, verb.name.lower())
         get_result = _result_when_disabled if is_disabled else _result_when_ignored
         return [get_result(verb, item) for item in items]
     if not made and (call := start_write(region, runtime, verb, items)):
@@ -127,33 +118,6 @@ def write(
         return results
     yield _describe(region, verb, keys)
     return (yield from _finish(region, runtime, verb, items, results, log, started))
-
-
-def _finish(  # noqa: PLR0917
-    region: Region,
-    runtime: Runtime,
-    verb: Verb,
-    items: Sequence[Item],
-    results: list[WriteResult | Unreached],
-    log: WriteLog,
-    started: float,
-) -> Steps[Sequence[WriteResult | Unreached]]:
-    """Tell the readers and the backups, and repeat the writes that are in doubt."""
-    log.executed = _select_backed_up(region, verb, items, log.executed)
-    log.is_conditional = not all(is_unconditional(verb, item) for item in items)
-    try:
-        doubtful = yield from tell_holders(region, runtime, log)
-    except BaseException:
-        if log.executed:  # A backup would bring the old value back if the owner died.
-            abandon_writes(runtime, verb, items)
-        raise
-    if doubtful:
-        indexes = [index for index, item in enumerate(items) if item.key in doubtful]
-        again = [items[index] for index in indexes]
-        repeated = yield from _repeat(region, runtime, verb, again, started)
-        for index, result in zip(indexes, repeated, strict=True):
-            results[index] = result
-    return results
 
 
 def _execute(  # noqa: C901, PLR0917
@@ -209,6 +173,29 @@ def _execute(  # noqa: C901, PLR0917
     return results
 
 
+def _write_here(
+    region: Region, runtime: Runtime, verb: Verb, item: Item, hashed: int
+) -> Steps[WriteResult | Unreached]:
+    """Execute an item in this host's store; `NOT_OURS` if it must be tried again."""
+    needs_witness = runtime.config.replicas and not is_unconditional(verb, item)
+    if needs_witness and runtime.lacks_witness(monotonic()):
+        yield Subject("write", region.name, (hashed,), verb)
+        if not (yield from find_witness(runtime)):
+            # The route of a partition that is served here can be out of date.
+            routes = runtime.router.routes
+            routes.record_owner([partition_of(hashed)], runtime.me.host_id)
+            return CUT_OFF if region.lenient else NOT_OURS
+    try:
+        clock = Clock(monotonic(), time_ns())
+        return (yield from apply_write(runtime.store, verb, item, hashed, clock))
+    except LockUnavailable:
+        if runtime.store.closed:
+            report_stopped(region, verb.name.lower())
+        elif runtime.store.keeps_entries and not region.lenient:
+            return NOT_OURS  # A failure would cost the key its value.
+        return BLOCKED
+
+
 def _queue_unconfirmed(
     runtime: Runtime,
     verb: Verb,
@@ -223,6 +210,33 @@ def _queue_unconfirmed(
     if runtime.has_backups:  # Or a backup would keep answering for a silent owner.
         failed = list_failed(verb, items, results)
         log.executed += (ExecutedWrite(k, key_hash(k), 0, None) for k in failed)
+
+
+def _finish(  # noqa: PLR0917
+    region: Region,
+    runtime: Runtime,
+    verb: Verb,
+    items: Sequence[Item],
+    results: list[WriteResult | Unreached],
+    log: WriteLog,
+    started: float,
+) -> Steps[Sequence[WriteResult | Unreached]]:
+    """Tell the readers and the backups, and repeat the writes that are in doubt."""
+    log.executed = _select_backed_up(region, verb, items, log.executed)
+    log.is_conditional = not all(is_unconditional(verb, item) for item in items)
+    try:
+        doubtful = yield from tell_holders(region, runtime, log)
+    except BaseException:
+        if log.executed:  # A backup would bring the old value back if the owner died.
+            abandon_writes(runtime, verb, items)
+        raise
+    if doubtful:
+        indexes = [index for index, item in enumerate(items) if item.key in doubtful]
+        again = [items[index] for index in indexes]
+        repeated = yield from _repeat(region, runtime, verb, again, started)
+        for index, result in zip(indexes, repeated, strict=True):
+            results[index] = result
+    return results
 
 
 def _select_backed_up(
@@ -278,19 +292,11 @@ def _repeat(
     return results
 
 
-def back_up_entry(region: Region, runtime: Runtime, key: bytes) -> Steps[None]:
-    """Send a key's entry to its backups, as after a load that has replaced a value."""
-    if not runtime.has_backups or not region.waits_for_backup:
-        return
-    hashed, log = key_hash(key), WriteLog()
-    if runtime.store.holds(hashed) and not (yield from find_witness(runtime)):
-        return  # This host is cut off, and discards its loads when it returns.
-    # No entry has this version, so the owner only names the backup hosts.
-    probe = Item(key, b"", 0, when=1)
-    yield from _execute(region, runtime, Verb.SET, [probe], [(key, hashed)], log)
-    for each in log.executed:
-        each.must_read = not each.version
-    yield from tell_holders(region, runtime, log)
+def _describe(region: Region, verb: Verb, keys: Keys) -> Subject:
+    return Subject("write", region.name, [hashed for _, hashed in keys], verb)
+
+
+# --- The same, with the compiled client's first attempt -------------------------------
 
 
 def _write_compiled(  # noqa: PLR0917
@@ -368,31 +374,7 @@ def set_remote(region: Region, runtime: Runtime, item: Item) -> bool | None:
     return result.status is Status.HIT
 
 
-def _describe(region: Region, verb: Verb, keys: Keys) -> Subject:
-    return Subject("write", region.name, [hashed for _, hashed in keys], verb)
-
-
-def _write_here(
-    region: Region, runtime: Runtime, verb: Verb, item: Item, hashed: int
-) -> Steps[WriteResult | Unreached]:
-    """Execute an item in this host's store; `NOT_OURS` if it must be tried again."""
-    needs_witness = runtime.config.replicas and not is_unconditional(verb, item)
-    if needs_witness and runtime.lacks_witness(monotonic()):
-        yield Subject("write", region.name, (hashed,), verb)
-        if not (yield from find_witness(runtime)):
-            # The route of a partition that is served here can be out of date.
-            routes = runtime.router.routes
-            routes.record_owner([partition_of(hashed)], runtime.me.host_id)
-            return CUT_OFF if region.lenient else NOT_OURS
-    try:
-        clock = Clock(monotonic(), time_ns())
-        return (yield from apply_write(runtime.store, verb, item, hashed, clock))
-    except LockUnavailable:
-        if runtime.store.closed:
-            _report_stopped(region, verb.name.lower())
-        elif runtime.store.keeps_entries and not region.lenient:
-            return NOT_OURS  # A failure would cost the key its value.
-        return BLOCKED
+# --- The callers of `write` -----------------------------------------------------------
 
 
 def write_one(
@@ -478,169 +460,22 @@ def delete_many(
     return count + sum(result.status is Status.HIT for result in results)
 
 
-def clear(region: Region, runtime: Runtime | None, *others: Region) -> Steps[None]:
-    """Invalidate regions and their subregions on every host.
-
-    At most `MAX_BROADCAST_RECORDS` can be given. The first reports a failure.
-
-    Raises:
-        PeerUnavailable, PeerTimeout: a host was not reached.
-    """
-    if runtime is None:
-        _check_disabled(region, "clear")
+def back_up_entry(region: Region, runtime: Runtime, key: bytes) -> Steps[None]:
+    """Send a key's entry to its backups, as after a load that has replaced a value."""
+    if not runtime.has_backups or not region.waits_for_backup:
         return
-    names = [each.name for each in (region, *others)]
-    for each in others:
-        each.counters.invalidations()
-    records = [
-        Invalidation(0, Scope.CACHE, name.encode(errors="surrogatepass"))
-        for name in names
-    ]
-    try:
-        missed = yield from _broadcast(region, runtime, records)
-    except LockUnavailable:
-        _report_stopped(region, "clear")
-        return
-    if missed:
-        what = f"clear of {', '.join(map(repr, names))}"
-        region.report_failed_write(_broadcast_error(what, missed))
+    hashed, log = key_hash(key), WriteLog()
+    if runtime.store.holds(hashed) and not (yield from find_witness(runtime)):
+        return  # This host is cut off, and discards its loads when it returns.
+    # No entry has this version, so the owner only names the backup hosts.
+    probe = Item(key, b"", 0, when=1)
+    yield from _execute(region, runtime, Verb.SET, [probe], [(key, hashed)], log)
+    for each in log.executed:
+        each.must_read = not each.version
+    yield from tell_holders(region, runtime, log)
 
 
-def delete_matching(
-    region: Region, runtime: Runtime | None, prefix: bytes, globs: Sequence[bytes]
-) -> Steps[int]:
-    """Delete the keys that start with *prefix* and match a glob; return how many.
-
-    A scan finds what the running hosts store. A broadcast then ends their near entries,
-    copies and loads in progress, and goes to absent hosts when they return. A second
-    scan finds the keys that were moving during the first, or were being loaded.
-
-    Raises:
-        PeerUnavailable, PeerTimeout: a host was not reached.
-    """
-    if runtime is None:
-        _check_disabled(region, "delete_pattern")
-        return 0
-    records, patterns = [*map(make_pattern_record, globs)], [*map(compile_glob, globs)]
-    deleted, prefix = 0, max(prefix, find_literal_prefix(*globs), key=len)
-    with suppress(PeerUnavailable):  # The second scan reports a lasting failure.
-        deleted += yield from _scan_and_delete(region, runtime, prefix, patterns)
-    try:
-        missed = yield from _broadcast(region, runtime, records)
-    except LockUnavailable:
-        _report_stopped(region, "delete_pattern")
-        return deleted
-    if missed:
-        raise _broadcast_error(f"delete_pattern in {region.name!r}", missed)
-    return deleted + (yield from _scan_and_delete(region, runtime, prefix, patterns))
-
-
-def _scan_and_delete(
-    region: Region, runtime: Runtime, prefix: bytes, patterns: list[re.Pattern[bytes]]
-) -> Steps[int]:
-    deleted, cursor = 0, None
-    while cursor != 0:
-        yield Subject("invalidate", region.name)
-        cursor, page = yield from scan_keys(
-            runtime,
-            prefix,
-            cursor or 0,
-            any_state=True,
-            outage_timeout=region.outage_timeout,
-        )
-        if keys := [key for key in page if any(p.fullmatch(key) for p in patterns)]:
-            deleted += yield from delete_many(region, runtime, keys)
-    return deleted
-
-
-def invalidate_tags(
-    region: Region, runtime: Runtime | None, tags: Iterable[str | Iterable[str]]
-) -> Steps[None]:
-    """Invalidate the cache's entries that have one of *tags*, on every host.
-
-    Raises:
-        PeerUnavailable, PeerTimeout: a host was not reached.
-    """
-    # A collection would otherwise be hashed as its text, which no entry has as a tag.
-    groups: Iterable[Iterable[object]] = (
-        [tag]
-        if isinstance(tag, str | bytes) or not isinstance(tag, Iterable)
-        else limit_tags(tag)
-        for tag in tags
-    )
-    names = list(dict.fromkeys(_tag_text(tag) for group in groups for tag in group))
-    if runtime is None:
-        _check_disabled(region, "invalidate_tags")
-        return
-    if len(names) > MAX_INVALIDATED_TAGS:
-        raise ConfigError(
-            f"{len(names)} tags were given, but one call can invalidate at most "
-            f"{MAX_INVALIDATED_TAGS}; split them over several calls"
-        )
-    if not names:
-        return
-    hashes = tuple(tag_hash(region.name, name) for name in names)
-    records = [Invalidation(0, Scope.TAGS, b"", hashes)]
-    try:
-        missed = yield from _broadcast(region, runtime, records)
-    except LockUnavailable:
-        _report_stopped(region, "invalidate_tags")
-        return
-    if missed:
-        what = f"invalidate_tags of {redact_key(names)} in {region.name!r}"
-        region.report_failed_write(_broadcast_error(what, missed))
-
-
-def _broadcast(
-    region: Region, runtime: Runtime, records: list[Invalidation]
-) -> Steps[list[Unreached]]:
-    _, scope, _, tags = records[0]
-    region.counters.add("invalidations", len(tags) if scope is Scope.TAGS else 1)
-    try:
-        yield Subject("invalidate", region.name)
-        yield from await_cluster(region, runtime)
-    except BaseException:
-        abandon_broadcast(runtime, records)
-        raise
-    return (
-        yield from broadcast(
-            runtime,
-            records,
-            patient=not region.lenient,
-            outage_timeout=region.outage_timeout,
-        )
-    )
-
-
-def _tag_text(tag: object) -> str:
-    if isinstance(tag, bytes):
-        return tag.decode(errors="replace")
-    return tag if isinstance(tag, str) else f"{tag}"
-
-
-def _broadcast_error(what: str, missed: list[Unreached]) -> PeerUnavailable:
-    names = dict.fromkeys(result.address or "some members" for result in missed)
-    kind = PeerTimeout if any(result.unknown for result in missed) else PeerUnavailable
-    return kind(
-        f"{what} has not reached {', '.join(names)}, which may still serve old values. "
-        "This host keeps retrying while it runs; calling again is safe"
-    )
-
-
-def _check_disabled(region: Region, what: str) -> bool:
-    """Return whether caching is disabled; otherwise report the stopped node."""
-    if region.node.state is NodeState.DISABLED:
-        return True
-    _report_stopped(region, what)
-    return False
-
-
-def _report_stopped(region: Region, what: str) -> None:
-    error = (
-        f"{what} in cache {region.name!r} failed because {region.node!r} is not "
-        "running; call start() on the node first"
-    )
-    region.report_failed_write(NodeClosed(error))
+# --- Results and errors ---------------------------------------------------------------
 
 
 def resolve_result(
@@ -669,6 +504,23 @@ def check_result(item: Item, result: WriteResult | Unreached) -> WriteResult:
             "cannot be incremented; delete it, or use another key"
         )
     return result
+
+
+def check_disabled(region: Region, what: str) -> bool:
+    """Return whether caching is disabled; otherwise report the stopped node."""
+    if region.node.state is NodeState.DISABLED:
+        return True
+    report_stopped(region, what)
+    return False
+
+
+def report_stopped(region: Region, what: str) -> None:
+    """Raise `NodeClosed`, unless the cache ignores failed writes."""
+    error = (
+        f"{what} in cache {region.name!r} failed because {region.node!r} is not "
+        "running; call start() on the node first"
+    )
+    region.report_failed_write(NodeClosed(error))
 
 
 def _result_when_disabled(verb: Verb, item: Item) -> WriteResult:

@@ -32,7 +32,7 @@ from meshcache.host.recovery import map_recovery
 from meshcache.host.stores import StoreHandle, open_private_store
 from meshcache.membership.settings import Settings
 from meshcache.model import Member, make_location, make_node_id
-from meshcache.operations import steps, writes
+from meshcache.operations import invalidations, steps, writes
 from meshcache.operations.freshness import StorePolicy
 from meshcache.operations.loads import single as loads
 from meshcache.operations.remote.reads import read_one
@@ -417,7 +417,7 @@ class World:
         return (yield from loads.load(*self._raw(seat), wanted))
 
     def clear(self, seat: Seat, cache: str) -> Generator[Any, Any, None]:
-        return writes.clear(*self._raw(seat, cache))
+        return invalidations.clear(*self._raw(seat, cache))
 
     # --- running operations -------------------------------------------------------
 

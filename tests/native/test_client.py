@@ -21,7 +21,7 @@ from meshcache import Cache, MeshCacheError
 from meshcache.clock import NEVER
 from meshcache.codec.envelope import Envelope
 from meshcache.operations import reads, steps
-from meshcache.operations.invalidations import abandon_writes
+from meshcache.operations.outbox import abandon_writes
 from meshcache.operations.remote.copies import read_copy
 from meshcache.operations.steps import CallLoader, SendRequests
 from meshcache.operations.timing import Subject

@@ -8,6 +8,7 @@ import meshcache
 from meshcache.engine.cluster.upstreams import Upstreams
 from meshcache.engine.ops import Closed, SelectUpstreams, Unresponsive, WriteResults
 from meshcache.errors import PeerTimeout, PeerUnavailable
+from meshcache.operations import invalidations
 from meshcache.operations import writes as changes
 from meshcache.operations.remote.broadcasts import QUEUE_RETRY_DELAY
 from meshcache.results import Unreached
@@ -33,8 +34,8 @@ BOB = Unreached("bob:2", unknown=True)
 FORGET = pytest.mark.parametrize(
     "forget",
     [
-        changes.clear,
-        lambda region, runtime: changes.invalidate_tags(region, runtime, ["t"]),
+        invalidations.clear,
+        lambda region, runtime: invalidations.invalidate_tags(region, runtime, ["t"]),
     ],
 )
 
@@ -88,7 +89,7 @@ def test_a_broadcast_interrupted_by_a_stop_raises_peer_timeout(told, forget):
 def test_a_broadcast_is_resubmitted_while_the_queue_is_full(unconnected):
     with isolated():
         region = meshcache.Cache("c").region
-        steps = changes.clear(region, region.bind())
+        steps = invalidations.clear(region, region.bind())
 
         asked = advance(steps)
         assert QUEUE_RETRY_DELAY == steps.send(Closed(accepted=False))
@@ -100,7 +101,7 @@ def test_a_broadcast_is_resubmitted_while_the_queue_is_full(unconnected):
 def test_a_broadcast_refused_by_a_stopped_node_raises_peer_unavailable(unconnected):
     with isolated() as node:
         region = meshcache.Cache("c").region
-        steps = changes.clear(region, region.bind())
+        steps = invalidations.clear(region, region.bind())
         advance(steps)
         node.stop(0)
 

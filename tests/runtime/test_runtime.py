@@ -18,7 +18,7 @@ from meshcache.engine.engine import Engine
 from meshcache.engine.ops import Broadcast
 from meshcache.errors import ConfigError
 from meshcache.membership.core import Outbid
-from meshcache.operations.invalidations import abandon_writes
+from meshcache.operations.outbox import abandon_writes
 from meshcache.runtime import cluster as runners
 from meshcache.runtime.cluster import ClusterRunner
 from meshcache.wire.messages import Item, Verb

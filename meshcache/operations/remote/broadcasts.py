@@ -21,8 +21,8 @@ from meshcache.engine.ops import (
     WriteResults,
 )
 from meshcache.engine.partitions.sets import States
-from meshcache.operations.invalidations import change_or_defer
 from meshcache.operations.outages import OutageWait
+from meshcache.operations.outbox import change_or_defer
 from meshcache.operations.remote.writes import await_abandoned
 from meshcache.operations.steps import Replies, SendRequests, Steps
 from meshcache.placement.sets import members

@@ -18,9 +18,9 @@ from typing import TypeAlias, TypeVar, cast, final
 from meshcache.clock import monotonic
 from meshcache.engine.cluster.upstreams import Upstream
 from meshcache.hashing import PARTITION_SHIFT
-from meshcache.operations.invalidations import is_invalidated, watch_outbox
 from meshcache.operations.lookups import Keys
 from meshcache.operations.outages import report_unanswered
+from meshcache.operations.outbox import is_invalidated, watch_outbox
 from meshcache.operations.remote.backups import read_backups
 from meshcache.operations.remote.copies import CopyRequest, read_copy
 from meshcache.operations.remote.retry import (

@@ -10,7 +10,7 @@ from meshcache.codec.keys import full_key
 from meshcache.engine.invalidation.backlog import Backlogs
 from meshcache.engine.invalidation.replay import Replayer
 from meshcache.hashing import PARTITIONS
-from meshcache.operations import steps, writes
+from meshcache.operations import invalidations, steps
 from meshcache.operations.remote import broadcasts
 from tests.engine.calls import call, settle
 
@@ -24,7 +24,8 @@ async def delete_pattern(cache):
     region, runtime = cache.region, cache.region.attached()
     prefix = region.prefix + b"s"
     await steps.arun(
-        runtime, writes.delete_matching(region, runtime, prefix, [prefix + b"key:*"])
+        runtime,
+        invalidations.delete_matching(region, runtime, prefix, [prefix + b"key:*"]),
     )
 
 

@@ -8,7 +8,7 @@ from meshcache.codec.keys import full_key
 from meshcache.engine.replication.backup_sender import BackupSender
 from meshcache.errors import PeerUnavailable
 from meshcache.hashing import PARTITIONS, key_hash
-from meshcache.operations import writes
+from meshcache.operations import invalidations
 from meshcache.store.closures import CLOSURE_SECONDS
 from meshcache.store.entries import Entries
 from meshcache.wire.messages import Verb, When
@@ -48,7 +48,7 @@ def delete_pattern(mesh, node, glob=b"price:*"):
     def begin(seat):
         region = mesh.cache(seat, "c", ttl=None).region
         globs = [b"c\0s" + glob]
-        return writes.delete_matching(region, mesh.runtime(seat), b"c\0s", globs)
+        return invalidations.delete_matching(region, mesh.runtime(seat), b"c\0s", globs)
 
     return mesh.do(node, begin)
 

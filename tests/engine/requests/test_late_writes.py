@@ -14,7 +14,7 @@ from meshcache.engine.replication.backup_sender import BackupSender
 from meshcache.errors import PeerTimeout
 from meshcache.hashing import key_hash
 from meshcache.operations import writes
-from meshcache.operations.invalidations import abandon_writes
+from meshcache.operations.outbox import abandon_writes
 from meshcache.operations.steps import SendRequests
 from meshcache.store.recovery.invalidator import Invalidator
 from meshcache.testing.network import Conditions

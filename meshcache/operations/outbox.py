@@ -1,0 +1,168 @@
+"""Record unconfirmed invalidations in the outbox, and hide the values they cover."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Sequence
+from contextlib import suppress
+
+from meshcache.clock import monotonic, time_ns
+from meshcache.engine.ops import DeliverOutbox
+from meshcache.hashing import key_hash, partition_of
+from meshcache.model import host_id_of
+from meshcache.operations.steps import Steps
+from meshcache.results import ReadResult, Unreached
+from meshcache.runtime.runtime import Runtime
+from meshcache.store.changes import DONE, Clock, WriteResult
+from meshcache.store.recovery.log import Progress
+from meshcache.store.recovery.purge import remove_keys
+from meshcache.store.store import LockUnavailable, StoreSteps
+from meshcache.transport.streams import PeerRequest
+from meshcache.wire.messages import Item, Verb, When
+from meshcache.wire.recovery import Invalidation, Scope
+
+
+def is_invalidated(runtime: Runtime, key: bytes, hashed: int, found: object) -> bool:
+    """Return whether *found* is a value that a pending invalidation covers."""
+    pending = runtime.recovery.pending
+    if not pending or not isinstance(found, ReadResult):
+        return False
+    return pending.covers(key, found.value, runtime.routes[partition_of(hashed)])
+
+
+def watch_outbox(
+    runtime: Runtime, keys: Sequence[tuple[bytes, int]]
+) -> Callable[[], set[int]]:
+    """Return a function for the keys whose replies may predate a delivered record.
+
+    Call this before sending a read. By the time of its reply, the outbox may no longer
+    have the invalidation that was due before the read began.
+    """
+    pending, outbox = runtime.recovery.pending, runtime.recovery.outbox
+    queued = {i for i, (key, _) in enumerate(keys) if [*pending.find_key(key)]}
+    cursors = outbox.cursors.read() if outbox.pending_to else {}
+    behind = {store: cursor.start for store, cursor in cursors.items() if cursor.behind}
+
+    def find_doubtful() -> set[int]:
+        now = outbox.cursors.read() if behind else {}
+        advanced = {
+            host_id_of(store)
+            for store, start in behind.items()
+            if store not in now or not now[store].behind or now[store].start != start
+        }
+        owners = (runtime.routes[partition_of(hashed)] for _, hashed in keys)
+        return queued | {i for i, owner in enumerate(owners) if owner in advanced}
+
+    return find_doubtful
+
+
+def _supersedes(verb: Verb, item: Item) -> bool:
+    """Return whether a write makes the old value stale, whatever that value is."""
+    return item.when == When.ANYTHING and (verb is Verb.SET or _removes(verb, item))
+
+
+def _removes(verb: Verb, item: Item) -> bool:
+    if item.when == When.PROGRAM:
+        return False
+    return verb is Verb.DELETE or (verb is not Verb.INCR and not item.ttl_ms)
+
+
+def list_failed(
+    verb: Verb, items: Sequence[Item], results: Sequence[WriteResult | Unreached]
+) -> list[bytes]:
+    """Return the keys of the unconfirmed writes that make their old values stale."""
+    pairs = zip(items, results, strict=True)
+    return [
+        item.key
+        for item, result in pairs
+        if isinstance(result, Unreached) and _supersedes(verb, item)
+    ]
+
+
+def record_failures(
+    runtime: Runtime,
+    verb: Verb,
+    items: Sequence[Item],
+    results: Sequence[WriteResult | Unreached],
+) -> Steps[None]:
+    """Queue a delete for each unconfirmed set or delete."""
+    outbox, failed, stalled = runtime.recovery.outbox, [], []
+    for item, result in zip(items, results, strict=True):
+        if isinstance(result, Unreached) and _supersedes(verb, item):
+            failed.append(item.key)
+            if result.unknown and result.store and not _removes(verb, item):
+                # A paused owner executes the set when it resumes, however late.
+                stalled.append(Invalidation(0, Scope.KEY, item.key, (result.store,)))
+    if failed:
+        yield from outbox.queue_keys(failed, Clock(monotonic(), time_ns()))
+        runtime.notify(DeliverOutbox())
+    if stalled:
+        yield from outbox.log(stalled, monotonic(), Progress.CONFIRMED)
+    with suppress(LockUnavailable):  # They may have moved here meanwhile.
+        yield from remove_keys(runtime.store, failed, Clock(monotonic(), time_ns()))
+
+
+def find_queued(
+    runtime: Runtime, verb: Verb, items: Sequence[Item], awaited: Container[float]
+) -> list[list[int]]:
+    """Return, for each item, the queued deletes that its success makes unnecessary.
+
+    A delete that is scheduled for later must follow a write that may still be executed.
+    So it stays, unless its time is that of a call that the caller has *awaited*.
+    """
+    pending = runtime.recovery.pending
+    log = runtime.recovery.outbox.keys
+    now = monotonic()
+
+    def is_obsolete(position: int) -> bool:
+        logged = log.get(position)
+        return logged is not None and (logged.at <= now or logged.at in awaited)
+
+    return [
+        [*filter(is_obsolete, pending.find_key(item.key))]
+        if _supersedes(verb, item) or item.when == When.NOTHING
+        else []
+        for item in items
+    ]
+
+
+def cancel_queued(
+    runtime: Runtime,
+    queued: list[list[int]],
+    results: Sequence[WriteResult | Unreached],
+) -> Steps[None]:
+    """Remove the deletes from `find_queued` whose items have succeeded."""
+    pairs = zip(queued, results, strict=True)
+    if obsolete := [at for found, result in pairs if result == DONE for at in found]:
+        yield from runtime.recovery.outbox.confirm_keys(obsolete)
+
+
+def abandon_writes(
+    runtime: Runtime,
+    verb: Verb,
+    items: Sequence[Item],
+    sent: Sequence[PeerRequest] = (),
+) -> None:
+    """Queue deletes for the writes of a caller that was cancelled or interrupted.
+
+    They are scheduled for when the requests that it has *sent* have expired.
+    """
+    hashes, outbox = [key_hash(item.key) for item in items], runtime.recovery.outbox
+    clock = Clock(
+        runtime.connections.abandoned.add(hashes, sent, monotonic()), time_ns()
+    )
+    for hashed in hashes:
+        runtime.store.stamps.invalidate(hashed)
+    if keys := [item.key for item in items if _supersedes(verb, item)]:
+        change_or_defer(outbox.queue_keys(keys, clock))
+        runtime.notify(DeliverOutbox())
+    for key in keys:  # It may have moved here. A cancelled caller waits for no lock.
+        with suppress(LockUnavailable):
+            next(remove_keys(runtime.store, [key], Clock(monotonic(), time_ns())), None)
+
+
+def change_or_defer(steps: StoreSteps[object]) -> None:
+    """Change the outbox without waiting; it defers the change if its lock is taken."""
+    with suppress(StopIteration):
+        next(steps)
+        while True:
+            steps.throw(LockUnavailable())
