@@ -40,7 +40,9 @@ def list_series() -> Iterator[Series]:
     reads = Metric(READS, "counter", "", "reads, by the tier that answered")
     yield Series("", reads, ("tier",), _read_tiers)
     for section, counters in SECTIONS.items():
-        for metric in counters.metrics() if section != READS else ():
+        if section == READS:
+            continue
+        for metric in counters.metrics():
             yield Series(section, metric, (), partial(_read_one, section, metric.name))
     hits = Metric("hits", "counter", "", "hits, by the tier that answered")
     yield Series("cache", hits, (*_CACHE_LABELS, "tier"), _read_hits)

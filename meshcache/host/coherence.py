@@ -39,8 +39,9 @@ def create_coherence(directory: Path, copy_bytes: int, store_bytes: int) -> None
     used = sum(512 * file.stat().st_blocks for file in directory.iterdir())
     spare = _read_free_bytes(directory) - max(store_bytes - used, 0) - COPIES_AT
     size = min(copy_bytes, spare)
-    is_enough = size >= min(copy_bytes, MIN_SHARED_BYTES)
-    create(path, COPIES_AT + size * is_enough, PAGE).close()
+    if size < min(copy_bytes, MIN_SHARED_BYTES):
+        size = 0
+    create(path, COPIES_AT + size, PAGE).close()
 
 
 def open_coherence(

@@ -201,7 +201,9 @@ def migrate(path: Path, open_store: OpenStore) -> bool:
 
     The caller holds the gate of *path*. A store that is already there stays.
     """
-    for old in [] if (path / "shared").exists() else list_earlier_stores(path):
+    if (path / "shared").exists():
+        return False
+    for old in list_earlier_stores(path):
         try:
             with lock_if_unused(old) as unused:
                 if unused and _move_store(old, path, open_store):
@@ -355,8 +357,10 @@ def _shift_rings(
         raise ValueError(f"segment {path.name} is damaged")
     os.truncate(path, layout.total)
     memory = map_existing(path)
+    if not shift:
+        return memory
     reserve = make_reserver(memory, path)
-    for start, used in ((logs_at + small, old[17]), (logs_at, old[13])) * bool(shift):
+    for start, used in (logs_at + small, old[17]), (logs_at, old[13]):
         if not reserve(start + used, start + used + shift):
             raise OSError("not enough shared memory to convert the store's segments")
         memory.move(start + shift, start, used)

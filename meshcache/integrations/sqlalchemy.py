@@ -155,9 +155,10 @@ def _list_classes(dependency: Dependency) -> tuple[type, ...]:
 
 def _iter_link_tables(mapper: Mapper[Any]) -> Iterator[Any]:
     """Yield the many-to-many tables, without making SQLAlchemy configure mappers."""
-    for relationship in mapper.relationships if mapper.configured else ():
-        if relationship.secondary is not None:
-            yield from find_tables(relationship.secondary)
+    if mapper.configured:
+        for relationship in mapper.relationships:
+            if relationship.secondary is not None:
+                yield from find_tables(relationship.secondary)
     own = {table.fullname for table in mapper.tables}
     mapped = {table for each in mapper.registry.mappers for table in each.tables}
     for table in mapper.registry.metadata.tables.values():

@@ -97,5 +97,6 @@ def find_stored(
             if result is None:
                 read = read_one(runtime, each, hashed, ask_owner=True, waits=False)
                 result = (yield from read) or None
-            found += [] if result is None else [result]
+            if result is not None:
+                found.append(result)
     return max(found, key=lambda result: result.version, default=None)

@@ -342,7 +342,10 @@ def read_now(region: Region, runtime: Runtime | None, key: object, default: Any)
                 runtime, _finish_read(region, runtime, keys, call, replies), timer
             )
     if (got := found[0]) and (value := _decode_plain(region, got)) is not MISSING:
-        (region.counters.peer if got.tier is Tier.PEER else region.counters.host)()
+        if got.tier is Tier.PEER:
+            region.counters.peer()
+        else:
+            region.counters.host()
         return value
     cached = _count_remote(region, runtime, region.near_key(key), got)
     return cached.value if cached is not None and cached.fresh else default
@@ -546,7 +549,10 @@ def _read_remote_values(
                 continue
             value = cached.value
         values[key] = value
-        (count_peer if got.tier is Tier.PEER else count_host)()
+        if got.tier is Tier.PEER:
+            count_peer()
+        else:
+            count_host()
     return unanswered
 
 

@@ -225,10 +225,9 @@ class CallTimer:
         # A delay before a retry continues the wait. Without one, hosts did answer.
         if self._last is not None:
             return self._last
-        hashes = self.subject.hashes if self.subject else ()
-        return "handover", self._runtime.routes[
-            partition_of(hashes[0])
-        ] if hashes else b""
+        if self.subject is None or not self.subject.hashes:
+            return "handover", b""
+        return "handover", self._runtime.routes[partition_of(self.subject.hashes[0])]
 
 
 def time_call(  # noqa: PLR0917

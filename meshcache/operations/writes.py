@@ -349,7 +349,10 @@ def set_remote(region: Region, runtime: Runtime, item: Item) -> bool | None:
     items = (item,)
     if (call := start_write(region, runtime, Verb.SET, items)) is None:
         return None
-    (region.counters.writes if item.ttl_ms else region.counters.deletes)()
+    if item.ttl_ms:
+        region.counters.writes()
+    else:
+        region.counters.deletes()
     deadline, began = call.started + runtime.config.request_timeout, perf_counter()
     try:
         replies = runtime.connections.exchange(call.parts, deadline)
@@ -386,8 +389,10 @@ def write_one(
     may_overtake: bool = False,
 ) -> Steps[WriteResult]:
     """Execute one item, and raise if it fails."""
-    is_write = item.ttl_ms or verb is Verb.INCR or item.when == When.PROGRAM
-    (region.counters.writes if is_write else region.counters.deletes)()
+    if item.ttl_ms or verb is Verb.INCR or item.when == When.PROGRAM:
+        region.counters.writes()
+    else:
+        region.counters.deletes()
     results = yield from write(region, runtime, verb, [item], may_overtake=may_overtake)
     if type(result := results[0]) is WriteResult and result.status <= Status.HIT:
         return result

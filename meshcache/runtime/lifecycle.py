@@ -372,9 +372,10 @@ class Lifecycle:
         replace_counters(stats, file)
         counts = add_usage(read_counts(file), runtime.store if runtime else None)
         stats["caches"] = compute_figures(counts)
-        for figures in () if runtime else stats["caches"].values():
-            for key in Usage._fields:
-                del figures[key]
+        if not runtime:
+            for figures in stats["caches"].values():
+                for key in Usage._fields:
+                    del figures[key]
         return stats
 
     def _take_sample(self) -> Sample:

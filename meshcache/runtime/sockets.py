@@ -21,8 +21,10 @@ _UNCHANGED: Final = socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0)
 
 def _find_sockets(is_wanted: Callable[[Socket], bool]) -> list[int]:
     directory = next((d for d in _DESCRIPTORS if d.is_dir()), None)
+    if directory is None:
+        return []
     found = []
-    for name in os.listdir(directory) if directory else ():  # noqa: PTH208 - names
+    for name in os.listdir(directory):  # noqa: PTH208 - names
         with suppress(OSError):
             borrowed = Socket(-1, _UNCHANGED, 0, int(name))
             try:

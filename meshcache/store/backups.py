@@ -143,7 +143,7 @@ class HostRow:
 
     def set_absence(self, ailment: int, until_ms: int, *, is_empty: bool) -> None:
         """Record that it has withdrawn, and whether it has handed everything over."""
-        self.absence = ailment | _EMPTY_BIT * is_empty
+        self.absence = ailment | (_EMPTY_BIT if is_empty else 0)
         self.out_until_ms = until_ms
         if until_ms:  # It starts afresh when it returns.
             self.failed_at_ms = self.failed_before_ms = 0

@@ -144,7 +144,7 @@ class _BlockWriter:
             rank = 0 if slot < 0 else entries.policy.encode_use(entries.uses[slot])
             record = BlockRecord(key, value, version, expires - now, self._flags, rank)
         else:
-            flags = self._flags | OVERSIZED * is_live
+            flags = self._flags | (OVERSIZED if is_live else 0)
             record = BlockRecord(key, b"", version, 0.0, flags)
             self._oversized += is_live
         self._records.append(record.encode())

@@ -58,7 +58,9 @@ def list_request_leases(
 def _find(store: Store, word: int, value: int) -> Iterator[tuple[LoadLease, int, int]]:
     for number, rows in enumerate(store.rows):
         column = rows[word::ROW_WORDS].tolist()
-        for row, found in enumerate(column) if value in column else ():
+        if value not in column:
+            continue
+        for row, found in enumerate(column):
             if found == value and (token := rows[row * ROW_WORDS + Row.TOKEN]):
                 holder = rows[row * ROW_WORDS + Row.HOLDER]
                 yield LoadLease(row, token, 0), number << store.shift, holder

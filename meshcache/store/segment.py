@@ -340,7 +340,10 @@ class Segment:
         if row >= 0:
             # Waiters get the written value. After a delete they still get the load's
             # result, since they asked before the delete.
-            (self._leases.end if kept else self._leases.detach)(row)
+            if kept:
+                self._leases.end(row)
+            else:
+                self._leases.detach(row)
         self._publish(hashed, version)
         return version
 

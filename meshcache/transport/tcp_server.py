@@ -216,7 +216,9 @@ class TcpServer:
 
     def _serve_queued(self) -> None:
         """Handle the frames and the errors that the compiled thread has queued."""
-        for fd, route, frame in self._compiled.take() if self._compiled else ():
+        if not self._compiled:
+            return
+        for fd, route, frame in self._compiled.take():
             client = self._clients.get(fd)
             if client is None or hash(client.name) != route:
                 continue

@@ -108,9 +108,11 @@ class BroadcastCall:
     def _apply_here(self, *, closes: bool) -> StoreSteps[None]:
         context, invalidator = self._context, self._manager.recovery.invalidator
         for record in self._numbered:
-            yield from invalidator.close(record, context.now) if closes else ()
+            if closes:
+                yield from invalidator.close(record, context.now)
             yield from apply_record(context, self._manager, record, self._version)
-            yield from () if closes else invalidator.open(record, context.now)
+            if not closes:
+                yield from invalidator.open(record, context.now)
 
     def _start_second_round(self) -> None:
         if self._list_failures():

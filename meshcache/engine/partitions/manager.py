@@ -167,7 +167,8 @@ class PartitionManager:
         it has just heard from a third.
         """
         if (row := self.store.backups.find_row(dead)) is not None:
-            row.lost_version, row.reunion = version, Reunion.AT_FAULT * has_witness
+            row.lost_version = version
+            row.reunion = Reunion.AT_FAULT if has_witness else 0
             row.dead_version = self.store.new_version(wall_ns)
         yield from self._mark_orphans(dead, lambda: True)
 
@@ -435,7 +436,9 @@ class PartitionManager:
         """Invalidate the backups that a host has taken over at *version*."""
         table = self.store.backups
         for (host, _), partitions in table.list_backups().items():
-            for partition in partitions if host == store else ():
+            if host != store:
+                continue
+            for partition in partitions:
                 if table.since[partition] <= version:
                     self._ledger.begin_tenure(partition)
 

@@ -226,7 +226,7 @@ class Follower(ABC):
                 return
             received = sum(map(len, data.blocks))
             self._flow.record_round_trip(lane.asked_at, received)
-            self._flow.charge(received * is_limited)
+            self._flow.charge(received if is_limited else 0)
             self._receive(lane, data)
 
         self._calls.request(peer, build, on_reply, avoided_too=True)

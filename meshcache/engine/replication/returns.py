@@ -66,7 +66,8 @@ class Returns:
             is_confirmed = not manager.store.backups.unconfirmed_loss
             has_others = is_confirmed and row.reunion & Reunion.AT_FAULT
             side = self._list_side() if has_others else {me}
-            row.reunion = Reunion.UNTOLD | Reunion.AT_FAULT * (len(side) > 1)
+            fault = Reunion.AT_FAULT if len(side) > 1 else 0
+            row.reunion = Reunion.UNTOLD | fault
             request = partial(
                 HostReplaced, store=me, version=row.dead_version, side=(*sorted(side),)
             )

@@ -95,7 +95,9 @@ def update_backups(
         yield from _read_values(runtime, unread, doubtful)
     groups: _Groups = {}
     for each in writes:
-        for host in () if each.must_read else each.hosts or ():
+        if each.must_read:
+            continue
+        for host in each.hosts or ():
             groups.setdefault((each.owner, host), []).append(each)
     yield from _send_or_skip(runtime, groups, doubtful, are_conditional=are_conditional)
 
@@ -327,7 +329,9 @@ def read_backups(
     rows = map(store.backups.find_row, stores)
     terms = {row.store: row.term for row in rows if row is not None}
     outcome = yield ops.FindBackups(tuple(hashed for _, hashed in keys))
-    for hosts in outcome.candidates if isinstance(outcome, ops.Backups) else ():
+    if not isinstance(outcome, ops.Backups):
+        return found
+    for hosts in outcome.candidates:
         by_host: dict[bytes, list[int]] = {}
         for index, host_id in enumerate(hosts):
             if index not in found and host_id:

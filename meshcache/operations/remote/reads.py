@@ -180,9 +180,10 @@ class Lookup(RemoteCall[ReadResult | Other]):
         missing = self.abandoned
         if missing and runtime.config.replicas:
             missing = yield from self._use_backups(missing)
-        for index, key in enumerate(keys) if runtime.recovery.pending else ():
-            if is_invalidated(runtime, *key, results[index]):
-                results[index] = self._default
+        if runtime.recovery.pending:
+            for index, key in enumerate(keys):
+                if is_invalidated(runtime, *key, results[index]):
+                    results[index] = self._default
         for index in find_doubtful():
             if isinstance(results[index], ReadResult):
                 results[index] = self._default
@@ -270,9 +271,8 @@ class Lookup(RemoteCall[ReadResult | Other]):
         chosen: list[CopyRequest | None] = []
         for part, indexes in requests:
             hashes = [keys[index][1] for index in indexes]
-            is_worth = 2 * sum(map(copies.scores.is_worth_copying, hashes)) >= len(
-                hashes
-            )
+            worth_copying = sum(map(copies.scores.is_worth_copying, hashes))
+            is_worth = 2 * worth_copying >= len(hashes)
             if is_worth and (upstream := part.upstream) not in leases:
                 leases[upstream] = CopyRequest.start(
                     runtime, cast("Upstream", upstream)

@@ -57,9 +57,11 @@ class CopyStamps:
 
     def reset(self, partitions: Iterable[int]) -> None:
         """End the copies in whole partitions."""
+        if not self._tables.is_active:
+            return
         stamps, size = self._tables.stamps, PARTITION_BUCKETS
         words = array("Q", [self._draw()]) * size
-        for partition in partitions if self._tables.is_active else ():
+        for partition in partitions:
             stamps[partition * size : (partition + 1) * size] = words
 
     def reset_all(self) -> None:

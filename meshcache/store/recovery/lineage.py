@@ -79,8 +79,10 @@ def widen_by_gaps(
     """Return *histories* with their horizons raised over the gaps that were missed."""
     widened = histories.copy()
     for gap in gaps:
+        if not gap.missed:
+            continue
         unknown = WriteHistory(gap.version + GAP_MARGIN)
-        for partition in unpack(gap.partitions) if gap.missed else ():
+        for partition in unpack(gap.partitions):
             if partition in widened:
                 widened[partition] = widened[partition].union(unknown)
     return widened
