@@ -128,8 +128,8 @@ class IncidentLog:
         if self._counts[name] > previous and engine["backup_lag_ms"] > _BACKUP_LAG_MS:
             if now >= self._quiet_until.get(name, now):
                 _log.warning(
-                    "this host's backups keep starting again, so its entries are not "
-                    "protected: writes replace a tenth of its store before they are "
+                    "this host's backups keep starting again, so they may lack "
+                    "entries: writes replace a tenth of its store before they are "
                     "sent. Raise max_bytes"
                 )
             self._quiet_until[name] = now + _QUIET_SECONDS
