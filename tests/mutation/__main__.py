@@ -22,13 +22,18 @@ from tests.mutation.mutants import SWITCH, find_mutations, plant
 
 ROOT = Path(__file__).parents[2]
 SOURCES = (
-    "engine/cluster/silences.py",
-    "engine/cluster/withdrawal.py",
+    "engine/cluster/**/*.py",
     "engine/invalidation/**/*.py",
     "engine/partitions/**/*.py",
+    "engine/recovery/**/*.py",
     "engine/replication/**/*.py",
+    "membership/machine.py",
+    "membership/view.py",
     "memoized/identity/**/*.py",
+    "operations/invalidations.py",
+    "operations/outbox.py",
     "operations/remote/**/*.py",
+    "operations/writes.py",
     "store/backups.py",
     "store/coherence/**/*.py",
     "store/recovery/**/*.py",
@@ -36,6 +41,7 @@ SOURCES = (
 TESTS = (
     "tests/engine",
     "tests/host/test_stores.py",
+    "tests/membership",
     "tests/memoized",
     "tests/native/test_coherence.py",
     "tests/native/test_invalidator.py",

@@ -25,7 +25,7 @@ RESULTS = Path("mutations.json")
 LOG = Path("tests.jsonl")
 BUDGET_SECONDS = float(os.environ.get("MUTATION_BUDGET", "5"))
 """The CPU time of the tests that one mutation gets."""
-WITHOUT_CLOCKS = "tests/engine/", "tests/store/"
+WITHOUT_CLOCKS = "tests/engine/", "tests/membership/", "tests/store/"
 """These tests neither wait nor depend on the machine's speed."""
 
 _failures: list[str] = []
