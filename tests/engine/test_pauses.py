@@ -58,3 +58,15 @@ def test_a_restarted_host_keeps_its_entries(world):
     settle(mesh)
 
     assert OLD == call(mesh, "host-0", "aget_many", KEYS)
+
+
+def test_a_host_serves_its_entries_again_after_each_pause(world):
+    mesh = start(world)
+    call(mesh, "host-0", "aset_many", OLD)
+
+    for _ in range(2):
+        stall(mesh, mesh.simulator.seats[mesh.node_on("host-2")], 4.0)
+        settle(mesh)
+        mesh.simulator.advance(2.0)
+
+        assert OLD == call(mesh, "host-2", "aget_many", KEYS)

@@ -1090,6 +1090,19 @@ def test_a_lost_connection_to_an_unknown_address_is_ignored(story, ann):
     assert [] == story(ann).calls("connection_lost", "tcp://nobody:1")
 
 
+def test_a_member_that_is_alive_or_has_left_is_not_presumed_dead(
+    story, member, ann, bob
+):
+    cleo = member("cleo")
+    here = story(ann, bob, cleo)
+
+    here.hears(here.gossip(bob._replace(state=L)))
+    here.buries(cleo, by=ann)
+
+    assert [A, L, D] == [*map(here.state, (ann, bob, cleo))]
+    assert [cleo._replace(state=D)] == here.swim.list_presumed_dead()
+
+
 def test_proof_of_death_declares_the_member_dead_and_is_gossiped(story, ann, bob, sent):
     tale = story(ann, bob)
 

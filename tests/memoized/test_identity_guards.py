@@ -7,12 +7,12 @@ import os
 import py_compile
 import sys
 import threading
-from types import ModuleType, SimpleNamespace
+from types import MappingProxyType, ModuleType, SimpleNamespace
 
 import pytest
 
 from meshcache.memoized.identity import imports, inspection, project, snapshots
-from meshcache.memoized.identity.dependencies import Walk
+from meshcache.memoized.identity.dependencies import MAX_DEPTH, Walk
 from meshcache.memoized.identity.fingerprint import find_files
 from meshcache.memoized.identity.inspection import get_namespace
 from meshcache.memoized.identity.installed import _Distribution, _list_needed
@@ -263,3 +263,34 @@ def test_an_installed_module_that_a_function_uses_counts_as_a_library(tmp_path):
     found = Walk(app["price"], str(tmp_path)).run(app["price"], {}, ())
 
     assert "pytest" == found.libraries.get(pytest.__file__)
+
+
+def test_the_content_of_a_read_only_mapping_counts(tmp_path):
+    def list_parts_with(rate):
+        rates = MappingProxyType({"de": rate})
+        return list_parts_of("def price(key): return rates[key]", tmp_path, rates=rates)
+
+    assert list_parts_with(19) == list_parts_with(19) != list_parts_with(21)
+
+
+def list_untracked(text, root, **variables):
+    """Return the names for which the whole release must count."""
+    app = {"__file__": str(root / "app.py"), **variables}
+    exec(text, app)
+    return [*Walk(app["price"], str(root)).run(app["price"], {}, ()).untracked]
+
+
+@pytest.mark.parametrize(
+    ("depth", "untracked"), [(MAX_DEPTH, []), (MAX_DEPTH + 2, ["rates"])]
+)
+def test_the_release_counts_for_a_constant_that_is_too_deep(tmp_path, depth, untracked):
+    text = f"rates = {'[' * depth}19{']' * depth}\ndef price(): return str(rates)"
+
+    assert untracked == list_untracked(text, tmp_path)
+
+
+@pytest.mark.parametrize(("field", "untracked"), [("rate", []), ("port", ["options"])])
+def test_the_release_counts_for_a_field_that_is_left_out(tmp_path, field, untracked):
+    text, options = "def price(): return str(options)", SimpleNamespace(**{field: 19})
+
+    assert untracked == list_untracked(text, tmp_path, options=options)

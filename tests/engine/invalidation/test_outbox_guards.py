@@ -249,6 +249,25 @@ def test_missed_records_are_new_only_to_a_host_that_got_entries_since(
     assert is_new == (100.0 == _backdate(SimpleNamespace(now=100.0), manager, message))
 
 
+@pytest.mark.parametrize(
+    ("store", "synced", "is_new"),
+    [(7, False, True), (7, True, False), (9, False, False)],
+)
+def test_missed_records_date_back_only_to_an_open_absence_of_their_sender(
+    replayer, store, synced, is_new
+):
+    """A host that takes them for new drops the valid entries that they cover."""
+    manager = replayer._manager
+    manager.ownership.has_two_holders = True
+    manager.outbox.cursors.write(Cursor(8, met_at=50.0, absent=False))
+    manager.recovery.ledger.record_progress(51.0)
+    returned = Cursor(store, lost_at=40.0, met_at=60.0, absent=False, synced=synced)
+    manager.outbox.cursors.write(returned)
+    message = ApplyBacklog(1, 0, 7, Delivery.BACKLOG, 10_000, (), ())
+
+    assert is_new == (100.0 == _backdate(SimpleNamespace(now=100.0), manager, message))
+
+
 def test_a_reply_tells_how_far_back_a_backlog_must_reach(replayer):
     replies, now = [], replayer._outbox.created_at + 60
     context = SimpleNamespace(now=now, wall_ns=0, reply=lambda _, r: replies.append(r))
