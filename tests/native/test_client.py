@@ -13,6 +13,7 @@ from contextvars import Context
 from functools import partial
 from inspect import iscoroutine
 from itertools import count
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
@@ -20,9 +21,9 @@ import pytest
 from meshcache import Cache, MeshCacheError
 from meshcache.clock import NEVER
 from meshcache.codec.envelope import Envelope
-from meshcache.operations import reads, steps
+from meshcache.operations import reads, steps, timing, writes
 from meshcache.operations.outbox import abandon_writes
-from meshcache.operations.remote.copies import read_copy
+from meshcache.operations.remote.copies import drop_copies, read_copy
 from meshcache.operations.steps import CallLoader, SendRequests
 from meshcache.operations.timing import Subject
 from meshcache.runtime.client import create_client
@@ -93,11 +94,15 @@ class Cluster:
         self.random, self.fault_share = random.Random(seed), fault_share
         self.log, self.built, self.stack = [], Counter(), ExitStack()
         self.stack.enter_context(worlds.simulated_runtime())
+        clock = worlds._clocks.monotonic
         for owner, name, double in [
             (tables, "urandom", random.Random(seed).randbytes),
             (steps, "_run_step", lambda _, step: self.wait(step)),
             # Else Python returns a value that expires between its reply and the result.
             (reads, "decode_plain_items", lambda *given: range(len(given[3]))),
+            # A step's duration decides whether its call is counted.
+            (steps, "time", SimpleNamespace(perf_counter=clock)),
+            *((each, "perf_counter", clock) for each in (reads, timing, writes)),
         ]:
             self.stack.enter_context(patch.object(owner, name, double))
         conditions = Conditions(delay=0.001)
@@ -426,6 +431,18 @@ def test_a_drop_that_a_holder_confirms_late_is_left_to_python(warm):
 
     assert prompt.take([[status_item(1)]])
     assert not late.take([[status_item(1)]])
+
+
+@pytest.mark.slow
+def test_a_drop_that_gets_no_reply_is_sent_again(warm):
+    cluster, runtime, remote = warm
+    holder = int.from_bytes(next(iter(runtime.upstreams.by_host)))
+    outdated = [StaleCopies(next(remote)[1], 1, Holders((holder,), 0, 1.0))]
+    dropping = drop_copies(runtime, outdated)
+    (first,) = next(dropping).parts
+    cluster.wait(dropping.send([None]))
+
+    assert [[*first.strings]] == [[*part.strings] for part in next(dropping).parts]
 
 
 @pytest.mark.slow
