@@ -10,12 +10,14 @@ from meshcache.host.recovery import map_recovery
 from meshcache.host.stores import open_private_store
 from meshcache.store.changes import Clock
 from meshcache.store.layout import CLOSED
+from meshcache.store.partitions import pack
 from meshcache.store.recovery.cursors import Cursor
+from meshcache.store.recovery.lineage import NO_WRITES, widen_by_gaps
 from meshcache.store.recovery.log import Progress, record_size
 from meshcache.store.recovery.outbox import Word
 from meshcache.store.recovery.restart import record_unknown_writes
 from meshcache.store.recovery.state import RecoveryState
-from meshcache.wire.recovery import Invalidation, Scope
+from meshcache.wire.recovery import HistoryGap, Invalidation, Scope
 
 OTHER_HOST, NOW, HASHED = 7, 100.0, key_hash(b"c\0key")
 PARTITION = partition_of(HASHED)
@@ -126,3 +128,28 @@ def test_a_delivered_clear_stops_hiding_values_during_a_later_backlog(recovery):
     list(outbox.release_broadcasts())
 
     assert not recovery.pending
+
+
+def test_a_reader_that_has_lost_its_row_keeps_no_copies(store):
+    cursor, me = renew(store, b"").cursor, store.shared.host
+    store.track_hosts({me, 8}, NOW + 60)  # The next host gets the row.
+    store.track_hosts({me, OTHER_HOST}, NOW + 60)
+
+    assert renew(store, cursor).records is None
+
+
+def test_a_gap_widens_only_the_histories_that_were_asked_for():
+    gap = HistoryGap(99, OTHER_HOST, True, pack([5, 6]))
+
+    widened = widen_by_gaps({5: NO_WRITES}, [gap])
+
+    assert [5] == [*widened]
+    assert widened[5].may_supersede(HASHED, 99)
+
+
+def test_only_a_full_filter_of_written_keys_starts_again(store, recovery):
+    """A new one refutes all older entries of the other side of a split."""
+    list(store.write(b"c\0key", HASHED, b"value", 200.0, NOW, 10**18))
+    store.shared.written[5] = 2**64 - 1
+
+    assert [5] == recovery.lineage.find_saturated([PARTITION, 5], 1)

@@ -7,14 +7,19 @@ from types import SimpleNamespace
 import pytest
 
 from meshcache.engine.ops import SelectUpstreams
+from meshcache.engine.replication.follower import Follower
+from meshcache.engine.replication.promotion import Promotions
 from meshcache.operations.remote import writes
 from meshcache.operations.remote.reads import read_remote
 from meshcache.operations.remote.retry import MIN_BYTES_PER_SECOND, find_upstream
 from meshcache.store.changes import NOT_OURS
+from meshcache.store.partitions import State
 from meshcache.store.store import LockUnavailable, Store
 from meshcache.wire.messages import Item, Status, Verb
 from meshcache.wire.requests import HIT, WRITE
-from tests.engine.calls import start
+from tests.engine.calls import KEYS, start
+from tests.engine.replication.test_failover_guards import encode
+from tests.engine.replication.test_two_holders import time_call
 
 pytestmark = pytest.mark.slow
 
@@ -95,3 +100,23 @@ def test_a_first_attempt_waits_for_its_connection(world):
     step = next(read_remote(runtime, [(key, mesh.hash(key))]))
 
     assert SelectUpstreams((mesh.simulator.seats[1].machine.me.host_id,), None) == step
+
+
+@pytest.mark.parametrize("method", ["aadd", "aget"])
+def test_a_key_that_its_previous_owner_lacks_is_absent(world, monkeypatch, method):
+    monkeypatch.setattr(Promotions, "start", lambda _self, _all, _peers, then: then())
+    monkeypatch.setattr(Follower, "advance", lambda _: None)  # No entries arrive.
+    mesh = world()
+    mesh.start(1, hosts=1)
+    mesh.simulator.start(1, hosts=2)
+    mesh.find_each_other()
+    mesh.simulator.advance_until(
+        lambda: mesh.states("host-1")[State.ARRIVING], within=9
+    )
+    store = mesh.places["host-1"].store
+    key = next(k for k in KEYS if store.accepts_writes(mesh.hash(encode(k))))
+
+    result, seconds = time_call(mesh, "host-1", method, key, True)
+
+    assert result is True
+    assert seconds < 0.1
