@@ -340,7 +340,9 @@ class Cache:
             ValueTooLarge: the value exceeds `max_value_bytes`.
             ConfigError: *if_version* is not a valid version.
             PeerUnavailable: the owner was unreachable, and the value was not stored.
-            PeerTimeout: the owner timed out, and the value may have been stored.
+                Without *if_version*, the key is deleted once an owner answers.
+            PeerTimeout: the owner timed out or failed, and the value may have been
+                stored. Without *if_version*, the key is deleted likewise.
             NodeClosed: the node was stopped.
         """
         runtime = self.region.runtime or self.region.attached()
@@ -504,7 +506,8 @@ class Cache:
             KeyMissing: the key does not exist and *initial* is None.
             NotANumber: the stored value or an argument is not an integer.
             ValueTooLarge: *delta* does not fit in 64 bits.
-            PeerUnavailable: the owner was unreachable, and nothing was added.
+            PeerUnavailable: the owner was unreachable or this host is cut off, and
+                nothing was added.
             PeerTimeout: the owner timed out, and *delta* may have been added.
         """
         runtime = self.region.attached()

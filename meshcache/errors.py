@@ -79,11 +79,11 @@ class NotReady(MeshCacheError, TimeoutError):
 
 
 class PeerUnavailable(MeshCacheError):
-    """The owner could not be reached, so the write was not done."""
+    """The owner is unreachable, or this host is cut off: the write was not done."""
 
 
 class PeerTimeout(PeerUnavailable, TimeoutError):
-    """The owner did not answer in time: the write may or may not have been done."""
+    """The owner timed out or failed: the write may or may not have been done."""
 
 
 class LoadError(MeshCacheError):

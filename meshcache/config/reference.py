@@ -49,7 +49,7 @@ bytes, slightly less than in Docker. An IPv6 address without a port needs no bra
 
 - Surrounding whitespace and line endings are dropped. A blank variable counts as unset.
 - A line of a variable or of `secret_file` that reads as a comment raises `ConfigError`.
-  A `#` that only may start one is kept, with a warning.
+  Any other `#` that might start a comment is kept, with a warning.
 - Ambiguous text raises `ConfigError`: enclosing quotes, a trailing `# comment`, or
   spaces around the cluster name. To use such a value literally, pass it as a keyword.
 - An unexpanded placeholder (`${NAME}`, `$(NAME)`, `{{ name }}`) raises `ConfigError`,

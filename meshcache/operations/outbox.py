@@ -90,7 +90,7 @@ def record_failures(
         if isinstance(result, Unreached) and _supersedes(verb, item):
             failed.append(item.key)
             if result.unknown and result.store and not _removes(verb, item):
-                # A paused owner executes the set when it resumes, however late.
+                # An owner that was paused in the set finishes it, however late.
                 stalled.append(Invalidation(0, Scope.KEY, item.key, (result.store,)))
     if failed:
         yield from outbox.queue_keys(failed, Clock(monotonic(), time_ns()))
