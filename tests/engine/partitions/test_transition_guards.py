@@ -491,3 +491,20 @@ def test_a_change_for_the_backup_does_not_replace_a_value_that_is_served(manager
     finish(purge.update_backup(manager.store, Item(KEY, b"", 0, when=version), CLOCK))
 
     assert b"old" == read(manager)
+
+
+@pytest.mark.parametrize(("was_parted", "kept"), [(False, b"old"), (True, None)])
+def test_only_a_new_host_keeps_its_entries_until_a_merge_ends(
+    manager, merge, was_parted, kept
+):
+    me, release = manager.store.shared.host, release_rewritten(manager)
+    manager.ownership.has_two_holders = True
+    finish(manager.update_hosts({8: 1}, ()))
+    gaps = tuple(
+        HistoryGap(version=1, store=lost, missed=True, partitions=pack([PARTITION]))
+        for lost in (me, 8) * was_parted
+    )
+
+    finish(merge.receive(release._replace(gaps=gaps)))
+
+    assert kept == read(manager)

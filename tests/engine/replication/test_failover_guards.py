@@ -9,12 +9,14 @@ import pytest
 
 from meshcache.clock import NEVER, version_at
 from meshcache.codec.keys import full_key
+from meshcache.engine import ops
 from meshcache.engine.partitions.ownership import NO_HOST, Ownership
-from meshcache.engine.replication import backup_sender
+from meshcache.engine.replication import backup_sender, promotion, source
 from meshcache.engine.replication.backup_sender import BackupSender
 from meshcache.engine.replication.follower import FIRST_BATCH_BYTES
 from meshcache.engine.replication.merging import find_unmerged
 from meshcache.engine.replication.orphans import Orphans, _Check
+from meshcache.engine.replication.promotion import Promotions
 from meshcache.engine.replication.source import Departures, StreamSource
 from meshcache.engine.replication.terms import Terms
 from meshcache.errors import PeerTimeout, PeerUnavailable
@@ -25,10 +27,17 @@ from meshcache.store.backups import Grade, Reunion
 from meshcache.store.partitions import State, encode_words, pack, unpack
 from meshcache.store.recovery.cursors import Cursor
 from meshcache.store.shared import Role
+from meshcache.store.stream import StreamReader
 from meshcache.wire.handover import HostReplaced
 from meshcache.wire.messages import ClaimPartitions, Reason, Refused
-from meshcache.wire.replication import Acknowledged, AskWitness, CompareBackups
-from tests.engine.calls import call, start
+from meshcache.wire.replication import (
+    Acknowledged,
+    AnnounceTerm,
+    AskWitness,
+    CompareBackups,
+    Writer,
+)
+from tests.engine.calls import call, settle, start
 from tests.engine.partitions.test_transition_guards import finish
 from tests.engine.replication.test_two_holders import (
     find_keys,
@@ -188,8 +197,9 @@ def test_a_loss_before_a_merge_empties_only_what_no_host_can_check(
         ),
         outbox=SimpleNamespace(cursors=SimpleNamespace(read=lambda: cursors)),
     )
+    bystander = SimpleNamespace(store=returned, waits_for_backups=False)
     cluster = SimpleNamespace(
-        swim=SimpleNamespace(members=lambda: nodes),
+        swim=SimpleNamespace(members=lambda: [*nodes, bystander]),
         peers=SimpleNamespace(list_on_host=lambda _: nodes * is_draining, contacts={}),
         router=SimpleNamespace(table=SimpleNamespace(members=[])),
     )
@@ -405,3 +415,228 @@ def test_a_value_that_must_be_read_for_the_backup_can_be_on_this_host(mesh, key)
 
     assert not doubtful
     assert read_stores(mesh, encode(key))["host-1"] == write.value
+
+
+def count_promoted_after_drain(mesh):
+    """Shut host-1 down; return how many of its backups took over without a refill."""
+    hosts = "host-0", "host-2"
+    before = sum(read_stat(mesh, host, "backups_promoted") for host in hosts)
+    mesh.drain_host("host-1")
+    mesh.simulator.advance_until(
+        lambda: sum(map(mesh.held, hosts)) == PARTITIONS, within=10.0
+    )
+    return sum(read_stat(mesh, host, "backups_promoted") for host in hosts) - before
+
+
+def test_a_lost_claim_is_not_repeated_for_backups_that_are_taking_over(
+    world, monkeypatch
+):
+    claim, deaf_until = Departures.claim, 0.0
+
+    def lose(departures, route, request):
+        if not deaf_until or mesh.simulator.now >= deaf_until:
+            claim(departures, route, request)
+
+    def fail(promotions, partitions, peers, then):
+        is_early = mesh.simulator.now < deaf_until
+        start_streams(promotions, set() if is_early else partitions, peers, then)
+
+    monkeypatch.setattr(Departures, "claim", lose)
+    mesh, start_streams = start(world, replicas=1), Promotions.start
+    call(mesh, "host-1", "aset_many", dict.fromkeys(range(20), "old"))
+    monkeypatch.setattr(Promotions, "start", fail)
+    deaf_until = mesh.simulator.now + 0.8
+
+    assert mesh.held("host-1") == count_promoted_after_drain(mesh)
+
+
+def test_backups_stay_while_their_owner_briefly_refuses_to_release(
+    mesh, key, monkeypatch
+):
+    until = mesh.simulator.now + 0.8
+    monkeypatch.setattr(source, "_owes_backlog", lambda *_: mesh.simulator.now < until)
+
+    assert mesh.held("host-1") == count_promoted_after_drain(mesh)
+
+
+def test_an_earlier_silence_does_not_shorten_the_wait_for_a_stream(mesh, monkeypatch):
+    monkeypatch.setattr(promotion, "OPENING_TIMEOUT", 2.0)
+    monkeypatch.setattr(Promotions, "_open", lambda *args, retries: args[-1](None))
+    arrivals = get_engine(mesh, "host-0")._replication.arrivals
+    for missing in {5}, set():
+        arrivals._promotions.start(missing, arrivals._list_hosts(), lambda: None)
+    mesh.simulator.advance(2.5)
+    held = mesh.held("host-1")
+
+    mesh.drain_host("host-1")
+    mesh.simulator.advance(1.5)
+
+    assert held == mesh.held("host-1")
+
+
+def test_an_entry_that_has_waited_for_its_backup_expires_there_on_time(
+    mesh, monkeypatch
+):
+    first, *_, last = sorted(
+        find_keys(mesh, "host-1", "host-2"), key=lambda key: key_hash(encode(key))
+    )
+    monkeypatch.setattr(StreamReader, "is_at_risk", lambda *_: True)
+    cache = mesh.cache(mesh.simulator.seats[1], "c", wait_for_backup=False)
+    mesh.simulator.advance(0.5)
+    mesh.simulator.partition([1], [2])
+    mesh.do(1, lambda _seat: cache.aset(first, "new"))  # Its batch is lost.
+    mesh.simulator.advance(0.2)
+    mesh.do(1, lambda _seat: cache.aset(last, "new", ttl=5.0))
+    mesh.simulator.advance(0.5)
+    mesh.simulator.heal()
+
+    mesh.simulator.advance(3.5)
+    stored = read_stores(mesh, encode(last))
+    assert stored["host-1"] == stored["host-2"]
+
+    mesh.simulator.advance(1.5)
+    assert {} == read_stores(mesh, encode(last))
+
+
+def test_void_backups_do_not_count_while_their_host_is_silent(mesh):
+    engine, table = get_engine(mesh, "host-0"), mesh.places["host-0"].store.backups
+    silent = get_store_id(mesh, "host-2")
+    void = table.list_backups()[silent, Grade.COMPLETE]
+    version = engine._manager.store.new_version(engine._context.wall_ns)
+    mesh.simulator.pause(mesh.node_on("host-2"), 2.0)
+
+    engine._manager.forget_backups_on(silent, version)
+    engine._replication.backups.poll()
+
+    assert mesh.held("host-0") - len(void) == table.protected
+
+
+def test_a_skipped_delete_reaches_a_backup_that_was_adopted_after_it(
+    world, monkeypatch
+):
+    mesh = world(replicas=1)
+    mesh.start(2, hosts=2)
+    call(mesh, "host-0", "aset_many", dict.fromkeys(range(20), "old"))
+    with monkeypatch.context() as patch:
+        patch.setattr(BackupSender, "_advance", lambda *_: None)
+        mesh.simulator.start(1, hosts=3)
+        mesh.find_each_other()
+        mesh.simulator.advance(2.0)
+        engine, store = get_engine(mesh, "host-2"), mesh.places["host-2"].store
+        full = next(k for k in map(encode, range(20)) if store.holds(key_hash(k)))
+        version = store.new_version(engine._context.wall_ns)
+        finish(store.write(full, key_hash(full), None, 0.0, *engine._context.clock))
+    with monkeypatch.context() as patch:
+        patch.setattr(StreamReader, "is_lost", lambda *_: True)
+        mesh.simulator.advance(1.5)
+    (backup,) = read_stores(mesh, full)
+
+    partitions = frozenset([partition_of(key_hash(full))])
+    skip = ops.SkipBackup(
+        store.shared.host, get_store_id(mesh, backup), version, partitions, Writer.LOCAL
+    )
+    mesh.runtime(mesh.simulator.seats[2])._driver.submit(object(), skip)
+    mesh.simulator.advance(2.0)
+
+    assert {} == read_stores(mesh, full)
+
+
+def test_a_dead_host_frees_its_place_among_the_backups_of_a_partition(mesh):
+    table = mesh.places["host-0"].store.backups
+
+    mesh.stop_host("host-2")
+    settle(mesh)
+
+    assert {get_store_id(mesh, "host-1")} == {host for host, _ in table.list_backups()}
+
+
+def test_the_stream_goes_on_if_the_row_of_another_backup_host_is_reused(mesh, key):
+    sender = get_engine(mesh, "host-1")._replication.backups
+    cache = mesh.cache(mesh.simulator.seats[1], "c", wait_for_backup=False)
+    find_row(mesh, "host-1", "host-0").store = 7
+
+    sender._update_hosts(sender._list_running())
+    mesh.do(1, lambda _seat: cache.aset(key, "new"))
+    mesh.simulator.advance(0.5)
+
+    stored = read_stores(mesh, encode(key))
+    assert stored["host-1"] == stored["host-2"]
+
+
+def test_a_backup_that_followed_an_earlier_log_cannot_resume(mesh):
+    engine, host = get_engine(mesh, "host-0"), get_engine(mesh, "host-1").me
+    sender, ledger = engine._replication.backups, engine.recovery.ledger
+    backup = sender._backups[host.host_id]
+    tokens = {partition: ledger.read_token(partition) for partition in backup.kept}
+    assert backup.kept == ledger.find_backups(host.store, tokens)[0]
+
+    for segment, cursor in backup.cursors.items():
+        backup.cursors[segment] = cursor._replace(log_id=cursor.log_id + 1)
+    sender._record_progress()
+
+    assert set() == ledger.find_backups(host.store, tokens)[0]
+
+
+@pytest.mark.parametrize("is_later", [False, True])
+@pytest.mark.parametrize("is_leaving", [False, True])
+def test_a_backup_is_obsolete_if_another_host_has_received_its_partition_since(
+    mesh, is_leaving, is_later
+):
+    engine, dead = get_engine(mesh, "host-0"), get_store_id(mesh, "host-1")
+    manager, context = engine._manager, Mock()
+    partitions = manager.ownership.list_assigned()[:1]
+    finish(manager.release(partitions * is_leaving, 7, 0))
+    manager.store.backups.since[partitions[0]] = 3 if is_later else 1
+    orphans = Orphans(context, manager, engine._cluster, Mock(), None)
+    theirs = pack(partitions), bytes([Grade.COMPLETE]), encode_words([2])
+
+    orphans._compare(None, CompareBackups(1, 0, 7, dead, 1, *theirs))
+
+    _, reply = context.reply.call_args.args
+    assert partitions * is_later == unpack(reply.obsolete)
+    assert partitions * (not is_later) == unpack(reply.unmerged)
+
+
+@pytest.mark.parametrize("was_paused", [False, True])
+def test_a_paused_host_yields_even_to_a_smaller_side(mesh, was_paused):
+    engine, other = get_engine(mesh, "host-1"), get_store_id(mesh, "host-0")
+    store = engine._manager.store
+    version = store.new_version(engine._context.wall_ns)
+    if was_paused:
+        store.shared.trusted_until = engine._context.now - 1.0
+
+    message = HostReplaced(1, 0, other, version, (other,))
+    engine._replication._returns._stop_serving(None, message)
+
+    assert was_paused == (mesh.held("host-1") == 0)
+
+
+def test_a_paused_backup_drops_what_it_missed_although_no_third_host_knows(mesh, key):
+    mesh.simulator.pause(mesh.node_on("host-2"), 2.5)
+    mesh.simulator.partition([1], [0, 2])  # The write is lost, but not the new term.
+    mesh.simulator.after(0.1, mesh.simulator.heal)
+    mesh.simulator.after(0.101, lambda: mesh.simulator.partition([1], [0]))
+    call(mesh, "host-1", "aset", key, "new")
+    mesh.stop_host("host-1")
+    settle(mesh)
+
+    assert call(mesh, "host-0", "aget", key) in {None, "new"}
+
+
+@pytest.mark.parametrize("has_two_holders", [False, True])
+def test_a_restart_orphans_backups_only_if_every_host_can_check_them(
+    mesh, has_two_holders
+):
+    engine, row = get_engine(mesh, "host-0"), find_row(mesh, "host-0", "host-1")
+    engine._manager.ownership.has_two_holders, term = has_two_holders, row.term + 1
+    message = AnnounceTerm(
+        *(1, 0, row.store, term),
+        is_current=True,
+        silent=0,
+        has_failed=False,
+        first_term=term,
+    )
+
+    finish(engine._replication.terms._record_term(message))
+
+    assert has_two_holders == any(engine.recovery.ledger.find_orphaned())

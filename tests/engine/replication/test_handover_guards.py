@@ -14,6 +14,7 @@ from meshcache.engine.replication.promotion import Promotions
 from meshcache.engine.replication.source import STALL_TIMEOUT, Departures, StreamSource
 from meshcache.hashing import PARTITIONS, partition_of
 from meshcache.operations.remote.backups import read_backups
+from meshcache.runtime.runtime import Outage
 from meshcache.store.backups import Grade
 from meshcache.store.partitions import State, pack, unpack
 from meshcache.store.recovery.cursors import Cursor
@@ -409,3 +410,61 @@ def test_a_partition_whose_stream_has_failed_can_be_claimed(claimant):
     promotions.abandon([5])
 
     assert {6} == promotions.in_progress
+
+
+@pytest.mark.slow
+def test_a_host_is_not_taken_for_empty_because_one_of_its_workers_is_silent(
+    world, monkeypatch
+):
+    claim, asked = Departures.claim, []
+
+    def ignore_at_one_worker(departures, route, request):
+        asked.append(departures)
+        if departures is not asked[0]:
+            claim(departures, route, request)
+
+    monkeypatch.setattr(Departures, "claim", ignore_at_one_worker)
+    monkeypatch.setattr(Promotions, "start", lambda _self, _all, _peers, then: then())
+    monkeypatch.setattr(arrivals, "SILENCE_TIMEOUT", 2.0)
+    mesh = world()
+    mesh.start(2, hosts=1)
+    for key in KEYS:
+        mesh.do(0, mesh.write, key, b"old")
+
+    mesh.add_worker("host-1")
+    mesh.simulator.advance_until(lambda: mesh.held("host-1"), within=10.0, every=0.01)
+
+    assert {b"old"} == {mesh.do(2, mesh.read, key) for key in KEYS}
+
+
+@pytest.mark.slow
+def test_calls_wait_afresh_once_their_host_has_taken_partitions_over(
+    world, monkeypatch
+):
+    mesh = world()
+    mesh.start(1, hosts=1)
+    mesh.do(0, mesh.write, KEYS[0], b"old")
+    with monkeypatch.context() as patch:
+        patch.setattr(f"{StreamSource.__module__}._owes_backlog", lambda *_: True)
+        join(mesh)
+        mesh.simulator.advance(1.5)
+    outages = mesh.runtime(mesh.simulator.seats[1]).outages
+    outages[mesh.config.outage_timeout] = Outage(0.0, 0.0)
+
+    mesh.simulator.advance_until(lambda: mesh.held("host-1"), within=2.0, every=0.005)
+
+    assert {} == outages
+
+
+@pytest.mark.slow
+def test_a_new_host_waits_one_timeout_for_refused_partitions_before_it_opens(
+    lone, monkeypatch
+):
+    monkeypatch.setattr(f"{StreamSource.__module__}._owes_backlog", lambda *_: True)
+    join(lone)
+    shared = lone.places["host-1"].store.shared
+
+    lone.simulator.advance(0.8 * lone.config.request_timeout)
+    assert not shared.is_opened
+
+    lone.simulator.advance_until(lambda: shared.is_opened, within=2.0)
