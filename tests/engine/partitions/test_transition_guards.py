@@ -31,6 +31,7 @@ from meshcache.store.recovery.log import Progress
 from meshcache.store.recovery.state import RecoveryState
 from meshcache.wire.messages import Item
 from meshcache.wire.recovery import HistoryGap, make_pattern_record
+from meshcache.wire.replication import SNAPSHOT_DONE, StreamCursor
 
 OTHER_HOST, KEY, CLOCK = 7, b"c\0key", Clock(1000.0, 10**18)
 HASHED = key_hash(KEY)
@@ -508,3 +509,41 @@ def test_only_a_new_host_keeps_its_entries_until_a_merge_ends(
     finish(merge.receive(release._replace(gaps=gaps)))
 
     assert kept == read(manager)
+
+
+@pytest.mark.parametrize("is_dropped", [False, True])
+def test_a_partition_that_a_sibling_releases_meanwhile_is_not_opened_again(
+    manager, monkeypatch, is_dropped
+):
+    def release_meanwhile(_store, _partitions):
+        monkeypatch.undo()
+        yield from manager.release([PARTITION], OTHER_HOST, 0)
+        if is_dropped:
+            yield from manager.drop([PARTITION])
+
+    monkeypatch.setattr(type(manager.store), "detach_loads", release_meanwhile)
+
+    opened = finish(manager.open([PARTITION]))
+
+    assert (None, []) == (read(manager), opened)
+
+
+def test_a_backup_that_is_no_longer_listed_is_not_resumed_after_a_dormancy(manager):
+    """A restart empties the list, which also told what the backup had missed."""
+    ledger = manager.recovery.ledger
+    manager.ownership.has_two_holders = True
+    cursors = [StreamCursor(1, 0, 0, SNAPSHOT_DONE)] * len(manager.store.segments)
+    backup = PARTITION, ledger.read_token(PARTITION), OTHER_HOST
+    ledger.record_backups([PARTITION], [backup], cursors)
+
+    def find_resumable():
+        tokens = {PARTITION: ledger.read_token(PARTITION)}
+        return ledger.find_backups(OTHER_HOST, tokens)[0]
+
+    assert {PARTITION} == find_resumable()
+
+    finish(manager.make_dormant(0))
+    finish(manager.open([PARTITION]))
+
+    assert State.HELD is manager.store.shared.get_state(PARTITION)
+    assert set() == find_resumable()
