@@ -61,8 +61,13 @@ def _find(store: Store, word: int, value: int) -> Iterator[tuple[LoadLease, int,
         if value not in column:
             continue
         for row, found in enumerate(column):
-            if found == value and (token := rows[row * ROW_WORDS + Row.TOKEN]):
-                holder = rows[row * ROW_WORDS + Row.HOLDER]
+            if found != value:
+                continue
+            # The row may have a new lease by now, so check it again, after reading the
+            # token. If it changes later than that, the old token ends nothing.
+            at = row * ROW_WORDS
+            if (token := rows[at + Row.TOKEN]) and rows[at + word] == value:
+                holder = rows[at + Row.HOLDER]
                 yield LoadLease(row, token, 0), number << store.shift, holder
 
 

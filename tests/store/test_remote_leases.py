@@ -75,3 +75,19 @@ def test_a_sibling_lists_a_members_leases_but_not_other_requests(store):
 
     assert set() == tokens(list_request_leases(store, b"route", 1))
     assert 1 == len(tokens(list_member_leases(store, ONE)))
+
+
+def test_a_lease_granted_during_the_listing_is_not_listed(store):
+    keys = [b"c\0%d" % number for number in range(100)]
+    lent = {key: take(store, key) for key in keys}
+    for hashed, lease in lent.values():
+        record_holder(store, hashed, lease, ONE, b"route", 1)
+    listing = list_member_leases(store, ONE)
+    next(listing)
+
+    # A sibling releases the same leases, and waiters take their rows.
+    for key, (hashed, lease) in lent.items():
+        list(store.finish(lease, key, hashed, None, 0.0, monotonic(), time_ns(), None))
+        record_holder(store, *take(store, key), OTHER, b"route", 2)
+
+    assert [] == list(listing)
