@@ -16,7 +16,11 @@ from struct import Struct
 from typing import TYPE_CHECKING, Final, final
 
 from meshcache import native
-from meshcache.transport.identity import create_compiled_context, create_contexts
+from meshcache.transport.identity import (
+    create_compiled_context,
+    create_contexts,
+    load_identity,
+)
 
 if TYPE_CHECKING:
     import ssl
@@ -28,6 +32,7 @@ RECEIVE_BYTES: Final = 1 << 16
 TLS_RECORD_BYTES: Final = 1 << 14
 """The largest TLS record (RFC 8446, 5.1)."""
 
+_KEY_MISMATCH: Final = "certificate verify failed"
 _LENGTH: Final = Struct("<I")
 _HEAD: Final = _LENGTH.size
 _DONT_WAIT: Final = int(getattr(network, "MSG_DONTWAIT", 0))
@@ -39,7 +44,7 @@ class Channel:
 
     Args:
         socket: a connected socket.
-        context: the TLS context; None for an unencrypted connection.
+        key: the cluster key; None for an unencrypted connection.
         max_frame: the size of the largest frame that is accepted.
         server: whether this end accepted the connection.
 
@@ -55,7 +60,7 @@ class Channel:
     def __init__(
         self,
         socket: Socket,
-        context: ssl.SSLContext | None,
+        key: bytes | None,
         max_frame: int,
         *,
         server: bool,
@@ -65,11 +70,13 @@ class Channel:
         self._buffer = bytearray()
         self._outgoing: bytes | memoryview = b""
         self._tls: ssl.SSLObject | None = None
-        self.open = context is None
+        self.open = key is None
         self.begun = self.unsent = 0
-        if context is not None:
-            import ssl  # noqa: PLC0415 - loaded already, with the context
+        if key is not None:
+            import ssl  # noqa: PLC0415 - see `identity`
 
+            context = create_contexts(key)[not server]
+            self._certificate = load_identity(key).certificate
             self._want_read: type[Exception] = ssl.SSLWantReadError
             self._in, self._out = ssl.MemoryBIO(), ssl.MemoryBIO()
             self._tls = context.wrap_bio(self._in, self._out, server_side=server)
@@ -169,10 +176,20 @@ class Channel:
         try:
             with suppress(self._want_read):
                 tls.do_handshake()
+                self._check_peer(tls)
                 self.open = True
         finally:  # After a failure this is the alert, which tells the peer the reason.
             self._outgoing = b"".join((self._outgoing, self._out.read()))
             self.flush(1)
+
+    def _check_peer(self, tls: ssl.SSLObject) -> None:
+        """Raise unless the peer has presented the certificate of this cluster key.
+
+        The handshake does not prove that: packages such as truststore make every
+        `ssl.SSLContext` trust the machine's authorities too.
+        """
+        if tls.getpeercert(binary_form=True) != self._certificate:
+            raise OSError(errno.EPROTO, f"{_KEY_MISMATCH}: not a member of the cluster")
 
     def shake(self) -> None:
         """Perform the client's handshake."""
@@ -202,13 +219,12 @@ def create_channel(
     if kind is not None and (key is None or sealed is not None):
         made: Channel = kind(socket.fileno(), sealed, max_frame, server)
         return made
-    context = None if key is None else create_contexts(key)[not server]
-    return Channel(socket, context, max_frame, server=server)
+    return Channel(socket, key, max_frame, server=server)
 
 
 def is_key_mismatch(error: Exception) -> bool:
     """Whether a handshake failed because the peer has another cluster key."""
-    return "certificate verify failed" in str(error)
+    return _KEY_MISMATCH in str(error)
 
 
 def report_handshake_failure(address: str, error: Exception) -> None:

@@ -18,7 +18,6 @@ import pytest
 from meshcache import native
 from meshcache.transport import channel as channels
 from meshcache.transport.channel import Channel, create_channel
-from meshcache.transport.identity import create_contexts
 
 KEY = b"k" * 32
 
@@ -122,7 +121,7 @@ def test_frames_are_read_one_by_one_however_they_are_split(make, sockets):
 
 def test_a_peer_that_sends_after_closing_tls_is_disconnected(make, sockets):
     end = make(sockets[0], KEY, 9, server=True)
-    other = Channel(sockets[1], create_contexts(KEY)[1], 9, server=False)
+    other = Channel(sockets[1], KEY, 9, server=False)
     shaking = threading.Thread(target=other.shake)
     shaking.start()
     while not end.open:
@@ -142,7 +141,7 @@ def test_an_error_left_in_openssls_queue_does_not_break_a_connection(sockets):
     end = create_channel(sockets[0], KEY, 9, server=True)
     if isinstance(end, Channel):
         pytest.skip("needs compiled TLS")
-    other = Channel(sockets[1], create_contexts(KEY)[1], 9, server=False)
+    other = Channel(sockets[1], KEY, 9, server=False)
     handshake = threading.Thread(target=other.shake)
     handshake.start()
     while not end.open:

@@ -69,8 +69,7 @@ def ends(request, monkeypatch) -> None:
 
     def end(socket: Any, key: bytes | None, most: int, *, server: bool) -> Channel:
         if request.param == ("python_answers" if server else "python_asks"):
-            context = None if key is None else create_contexts(key)[not server]
-            return Channel(socket, context, most, server=server)
+            return Channel(socket, key, most, server=server)
         return create_channel(socket, key, most, server=server)
 
     monkeypatch.setattr(tcp, "create_channel", end)
