@@ -11,15 +11,12 @@ NodeId = NewType("NodeId", bytes)
 
 REVISION: Final = 4
 """The additions to wire protocol 2 that this release understands, from 0 to 15."""
-OLDEST_REVISION: Final = 3
-"""The revision of release 0.4. Members that announce an earlier one are refused.
+OLDEST_REVISION: Final = 4
+"""The revision of release 0.5. Members that announce an earlier one are refused.
 
 It never stands for a feature. Each feature has a named check with its own number.
 """
 
-_TWO_HOLDERS_REVISION: Final = 4
-_WITHDRAWAL_REVISION: Final = 4
-_DATED_BACKLOG_REVISION: Final = 4
 _UUID_VERSION_BYTE: Final = 6
 _CUSTOM_UUID: Final = 0x80
 
@@ -101,18 +98,18 @@ class Member(NamedTuple):
 
     @property
     def waits_for_backups(self) -> bool:
-        """Whether its release backs every write up before that returns, as from 0.5."""
-        return self.revision >= _TWO_HOLDERS_REVISION
+        """True for every member that can join. Kept for programs written for 0.5."""
+        return self.revision >= OLDEST_REVISION
 
     @property
     def reports_health(self) -> bool:
-        """Whether its release tells another host how that has been doing."""
-        return self.revision >= _WITHDRAWAL_REVISION
+        """Another name for `waits_for_backups`."""
+        return self.waits_for_backups
 
     @property
     def dates_backlogs(self) -> bool:
-        """Whether its release applies a missed invalidation as of its own time."""
-        return self.revision >= _DATED_BACKLOG_REVISION
+        """Another name for `waits_for_backups`."""
+        return self.waits_for_backups
 
     @property
     def location(self) -> int:

@@ -36,7 +36,6 @@ _REQUESTS: Final[dict[int, tuple[str, str]]] = {
     kinds.READ: ("read", "owner"),
     kinds.READ_COPY: ("read", "owner"),
     kinds.READ_WAIT: ("read", "handover"),
-    kinds.READ_BACKUP: ("read", "backup"),
     kinds.READ_CURRENT: ("read", "backup"),
     kinds.TAKE: ("load", "owner"),
     kinds.TAKE_COPY: ("load", "owner"),

@@ -165,8 +165,7 @@ class BackupTable:
     _added = SharedWord[int](0)
     any_slow_until_ms = SharedWord[int](1)
     """The latest `slow_until_ms` of any host, or 0 once that has passed."""
-    distrusted_until_ms = SharedWord[int](2)
-    """Until when no backup is read, after a write to a host of 0.4 has skipped one."""
+    # Word 2 is reserved: release 0.5, which shares this table, reads it.
 
     term = SharedWord[int](3)
     first_term = SharedWord[int](14)

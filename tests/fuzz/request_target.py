@@ -160,7 +160,7 @@ def seeds() -> list[bytes]:
     ]
     bodies = [
         (r.FAIL, [encode_failure(failure), r.encode_lease(lease) + cold]),
-        *((kind, [key, cold]) for kind in (r.READ, r.READ_WAIT, r.READ_BACKUP)),
+        *((kind, [key, cold]) for kind in (r.READ, r.READ_WAIT)),
         *((r.WRITE, [r.encode_verb(verb), *changes]) for verb in m.Verb),
         (r.WRITE, [b"\0", r.encode_change(item._replace(when=m.When.PROGRAM))]),
         (

@@ -18,7 +18,12 @@ from meshcache.store.layout import MAIN, SMALL, SharedHeader
 from meshcache.store.partitions import STATE_BITS, State
 from meshcache.wire.blocks import LOGGED, OVERSIZED, BlockRecord, decode_block
 from meshcache.wire.frames import FrameCodec
-from meshcache.wire.replication import PushBackup, ReadStream, StreamCursor, StreamData
+from meshcache.wire.replication import (
+    PushVersioned,
+    ReadStream,
+    StreamCursor,
+    StreamData,
+)
 from tests.store.conftest import WALL, Bench
 
 ALL = b"\xff" * (PARTITIONS // 8)
@@ -109,7 +114,7 @@ def seeds() -> list[bytes]:
     )
     cursor, yes = StreamCursor(1, 8, 16), True
     messages = (
-        PushBackup(1, 2, 3, 0, (block,)),
+        PushVersioned(1, 2, 3, 0, (block,), (1,)),
         StreamData(1, 4, cursor, (block,), yes, 9),
         ReadStream(1, 2, 3, b"\xff", cursor, yes, 99, 99, 9, b"\1", bytes(8)),
     )

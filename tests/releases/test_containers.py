@@ -13,6 +13,7 @@ from tests.releases.test_upgrade import (
     CHECKOUT,
     PREVIOUS,
     RELEASE_0_1,
+    RELEASE_0_4,
     SECRET,
     Application,
     expect_invalidated,
@@ -129,7 +130,7 @@ def test_expiry_clock_counts_the_time_that_the_machine_slept(slept):
     assert 7000 < after - clock.monotonic() <= 7200
 
 
-@pytest.mark.parametrize("commit", [RELEASE_0_1, PREVIOUS])
+@pytest.mark.parametrize("commit", [RELEASE_0_1, RELEASE_0_4])
 def test_migration_keeps_the_ttls_on_a_machine_that_has_slept(
     start, slept, tmp_path, pytestconfig, commit
 ):

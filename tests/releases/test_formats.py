@@ -31,9 +31,9 @@ RETIRED = {
     *("InvalidateTags", "WalkPartitions", "FindPartitions", "PartitionsFound"),
     *("CopyEntries", "EntriesCopied", "FetchCopies", "SubscriptionNews"),
     *("Follow", "Followed", "Unfollow", "Invalidate", "PartitionsGiven", "KeepCopies"),
-    "DeleteReplicas",
+    *("DeleteReplicas", "PushBackup"),
 }
-"""The messages that only releases 0.1 to 0.3 need."""
+"""The messages that only releases 0.1 to 0.4 need."""
 
 
 def select_frames(wanted):

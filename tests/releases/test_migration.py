@@ -23,6 +23,12 @@ STORED = "sorted(cache('full').get_many(range(9000)))"
 OUTBOX = "cache('any').region.bind().recovery.outbox"
 
 
+@pytest.fixture(scope="module")
+def old_layout(pytestconfig):
+    """The latest release whose stores must be converted."""
+    return test_upgrade.install_cached(test_upgrade.RELEASE_0_4, pytestconfig)
+
+
 def list_old_stores(tmp_path):
     return [path for n in RELEASED_LAYOUTS for path in tmp_path.glob(f"host/*/*.{n}")]
 
@@ -51,9 +57,9 @@ def test_a_full_store_keeps_every_entry_and_has_exact_tags(
     assert 0 == new("node.stats()['store']['resets']")
 
 
-def test_a_resized_store_keeps_its_entries_counters_and_locks(start, previous):
-    old = start(previous, max_bytes="8MB")
-    larger = start(previous, max_bytes="16MB")
+def test_a_resized_store_keeps_its_entries_counters_and_locks(start, old_layout):
+    old = start(old_layout, max_bytes="8MB")
+    larger = start(old_layout, max_bytes="16MB")
     larger.expect("node.stats()['store']['max_bytes']", 16_000_000, 30)
     populate(old)
     invalidate(old)
@@ -72,7 +78,11 @@ def test_a_resized_store_keeps_its_entries_counters_and_locks(start, previous):
 
 @pytest.mark.parametrize(
     ("earlier", "module"),
-    [(test_upgrade.RELEASE_0_2, "outbox"), (test_upgrade.PREVIOUS, "invalidation")],
+    [
+        (test_upgrade.RELEASE_0_2, "outbox"),
+        (test_upgrade.RELEASE_0_4, "invalidation"),
+        (test_upgrade.PREVIOUS, "invalidation"),
+    ],
     indirect=["earlier"],
 )
 def test_the_outbox_is_migrated_and_delivered(start, earlier, module):
@@ -97,7 +107,7 @@ def test_the_outbox_is_migrated_and_delivered(start, earlier, module):
 
 @pytest.mark.parametrize(
     "earlier",
-    [test_upgrade.RELEASE_0_1, test_upgrade.RELEASE_0_2, test_upgrade.PREVIOUS],
+    [test_upgrade.RELEASE_0_1, test_upgrade.RELEASE_0_2, test_upgrade.RELEASE_0_4],
     indirect=True,
 )
 def test_a_damaged_store_is_replaced_by_an_empty_one(start, earlier, tmp_path):
@@ -131,8 +141,8 @@ def test_a_reload_that_kills_the_last_old_worker_keeps_its_entries(
     assert [] == list_old_stores(tmp_path)
 
 
-def test_a_reload_whose_workers_never_meet_keeps_the_changes_of_both(start, previous):
-    old = start(previous, near_ttl=60)
+def test_a_reload_whose_workers_never_meet_keeps_the_changes_of_both(start, old_layout):
+    old = start(old_layout, near_ttl=60)
     old("write('kept', 'old'), write_samples()")
     old("cache('both').set_many({'deleted': 1, 'replaced': 1, 'same': 1})")
     old("cache('both').set('tagged', 1, tags=['tag'])")
@@ -172,10 +182,10 @@ def test_a_host_that_restarts_on_the_new_release_keeps_its_share(start, previous
     expect_invalidated(other)
 
 
-def test_a_rollback_does_not_reopen_a_superseded_store(start, previous, tmp_path):
-    other = start(previous, own_host=True)
+def test_a_rollback_does_not_reopen_a_superseded_store(start, old_layout, tmp_path):
+    other = start(old_layout, own_host=True)
     joining = {"seeds": [other("node.me.address")], "secret": test_upgrade.SECRET}
-    old = start(previous, **joining)
+    old = start(old_layout, **joining)
     settle(other, old)
     old.process.kill()
     old.process.wait()
@@ -183,4 +193,4 @@ def test_a_rollback_does_not_reopen_a_superseded_store(start, previous, tmp_path
 
     store = supersede(folder)
 
-    assert store not in {0, start(previous, **joining)("node.me.store")}
+    assert store not in {0, start(old_layout, **joining)("node.me.store")}

@@ -15,7 +15,8 @@ import pytest
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 CHECKOUT = Path(__file__).parents[2]
-PREVIOUS = "a5599d5"
+PREVIOUS = "0a93e55"
+RELEASE_0_4 = "a5599d5"
 RELEASE_0_3 = "f58f664"
 RELEASE_0_2 = "8fd291d"
 RELEASE_0_1 = "164860c"
@@ -55,7 +56,8 @@ def previous(pytestconfig):
 
 
 @pytest.fixture(
-    scope="module", params=[RELEASE_0_1, RELEASE_0_2, RELEASE_0_3, PREVIOUS]
+    scope="module",
+    params=[RELEASE_0_1, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, PREVIOUS],
 )
 def earlier(request, pytestconfig):
     """Each release whose stores the checkout can open."""
@@ -230,7 +232,7 @@ def test_a_lingering_store_opens_with_its_entries_ttls_and_tags(start, earlier, 
 
 @pytest.mark.parametrize(
     ("earlier", "overlap"),
-    [(RELEASE_0_1, False), (RELEASE_0_3, False), (PREVIOUS, False), (PREVIOUS, True)],
+    [(RELEASE_0_1, False), (RELEASE_0_4, False), (PREVIOUS, False), (PREVIOUS, True)],
     indirect=["earlier"],
 )
 @pytest.mark.parametrize("direction", [1, -1], ids=["back", "forward again"])
@@ -273,7 +275,7 @@ def test_a_peer_that_is_too_old_is_named_in_the_log(
 @pytest.mark.parametrize("own_host", [False, True])
 @pytest.mark.parametrize(
     ("commit", "advice"),
-    [(RELEASE_0_1, "runs meshcache 0.1,"), (RELEASE_0_3, "runs meshcache 0.3,")],
+    [(RELEASE_0_1, "runs meshcache 0.1,"), (RELEASE_0_4, "runs meshcache 0.4,")],
 )
 def test_an_outdated_member_is_refused_with_advice(  # noqa: PLR0917
     start, pytestconfig, until, own_host, commit, advice

@@ -71,7 +71,7 @@ class Cluster:
         self._context = context
         self._store = manager.store
         self._ownership = manager.ownership
-        self._ownership.has_two_holders = bool(context.config.replicas)
+        self._ownership.replication_enabled = bool(context.config.replicas)
         self._releases = ReleaseFilter()
         self.member_changed: Final = Signal[[Member]]()
         self.member_gone: Final = Signal[[Member]]()
@@ -188,11 +188,6 @@ class Cluster:
             if isinstance(effect, Changed):
                 self._update_member(effect.member)
         if changed:
-            members = self._context.me, *(peer.member for peer in self.peers)
-            all_wait = all(member.waits_for_backups for member in members)
-            self._ownership.has_two_holders = (
-                all_wait and self._context.config.replicas > 0
-            )
             self.router.on_members_changed()
         doubts = self.swim.counters.late, self.swim.counters.refutations
         if doubts != self._doubts:

@@ -140,8 +140,7 @@ class Withdrawal:
         hosts = {peer.member.host_id for peer in self._peers if peer.member.weight}
         hosts = hosts if are_owners else self._peers.host_ids.keys() - hosts
         peers = filter(None, map(self._peers.choose, hosts - {me.host_id}))
-        able = (peer for peer in peers if peer.member.reports_health)
-        return sorted(able, key=lambda peer: peer.member.store ^ me.store)
+        return sorted(peers, key=lambda peer: peer.member.store ^ me.store)
 
     def _check(self, now: float) -> None:
         context, ailment = self._context, self._store.backups.ailment
@@ -151,8 +150,7 @@ class Withdrawal:
             asked += self._list_hosts(are_owners=False)[:MAX_ASKED]
         elif not ailment:
             is_owner = context.me.weight and len(asked) >= MIN_OWNERS
-            is_known = all(peer.member.reports_health for peer in self._peers)
-            asked = asked[:MAX_ASKED] if is_owner and is_known else []
+            asked = asked[:MAX_ASKED] if is_owner else []
 
         def finish(answers: tuple[Answer | Loss | None, ...]) -> None:
             replies = [each for each in answers if isinstance(each, Health)]
@@ -207,7 +205,7 @@ class Withdrawal:
         elif ailment != Ailment.UNREACHABLE or any(r.is_member for r in replies):
             self._unreachable_since = min(self._unreachable_since, asked_at)
             is_member = all(reply.is_member for reply in replies)
-            is_safe = is_member and self._manager.ownership.has_two_holders
+            is_safe = is_member and self._manager.ownership.replication_enabled
             patience = timeout * (
                 UNREACHABLE_TIMEOUTS if is_safe else CAUTIOUS_TIMEOUTS
             )

@@ -182,7 +182,7 @@ class Backlogs:
 
         def build(rid: int, epoch: int) -> ApplyBacklog | ApplyInvalidations:
             head = rid, epoch, self._store.shared.host, delivery
-            if versions and peer.member.dates_backlogs:
+            if versions:
                 age = max(sent_at - min(logged.at for logged in dated), 0.0)
                 return ApplyBacklog(*head, int(age * 1000), (*versions,), (*records,))
             return ApplyInvalidations(*head, 0, (*records,))

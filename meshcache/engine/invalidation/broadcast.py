@@ -126,7 +126,7 @@ class BroadcastCall:
 
     def _start_third_round(self) -> None:
         context = self._context
-        if self._list_failures() or not self._ownership.has_two_holders:
+        if self._list_failures() or not self._ownership.replication_enabled:
             self._finish()
             return
         self._version = max(self._version, self._store.new_version(context.wall_ns))
@@ -286,7 +286,7 @@ def serve_invalidations(
 
     is_late = message.delivery in {Delivery.BACKLOG, Delivery.BACKLOG_END}
     if is_late or isinstance(message, ApplyBacklog):
-        context.run(_apply_backlog(context, manager, peers, message), reply)
+        context.run(_apply_backlog(context, manager, message), reply)
     else:
         context.run(_apply_live(context, manager, message), reply)
 
@@ -311,7 +311,7 @@ def _apply_live(
 
 
 def _apply_backlog(
-    context: Context, manager: PartitionManager, peers: Peers, message: Incoming
+    context: Context, manager: PartitionManager, message: Incoming
 ) -> StoreSteps[None]:
     """Apply the records that this host has missed; see `backlog`."""
     store, outbox = manager.store, manager.outbox
@@ -319,7 +319,7 @@ def _apply_backlog(
     known = outbox.broadcasts.find_ids(record.id for record in message.records)
     missed = dict.fromkeys((r for r in message.records if r.id not in known), 0)
     dated_at = context.now
-    if isinstance(message, ApplyBacklog) and _is_idle(context, manager, peers):
+    if isinstance(message, ApplyBacklog) and _is_idle(context, manager):
         dated_at = _backdate(context, manager, message)
         dates = zip(message.records, message.versions, strict=False)
         missed |= {r: v for r, v in dates if r in missed and v < MAX_VERSION}
@@ -366,17 +366,15 @@ def _backdate(
         for c in cursors
         if c.met_at > since
     )
-    if has_heir or not manager.ownership.has_two_holders:
+    if has_heir or not manager.ownership.replication_enabled:
         return context.now
     return max([since - LOOKBACK, *(c.since for c in cursors if c.absent)])
 
 
-def _is_idle(context: Context, manager: PartitionManager, peers: Peers) -> bool:
+def _is_idle(context: Context, manager: PartitionManager) -> bool:
     """Return whether this host will serve none of its entries until it is purged."""
-    siblings = peers.list_on_host(context.me.host_id)
-    return all(peer.member.dates_backlogs for peer in siblings) and (
-        context.now >= manager.store.shared.trusted_until
-        or not any(manager.ownership.find_served())
+    return context.now >= manager.store.shared.trusted_until or not any(
+        manager.ownership.find_served()
     )
 
 

@@ -139,8 +139,8 @@ class PartitionManager:
         known = members(kept)
         before = self.ownership.place(old) if known else []
         after = self.ownership.host_ids()
-        # Hosts of 0.4 leave their backups behind when they shut down.
-        left = () if self.ownership.has_two_holders else old.keys() & gone
+        # A host without `replicas` cannot pass on the backups that it keeps for others.
+        left = () if self.ownership.replication_enabled else old.keys() & gone
         unfed = self.ownership.find_backups_of(left)
         moving = [p for p in known if before[p] != after[p] or unfed[p]]
 
@@ -258,7 +258,7 @@ class PartitionManager:
             ledger.mark_dormant(partition)
             return apply_event(word, PartitionEvent.GIVE)
 
-        has_checks = self.ownership.has_two_holders
+        has_checks = self.ownership.replication_enabled
         orphans = [*filter(ledger.is_orphaned, partitions)] if has_checks else []
         return self._transition(orphans, change)
 
@@ -290,7 +290,7 @@ class PartitionManager:
         def change(partition: int, word: int) -> int:
             if not (ledger.is_stranded(partition) and CLOSED != word >= LEAVING_BIT):
                 return word
-            if state_of(word) is State.LEAVING and self.ownership.has_two_holders:
+            if state_of(word) is State.LEAVING and self.ownership.replication_enabled:
                 ledger.mark_dormant(partition)  # Its receiver may never have merged it.
                 return word
             return apply_event(word, PartitionEvent.FORGET)
@@ -308,7 +308,7 @@ class PartitionManager:
             state = state_of(word)
             if state not in _LEFTOVERS or ledger.is_dormant(partition):
                 return word
-            if state is State.LEAVING and self.ownership.has_two_holders:
+            if state is State.LEAVING and self.ownership.replication_enabled:
                 ledger.mark_stranded(partition)
                 return word
             return apply_event(word, PartitionEvent.FORGET)
@@ -450,7 +450,7 @@ class PartitionManager:
         table = self.store.backups
         return (
             self._ledger.is_dormant(partition)
-            and self.ownership.has_two_holders
+            and self.ownership.replication_enabled
             and table.has_backups(partition)
             and not table.was_released(partition)
         )
@@ -491,8 +491,8 @@ class PartitionManager:
         changed = yield from purge(
             self.store, owned, is_suspect, read_clock, self.on_purged
         )
-        if not self.ownership.has_two_holders:
-            # A replica of 0.4 ignores a purge, so it must start again (`read_token`).
+        if not self.ownership.replication_enabled:
+            # A handover of these partitions starts again (`read_token`).
             yield from self._transition(
                 changed, lambda _, word: with_floor(word, floor_of(word) + 1)
             )

@@ -22,7 +22,6 @@ from meshcache.placement.table import NO_HOST
 from meshcache.store.recovery.ledger import ReplicationState, digest_hosts
 from meshcache.store.recovery.outbox import Outbox
 from meshcache.store.store import Store
-from meshcache.store.stream import StreamReader
 
 MAX_CACHED_SUCCESSORS: Final = 8
 """The maximum number of hosts whose successors are cached."""
@@ -75,13 +74,13 @@ class Ownership:
     """Read-only queries about the owners and states of partitions.
 
     Attributes:
-        has_two_holders: whether there are backups, and every member waits for them.
+        replication_enabled: whether this node runs with `replicas=1`.
     """
 
     def __init__(
         self, store: Store, placement: Placement, ledger: ReplicationState
     ) -> None:
-        self.has_two_holders = False
+        self.replication_enabled = False
         self._store = store
         self._ledger = ledger
         self._me = host_id_of(store.shared.host)
@@ -118,14 +117,14 @@ class Ownership:
     def backups_left(self) -> int:
         """How many backups this host keeps that two other hosts could do without."""
         others = self.hosts().keys() - {self._store.shared.host}
-        if not self.has_two_holders or len(others) <= 1:
+        if not self.replication_enabled or len(others) <= 1:
             return 0
         return States(self._store.shared.read_floors()).backups.count(1)
 
     @property
     def needs_witness(self) -> bool:
         """Whether this host must take the silence of all others for its own fault."""
-        is_in_doubt = self.has_two_holders and self._store.backups.unconfirmed_loss
+        is_in_doubt = self.replication_enabled and self._store.backups.unconfirmed_loss
         return bool(is_in_doubt) or self.is_outnumbered_by(self.hosts())
 
     def is_outnumbered_by(self, stores: Iterable[int]) -> bool:
@@ -135,7 +134,7 @@ class Ownership:
         """
         shared = self._store.shared
         others = (self.hosts().keys() & stores) - {shared.host}
-        if not self.has_two_holders or not others:
+        if not self.replication_enabled or not others:
             return False
         domain = find_domain(shared.list_locations(), min(others))
         return not others <= domain
@@ -163,11 +162,6 @@ class Ownership:
             for row in rows
         ):
             return False
-        stream = StreamReader(self._store, always_logged=True)
-        # Writes that wait for their backups do not depend on the log.
-        cursors = enumerate(() if self.has_two_holders else self._ledger.read_cursors())
-        if any(cursor.log_id and stream.is_lost(n, cursor) for n, cursor in cursors):
-            return False  # The sender may be paused, or waiting for a reply.
         return shared.backed_up == States(shared.read_floors()).held.count(1)
 
     def hosts(self) -> dict[int, int]:

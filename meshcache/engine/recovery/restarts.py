@@ -161,9 +161,7 @@ class RestartCheck:
         context = self._context
         if (
             member.state is State.DEAD
-            and not (
-                self._manager.ownership.has_two_holders and member.waits_for_backups
-            )
+            and not self._manager.ownership.replication_enabled
             and member.host_id != context.me.host_id
             and not self._shared.is_restarting
             and not self._cluster.peers.list_on_host(member.host_id)

@@ -115,7 +115,7 @@ class Backfill(Follower):
         """
         context, stream = self._context, self._manager.stream
         heads = [*map(stream.read_head, range(len(self._store.segments)))]
-        is_needed = self._is_contested and self._manager.ownership.has_two_holders
+        is_needed = self._is_contested and self._manager.ownership.replication_enabled
         until = context.now + context.config.request_timeout
 
         def check(now: float) -> None:

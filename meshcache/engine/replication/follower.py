@@ -140,8 +140,6 @@ class Follower(ABC):
         def add_row() -> None:
             store.backups.add_row(source.store, store.shared.list_hosts())
 
-        if not source.waits_for_backups:
-            return None
         if store.coherence.is_active and not store.backups.find_row(source.store):
             # It was already shutting down when this host started.
             yield from store.with_shared_lock(add_row)

@@ -104,7 +104,7 @@ class Orphans:
         peer, row = self._cluster.peers.choose(host_id_of(store)), table.find_row(store)
         is_overdue = context.count_waited(check.started_at) >= SILENCE_TIMEOUT
         is_dead = peer is None and (row is None or row.is_dead)
-        if is_overdue or is_dead or (peer and not peer.member.waits_for_backups):
+        if is_overdue or is_dead:
             self._record(check, store)
             return
 

@@ -61,7 +61,7 @@ class Returns:
     def _greet(self, store: int) -> None:
         manager = self._manager
         me, row = manager.store.shared.host, manager.store.backups.find_row(store)
-        if row is not None and manager.ownership.has_two_holders:
+        if row is not None and manager.ownership.replication_enabled:
             # A host that was cut off still lists those that it had not given up yet.
             is_confirmed = not manager.store.backups.unconfirmed_loss
             has_others = is_confirmed and row.reunion & Reunion.AT_FAULT

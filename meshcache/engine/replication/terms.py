@@ -133,17 +133,16 @@ class Terms:
             else:
                 done()
 
-        if self._ownership.has_two_holders and self._store.coherence.is_active:
+        if self._ownership.replication_enabled and self._store.coherence.is_active:
             context.run(self._store.with_shared_lock(begin), announce, done)
         else:
             done()
 
     def _choose_peers(self) -> list[Peer]:
-        """Return a node of each other host that knows terms."""
+        """Return a node of each other host."""
         host_ids = self._peers.host_ids.keys() - {self._context.me.host_id}
-        peers = map(self._peers.choose, host_ids)
-        told = (peer for peer in peers if peer and peer.member.waits_for_backups)
-        return sorted(told, key=lambda peer: peer.member.node_id)
+        peers = filter(None, map(self._peers.choose, host_ids))
+        return sorted(peers, key=lambda peer: peer.member.node_id)
 
     def skip(self, store: int, done: Done, writer: Writer = Writer.LOCAL) -> None:
         """Let writes return without a backup host; tell *done* whether they may."""
@@ -165,7 +164,7 @@ class Terms:
         context, store, role_term = self._context, row.store, self._role.term
         term = self._begin_term()
         host_ids = self._peers.host_ids.keys() - {context.me.host_id}
-        has_third_host = self._ownership.has_two_holders and len(host_ids) > 1
+        has_third_host = self._ownership.replication_enabled and len(host_ids) > 1
         needs_witness = not row.is_dead and self._ownership.needs_witness
         is_sure = row.is_dead or not (has_third_host or needs_witness)
 
@@ -303,12 +302,10 @@ class Terms:
             )
             if peer is None:
                 finish(index, Loss.GONE)
-            elif peer.member.waits_for_backups:
+            else:
                 self._calls.request(
                     peer, request, partial(finish, index), avoided_too=True
                 )
-            else:
-                gather.put(index, None)
         gather.put(len(batches), None)
 
     # --- a writer ----------------------------------------------------------------
@@ -410,7 +407,7 @@ class Terms:
         row, first = self._store.backups.find_row(message.store), message.first_term
         if row is None or not 0 < row.current_term < first:
             return False
-        if self._ownership.has_two_holders:
+        if self._ownership.replication_enabled:
             yield from self._manager.orphan_forgotten(
                 row.store, lambda: row.term < first
             )

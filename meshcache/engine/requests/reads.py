@@ -56,7 +56,6 @@ from meshcache.wire.requests import (
     LEASED,
     MAX_NOTED_BYTES,
     MISS,
-    READ_BACKUP,
     READ_COPY,
     READ_CURRENT,
     REPLICATE,
@@ -146,14 +145,6 @@ def serve_read(  # noqa: PLR0917 - as the compiled one
             misses += entry is None
     hits = len(items) - misses - away
     return encode_reply(request.number, epoch, items), hits, misses, away
-
-
-def read_backup(store: Store, key: bytes, now: float) -> Entry | None:
-    """Return a key's entry if this host owns it or keeps its backup."""
-    state = store.shared.get_state(key_hash(key) >> PARTITION_SHIFT)
-    return (
-        store.get_any_state(key, now) if state in {State.HELD, State.BACKUP} else None
-    )
 
 
 def encode_entry(entry: Entry | None, now: float, generation: int = 0) -> Item:
@@ -262,7 +253,6 @@ class RequestHandler:
             FILL: self._fill,
             FAIL: self._fail,
             WRITE: self._write,
-            READ_BACKUP: self._read_backups,
             READ_CURRENT: self._read_current,
             READ_COPY: self._grant_copies,
             TAKE_COPY: self._grant_copies,
@@ -323,11 +313,6 @@ class RequestHandler:
             for key, item in zip(request.strings, reply.items, strict=False)
         ]
         return encode_reply(reply.number, reply.epoch, items)
-
-    def _read_backups(self, _: Route, request: Request, now: float) -> Iterator[Item]:
-        store, keys = self._store, map(check_key, request.strings)
-        items = (encode_entry(read_backup(store, key, now), now) for key in keys)
-        return limit_reply(self._context, items)
 
     def read_current(
         self, key: bytes, terms: Mapping[int, int], now: float

@@ -18,7 +18,6 @@ from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.engine import ops
 from meshcache.engine.cluster.peers import PATIENCE_SHARE, record_time, translate_time
 from meshcache.engine.cluster.upstreams import Upstream
-from meshcache.engine.requests.reads import read_backup
 from meshcache.hashing import PARTITION_SHIFT
 from meshcache.model import State, host_id_of
 from meshcache.operations.lookups import Keys
@@ -43,9 +42,6 @@ from meshcache.wire.requests import AWAY, BUSY, HIT, LATE, MISS
 
 MAX_RETRY_DELAY: Final = 0.01
 MAX_DEAD_OWNERS: Final = 256
-
-DISTRUST_SECONDS: Final = 60.0
-"""An owner of 0.4 cannot say that a backup is behind. By then it has repaired it."""
 
 _Path: TypeAlias = tuple[int, int]
 """The store ids of an owner and of one of its backup hosts."""
@@ -121,7 +117,7 @@ def _send_or_skip(
                 writer |= Writer.RETRIED
                 if refusal == BUSY or Writer.REMOTE in writer:
                     writer |= Writer.ACCUSING
-            skip = _skip_backup(runtime, host, missed, writer)
+            skip = _skip_backup(host, missed, writer)
             is_skipped = status != AWAY and (yield from skip)
             # By now, the backup may have taken over without the write.
             is_old = monotonic() > _find_deadline(runtime, missed) + timeout
@@ -283,20 +279,14 @@ def _build_request(
     deadline = _find_deadline(runtime, writes)
     header = requests.encode_replicate(
         NEVER if deadline == NEVER else translate_time(peer, deadline),
-        writes[0].owner if peer.member.waits_for_backups else 0,
+        writes[0].owner,
     )
     return PeerRequest(upstream, requests.REPLICATE, [header, *strings])
 
 
-def _skip_backup(
-    runtime: Runtime, host: int, writes: list[ExecutedWrite], writer: Writer
-) -> Steps[bool]:
+def _skip_backup(host: int, writes: list[ExecutedWrite], writer: Writer) -> Steps[bool]:
     """Return whether an owner's *writes* may return, although a backup lacks them."""
     if not (owner := writes[0].owner):
-        return True
-    if any(m.store == owner and not m.waits_for_backups for m in runtime.members()):
-        until = monotonic() + DISTRUST_SECONDS
-        runtime.store.backups.distrusted_until_ms = int(until * 1000)
         return True
     partitions = frozenset(each.hashed >> PARTITION_SHIFT for each in writes)
     version = min(each.version for each in writes)
@@ -312,15 +302,11 @@ def read_backups(
 ) -> Steps[dict[int, ReadResult | None]]:
     """Read keys whose owners do not reply; return the answers by position.
 
-    Only a complete and current backup answers. While there are members of 0.4, any
-    backup does, but only with a value. If the read *is_brief*, because the owners may
-    still answer, it gives a backup only a part of `request_timeout`.
+    Only a complete and current backup answers. If the read *is_brief*, because the
+    owners may still answer, it gives a backup only a part of `request_timeout`.
     """
     store, now, found = runtime.store, monotonic(), dict[int, ReadResult | None]()
-    if (
-        now >= store.shared.trusted_until
-        or now < store.backups.distrusted_until_ms / 1000
-    ):
+    if now >= store.shared.trusted_until:
         return found
     owners = {runtime.routes[hashed >> PARTITION_SHIFT] for _, hashed in keys}
     # The backups of a dead owner answer until its successor serves them.
@@ -354,10 +340,7 @@ def _read_here(
     index: int,
     found: dict[int, ReadResult | None],
 ) -> None:
-    if runtime.upstreams.has_two_holders:
-        entry = runtime.read_current(key, terms, monotonic())
-    else:
-        entry = read_backup(runtime.store, key, monotonic()) or False
+    entry = runtime.read_current(key, terms, monotonic())
     if entry:
         found[index] = ReadResult(
             entry.value, entry.expires, entry.version, Tier.HOST, None
@@ -374,10 +357,8 @@ def _read_elsewhere(
     timeout_share: float,
 ) -> Steps[dict[int, ReadResult | None]]:
     """Ask each host for its keys, for as long as its replies make progress."""
-    is_checked = runtime.upstreams.has_two_holders
     found = dict[int, ReadResult | None]()
-    header = [requests.encode_owner_terms(terms)] if is_checked else []
-    kind = requests.READ_CURRENT if is_checked else requests.READ_BACKUP
+    kind, header = requests.READ_CURRENT, requests.encode_owner_terms(terms)
     while by_host:
         until = monotonic() + timeout_share * runtime.config.request_timeout
         yield from _reach(runtime, by_host, until)
@@ -386,7 +367,7 @@ def _read_elsewhere(
             if (upstream := runtime.upstreams.by_host.get(host_id)) is not None:
                 strings = [keys[index][0] for index in indexes]
                 batch = strings[split_batches(runtime.config, strings)[0]]
-                parts[host_id] = PeerRequest(upstream, kind, [*header, *batch])
+                parts[host_id] = PeerRequest(upstream, kind, [header, *batch])
                 upstream.used = True
                 until = max(until, monotonic() + find_patience(runtime, upstream))
         replies = yield SendRequests([*parts.values()], until)
@@ -399,7 +380,7 @@ def _read_elsewhere(
                     found[index] = ReadResult(
                         value, now + seconds, version, Tier.PEER, None
                     )
-                elif status == MISS and is_checked:
+                elif status == MISS:
                     found[index] = None
             if items and len(items) < len(indexes):
                 by_host[host_id] = indexes[len(items) :]

@@ -163,7 +163,7 @@ def _send_directly(
     version = yield from _run_round(runtime, second, version)
     if version is None or monotonic() >= started + CLOSURE_SECONDS:
         return False
-    if not runtime.upstreams.has_two_holders:
+    if not runtime.config.replicas:
         return True
     version = max(version, newest)
     yield from apply(NO_TAGS, None, version, monotonic(), time_ns())

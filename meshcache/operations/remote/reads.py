@@ -162,7 +162,7 @@ class Lookup(RemoteCall[ReadResult | Other]):
         super().__init__(runtime, kind, keys, default)
         self._default = default
         self._copies = copy
-        self._is_impatient = runtime.upstreams.has_two_holders
+        self._is_impatient = bool(runtime.config.replicas)
 
     def look_up(
         self, indexes: list[int], first: Attempt | None = None
@@ -213,7 +213,7 @@ class Lookup(RemoteCall[ReadResult | Other]):
     def send(self, indexes: list[int]) -> Steps[None]:
         """Make one attempt, after asking the backups of slow owners."""
         runtime = self.runtime
-        if runtime.has_slow_hosts and runtime.upstreams.has_two_holders:
+        if runtime.has_slow_hosts and runtime.config.replicas:
             owners = {index: self._find_owner(index) for index in indexes}
             slow = {s for s in {*owners.values()} if runtime.is_slow(s)}
             slow -= {s for s in slow if runtime.is_silent(s)}  # `try_once` asks those.

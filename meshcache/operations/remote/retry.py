@@ -97,7 +97,7 @@ def find_patience(runtime: Runtime, upstream: Upstream) -> float:
 
 def find_turn(runtime: Runtime, parts: Iterable[PeerRequest], started: float) -> float:
     """Return when a read that has sent *parts* stops waiting, or turns to backups."""
-    if not runtime.config.replicas or not runtime.upstreams.has_two_holders:
+    if not runtime.config.replicas:
         return started + runtime.config.request_timeout
     upstreams = (cast("Upstream", part.upstream) for part in parts)
     return started + max(find_patience(runtime, upstream) for upstream in upstreams)

@@ -40,16 +40,3 @@ def test_an_unreachable_host_waits_longer_if_any_host_has_declared_it_dead(is_me
     withdrawal._consider_withdrawal([reply, reply._replace(is_member=is_member)], 2, 0)
 
     assert is_member == withdrawal._withdraw.called
-
-
-@pytest.mark.parametrize(("revision", "asked"), [(3, 0), (4, 3)])
-def test_no_host_considers_withdrawing_beside_one_of_0_4(world, revision, asked):
-    mesh = world()
-    mesh.revisions["host-3"] = revision
-    mesh.start(4, hosts=4)
-    engine = mesh.simulator.seats[0].machine
-    cluster = Mock(peers=engine._cluster.peers)
-
-    Withdrawal(engine._context, engine._manager, cluster, Mock())._check(0.0)
-
-    assert asked == cluster.calls.request.call_count

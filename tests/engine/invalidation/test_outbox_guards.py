@@ -241,7 +241,7 @@ def test_missed_records_are_new_only_to_a_host_that_got_entries_since(
     replayer, met_at, is_new
 ):
     manager = replayer._manager
-    manager.ownership.has_two_holders = True
+    manager.ownership.replication_enabled = True
     manager.outbox.cursors.write(Cursor(8, met_at=met_at, absent=False))
     manager.recovery.ledger.record_progress(met_at + 1)
     message = ApplyBacklog(1, 0, 7, Delivery.BACKLOG, 10_000, (), ())
@@ -258,7 +258,7 @@ def test_missed_records_date_back_only_to_an_open_absence_of_their_sender(
 ):
     """A host that takes them for new drops the valid entries that they cover."""
     manager = replayer._manager
-    manager.ownership.has_two_holders = True
+    manager.ownership.replication_enabled = True
     manager.outbox.cursors.write(Cursor(8, met_at=50.0, absent=False))
     manager.recovery.ledger.record_progress(51.0)
     returned = Cursor(store, lost_at=40.0, met_at=60.0, absent=False, synced=synced)

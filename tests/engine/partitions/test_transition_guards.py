@@ -248,7 +248,7 @@ def test_an_abandoned_switch_drops_a_precopy(manager):
 
 def test_a_dormant_partition_that_no_host_has_taken_keeps_its_backup(manager):
     table, ledger = manager.store.backups, manager.recovery.ledger
-    manager.ownership.has_two_holders = True
+    manager.ownership.replication_enabled = True
     table.set_backup(PARTITION, table.find_row(OTHER_HOST), Grade.COMPLETE)
     token = ledger.read_token(PARTITION)
     finish(manager.make_dormant(0))
@@ -274,7 +274,7 @@ def test_a_host_needs_a_witness_if_two_others_could_replace_it(
     manager, others, is_needed
 ):
     finish(manager.update_hosts(dict.fromkeys(others, 1), ()))
-    manager.ownership.has_two_holders = True
+    manager.ownership.replication_enabled = True
 
     assert is_needed == manager.ownership.needs_witness
 
@@ -499,7 +499,7 @@ def test_only_a_new_host_keeps_its_entries_until_a_merge_ends(
     manager, merge, was_parted, kept
 ):
     me, release = manager.store.shared.host, release_rewritten(manager)
-    manager.ownership.has_two_holders = True
+    manager.ownership.replication_enabled = True
     finish(manager.update_hosts({8: 1}, ()))
     gaps = tuple(
         HistoryGap(version=1, store=lost, missed=True, partitions=pack([PARTITION]))
@@ -531,7 +531,7 @@ def test_a_partition_that_a_sibling_releases_meanwhile_is_not_opened_again(
 def test_a_backup_that_is_no_longer_listed_is_not_resumed_after_a_dormancy(manager):
     """A restart empties the list, which also told what the backup had missed."""
     ledger = manager.recovery.ledger
-    manager.ownership.has_two_holders = True
+    manager.ownership.replication_enabled = True
     cursors = [StreamCursor(1, 0, 0, SNAPSHOT_DONE)] * len(manager.store.segments)
     backup = PARTITION, ledger.read_token(PARTITION), OTHER_HOST
     ledger.record_backups([PARTITION], [backup], cursors)

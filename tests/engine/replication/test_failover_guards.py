@@ -179,27 +179,25 @@ def test_a_backup_is_obsolete_if_a_later_owner_has_left_another(mesh, is_later):
 
 
 @pytest.mark.parametrize(
-    ("are_new", "is_draining", "emptied"),
-    [((True, True), False, []), ((True, False), False, [5]), ((False,), True, [])],
+    ("has_backups", "is_draining", "emptied"),
+    [(True, False, []), (False, False, [5]), (False, True, [])],
 )
 def test_a_loss_before_a_merge_empties_only_what_no_host_can_check(
-    are_new, is_draining, emptied
+    has_backups, is_draining, emptied
 ):
     lost, returned = 7, 8
     cursors = {
         lost: Cursor(lost, met_at=1.0, absent=False),
         returned: Cursor(returned, lost_at=10.0, met_at=31.0, absent=False),
     }
-    nodes = [SimpleNamespace(store=lost, waits_for_backups=new) for new in are_new]
+    nodes = [SimpleNamespace(store=lost)]
     manager = SimpleNamespace(
         ownership=SimpleNamespace(
-            has_two_holders=True, list_owned=lambda *_, **__: [5]
+            replication_enabled=has_backups, list_owned=lambda *_, **__: [5]
         ),
         outbox=SimpleNamespace(cursors=SimpleNamespace(read=lambda: cursors)),
     )
-    bystander = SimpleNamespace(store=returned, waits_for_backups=False)
     cluster = SimpleNamespace(
-        swim=SimpleNamespace(members=lambda: [*nodes, bystander]),
         peers=SimpleNamespace(list_on_host=lambda _: nodes * is_draining, contacts={}),
         router=SimpleNamespace(table=SimpleNamespace(members=[])),
     )
@@ -623,12 +621,15 @@ def test_a_paused_backup_drops_what_it_missed_although_no_third_host_knows(mesh,
     assert call(mesh, "host-0", "aget", key) in {None, "new"}
 
 
-@pytest.mark.parametrize("has_two_holders", [False, True])
+@pytest.mark.parametrize("replication_enabled", [False, True])
 def test_a_restart_orphans_backups_only_if_every_host_can_check_them(
-    mesh, has_two_holders
+    mesh, replication_enabled
 ):
     engine, row = get_engine(mesh, "host-0"), find_row(mesh, "host-0", "host-1")
-    engine._manager.ownership.has_two_holders, term = has_two_holders, row.term + 1
+    engine._manager.ownership.replication_enabled, term = (
+        replication_enabled,
+        row.term + 1,
+    )
     message = AnnounceTerm(
         *(1, 0, row.store, term),
         is_current=True,
@@ -639,4 +640,4 @@ def test_a_restart_orphans_backups_only_if_every_host_can_check_them(
 
     finish(engine._replication.terms._record_term(message))
 
-    assert has_two_holders == any(engine.recovery.ledger.find_orphaned())
+    assert replication_enabled == any(engine.recovery.ledger.find_orphaned())

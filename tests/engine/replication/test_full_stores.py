@@ -13,7 +13,6 @@ from meshcache.host.resize import warn_if_displaced, warn_if_too_small
 from meshcache.model import host_id_of
 from meshcache.store.backups import Lag
 from meshcache.store.displaced import count_evictions
-from meshcache.store.partitions import State
 
 VALUE = bytes(1000)
 
@@ -130,22 +129,6 @@ def test_a_backup_that_replies_slowly_does_not_start_over(world):
     mesh.stop_host("host-0")
     mesh.simulator.advance_until(mesh.settled, within=30.0, every=0.1)
     assert find_stored(mesh, keys) == keys
-
-
-def test_a_lost_log_unsettles_a_host_if_writers_do_not_wait_for_backups(world):
-    mesh = world(replicas=1)
-    mesh.start(2, hosts=2)
-    mesh.simulator.advance(0.2)
-    engine, keys = mesh.simulator.seats[0].machine, (b"c\0%d" % n for n in range(800))
-    engine._manager.ownership.has_two_holders = False  # As beside a host of 0.4.
-    assert engine.complete
-
-    for key in keys:
-        if mesh.host_of(key) == "host-0":
-            mesh.begin(0, mesh.write, key, VALUE)
-    assert not engine.complete  # Its sender has not run yet.
-    mesh.simulator.advance_until(lambda: engine.complete, within=5.0)
-    assert mesh.states("host-1")[State.BACKUP] == mesh.held("host-0")
 
 
 def overwrite_log(mesh):

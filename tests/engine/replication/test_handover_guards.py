@@ -21,7 +21,6 @@ from meshcache.store.recovery.cursors import Cursor
 from meshcache.store.recovery.outbox import Outbox
 from meshcache.store.recovery.purge import remove_keys
 from meshcache.wire.blocks import BlockRecord
-from meshcache.wire.handover import ClaimMissing
 from meshcache.wire.messages import ClaimPartitions, Status, Verb, When
 from meshcache.wire.replication import SNAPSHOT_DONE
 from tests.engine.calls import settle, start
@@ -156,20 +155,20 @@ def test_a_stranded_partition_is_dropped_when_its_handover_stalls(lone):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("has_two_holders", [True, False])
+@pytest.mark.parametrize("replication_enabled", [True, False])
 def test_a_backup_is_reused_without_its_log_only_if_writers_reach_it(
-    world, has_two_holders
+    world, replication_enabled
 ):
     mesh = world(replicas=1)
     mesh.start(2, hosts=2)
     mesh.simulator.advance(1.0)
     engine = mesh.simulator.seats[0].machine
     source = StreamSource(engine._context, engine._manager, engine._cluster)
-    engine._manager.ownership.has_two_holders = has_two_holders
+    engine._manager.ownership.replication_enabled = replication_enabled
 
     reused = source._list_useful(mesh.places["host-1"].store.shared.host)
 
-    assert has_two_holders * mesh.held("host-0") == len(reused)
+    assert replication_enabled * mesh.held("host-0") == len(reused)
 
 
 @pytest.mark.slow
@@ -385,22 +384,10 @@ def test_only_the_merge_with_a_stranger_waits_for_other_arrivals(
     claimant, lost_at, waiting
 ):
     peer = Mock(member=Mock(store=7))
-    claimant._ownership.has_two_holders, claimant._finishing = True, {5}
+    claimant._ownership.replication_enabled, claimant._finishing = True, {5}
     claimant._outbox.cursors.write(Cursor(7, lost_at=lost_at))
 
     assert waiting == claimant._list_unfinished(peer)
-
-
-@pytest.mark.parametrize(
-    ("is_new", "kind"), [(False, ClaimPartitions), (True, ClaimMissing)]
-)
-def test_a_host_of_0_4_gets_a_claim_that_it_can_read(claimant, is_new, kind):
-    claimant._calls = Mock()
-
-    claimant._claim(Mock(member=Mock(waits_for_backups=is_new)), {5}, [5], None)
-
-    _, build, _ = claimant._calls.request.call_args.args
-    assert kind is type(build(1, 0))
 
 
 def test_a_partition_whose_stream_has_failed_can_be_claimed(claimant):

@@ -16,7 +16,6 @@ from meshcache.operations.remote import backups
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.partitions import State as PartitionState
 from meshcache.store.store import LockUnavailable, Store
-from meshcache.testing.network import Conditions
 from meshcache.wire.requests import BUSY, LATE
 from tests.engine.calls import bind, call, settle, start
 from tests.engine.histories import History
@@ -372,42 +371,6 @@ def test_the_gauges_count_the_partitions_without_a_backup(mesh):
     settle(mesh)
 
     assert PARTITIONS == read_stat(mesh, "host-0", "partitions_unprotected")
-
-
-@pytest.mark.parametrize("old", [HOSTS[:1], HOSTS[1:]])
-def test_a_cluster_with_hosts_that_announce_0_4_survives_a_crash(world, old):
-    mesh = world(replicas=1)
-    mesh.revisions = dict.fromkeys(old, 3)
-    mesh.start(3, hosts=3)
-    call(mesh, "host-0", "aset_many", dict.fromkeys(range(60), "old"))
-    call(mesh, "host-2", "adelete_many", range(30))
-    mesh.simulator.advance(0.5)
-
-    mesh.stop_host("host-1")
-    settle(mesh)
-
-    expected = dict.fromkeys(range(30, 60), "old")
-    assert expected == call(mesh, "host-0", "aget_many", range(60))
-
-
-@pytest.mark.parametrize("leaver", [0, 1])
-def test_a_backup_on_0_4_is_filled_although_a_host_leaves_meanwhile(
-    world, monkeypatch, leaver
-):
-    mesh = world(replicas=1)
-    mesh.revisions = {"host-2": 3}
-    mesh.start(3, hosts=3)
-    call(mesh, "host-0", "aset_many", dict.fromkeys(range(60), "old"))
-    mesh.simulator.advance(1.0)
-    mesh.simulator.worsen([2], [1 - leaver], Conditions(delay=0.02))
-    # A second record of the host would empty the backups that the first is filling.
-    monkeypatch.delattr(BackupSender, "_resume")
-
-    mesh.drain_host(HOSTS[leaver])
-    mesh.simulator.advance(8.0)
-
-    fulls = [full_key(b"c\0", key)[0] for key in range(60)]
-    assert {2} == {len(read_stores(mesh, full)) for full in fulls}
 
 
 @pytest.mark.parametrize("seconds", [0.01, 0.1])

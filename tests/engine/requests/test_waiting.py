@@ -5,10 +5,9 @@ from __future__ import annotations
 import pytest
 
 from meshcache.hashing import key_hash, partition_of
-from meshcache.operations.remote.backups import read_backups
 from meshcache.store.layout import ARRIVING_BIT
 from meshcache.wire.messages import Verb
-from meshcache.wire.requests import LOAD, READ_BACKUP, READ_WAIT, WRITE_WAIT
+from meshcache.wire.requests import LOAD, READ_WAIT, WRITE_WAIT
 
 pytestmark = pytest.mark.slow
 
@@ -70,12 +69,3 @@ def test_reads_and_counters_wait_for_an_arriving_entry(mesh, monkeypatch):
     assert mesh.do(0, mesh.read, key) == b"\7"
     assert mesh.do(0, mesh.write, key, b"\0", Verb.INCR).number == b"\x08"
     assert (mesh.requests[READ_WAIT], mesh.requests[WRITE_WAIT]) == (1, 1)
-
-
-def test_without_two_holders_a_backup_answers_only_with_values(mesh):
-    mesh.do(0, mesh.write, mesh.key, b"value")
-    keys = [(key, key_hash(key)) for key in (mesh.key_on("host-1", 500), mesh.key)]
-    found = mesh.do(0, lambda seat: read_backups(mesh.runtime(seat), keys))
-
-    assert ([1], b"value", None) == ([*found], found[1].value, found[1].stamp)
-    assert mesh.requests[READ_BACKUP] == 1
