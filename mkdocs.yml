@@ -62,3 +62,4 @@ nav:
   - Project:
       - changelog.md
       - contributing.md
+      - explanation/protocol.md
