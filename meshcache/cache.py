@@ -50,6 +50,7 @@ from meshcache.operations.options import (
     Tags,
     check_option_names,
     checked_outage_timeout,
+    checked_wait_limit,
     copy_of,
     freshness_of,
     settings_of,
@@ -148,6 +149,10 @@ class Cache:
             (Vattani, Chierichetti and Lowenstein, VLDB 8(8), 2015).
         soft_timeout: seconds to wait for a load before serving a `stale_if_error`
             value. The load continues. None waits until it finishes.
+        wait_timeout: seconds to wait for another caller's load before running the
+            loader too, without storing its result. None, the default, waits until
+            `load_timeout`. Set it if waiters hold what the loader needs, such as the
+            connections of a pool.
         none_ttl: the TTL of a loaded `None`; by default the usual TTL.
         wait_for_readers: whether a write returns only once no other host can read the
             old value. With False, other hosts see it within a second.
@@ -693,6 +698,7 @@ class Cache:
         ttl: TtlOf = UNSET,
         tags: Tags = (),
         load_timeout: Seconds | None = None,
+        wait_timeout: Seconds | Unset | None = UNSET,
     ) -> Value:
         """Return the value of *key*, calling *loader* on a miss.
 
@@ -707,6 +713,7 @@ class Cache:
             tags: up to 1,024 labels for `invalidate_tags`.
             load_timeout: seconds to wait for another caller's load; None uses the
                 node's setting.
+            wait_timeout: overrides the option of `Cache`.
 
         Raises:
             Exception: the loader's exception, also in callers that waited for it.
@@ -718,7 +725,9 @@ class Cache:
         value: Value = read_local(self.region, runtime, key)
         if value is not MISSING and value is not ABSENT:
             return value
-        request = self._make_request(runtime, key, loader, ttl, tags, load_timeout)
+        request = self._make_request(
+            runtime, key, loader, ttl, tags, load_timeout, wait_timeout
+        )
         loaded: Value = run(runtime, load(self.region, runtime, request))
         return loaded
 
@@ -731,6 +740,7 @@ class Cache:
         ttl: TtlOf = ...,
         tags: Tags = ...,
         load_timeout: Seconds | None = ...,
+        wait_timeout: Seconds | Unset | None = ...,
     ) -> Value: ...
     @overload
     async def aget_or_load(
@@ -741,6 +751,7 @@ class Cache:
         ttl: TtlOf = ...,
         tags: Tags = ...,
         load_timeout: Seconds | None = ...,
+        wait_timeout: Seconds | Unset | None = ...,
     ) -> Value: ...
     async def aget_or_load(
         self,
@@ -750,6 +761,7 @@ class Cache:
         ttl: TtlOf = UNSET,
         tags: Tags = (),
         load_timeout: Seconds | None = None,
+        wait_timeout: Seconds | Unset | None = UNSET,
     ) -> Any:
         """Return the value of *key*, loading it on a miss; see `get_or_load`.
 
@@ -760,7 +772,9 @@ class Cache:
         value = read_local(self.region, runtime, key)
         if value is not MISSING and value is not ABSENT:
             return value
-        request = self._make_request(runtime, key, loader, ttl, tags, load_timeout)
+        request = self._make_request(
+            runtime, key, loader, ttl, tags, load_timeout, wait_timeout
+        )
         return await arun(runtime, load(self.region, runtime, request))
 
     def _make_policy(self, ttl: TtlOf, tags: Tags) -> StorePolicy:
@@ -778,12 +792,14 @@ class Cache:
         ttl: TtlOf = UNSET,
         tags: Tags = (),
         load_timeout: Seconds | None = None,
+        wait_timeout: Seconds | Unset | None = UNSET,
     ) -> LoadRequest:
         region = self.region
         timeout = resolve_load_timeout(runtime, checked_timeout(load_timeout))
         policy = self._make_policy(ttl, tags)
         full, hashed = region.locate_key(runtime, key)
-        op = LoadKey(full, hashed, "", 0, b"", current_chain(), timeout, 0, policy.tags)
+        chain, wait = current_chain(), self._resolve_wait_timeout(wait_timeout)
+        op = LoadKey(full, hashed, "", 0, b"", chain, timeout, 0, policy.tags, wait)
         return LoadRequest(region.near_key(key), op, loader, policy, BUILTIN)
 
     def get_or_load_many(
@@ -794,6 +810,7 @@ class Cache:
         ttl: TtlOf = UNSET,
         tags: Tags = (),
         load_timeout: Seconds | None = None,
+        wait_timeout: Seconds | Unset | None = UNSET,
     ) -> dict[Key, Value]:
         """Return the values of *keys*, loading the missing ones in one call.
 
@@ -809,6 +826,7 @@ class Cache:
             ttl: the TTL of each loaded value, as in `get_or_load`.
             tags: the tags of each loaded value.
             load_timeout: seconds to wait for another caller's load.
+            wait_timeout: overrides the option of `Cache`. It covers all keys together.
 
         Raises:
             KeyRefused: two different cache keys are equal as dict keys, like 1 and
@@ -816,7 +834,7 @@ class Cache:
         """
         runtime = self.region.runtime or self.region.bind()
         batch = self._make_batch(
-            keys, loader, self._make_policy(ttl, tags), load_timeout
+            keys, loader, self._make_policy(ttl, tags), load_timeout, wait_timeout
         )
         return run(runtime, load_many(self.region, runtime, batch))
 
@@ -828,11 +846,12 @@ class Cache:
         ttl: TtlOf = UNSET,
         tags: Tags = (),
         load_timeout: Seconds | None = None,
+        wait_timeout: Seconds | Unset | None = UNSET,
     ) -> dict[Key, Value]:
         """Return the values of *keys*, loading misses; see `get_or_load_many`."""
         runtime = self.region.runtime or self.region.bind()
         batch = self._make_batch(
-            keys, loader, self._make_policy(ttl, tags), load_timeout
+            keys, loader, self._make_policy(ttl, tags), load_timeout, wait_timeout
         )
         return await arun(runtime, load_many(self.region, runtime, batch))
 
@@ -842,8 +861,16 @@ class Cache:
         loader: Callable[..., Any],
         policy: StorePolicy,
         load_timeout: Seconds | None,
+        wait_timeout: Seconds | Unset | None,
     ) -> Batch:
-        return Batch(list(keys), loader, policy, checked_timeout(load_timeout))
+        timeout = checked_timeout(load_timeout)
+        wait = self._resolve_wait_timeout(wait_timeout)
+        return Batch(list(keys), loader, policy, timeout, wait_timeout=wait)
+
+    def _resolve_wait_timeout(self, wait_timeout: Seconds | Unset | None) -> float:
+        if wait_timeout is UNSET:
+            return self.region.freshness.wait_timeout
+        return checked_wait_limit(wait_timeout, "wait_timeout")
 
     # --- memoizing ---------------------------------------------------------------
 
@@ -891,7 +918,7 @@ class Cache:
           the key's host if a process there has it, which suits expensive functions that
           need only their arguments.
         - `stale`, `stale_if_error`, `early`, `soft_timeout`, `audit`, `none_ttl`,
-          `copy`, `codec`, `compress`: override the options of `Cache`.
+          `copy`, `codec`, `compress`, `wait_timeout`: override the options of `Cache`.
         - `errors`, `error_ttl`: cache exceptions of these classes for this many
           seconds. A cached error never replaces a value.
         - `maxsize`, `typed`: accepted as by `lru_cache`, also by position. A maxsize of
@@ -941,8 +968,8 @@ class Cache:
             function: the batch function.
             **options: these options of `memoize`: ttl, name, version, identity, tags
                 (or a function of one key that returns them), stale, stale_if_error,
-                early, soft_timeout, audit, none_ttl, copy, codec, compress, cache_if
-                and load_timeout.
+                early, soft_timeout, audit, none_ttl, copy, codec, compress, cache_if,
+                load_timeout and wait_timeout.
 
         Raises:
             ConfigError: the function's signature or an option is invalid.

@@ -116,6 +116,7 @@ class LoadTimeout(LoadError, TimeoutError):
     """A load took longer than `load_timeout`. Nothing was stored for this waiter.
 
     The loader may still be running; if it ends, its value is stored for others.
+    With the option `wait_timeout`, a waiter runs the loader itself instead.
     """
 
 

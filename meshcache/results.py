@@ -31,6 +31,7 @@ class LoadKey(NamedTuple):
     With a `loader` name, the owner may run the loader. `chain` has the hashes of the
     keys whose loaders enclose this call. `timeout` limits the wait. Only a version
     above `newer_than` is accepted. `tags` are the hashes of the value's tags.
+    After a `wait_timeout` other than 0, a waiter runs the loader itself.
     """
 
     key: bytes
@@ -42,6 +43,14 @@ class LoadKey(NamedTuple):
     timeout: float
     newer_than: int = 0
     tags: tuple[int, ...] = ()
+    wait_timeout: float = 0.0
+
+    @property
+    def max_wait(self) -> float:
+        """The seconds for which the caller waits for another's load."""
+        return (
+            min(self.wait_timeout, self.timeout) if self.wait_timeout else self.timeout
+        )
 
 
 @dataclass(slots=True)

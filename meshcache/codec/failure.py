@@ -19,6 +19,23 @@ class Failure(NamedTuple):
     args: bytes
 
 
+UNSHARED_FAILURE: Final = Failure(
+    "meshcache:Unshared",
+    "the result of another caller's load cannot be shared",
+    "",
+    b"",
+)
+"""Tells each waiter to run the loader itself.
+
+It travels as an exception of no known class, so that release 0.5 does the same.
+"""
+
+ABSENT_FAILURE: Final = Failure(
+    "meshcache:Absent", "another caller's batch loader has omitted the key", "", b""
+)
+"""Tells a waiting batch to run its own loader, and other waiters to try again."""
+
+
 def encode_failure(failure: Failure) -> bytes:
     """Encode a loader's exception for the store."""
     return _codec.encode(tuple(failure))

@@ -54,7 +54,14 @@ class _BatchFunction(RegionHandles, Generic[K]):
         tags = settings.tags
         static, tags_of = ((), tags) if callable(tags) else (tags, None)
         policy = settings.policy._replace(tags=region.tag_hashes(static))
-        self._batch = Batch((), function, policy, settings.load_timeout, tags_of)
+        self._batch = Batch(
+            (),
+            function,
+            policy,
+            settings.load_timeout,
+            tags_of,
+            settings.freshness.wait_timeout,
+        )
 
     def _choose_region(self, keys: list[K]) -> Region:
         """Return the region whose fingerprint covers the classes of *keys*."""

@@ -188,6 +188,7 @@ class Memo:
             timeout,
             0,
             policy.tags,
+            settings.freshness.wait_timeout,
         )
         loader = partial(self.function, *call.args, **call.kwargs)
         request = LoadRequest(call.near_key, op, loader, policy, self._errors)

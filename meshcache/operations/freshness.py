@@ -52,7 +52,7 @@ class Age(Enum):
 
 
 class Freshness(NamedTuple):
-    """A reader's tolerance for stale values.
+    """A reader's tolerance for stale values and for waits.
 
     Attributes:
         stale: seconds past the TTL in which a value is served while one caller in the
@@ -65,6 +65,8 @@ class Freshness(NamedTuple):
         soft_timeout: seconds to wait for a load if a stale value is available; 0 waits
             until it ends.
         audit: the share of hits that are compared with a new load.
+        wait_timeout: seconds to wait for another caller's load before running the
+            loader too; 0 is off.
     """
 
     stale: float = 0.0
@@ -72,6 +74,7 @@ class Freshness(NamedTuple):
     early: float = 0.0
     soft_timeout: float = 0.0
     audit: float = 0.0
+    wait_timeout: float = 0.0
 
     @property
     def keep_ms(self) -> int:

@@ -42,6 +42,7 @@ class Options(TypedDict, total=False):
     stale_if_error: Seconds
     early: float
     soft_timeout: Seconds | None
+    wait_timeout: Seconds | None
     none_ttl: Ttl
     on_unreachable: Literal["raise", "ignore"]
     outage_timeout: Seconds | None
@@ -66,6 +67,7 @@ class _Memoized(TypedDict, total=False):
     none_ttl: Ttl
     cache_if: Callable[[Any], bool] | None
     load_timeout: Seconds | None
+    wait_timeout: Seconds | Unset | None
     audit: float | Unset
 
 
@@ -191,8 +193,9 @@ def freshness_of(options: dict[str, Any], default: Freshness = PLAIN) -> Freshne
     return default._replace(**chosen)
 
 
-def _check_soft_timeout(seconds: object, what: str) -> float:
-    return 0.0 if seconds is None else checked_timeout(seconds, what)
+def checked_wait_limit(seconds: object, what: str) -> float:
+    """Return `soft_timeout` or `wait_timeout` in seconds; 0 if it is off."""
+    return checked_timeout(seconds, what, none_means="no limit")
 
 
 def _checked_share(share: object, what: str) -> float:
@@ -209,7 +212,8 @@ _WINDOWS: Final[dict[str, Callable[[object, str], float]]] = {
     "stale": checked_seconds,
     "stale_if_error": checked_seconds,
     "early": lambda early, _: checked_early(early),
-    "soft_timeout": _check_soft_timeout,
+    "soft_timeout": checked_wait_limit,
+    "wait_timeout": checked_wait_limit,
     "audit": _checked_share,
 }
 

@@ -57,8 +57,10 @@ def checked_entry_ttl(ttl: object) -> float | None:
     return checked_ttl(ttl, "ttl")
 
 
-def checked_timeout(timeout: object, what: str = "load_timeout") -> float:
-    """Return a time to wait in seconds, or 0 for the node's setting.
+def checked_timeout(
+    timeout: object, what: str = "load_timeout", none_means: str = "the node's setting"
+) -> float:
+    """Return a time to wait in seconds, or 0 for None.
 
     Raises:
         ConfigError: it is not positive, not finite, over a day, or not a duration.
@@ -69,7 +71,7 @@ def checked_timeout(timeout: object, what: str = "load_timeout") -> float:
     if seconds is None or not 0 < seconds <= MAX_LOAD_TIMEOUT:
         raise ConfigError(
             f"{what}={timeout!r} must be a number of seconds above 0 and up to "
-            f"{MAX_LOAD_TIMEOUT:g}, or None for the node's setting"
+            f"{MAX_LOAD_TIMEOUT:g}, or None for {none_means}"
         )
     return seconds
 

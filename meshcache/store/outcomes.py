@@ -14,6 +14,12 @@ FAILED: Final = b"!"
 AGAIN: Final = b""
 """The kinds of outcome: an encoded value, an error, or a request to retry."""
 
+MAX_AWAITED_LOADS: Final = 3
+"""After so many loads that left nothing for it, a waiter runs the loader itself.
+
+Otherwise the callers of a key that is invalidated during every load would take turns.
+"""
+
 
 class LoadOutcome(NamedTuple):
     """The result that a load left for its waiters."""

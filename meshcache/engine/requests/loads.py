@@ -8,12 +8,12 @@ Requests are never queued for the pool.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, NamedTuple, final
 
 from meshcache.clock import NEVER
-from meshcache.codec.failure import encode_failure
+from meshcache.codec.failure import UNSHARED_FAILURE, encode_failure
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.context import Context
 from meshcache.engine.effects import RunLoader
@@ -57,6 +57,8 @@ REACQUIRE_INTERVAL: Final = 0.5
 """Seconds between waiters' attempts to get the lease. Only such an attempt notices that
 it has expired or was invalidated, or that its holder on this host has died."""
 
+_LOAD_YOURSELF: Final = status_item(FAILED, encode_failure(UNSHARED_FAILURE))
+
 
 @final
 @dataclass(slots=True, eq=False)
@@ -66,7 +68,7 @@ class _Request:
     spec: LoadSpec
     hashed: int
     deadline: float
-    has_waited: bool = False
+    awaited: set[LoadLease] = field(default_factory=set)
 
 
 class _Run(NamedTuple):
@@ -177,9 +179,9 @@ class LoadServer:
     def _on_acquired(self, request: _Request, found: Entry | LoadLease | int) -> None:
         context = self._context
         if isinstance(found, Entry):
-            context.counters.served_hits += not request.has_waited
+            context.counters.served_hits += not request.awaited
             status, seconds = (
-                LOADED if request.has_waited else HIT,
+                LOADED if request.awaited else HIT,
                 found[2] - context.now,
             )
             self._reply(request, (status, found.value, found.version, 0, seconds))
@@ -192,8 +194,11 @@ class LoadServer:
         elif found.version:
             self._grant(request, found)
         elif (request.route, request.number) in self._open:
-            request.has_waited = True
-            self._waiting[request] = found
+            request.awaited.add(found)
+            if len(request.awaited) > outcomes.MAX_AWAITED_LOADS:
+                self._reply(request, _LOAD_YOURSELF)
+            else:
+                self._waiting[request] = found
 
     def _grant(self, request: _Request, lease: LoadLease) -> None:
         context = self._context
@@ -231,8 +236,10 @@ class LoadServer:
                 self._reply(request, (LOADED, outcome.content, 0, 0, NEVER))
             elif outcome.kind == outcomes.FAILED:
                 self._reply(request, status_item(FAILED, outcome.content))
-            else:
+            elif outcome.kind == outcomes.AGAIN:
                 self._acquire(request)
+            else:
+                self._reply(request, _LOAD_YOURSELF)
 
     def _schedule_poll(self) -> None:
         if self._open and not self._is_polling:

@@ -3,7 +3,8 @@
 Each key still has one load at a time in the cluster, shared with single reads. A batch
 first gets the stored values and the free leases, with one request per owner. It loads
 the leased keys, and only then waits for those that others are loading; otherwise two
-batches could wait for each other.
+batches could wait for each other. If one of those loads stores nothing, the batch stops
+waiting, and loads all that it still lacks with one more call.
 
 With a `soft_timeout`, keys that have a stale value are loaded together in the
 background, and the stale values are returned if that takes too long.
@@ -15,6 +16,7 @@ smaller groups.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -24,6 +26,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from xxhash import xxh3_128_digest
 
 from meshcache.clock import monotonic
+from meshcache.engine.ops import Outcome
 from meshcache.errors import RecursiveLoad
 from meshcache.operations.freshness import Age, StorePolicy
 from meshcache.operations.loads.audit import MAX_AUDITS, start_audit
@@ -35,6 +38,7 @@ from meshcache.operations.loads.lease import (
     fail_loads,
 )
 from meshcache.operations.loads.single import (
+    Deferred,
     LoadRequest,
     RefreshDiscarded,
     check_recursion,
@@ -82,6 +86,8 @@ GROUP_TAGS: Final = 128
 """The tags to aim for in such a group. Each takes 8 bytes in every entry."""
 MAX_UNSTORABLE: Final = 3
 """After so many single keys with too many tags, smaller groups are no use."""
+MIN_WAIT: Final = 0.001
+"""The `wait_timeout` of a key once its batch has used up its own, since 0 is off."""
 
 Loader: TypeAlias = Callable[[list[Any]], Any]
 """Takes the missing keys, and returns a mapping of their values or an awaitable."""
@@ -96,6 +102,7 @@ class Batch(NamedTuple):
         policy: how its results are stored.
         timeout: seconds to wait for another caller's load; 0 uses the node's setting.
         tags_of: returns the tags of one key, in place of those of `policy`.
+        wait_timeout: seconds after which it loads the keys that it waits for; 0 is off.
     """
 
     keys: Sequence[Any]
@@ -103,6 +110,7 @@ class Batch(NamedTuple):
     policy: StorePolicy
     timeout: float
     tags_of: Callable[[Any], Tags] | None = None
+    wait_timeout: float = 0.0
 
 
 class _Key(NamedTuple):
@@ -155,6 +163,7 @@ class _BatchLoad:
         # No caller waits for a refresh, so it cannot be part of a cycle.
         self.chain = current_chain() if read else ()
         self._unstorable = 0
+        self._may_wait = True
 
     def execute(self, runtime: Runtime | None) -> Steps[dict[Any, Any]]:
         """Find or load all keys, and count them."""
@@ -210,10 +219,7 @@ class _BatchLoad:
         others = yield from self.load_in_chunks(runtime, unknown)
         yield from _BatchRefresh(self, runtime, self.stale).execute(0.0)
         found_late, others = self._split_fallbacks(runtime, others)
-        for key in others:
-            with suppress(Absent):
-                single_request = self.single_request(key)
-                values[key.key] = yield from load(self.region, runtime, single_request)
+        yield from self._await_others(runtime, others, values)
         for refresh in (late, found_late):
             max_wait = started + self.region.freshness.soft_timeout - monotonic()
             yield from refresh.execute(max_wait)
@@ -222,6 +228,37 @@ class _BatchLoad:
                 self.found[name] = copy_refreshed(
                     self.region, runtime, near_key, cached
                 )
+
+    def _await_others(
+        self, runtime: Runtime, keys: list[_Key], values: dict[Any, Any]
+    ) -> Steps[None]:
+        """Wait for other callers' loads, and load together what those leave undone."""
+        pending, until = deque(keys), monotonic() + self.batch.wait_timeout
+        while pending:
+            request = self.single_request(pending[0])
+            request.on_acquired = self._on_acquired
+            if self.batch.wait_timeout:
+                left = max(until - monotonic(), MIN_WAIT)
+                request.op = request.op._replace(wait_timeout=left)
+            held = None
+            try:
+                with suppress(Absent):
+                    values[pending[0].key] = yield from load(
+                        self.region, runtime, request
+                    )
+                pending.popleft()
+            except Deferred as deferred:
+                held = deferred.granted
+            if held or not self._may_wait:
+                pending = deque(
+                    (yield from self.load_in_chunks(runtime, [*pending], held))
+                )
+
+    def _on_acquired(self, outcome: Outcome) -> None:
+        if isinstance(outcome, Granted):
+            self._may_wait &= outcome.lease is not None
+            raise Deferred(outcome)
+        self._may_wait &= isinstance(outcome, ReadResult) and outcome.version > 0
 
     def _split_fallbacks(
         self, runtime: Runtime, keys: list[_Key]
@@ -254,19 +291,28 @@ class _BatchLoad:
         self.found[key.key] = cached
         return True
 
-    def load_in_chunks(self, runtime: Runtime, keys: list[_Key]) -> Steps[list[_Key]]:
-        """Fetch or load *keys* in chunks; return those that others are loading."""
+    def load_in_chunks(
+        self, runtime: Runtime, keys: list[_Key], held: Granted | None = None
+    ) -> Steps[list[_Key]]:
+        """Fetch or load *keys* in chunks; return those that others are loading.
+
+        The first key's lease may be *held* already.
+        """
         chunk_size, others = runtime.config.max_batch_keys, []
         for start in range(0, len(keys), chunk_size):
             others += yield from self._load_chunk(
-                runtime, keys[start : start + chunk_size]
+                runtime, keys[start : start + chunk_size], None if start else held
             )
         return others
 
-    def _load_chunk(self, runtime: Runtime, keys: list[_Key]) -> Steps[list[_Key]]:
+    def _load_chunk(
+        self, runtime: Runtime, keys: list[_Key], held: Granted | None = None
+    ) -> Steps[list[_Key]]:
         """Use stored values, load the keys with free leases, and return the rest."""
         region, policy = self.region, self.batch.policy
-        outcomes = yield from _acquire_all(region, runtime, self.batch, keys)
+        outcomes = yield from _acquire_all(region, runtime, self.batch, keys, held)
+        if_busy = Busy() if self._may_wait else UNSHARED_LOAD
+        outcomes = [if_busy if type(each) is Busy else each for each in outcomes]
         leased: list[_Key] = []
         leases: dict[Any, PendingLoad] = {}
         others: list[_Key] = []
@@ -420,7 +466,11 @@ class _BatchRefresh:
 
 
 def _acquire_all(
-    region: Region, runtime: Runtime, batch: Batch, keys: list[_Key]
+    region: Region,
+    runtime: Runtime,
+    batch: Batch,
+    keys: list[_Key],
+    held: Granted | None,
 ) -> Steps[list[ReadResult | Granted | Busy]]:
     """Return each key's value if it is newer than the old one, its lease, or `Busy`."""
     outcomes: list[ReadResult | Granted | Busy] = [UNSHARED_LOAD] * len(keys)
@@ -429,6 +479,9 @@ def _acquire_all(
     located = [(key.op.key, key.op.hashed) for key in keys]
     try:
         for index, key in enumerate(keys):
+            if held and index == 0:
+                outcomes[0] = held
+                continue
             if runtime.store.holds(key.op.hashed):
                 op = key.op._replace(newer_than=versions[index])
                 found = yield from acquire_local(runtime, op)

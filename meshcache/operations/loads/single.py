@@ -15,8 +15,8 @@ from typing import Any, Final
 
 from meshcache.clock import monotonic
 from meshcache.codec.envelope import tags_of
-from meshcache.codec.failure import Failure
-from meshcache.engine.ops import EndLoad
+from meshcache.codec.failure import ABSENT_FAILURE, Failure
+from meshcache.engine.ops import EndLoad, Outcome
 from meshcache.errors import LoadError, LoadTimeout, MeshCacheError, RecursiveLoad
 from meshcache.operations.freshness import Age, StorePolicy
 from meshcache.operations.loads.hooks import wrap_in_hooks
@@ -53,6 +53,8 @@ from meshcache.wire.messages import Item, Status, Verb, When
 NO_NODE_TIMEOUT: Final = 3600.0
 """Seconds that an async loader may take when there is no node, and so no setting."""
 
+_OMITTED: Final = LoadFailed(ABSENT_FAILURE)
+
 
 class RefreshDiscarded(MeshCacheError):
     """A background refresh had a private result. Readers keep the expired value."""
@@ -62,6 +64,13 @@ class RefreshDiscarded(MeshCacheError):
             "the result was not stored because the arguments changed during the load, "
             "or the loader read uncommitted data"
         )
+
+
+class Deferred(BaseException):
+    """A batch takes a key's load over, to load it together with its other keys."""
+
+    def __init__(self, granted: Granted) -> None:
+        self.granted = granted
 
 
 @dataclass(slots=True)
@@ -79,6 +88,7 @@ class LoadRequest:
         copy_result: the result may contain objects that the caller goes on changing.
         in_background: this is a background refresh, with no request around it.
         strict: raise if the result cannot be stored.
+        on_acquired: sees the outcome of a wait first, and may raise `Deferred`.
     """
 
     near_key: object
@@ -91,6 +101,7 @@ class LoadRequest:
     copy_result: bool = False
     in_background: bool = False
     strict: bool = False
+    on_acquired: Callable[[Outcome], None] | None = None
 
 
 def resolve_load_timeout(runtime: Runtime | None, timeout: float) -> float:
@@ -121,7 +132,11 @@ def _read_traced(
         op = request.op
         if op.loader:
             op = op._replace(args=tracing.pack(span.headers(), op.args))
-        return (yield from _read(region, runtime, replace(request, op=op), span))
+        try:
+            return (yield from _read(region, runtime, replace(request, op=op), span))
+        except Deferred as deferred:  # The span must not record it as an error.
+            granted = deferred.granted
+    raise Deferred(granted)
 
 
 def _read(
@@ -226,9 +241,13 @@ def load_newer(
 ) -> Steps[CachedValue]:
     """Load a value newer than *cached*, as a background refresh."""
     # No enclosing loader waits indefinitely for this one, so it starts a new chain.
-    op = request.op._replace(newer_than=cached.got.version, chain=())
+    op = request.op._replace(newer_than=cached.got.version, chain=(), wait_timeout=0.0)
     request = replace(
-        request, op=op, loader=wrap_in_hooks(request.loader), in_background=True
+        request,
+        op=op,
+        loader=wrap_in_hooks(request.loader),
+        in_background=True,
+        on_acquired=None,
     )
     found = yield from _fetch_or_load(region, runtime, request)
     if found.failure is not None:
@@ -281,12 +300,24 @@ def _load_or_serve_stale(
 # --- the load itself -------------------------------------------------------------
 
 
+def _acquire(region: Region, runtime: Runtime, request: LoadRequest) -> Steps[Outcome]:
+    """Do `acquire`. If a batch has omitted the key, a single load tries once more."""
+    outcome = yield from acquire(region, runtime, request.op)
+    if outcome == _OMITTED and request.on_acquired is None:
+        outcome = yield from acquire(region, runtime, request.op)
+    if outcome == _OMITTED:
+        outcome = UNSHARED_LOAD
+    if request.on_acquired is not None:
+        request.on_acquired(outcome)
+    return outcome
+
+
 def _fetch_or_load(
     region: Region, runtime: Runtime, request: LoadRequest
 ) -> Steps[CachedValue]:
     """Return the stored entry, another caller's outcome, or this caller's own."""
     op = request.op
-    match (yield from acquire(region, runtime, op)):
+    match (yield from _acquire(region, runtime, request)):
         case Granted() as granted:
             return (yield from load_with_lease(region, runtime, request, granted))
         case ReadResult() as got:
@@ -306,7 +337,8 @@ def _fetch_or_load(
             raise LoadTimeout(
                 "LoadTimeout",
                 f"no value for {redact_key(op.key)} within {op.timeout} s; the loader "
-                "may still be running; raise load_timeout= if it needs more time",
+                "may still be running; raise load_timeout= if it needs more time, or "
+                "set wait_timeout= to have a waiter run the loader itself",
             )
     return (yield from load_unshared(region, request))
 

@@ -280,6 +280,9 @@ class _Load(_LeaseCall[LoadFailed | TimedOut | OwnerChanged]):
         )
         self.newer_than = (op.newer_than,)
         self._until = until
+        # The owner ends a limited wait with a reply, which keeps the connection usable.
+        # It does not end a load that it runs for this caller.
+        self._reply_by = until + (op.timeout - op.max_wait)
         self._sent_at = 0.0
         self._runner: Upstream | None = None
 
@@ -309,7 +312,7 @@ class _Load(_LeaseCall[LoadFailed | TimedOut | OwnerChanged]):
         header = encode_terms(caller, max(0.001, self._until - self._sent_at), op.tags)
         loader = encode_loader(op.loader, op.loader_version)
         return PeerRequest(
-            upstream, LOAD, [header, *strings, loader, op.args], self._until
+            upstream, LOAD, [header, *strings, loader, op.args], self._reply_by
         )
 
     def handle_reply(self, attempt: Attempt, indexes: list[int]) -> None:
@@ -319,7 +322,7 @@ class _Load(_LeaseCall[LoadFailed | TimedOut | OwnerChanged]):
             # waiter of a slow load would run the loader when the upstream exits.
             now = monotonic()
             self.deadline += now - self._sent_at
-            attempt = attempt._replace(deadline=self._until, turns_at=NEVER)
+            attempt = attempt._replace(deadline=self._reply_by, turns_at=NEVER)
             if now >= self._until and (not items or items[0][0] == BUSY):
                 self.results[0] = TimedOut()
                 return

@@ -1,0 +1,199 @@
+"""Waiters that get no value run their loaders at the same time, not in turns."""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from threading import Barrier, Event
+
+import pytest
+
+import meshcache
+from meshcache.runtime.loading.chain import skip_store
+from meshcache.store.outcomes import MAX_AWAITED_LOADS
+from tests.conftest import PATIENCE
+
+pytestmark = pytest.mark.slow
+
+
+def raise_privately():
+    skip_store()
+    raise KeyError
+
+
+def raise_uncopyable():
+    raise KeyError(object())
+
+
+ENDINGS = {
+    "unsupported": object,
+    "large": lambda: bytes(9_000_000),
+    "private": skip_store,
+    "tags": lambda: meshcache.tag(*map(str, range(1025))),
+    "private error": raise_privately,
+    "uncopyable error": raise_uncopyable,
+}
+
+
+@pytest.fixture
+def pool():
+    with ThreadPoolExecutor(16) as threads:
+        yield threads
+
+
+@contextmanager
+def held_load(pool, call, key, loader, **options):
+    """Start a load, which runs *loader* when the block ends."""
+    started, may_finish = Event(), Event()
+
+    def load(*args):
+        started.set()
+        may_finish.wait(3 * PATIENCE)
+        return loader(*args)
+
+    future = pool.submit(call, key, load, **options)
+    assert started.wait(PATIENCE)
+    try:
+        yield
+    finally:
+        may_finish.set()
+        future.exception(PATIENCE)
+
+
+def start_waiters(pool, spot, method, *args, **options):
+    """Call *method* from a thread and from a task of each host."""
+    caches = spot.cache(), spot.far()
+    threads = [pool.submit(getattr(c, method), *args, **options) for c in caches]
+    tasks = [getattr(c, f"a{method}")(*args, **options) for c in caches]
+    return threads + [pool.submit(asyncio.run, task) for task in tasks]
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_waiters_for_an_unshared_result_load_together(spot, pool, until, ending):
+    key, meeting = spot.key(), Barrier(4, timeout=PATIENCE)
+    with held_load(pool, spot.cache().get_or_load, key, ENDINGS[ending]):
+        waiters = start_waiters(pool, spot, "get_or_load", key, meeting.wait)
+        until(lambda: spot.waiting() == 4)
+
+    assert [0, 1, 2, 3] == sorted(waiter.result() for waiter in waiters)
+
+
+@pytest.mark.parametrize(
+    ("loader", "ttl"),
+    [
+        pytest.param(lambda _keys: {}, 60, id="omitted"),
+        pytest.param(lambda keys: dict.fromkeys(keys, object()), 60, id="unsupported"),
+        pytest.param(lambda keys: dict.fromkeys(keys, "v"), 0, id="no ttl"),
+    ],
+)
+def test_waiting_batches_load_together_in_one_call_each(spot, pool, until, loader, ttl):
+    keys, meeting, calls = spot.keys(5), Barrier(4, timeout=PATIENCE), []
+
+    def load(missing):
+        calls.append(missing)
+        meeting.wait()
+        return dict.fromkeys(missing, "v")
+
+    with held_load(pool, spot.cache().get_or_load_many, keys, loader, ttl=ttl):
+        waiters = start_waiters(pool, spot, "get_or_load_many", keys, load)
+        until(lambda: spot.waiting() == 4)
+
+    assert [dict.fromkeys(keys, "v")] * 4 == [waiter.result() for waiter in waiters]
+    assert 4 == len(calls)
+
+
+def test_batches_load_each_key_of_an_interrupted_batch_once(spot, pool, until):
+    keys, loaded = spot.keys(20), []
+
+    def interrupt(_keys):
+        raise KeyboardInterrupt
+
+    def load(missing):
+        loaded.extend(missing)
+        return dict.fromkeys(missing, "v")
+
+    with held_load(pool, spot.cache().get_or_load_many, keys, interrupt):
+        waiters = start_waiters(pool, spot, "get_or_load_many", keys, load)
+        until(lambda: spot.waiting() == 4)
+
+    assert [dict.fromkeys(keys, "v")] * 4 == [waiter.result() for waiter in waiters]
+    assert keys == sorted(loaded)
+
+
+def test_waiters_stop_taking_turns_if_each_load_is_invalidated(spot, pool, until):
+    key, cache, running, may_finish = spot.key(), spot.cache(), [], Event()
+
+    def load():
+        running.append(None)
+        may_finish.wait(3 * PATIENCE)
+
+    def have_all_started():
+        cache.invalidate_tags("t")
+        Event().wait(0.6)  # Waiters look at the lease twice a second.
+        return len(running) == 16
+
+    for _ in range(16):
+        pool.submit(cache.get_or_load, key, load, tags="t")
+    try:
+        until(lambda: spot.waiting() == 15)
+        assert any(have_all_started() for _ in range(4 * MAX_AWAITED_LOADS))
+    finally:
+        may_finish.set()
+
+
+def test_after_its_wait_timeout_a_waiter_loads_for_itself(spot, pool):
+    key = spot.key()
+    with held_load(pool, spot.cache().get_or_load, key, lambda: "first"):
+        waiters = start_waiters(
+            pool, spot, "get_or_load", key, lambda: "own", wait_timeout=0.02
+        )
+        assert ["own"] * 4 == [waiter.result(PATIENCE) for waiter in waiters]
+
+    assert "first" == spot.far().get(key)
+
+
+def test_within_its_wait_timeout_a_waiter_shares_the_load(spot, pool, until):
+    key = spot.key()
+    with held_load(pool, spot.cache().get_or_load, key, lambda: "first"):
+        waiters = start_waiters(
+            pool, spot, "get_or_load", key, lambda: "own", wait_timeout=20
+        )
+        until(lambda: spot.waiting() == 4)
+
+    assert ["first"] * 4 == [waiter.result() for waiter in waiters]
+
+
+def test_after_its_wait_timeout_a_batch_loads_in_one_call(spot, pool, do):
+    keys, cache = spot.keys(5), spot.far(wait_timeout=0.02)
+    with held_load(pool, spot.cache().get_or_load_many, keys, dict.fromkeys):
+        found = do(cache, "get_or_load_many", keys, lambda k: dict.fromkeys(k, len(k)))
+
+    assert dict.fromkeys(keys, 5) == found
+
+
+@pytest.mark.parametrize("decorator", ["memoize", "memoize_many"])
+def test_a_memoized_function_has_a_wait_timeout(solo, name, pool, decorator):
+    meeting = Barrier(2, timeout=PATIENCE)
+
+    @getattr(solo.cache(name), decorator)(name="f", identity="code", wait_timeout=0.02)
+    def function(keys):
+        return dict.fromkeys(keys, meeting.wait())
+
+    assert [0, 1] == sorted(found[7] for found in pool.map(function, [[7], [7]]))
+
+
+@pytest.mark.parametrize("wait_timeout", [None, 20])
+def test_a_load_timeout_names_the_remedy(spot, pool, wait_timeout):
+    key, cache = spot.key(), spot.far(wait_timeout=0.01)
+    with (
+        held_load(pool, spot.cache().get_or_load, key, int),
+        pytest.raises(meshcache.LoadTimeout, match="wait_timeout="),
+    ):
+        cache.get_or_load(key, int, load_timeout=0.05, wait_timeout=wait_timeout)
+
+
+@pytest.mark.parametrize("seconds", [0, -1, "1", True, float("nan")])
+def test_an_invalid_wait_timeout_is_refused(seconds):
+    with pytest.raises(meshcache.ConfigError, match=r"wait_timeout=.*no limit"):
+        meshcache.memoize(wait_timeout=seconds)
