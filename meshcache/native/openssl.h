@@ -1,5 +1,5 @@
-/* OpenSSL, found where Python's own `ssl` has loaded it: neither its headers nor another
- * copy of it is needed. All that is used is public and has been the same since 1.1.1. */
+/* OpenSSL, looked up at run time where transport/identity.py says, so its headers are
+ * not needed. All that is used is public and has been the same since 1.1.1. */
 #ifndef MESHCACHE_OPENSSL_H
 #define MESHCACHE_OPENSSL_H
 
@@ -69,13 +69,13 @@ enum {
     SSL_1_3 = 0x0304,
 };
 
-/* Find it by the file of a module that is linked with it. */
+/* Find it in a file or its dependencies; for an empty path, in this program. */
 static int
 openssl_find(const char *path)
 {
     if (openssl.SSL_new)
         return 1;
-    void *library = dlopen(path, RTLD_LAZY | RTLD_LOCAL);
+    void *library = dlopen(*path ? path : NULL, RTLD_LAZY | RTLD_LOCAL);
     if (!library)
         return 0;
     openssl_functions found;

@@ -6,10 +6,12 @@ to or from another host. Callers delay forks meanwhile.
 
 from __future__ import annotations
 
+import logging
 import os
+import sys
 from base64 import b64encode
 from functools import lru_cache
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from meshcache import native
 
@@ -17,6 +19,21 @@ if TYPE_CHECKING:
     import ssl
 
     from meshcache.transport.certificates import TlsIdentity
+
+SYSTEM_LIBRARIES: Final = (
+    # macOS would look for a bare name in the working directory.
+    ("/opt/homebrew/lib/libssl.3.dylib", "/usr/local/lib/libssl.3.dylib")
+    if sys.platform == "darwin"
+    else ("libssl.so.3", "libssl.so.1.1")
+)
+OPENSSL_PROBLEM: Final = (
+    "cannot use a shared OpenSSL library, so it handles connections in Python, and "
+    "other hosts wait while its application is busy"
+)
+OPENSSL_REMEDY: Final = (
+    "Install the system's OpenSSL (libssl3, openssl-libs, or Homebrew's openssl@3), "
+    "and restart the application."
+)
 
 
 @lru_cache(maxsize=16)
@@ -29,13 +46,26 @@ def load_identity(key: bytes) -> TlsIdentity:
 
 @lru_cache(maxsize=16)
 def create_compiled_context(key: bytes) -> object | None:
-    """Return the context for compiled connections.
+    """Return the context for compiled connections; None without a usable OpenSSL."""
+    for library in _list_libraries():
+        if (context := native.tls(library, *load_identity(key))) is not None:
+            return context
+    if native.built:
+        logging.getLogger("meshcache.transport").warning(
+            "this process %s. %s", OPENSSL_PROBLEM, OPENSSL_REMEDY
+        )
+    return None
 
-    It is None if OpenSSL is linked statically into Python and cannot be looked up.
+
+def _list_libraries() -> list[str]:
+    """Return where to look for OpenSSL. An empty name is the interpreter itself.
+
+    Python's own comes first. If that is linked statically and hidden, as in uv's
+    builds, the system's is loaded beside it. The two exchange no objects.
     """
     import _ssl  # noqa: PLC0415
 
-    return native.tls(getattr(_ssl, "__file__", None), *load_identity(key))
+    return [getattr(_ssl, "__file__", ""), *SYSTEM_LIBRARIES]
 
 
 @lru_cache(maxsize=16)
