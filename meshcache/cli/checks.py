@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from typing import Any, Final, NamedTuple
@@ -11,8 +10,15 @@ from meshcache.config.address import Address, parse
 from meshcache.hashing import PARTITIONS
 from meshcache.model import Member, NodeId
 from meshcache.placement.choices import find_domain
+from meshcache.runtime.metrics.shortages import (
+    CPU_REMEDY,
+    describe_throttling,
+    read_shortages,
+)
 from meshcache.transport.binding import is_greeted
 from meshcache.transport.channel import is_key_mismatch
+from meshcache.transport.identity import OPENSSL_PROBLEM, OPENSSL_REMEDY
+from meshcache.transport.probes import CONNECT_TIMEOUT, find_open_port
 from meshcache.transport.tcp import connect
 
 REMEDIES: Final = {
@@ -20,20 +26,23 @@ REMEDIES: Final = {
     "publishNotReadyAddresses.",
     "cluster": "Start the application, and run this command with its MESHCACHE_* "
     "variables. Check nodes that do not respond for a pause or CPU throttling.",
+    "cpu": CPU_REMEDY,
     "control port": "Start the node, or open this TCP port in the firewall or "
     "NetworkPolicy. Check MESHCACHE_BIND and MESHCACHE_ADVERTISE.",
     "data port": "Set MESHCACHE_DATA_PORT, and open that TCP port in the firewall or "
     "NetworkPolicy.",
-    "link": "Open both ports between these two hosts. Where ports are mapped, set "
-    "MESHCACHE_ADVERTISE and MESHCACHE_ADVERTISE_DATA_PORT.",
-    "health": "Check that host for swapping, a flapping link and firewall rules. It "
-    "takes its partitions back by itself once it is well.",
+    "link": "Unless one of the two hosts is short of CPU, open both ports between "
+    "them. Where ports are mapped, set MESHCACHE_ADVERTISE and "
+    "MESHCACHE_ADVERTISE_DATA_PORT.",
+    "health": "Check that host for a lack of CPU, swapping, a flapping link and "
+    "closed ports. It takes its partitions back by itself once it is well.",
     "cut off": "Check that host's network. If the other hosts are gone, start one, or "
     "stop all processes of that host and start them again.",
-    "backups": "Run at least two hosts of release 0.5 or later. If hosts have just "
+    "backups": "Run at least two hosts. If hosts have just "
     "joined or left, wait for the backups before you stop another.",
-    "slow host": "Check that host for pauses, CPU throttling and packet loss. "
-    "`meshcache status --slow` lists the calls that waited.",
+    "slow host": "Check that host for a lack of CPU, pauses and packet loss. A busy "
+    "task host should have observer=True. `meshcache status --slow` lists the calls "
+    "that waited.",
     "tls": "Allow TLS 1.3 with Ed25519 in the OpenSSL policy of both hosts, and "
     "exempt the data port from any proxy.",
     "secret": "Use the same MESHCACHE_SECRET and MESHCACHE_CLUSTER on all hosts.",
@@ -49,10 +58,10 @@ REMEDIES: Final = {
     "container": "Raise the container's memory limit, or lower MESHCACHE_MAX_BYTES.",
     "extension": "Unset MESHCACHE_NATIVE, or reinstall meshcache from a wheel or with "
     "a C compiler.",
+    "openssl": OPENSSL_REMEDY,
 }
 """The name of each check, and what to do if it fails."""
 
-_CONNECT_TIMEOUT: Final = 2.0
 _ALERT_TIMEOUT: Final = 0.2
 _MAX_SKEW_SECONDS: Final = 1.0
 _MAX_DOMAIN_SHARE: Final = 0.7
@@ -68,25 +77,23 @@ class Problem(NamedTuple):
 
 def _probe_port(addresses: Iterable[str], check: str) -> str | Problem:
     """Return the first address that accepts a connection, or else the problem."""
-    errors = []
-    for address in dict.fromkeys(addresses):
-        try:
-            socket.create_connection(parse(address), _CONNECT_TIMEOUT).close()
-        except OSError as error:
-            errors.append(f"{address} ({error.strerror or error})")
-        else:
-            return address
-    return Problem(check, f"cannot connect to {', '.join(errors)}")
+    try:
+        return find_open_port(addresses)
+    except OSError as error:
+        return Problem(check, str(error))
 
 
 def _probe_tls(address: str, keys: Sequence[bytes | None]) -> Problem | None:
     for key in keys:
         try:
-            connection = connect(address, key, 0, _ALERT_TIMEOUT, _CONNECT_TIMEOUT)
+            connection = connect(address, key, 0, _ALERT_TIMEOUT, CONNECT_TIMEOUT)
             # In TLS 1.3 a server rejects a client only after the client has finished.
             with closing(connection), suppress(BlockingIOError):
                 connection.recv()
         except OSError as error:
+            if not isinstance(error, PermissionError):
+                message = f"{address} accepts connections, but did not answer in time"
+                return Problem("slow host", message)
             if not is_key_mismatch(error):
                 reason = str(error.strerror).removeprefix(f"{address}: ")
                 return Problem("tls", f"the handshake with {address} failed: {reason}")
@@ -167,6 +174,22 @@ def _check_health(reports: Mapping[str, Mapping[str, Any]]) -> Iterator[Problem]
                 f"{address} has lost all other hosts at once, so it refuses "
                 "incr, add, touch and locks",
             )
+
+
+def check_speed(
+    members: Iterable[Member], reports: Mapping[NodeId, Mapping[str, Any]]
+) -> Iterator[Problem]:
+    """Check for what makes an owner answer slowly. Each host is named once for each."""
+    found: dict[tuple[str, bytes], str] = {}
+    owners = (member for member in members if member.routable)
+    for member in sorted(owners, key=lambda m: m.address):
+        report = reports.get(member.node_id, {})
+        host = f"{member.host} at {member.address}"
+        if throttling := describe_throttling(read_shortages(report)):
+            found.setdefault(("cpu", member.host_id), f"{host} {throttling}")
+        if report.get("environment", {}).get("lacks_openssl"):
+            found.setdefault(("openssl", member.host_id), f"{host} {OPENSSL_PROBLEM}")
+    return (Problem(check, message) for (check, _), message in found.items())
 
 
 def check_zones(

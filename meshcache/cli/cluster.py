@@ -12,6 +12,7 @@ from rich.table import Table
 
 from meshcache.cli.checks import (
     REMEDIES,
+    check_speed,
     check_zones,
     collect_splits,
     describe_split,
@@ -70,9 +71,12 @@ def status(*, as_json: bool, slow: bool, **options: Any) -> None:
     links = list_broken_links({m.address: reports.get(m.node_id, {}) for m in others})
     withdrawn = list_withdrawn(reports.values())
     unprotected = measure_unprotected(others, reports)
+    slowdowns = [
+        f"{p.message}. {REMEDIES[p.check]}" for p in check_speed(others, reports)
+    ]
     if as_json:
         summary = {"cluster": name, "table": f"{table.epoch:016x}", "members": rows}
-        health = {"broken_links": links, "withdrawn": withdrawn}
+        health = {"broken_links": links, "withdrawn": withdrawn, "slowdowns": slowdowns}
         click.echo(json.dumps(summary | health | {"unprotected_share": unprotected}))
         return
     headings = [*_build_row(others[0], 0)][1:]
@@ -88,6 +92,7 @@ def status(*, as_json: bool, slow: bool, **options: Any) -> None:
     for warning in (
         *withdrawn,
         *links,
+        *slowdowns,
         *(p.message for p in check_zones(others, reports.values())),
     ):
         click.echo(f"Warning: {escape(warning)}")

@@ -18,6 +18,7 @@ from meshcache.cli.checks import (
     check_host,
     check_reports,
     check_seed,
+    check_speed,
     check_zones,
     describe_unprotected,
     measure_unprotected,
@@ -46,9 +47,9 @@ _PARALLEL_PROBES: Final = 32
 def doctor(*, as_json: bool, timeout: float, **settings: Any) -> None:
     """Check a running cluster for common faults; exit with 1 if any is found.
 
-    It checks seeds, ports, TLS, secrets, releases, backups, clocks, memory limits, the
-    compiled extension, and whether a host keeps others waiting or has given up its
-    partitions. Connections are tested from this machine, so run it where the
+    It checks seeds, ports, TLS, secrets, releases, backups, clocks, memory and CPU
+    limits, the compiled extension, and whether a host keeps others waiting or has given
+    up its partitions. Connections are tested from this machine, so run it where the
     application runs.
     """
     settings = drop_unset(**settings)
@@ -96,6 +97,7 @@ def _check_nodes(node: Node, hosts: list[list[Member]]) -> Iterator[Problem]:
                 "cluster", f"{members[0].address} did not answer a status request"
             )
     yield from check_reports(by_address, started, ended)
+    yield from check_speed(node.members(), reports)
     yield from check_zones(node.members(), reports.values())
     if share := measure_unprotected(node.members(), reports):
         yield Problem("backups", describe_unprotected(share))

@@ -20,6 +20,8 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
+from meshcache.host import cgroups
+
 _KEPT_FREE: Final = 10
 """The store leaves this fraction, 1/N, of a container's memory to the application."""
 
@@ -27,9 +29,7 @@ _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 _PROCESS: Final = Path("/proc/self")
 _HOST_TIME_NAMESPACE: Final = 0xEFFFFFFA
 """The inode of Linux's initial time namespace, PROC_TIME_INIT_INO."""
-_GROUPS: Final = Path("/proc/self/cgroup")
 _MOUNTS: Final = Path("/proc/self/mountinfo")
-_CGROUP: Final = Path("/sys/fs/cgroup")
 _CHUNK: Final = 1 << 20
 _UNLIMITED: Final = 1 << 60
 _POPULATE: Final = 23
@@ -216,7 +216,7 @@ def read_free_memory(store: Path) -> int:
             if limit >= _UNLIMITED:
                 continue
             taken = int((folder / used).read_text()) - _count_reclaimable(sizes)
-            is_container = folder in {_CGROUP, _CGROUP / "memory"}
+            is_container = folder in {cgroups.MOUNT, cgroups.MOUNT / "memory"}
             if is_container and "shmem" in sizes:
                 taken += max(0, _measure_store(store) - sizes["shmem"])
             least = min(least, limit - limit // _KEPT_FREE - max(0, taken))
@@ -265,25 +265,11 @@ def _count_reclaimable(sizes: dict[str, int]) -> int:
 
 def _limits() -> list[tuple[Path, str, str]]:
     """Return the files that may have limits: cgroup v2, v1, and their parents."""
-    try:
-        lines = _GROUPS.read_text().splitlines()
-    except OSError:
-        return []
     found: list[tuple[Path, str, str]] = []
-    for line in lines:
-        _, controllers, path = line.split(":", 2)
-        if not controllers:
-            # Beyond memory.high, the kernel throttles the processes.
-            base, used = _CGROUP, "memory.current"
-            maxima = ["memory.max", "memory.high"]
-        elif "memory" in controllers.split(","):
-            base, used = _CGROUP / "memory", "memory.usage_in_bytes"
-            maxima = ["memory.limit_in_bytes"]
+    for folder, is_v2 in cgroups.list_cgroups("memory"):
+        if is_v2:  # Beyond memory.high, the kernel throttles the processes.
+            maxima, used = ["memory.max", "memory.high"], "memory.current"
         else:
-            continue
-        # Within a container the path is often that of the host, and the files are at
-        # the root.
-        folder = base / path.strip("/")
-        levels = {base, *(p for p in (folder, *folder.parents) if base in p.parents)}
-        found.extend((level, most, used) for level in levels for most in maxima)
+            maxima, used = ["memory.limit_in_bytes"], "memory.usage_in_bytes"
+        found += ((folder, most, used) for most in maxima)
     return found

@@ -25,6 +25,7 @@ from meshcache.engine.effects import Changed, MakeReport
 from meshcache.engine.ops import ReportMade
 from meshcache.errors import ConfigError
 from meshcache.forks import delay_forks, watch_forks
+from meshcache.host.cpu import CpuMonitor
 from meshcache.host.locks import SUPPORTED
 from meshcache.runtime.attached import Attached, Monitor
 from meshcache.runtime.cluster import ClusterRunner, StoreChanged
@@ -197,6 +198,7 @@ class Lifecycle:
         self._events = Events()
         self._gateways = Gateways()
         self._incidents = IncidentLog()
+        self._cpu = CpuMonitor()
         self._readiness = Readiness()
         self._early_drain = _EarlyDrain()
         watch_forks(self)
@@ -262,6 +264,7 @@ class Lifecycle:
             _log.info("started again in process %d, after a fork", os.getpid())
         config = replace(self.config, host_lane=False) if self._alone else self.config
         self._incidents, self._early_drain = IncidentLog(), _EarlyDrain()
+        self._cpu = CpuMonitor()
         self._is_leaving = False
         runner = self.make_runtime(config, self._handle_event, lazy=lazy)
         runtime = runner.runtime
@@ -290,10 +293,13 @@ class Lifecycle:
         )  # The server may have started after this node.
         if (runtime := self._runtime) is not None:
             upstreams = runtime.upstreams
-            self._incidents.check_links(upstreams.reachability.broken)
+            self._incidents.check_links(upstreams.reachability.broken, runtime.members)
             self._incidents.check_withdrawn(runtime.withdrawn)
             self._incidents.check_cut_off(is_cut_off=runtime.is_cut_off)
             self._incidents.check_seeds(upstreams.counters.seeds_unanswered)
+            self._cpu.poll(now := monotonic())
+            if runtime.me.weight and not runtime.alone:
+                self._incidents.check_cpu(self._cpu.list_shortages(now), now)
             self._early_drain.poll(self._drain_before_exit)
         runner = self._runner
         is_due = is_uwsgi_master() and not self._is_leaving
@@ -411,6 +417,9 @@ class Lifecycle:
             facts["splits"] = self._monitor.describe() if self._monitor else {}
             facts["unreachable"] = [*runtime.upstreams.reachability.broken.values()]
             facts["withdrawn"] = {f"{s:x}": why for s, why in runtime.withdrawn.items()}
+            facts["lacks_openssl"] = environment.lacks_openssl(self.config)
+            facts["host_id"] = runtime.me.host_id.hex()
+            facts["shortages"] = self._cpu.list_shortages(monotonic())
             floors, slow = runtime.store.shared.floors, runtime.calls.list_slow()
             body = report.encode_report(stats, keys, floors, caches, facts, slow=slow)
             runtime.notify(ReportMade(body))

@@ -8,7 +8,7 @@ import time
 import pytest
 
 from meshcache import Node
-from meshcache.host import memory
+from meshcache.host import cgroups, memory
 from meshcache.host.resize import lift_caps
 from meshcache.host.stores import open_store
 from meshcache.store.layout import MAIN, Ring
@@ -38,8 +38,8 @@ def test_only_clean_page_cache_is_available(
     for name, text in {limit: "1000", usage: "950", "memory.stat": stat}.items():
         (tmp_path / folder / name).write_text(text)
     (tmp_path / "cgroup").write_text(line)
-    monkeypatch.setattr(memory, "_GROUPS", tmp_path / "cgroup")
-    monkeypatch.setattr(memory, "_CGROUP", tmp_path)
+    monkeypatch.setattr(cgroups, "MEMBERSHIPS", tmp_path / "cgroup")
+    monkeypatch.setattr(cgroups, "MOUNT", tmp_path)
     assert available == memory.read_free_memory(tmp_path)
 
 
@@ -50,8 +50,8 @@ def test_the_lower_of_both_limits_counts(tmp_path, monkeypatch, hard, soft):
     files = {"memory.max": hard, "memory.high": soft, "memory.current": "100"}
     for name, text in (files | {"cgroup": V2[0]}).items():
         (tmp_path / name).write_text(text)
-    monkeypatch.setattr(memory, "_GROUPS", tmp_path / "cgroup")
-    monkeypatch.setattr(memory, "_CGROUP", tmp_path)
+    monkeypatch.setattr(cgroups, "MEMBERSHIPS", tmp_path / "cgroup")
+    monkeypatch.setattr(cgroups, "MOUNT", tmp_path)
     assert 800 == memory.read_free_memory(tmp_path)
 
 
@@ -70,8 +70,8 @@ def test_a_surviving_store_counts_once_against_the_limit(
     for name, text in files.items():
         (tmp_path / folder / name).write_text(str(text))
     (tmp_path / "cgroup").write_text(line)
-    monkeypatch.setattr(memory, "_GROUPS", tmp_path / "cgroup")
-    monkeypatch.setattr(memory, "_CGROUP", tmp_path)
+    monkeypatch.setattr(cgroups, "MEMBERSHIPS", tmp_path / "cgroup")
+    monkeypatch.setattr(cgroups, "MOUNT", tmp_path)
     monkeypatch.setattr(memory, "_is_in_memory", lambda _: is_tmpfs)
 
     assert (4 if is_tmpfs else 8) == round(memory.read_free_memory(store) / mib)

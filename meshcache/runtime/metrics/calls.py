@@ -14,6 +14,8 @@ from typing import Any, ClassVar, Final, NamedTuple, final
 
 from meshcache.clock import NEVER, monotonic
 from meshcache.counters import Counters, counter
+from meshcache.host.cpu import Shortage
+from meshcache.runtime.metrics.shortages import explain_wait, read_shortages
 
 OPERATIONS: Final = "read", "write", "load", "invalidate"
 BOUNDS: Final = (
@@ -108,7 +110,8 @@ class CallLog:
             host = f"host {call.host!r}" if call.host else "which is not a member now"
             _log.warning(
                 "A call (%s in %r) waited %.1f s for its key's %s, %s. This is "
-                "logged at most once a minute; `meshcache status --slow` lists others.",
+                "logged at most once a minute; `meshcache status --slow` lists others, "
+                "and shows whether that host was short of CPU.",
                 *(call.operation, call.cache, call.seconds, cause, host),
             )
 
@@ -126,12 +129,20 @@ class CallLog:
 
 
 def collect_slow_calls(reports: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
-    """Return the slow logs in members' reports as one, newest first."""
-    calls = [
-        call | {"process": report["process"]}
-        for report in reports
-        for call in report.get("slow", ())
-    ]
+    """Return the slow logs in members' reports as one, newest first.
+
+    `short_of_cpu` says why the host that a call waited for lacked CPU then, if it did.
+    """
+    calls, by_host = list[dict[str, Any]](), dict[str, list[Shortage]]()
+    for report in reports:
+        calls += (c | {"process": report["process"]} for c in report.get("slow", ()))
+        if shortages := read_shortages(report):
+            by_host.setdefault(report["environment"]["host_id"], []).extend(shortages)
+    for call in calls:
+        # A wait for a load names the key's owner, but the loader may run anywhere.
+        is_load = call["waited_for"] == "load"
+        shortages = [] if is_load else by_host.get(call["host_id"], [])
+        call["short_of_cpu"] = explain_wait(shortages, call["age"], call["seconds"])
     return sorted(calls, key=lambda call: call["age"])
 
 
@@ -151,4 +162,8 @@ def describe_delays(
                 f"{held[0]['host']} has kept {len(held)} call(s) waiting for "
                 f"{seconds:.1f} s in the last five minutes, as their key's {role}"
             )
+            if causes := [*filter(None, (call["short_of_cpu"] for call in held))]:
+                found[host_id] += (
+                    f"; it was short of CPU during {len(causes)} of them ({causes[0]})"
+                )
     return found

@@ -8,9 +8,13 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any
 
+from meshcache import native
 from meshcache.clock import application_time_ns
 from meshcache.config import Config
+from meshcache.forks import delay_forks
 from meshcache.host.memory import read_free_memory
+from meshcache.transport.identity import create_compiled_context
+from meshcache.transport.keys import ClusterKey
 
 
 def describe_environment(config: Config, store: Path | None) -> dict[str, Any]:
@@ -34,3 +38,12 @@ def describe_environment(config: Config, store: Path | None) -> dict[str, Any]:
         "capacity": capacity,
         "time": application_time_ns() / 1e9,
     }
+
+
+def lacks_openssl(config: Config) -> bool:
+    """Return whether only OpenSSL is missing for compiled connections between hosts."""
+    if not native.built or not config.secret:
+        return False
+    key = ClusterKey(config).value
+    with delay_forks():
+        return key is not None and create_compiled_context(key) is None

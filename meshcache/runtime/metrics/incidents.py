@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Any, Final, final
 
 from meshcache.engine.effects import Changed
+from meshcache.host.cpu import Shortage
 from meshcache.model import Member, NodeId, State
+from meshcache.runtime.metrics.shortages import CPU_REMEDY, describe_throttling
+from meshcache.transport.probes import find_open_port
+from meshcache.transport.threads import start_thread
 
 _QUIET_SECONDS: Final = 60.0
 """Discards of one kind that are closer together than this are one incident."""
@@ -71,15 +76,26 @@ class IncidentLog:
                 member.address,
             )
 
-    def check_links(self, broken: Mapping[bytes, str]) -> None:
+    def check_links(
+        self, broken: Mapping[bytes, str], list_members: Callable[[], Iterable[Member]]
+    ) -> None:
         """Warn of each live host that has become unreachable."""
         for host_id in broken.keys() - self._broken:
-            _log.warning(
-                "this host cannot reach %s; its keys are not cached here and writes to "
-                "them fail. Check the firewall, advertise and advertise_data_port",
-                broken[host_id],
-            )
+            live = (m for m in list_members() if m.state <= State.SUSPECT)
+            if members := [m for m in live if m.host_id == host_id]:
+                start_thread("link", partial(_explain_link, broken[host_id], members))
         self._broken = set(broken)
+
+    def check_cpu(self, shortages: Iterable[Shortage], now: float) -> None:
+        """Warn when this host, which owns keys, keeps reaching its CPU limit."""
+        if throttling := describe_throttling(shortages):
+            if now >= self._quiet_until.get("cpu", now):
+                _log.warning(
+                    "this host %s, so other hosts wait for its keys. %s",
+                    throttling,
+                    CPU_REMEDY,
+                )
+            self._quiet_until["cpu"] = now + _QUIET_SECONDS
 
     def check_withdrawn(self, withdrawn: Mapping[int, str]) -> None:
         """Warn of each host that has given up its partitions."""
@@ -133,6 +149,30 @@ class IncidentLog:
                     "sent. Raise max_bytes"
                 )
             self._quiet_until[name] = now + _QUIET_SECONDS
+
+
+def _explain_link(target: str, members: list[Member]) -> None:
+    """Log why a host does not answer. This blocks while it tries the host's ports.
+
+    A kernel accepts connections however busy its processes are, so the network is
+    blamed only if a connection fails.
+    """
+    try:
+        find_open_port(member.address for member in members)
+        find_open_port(member.data_address for member in members)
+    except OSError as error:
+        _log.warning(
+            "this host cannot reach %s; its keys are not cached here and writes to "
+            "them fail. Check the firewall, advertise and advertise_data_port: %s",
+            target,
+            error,
+        )
+    else:
+        _log.warning(
+            "this host gets no answer in time from %s, although the ports are open. "
+            "One of the two hosts may be short of CPU; run `meshcache doctor`",
+            target,
+        )
 
 
 # --- The log of membership changes --------------------------------------------------
