@@ -51,7 +51,7 @@ from meshcache.runtime.metrics.replication import describe_progress, read_progre
 )
 def status(*, as_json: bool, slow: bool, **options: Any) -> None:
     """Show the members of the cluster and their shares of the keys."""
-    with open_observer(**options) as observer:
+    with open_observer(**options, is_patient=slow) as observer:
         name, table = observer.config.cluster, observer.table()
         others = [m for m in observer.members() if m.node_id != observer.me.node_id]
         reports = observer.reports()

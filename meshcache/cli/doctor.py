@@ -29,6 +29,7 @@ from meshcache.cli.session import (
     create_node,
     describe_other_clusters,
     drop_unset,
+    extend_timeout,
     wait_for_cluster,
 )
 from meshcache.config import Config
@@ -52,7 +53,7 @@ def doctor(*, as_json: bool, timeout: float, **settings: Any) -> None:
     up its partitions. Connections are tested from this machine, so run it where the
     application runs.
     """
-    settings = drop_unset(**settings)
+    settings = extend_timeout(drop_unset(**settings))
     data_port = Config.load(os.environ, **settings).data_port
     with create_node(settings, observer=True) as node:
         wait_for_cluster(node, timeout)

@@ -31,6 +31,8 @@ _STABLE_SECONDS: Final = 0.25
 _LOCAL_TIMEOUT: Final = 1.0
 """Seconds to look for a node on this host before opening its lingering store."""
 
+_REPORT_TIMEOUT: Final = 5.0
+
 
 def drop_unset(**settings: Any) -> Any:
     """Return the options that were given, so that the environment supplies the rest."""
@@ -48,6 +50,13 @@ def create_node(settings: dict[str, Any], **overrides: Any) -> Node:
             "MESHCACHE_DISABLE is set, so this command cannot join a cluster; unset it"
         )
     return node
+
+
+def extend_timeout(settings: dict[str, Any]) -> dict[str, Any]:
+    """Return settings that give a host that is short of CPU the time to report that."""
+    config = Config.load(os.environ, **settings)
+    seconds = min(max(config.request_timeout, _REPORT_TIMEOUT), config.load_timeout)
+    return settings | {"request_timeout": seconds}
 
 
 def wait_for_cluster(node: Node, timeout: float) -> bool:
@@ -90,10 +99,17 @@ def _has_nodes(path: Path) -> bool:
 
 @contextmanager
 def open_observer(
-    cluster: str | None, seeds: tuple[str, ...], timeout: float
+    cluster: str | None,
+    seeds: tuple[str, ...],
+    timeout: float,
+    *,
+    is_patient: bool = False,
 ) -> Iterator[Node]:
     """Join the cluster as a member that owns no partitions."""
-    with create_node(drop_unset(cluster=cluster, seeds=seeds), observer=True) as node:
+    settings = drop_unset(cluster=cluster, seeds=seeds)
+    if is_patient:
+        settings = extend_timeout(settings)
+    with create_node(settings, observer=True) as node:
         if not wait_for_cluster(node, timeout):
             raise click.ClickException(
                 f"no node of cluster {node.config.cluster!r} was found in {timeout:g} "
