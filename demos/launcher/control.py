@@ -182,25 +182,20 @@ class Fleet:
 
     def close(self) -> None:
         """Stop every process gracefully, and kill those that do not exit."""
+        deadline = time.monotonic() + _STOP_S
         self.send(Stop())
         self.crashed, crashed = [], self.crashed
         self.wait(lambda: not self.living, _STOP_S)
         self.crashed = crashed
         for worker in self.everyone:
-            if worker.process.poll() is None and not self._exits(worker):
+            try:
+                # Python closes the pipe before it exits: seconds before, if it is busy.
+                worker.process.wait(max(0.0, deadline - time.monotonic()))
+            except subprocess.TimeoutExpired:
                 self.forced.append(worker)
                 worker.process.kill()
             worker.process.wait()
             worker.shut()
-
-    @staticmethod
-    def _exits(worker: Worker) -> bool:
-        # Its pipe is closed, so it is about to exit.
-        if not worker.ended:
-            return False
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            worker.process.wait(1.0)
-        return worker.process.poll() is not None
 
     def _tick(self, now: float) -> None:
         if now >= self._next_tick:
