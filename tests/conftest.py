@@ -106,7 +106,11 @@ def _no_thread_is_left() -> Iterator[None]:
 
 
 def wait_until(holds: Callable[[], object], patience: float = PATIENCE) -> None:
-    """Wait until *holds* returns something true; fail if it never does."""
+    """Wait until *holds* returns something true; fail if it never does.
+
+    The condition may be about a value, so the failure is an assertion, which gets no
+    second run in CI.
+    """
     pause, end = threading.Event(), monotonic() + patience
     while not holds():
         assert monotonic() < end, f"still not so after {patience} s"

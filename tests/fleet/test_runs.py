@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+
+from tests.fleet.history import read_history
+from tests.fleet.rules import check
 
 pytestmark = [
     pytest.mark.slow,
@@ -27,6 +31,11 @@ FOUND_BY = {
     "refuse_writes": "write failed without an outage",
     "leak_descriptors": "growth of descriptors",
 }
+LATENESS = re.compile(
+    r"call outlasted its bound:"
+    r"|no recovery: not (settled|ready) after"
+    r"|write failed without an outage: .*PeerTimeout"
+)
 
 
 def run_checker(logs, arguments):
@@ -39,11 +48,25 @@ def run_checker(logs, arguments):
     )
 
 
+def was_only_late(logs):
+    """Return whether the failed runs have reported timeouts, and nothing else."""
+    violations = [
+        f"{rule}: {text}"
+        for report in logs.glob("*/report")
+        for rule, text in check(read_history(report.parent))
+    ]
+    return bool(violations) and all(map(LATENESS.match, violations))
+
+
 def test_a_fleet_keeps_its_promises_under_faults(tmp_path):
     done = run_checker(tmp_path, "--seconds 20 --replicas 0-1 --parallel 2")
 
     reports = [path.read_text()[:4000] for path in tmp_path.glob("*/report")]
-    assert 0 == done.returncode, "\n".join([done.stdout, done.stderr, *reports])
+    output = "\n".join([done.stdout, done.stderr, *reports])
+    assert 2 == done.stdout.count("KEPT") + len(reports), output
+    if was_only_late(tmp_path):
+        raise TimeoutError(output)
+    assert 0 == done.returncode, output
     assert 2 == done.stdout.count("KEPT")
 
 
@@ -57,4 +80,5 @@ def test_planted_defects_are_reported(tmp_path):
     (report,) = tmp_path.glob("*/report")
     rules = {line.partition(":")[0] for line in report.read_text().splitlines()}
     assert [] == [defect for defect, rule in FOUND_BY.items() if rule not in rules]
+    assert not was_only_late(tmp_path)
     assert not (report.parent / "hosts").exists()

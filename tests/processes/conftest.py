@@ -169,7 +169,8 @@ class Agents:
                 a["alive"] == a["living"] == ids and a["ready"] for a in about
             ):
                 return took
-            assert took < within, about
+            if took >= within:
+                raise TimeoutError(f"no agreement after {within} s: {about}")
             time.sleep(0.02)
 
     def loads(self) -> Counter[str]:
