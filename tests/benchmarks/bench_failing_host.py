@@ -36,27 +36,29 @@ import shutil
 import signal
 import subprocess
 import sys
-import tempfile
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, suppress
 from itertools import count, product
 from pathlib import Path
 from random import Random
-from typing import Any, NamedTuple
 
-from rivals import shared_memory
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-ROOT = Path(__file__).resolve().parents[2]
-sys.path.insert(0, str(ROOT))
-
-from tests.hosts.lab import Lab  # noqa: E402
-from tests.processes.namespaces import why_not  # noqa: E402
+from tests.benchmarks.sites import (
+    WORKERS,
+    Reply,
+    Site,
+    create_parser,
+    kill_group,
+    parse_positive,
+    print_row,
+    wait_until,
+)
+from tests.processes.namespaces import why_not
 
 FAULTS = "power", "flap", "inbound", "stutter"
 CACHES = "backups", "plain", "redis"
-WORKERS = 2
 PAGES_PER_SECOND = 20
 POPULAR_PAGES = 100
 NEW_PAGE_SHARE = 0.05
@@ -64,7 +66,6 @@ SAVE_SHARE = 0.1
 PROBE_INTERVAL = 0.25
 SLOW_PROBE = 1.0
 """The default timeout of a probe in Kubernetes."""
-PATIENCE = 90.0
 SENTINELS = 3
 SENTINEL_PORT = 26379
 CLOSED_PORTS = """table inet fault { chain input { type filter hook input priority 0;
@@ -83,34 +84,14 @@ COLUMNS = {
 }
 
 
-class Reply(NamedTuple):
-    """The seconds that a request took, and its JSON; None unless the status was 200."""
-
-    seconds: float
-    body: Any
-
-
-class Site:
-    """The shop on every host of a lab. *stack* ends its processes."""
+class FailingSite(Site):
+    """The shop on hosts of which the last can fail."""
 
     def __init__(self, stack: ExitStack, hosts: int, cache: str, logs: Path | None):
-        folder = stack.enter_context(tempfile.TemporaryDirectory(dir=shared_memory()))
-        self.lab = stack.enter_context(Lab(Path(folder), hosts))
-        self.hosts = range(1, hosts + 1)
+        super().__init__(stack, hosts, cache, logs)
         *self.healthy, self.failing = self.hosts
-        self._stack = stack
-        self._cache = cache
-        self._logs = logs or self.lab.folder
-        self._logs.mkdir(parents=True, exist_ok=True)
         self._masters: dict[int, int] = {}
         self._servers: dict[int, list[int]] = defaultdict(list)
-        self._environment = {
-            "PATH": os.environ["PATH"],
-            "HOME": folder,
-            "PYTHONPATH": str(ROOT),
-            "SHOP_DATABASE": f"{folder}/shop.sqlite3",
-            "SHOP_SESSIONS": "cache",
-        }
 
     async def start(self) -> None:
         """Start everything, and wait until the failure of a host could be survived."""
@@ -132,36 +113,17 @@ class Site:
             check=True,
         ).stdout
 
-    def _spawn(self, host: int, *command: str, **variables: str) -> int:
-        with (self._logs / f"host-{host}.log").open("a") as log:
-            process = subprocess.Popen(
-                [*self.lab.network.prefix(host), *command],
-                env=self._environment | variables,
-                cwd=self.lab.folder,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
-        self._stack.enter_context(process)
-        self._stack.callback(kill_group, process.pid)
-        return process.pid
-
     def _start_gunicorn(self, host: int) -> int:
         if self._cache == "redis":
             addresses = map(self.lab.network.address, self.hosts[-SENTINELS:])
             sentinels = " ".join(f"{each}:{SENTINEL_PORT}" for each in addresses)
             variables = {"SHOP_SENTINELS": sentinels, "MESHCACHE_DISABLE": "1"}
         else:
-            variables = self.lab.prepare_host(host) | {
-                "MESHCACHE_REPLICAS": str(int(self._cache == "backups")),
-                "MESHCACHE_MAX_BYTES": "32MB",
-            }
-            del variables["MESHCACHE_SEED_INTERVAL"]
+            variables = self._prepare_node(host)
         return self._spawn(
             host,
             *(sys.executable, "-m", "gunicorn", f"--workers={WORKERS}"),
-            *(f"--bind=unix:{self.lab.folder}/{host}.socket", "tests.hosts.shop.wsgi"),
+            *(f"--bind=unix:{self.get_socket(host)}", "tests.hosts.shop.wsgi"),
             **variables,
         )
 
@@ -191,9 +153,7 @@ class Site:
 
     async def _is_ready(self, host: int) -> bool:
         if self._cache != "redis":
-            status = (await self.request(host, "status")).body
-            states = ["ALIVE"] * WORKERS * len(self.hosts)
-            return bool(status and status["settled"] and status["states"] == states)
+            return await self._is_settled(host)
         if not (await self.request(host, "health")).body:
             return False
         if host not in self.hosts[-SENTINELS:]:
@@ -203,21 +163,6 @@ class Site:
     def _read_info(self, host: int, port: int) -> str:
         """Return a Redis server's `INFO`, or the error if it does not listen yet."""
         return self._run(host, "sh", "-c", f"redis-cli -p {port} info 2>&1 || true")
-
-    async def request(self, host: int, path: str, session: str = "") -> Reply:
-        """Request a page, over a socket that no fault affects."""
-        began, body = time.monotonic(), None
-        head = f"GET /{path} HTTP/1.0\r\nHost: shop\r\nCookie: sessionid={session}"
-        with suppress(OSError):  # A timeout too.
-            async with asyncio.timeout(PATIENCE):
-                socket = f"{self.lab.folder}/{host}.socket"
-                reader, writer = await asyncio.open_unix_connection(socket)
-                with closing(writer):
-                    writer.write(f"{head}\r\n\r\n".encode())
-                    response = await reader.read()
-            if response.split(maxsplit=2)[1:2] == [b"200"]:
-                body = json.loads(response.partition(b"\r\n\r\n")[2])
-        return Reply(time.monotonic() - began, body)
 
     def set_fault(self, fault: str, *, is_on: bool) -> None:
         """Begin or end a fault of the last host. A loss of power does not end."""
@@ -242,7 +187,7 @@ class Site:
 class Visitors:
     """The traffic and the probes of the healthy hosts."""
 
-    def __init__(self, site: Site) -> None:
+    def __init__(self, site: FailingSite) -> None:
         self._site = site
         self._rng = Random(1)
         self._new_pages = count(POPULAR_PAGES)
@@ -319,20 +264,7 @@ class Visitors:
         }
 
 
-def kill_group(pid: int) -> None:
-    with suppress(ProcessLookupError):
-        os.killpg(pid, signal.SIGKILL)
-
-
-async def wait_until(holds: Callable[[], Awaitable[object]], what: str) -> None:
-    end = time.monotonic() + PATIENCE
-    while not await holds():
-        if time.monotonic() > end:
-            raise TimeoutError(f"waited {PATIENCE:g} s for {what}; see --logs")
-        await asyncio.sleep(0.25)
-
-
-async def inject(site: Site, fault: str, options: argparse.Namespace) -> None:
+async def inject(site: FailingSite, fault: str, options: argparse.Namespace) -> None:
     end = time.monotonic() + options.seconds
     down = options.down if fault in {"flap", "stutter"} else options.seconds
     while (left := end - time.monotonic()) > 0:
@@ -342,7 +274,7 @@ async def inject(site: Site, fault: str, options: argparse.Namespace) -> None:
         await asyncio.sleep(options.up)
 
 
-async def measure(site: Site, fault: str, options: argparse.Namespace) -> dict:
+async def measure(site: FailingSite, fault: str, options: argparse.Namespace) -> dict:
     await site.start()
     visitors = Visitors(site)
     await visitors.log_in(options.visitors)
@@ -354,12 +286,8 @@ async def measure(site: Site, fault: str, options: argparse.Namespace) -> dict:
 
 
 def parse_options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = create_parser(__doc__)
     add = parser.add_argument
-    add("--quick", action="store_true", help="only check that it runs")
-    add("--json", action="store_true")
     add("--hosts", type=int, choices=(3, 4), default=3)
     add("--faults", nargs="+", choices=("none", *FAULTS), default=FAULTS)
     add("--caches", nargs="+", choices=CACHES, default=CACHES)
@@ -368,27 +296,10 @@ def parse_options() -> argparse.Namespace:
     add("--down", type=parse_positive(float), default=7.0)
     add("--up", type=parse_positive(float), default=2.0)
     add("--visitors", type=parse_positive(int), default=200)
-    add("--logs", type=Path, help="a folder in which to keep the hosts' logs")
     if parser.parse_args().quick:
         parser.set_defaults(faults=["stutter"], caches=["backups", "redis"])
         parser.set_defaults(seconds=0.5, after=0.5, up=0.2, visitors=6)
     return parser.parse_args()
-
-
-def parse_positive(kind: type) -> Callable[[str], float]:
-    def positive_number(text: str) -> float:
-        if not (number := kind(text)) > 0:
-            raise ValueError(text)
-        return number
-
-    return positive_number
-
-
-def print_row(cells: list[object]) -> None:
-    widths = (max(len(title), 7) + 2 for title in COLUMNS.values())
-    print(
-        *(f"{c:>{w}}" for c, w in zip(cells, widths, strict=True)), sep="", flush=True
-    )
 
 
 def main() -> None:
@@ -401,15 +312,15 @@ def main() -> None:
         sys.exit(reason)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # To end the hosts too.
     if not options.json:
-        print_row([*COLUMNS.values()])
+        print_row(COLUMNS, COLUMNS)
     for fault, cache in product(options.faults, options.caches):
         logs = options.logs and options.logs.resolve() / f"{fault}-{cache}"
         with ExitStack() as stack:
-            site = Site(stack, options.hosts, cache, logs)
+            site = FailingSite(stack, options.hosts, cache, logs)
             figures = asyncio.run(measure(site, fault, options))
         rows.append({"fault": fault, "cache": cache} | figures)
         if not options.json:
-            print_row([rows[-1][column] for column in COLUMNS])
+            print_row(COLUMNS, rows[-1])
     if options.json:
         print(json.dumps(rows))
 

@@ -30,7 +30,6 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from itertools import accumulate
-from math import ceil
 from pathlib import Path
 from random import Random
 from statistics import median
@@ -38,6 +37,7 @@ from typing import Any, NamedTuple
 from uuid import uuid4
 
 from fleet import Worker, ask_all, serve
+from plots import Axis, draw_lines
 from rivals import port_of, redis_process, shared_memory
 
 import meshcache
@@ -293,36 +293,16 @@ def draw_sweep(results: dict[str, dict[str, float]]) -> str:
         "without copies": ("#b45309", [row["uncopied_ratio"] for row in rows]),
         "Redis": ("#555", [1.0] * len(rows)),
     }
-    top = ceil(2 * max(max(ratios) for _, ratios in lines.values())) / 2
-    xs = [60 + 900 * writes for writes in WRITE_SHARES]
-
-    def find_y(ratio: float) -> float:
-        return round(290 - 230 * ratio / top, 1)
-
-    parts = [
-        (
-            '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 560 340" '
-            'font-family="sans-serif" font-size="13" text-anchor="middle">'
-        ),
-        '<rect width="560" height="340" fill="white"/>',
-        '<text x="285" y="20">CPU time per call, divided by that of Redis</text>',
-        '<text x="285" y="330">share of calls that are writes</text>',
-    ]
-    for step in range(int(4 * top) + 1):
-        y = find_y(step / 4)
-        parts.append(f'<path d="M60 {y}H510" stroke="#ddd"/>')
-        parts.append(f'<text x="35" y="{y + 4}">{step / 4:.2f}</text>')
-    for x, writes in zip(xs, WRITE_SHARES, strict=True):
-        parts.append(f'<text x="{x:.0f}" y="308">{100 * writes:.0f} %</text>')
-    for number, (name, (colour, ratios)) in enumerate(lines.items()):
-        pairs = zip(xs, map(find_y, ratios), strict=True)
-        points = " ".join(f"{x:.0f},{y}" for x, y in pairs)
-        stroke = f'fill="none" stroke="{colour}" stroke-width="2"'
-        parts.append(f'<polyline points="{points}" {stroke}/>')
-        parts.append(f'<path d="M{90 + 150 * number} 40h20" {stroke}/>')
-        label = f'x="{115 + 150 * number}" y="44" text-anchor="start"'
-        parts.append(f"<text {label}>{name}</text>")
-    return "\n".join([*parts, "</svg>\n"])
+    top = max(max(ratios) for _, ratios in lines.values())
+    shares = {writes: f"{100 * writes:.0f} %" for writes in WRITE_SHARES}
+    return draw_lines(
+        Axis("share of calls that are writes", shares),
+        Axis.cover("CPU time per call, divided by that of Redis", top),
+        {
+            (name, colour): [*zip(WRITE_SHARES, ratios, strict=True)]
+            for name, (colour, ratios) in lines.items()
+        },
+    )
 
 
 SERIES = {

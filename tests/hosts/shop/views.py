@@ -14,12 +14,13 @@ from django.core.cache import cache, caches
 from django.core.management import call_command
 from django.db import connection, models
 from django.http import JsonResponse
-from django.urls import path
+from django.urls import include, path
 
 import meshcache
 from meshcache.store.partitions import state_of
 from meshcache.store.shared import Role
 from tests.hosts.shop.sizes import PRODUCTS, UNTOUCHED_KEYS
+from tests.hosts.shop.status import read_status
 
 DELETE, OVERWRITE, TAG, CLEAR = KINDS = "delete", "overwrite", "tag", "clear"
 UNTOUCHED = {f"untouched:{key}": f"value {key}" for key in range(UNTOUCHED_KEYS)}
@@ -115,11 +116,7 @@ def ready(_request):
 
 
 def status(_request):
-    node = meshcache.node()
-    states = [
-        m.state.name for m in node.members() if m.state <= meshcache.State.SUSPECT
-    ]
-    return JsonResponse({"pid": os.getpid(), "settled": node.settled, "states": states})
+    return JsonResponse(read_status())
 
 
 def diagnose(_request):
@@ -170,6 +167,7 @@ urlpatterns = [
     path("raise-price/<int:pk>", raise_price),
     path("page/<int:number>", page),
     path("health", health),
+    path("rush/", include("tests.hosts.shop.rush_views")),
     *(
         path(view.__name__, view)
         for view in (login, logout, account, ready, status, diagnose, fill, audit)

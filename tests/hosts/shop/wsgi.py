@@ -4,7 +4,8 @@ A price is cached four ways, each with its own kind of invalidation: a delete, a
 overwrite, a tag and a clear. Running this module creates the database.
 
 `SHOP_SESSIONS` names another session engine. With `SHOP_SENTINELS`, the caches are in
-the Redis that the Sentinels at those addresses watch.
+the Redis that the Sentinels at those addresses watch, and with `SHOP_REDIS` in the one
+at that URL.
 """
 
 from __future__ import annotations
@@ -19,6 +20,9 @@ SESSIONS = os.environ.get("SHOP_SESSIONS", "cached_db")
 
 
 def describe_cache(name):
+    if url := os.environ.get("SHOP_REDIS"):
+        backend = "django_redis.cache.RedisCache"
+        return {"BACKEND": backend, "LOCATION": url, "KEY_PREFIX": name}
     if not SENTINELS:
         return {"BACKEND": "meshcache.integrations.django.MeshCache", "LOCATION": name}
     return {
