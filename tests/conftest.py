@@ -20,6 +20,7 @@ from hypothesis import settings
 
 import meshcache
 from meshcache.transport.threads import STACK_NAME
+from tests.selection import mark_release_tests
 
 PATIENCE = 10.0
 """Seconds until `until` gives up. Nothing takes long; a loaded machine may."""
@@ -46,8 +47,13 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Start the files with the longest timeouts first, so that none runs alone."""
+def pytest_collection_modifyitems(
+    config: pytest.Config, items: list[pytest.Item]
+) -> None:
+    # A mutation run chooses among all variants, by their cost.
+    if not config.pluginmanager.has_plugin("tests.mutation.plugin"):
+        mark_release_tests(items)
+    # Start the files with the longest timeouts first, so that none runs alone.
     longest: dict[object, float] = {}
     for item in items:
         marker = item.get_closest_marker("timeout")

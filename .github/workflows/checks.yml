@@ -18,7 +18,7 @@ permissions:
 jobs:
   run:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 120
     container:
       image: debian:12
       # The tests create network namespaces, fill shared memory and leave orphans.
