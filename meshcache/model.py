@@ -52,6 +52,14 @@ def make_node_id(entropy: bytes, revision: int = REVISION, location: int = 0) ->
     return NodeId(bytes(node_id))
 
 
+class PortState(Enum):
+    """The result of asking a node's data port for a reply."""
+
+    ANSWERS = "the node has answered"
+    SILENT = "it has not, although its port may be open"
+    CLOSED = "the connection or its handshake has failed"
+
+
 class State(IntEnum):
     """A member's state, as this node sees it.
 

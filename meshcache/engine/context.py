@@ -128,6 +128,12 @@ HEARTBEAT_INTERVAL: Final = 1.0
 
 MAX_PAUSES: Final = 32
 """The pauses that a node remembers. Together they are longer than any timeout."""
+
+LATE_TIMER_SECONDS: Final = 0.01
+TIMERS_COMPARED: Final = 16
+OVERLOAD_SECONDS: Final = 10.0
+"""A process counts as overloaded for this long after most of its timers ran late."""
+
 Result = TypeVar("Result")
 
 
@@ -143,6 +149,8 @@ class Context:
         leaving: whether the node has announced its leave.
         is_real_time: whether `now` is the machine's clock, which the store reads.
         stalled_at: when a timer last ran half of `request_timeout` late.
+        late_timers: a bit for each of the latest timers, set if it ran late.
+        overloaded_until: until when this process counts as overloaded.
         pauses: when the latest pauses of this process began and ended.
         out: collects the effects of the current input.
     """
@@ -156,6 +164,8 @@ class Context:
     leaving: bool = False
     is_real_time: bool = False
     stalled_at: float = -NEVER
+    late_timers: int = 0
+    overloaded_until: float = -NEVER
     timers: Timers = field(default_factory=Timers)
     counters: EngineCounters = field(default_factory=EngineCounters)
     pauses: deque[tuple[float, float]] = field(
@@ -168,6 +178,23 @@ class Context:
         if now > self.now + 2 * HEARTBEAT_INTERVAL:
             self.pauses.append((self.now, now))
         self.now = now
+
+    def record_lateness(self, seconds: float) -> None:
+        """Record by how much a timer has run late."""
+        if seconds > self.config.request_timeout / 2:
+            self.stalled_at = self.now
+        latest = self.late_timers << 1 | (seconds > LATE_TIMER_SECONDS)
+        self.late_timers = latest % (1 << TIMERS_COMPARED)
+        if 2 * self.late_timers.bit_count() > TIMERS_COMPARED:
+            self.overloaded_until = self.now + OVERLOAD_SECONDS
+
+    @property
+    def is_overloaded(self) -> bool:
+        """Whether this process keeps waiting for a CPU or the GIL. Thread-safe.
+
+        It then does not hold their lateness against others.
+        """
+        return self.now < self.overloaded_until
 
     def count_waited(self, since: float) -> float:
         """Return the seconds after *since* in which this node ran.

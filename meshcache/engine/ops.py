@@ -48,6 +48,12 @@ class ReplaceUpstream(NamedTuple):
     host_id: bytes
 
 
+class CheckUpstream(NamedTuple):
+    """Find out whether a node is busy or silent, because a request to it is late."""
+
+    node: NodeId
+
+
 class ProbeHost(NamedTuple):
     """Find out whether a host answers again; see `engine.cluster.silences`."""
 
@@ -113,7 +119,12 @@ class SkipBackup(NamedTuple):
 
 
 class FindWitness(NamedTuple):
-    """Try to extend `BackupTable.witnessed_until_ms`. The outcome is `Done`."""
+    """Try to extend `BackupTable.witnessed_until_ms`. The outcome is `Done`.
+
+    The engine keeps extending it for *seconds*, for a caller that is slow to resume.
+    """
+
+    seconds: float = 0.0
 
 
 class DeliverOutbox(NamedTuple):
@@ -207,7 +218,7 @@ Awaited: TypeAlias = (
 )
 Notification: TypeAlias = EndLoad | CancelRequest | Register | RunEnded | ReportMade
 Operation: TypeAlias = (
-    Awaited | Notification | DeliverOutbox | ReplaceUpstream | ProbeHost
+    Awaited | Notification | DeliverOutbox | ReplaceUpstream | CheckUpstream | ProbeHost
 )
 
 

@@ -4,6 +4,9 @@ The holder renews its term for as long as it has work. If it is paused, a siblin
 over when the term ends; if it leaves or dies, at once. The store's words are written
 without a lock, so two nodes can briefly believe that they hold a role. A holder
 therefore checks `is_held` after every wait.
+
+A sibling that is overloaded itself waits longer. It would be no faster, and would first
+have to repeat the holder's work.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ from __future__ import annotations
 from typing import Final, final
 
 from meshcache.engine.cluster.cluster import Cluster
+from meshcache.engine.cluster.liveness import MAX_BUSY_SECONDS
 from meshcache.engine.cluster.peers import Peer
 from meshcache.engine.context import Context
 from meshcache.model import Member
@@ -54,7 +58,8 @@ class HeldRole:
     def _read_rival(self) -> int:
         """Return the other node whose term is running, or 0."""
         holder, until = self._shared.read_role(self._role)
-        is_running = 0 < until - self._context.now <= 2 * self._seconds
+        grace = MAX_BUSY_SECONDS if until and self._context.is_overloaded else 0.0
+        is_running = -grace < until - self._context.now <= 2 * self._seconds
         return holder if is_running and holder != self._me else 0
 
     def find_holder(self) -> Peer | None:

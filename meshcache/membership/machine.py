@@ -324,6 +324,10 @@ class Swim:
         if suspicion is not None and suspicion.unlinked:
             self._view.suspicions.limit_deadline(node_id, now)
 
+    def set_grace(self, node_id: NodeId, seconds: float) -> None:
+        """Give a suspect at least *seconds* in all, because it may only be busy."""
+        self._view.suspicions.set_grace(node_id, seconds)
+
     def resign(self, now: float) -> list[Effect]:
         """Tell other hosts to regard this one as dead, because they cannot reach it.
 

@@ -32,6 +32,7 @@ class Suspicion:
         "_shortest_unlinked",
         "accusers",
         "began",
+        "grace",
         "latest",
         "needed",
         "unlinked",
@@ -51,6 +52,7 @@ class Suspicion:
         self._shortest_unlinked = min(shortest, shortest_unlinked)
         self._not_before = now
         self.latest = inf
+        self.grace = 0.0
         self.needed = needed
         self.accusers: list[NodeId] = []
         self.unlinked = False
@@ -72,7 +74,7 @@ class Suspicion:
 
     def deadline(self, *, well: bool = False) -> float:
         """Return when the suspicion expires; *well* means a healthy local node."""
-        end = min(self.latest, self.began + self._timeout(well=well))
+        end = min(self.latest, self.began + max(self._timeout(well=well), self.grace))
         return max(self._not_before, end)
 
     def _timeout(self, *, well: bool) -> float:
@@ -147,6 +149,12 @@ class Suspicions:
         suspicion = self._by_id[node_id]
         suspicion.latest = min(suspicion.latest, until)
         self._fresh = False
+
+    def set_grace(self, node_id: NodeId, seconds: float) -> None:
+        """Set the least timeout of a member's suspicion, if it has one."""
+        if (suspicion := self._by_id.get(node_id)) is not None:
+            suspicion.grace = seconds
+            self._fresh = False
 
     def require(self, needed: int) -> None:
         """Change the number of confirmations needed, as the cluster size changes."""

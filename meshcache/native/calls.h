@@ -96,7 +96,7 @@ call_dealloc(call *self)
         Py_XDECREF(part->upstream);
         Py_XDECREF(part->strings);
         Py_XDECREF(part->reply);
-        PyMem_RawFree(part->records.start);
+        free(part->records.start);
     }
     PyMem_Free(self->keys);
     Py_XDECREF(self->client);

@@ -58,7 +58,8 @@ queue_room(queue *in, size_t size)
     }
     if (in->room - in->end < size) {
         size_t room = in->end + size > 2 * in->room ? in->end + size : 2 * in->room;
-        char *start = PyMem_RawRealloc(in->start, room);
+        /* Not Python's allocator, which needs the GIL while tracemalloc runs. */
+        char *start = realloc(in->start, room);
         if (!start) {
             errno = ENOMEM;
             return NULL;
@@ -77,7 +78,7 @@ queue_take(queue *from, size_t size)
         return;
     from->at = from->end = 0;
     if (from->room > SPARE) {
-        PyMem_RawFree(from->start);
+        free(from->start);
         from->start = NULL;
         from->room = 0;
     }
@@ -336,23 +337,24 @@ channel_leave(channel *self)
 
 typedef int (*channel_step)(channel *, int, const char *, size_t);
 
-/* Do a step without the GIL, and what is left of it after each signal; 0, or -1 with an
- * error set. To send it AT_ONCE is done when the kernel has no room for more. */
+/* Do a step; 0, or -1 with an error set. To send it AT_ONCE is done when the kernel has no
+ * room for more. A signal ends a wait as its timeout does, so that the caller's deadline holds.
+ *
+ * A short step keeps the GIL, because getting it back means waiting for every busy thread. */
 static int
 channel_do(channel *self, channel_step step, int at_once, const char *frame, size_t size)
 {
-    int code, why, sends = step != channel_pull;
-    do {
-        if (!channel_enter(self))
-            return -1;
-        Py_BEGIN_ALLOW_THREADS
-        code = step(self, at_once ? MSG_DONTWAIT : 0, frame, size);
-        why = errno;
-        Py_END_ALLOW_THREADS
-        channel_leave(self);
-        if (sends)
-            step = channel_push;
-    } while (code < 0 && why == EINTR && !PyErr_CheckSignals());
+    int sends = step != channel_pull;
+    if (!channel_enter(self))
+        return -1;
+    int is_short = at_once && !self->large && size + self->left.end - self->left.at <= KEPT;
+    PyThreadState *thread = is_short ? NULL : PyEval_SaveThread();
+    int code = step(self, at_once ? MSG_DONTWAIT : 0, frame, size), why = errno;
+    if (thread)
+        PyEval_RestoreThread(thread);
+    channel_leave(self);
+    if (code < 0 && why == EINTR && !PyErr_CheckSignals())
+        why = EAGAIN;
     if (code >= 0 || (sends && at_once && why == EAGAIN))
         return 0;
     if (why == EPROTO && self->reason && !PyErr_Occurred()) {
@@ -497,6 +499,25 @@ channel_unsent(PyObject *self, void *ignored)
 
 /* --- the type --------------------------------------------------------------------- */
 
+/* Prepare a zeroed channel, with TLS if there is a CONTEXT; 0, or -1 without memory. */
+static int
+channel_set_up(channel *self, int fd, SSL_CTX *context, size_t most, int server)
+{
+    self->fd = fd;
+    self->most = most;
+    self->open = !context;
+    if (!context)
+        return 0;
+    self->tls = openssl.SSL_new(context);
+    self->in = openssl.BIO_new(openssl.BIO_s_mem());
+    self->out = openssl.BIO_new(openssl.BIO_s_mem());
+    if (!self->tls || !self->in || !self->out)
+        return -1;
+    openssl.SSL_set_bio(self->tls, self->in, self->out);
+    (server ? openssl.SSL_set_accept_state : openssl.SSL_set_connect_state)(self->tls);
+    return 0;
+}
+
 /* (fd, context | None, most, server) */
 static PyObject *
 channel_new(PyTypeObject *type, PyObject *arguments, PyObject *names)
@@ -510,28 +531,17 @@ channel_new(PyTypeObject *type, PyObject *arguments, PyObject *names)
     channel *self = PyErr_Occurred() ? NULL : (channel *)type->tp_alloc(type, 0);
     if (!self)
         return NULL;
-    self->fd = fd;
-    self->most = (size_t)most;
-    self->open = !made;
     self->context = Py_NewRef(context);
-    if (!made)
-        return (PyObject *)self;
-    self->tls = openssl.SSL_new(made);
-    self->in = openssl.BIO_new(openssl.BIO_s_mem());
-    self->out = openssl.BIO_new(openssl.BIO_s_mem());
-    if (!self->tls || !self->in || !self->out) {
+    if (channel_set_up(self, fd, made, (size_t)most, server) < 0) {
         Py_DECREF(self);
         return PyErr_NoMemory();
     }
-    openssl.SSL_set_bio(self->tls, self->in, self->out);
-    (server ? openssl.SSL_set_accept_state : openssl.SSL_set_connect_state)(self->tls);
     return (PyObject *)self;
 }
 
 static void
-channel_dealloc(channel *self)
+channel_free_parts(channel *self)
 {
-    PyTypeObject *type = Py_TYPE(self);
     if (self->tls && self->in && self->out)
         openssl.SSL_free(self->tls); /* And what it reads and writes. */
     else if (self->tls || self->in || self->out) {
@@ -539,8 +549,15 @@ channel_dealloc(channel *self)
         openssl.BIO_free(self->in);
         openssl.BIO_free(self->out);
     }
-    PyMem_RawFree(self->came.start);
-    PyMem_RawFree(self->left.start);
+    free(self->came.start);
+    free(self->left.start);
+}
+
+static void
+channel_dealloc(channel *self)
+{
+    PyTypeObject *type = Py_TYPE(self);
+    channel_free_parts(self);
     Py_XDECREF(self->large);
     Py_XDECREF(self->context);
     type->tp_free(self);

@@ -15,24 +15,25 @@
 #include <time.h>
 #include <unistd.h>
 
+#include "accepting.h"
 #include "channel.h"
 #include "requests.h"
 
-enum { EVENTS = 64 };
+enum { EVENTS = 64, ROUTES = 1 << 28 };
 /* A connection is not read while it has this many bytes in the queue for Python. */
 enum { QUEUED_MOST = 1 << 20 };
-enum { RECEIVED, RECEIVED_BYTES, SENT_BYTES, HITS, MISSES, LEASES, COUNTS };
+enum { RECEIVED, RECEIVED_BYTES, SENT_BYTES, HITS, MISSES, LEASES, REFUSED, ENDLESS, COUNTS };
 
 typedef struct {
     channel *by; /* NULL if the descriptor is not answered here. */
     size_t queued;
     uint32_t events; /* What the epoll waits for. */
+    int is_listener;
 } caller;
 
-/* The head of a frame in the queue for Python, or the end of a connection. */
+/* The head of a frame in the queue for Python. */
 typedef struct {
     uint64_t route, size;
-    int fd, error;
 } notice;
 
 typedef struct {
@@ -40,12 +41,37 @@ typedef struct {
     int epoll, waker;
     pthread_mutex_t lock; /* Of all below. With the GIL, take it by `desk_lock`. */
     caller *callers;      /* By descriptor. */
-    size_t room, most_begun;
+    size_t room, most_begun, max_frame, max_handshakes;
+    uint64_t accepted;
+    PyObject *context; /* None, or the capsule of `tls`. */
+    SSL_CTX *tls;
     shelf from;
     reply answer;
     queue notices;
     uint64_t counts[COUNTS];
 } desk;
+
+/* A fork waits while a connection is opened or closed. Otherwise the child could inherit a
+ * taken lock of OpenSSL, or a descriptor that `callers` lacks. The holder never needs the GIL. */
+static pthread_mutex_t fork_gate = PTHREAD_MUTEX_INITIALIZER;
+
+static void
+fork_gate_close(void)
+{
+    pthread_mutex_lock(&fork_gate);
+}
+
+static void
+fork_gate_open(void)
+{
+    pthread_mutex_unlock(&fork_gate);
+}
+
+static void
+fork_gate_install(void)
+{
+    pthread_atfork(fork_gate_close, fork_gate_open, fork_gate_open);
+}
 
 /* Take the lock without keeping the GIL from its holder, whose allocations need the GIL
  * while tracemalloc runs. Nor is the lock kept while this thread waits for the GIL. */
@@ -93,11 +119,11 @@ shelf_notify_watchers(const shelf *from)
     close(sender);
 }
 
-/* Queue a frame for Python, or an ERROR, and wake it; 0 without memory. */
+/* Queue a frame for Python, and wake it; 0 without memory. */
 static int
-desk_notify(desk *self, int fd, int error, const char *frame, size_t size)
+desk_notify(desk *self, int fd, const char *frame, size_t size)
 {
-    notice head = {self->callers[fd].by->route, size, fd, error};
+    notice head = {self->callers[fd].by->route, size};
     int is_first = self->notices.at == self->notices.end;
     char *to = queue_room(&self->notices, sizeof head + size);
     if (!to)
@@ -109,13 +135,16 @@ desk_notify(desk *self, int fd, int error, const char *frame, size_t size)
     return !is_first || write(self->waker, &(uint64_t){1}, sizeof(uint64_t)) > 0;
 }
 
-/* Stop serving a connection, and have Python close it. */
+/* Close a connection. */
 static void
-desk_end(desk *self, int fd, int error)
+desk_end(desk *self, int fd)
 {
-    self->callers[fd].by->broken = error;
+    self->counts[REFUSED] += !self->callers[fd].by->open;
     epoll_ctl(self->epoll, EPOLL_CTL_DEL, fd, NULL);
-    desk_notify(self, fd, error, "", 0);
+    fork_gate_close();
+    accepted_close(self->callers[fd].by);
+    self->callers[fd] = (caller){0};
+    fork_gate_open();
 }
 
 static void
@@ -135,7 +164,7 @@ desk_limit_begun(desk *self)
         size_t total = 0, largest = 0, largest_fd = 0;
         for (size_t fd = 0; fd < self->room; fd++) {
             const channel *of = self->callers[fd].by;
-            size_t begun = of && !of->broken ? of->came.end - of->came.at : 0;
+            size_t begun = of ? of->came.end - of->came.at : 0;
             total += begun;
             if (begun > largest) {
                 largest = begun;
@@ -144,7 +173,8 @@ desk_limit_begun(desk *self)
         }
         if (total <= self->most_begun)
             return;
-        desk_end(self, (int)largest_fd, ENOBUFS);
+        self->counts[ENDLESS]++;
+        desk_end(self, (int)largest_fd);
     }
 }
 
@@ -155,7 +185,7 @@ desk_answer(desk *self, int fd, const char *frame, size_t size, int can_answer)
     channel *of = self->callers[fd].by;
     reply *to = &self->answer;
     if (!can_answer || !reply_to(to, &self->from, frame, size, of->route, read_clock()))
-        return desk_notify(self, fd, 0, frame, size) ? 0 : -1;
+        return desk_notify(self, fd, frame, size) ? 0 : -1;
     const uint64_t *keys = to->counts, lent = keys[STATUS_LEASED];
     uint64_t more[COUNTS] = {1, size, to->used, keys[STATUS_HIT], keys[STATUS_MISS] + lent, lent};
     for (int each = 0; each < COUNTS; each++)
@@ -181,9 +211,14 @@ desk_attend(desk *self, int fd, uint32_t events, int can_answer)
     channel *of = one->by;
     const char *frame = NULL;
     size_t size = 0;
+    int is_handshake = !of->open;
+    if (is_handshake)
+        fork_gate_close();
     int error = error_of(events & EPOLLIN    ? channel_pull(of, MSG_DONTWAIT, NULL, 0)
                          : events & EPOLLOUT ? channel_push(of, MSG_DONTWAIT, NULL, 0)
                                              : (errno = ECONNRESET, -1));
+    if (is_handshake)
+        fork_gate_open();
     while (!error && of->left.at == of->left.end && one->queued < QUEUED_MOST) {
         int found = channel_next(of, &frame, &size);
         error = error_of(found > 0 ? desk_answer(self, fd, frame, size, can_answer) : found);
@@ -192,7 +227,7 @@ desk_attend(desk *self, int fd, uint32_t events, int can_answer)
         queue_take(&of->came, FRAME_HEAD + size);
     }
     if (error) {
-        desk_end(self, fd, error);
+        desk_end(self, fd);
         return;
     }
     desk_wait_for(self, fd,
@@ -201,6 +236,63 @@ desk_attend(desk *self, int fd, uint32_t events, int can_answer)
                                               : 0);
     if (!of->tls && of->came.end - of->came.at > KEPT)
         desk_limit_begun(self);
+}
+
+/* Make room for a descriptor, and poll it; 0, or -1 and errno. */
+static int
+desk_add(desk *self, int fd, caller added)
+{
+    struct epoll_event wanted = {.events = added.events, .data.fd = fd};
+    if ((size_t)fd >= self->room) {
+        size_t room = 2 * (size_t)fd + 16;
+        caller *callers = realloc(self->callers, room * sizeof *callers);
+        if (!callers)
+            return errno = ENOMEM, -1;
+        memset(callers + self->room, 0, (room - self->room) * sizeof *callers);
+        self->callers = callers;
+        self->room = room;
+    }
+    if (epoll_ctl(self->epoll, EPOLL_CTL_ADD, fd, &wanted) < 0)
+        return -1;
+    self->callers[fd] = added;
+    return 0;
+}
+
+/* End the oldest handshake if there are too many. */
+static void
+desk_limit_handshakes(desk *self)
+{
+    const channel *oldest = NULL;
+    size_t count = 0;
+    for (size_t fd = 0; fd < self->room; fd++) {
+        const channel *of = self->callers[fd].by;
+        if (of && !of->open) {
+            count++;
+            oldest = oldest && oldest->route < of->route ? oldest : of;
+        }
+    }
+    if (oldest && count > self->max_handshakes)
+        desk_end(self, oldest->fd);
+}
+
+/* Accept one connection. A listener is edge-triggered, so that a process without descriptors
+ * does not spin; after any other result it is asked for more. */
+static void
+desk_accept(desk *self, int listener)
+{
+    fork_gate_close();
+    int fd = accept4(listener, NULL, NULL, SOCK_NONBLOCK | SOCK_CLOEXEC);
+    int may_have_more = fd >= 0 || errno == ECONNABORTED || errno == EINTR;
+    channel *of = fd < 0 ? NULL : accepted_create(fd, self->tls, self->max_frame);
+    if (of && desk_add(self, fd, (caller){.by = of, .events = EPOLLIN}) < 0)
+        accepted_close(of);
+    else if (of) /* Its own hash in Python, with room for the number of a request. */
+        of->route = (self->accepted++ % ROUTES + 1) << 32;
+    fork_gate_open();
+    desk_limit_handshakes(self);
+    struct epoll_event wanted = {.events = self->callers[listener].events, .data.fd = listener};
+    if (may_have_more)
+        epoll_ctl(self->epoll, EPOLL_CTL_MOD, listener, &wanted);
 }
 
 /* Answer until the epoll reports the waker; 0, or -1 and errno. */
@@ -218,8 +310,14 @@ desk_serve(desk *self)
             int fd = events[each].data.fd;
             const channel *of = (size_t)fd < self->room ? self->callers[fd].by : NULL;
             is_last |= fd == self->waker;
-            if (of && !of->broken)
+            if (of)
                 desk_attend(self, fd, events[each].events, can_answer);
+        }
+        /* Last, or a new connection could get the events of one that had its descriptor. */
+        for (int each = 0; each < count; each++) {
+            int fd = events[each].data.fd;
+            if ((size_t)fd < self->room && self->callers[fd].is_listener)
+                desk_accept(self, fd);
         }
         pthread_mutex_unlock(&self->lock);
     }
@@ -265,7 +363,7 @@ desk_configure(PyObject *object, PyObject *const *given, Py_ssize_t count)
     Py_RETURN_NONE;
 }
 
-/* () -> [(descriptor, hash of its name, frame or the error that ended it), ...] */
+/* () -> [(route, frame), ...] */
 static PyObject *
 desk_take(PyObject *object, PyObject *ignored)
 {
@@ -284,41 +382,40 @@ desk_take(PyObject *object, PyObject *ignored)
     for (size_t at = 0; found && at < taken.end;) {
         notice head = GET(notice, taken.start + at);
         const char *frame = taken.start + at + sizeof head;
-        PyObject *one = head.error ? Py_BuildValue("(iLi)", head.fd, (long long)head.route, head.error)
-                                   : Py_BuildValue("(iLy#)", head.fd, (long long)head.route, frame,
-                                                   (Py_ssize_t)head.size);
+        PyObject *one = Py_BuildValue("(Ly#)", (long long)head.route, frame, (Py_ssize_t)head.size);
         if (!one || PyList_Append(found, one) < 0)
             Py_CLEAR(found);
         Py_XDECREF(one);
         at += sizeof head + head.size;
     }
-    PyMem_RawFree(taken.start);
+    free(taken.start);
     return found;
 }
 
-/* (descriptor, frame) -> whether its connection is open */
+/* (route, frame) -> whether its connection is open */
 static PyObject *
 desk_send(PyObject *object, PyObject *arguments)
 {
     desk *self = (desk *)object;
     const char *frame;
     Py_ssize_t size;
-    int fd, is_open;
-    if (!PyArg_ParseTuple(arguments, "iy#", &fd, &frame, &size))
+    unsigned long long route;
+    if (!PyArg_ParseTuple(arguments, "Ky#", &route, &frame, &size))
         return NULL;
-    Py_BEGIN_ALLOW_THREADS
-    pthread_mutex_lock(&self->lock);
-    channel *of = (size_t)fd < self->room ? self->callers[fd].by : NULL;
-    if (of && !of->broken) {
-        int error = error_of(channel_tell(of, MSG_DONTWAIT, frame, (size_t)size));
-        if (error)
-            desk_end(self, fd, error);
-        else if (of->left.at < of->left.end)
-            desk_wait_for(self, fd, EPOLLOUT);
-    }
-    is_open = of && !of->broken;
+    desk_lock(self);
+    PyThreadState *thread = size > KEPT ? PyEval_SaveThread() : NULL; /* See `channel_do`. */
+    channel *of = NULL;
+    for (size_t fd = 0; !of && fd < self->room; fd++)
+        if (self->callers[fd].by && self->callers[fd].by->route == route)
+            of = self->callers[fd].by;
+    int is_open = of && !error_of(channel_tell(of, MSG_DONTWAIT, frame, (size_t)size));
+    if (of && !is_open)
+        desk_end(self, of->fd);
+    else if (of && of->left.at < of->left.end)
+        desk_wait_for(self, of->fd, EPOLLOUT);
     pthread_mutex_unlock(&self->lock);
-    Py_END_ALLOW_THREADS
+    if (thread)
+        PyEval_RestoreThread(thread);
     return PyBool_FromLong(is_open);
 }
 
@@ -333,88 +430,88 @@ desk_counted(PyObject *object, PyObject *ignored)
     memcpy(counts, self->counts, sizeof counts);
     memset(self->counts, 0, sizeof self->counts);
     pthread_mutex_unlock(&self->lock);
-    if (!counts[RECEIVED])
+    if (!counts[RECEIVED] && !counts[REFUSED] && !counts[ENDLESS])
         Py_RETURN_NONE;
-    return Py_BuildValue("(KKKKKK)", counts[RECEIVED], counts[RECEIVED_BYTES], counts[SENT_BYTES],
-                         counts[HITS], counts[MISSES], counts[LEASES]);
+    return Py_BuildValue("(KKKKKKKK)", counts[RECEIVED], counts[RECEIVED_BYTES], counts[SENT_BYTES],
+                         counts[HITS], counts[MISSES], counts[LEASES], counts[REFUSED],
+                         counts[ENDLESS]);
 }
 
-/* Make room for a descriptor, and poll it; 0, or -1 and errno. */
-static int
-desk_add(desk *self, int fd)
-{
-    struct epoll_event wanted = {.events = EPOLLIN, .data.fd = fd};
-    if ((size_t)fd >= self->room) {
-        size_t room = 2 * (size_t)fd + 16;
-        caller *callers = PyMem_RawRealloc(self->callers, room * sizeof *callers);
-        if (!callers)
-            return errno = ENOMEM, -1;
-        memset(callers + self->room, 0, (room - self->room) * sizeof *callers);
-        self->callers = callers;
-        self->room = room;
-    }
-    return epoll_ctl(self->epoll, EPOLL_CTL_ADD, fd, &wanted);
-}
-
-/* (descriptor, channel, hash of its name) -> False for one in Python */
+/* (descriptor of a listener, which stays the caller's) */
 static PyObject *
-desk_trust(PyObject *object, PyObject *const *given, Py_ssize_t count)
+desk_listen(PyObject *object, PyObject *descriptor)
 {
     desk *self = (desk *)object;
-    module_state *state = PyType_GetModuleState(Py_TYPE(self));
-    int fd = count == 3 ? (int)PyLong_AsLong(given[0]) : -1;
-    uint64_t route = fd < 0 ? 0 : PyLong_AsUnsignedLongLongMask(given[2]);
-    if (fd < 0 || PyErr_Occurred()) {
-        if (!PyErr_Occurred())
-            PyErr_SetString(PyExc_TypeError, "a descriptor, a channel and a number");
+    int fd = PyObject_AsFileDescriptor(descriptor);
+    if (fd < 0)
         return NULL;
-    }
-    if ((PyObject *)Py_TYPE(given[1]) != state->channel)
-        Py_RETURN_FALSE;
     desk_lock(self);
-    int code = desk_add(self, fd), why = errno;
-    if (!code) {
-        self->callers[fd] = (caller){(channel *)Py_NewRef(given[1]), 0, EPOLLIN};
-        self->callers[fd].by->route = route;
-    }
+    int code = desk_add(self, fd, (caller){.events = EPOLLIN | EPOLLET, .is_listener = 1});
+    int why = errno;
     pthread_mutex_unlock(&self->lock);
     errno = why;
-    return code ? PyErr_SetFromErrno(PyExc_OSError) : Py_NewRef(Py_True);
+    return code ? PyErr_SetFromErrno(PyExc_OSError) : Py_NewRef(Py_None);
 }
 
-/* (descriptor) */
+/* (the last frame for each connection) */
 static PyObject *
-desk_forget(PyObject *object, PyObject *descriptor)
+desk_close(PyObject *object, PyObject *arguments)
 {
     desk *self = (desk *)object;
-    channel *of = NULL;
-    size_t fd = PyLong_AsSize_t(descriptor);
-    if (PyErr_Occurred())
+    const char *frame;
+    Py_ssize_t size;
+    if (!PyArg_ParseTuple(arguments, "y#", &frame, &size))
         return NULL;
     desk_lock(self);
-    if (fd < self->room && (of = self->callers[fd].by)) {
-        epoll_ctl(self->epoll, EPOLL_CTL_DEL, (int)fd, NULL);
-        self->callers[fd].by = NULL;
+    for (size_t fd = 0; fd < self->room; fd++) {
+        channel *of = self->callers[fd].by;
+        if (of && of->open)
+            channel_tell(of, MSG_DONTWAIT, frame, (size_t)size);
+        if (of)
+            desk_end(self, (int)fd);
     }
     pthread_mutex_unlock(&self->lock);
-    Py_XDECREF(of);
     Py_RETURN_NONE;
 }
 
-/* (descriptor of an epoll, that of Python's waker, most bytes of partial frames) */
+/* In a forked child the lock may be taken, and any buffer half changed. So nothing is freed. */
+static PyObject *
+desk_close_inherited(PyObject *object, PyObject *ignored)
+{
+    desk *self = (desk *)object;
+    (void)ignored;
+    for (size_t fd = 0; fd < self->room; fd++)
+        if (self->callers[fd].by)
+            close((int)fd);
+    self->room = 0;
+    Py_INCREF(object);
+    Py_RETURN_NONE;
+}
+
+/* (descriptor of an epoll, that of Python's waker, context | None, most bytes of a frame, most
+ * bytes of partial frames, most handshakes) */
 static PyObject *
 desk_new(PyTypeObject *type, PyObject *arguments, PyObject *names)
 {
+    static pthread_once_t once = PTHREAD_ONCE_INIT;
     int epoll, waker;
-    Py_ssize_t most_begun;
-    if (names || !PyArg_ParseTuple(arguments, "iin:Desk", &epoll, &waker, &most_begun))
+    PyObject *context;
+    Py_ssize_t max_frame, most_begun, max_handshakes;
+    if (names || !PyArg_ParseTuple(arguments, "iiOnnn:Desk", &epoll, &waker, &context, &max_frame,
+                                   &most_begun, &max_handshakes))
         return NULL;
-    desk *self = (desk *)type->tp_alloc(type, 0);
+    SSL_CTX *tls = context == Py_None ? NULL : PyCapsule_GetPointer(context, TLS);
+    desk *self = PyErr_Occurred() ? NULL : (desk *)type->tp_alloc(type, 0);
     if (self) {
         self->epoll = epoll;
         self->waker = waker;
+        self->context = Py_NewRef(context);
+        self->tls = tls;
+        self->max_frame = (size_t)max_frame;
         self->most_begun = (size_t)most_begun;
+        self->max_handshakes = (size_t)max_handshakes;
         pthread_mutex_init(&self->lock, NULL);
+        pthread_once(&once, fork_gate_install);
     }
     return (PyObject *)self;
 }
@@ -424,12 +521,14 @@ desk_dealloc(desk *self)
 {
     PyTypeObject *type = Py_TYPE(self);
     for (size_t fd = 0; fd < self->room; fd++)
-        Py_XDECREF(self->callers[fd].by);
+        if (self->callers[fd].by)
+            accepted_close(self->callers[fd].by);
+    Py_XDECREF(self->context);
     Py_XDECREF(self->from.segments);
     Py_XDECREF((PyObject *)self->from.invalidator);
-    PyMem_RawFree(self->callers);
+    free(self->callers);
     PyMem_RawFree(self->answer.start);
-    PyMem_RawFree(self->notices.start);
+    free(self->notices.start);
     type->tp_free(self);
     Py_DECREF(type);
 }
@@ -438,12 +537,12 @@ static PyMethodDef desk_methods[] = {
     {"run", desk_run, METH_NOARGS, "Answer until the epoll reports the waker."},
     {"configure", (PyCFunction)(void (*)(void))desk_configure, METH_FASTCALL,
      "Set what is answered from."},
-    {"take", desk_take, METH_NOARGS, "Return the frames and errors that are for Python."},
+    {"take", desk_take, METH_NOARGS, "Return the frames that are for Python."},
     {"send", desk_send, METH_VARARGS, "Send a frame on a connection."},
     {"counted", desk_counted, METH_NOARGS, "Return what was counted since the last time."},
-    {"trust", (PyCFunction)(void (*)(void))desk_trust, METH_FASTCALL,
-     "Answer what comes by a channel."},
-    {"forget", desk_forget, METH_O, "Answer them no more."},
+    {"listen", desk_listen, METH_O, "Accept the connections of a listener."},
+    {"close", desk_close, METH_VARARGS, "Close all connections, after a last frame."},
+    {"close_inherited", desk_close_inherited, METH_NOARGS, "Close them in a forked child."},
     {NULL, NULL, 0, NULL},
 };
 

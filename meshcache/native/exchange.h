@@ -17,7 +17,7 @@
 enum { MAX_PARTS = 64, MAX_PART_BYTES = 1 << 16 };
 
 /* The items of the support tuple. */
-enum { EXCHANGE_ENCODE, EXCHANGE_PARSE, EXCHANGE_MAX_IDLE, EXCHANGE_SUPPORT_SIZE };
+enum { EXCHANGE_ENCODE, EXCHANGE_PARSE, EXCHANGE_SUPPORT_SIZE };
 
 typedef enum { LEG_BROKEN, LEG_SENT, LEG_SILENT, LEG_ANSWERED } leg_state;
 
@@ -130,7 +130,7 @@ legs_run(leg *legs, Py_ssize_t count)
     for (leg *one = legs; one < legs + count; one++) {
         int code = channel_tell((channel *)one->channel, 0, PyBytes_AS_STRING(one->frame),
                                 (size_t)PyBytes_GET_SIZE(one->frame));
-        one->state = !code || errno == EINTR ? LEG_SENT : LEG_BROKEN;
+        one->state = !code || errno == EINTR || errno == EAGAIN ? LEG_SENT : LEG_BROKEN;
         is_usual &= !code;
     }
     for (leg *one = legs; is_usual && one < legs + count; one++) {
@@ -184,11 +184,9 @@ static PyObject *
 legs_collect(const leg *legs, Py_ssize_t count, const module_state *state,
              PyObject *const *support)
 {
-    Py_ssize_t max_idle = PyLong_AsSsize_t(support[EXCHANGE_MAX_IDLE]);
     PyObject *replies = PyTuple_New(count);
     for (Py_ssize_t each = 0; replies && each < count; each++) {
-        int has_room = PyList_GET_SIZE(legs[each].idle) + count <= max_idle;
-        PyObject *found = has_room ? leg_parse(legs + each, support[EXCHANGE_PARSE]) : NULL;
+        PyObject *found = leg_parse(legs + each, support[EXCHANGE_PARSE]);
         if (found)
             PyTuple_SET_ITEM(replies, each, found);
         else

@@ -22,7 +22,8 @@ from meshcache.runtime.retries import RetryQueue
 from meshcache.runtime.runtime import Outage, Runtime
 
 RETRY_DELAY: Final = 0.02
-CAUGHT_UP_DELAY: Final = LocalDelay(0.005)
+CAUGHT_UP_DELAY: Final = 0.005
+MAX_CAUGHT_UP_DELAY: Final = 0.1
 MAX_OVERDUE_SECONDS: Final = 0.5
 """A task whose time is up is woken after this at the latest. Usually the first whose
 time is up wakes the others, a few at a time."""
@@ -150,7 +151,9 @@ def wait_until_caught_up(
             end = min(since, started, shared.doubted_at_ms / 1000 or NEVER) + timeout
             if runtime.closed or now >= end:
                 return False
-            yield from turns.wait(("catching up", timeout), CAUGHT_UP_DELAY, end)
+            # Many threads that poll often would keep the GIL from the engine.
+            delay = min(max(CAUGHT_UP_DELAY, (now - started) / 4), MAX_CAUGHT_UP_DELAY)
+            yield from turns.wait(("catching up", timeout), LocalDelay(delay), end)
     finally:
         turns.leave()
     return True

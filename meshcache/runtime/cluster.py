@@ -13,6 +13,7 @@ from meshcache.clock import NEVER, monotonic
 from meshcache.config import Config
 from meshcache.config.runtime_dir import list_directories
 from meshcache.discovery.directory import Directories, NodeRecord
+from meshcache.engine.cluster.peers import Peer
 from meshcache.engine.cluster.upstreams import Upstream
 from meshcache.engine.effects import Outbid
 from meshcache.engine.engine import Engine
@@ -21,7 +22,7 @@ from meshcache.errors import ConfigError
 from meshcache.host.lingering import list_workers
 from meshcache.host.recovery import map_recovery
 from meshcache.host.resize import has_cap, resize_if_needed
-from meshcache.model import Member, State
+from meshcache.model import Member, PortState, State
 from meshcache.redaction import use_cluster_key
 from meshcache.runtime.discovery import DiscoveryThread
 from meshcache.runtime.draining import STALL_TIMEOUT, Drain, warn_of_stranded_entries
@@ -32,7 +33,7 @@ from meshcache.runtime.stores import open_host_store
 from meshcache.runtime.tickets import ChangeNotifier, SyncTicket
 from meshcache.runtime.wallclock import WallClock
 from meshcache.transport.tcp import drop_inherited
-from meshcache.transport.threads import is_patched, start_thread
+from meshcache.transport.threads import is_patched, start_detached, start_thread
 from meshcache.transport.zeromq import ZmqTransport
 
 START_TIMEOUT: Final = 10.0
@@ -179,8 +180,8 @@ class ClusterRunner:
             is_looking_up=lambda: self._discovery.is_looking_up,
         )
         self._transport.find_control_address = self._engine.find_control_address
-        self.runtime.upstreams.prepare = self._connect
-        self.runtime.upstreams.find_port_holder = self._transport.find_port_holder
+        self._engine.liveness.ask_port = self._ask_port
+        self._engine.liveness.find_port_holder = self._transport.find_port_holder
         answers = self._engine.request_handler
         self._transport.set_request_handler(
             lambda by, frame: answers.answer(by, frame, monotonic()), answers
@@ -199,16 +200,24 @@ class ClusterRunner:
         )
         return self._driver
 
-    def _connect(self, upstream: Upstream) -> None:
-        """Open a connection in the background, before a read needs it."""
+    def _ask_port(self, peer: Peer, address: str) -> None:
+        """Test a data port in the background. That leaves a connection in the pool."""
+        upstream = Upstream(peer, address, peer.member.epoch)
 
-        def connect() -> None:
-            is_made = self.runtime.connections.prepare(upstream.address)
-            self._driver.post(
-                lambda engine, _now: engine.on_connection(upstream, is_made=is_made)
-            )
+        def report(state: PortState) -> None:
+            self._driver.post(lambda engine, at: engine.on_port_tested(peer, state, at))
 
-        start_thread("connect", connect)
+        def ask() -> None:
+            state, timeout = PortState.SILENT, self._engine.liveness.timeout
+            try:
+                state = self.runtime.connections.test_port(upstream, timeout)
+            finally:
+                report(state)
+
+        try:
+            start_detached(ask)
+        except RuntimeError:  # The interpreter is exiting, or has too many threads.
+            report(PortState.SILENT)
 
     # --- callbacks from other threads --------------------------------------------
 
@@ -274,6 +283,7 @@ class ClusterRunner:
         self.runtime.record_event(event)
         if not self._discovery.has_met_host and not self.runtime.alone:
             self._discovery.has_met_host = True
+            self._transport.expect_clients()
         if isinstance(event, Outbid):
             self._request_restart(
                 "another node uses this id; rejoining as a new member"

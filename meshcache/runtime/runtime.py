@@ -17,7 +17,7 @@ from uuid import uuid4
 from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.codec.blocks import Parts
 from meshcache.config import Config
-from meshcache.engine.cluster.upstreams import Upstream, Upstreams
+from meshcache.engine.cluster.upstreams import Upstreams
 from meshcache.engine.effects import (
     Changed,
     Complete,
@@ -36,7 +36,6 @@ from meshcache.engine.ops import (
     Operation,
     Outcome,
     ProbeHost,
-    ReplaceUpstream,
 )
 from meshcache.host.memory import identify_kernel
 from meshcache.host.stores import StoreHandle
@@ -173,7 +172,7 @@ class Runtime:
         self.retries: Final = RetryQueues()
         self.calls: Final = CallLog()
         self.started_at: Final = engine.started_at
-        self.upstreams.report_silence = lambda host: self.notify(ReplaceUpstream(host))
+        self.upstreams.notify = self.notify
         self._loaders = Loaders(config, self.loops, self.notify)
         self._writes = self.store.writes
         self._coherence = self.store.coherence.header
@@ -233,12 +232,8 @@ class Runtime:
         """Record that a host does not own a key; return whether the route changed."""
         return self._engine.follow_redirect(hashed, host_id, holder)
 
-    def report_timeout(self, upstream: Upstream) -> None:
-        """Report that a request to a node has timed out."""
-        self._driver.post(lambda engine, now: engine.on_request_timeout(upstream, now))
-
     def report_slow(self, store: int) -> None:
-        """Report that a call has stopped waiting for one of a key's two hosts."""
+        """Report that a read has turned from a host to its backups."""
         if self._engine.silences.mark(store, monotonic(), is_silent=False):
             self.notify(ProbeHost(host_id_of(store)))
 
@@ -273,6 +268,11 @@ class Runtime:
     def is_cut_off(self) -> bool:
         """Whether this host has lost all others, and so refuses conditional writes."""
         return self._engine.is_cut_off
+
+    @property
+    def is_overloaded(self) -> bool:
+        """Whether this process keeps waiting for a CPU or the GIL."""
+        return self._engine.is_overloaded
 
     def lacks_witness(self, now: float) -> bool:
         """Return whether a conditional write of this host's key must find one first.

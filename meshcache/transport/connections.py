@@ -1,7 +1,8 @@
-"""The client connections of the request path, for threads and event loops.
+"""Send the requests of threads and event loops, and wait for their replies.
 
-A thread borrows an idle connection, sends its request and blocks for the reply, so no
-other thread has to wake. An event loop shares one connection per node (`streams`).
+A thread borrows an idle connection from the `pool`, sends its request and blocks for
+the reply, so no other thread has to wake. If none is idle, it shares one with other
+threads (`multiplexing`). An event loop keeps one connection per node (`streams`).
 
 A caller waits until its deadline, or until the node is known to be gone. A refused
 connection is retried until then. A caller that stops waiting for a lease cancels the
@@ -13,19 +14,28 @@ may have been executed.
 
 from __future__ import annotations
 
-import errno
 import time
 from _thread import RLock  # not patched by gevent
-from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import (
+    Callable,
+    Collection,
+    Generator,
+    Iterable,
+    Iterator,
+    Sequence,
+)
 from contextlib import suppress
 from itertools import count
 from typing import TYPE_CHECKING, Final, NamedTuple, final
 from weakref import WeakKeyDictionary, finalize
 
 from meshcache import native
-from meshcache.clock import NEVER, monotonic
+from meshcache.clock import monotonic
+from meshcache.model import PortState
+from meshcache.transport.interfaces import Upstream
 from meshcache.transport.keys import Keyring
+from meshcache.transport.multiplexing import Slot
+from meshcache.transport.pool import Dial, Lane, Pool
 from meshcache.transport.streams import (
     MERGED_KINDS,
     POLL_INTERVAL,
@@ -34,48 +44,36 @@ from meshcache.transport.streams import (
     ReplyFuture,
     Stream,
 )
-from meshcache.transport.tcp import CONNECT_TIMEOUT, TcpSocket, connect_with_keyring
-from meshcache.transport.threads import allocate_lock, is_patched, start_thread
+from meshcache.transport.tcp import TcpSocket
+from meshcache.transport.threads import allocate_lock, is_patched, pause
 from meshcache.wire.requests import (
-    BUSY,
     LEASING_KINDS,
     LOAD,
+    READ,
     U32_MAX,
+    WAITING_KINDS,
     WRITING_KINDS,
     Item,
     encode_request,
     is_keepalive,
     parse_reply,
-    status_item,
 )
 
 if TYPE_CHECKING:
     import asyncio
 
 
-MIN_CONNECT_TIMEOUT: Final = 0.001
-RECONNECT_DELAY: Final = 0.005
+MIN_POLL_INTERVAL: Final = 0.0005
+"""Seconds between the first checks of a caller that cannot block; it then backs off."""
 
-GREENLET_POLL_INTERVAL: Final = 0.0005
-"""Seconds between a greenlet's first checks for its reply; later ones back off."""
+MAX_SMALL_BYTES: Final = 1 << 16
+"""Sending a larger request may block, so a task leaves such a write to a thread."""
 
-MAX_NONBLOCKING_BYTES: Final = 1 << 16
-"""A larger write of a task is sent from a thread, because sending it may block."""
-
-MAX_IDLE_PER_NODE: Final = 64
-
-MAX_DELIVERING: Final = 64
-DELIVERY_TIMEOUT: Final = 30.0
-"""The limits on connections that stay open only until their data has arrived."""
-
-MAX_WAITING_THREADS: Final = 128
-"""Threads and greenlets that may each hold a connection while they wait for a load."""
-
-LOAD_POLL_INTERVAL: Final = 0.1
-"""Seconds after which any further thread is told `BUSY`, so that it asks again."""
+ACKNOWLEDGEMENT_TIMEOUT: Final = 0.2
+"""Seconds within which a kernel acknowledges data, however busy its process is."""
 
 
-@native.exchange((encode_request, parse_reply, MAX_IDLE_PER_NODE))
+@native.exchange((encode_request, parse_reply))
 def _exchange_at_once(
     _parts: Sequence[PeerRequest],
     _idle: dict[str, list[TcpSocket]],
@@ -91,7 +89,7 @@ def _exchange_at_once(
 
 @final
 class Connections:
-    """The connection pool of this process. Thread-safe.
+    """The requests of this process. Thread-safe.
 
     Args:
         keyring: the keys that peers may use.
@@ -111,19 +109,12 @@ class Connections:
         lacks_descriptors: Callable[[], bool],
     ) -> None:
         self.abandoned: Final = AbandonedWrites()
-        self._keyring = keyring
-        self._lacks_descriptors = lacks_descriptors
+        self._pool = Pool(keyring, max_frame, lacks_descriptors)
         self._encode_cancel = encode_cancel
-        self._max_frame = max_frame
         # A greenlet that blocked on a socket would block its whole thread.
         self._greenlets = is_patched("time")
         self._lock = allocate_lock()
-        self._closed = False
         self._numbers = count(1)  # Unique, so a late reply matches no other request.
-        self._idle: dict[str, list[TcpSocket]] = {}
-        self._delivering: deque[tuple[TcpSocket, float]] = deque()
-        self._waiting_loads: set[int] = set()
-        self._connecting: dict[tuple[object, str], asyncio.Future[bool]] = {}
         self._loops: WeakKeyDictionary[asyncio.AbstractEventLoop, dict[str, Stream]]
         self._loops = WeakKeyDictionary()
 
@@ -137,211 +128,164 @@ class Connections:
         Unless all come promptly, several replies are read lazily, so the caller
         processes one while the other nodes are still working.
         """
-        if len(parts) == 1 and parts[0].kind == LOAD:
-            return (self._wait_for_load(parts[0], deadline),)
+        pool = self._pool
         try:
-            if not self._greenlets and (
-                replies := _exchange_at_once(parts, self._idle, self._numbers)
+            is_usual = parts and not (self._greenlets or parts[0].kind in WAITING_KINDS)
+            if is_usual and (
+                replies := _exchange_at_once(parts, pool.idle, self._numbers)
             ):
-                if self._closed:  # It may have missed the borrowed connections.
-                    self._close_idle(())
+                if pool.closed:  # It may have missed the borrowed connections.
+                    pool.sweep(())
                 return replies
-            if len(parts) != 1:
-                return self._exchange_many(parts, deadline)
-            part, socket, number = self._send(parts[0], deadline)
         except BaseException:
-            self._abandon_in_flight(parts)
+            self._abandon_all(parts)
             raise
-        return (self._finish(part, socket, number, deadline),)
+        waiting = self._exchange_slowly(parts, deadline)
+        return (*waiting,) if len(parts) == 1 else waiting
 
-    def _exchange_many(
+    def _exchange_slowly(
         self, parts: Sequence[PeerRequest], deadline: float
     ) -> Iterator[Sequence[Item] | None]:
-        sent: list[tuple[PeerRequest, TcpSocket | None, int]] = []
         try:
-            sent += (self._send(part, deadline) for part in parts)
-            sent.reverse()
-            while sent:
-                yield self._finish(*sent.pop(), deadline)
+            for index in range(len(parts)):
+                polls = self._poll(parts[index:], deadline, self._greenlets)
+                yield _finish(polls, time.sleep)
         finally:
-            for part, socket, number in sent:  # Only if the caller was interrupted.
-                self._abandon(part, socket, number)
-            self._abandon_in_flight(parts)
+            self._abandon_all(parts)  # Any are left only if the caller was interrupted.
 
-    def _abandon_in_flight(self, parts: Sequence[PeerRequest]) -> None:
-        for part in parts:
-            if part.in_flight is not None:
-                self._abandon(*self._send(part, 0.0))
+    def _poll(
+        self, parts: Sequence[PeerRequest], deadline: float, flags: int
+    ) -> Generator[float, None, Sequence[Item] | None]:
+        """Send *parts*, and return the reply to the first. Yields the times to sleep.
 
-    def _wait_for_load(
-        self, part: PeerRequest, deadline: float
-    ) -> Sequence[Item] | None:
-        if len(self._waiting_loads) >= MAX_WAITING_THREADS:
-            time.sleep(LOAD_POLL_INTERVAL)
-            return [status_item(BUSY)]
-        self._waiting_loads.add(id(part))
-        try:
-            return self._finish(*self._send(part, deadline), deadline)
-        finally:
-            self._waiting_loads.discard(id(part))
-
-    def _send(
-        self, part: PeerRequest, deadline: float
-    ) -> tuple[PeerRequest, TcpSocket | None, int]:
-        if (sent := part.in_flight) is not None:
-            part.in_flight = None
-            return part, *sent
-        number, address = next(self._numbers) & U32_MAX, part.upstream.address
-        frame = encode_request(part.kind, number, part.upstream.epoch, part.strings)
-        is_new = False
-        while not is_new:
-            is_new = not self._idle.get(address)
-            try:
-                socket = self._acquire(part, deadline)
-            except OSError:  # The node is down, or descriptors have run out.
-                break
-            try:
-                socket.channel.send(frame, self._greenlets)
-            except OSError:  # It may have been closed while it was idle.
-                socket.close()
-            else:
-                part.is_idle = False
-                return part, socket, number
-        part.is_idle = True
-        return part, None, number
-
-    def _finish(
-        self, part: PeerRequest, socket: TcpSocket | None, number: int, deadline: float
-    ) -> Sequence[Item] | None:
-        while socket is None:
-            if self._closed or part.is_overdue(deadline, monotonic()):
-                return _reply_if_unsent(part, deadline)
-            time.sleep(RECONNECT_DELAY)
-            _, socket, number = self._send(part, deadline)
-        try:
-            items = self._receive(socket, number, part, deadline)
-        except OSError:
-            socket.close()
-            return part.reply_if_lost
-        except BaseException:
-            self._abandon(part, socket, number)
-            raise
-        if items is None:
-            self._abandon(part, socket, number)
-        elif not socket.closed:
-            part.is_idle = part.is_answered = True
-            self._release(part.upstream.address, socket)
-        return items
-
-    def _receive(
-        self, socket: TcpSocket, number: int, part: PeerRequest, deadline: float
-    ) -> Sequence[Item] | None:
-        upstream, pause = part.upstream, GREENLET_POLL_INTERVAL
+        With *flags* it never blocks. It gives up only just after reading the socket, so
+        a caller that is late itself still finds its reply.
+        """
+        part, delay = parts[0], MIN_POLL_INTERVAL
         while True:
-            if part.was_silent and not self._wait_on(part, deadline, pause):
-                return None
+            for each in parts:
+                if each.in_flight is None:
+                    self._send(each, flags)
+            if part.in_flight is not None:
+                with suppress(BlockingIOError):
+                    return self._receive(part, flags or part.was_silent)
+            part.was_silent, now = False, monotonic()
+            must_stop = self._pool.closed and (
+                part.kind == LOAD or part.in_flight is None or now >= deadline
+            )
+            if must_stop or part.is_overdue(deadline, now):
+                break
+            if flags or part.in_flight is None:
+                yield delay
+                delay = min(1.1 * delay, POLL_INTERVAL)
+        if part.in_flight is None:
+            return _reply_if_unsent(part, deadline)
+        is_lost = now >= part.silent_since + ACKNOWLEDGEMENT_TIMEOUT and (
+            part.in_flight[0].is_delivering
+        )
+        self._abandon(part, is_usable=not is_lost)
+        return None
+
+    def _send(self, part: PeerRequest, flags: int) -> Dial | None:
+        """Send a request, or else begin to connect and return that attempt."""
+        pool, address = self._pool, part.upstream.address
+        number, waits = next(self._numbers) & U32_MAX, part.kind in WAITING_KINDS
+        lane = Lane.SLOW if waits or _is_large(part) else Lane.QUICK
+        connection: TcpSocket | Slot | None
+        while connection := (None if waits else pool.borrow(address)) or pool.open_slot(
+            address, lane, number
+        ):
+            part.in_flight, part.is_idle = (connection, number), False
+            frame = encode_request(part.kind, number, part.upstream.epoch, part.strings)
             try:
-                reply = parse_reply(frame := socket.recv(self._greenlets))
+                connection.send(frame, flags)
+            except OSError:  # It may have been closed while it was idle.
+                self._end(part, is_usable=False)
+            else:
+                if not waits and isinstance(connection, Slot):
+                    pool.grow(address)  # In case a connection has broken.
+                return None
+        part.is_idle = True
+        return pool.grow(address, lane if waits or pool.is_full(address) else None)
+
+    def _receive(self, part: PeerRequest, flags: int) -> Sequence[Item] | None:
+        """Return the reply to a request, or raise BlockingIOError."""
+        assert part.in_flight is not None
+        connection, number = part.in_flight
+        while True:
+            try:
+                reply = parse_reply(frame := connection.recv(flags))
             except BlockingIOError:
-                part.was_silent, pause = True, min(1.1 * pause, POLL_INTERVAL)
-                continue
+                raise
+            except OSError:
+                self._end(part, is_usable=False)
+                return part.reply_if_lost
             if reply is None:
                 continue
             replied_to, epoch, items = reply
             if not epoch:
-                socket.close()
+                self._end(part, is_usable=False)
                 return part.accept_goodbye()
             if part.kind == LOAD and is_keepalive(frame):
-                deadline = part.extend_deadline(items[0], monotonic())
+                part.keep_alive(items[0], monotonic())
             elif replied_to == number:
-                if epoch == upstream.epoch:
+                part.is_idle = part.is_answered = True
+                self._end(part, is_usable=True)
+                if epoch == part.upstream.epoch:
                     return items
-                upstream.gone = True  # Another process has this address now.
+                part.upstream.gone = True  # Another process has this address now.
                 return []
 
-    def _wait_on(self, part: PeerRequest, deadline: float, pause: float) -> bool:
-        """Return whether to keep waiting after a silence. A greenlet sleeps first."""
-        part.was_silent, now = False, monotonic()
-        is_stopping = self._closed and (part.kind == LOAD or now >= deadline)
-        if is_stopping or part.is_overdue(deadline, now):
-            return False
-        if self._greenlets:
-            time.sleep(pause)
-        return True
+    def _end(self, part: PeerRequest, *, is_usable: bool) -> None:
+        """Give a request's connection back to the pool."""
+        assert part.in_flight is not None
+        (connection, _), part.in_flight = part.in_flight, None
+        if is_usable:
+            self._pool.release(part.upstream.address, connection)
+        else:
+            self._pool.discard(connection)
 
-    def _abandon(
-        self, part: PeerRequest, socket: TcpSocket | None, number: int
-    ) -> None:
-        """Close a connection on which a reply may still arrive."""
-        if socket is None or socket.closed:
-            return
+    def _abandon(self, part: PeerRequest, *, is_usable: bool) -> None:
+        """Stop waiting for a request that was sent."""
+        assert part.in_flight is not None
+        connection, number = part.in_flight
         if part.kind in LEASING_KINDS:
             with suppress(OSError):
-                socket.channel.send(self._encode_cancel(number), 1)
-            self._close_when_delivered(socket)
-        else:
-            socket.close()
+                connection.send(self._encode_cancel(number), 1)
+        self._end(part, is_usable=is_usable)
 
-    # --- the pool ----------------------------------------------------------------
+    def _abandon_all(self, parts: Sequence[PeerRequest]) -> None:
+        """Clean up after an interrupt, which may have come in the middle of a frame."""
+        for part in parts:
+            if part.in_flight is not None:
+                self._abandon(part, is_usable=isinstance(part.in_flight[0], Slot))
 
-    def _acquire(self, part: PeerRequest, deadline: float) -> TcpSocket:
-        """Return an idle connection or a new one, or raise OSError."""
-        address = part.upstream.address
-        try:
-            return self._idle[address].pop()
-        except (KeyError, IndexError):
-            part.is_idle = True
+    def test_port(self, upstream: Upstream, timeout: float) -> PortState:
+        """Ask a node for a reply that needs no GIL, blocking the OS thread.
 
-        def is_unwanted() -> bool:
-            # The handshake needs the other process's GIL, but requests do not.
-            return bool(self._idle.get(address)) or part.is_overdue(
-                deadline, monotonic()
-            )
-
-        if not self._greenlets:
-            return self._connect(address, deadline - monotonic(), is_unwanted)
-        join = start_thread("connect", lambda: self.prepare(address))
-        while not join(POLL_INTERVAL) and not is_unwanted():
-            pass
-        try:
-            return self._idle[address].pop()
-        except (KeyError, IndexError):
-            raise OSError(errno.EHOSTUNREACH, address) from None
-
-    def _connect(
-        self,
-        address: str,
-        seconds: float = CONNECT_TIMEOUT,
-        is_unwanted: Callable[[], bool] = bool,
-    ) -> TcpSocket:
-        if self._closed:
-            raise OSError(errno.ESHUTDOWN, "the node has stopped")
-        if self._lacks_descriptors():
-            self._close_idle(())
-        timeout = max(MIN_CONNECT_TIMEOUT, min(seconds, CONNECT_TIMEOUT))
-        return connect_with_keyring(
-            address,
-            self._keyring,
-            self._max_frame,
-            POLL_INTERVAL,
-            timeout,
-            is_unwanted=is_unwanted,
-        )
-
-    def _release(self, address: str, socket: TcpSocket) -> None:
-        idle = self._idle.setdefault(address, [])
-        idle.append(socket)
-        # Checked after appending, so that a concurrent `close` cannot miss the socket.
-        if self._closed or len(idle) > MAX_IDLE_PER_NODE:
-            self._close_one(idle)
-
-    def prepare(self, address: str) -> bool:
-        """Add a connection to the pool; return whether that succeeded."""
-        try:
-            self._release(address, self._connect(address))
-        except OSError:
-            return False
-        return True
+        The *timeout* counts only the waits for that node, and not this process's own.
+        """
+        part, pool, waited = PeerRequest(upstream, READ, ()), self._pool, 0.0
+        while waited < timeout and not (pool.closed or upstream.gone):
+            dial = self._send(part, 0)
+            while dial and dial is pool.dials.get(upstream.address):
+                if dial.silence >= timeout:
+                    return PortState.SILENT
+                pause(POLL_INTERVAL / 4)
+            if dial and dial.error:
+                is_open = isinstance(dial.error, TimeoutError)
+                return PortState.SILENT if is_open else PortState.CLOSED
+            if part.in_flight is not None:
+                reply = _finish(self._poll([part], monotonic() + timeout, 0), pause)
+                if part.is_answered and not upstream.gone:
+                    return PortState.ANSWERS
+                if reply is None:
+                    break
+            elif dial:
+                continue
+            pause(POLL_INTERVAL)
+            waited += POLL_INTERVAL
+        return PortState.SILENT
 
     # --- event loops -------------------------------------------------------------
 
@@ -389,7 +333,7 @@ class Connections:
         if streams is None:
             with self._lock:
                 streams = self._loops[loop] = {}
-            finalize(loop, _close_streams, streams).atexit = False
+            finalize(loop, _release_streams, streams).atexit = False
         return streams
 
     async def _connect_and_submit(
@@ -399,9 +343,19 @@ class Connections:
         part: PeerRequest,
         deadline: float,
     ) -> NumberedReply | None:
-        stream = await self._get_stream(loop, streams, part, deadline)
-        if stream is None:
-            return None if _reply_if_unsent(part, deadline) is None else (0, [])
+        import asyncio  # noqa: PLC0415 - only tasks need it
+
+        pool, address, delay = self._pool, part.upstream.address, MIN_POLL_INTERVAL
+        while (stream := streams.get(address)) is None or stream.closed:
+            if (socket := pool.borrow(address)) is not None:
+                streams[address] = self._open_stream(loop, socket, address)
+            elif pool.is_full(address) and address not in pool.dials:
+                return await self._apoll(part, deadline)
+            elif pool.closed or part.is_overdue(deadline, monotonic()):
+                return None if _reply_if_unsent(part, deadline) is None else (0, [])
+            else:
+                pool.grow(address)
+                await asyncio.sleep(delay := min(2 * delay, POLL_INTERVAL))
         future = stream.submit(loop, part, deadline)
         try:
             return await future
@@ -409,57 +363,28 @@ class Connections:
             stream.cancel(part, future)
             raise
 
-    async def _get_stream(
-        self,
-        loop: asyncio.AbstractEventLoop,
-        streams: dict[str, Stream],
-        part: PeerRequest,
-        deadline: float,
-    ) -> Stream | None:
-        """Return this loop's connection to a node; None if there is none in time."""
+    async def _apoll(self, part: PeerRequest, deadline: float) -> NumberedReply | None:
+        """Use a shared connection, because other loops and threads have the rest."""
         import asyncio  # noqa: PLC0415 - only tasks need it
 
-        address = part.upstream.address
-        while True:
-            stream = streams.get(address)
-            if stream is not None and not stream.closed:
-                return stream
-            try:
-                socket = self._idle[address].pop()
-            except (KeyError, IndexError):
-                if await self._aprepare(loop, address):
-                    continue
-                if self._closed or part.is_overdue(deadline, monotonic()):
-                    return None
-                await asyncio.sleep(RECONNECT_DELAY)
-            else:
-                streams[address] = self._open_stream(loop, socket, address)
-
-    async def _aprepare(self, loop: asyncio.AbstractEventLoop, address: str) -> bool:
-        """Run `prepare` in a thread, once for all tasks of a loop.
-
-        Returns:
-            False also if it is still running after `POLL_INTERVAL`.
-        """
-        import asyncio  # noqa: PLC0415 - only tasks need it
-
-        key = loop, address
-        connecting = self._connecting.get(key)
-        if connecting is None:
-            connecting = asyncio.ensure_future(asyncio.to_thread(self.prepare, address))
-            self._connecting[key] = connecting
-            connecting.add_done_callback(lambda _: self._connecting.pop(key))
-        done, _ = await asyncio.wait([connecting], timeout=POLL_INTERVAL)
-        return bool(done) and connecting.result()
+        self._close_streams(None)
+        polls = self._poll([part], deadline, 1)
+        try:
+            while True:  # noqa: ASYNC110 - no loop watches that connection
+                await asyncio.sleep(next(polls))
+        except StopIteration as end:
+            return None if end.value is None else (0, end.value)
+        finally:
+            self._abandon_all([part])
 
     def _open_stream(
         self, loop: asyncio.AbstractEventLoop, socket: TcpSocket, address: str
     ) -> Stream:
         def release(*, idle: bool) -> None:
             if idle:
-                self._release(address, socket)
+                self._pool.release(address, socket)
             else:
-                self._close_when_delivered(socket)
+                self._pool.discard(socket)
 
         try:
             return Stream(loop, socket, self._numbers, self._encode_cancel, release)
@@ -469,58 +394,48 @@ class Connections:
 
     # --- closing -----------------------------------------------------------------
 
-    def _close_when_delivered(self, socket: TcpSocket, until: float = NEVER) -> None:
-        """Close a connection, or leave that to `sweep` if it has data on the way.
-
-        A request can arrive long after a network fault. Its reply would reset a closed
-        connection before the cancellation has followed, and its lease would remain.
-        """
-        now = monotonic()
-        may_wait = now < until and not self._closed
-        if may_wait and len(self._delivering) < MAX_DELIVERING and socket.is_delivering:
-            self._delivering.append((socket, min(until, now + DELIVERY_TIMEOUT)))
-            if self._closed:  # A concurrent `close` may have missed it.
-                self._close_idle(())
-        else:
-            socket.close()
-
-    def _close_one(self, idle: list[TcpSocket]) -> None:
-        with suppress(IndexError):
-            self._close_when_delivered(idle.pop())
-
-    def _close_idle(self, keep: Collection[str]) -> None:
-        with suppress(IndexError):  # Another thread is doing the same.
-            for _ in range(len(self._delivering)):
-                self._close_when_delivered(*self._delivering.popleft())
-        for address in set(self._idle).difference(keep):
-            idle = self._idle[address]
-            while idle:
-                self._close_one(idle)
-
     def sweep(self, keep: Collection[str]) -> None:
-        """Close the connections of closed loops, and to addresses not in *keep*."""
-        self._close_idle(keep)
+        """Close the connections to the addresses that are not in *keep*."""
+        self._pool.sweep(keep)
+        self._close_streams(keep)
+
+    def _close_streams(self, keep: Collection[str] | None) -> None:
+        """Close the streams of closed loops, and the idle ones not in *keep*."""
         with self._lock:
             loops = list(self._loops.items())
         for loop, streams in loops:
-            for address in set(streams).difference(() if loop.is_closed() else keep):
-                stream = streams.get(address)
-                if stream and (self._closed or monotonic() >= stream.busy_until):
-                    streams.pop(address, None)
+            is_over = self._pool.closed or loop.is_closed()
+            for address, stream in streams.copy().items():
+                is_unused = keep is not None and address not in keep and stream.is_idle
+                if (is_over or is_unused) and streams.pop(address, None) is not None:
                     _close_on_loop(loop, stream)
 
     def close(self) -> None:
         """Close all connections. A borrowed one is closed when it is returned."""
-        self._closed = True
+        self._pool.closed = True
         self.sweep(())
 
 
+def _finish(
+    polls: Generator[float, None, Sequence[Item] | None], sleep: Callable[[float], None]
+) -> Sequence[Item] | None:
+    try:
+        while True:
+            sleep(next(polls))
+    except StopIteration as end:
+        reply: Sequence[Item] | None = end.value
+        return reply
+
+
+def _is_large(part: PeerRequest) -> bool:
+    return sum(map(len, part.strings)) > MAX_SMALL_BYTES
+
+
 def _may_block(part: PeerRequest) -> bool:
-    has_values = part.kind in WRITING_KINDS
-    return has_values and sum(map(len, part.strings)) > MAX_NONBLOCKING_BYTES
+    return part.kind in WRITING_KINDS and _is_large(part)
 
 
-def _close_streams(streams: dict[str, Stream]) -> None:
+def _release_streams(streams: dict[str, Stream]) -> None:
     for address in list(streams):
         streams.pop(address).close(None)
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import errno
 import logging
 import os
+import sys
 from typing import Final, final
 
 try:
@@ -35,6 +36,14 @@ DESCRIPTORS_PER_MEMBER: Final = 16
 _log = logging.getLogger("meshcache.transport")
 
 
+def _count_open() -> int:
+    # Since Linux 6.2, that is the size. A listing releases the GIL for every entry.
+    if sys.platform == "linux" and (size := os.stat(DESCRIPTOR_DIRECTORY).st_size):  # noqa: PTH116
+        return size
+    with os.scandir(DESCRIPTOR_DIRECTORY) as found:
+        return sum(1 for _ in found)
+
+
 @final
 class Descriptors:
     """Checks this process's descriptor usage."""
@@ -48,8 +57,7 @@ class Descriptors:
             return False
         limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         try:
-            with os.scandir(DESCRIPTOR_DIRECTORY) as found:
-                used = sum(1 for _ in found)
+            used = _count_open()
         except OSError as error:
             if error.errno not in {errno.EMFILE, errno.ENFILE}:
                 return False  # They are not listed here.

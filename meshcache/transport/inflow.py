@@ -134,9 +134,9 @@ class Inflow:
         if self._monitor is not None:
             self._monitor.close(0)
 
-    def record_message(self, part: zmq.Frame) -> None:
-        """Record the arrival of the message that *part* belongs to."""
-        connection = self._connections.get(int(part.get(zmq.SRCFD)))
+    def record_message(self, descriptor: int) -> None:
+        """Record the arrival of a message on a connection."""
+        connection = self._connections.get(descriptor)
         if connection is not None:
             connection.messages += 1
 
@@ -173,7 +173,10 @@ class Inflow:
 
     def _measure(self, descriptor: int, connection: _Connection) -> None:
         """Update a connection's counts, and close it if it is over its limit."""
-        flow = _read_byte_counts(descriptor, connection.ports)
+        flow = _read_byte_counts(descriptor, None)
+        if flow and flow.received > connection.since + _find_allowance(connection):
+            # It may have been reused. Only ask now, because that releases the GIL.
+            flow = _read_byte_counts(descriptor, connection.ports)
         if flow is None:
             del self._connections[descriptor]
             return
@@ -210,7 +213,14 @@ class Inflow:
         _shut_down(descriptor, connection.ports)
 
 
-def _read_byte_counts(descriptor: int, ports: Collection[int]) -> _ByteCounts | None:
+def _find_allowance(connection: _Connection) -> int:
+    """Return a number of bytes that is too low to matter for any limit."""
+    return OVERHEAD_BYTES // 16 if connection.authenticated else MAX_HANDSHAKE_BYTES
+
+
+def _read_byte_counts(
+    descriptor: int, ports: Collection[int] | None
+) -> _ByteCounts | None:
     """Return a connection's byte counts; None if it is closed or they are unknown."""
     with (
         suppress(OSError, struct.error),
@@ -228,8 +238,10 @@ def _shut_down(descriptor: int, ports: Collection[int]) -> None:
 
 
 @contextmanager
-def _borrow_socket(descriptor: int, ports: Collection[int]) -> Iterator[_socket.socket]:
-    """Wrap a descriptor without owning it, if one of its ends has one of *ports*.
+def _borrow_socket(
+    descriptor: int, ports: Collection[int] | None
+) -> Iterator[_socket.socket]:
+    """Wrap a descriptor without owning it. One of its ends must have one of any *ports*.
 
     Raises:
         OSError: it has been closed, or reused for another file.
@@ -239,7 +251,9 @@ def _borrow_socket(descriptor: int, ports: Collection[int]) -> Iterator[_socket.
     try:
         inet = connection.family in {_socket.AF_INET, _socket.AF_INET6}
         if not inet or not (
-            connection.getsockname()[1] in ports or connection.getpeername()[1] in ports
+            ports is None
+            or connection.getsockname()[1] in ports
+            or connection.getpeername()[1] in ports
         ):
             raise OSError(errno.EBADF, "the descriptor is no longer a peer connection")
         yield connection

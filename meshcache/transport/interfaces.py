@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any, Protocol
 
 
@@ -14,7 +13,8 @@ class Upstream(Protocol):
         epoch: identifies the process.
         used: set at every request.
         gone: whether callers should stop waiting for its replies.
-        patience: seconds of silence after which callers call `report_silence`.
+        patience: seconds of silence after which a sibling may do better.
+        late_after: seconds of silence after which its data port is checked.
         is_replaced: whether a sibling has taken its place.
     """
 
@@ -23,11 +23,11 @@ class Upstream(Protocol):
     used: bool
     gone: bool
     patience: float
+    late_after: float
     is_replaced: bool
 
-    @property
-    def report_silence(self) -> Callable[[], None]:
-        """Has a sibling selected in its place, if it has one."""
+    def report_silence(self, now: float, *, is_late: bool) -> None:
+        """Tell the engine that a request has waited for `patience`, or is late."""
 
     @property
     def is_dead(self) -> bool:

@@ -27,6 +27,7 @@ from meshcache.transport import monitors
 from meshcache.transport.descriptors import HARD_RESERVE_DIVISOR, Descriptors
 from meshcache.transport.inflow import Inflow
 from meshcache.transport.keys import Keyring
+from meshcache.transport.nonblocking import receive_part, send_part
 from meshcache.transport.traffic import Traffic
 
 Socket: TypeAlias = "zmq.Socket[bytes]"
@@ -52,9 +53,6 @@ DATA_OVERHEAD: Final = 1 << 20
 
 CURVE_OVERHEAD: Final = 64
 """An upper bound on the bytes that encryption adds to a frame."""
-
-NOBLOCK: Final = int(zmq.NOBLOCK)
-"""A plain integer, because arithmetic on pyzmq's enums takes over a microsecond."""
 
 
 class Plane(NamedTuple):
@@ -173,24 +171,21 @@ class Sockets:
         Raises:
             zmq.Again: no message is waiting.
         """
-        # A `Frame` knows whether more parts follow. Asking the socket costs as much
-        # as receiving.
-        part = socket.recv(NOBLOCK, copy=False)
-        if part.more:
-            while socket.recv(NOBLOCK, copy=False).more:
+        frame, has_more, source = receive_part(socket)
+        if has_more:
+            while receive_part(socket).has_more:
                 pass
             self.traffic.malformed += 1
             return None
-        frame = part.bytes
         self.traffic.frames_received += 1
         self.traffic.bytes_received += len(frame)
-        self.inflow.record_message(part)
+        self.inflow.record_message(source)
         return frame
 
     def write_frame(self, socket: Socket, frame: bytes) -> bool:
         """Send *frame*; return False if the socket cannot take it now."""
         try:
-            socket.send(frame, NOBLOCK)
+            send_part(socket, frame)
         except zmq.Again:
             return False
         self.traffic.frames_sent += 1

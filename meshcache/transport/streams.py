@@ -36,6 +36,8 @@ from meshcache.wire.requests import (
 if TYPE_CHECKING:
     import asyncio
 
+    from meshcache.transport.multiplexing import Slot
+
 
 NumberedReply: TypeAlias = tuple[int, Sequence[Item]]
 """The number of a request, and one task's items of its reply."""
@@ -60,8 +62,8 @@ class PeerRequest:
     also if the reply came after its caller had stopped waiting. If it `may_switch`, its
     caller stops waiting for a silent node once a sibling has answered.
 
-    Compiled code that has sent a request leaves its connection and number `in_flight`.
-    The node `was_silent` if a wait has ended since the last call of `is_overdue`.
+    A thread's request that was sent has its connection and number `in_flight`. The node
+    `was_silent` if compiled code has already waited in vain.
     """
 
     upstream: Upstream
@@ -74,8 +76,8 @@ class PeerRequest:
     is_answered: bool = False
     may_switch: bool = True
     silent_since: float = 0.0
-    is_slow: bool = False
-    in_flight: tuple[TcpSocket, int] | None = None
+    kept_until: float = 0.0
+    in_flight: tuple[TcpSocket | Slot, int] | None = None
     was_silent: bool = False
 
     def may_run(self, now: float) -> bool:
@@ -85,17 +87,20 @@ class PeerRequest:
     def is_overdue(self, deadline: float, now: float) -> bool:
         """Return whether to stop waiting. Call it every `POLL_INTERVAL` of silence."""
         upstream, self.silent_since = self.upstream, self.silent_since or now
-        self.is_slow = now >= self.silent_since + upstream.patience and (
+        silence = now - self.silent_since
+        is_late = silence >= upstream.late_after
+        is_slow = silence >= upstream.patience and (
             self.is_idle or self.kind not in WAITING_KINDS
         )
-        if self.is_slow and not upstream.is_replaced:
-            upstream.report_silence()
+        if (is_late or is_slow) and not upstream.gone:
+            upstream.report_silence(now, is_late=is_late)
         if self.may_run(now):
             return False
         if self.expires and not self.is_idle and now < self.wait_until:
             return upstream.is_dead
-        switches = self.is_slow and self.may_switch and upstream.is_replaced
-        return switches or upstream.gone or now >= deadline
+        if upstream.is_replaced and (is_late or (is_slow and self.may_switch)):
+            return True
+        return upstream.gone or now >= max(deadline, self.kept_until)
 
     @property
     def reply_if_lost(self) -> Sequence[Item] | None:
@@ -108,10 +113,10 @@ class PeerRequest:
         self.is_idle = self.kind != WRITE_WAIT
         return [] if self.is_idle else None
 
-    def extend_deadline(self, keepalive: Item, now: float) -> float:
-        """Return the deadline that follows from a keep-alive."""
-        self.upstream.used = True
-        return min(self.wait_until, now + keepalive[4])
+    def keep_alive(self, keepalive: Item, now: float) -> None:
+        """Extend the wait for a load, whose node has said that it goes on."""
+        self.upstream.used, self.silent_since = True, now
+        self.kept_until = min(self.wait_until, now + keepalive[4])
 
 
 _Waiter: TypeAlias = tuple[PeerRequest, float, ReplyFuture]
@@ -151,9 +156,6 @@ class Stream:
         encode_cancel: returns the frame that cancels a request.
         release: called when the stream closes.
 
-    Attributes:
-        busy_until: when the last of its writes expires.
-
     Raises:
         NotImplementedError: the loop does not support `add_reader`.
     """
@@ -178,8 +180,12 @@ class Stream:
         self._is_batching = False
         self._is_broken = False
         self.closed = False
-        self.busy_until = 0.0
         loop.add_reader(self._descriptor, self._receive)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no request is in progress. Any thread may read it."""
+        return self.closed or not (self._in_flight or self._queued)
 
     def submit(
         self, loop: asyncio.AbstractEventLoop, part: PeerRequest, deadline: float
@@ -189,9 +195,6 @@ class Stream:
         waiter = part, deadline, future
         part.is_idle = False
         if part.kind not in MERGED_KINDS:
-            self.busy_until = max(
-                self.busy_until, part.expires and part.wait_until, part.expires
-            )
             self._send(_InFlight({}, [waiter]))
         else:
             self._queued.append(waiter)
@@ -268,8 +271,7 @@ class Stream:
         now = monotonic()
         for item in keepalives:
             if sent := self._in_flight.get(item[2]):
-                part, _, future = sent.waiters[0]
-                sent.waiters[0] = part, part.extend_deadline(item, now), future
+                sent.waiters[0][0].keep_alive(item, now)
 
     def _deliver(
         self, sent: _InFlight, number: int, epoch: int, items: Sequence[Item]
@@ -314,10 +316,10 @@ class Stream:
 
     def _expire_requests(self, loop: asyncio.AbstractEventLoop) -> None:
         """Abandon the requests that are late, or whose node is gone."""
+        now = monotonic()
         self._receive()  # This also flushes unsent bytes.
         if self.closed:
             return  # The connection may belong to another thread by now.
-        now = monotonic()
         for number, sent in list(self._in_flight.items()):
             is_awaited = False
             for part, deadline, future in sent.waiters:

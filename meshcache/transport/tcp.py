@@ -14,7 +14,6 @@ import sys
 from _socket import socket as Socket  # noqa: N812 - not patched by gevent
 from collections.abc import Callable
 from contextlib import suppress
-from math import ceil
 from typing import Final, Protocol, final
 from weakref import WeakSet
 
@@ -27,16 +26,26 @@ from meshcache.transport.channel import (
     report_handshake_failure,
 )
 from meshcache.transport.keys import Keyring
+from meshcache.transport.threads import wait_for_socket
 
 with suppress(ImportError):  # Windows lacks them.
     from fcntl import ioctl
     from termios import TIOCOUTQ
 
 CONNECT_TIMEOUT: Final = 0.5
-"""Seconds allowed for each step of connecting."""
+"""Seconds for the TCP connection, which the kernel accepts even for a busy process."""
 
-SEND_TIMEOUT: Final = 1.0
-"""Seconds for which sending a large frame may make no progress."""
+HANDSHAKE_TIMEOUT: Final = 5.0
+"""Seconds of silence that end a handshake. Another one would only add to the work."""
+
+_TCP_OPTIONS: Final = {
+    "TCP_NODELAY": 1,
+    # Keep-alives stop a firewall from forgetting an idle connection.
+    "TCP_KEEPIDLE": 15,
+    "TCP_KEEPALIVE": 15,  # The same on macOS.
+    "TCP_KEEPINTVL": 5,
+    "TCP_KEEPCNT": 3,
+}
 
 _holders: WeakSet[Holder] = WeakSet()
 
@@ -60,6 +69,7 @@ class TcpSocket:
 
     Attributes:
         channel: sends and receives the frames.
+        patience: seconds that `recv` waits.
     """
 
     def __init__(
@@ -70,7 +80,11 @@ class TcpSocket:
             channel = create_channel(socket, key, max_frame, server=server)
         self.channel: Final = channel
         self.closed = False
-        socket.setsockopt(network.IPPROTO_TCP, network.TCP_NODELAY, 1)
+        self.patience = 0.0
+        socket.setsockopt(network.SOL_SOCKET, network.SO_KEEPALIVE, 1)
+        for name, value in _TCP_OPTIONS.items():
+            if (option := getattr(network, name, None)) is not None:
+                socket.setsockopt(network.IPPROTO_TCP, option, value)
         close_in_child(self)
 
     def fileno(self) -> int:
@@ -85,6 +99,21 @@ class TcpSocket:
                 return any(ioctl(self.fileno(), TIOCOUTQ, bytes(4)))
         return False
 
+    def send(self, frame: bytes, flags: int = 0) -> None:
+        """Send a frame. What the peer does not take in time is left for `recv` to send.
+
+        Raises:
+            OSError: the connection is lost.
+        """
+        # Python's own sockets would restart their timeout after each signal.
+        with suppress(BlockingIOError):
+            self.channel.send(frame, flags or isinstance(self.channel, Channel))
+
+    def wait(self) -> bool:
+        """Wait until `recv` can make progress; return False after `patience`."""
+        fd, is_sending = self.fileno(), bool(self.channel.unsent)
+        return fd < 0 or wait_for_socket(fd, self.patience, is_sending=is_sending)
+
     def recv(self, flags: int = 0) -> bytes:
         """Return the next frame.
 
@@ -93,11 +122,17 @@ class TcpSocket:
             OSError: the connection is lost.
         """
         channel = self.channel
-        if channel.unsent:
-            channel.flush(1)
         frame = channel.next() if channel.begun else None
         while frame is None:
-            frame = channel.take(flags)
+            if channel.unsent:
+                channel.flush(1)
+            # This reads once more after a timeout, as it may have waited for the GIL.
+            is_last = flags or not self.wait()
+            try:
+                frame = channel.take(1)
+            except BlockingIOError:
+                if is_last:
+                    raise
         return frame
 
     def detach(self) -> int:
@@ -119,7 +154,7 @@ def connect(
     patience: float,
     within: float = CONNECT_TIMEOUT,
     *,
-    is_unwanted: Callable[[], bool] = bool,
+    is_unwanted: Callable[[float], bool] = lambda _silence: False,
 ) -> TcpSocket:
     """Connect to *address*, and complete the TLS handshake if there is a key.
 
@@ -128,12 +163,14 @@ def connect(
         key: the cluster key; None for an insecure cluster.
         max_frame: the size of the largest frame that is accepted.
         patience: seconds that `recv` waits.
-        within: seconds for each step.
-        is_unwanted: asked while the handshake is silent; ends it if it returns True.
+        within: seconds for the TCP connection.
+        is_unwanted: asked with the seconds for which the handshake has been silent;
+            ends it if it returns True.
 
     Raises:
         PermissionError: the handshake failed, as it does with another key.
-        OSError: nothing answered in time.
+        TimeoutError: the port is open, but its process is silent.
+        OSError: the port cannot be reached.
     """
     socket: Socket | None = None
     connection = None
@@ -145,38 +182,34 @@ def connect(
         socket.settimeout(within)
         socket.connect(found[4])
         socket.settimeout(None)
-        _set_timeout(socket, SEND_TIMEOUT, network.SO_SNDTIMEO)
-        _set_timeout(socket, min(patience, within), network.SO_RCVTIMEO)
+        _set_timeout(socket, patience, network.SO_SNDTIMEO, network.SO_RCVTIMEO)
         connection = TcpSocket(socket, key, max_frame, server=False)
-        _shake_hands(socket, connection.channel, ceil(within / patience), is_unwanted)
-        _set_timeout(socket, patience, network.SO_RCVTIMEO)
+        connection.patience = patience
+        socket.setblocking(False)
+        _shake_hands(connection, is_unwanted)
+        socket.setblocking(True)
     except (OSError, ValueError) as error:
         if socket is not None:
             socket.close()
         report_handshake_failure(address, error)
-        refused = connection is not None and not isinstance(error, BlockingIOError)
-        code = errno.EACCES if refused else errno.EHOSTUNREACH
+        code = errno.EHOSTUNREACH
+        if connection is not None:
+            is_silent = isinstance(error, BlockingIOError)
+            code = errno.ETIMEDOUT if is_silent else errno.EACCES
         raise OSError(code, f"{address}: {error}") from None
     return connection
 
 
-def _shake_hands(
-    socket: Socket, channel: Channel, polls: int, is_unwanted: Callable[[], bool]
-) -> None:
+def _shake_hands(connection: TcpSocket, is_unwanted: Callable[[float], bool]) -> None:
     """Wait outside OpenSSL, so that a silent peer does not delay a fork."""
+    silence = 0.0
     while True:
-        socket.setblocking(False)
-        try:
-            with suppress(BlockingIOError), delay_forks():
-                return channel.shake()
-        finally:
-            socket.setblocking(True)
-        try:
-            socket.recv(1, network.MSG_PEEK)
-        except BlockingIOError:
-            polls -= 1
-            if polls <= 0 or is_unwanted():
-                raise
+        with suppress(BlockingIOError), delay_forks():
+            return connection.channel.shake()
+        while not connection.wait():
+            silence += connection.patience
+            if silence >= HANDSHAKE_TIMEOUT or is_unwanted(silence):
+                raise BlockingIOError(errno.EAGAIN, "the handshake got no answer")
 
 
 def connect_with_keyring(
@@ -184,18 +217,15 @@ def connect_with_keyring(
     keyring: Keyring,
     max_frame: int,
     patience: float,
-    within: float,
     *,
-    is_unwanted: Callable[[], bool],
+    is_unwanted: Callable[[float], bool],
 ) -> TcpSocket:
     """Call `connect` with each key until a handshake succeeds."""
     keys = keyring.list_keys(address)
     while True:
         key = keys.pop(0)
         try:
-            socket = connect(
-                address, key, max_frame, patience, within, is_unwanted=is_unwanted
-            )
+            socket = connect(address, key, max_frame, patience, is_unwanted=is_unwanted)
         except PermissionError:
             if not keys:
                 raise

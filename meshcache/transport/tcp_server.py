@@ -3,9 +3,9 @@
 It replies to each request from this host's store (`wire.requests`). Requests that have
 to wait go to the engine, whose replies come back through `send_later`.
 
-One thread accepts connections. After the handshake it passes them to a compiled thread
-that never takes the GIL, so a busy application does not delay them. That thread queues
-the frames that it cannot answer for the first one, and goes on with the next.
+A compiled thread accepts the connections, shakes hands and answers without the GIL, so
+a busy application does not delay it. It queues the frames that it cannot answer for a
+Python thread, and goes on with the next. Without it, that thread does everything.
 
 A client without the cluster key gets no further than the handshake, and the oldest
 handshakes are dropped when there are too many. Without a key every client is untrusted,
@@ -14,7 +14,6 @@ so the total size of partial frames is limited, as in `inflow`.
 
 from __future__ import annotations
 
-import errno
 import logging
 import os
 from _socket import socket as Socket  # noqa: N812 - not patched by gevent
@@ -25,23 +24,18 @@ from itertools import count
 from typing import Any, Final, NamedTuple, TypeAlias, final
 
 from meshcache import native
-from meshcache.forks import delay_forks
+from meshcache.forks import delay_forks, watch_forks
 from meshcache.transport.descriptors import HARD_RESERVE_DIVISOR, Descriptors
+from meshcache.transport.identity import create_compiled_context
 from meshcache.transport.inflow import MAX_PARTIAL_MESSAGES
 from meshcache.transport.interfaces import RequestHandler
+from meshcache.transport.nonblocking import create_waker, drain, wake
 from meshcache.transport.tcp import TcpSocket, close_in_child
-from meshcache.transport.threads import (
-    create_waker,
-    drain,
-    new_poller,
-    pause,
-    start_thread,
-    wake,
-)
+from meshcache.transport.threads import new_poller, pause, start_thread
 from meshcache.transport.traffic import Traffic
 from meshcache.wire.requests import GOODBYE
 
-FrameHandler: TypeAlias = Callable[[bytes, bytes], bytes | None]
+FrameHandler: TypeAlias = Callable[[Hashable, bytes], bytes | None]
 """Takes a connection's name and a frame; returns the immediate reply, if any."""
 
 MAX_HANDSHAKES: Final = 64
@@ -111,23 +105,35 @@ class TcpServer:
         self._poller.register(self._waker, _READABLE)
         self._compiled: Any = None
         self._compiled_poller: Any = None
-        self._compiled_clients: set[int] = set()
+        self._is_wanted = self._is_prepared = False
+        self._added: deque[Socket] = deque()
         self._join_compiled: Callable[[float], bool] = lambda _timeout: True
         self._join = start_thread("tcp", self._run)
 
     def add_listener(self, listener: Socket) -> int:
         """Accept connections from *listener* as well, and return its port."""
         close_in_child(listener)
-        self._listeners[listener.fileno()] = listener
-        self._poller.register(listener.fileno(), _READABLE)
-        wake(self._wake_fd)  # poll(2), unlike epoll, has to be restarted.
+        self._added.append(listener)
+        wake(self._wake_fd)
         port: int = listener.getsockname()[1]
         return port
+
+    def expect_clients(self) -> None:
+        """Load TLS and start the compiled thread, before a client has to wait for it.
+
+        That takes megabytes, which a cluster of one host does not need.
+        """
+        self._is_wanted = True
+        wake(self._wake_fd)
 
     def send_later(
         self, connection: Hashable, frame: bytes, on_lost: Callable[[], object]
     ) -> None:
-        """Queue a reply. The server's thread calls *on_lost* if the client is gone."""
+        """Send a reply, and have *on_lost* called if the client is gone."""
+        if self._compiled is not None:
+            if not self._send_compiled(connection, frame):
+                on_lost()
+            return
         self._late_replies.append((connection, _LateReply(frame, on_lost)))
         if len(self._late_replies) <= 1:  # Otherwise the thread has been woken.
             wake(self._wake_fd)
@@ -138,16 +144,20 @@ class TcpServer:
         Any thread may call this.
         """
         compiled, handler = self._compiled, self._get_handler()
-        if compiled is None or handler is None:
+        if compiled is None:
             return
-        compiled.configure(*handler.get_context())
+        if handler is not None:
+            compiled.configure(*handler.get_context())
         if (counts := compiled.counted()) is not None:
-            frames, received, sent, *keys = counts
+            frames, received, sent, *keys, refused, endless = counts
+            self._traffic.refused_keys += refused
+            self._traffic.endless += endless
             self._traffic.frames_received += frames
             self._traffic.frames_sent += frames
             self._traffic.bytes_received += received
             self._traffic.bytes_sent += sent
-            handler.record_served(*keys)
+            if handler is not None:
+                handler.record_served(*keys)
 
     def close(self) -> None:
         """Stop the threads, and close all connections after a goodbye."""
@@ -167,12 +177,20 @@ class TcpServer:
                 with suppress(OSError):
                     self._send(client, GOODBYE)
             self._drop(fd)
+        if self._compiled is not None:
+            self._compiled.close(GOODBYE)
         self.update_compiled()
         self._compiled = self._compiled_poller = None
-        for listener in self._listeners.values():
+        for listener in (*self._listeners.values(), *self._added):
             listener.close()
         for fd in {self._waker, self._wake_fd}:
             os.close(fd)
+
+    def after_fork_in_child(self) -> None:
+        """Close the connections that the compiled thread has accepted."""
+        compiled, self._compiled = self._compiled, None
+        if compiled is not None:
+            compiled.close_inherited()
 
     # --- the thread --------------------------------------------------------------
 
@@ -185,6 +203,7 @@ class TcpServer:
                     self._guard(fd, self._accept, self._listeners[fd])
                 elif fd == self._waker:
                     drain(fd)
+                    self._guard(fd, self._update_listeners)
                     self._guard(fd, self._send_late_replies)
                     self._guard(fd, self._serve_queued)
 
@@ -194,48 +213,74 @@ class TcpServer:
         except Exception:  # noqa: BLE001 - other clients still need the thread
             self._traffic.errors += 1
             _log.exception(
-                "unexpected error while serving a request from another host; "
-                "closing its connection. Please report this as a bug."
+                "unexpected error while serving a request from another host. "
+                "Please report this as a bug."
             )
             self._drop(fd)
 
-    def _pass_to_compiled(self, fd: int, client: _Client) -> None:
-        """Let the compiled thread serve a connection from now on, if there is one."""
-        if self._compiled is None:
-            if (kind := native.desk()) is None:
-                return
-            self._compiled_poller = poller = new_poller()
-            max_partial_bytes = MAX_PARTIAL_MESSAGES * self._max_frame
-            compiled = kind(poller.fileno(), self._wake_fd, max_partial_bytes)
-            self._join_compiled = start_thread("requests", compiled.run)
-            self._compiled = compiled
+    def _update_listeners(self) -> None:
+        while self._added:
+            listener = self._added.popleft()
+            self._listeners[listener.fileno()] = listener
+            if self._compiled is None:
+                self._poller.register(listener.fileno(), _READABLE)
+            else:
+                self._compiled.listen(listener.fileno())
+        if self._is_wanted:
+            self._start_compiled()
+
+    def _start_compiled(self) -> None:
+        """Leave the listeners to the compiled thread, if there can be one."""
+        if self._is_prepared or (kind := native.desk()) is None:
+            return
+        self._is_prepared = True
+        with delay_forks():
+            context = None if self._key is None else create_compiled_context(self._key)
+        if context is None and self._key is not None:
+            return
+        self._compiled_poller = poller = new_poller()
+        limits = self._max_frame, MAX_PARTIAL_MESSAGES * self._max_frame, MAX_HANDSHAKES
+        compiled = kind(poller.fileno(), self._wake_fd, context, *limits)
+        self._join_compiled = start_thread("requests", compiled.run)
+        self._compiled = compiled
+        watch_forks(self)
         self.update_compiled()
-        if self._compiled.trust(fd, client.socket.channel, hash(client.name)):
+        for fd in self._listeners:
             self._poller.unregister(fd)
-            self._compiled_clients.add(fd)
+            compiled.listen(fd)
 
     def _serve_queued(self) -> None:
-        """Handle the frames and the errors that the compiled thread has queued."""
-        if not self._compiled:
+        """Handle the frames that the compiled thread has queued."""
+        if self._compiled is None:
             return
-        for fd, route, frame in self._compiled.take():
-            client = self._clients.get(fd)
-            if client is None or hash(client.name) != route:
-                continue
-            if isinstance(frame, bytes):
-                self._guard(fd, self._answer, client, frame)
-            else:
-                self._traffic.endless += frame == errno.ENOBUFS
-                self._drop(fd)
+        for route, frame in self._compiled.take():
+            self._guard(self._waker, self._answer_queued, route, frame)
         self.update_compiled()  # A segment may have been resized.
 
-    def _answer(self, client: _Client, frame: bytes) -> None:
+    def _answer_queued(self, route: int, frame: bytes) -> None:
+        if (reply := self._answer(route, frame)) is not None:
+            self._send_compiled(route, reply)
+
+    def _send_compiled(self, route: Hashable, frame: bytes) -> bool:
+        """Send a frame; return False if its connection is lost."""
+        self._count_sent(frame)
+        return bool(self._compiled.send(route, frame))
+
+    def _answer(self, connection: Hashable, frame: bytes) -> bytes | None:
         self._traffic.frames_received += 1
         self._traffic.bytes_received += len(frame)
-        if (reply := self._handle_frame(client.name, frame)) is not None:
-            self._send(client, reply)
+        return self._handle_frame(connection, frame)
+
+    def _count_sent(self, frame: bytes) -> None:
+        self._traffic.frames_sent += 1
+        self._traffic.bytes_sent += len(frame)
+
+    # --- connections that are served in Python -----------------------------------
 
     def _accept(self, listener: Any) -> None:
+        self._start_compiled()
+        if self._compiled is not None:
+            return
         try:
             fd, _ = listener._accept()  # noqa: SLF001 - all that _socket has
         except (BlockingIOError, ConnectionError):
@@ -264,10 +309,6 @@ class TcpServer:
                 reply.on_lost()
                 continue
             client = self._clients[fd]
-            if fd in self._compiled_clients:
-                if not self._send(client, reply.frame):
-                    reply.on_lost()
-                continue
             client.backlog.append(reply)
             try:
                 self._send_backlog(client)
@@ -281,14 +322,9 @@ class TcpServer:
             self._send(client, client.backlog[0].frame)
             client.backlog.popleft()
 
-    def _send(self, client: _Client, frame: bytes) -> bool:
-        """Send a frame; False if the compiled thread has found the connection lost."""
-        self._traffic.frames_sent += 1
-        self._traffic.bytes_sent += len(frame)
-        if (fd := client.socket.fileno()) in self._compiled_clients:
-            return bool(self._compiled.send(fd, frame))
+    def _send(self, client: _Client, frame: bytes) -> None:
+        self._count_sent(frame)
         client.socket.channel.send(frame, 1)
-        return True
 
     def _serve(self, fd: int, events: int) -> None:
         """Serve a client's requests for as long as it reads the replies."""
@@ -298,7 +334,8 @@ class TcpServer:
             with nullcontext() if channel.open else delay_forks():
                 frame = self._read_first_frame(client, events)
             while frame is not None:
-                self._answer(client, frame)
+                if (reply := self._answer(client.name, frame)) is not None:
+                    self._send(client, reply)
                 frame = None if channel.unsent else channel.next()
         except BlockingIOError:
             pass
@@ -311,8 +348,6 @@ class TcpServer:
             self._poller.modify(fd, _WRITABLE if channel.unsent else _READABLE)
         if self._key is None and channel.begun > SMALL_FRAME_BYTES:
             self._enforce_buffer_limit()
-        elif channel.open and not (channel.begun or channel.unsent or client.backlog):
-            self._pass_to_compiled(fd, client)
 
     def _read_first_frame(self, client: _Client, events: int) -> bytes | None:
         channel = client.socket.channel
@@ -340,11 +375,7 @@ class TcpServer:
         del self._by_name[client.name]
         self._handshaking.pop(fd, None)
         self._traffic.refused_keys += not client.socket.channel.open
-        if fd in self._compiled_clients:
-            self._compiled_clients.remove(fd)
-            self._compiled.forget(fd)
-        else:
-            self._poller.unregister(fd)
+        self._poller.unregister(fd)
         client.socket.close()
         for reply in client.backlog:
             reply.on_lost()

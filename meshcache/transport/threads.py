@@ -8,7 +8,6 @@ come from the originals that gevent keeps.
 from __future__ import annotations
 
 import _thread
-import os
 import queue
 import select
 import sys
@@ -64,6 +63,16 @@ def new_poller() -> Any:
         return _get_original(select, "poll")()
 
 
+def wait_for_socket(fd: int, seconds: float, *, is_sending: bool = False) -> bool:
+    """Block the OS thread until a socket is ready; return False after *seconds*.
+
+    Unlike a socket's own timeout, these do not start again after a signal.
+    """
+    poller = _get_original(select, "poll")()
+    poller.register(fd, select.POLLIN | (select.POLLOUT if is_sending else 0))
+    return bool(poller.poll(1000 * seconds))
+
+
 def start_greenlet(run: Callable[[], object]) -> None:
     """Run *run* in a greenlet if gevent has patched threads, otherwise in a thread."""
     threading.Thread(target=run, daemon=True).start()
@@ -89,6 +98,11 @@ def start_thread(name: str, run: Callable[[], object]) -> Callable[[float], bool
 
     _get_original(_thread, "start_new_thread")(body, ())
     return lambda timeout: await_lock(ended, timeout)
+
+
+def start_detached(run: Callable[[], object]) -> None:
+    """Run *run* in an OS thread, without giving up the GIL until that has started."""
+    _get_original(_thread, "start_new_thread")(run, ())
 
 
 def await_lock(lock: Lock, timeout: float) -> bool:
@@ -135,31 +149,3 @@ class CooperativeLock:
 def _join_thread(thread: threading.Thread, timeout: float) -> bool:
     thread.join(timeout)
     return not thread.is_alive()
-
-
-# --- A descriptor by which one thread interrupts another thread's poll --------------
-
-
-def create_waker() -> tuple[int, int]:
-    """Return the descriptors to poll and to write to, in order to end a poll."""
-    if hasattr(os, "eventfd"):
-        fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-        return fd, fd
-    read, write = os.pipe()
-    os.set_blocking(read, False)
-    os.set_blocking(write, False)
-    return read, write
-
-
-def wake(fd: int) -> None:
-    """End the current poll, or the next."""
-    os.write(fd, b"\1\0\0\0\0\0\0\0")
-
-
-def drain(fd: int) -> None:
-    """Discard the pending wake-ups."""
-    try:
-        while len(os.read(fd, 4096)) == 4096:  # noqa: PLR2004 - the size just asked for
-            pass
-    except BlockingIOError:
-        return

@@ -31,7 +31,7 @@ from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.host.recovery import map_recovery
 from meshcache.host.stores import StoreHandle, open_private_store
 from meshcache.membership.settings import Settings
-from meshcache.model import Member, make_location, make_node_id
+from meshcache.model import Member, PortState, make_location, make_node_id
 from meshcache.operations import invalidations, steps, writes
 from meshcache.operations.freshness import StorePolicy
 from meshcache.operations.loads import single as loads
@@ -52,7 +52,7 @@ from meshcache.store.layout import SharedHeader
 from meshcache.store.partitions import State, state_of
 from meshcache.store.recovery.restart import can_restart, prepare_restart
 from meshcache.store.recovery.state import RecoveryState
-from meshcache.testing.network import _DIRECT_LINE, Arrival, Conditions
+from meshcache.testing.network import _DIRECT_LINE, Arrival, Conditions, Way
 from meshcache.testing.simulator import Seat, Simulator
 from meshcache.testing.timetravel import _exchange
 from meshcache.transport.streams import POLL_INTERVAL, PeerRequest
@@ -61,6 +61,7 @@ from meshcache.wire.messages import Cancel, Item, Verb, When
 from meshcache.wire.requests import (
     LEASING_KINDS,
     PENDING,
+    WAITING_KINDS,
     decode_reply,
     decode_request,
     encode_request,
@@ -192,6 +193,7 @@ class World:
         self._recovery: dict[str, mmap] = {}
         self._lingering: dict[str, StoreHandle] = {}
         self._numbers = count(1)
+        self._busy_until: dict[Seat, float] = {}
         self._runtimes: dict[Seat, Runtime] = {}
         self._caches: dict[tuple[Any, ...], Cache] = {}
         self.loads: Counter[bytes] = Counter()
@@ -223,7 +225,7 @@ class World:
         location = make_location(self.zones.get(me.host), machine)
         revision = self.revisions.get(me.host, me.revision)
         me = me._replace(node_id=make_node_id(me.node_id, revision, location))
-        return Engine(
+        engine = Engine(
             me._replace(store=host_id, weight=me.weight and place.weight),
             self.config,
             rng,
@@ -235,6 +237,8 @@ class World:
             expecting=True,
             probation=me.host in self.lazy_hosts,
         )
+        engine.liveness.ask_port = partial(self._ask_port, engine)
+        return engine
 
     def _reuse_store(self, host: str, now: float, wall_offset_ns: int) -> bool:
         place = self._lingering.pop(host, None)
@@ -524,9 +528,8 @@ class World:
         network, connected = simulator.network, server.running
 
         def receive(answer: Any) -> None:
-            nonlocal until
             if answer.items and answer.items[0][0] == PENDING:
-                until = part.extend_deadline(answer.items[0], self._now(seat))
+                part.keep_alive(answer.items[0], self._now(seat))
                 return
             del self._waiting[number]
             upstream.gone |= answer.epoch != upstream.epoch
@@ -552,8 +555,48 @@ class World:
         self.requests[part.kind] += 1
         self._waiting[number] = receive
         frame = encode_request(part.kind, number, upstream.epoch, part.strings)
-        network.send_direct(seat.name, server.name, frame, simulator.now)
+        if self._is_busy(server) and part.kind not in WAITING_KINDS:
+            self._serve(server, frame, Way(seat.name, network._lives[seat.name]))
+        else:
+            network.send_direct(seat.name, server.name, frame, simulator.now)
         self._later(seat, POLL_INTERVAL, check_timeout)
+
+    def _ask_port(self, engine: Engine, peer: Any, address: str) -> None:
+        """Do `Connections.test_port`. As over TCP, a lost packet is sent again."""
+        simulator, network = self.simulator, self.simulator.network
+        seat = next(s for s in simulator.seats if s.machine is engine)
+        server = next(s for s in simulator.seats if s.data_address == address)
+        there, back = (seat.name, server.name), (server.name, seat.name)
+
+        def poll(left: float) -> None:
+            is_open = there not in network._firewalled and not (
+                there in network._cut or back in network._cut
+            )
+            is_there = server.running and server.machine.me.epoch == peer.member.epoch
+            is_stopped = server.name in network._paused and not self._is_busy(server)
+            if is_open and is_there and not is_stopped:
+                state = PortState.ANSWERS
+            elif is_open and not is_there and address not in network._dark:
+                state = PortState.CLOSED
+            elif left <= 0:
+                state = PortState.SILENT
+            else:
+                self._later(seat, min(0.1, left), partial(poll, left - 0.1))
+                return
+            self._apply(seat, engine.on_port_tested(peer, state, self._now(seat)))
+
+        delay = 2 * network.conditions.delay
+        self._later(seat, delay, partial(poll, engine.liveness.timeout - delay))
+
+    def hold_gil(self, host: str, seconds: float) -> None:
+        """Pause the Python of a host. Its data ports answer immediate requests."""
+        for seat in self.simulator.running():
+            if seat.host == host:
+                self.simulator.pause(seat.index, seconds)
+                self._busy_until[seat] = seat.paused_until
+
+    def _is_busy(self, seat: Seat) -> bool:
+        return seat.running and self.simulator.now < self._busy_until.get(seat, 0.0)
 
     def _send_cancel(self, seat: Seat, server: Seat, number: int) -> None:
         """Cancel a request. Both use one connection, so they arrive in order."""

@@ -72,7 +72,7 @@ def serve_request(frame, *, compiled):
         serve_read, place.store.segments, place.store.shared, frame, EPOCH, now, 99
     )
     request = r.decode_request(frame)
-    reply = office.ask(frame, b"route") if compiled and office else None
+    reply = office.ask(frame) if compiled and office else None
     assert reply is None or request is not None
     replies = [reply or engine.request_handler.answer(b"route", frame, now)]
     if replies == [None] and request and request.kind in r.WAITING_KINDS:

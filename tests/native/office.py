@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import select
 import socket
-from _socket import socket as Socket  # noqa: N812 - as in tcp.py
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
@@ -14,6 +13,9 @@ from meshcache.engine.requests.reads import ServingContext
 from meshcache.store.layout import SharedHeader
 from meshcache.store.store import Store
 from meshcache.transport.channel import create_channel
+
+ROUTE = 1 << 32
+"""The name that a desk gives its first connection."""
 
 
 @contextmanager
@@ -34,28 +36,29 @@ class Office:
     """A desk that takes one turn at a time, and a caller."""
 
     def __init__(self, shelf: ServingContext) -> None:
-        self.sockets = [Socket(fileno=one.detach()) for one in socket.socketpair()]
-        ends = zip(self.sockets, (False, True), strict=True)
-        self.caller, self.end = (
-            create_channel(one, None, 10**6, server=server) for one, server in ends
-        )
+        self.listener, self.socket = (socket.socket(socket.AF_UNIX) for _ in range(2))
+        self.listener.bind("")
+        self.listener.setblocking(False)
+        self.listener.listen()
+        self.socket.connect(self.listener.getsockname())
+        self.caller = create_channel(self.socket, None, 10**6, server=False)
         self.poller = select.epoll()
         self.waker = os.eventfd(1)
-        self.fd = self.sockets[1].fileno()
         self.poller.register(self.waker, select.EPOLLIN)
-        self.desk = native.desk()(self.poller.fileno(), self.waker, 10**7)
+        self.desk = native.desk()(
+            self.poller.fileno(), self.waker, None, 10**6, 10**7, 1
+        )
         self.desk.configure(*shelf)
-        self.desk.trust(self.fd, self.end, 0)
-
-    def turn(self) -> list[bytes | int]:
-        """Let the desk work; return the frames and errors that it leaves to Python."""
+        self.desk.listen(self.listener.fileno())
         self.desk.run()
-        return [frame for _, _, frame in self.desk.take()]
 
-    def ask(self, frame: bytes, by: bytes = b"") -> bytes | None:
+    def turn(self) -> list[bytes]:
+        """Let the desk work; return the frames that it leaves to Python."""
+        self.desk.run()
+        return [frame for _, frame in self.desk.take()]
+
+    def ask(self, frame: bytes) -> bytes | None:
         """Return the answer to a request; None if it is left to Python."""
-        self.desk.forget(self.fd)
-        self.desk.trust(self.fd, self.end, hash(by))
         self.caller.send(frame, 1)
         while not (left := self.turn()):
             self.caller.flush(1)
@@ -66,7 +69,8 @@ class Office:
         return None
 
     def close(self) -> None:
+        self.desk.close(b"")
         self.poller.close()
         os.close(self.waker)
-        for each in self.sockets:
+        for each in self.listener, self.socket:
             each.close()

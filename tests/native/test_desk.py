@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import time
 from array import array
 from contextlib import suppress
@@ -26,7 +25,6 @@ from meshcache.store.layout import (
     Words,
 )
 from meshcache.store.remote_leases import list_member_leases, list_request_leases
-from meshcache.transport.channel import Channel
 from meshcache.wire.messages import Item, LoadLease, Verb, When
 from meshcache.wire.recovery import Invalidation, Scope
 from meshcache.wire.requests import (
@@ -47,7 +45,7 @@ from meshcache.wire.requests import (
     encode_verb,
     encode_want,
 )
-from tests.native.office import Office, expect_wakeup
+from tests.native.office import ROUTE, Office, expect_wakeup
 
 KEYS = [b"c\0s%d" % number for number in range(40)]
 EPOCH, MOST = 8, 100_000
@@ -94,7 +92,7 @@ def test_replies_to_reads_match_python(office, store):
         assert {HIT, MISS} == {item[0] for item in items}
     sizes = sum(map(len, frames)), sum(map(len, answers))
 
-    assert (len(frames), *sizes, *counts) == office.desk.counted()
+    assert (len(frames), *sizes, *counts, 0, 0) == office.desk.counted()
     assert office.desk.counted() is None
 
 
@@ -120,14 +118,13 @@ def test_an_unsupported_request_is_left_to_python_and_delays_no_later_one(
 
 def test_a_client_that_does_not_read_is_not_read_until_it_does(office):
     sent = 0
-    while not office.end.unsent:
+    while not sent or office.desk.counted():
         office.caller.send(encode_request(READ, sent, EPOCH, KEYS * 50), 1)
         sent += 1
         assert not office.turn()
-    unsent = office.end.unsent
     office.caller.send(encode_request(READ, sent, EPOCH, KEYS), 1)
     office.turn()
-    assert unsent == office.end.unsent
+    assert office.desk.counted() is None
 
     numbers = []
     for _ in range(10_000):
@@ -152,22 +149,12 @@ def test_the_queue_for_python_is_bounded_and_loses_no_frame(office):
     assert (21, 100) == (max(batches), sum(batches))
 
 
-def test_a_closed_connection_is_reported_once(office):
-    office.sockets[0].close()
+def test_a_reply_to_a_closed_connection_is_reported_as_lost(office):
+    assert office.desk.send(ROUTE, b"in time")
+    office.socket.close()
 
-    assert [[errno.ECONNRESET], []] == [office.turn(), office.turn()]
-    assert not office.desk.send(office.fd, b"late")
-
-
-def test_a_channel_in_python_is_not_served(office):
-    frame = encode_request(READ, 1, EPOCH, KEYS)
-    office.desk.forget(office.fd)
-    office.caller.send(frame, 1)
-    in_python = Channel(office.sockets[1], None, 9, server=True)
-
-    assert not office.desk.trust(office.fd, in_python, 0)
     assert not office.turn()
-    assert frame == office.end.take(1)
+    assert not office.desk.send(ROUTE, b"late")
 
 
 def test_a_resized_segment_answers_no_request(office, store):
@@ -186,7 +173,7 @@ TERMS = encode_terms(b"a" * 16, 60.0, (3, 4))
 
 def take(office, *keys, newer_than=0, how=TERMS):
     wants = [encode_want(key, newer_than) for key in keys]
-    came = office.ask(encode_request(TAKE, 7, EPOCH, [how, *wants]), b"one")
+    came = office.ask(encode_request(TAKE, 7, EPOCH, [how, *wants]))
     return came and [item[:2] for item in decode_reply(came).items]
 
 
@@ -227,7 +214,7 @@ def test_a_miss_grants_a_lease_and_its_fill_is_stored(office, store):
         one for one, _ in list_member_leases(store, b"a" * 16)
     ]
     assert [lease._replace(version=0)] == [
-        one for one, _ in list_request_leases(store, b"one", 7)
+        one for one, _ in list_request_leases(store, ROUTE, 7)
     ]
     label = store.rows[hashed >> SEGMENT_SHIFT][lease.row * ROW_WORDS + Row.TAGS]
     assert make_label(MISSING, (3, 4)) == label
@@ -246,7 +233,7 @@ def test_fills_and_sets_are_stored_and_acknowledged(office, store):
 
     assert (HIT, b"", 0, generation, 0.0) == written
     assert b"w" == held(store)
-    assert (1, 1) == office.desk.counted()[4:]
+    assert (1, 1) == office.desk.counted()[4:6]
 
 
 @pytest.mark.parametrize("began_in_closure", [False, True])

@@ -39,18 +39,14 @@ class Wires:
 
     def __init__(self, stack, listener, nodes, patience=0.001):
         self.pool = connections.Connections(Keyring(None), 999, lambda _: CANCEL, bool)
-        self.pool._connect = self.refuse
+        self.pool._pool.grow = lambda *_: None
         self.ends, self.sockets = [], []
         for node in range(nodes):
             address = "{}:{}".format(*listener.getsockname())
             self.sockets.append(connect(address, None, 999, patience))
             self.ends.append(stack.enter_context(listener.accept()[0]))
-            self.pool._release(str(node), self.sockets[-1])
+            self.pool._pool.release(str(node), self.sockets[-1])
             stack.callback(self.sockets[-1].close)
-
-    @staticmethod
-    def refuse(*_):
-        raise ConnectionRefusedError
 
     def make_parts(self, kind):
         upstreams = (Upstream(None, str(node), EPOCH) for node in range(len(self.ends)))
@@ -93,7 +89,7 @@ def exchange(listener, kind, streams):
             (p.is_idle, p.is_answered, p.upstream.gone, p.in_flight) for p in parts
         ]
         idle = [
-            (len(wires.pool._idle[str(n)]), s.closed)
+            (len(wires.pool._pool.idle[str(n)]), s.closed)
             for n, s in enumerate(wires.sockets)
         ]
         return [items or items is None for items in found], states, idle

@@ -6,9 +6,7 @@ from array import array
 from dataclasses import replace
 from typing import Any
 
-from meshcache.engine.cluster.peers import Peer
 from meshcache.engine.cluster.router import Routes
-from meshcache.engine.cluster.upstreams import Upstream
 from meshcache.hashing import PARTITIONS
 from meshcache.model import make_node_id
 from meshcache.operations.region import Region
@@ -37,6 +35,8 @@ def away(region: Region) -> Any:
     engine._cluster.router.routes = Routes(
         table.host_ids, table.host_ids, {other.host_id}, runtime.me.host_id
     )
-    upstream = Upstream(Peer(other, clock=(0.0, 0.0)), other.data_address, other.epoch)
+    peer = engine._cluster.peers.update(other)
+    peer.clock = 0.0, 0.0
+    upstream = engine.upstreams._create(peer, other.data_address)
     engine.upstreams.by_host[other.host_id] = upstream
     return runtime

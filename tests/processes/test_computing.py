@@ -36,6 +36,9 @@ CALLS = {
     "read after another host has connected": """(
         socket.create_connection((host, port)) and cache.get(key) == 1
     )""",
+    "read on a new connection": """(
+        node._runtime.connections.sweep(()) or cache.get(key) == 1
+    )""",
     "writes": """(
         cache.incr(key) > 1 and not cache.add(key, 1) and cache.touch(key, 60)
         and cache.delete(key) and cache.add(key, 1)
@@ -79,7 +82,7 @@ def test_a_call_is_served_while_another_thread_holds_the_gil(tmp_path, call):
             read(reader.stdout.fileno(), found, 1)
             return found.value
 
-        assert b"y" == answer(ctypes.CDLL(None).read)  # A handshake needs the GIL.
+        assert b"y" == answer(ctypes.CDLL(None).read)  # The hosts settle.
         answers = [answer(still.read) for _ in range(5)]
         reader.stdin.close()
 

@@ -18,6 +18,7 @@ import pytest
 from meshcache import native
 from meshcache.transport import channel as channels
 from meshcache.transport.channel import Channel, create_channel
+from meshcache.transport.tcp import connect
 
 KEY = b"k" * 32
 
@@ -69,20 +70,29 @@ def test_a_signal_handler_that_raises_ends_a_wait(make, sockets):
         signal.signal(signal.SIGALRM, before)
 
 
-def test_read_resumes_after_a_signal_handler_returns(make, sockets):
-    end, seen = make(sockets[0], None, 9, server=False), []
+@pytest.mark.parametrize("size", [1, 20_000_000])
+def test_frequent_signals_do_not_switch_a_timeout_off(make, size):
+    caller, signals, has_ended = threading.get_ident(), [], threading.Event()
 
-    def look(*_: object) -> None:
-        seen.append(True)
-        sockets[1].send(b"\1\0\0\0x")
+    def profile():
+        while len(signals) < 2000 and not has_ended.wait(0.002):
+            signals.append(signal.pthread_kill(caller, signal.SIGUSR1))
 
-    before = signal.signal(signal.SIGALRM, look)
-    signal.setitimer(signal.ITIMER_REAL, 0.05)
-    try:
-        assert b"x" == end.take(0)
-        assert seen
-    finally:
-        signal.signal(signal.SIGALRM, before)
+    before = signal.signal(signal.SIGUSR1, lambda *_: None)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        end = connect("{}:{}".format(*silent.getsockname()), None, 9, patience=0.05)
+        (profiler := threading.Thread(target=profile)).start()
+        try:
+            end.send(bytes(size))
+            with pytest.raises(BlockingIOError):
+                end.recv()
+        finally:
+            has_ended.set()
+            profiler.join()
+            signal.signal(signal.SIGUSR1, before)
+            end.close()
+
+    assert len(signals) < 2000
 
 
 def test_two_threads_cannot_use_one_compiled_channel_at_once(sockets):

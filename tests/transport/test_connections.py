@@ -6,6 +6,7 @@ import asyncio
 import ctypes
 import gc
 import os
+import select
 import socket
 import struct
 import sys
@@ -21,8 +22,9 @@ from meshcache.clock import monotonic
 from meshcache.config import Config
 from meshcache.engine.cluster.peers import Peer
 from meshcache.engine.cluster.upstreams import Upstream
-from meshcache.model import Member, NodeId, State
-from meshcache.transport.connections import DELIVERY_TIMEOUT, Connections
+from meshcache.model import Member, NodeId, PortState, State
+from meshcache.transport.connections import Connections
+from meshcache.transport.pool import DELIVERY_TIMEOUT, MAX_BORROWED
 from meshcache.transport.streams import POLL_INTERVAL, PeerRequest
 from meshcache.transport.tcp import TcpSocket
 from meshcache.transport.zeromq import ZmqTransport
@@ -30,6 +32,7 @@ from meshcache.wire.frames import FrameCodec
 from meshcache.wire.messages import Cancel
 from meshcache.wire.requests import (
     HIT,
+    LOAD,
     READ,
     READ_COPY,
     TAKE,
@@ -37,6 +40,7 @@ from meshcache.wire.requests import (
     decode_request,
     encode_reply,
 )
+from tests.transport.ends import break_accepted, list_accepted
 
 EPOCH = 7
 PATIENCE = 10.0
@@ -53,6 +57,7 @@ class Node:
         self.upstream = Upstream(Peer(member), data, EPOCH)
         self.asked: list[list[bytes]] = []
         self.handed_on: list[bytes] = []
+        self.routes: set[object] = set()
         self.silent = False
         self.before: Callable[[], object] = lambda: None
         self.transport.set_request_handler(self.answer)
@@ -72,13 +77,14 @@ class Node:
         self.turning.join(PATIENCE)
         self.transport.close()
 
-    def answer(self, _by: bytes, frame: bytes) -> bytes | None:
+    def answer(self, route: object, frame: bytes) -> bytes | None:
+        self.routes.add(route)
         asked = decode_request(frame)
         if asked is None:
             return None
         self.asked.append(asked.strings)
         self.before()
-        if self.silent:
+        if self.silent or asked.kind == LOAD:
             return None
         items = [(HIT, key, 1, 1, 1.0) for key in asked.strings]
         return encode_reply(asked.number, EPOCH, items)
@@ -86,7 +92,7 @@ class Node:
     @property
     def callers(self) -> int:
         """How many connections have been made to it and not closed."""
-        return len(self.transport._tcp._clients)
+        return len(list_accepted(self.upstream.address))
 
     def part(self, *keys: bytes) -> PeerRequest:
         return PeerRequest(self.upstream, READ, keys)
@@ -288,8 +294,7 @@ def test_only_idempotent_requests_are_resent_after_a_broken_connection(
 ):
     caller, owner = node(), node()
     owner.silent = True
-    server = owner.transport._tcp
-    owner.before = lambda: [server._drop(fd) for fd in list(server._clients)]
+    owner.before = lambda: break_accepted(owner.upstream.address)
 
     part = PeerRequest(owner.upstream, kind, (b"a",))
     assert [came] == read(connections_of(caller), part)
@@ -301,7 +306,7 @@ def test_a_request_on_a_connection_that_broke_while_idle_counts_as_not_executed(
     caller, owner = node(), node()
     mine = connections_of(caller)
     assert [[b"k"]] == values(mine.exchange([owner.part(b"k")], monotonic() + PATIENCE))
-    (idle,) = mine._idle[owner.upstream.address]
+    (idle,) = mine._pool.idle[owner.upstream.address]
     idle._socket.shutdown(socket.SHUT_WR)
 
     answers = values(read(mine, PeerRequest(owner.upstream, WRITE, (b"k",))))
@@ -312,20 +317,74 @@ def test_a_request_on_a_connection_that_broke_while_idle_counts_as_not_executed(
 # --- threads ----------------------------------------------------------------------
 
 
-def test_threads_reuse_idle_connections_and_never_wait_for_one(node):
+def test_any_number_of_threads_and_loops_use_a_few_connections(node, read):
     caller, owner = node(), node()
-    mine = connections_of(caller)
+    mine, together = connections_of(caller), threading.Barrier(24, timeout=PATIENCE)
 
     def several(number: int) -> bool:
-        keys = [b"%d %d" % (number, n) for n in range(50)]
-        return all(
-            [[key]] == values(mine.exchange([owner.part(key)], monotonic() + PATIENCE))
-            for key in keys
+        together.wait()
+        keys = [b"%d %d" % (number, n) * (30_000 if n == 5 else 1) for n in range(10)]
+        return all([[key]] == values(read(mine, owner.part(key))) for key in keys)
+
+    with ThreadPoolExecutor(24) as pool:
+        assert all(pool.map(several, range(24)))
+    assert len(owner.routes) <= MAX_BORROWED + 2
+
+
+@pytest.mark.parametrize("kind", [READ, LOAD])
+def test_unanswered_requests_block_no_other_call(node, read, until, kind):
+    mine, owner = connections_of(node()), node()
+    parts = [PeerRequest(owner.upstream, kind, [b"slow"]) for _ in range(12)]
+    owner.silent = True
+    with ThreadPoolExecutor(12) as pool:
+        waiting = [pool.submit(read, mine, part, seconds=60) for part in parts]
+        try:
+            until(lambda: len(owner.handed_on) == 12)
+            owner.silent = False
+
+            assert [[b"k"]] == values(read(mine, owner.part(b"k")))
+            assert not any(each.done() for each in waiting)
+        finally:
+            owner.upstream.gone = True
+
+
+def test_late_replies_close_no_connection(node, read):
+    mine, owner = connections_of(node()), node()
+    read(mine, owner.part(b"first"))
+    owner.before = (late := threading.Event()).wait
+    answers = [read(mine, owner.part(b"late"), seconds=0.01) for _ in range(6)]
+    late.set()
+
+    assert [[None]] * 6 == answers
+    assert [[b"next"]] == values(read(mine, owner.part(b"next")))
+    assert len(owner.routes) == owner.callers <= MAX_BORROWED + 1
+
+
+def test_a_silent_node_gets_one_handshake_from_all_callers(node, read):
+    mine, owner = connections_of(node()), node()
+    with (
+        socket.create_server(("127.0.0.1", 0)) as silent,
+        ThreadPoolExecutor(8) as pool,
+    ):
+        owner.upstream.address = "{}:{}".format(*silent.getsockname())
+        calls = pool.map(
+            lambda _: read(mine, owner.part(b"k"), seconds=0.03), range(16)
         )
 
-    with ThreadPoolExecutor(4) as pool:
-        assert all(pool.map(several, range(16)))
-    assert owner.callers <= 4
+        assert [[None]] * 16 == [*calls]
+        assert PortState.SILENT is mine.test_port(owner.upstream, 0.05)
+        with silent.accept()[0]:
+            assert ([], [], []) == select.select([silent], [], [], 0)
+
+
+def test_both_ends_of_an_idle_connection_send_keepalives(node):
+    mine, owner = connections_of(node()), node()
+    assert PortState.ANSWERS is mine.test_port(owner.upstream, PATIENCE)
+    (idle,) = mine._pool.idle[owner.upstream.address]
+
+    for descriptor in idle.fileno(), *list_accepted(owner.upstream.address):
+        with socket.socket(fileno=os.dup(descriptor)) as end:
+            assert end.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
 
 
 def test_connections_to_unused_addresses_are_closed(node, until):
@@ -346,7 +405,7 @@ def test_connections_to_unused_addresses_are_closed(node, until):
 def test_a_closed_connection_is_no_longer_polled(node):
     caller, owner = node(), node()
     mine, failed = connections_of(caller), []
-    owner.silent, owner.before = True, lambda: mine.sweep([])
+    owner.silent, owner.before = True, mine.close
 
     async def main() -> None:
         loop = asyncio.get_running_loop()
@@ -491,7 +550,7 @@ def drop_incoming_packets(descriptor: int) -> Iterator[None]:
 def test_a_lease_request_that_arrives_late_is_still_cancelled(node, read, until):
     mine, owner = connections_of(node()), node()
     read(mine, owner.part(b"first"))
-    clients = owner.transport._tcp._clients
+    clients = list_accepted(owner.upstream.address)
 
     with drop_incoming_packets(*clients):
         part = PeerRequest(owner.upstream, TAKE, (b"terms", b"want"))
@@ -502,7 +561,7 @@ def test_a_lease_request_that_arrives_late_is_still_cancelled(node, read, until)
 
     until(lambda: owner.handed_on)
     assert isinstance(FrameCodec("t").decode(owner.handed_on[0]), Cancel)
-    until(lambda: mine.sweep(()) or not clients)
+    until(lambda: mine.sweep(()) or not owner.callers)
 
 
 def test_connections_that_never_deliver_are_limited_in_number_and_time(
@@ -510,17 +569,15 @@ def test_connections_that_never_deliver_are_limited_in_number_and_time(
 ):
     mine, owner = connections_of(node()), node()
     monkeypatch.setattr(TcpSocket, "is_delivering", True)
-    monkeypatch.setattr("meshcache.transport.connections.MAX_DELIVERING", 2)
+    monkeypatch.setattr("meshcache.transport.pool.MAX_DELIVERING", 2)
     for _ in range(3):
-        assert mine.prepare(owner.upstream.address)
+        assert PortState.ANSWERS is mine.test_port(owner.upstream, PATIENCE)
         mine.sweep(())
     until(lambda: owner.callers == 2)
 
     for share in 0.5, 1.0:
         now = monotonic() + share * DELIVERY_TIMEOUT
-        monkeypatch.setattr(
-            "meshcache.transport.connections.monotonic", lambda n=now: n
-        )
+        monkeypatch.setattr("meshcache.transport.pool.monotonic", lambda n=now: n)
         mine.sweep(())
 
     until(lambda: not owner.callers)

@@ -7,6 +7,7 @@ from itertools import pairwise
 
 import pytest
 
+from tests.transport.ends import can_connect
 from tests.transport.test_ports import exchange
 from tests.transport.test_zeromq import Peer, until
 
@@ -21,7 +22,7 @@ BEFORE, ADDED, SWITCHED, DROPPED = STEPS = (
 
 def connects_by_tls(caller: Peer, target: Peer) -> bool:
     with closing(caller.transport.connections) as connections:
-        return connections.prepare(target.data)
+        return can_connect(connections, target.data)
 
 
 @pytest.mark.parametrize(("earlier", "later"), [*pairwise(STEPS)])

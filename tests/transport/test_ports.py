@@ -10,6 +10,7 @@ from meshcache.transport import ports, tunnels
 from meshcache.transport.ports import worker_ports
 from meshcache.wire.relay import RelayEnvelope, RelayKind, unwrap_frame
 from tests.conftest import find_free_port
+from tests.transport.ends import can_connect
 from tests.transport.test_zeromq import SECRET, Peer, until
 
 CLOSED_PORT = "127.0.0.1:1"
@@ -105,8 +106,8 @@ def test_sibling_takes_over_both_ports_and_keeps_its_own(worker):
     observer.send(first.control, b"fixed")
     observer.send(second.control, b"own")
     until(lambda: len(second.arrived) == 2, observer, second)
-    assert observer.transport.connections.prepare(first.data)
-    assert observer.transport.connections.prepare(second.data)
+    assert can_connect(observer.transport.connections, first.data)
+    assert can_connect(observer.transport.connections, second.data)
     observer.transport.connections.close()
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import resource
 import socket
 import ssl
 import sys
@@ -15,6 +16,7 @@ from typing import Any
 import pytest
 from cryptography import x509
 
+from meshcache import native
 from meshcache.transport import tcp, tcp_server
 from meshcache.transport.binding import listen
 from meshcache.transport.channel import Channel, create_channel
@@ -38,12 +40,17 @@ class Echo:
 
     def __init__(self, key: bytes | None, most: int = MOST) -> None:
         self.key = key
-        self.traffic = Traffic()
+        self._traffic = Traffic()
         self.handed_on: list[bytes] = []
         self.callers: list[TcpSocket] = []
         self.descriptors = Descriptors()
-        self.server = TcpServer(key, most, self.deal, self.descriptors, self.traffic)
+        self.server = TcpServer(key, most, self.deal, self.descriptors, self._traffic)
         self.port = self.server.add_listener(listen("127.0.0.1", 0))
+
+    @property
+    def traffic(self) -> Traffic:
+        self.server.update_compiled()
+        return self._traffic
 
     def deal(self, _by: bytes, frame: bytes) -> bytes | None:
         if frame.startswith(b"no"):
@@ -73,6 +80,8 @@ def ends(request, monkeypatch) -> None:
         return create_channel(socket, key, most, server=server)
 
     monkeypatch.setattr(tcp, "create_channel", end)
+    if request.param == "python_answers":
+        monkeypatch.setattr(native, "desk", lambda: None)
 
 
 @pytest.fixture(params=[KEY, None], ids=["tls", "plain"])
@@ -197,11 +206,17 @@ def test_idle_handshakes_do_not_lock_out_members(guarded, monkeypatch):
         each.close()
 
 
-def test_new_connections_are_refused_when_descriptors_are_scarce(guarded, monkeypatch):
+def test_new_connections_are_refused_when_descriptors_are_scarce(guarded):
     member = guarded.caller()
-    monkeypatch.setattr(Descriptors, "are_scarce", lambda *_: True)
-    with pytest.raises(Lost):
-        guarded.caller()
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with ExitStack() as stack:
+        free = [stack.enter_context(socket.socket()).fileno() for _ in range(4)]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (free[-1] + 1, limits[1]))
+    try:
+        with pytest.raises(PermissionError):
+            guarded.caller()
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
     assert b"hello" == asked(member, b"hello")
 

@@ -9,6 +9,7 @@ from meshcache.engine import ops
 from meshcache.engine.cluster.calls import Answer, Calls, Loss
 from meshcache.engine.cluster.hosts import Hosts
 from meshcache.engine.cluster.joining import Joining, Probation
+from meshcache.engine.cluster.liveness import Liveness
 from meshcache.engine.cluster.peers import Peer, Peers, ReleaseFilter
 from meshcache.engine.cluster.router import Router
 from meshcache.engine.cluster.silences import Silences
@@ -81,15 +82,18 @@ class Cluster:
         self._doubts = 0, 0
         self.peers: Final = Peers()
         peers = self.peers
-        self.calls: Final = Calls(context, peers, self._on_timeout)
         self.swim: Final = Swim(context.me, Settings.of(context.config), context.rng)
+        self.liveness: Final = Liveness(context, peers, self.swim)
+        self.calls: Final = Calls(context, peers, self.liveness, self._on_timeout)
         self.silences: Final = Silences(
-            context, self._store, peers, self.calls, self.swim
+            context, self._store, peers, self.calls, self.swim, liveness=self.liveness
         )
         self.calls.on_answered = self.silences.record_reply
+        self.liveness.found_busy.connect(self.silences.record_reply)
+        self.liveness.found_silent.connect(self._on_silence)
         self.router: Final = Router(context, manager, peers, placement, self.swim)
         parts = context, manager, peers, self.router
-        self.upstreams: Final = Upstreams(*parts, self.calls)
+        self.upstreams: Final = Upstreams(*parts, self.calls, liveness=self.liveness)
         self.probation: Final = Probation(
             context, self._store, self.router, withheld, self.announce
         )
@@ -112,6 +116,7 @@ class Cluster:
         dispatch.on_operation(ops.GetTables, self._tables.collect_digests)
         dispatch.on_operation(ops.SelectUpstreams, self.upstreams.select_all)
         dispatch.on_operation(ops.ReplaceUpstream, self.upstreams.replace)
+        dispatch.on_operation(ops.CheckUpstream, self._check_upstream)
         dispatch.on_operation(ops.ProbeHost, self.silences.probe)
         dispatch.on_operation(ops.SelectLoader, self.upstreams.select_loader)
         dispatch.on_operation(ops.FindBackups, self.upstreams.find_backups)
@@ -157,8 +162,13 @@ class Cluster:
         self.joining.connection_lost(address)
         peer = self.peers.find_by_address(address)
         if peer is not None:
+            peer.is_unlinked = True
             self.router.avoid(peer)
-            self._drop_peer(peer)
+            if peer.is_busy:  # ZeroMQ's handshake needs its GIL, and can time out.
+                self.calls.fail_all(peer)
+                self.liveness.check(peer)
+            else:
+                self._drop_peer(peer)
         if peer is not None and address != peer.member.address:
             # On the data plane a heartbeat may have waited behind a big value.
             self._suspect(peer)
@@ -175,7 +185,7 @@ class Cluster:
             peer = self.peers.get(message.sender.node_id)
             if peer is not None and peer.avoided:
                 # That was the control plane. Test the data plane before a caller does.
-                self._tables.probe_avoided(peer)
+                self._tables.probe(peer)
         self.apply(self.swim.receive(message, route, context.now))
 
     def apply(self, effects: list[Effect]) -> None:
@@ -202,10 +212,14 @@ class Cluster:
         known = self.peers.get(member.node_id)
         if member.state <= State.SUSPECT:
             peer = self.peers.update(member)
+            if member.state is State.SUSPECT:
+                self.liveness.defer_verdict(peer)
             if known is not None and known is not peer:
+                self.liveness.forget(known)
                 self._drop_peer(known)  # A newer process has replaced it.
                 self.member_gone.emit(known.member)
         elif known is not None and known.member.epoch <= member.epoch:
+            self.liveness.forget(known)
             self._drop_peer(known, left=member.state is State.LEFT)
             self.peers.drop(member)
             if member.state is State.DEAD and member.host_id not in self.peers.host_ids:
@@ -217,22 +231,45 @@ class Cluster:
         self.calls.fail_all(peer)
         self.peer_dropped.emit(peer)
 
+    def _check_upstream(self, _ticket: Ticket, op: ops.CheckUpstream) -> None:
+        """Give up a node whose callers wait in vain, unless it is only busy."""
+
+        def finish(peer: Peer, is_busy: bool) -> None:  # noqa: FBT001
+            if is_busy:
+                self._tables.probe(peer)  # If its engine is late, a sibling takes over.
+            elif self.upstreams.is_selected(peer):
+                self.calls.record_timeout(peer)
+
+        if (peer := self.peers.get(op.node)) is not None:
+            self.liveness.check(peer, partial(finish, peer))
+
+    def _on_silence(self, peer: Peer) -> None:
+        """Do what was put off while a peer was busy."""
+        if peer.is_unlinked:
+            self._drop_peer(peer)
+        if peer.avoided:
+            self._on_timeout(peer)
+
     def _on_timeout(self, peer: Peer) -> None:
-        peer.has_timed_out = True
+        peer.has_timed_out |= not peer.is_busy
         self.router.avoid(peer)
         self.silences.record_timeout(peer)
         self._suspect(peer)
 
     def _suspect(self, peer: Peer) -> None:
-        """Stop reading from an unresponsive peer, and probe it."""
-        self.upstreams.drop_peer(peer)
+        """Probe an unresponsive peer. Callers leave a busy one only for a sibling."""
+        if peer.is_busy:
+            self.upstreams.try_siblings(peer)
+        else:
+            self.upstreams.drop_peer(peer)
         self.apply(self.swim.suspect(peer.member.address, self._context.now))
 
     def _run_heartbeat(self) -> None:
         for peer in self.peers:
             if peer.avoided and peer.member.state is State.ALIVE:
                 # Only a few peers ping this node, so do not wait for a ping.
-                self._tables.probe_avoided(peer)
+                self._tables.probe(peer)
+        self.liveness.expire()
         self.silences.renew()
         self.hosts.reconcile()
         self.joining.check_seeds()
@@ -273,8 +310,8 @@ class TableComparison:
                 )
         gather.put(0, self._router.table.epoch)
 
-    def probe_avoided(self, peer: Peer) -> None:
-        """Probe an avoided peer. Any reply makes it usable again."""
+    def probe(self, peer: Peer) -> None:
+        """Ask a peer's engine for a reply, which makes an avoided one usable again."""
 
         def end(_answer: Answer | Loss) -> None:
             peer.is_probed = False

@@ -96,7 +96,10 @@ class Router:
         """
         peer.avoided = True
         host_id = peer.member.host_id
-        if not any(sibling.usable for sibling in self._peers.list_on_host(host_id)):
+        if not any(
+            sibling.usable or sibling.is_busy
+            for sibling in self._peers.list_on_host(host_id)
+        ):
             self.invalidate_near(self.routes.reroute_from(host_id))
 
     def correct_route(self, partition: int) -> bytes:
@@ -189,7 +192,7 @@ class Router:
 
     def _find_usable_hosts(self) -> set[bytes]:
         """Return the other hosts that answer."""
-        return {p.member.host_id for p in self._peers if p.usable} - {
+        return {p.member.host_id for p in self._peers if p.usable or p.is_busy} - {
             self._context.me.host_id
         }
 

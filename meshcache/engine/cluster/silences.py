@@ -1,11 +1,12 @@
 """Tell all processes of this host which other hosts do not answer.
 
 So one caller's wait spares the callers in every other process theirs. A host is *slow*
-once a call has waited a part of `request_timeout` for it: reads then try their backups
-first, and writes do not wait for it as a backup. It is *silent* once none of its nodes
-has answered within the whole timeout, and then gets no requests from callers at all.
+once a read has waited a part of `request_timeout` for it: reads then try their backups
+first. It is *silent* once none of its nodes has answered within the whole timeout, on
+either port. It then gets no requests from callers, and writes skip it as a backup.
 
-Any reply to this host's engines ends both. They also expire, unless a node renews them.
+Any reply to this host's engines ends both, also one to a check (`liveness`). They also
+expire, unless a node renews them.
 Each silence is recorded as one failure of that host, for `withdrawal`.
 
 With backups, a slow host is declared dead sooner if the kernel has lost the connections
@@ -19,6 +20,7 @@ from functools import partial
 from typing import Final, final
 
 from meshcache.engine.cluster.calls import Answer, Calls, Loss
+from meshcache.engine.cluster.liveness import Liveness
 from meshcache.engine.cluster.peers import Peer, Peers
 from meshcache.engine.context import HEARTBEAT_INTERVAL, Context
 from meshcache.engine.ops import ProbeHost, Ticket
@@ -41,13 +43,21 @@ class Silences:
     """The marks in `store.backups`. Confined to the I/O thread, except as noted."""
 
     def __init__(
-        self, context: Context, store: Store, peers: Peers, calls: Calls, swim: Swim
+        self,
+        context: Context,
+        store: Store,
+        peers: Peers,
+        calls: Calls,
+        swim: Swim,
+        *,
+        liveness: Liveness,
     ) -> None:
         self._context = context
         self._store = store
         self._peers = peers
         self._calls = calls
         self._swim = swim
+        self._liveness = liveness
         self._probed: set[Peer] = set()
         self._slow_since: dict[int, float] = {}
 
@@ -111,17 +121,29 @@ class Silences:
     def try_host(
         self, store: int, timeout: float, done: Callable[[bool], None]
     ) -> None:
-        """Ask a few nodes of a host for a reply; tell *done* whether none has come."""
+        """Ask a few nodes of a host for a reply; tell *done* whether none has come.
+
+        That of a data port counts too, unless the link to its engine is broken.
+        """
         peers = self._peers.list_on_host(host_id_of(store))
         tried = sorted(peers, key=lambda peer: not peer.usable)[:MAX_PROBED_NODES]
-        left = len(tried)
+        left, busy = len(tried), list[Peer]()
+
+        def check_ports(_now: float) -> None:
+            for peer in tried if left > 0 else ():
+                self._liveness.check(peer, partial(record_port, peer))
+
+        def record_port(peer: Peer, is_busy: bool) -> None:  # noqa: FBT001
+            if is_busy:
+                busy.append(peer)
 
         def record(answer: Answer | Loss) -> None:
             nonlocal left
             left = left - 1 if isinstance(answer, Loss) else min(left - 1, 0)
             if not left:
-                done(isinstance(answer, Loss))
+                done(isinstance(answer, Loss) and all(p.is_unlinked for p in busy))
 
+        self._context.timers.at(self._context.now + timeout / 4, check_ports)
         if not tried:
             done(True)
         for peer in tried:
@@ -149,7 +171,7 @@ class Silences:
         """
         store, row = peer.member.store, self._store.backups.find_row(peer.member.store)
         peers = self._peers.list_on_host(peer.member.host_id)
-        if row is None or not all(each.avoided for each in peers):
+        if row is None or not all(each.is_silent for each in peers):
             return
         if row.slow_until_ms or not peer.has_marked_host:
             peer.has_marked_host = True

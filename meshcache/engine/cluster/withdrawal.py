@@ -114,9 +114,11 @@ class Withdrawal:
         if has_stalled:
             self._stalled_at = context.now
         was_paused = bool(context.pauses) and context.pauses[-1][1] == context.now
-        if table.ailment and (was_paused or not has_stalled):
+        is_serious = was_paused or not has_stalled
+        if table.ailment and is_serious:
             self._extend_absence()
-        self._check_soon(0.0)
+        if is_serious or not context.is_overloaded:  # Otherwise it would ask all day.
+            self._check_soon(0.0)
 
     def _run_heartbeat(self) -> None:
         table, now_ms = self._store.backups, int(self._context.now * 1000)

@@ -236,6 +236,7 @@ class BroadcastCall:
             lambda rid, epoch: ApplyBroadcast(rid, epoch, *terms),
             answered,
             timeout=min(max(left, RETRY_DELAY), context.config.request_timeout),
+            until=context.now + left,
         )
 
 

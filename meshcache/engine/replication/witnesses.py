@@ -34,6 +34,8 @@ from meshcache.wire.replication import Acknowledged, AskWitness
 CONFIRMATION_SECONDS: Final = 1.0
 """How long a confirmation holds. It takes longer to declare a live host dead."""
 
+RENEWAL_INTERVAL: Final = CONFIRMATION_SECONDS / 3
+
 MAX_ASKED: Final = 4
 
 
@@ -54,6 +56,7 @@ class Witnesses:
         self._ownership = manager.ownership
         self._cluster = cluster
         self._waiting: list[Callable[[], None]] = []
+        self._renews_until: float | None = None
         cluster.hosts.losing.connect(self._record_loss)
         cluster.hosts.current.connect(self._confirm_loss)
         dispatch.on_operation(ops.FindWitness, self._find_for_caller)
@@ -81,8 +84,22 @@ class Witnesses:
         if self._store.backups.unconfirmed_loss and not self._waiting:
             self._find(lambda: None)
 
-    def _find_for_caller(self, ticket: ops.Ticket, _op: ops.FindWitness) -> None:
-        self._find(partial(self._context.complete, ticket, ops.Done()))
+    def _find_for_caller(self, ticket: ops.Ticket, op: ops.FindWitness) -> None:
+        context = self._context
+        if op.seconds:
+            if self._renews_until is None:
+                context.timers.at(context.now + RENEWAL_INTERVAL, self._renew)
+            until = context.now + min(op.seconds, context.config.outage_timeout)
+            self._renews_until = max(until, self._renews_until or until)
+        self._find(partial(context.complete, ticket, ops.Done()))
+
+    def _renew(self, now: float) -> None:
+        if self._renews_until is None or now >= self._renews_until:
+            self._renews_until = None
+            return
+        self._context.timers.at(now + RENEWAL_INTERVAL, self._renew)
+        if not self._waiting:
+            self._find(lambda: None)
 
     def _find(self, done: Callable[[], None]) -> None:
         """Extend `witnessed_until_ms` if a witness allows it, and then call *done*."""

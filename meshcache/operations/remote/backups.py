@@ -5,8 +5,9 @@ once they have it. The owner's stream brings the same change a little later. Bot
 the version that the owner has assigned, so their order does not matter. A value has a
 deadline, because a backup does not keep the removals that have followed it for ever.
 
-A write may return without a silent backup only if its owner agrees, which first makes
-sure that no reader uses that backup (`engine.replication.terms`).
+A backup that answers late only slows its writers. A write may return without one that
+is silent, or keeps refusing, only if its owner agrees. The owner first makes sure
+that no reader uses that backup (`engine.replication.terms`).
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from meshcache.operations.lookups import Keys
 from meshcache.operations.remote.retry import (
     MIN_BYTES_PER_SECOND,
     MIN_RETRY_DELAY,
+    find_busy_deadline,
     find_patience,
     split_batches,
 )
@@ -41,7 +43,18 @@ from meshcache.wire.replication import Writer
 from meshcache.wire.requests import AWAY, BUSY, HIT, LATE, MISS
 
 MAX_RETRY_DELAY: Final = 0.01
+MAX_REFUSAL_DELAY: Final = 0.1
 MAX_DEAD_OWNERS: Final = 256
+
+REFUSAL_TIMEOUTS: Final = {BUSY: 1.5, LATE: 8.0}
+"""Request timeouts for which a backup that refuses is asked again. It is `BUSY` while a
+lock is taken. A `LATE` value needs a new deadline, or else must come by the stream.
+"""
+
+_UNANSWERED: Final = -1
+_GONE: Final = -2
+_SILENT: Final = -3
+"""Statuses without a reply: the node lives; it has failed; its whole host has."""
 
 _Path: TypeAlias = tuple[int, int]
 """The store ids of an owner and of one of its backup hosts."""
@@ -102,12 +115,14 @@ def _send_or_skip(
     runtime: Runtime, groups: _Groups, doubtful: set[bytes], *, are_conditional: bool
 ) -> Steps[None]:
     """Send each group until its host has it, or its owner lets it skip that host."""
-    failed_at, timeout = NEVER, runtime.config.request_timeout
+    started, failed_at, timeout = monotonic(), NEVER, runtime.config.request_timeout
     refusals: dict[_Path, int] = {}
-    while groups and (statuses := (yield from _replicate(runtime, groups, refusals))):
+    while groups and (
+        statuses := (yield from _replicate(runtime, groups, refusals, started))
+    ):
         failed_at = min(failed_at, monotonic())
-        until, sent, groups = failed_at + 2 * timeout, groups, {}
-        is_retried = monotonic() >= failed_at + (1 - PATIENCE_SHARE) * timeout
+        until, sent, groups = max(failed_at, started + timeout) + timeout, groups, {}
+        is_retried = monotonic() >= started + timeout
         for (owner, host), status in statuses.items():
             missed, refusal = sent[owner, host], refusals.get((owner, host))
             writer = Writer.CONDITIONAL if are_conditional else Writer.LOCAL
@@ -181,74 +196,85 @@ def _read_values(
 
 
 def _replicate(
-    runtime: Runtime, groups: _Groups, refusals: dict[_Path, int]
+    runtime: Runtime, groups: _Groups, refusals: dict[_Path, int], since: float
 ) -> Steps[dict[_Path, int]]:
     """Send each group to its host; return the status of those that have failed.
 
-    *refusals* gets the last answer of those that have given one.
+    *refusals* gets the last answer of those that have given one. The caller has been
+    trying *since* that time.
     """
-    started, failed = monotonic(), dict[_Path, int]()
+    config, failed, delay = runtime.config, dict[_Path, int](), MIN_RETRY_DELAY
     batches: list[_Batch] = []
-    for (owner, host), writes in groups.items():
-        changes = [each.make_change(started) for each in writes]
-        if host == runtime.store.shared.host:
-            status = yield from _accept_here(runtime, owner, changes, writes)
-            if status != HIT:
-                failed[owner, host] = refusals[owner, host] = status
-        elif runtime.is_slow(host):
-            failed[owner, host] = BUSY
-        else:
-            strings = [*map(requests.encode_change, changes)]
-            slices = split_batches(runtime.config, strings)
-            batches += (((owner, host), strings[each]) for each in slices)
+    for path, writes in groups.items():
+        strings = [requests.encode_change(w.make_change(monotonic())) for w in writes]
+        batches += ((path, strings[each]) for each in split_batches(config, strings))
     size = sum(len(string) for _, strings in batches for string in strings)
-    patience = PATIENCE_SHARE * runtime.config.request_timeout
-    delay, until = MIN_RETRY_DELAY, started + patience + size / MIN_BYTES_PER_SECOND
-    while batches and not runtime.closed:
-        attempt = _send_batches(
-            runtime, groups, batches, until, failed, refusals=refusals
-        )
-        batches = yield from attempt
-        if not batches or monotonic() >= until:
-            break
-        if delay > MIN_RETRY_DELAY:  # The first retry follows a refusal with the time.
+    until = find_busy_deadline(runtime) + size / MIN_BYTES_PER_SECOND
+    while batches:
+        statuses, left = (yield from _send_batches(runtime, groups, batches, until)), []
+        for (path, strings), status in zip(batches, statuses, strict=True):
+            if status == HIT:
+                continue
+            end = until
+            if status in REFUSAL_TIMEOUTS:
+                refusals[path] = status
+                end = since + REFUSAL_TIMEOUTS[status] * config.request_timeout
+            elif status == _GONE:  # A sibling may answer, if there is time for that.
+                end = since + config.request_timeout
+            if status == AWAY:
+                failed[path] = AWAY
+            elif status == _SILENT or runtime.closed or monotonic() >= min(end, until):
+                failed.setdefault(path, BUSY)
+            else:
+                left.append((path, strings))
+        if left and delay > MIN_RETRY_DELAY:  # A first refusal may only tell the time.
             yield delay
-        delay = min(2 * delay, MAX_RETRY_DELAY)
-    return dict.fromkeys((path for path, _ in batches), BUSY) | failed
+            for path in dict(left):
+                if refusals.get(path) == LATE:
+                    yield from _renew_deadlines(runtime, groups[path])
+        batches, delay = left, min(2 * delay, MAX_REFUSAL_DELAY)
+    return failed
+
+
+def _renew_deadlines(runtime: Runtime, writes: list[ExecutedWrite]) -> Steps[None]:
+    """Date late values from now, if their owner still has exactly those versions.
+
+    No removal has followed them then. Call this only after a backup has answered
+    `LATE`, which shows that it has not taken over from the owner.
+    """
+    now, values = monotonic(), [each for each in writes if each.value is not None]
+    current = [ExecutedWrite(each.key, each.hashed, each.owner, ()) for each in values]
+    if now < runtime.store.shared.trusted_until:
+        yield from _read_values(runtime, current, set())
+    for each, found in zip(values, current, strict=True):
+        if found.version == each.version:
+            each.written_at = now
 
 
 def _send_batches(
-    runtime: Runtime,
-    groups: _Groups,
-    batches: list[_Batch],
-    until: float,
-    failed: dict[_Path, int],
-    *,
-    refusals: dict[_Path, int],
-) -> Steps[list[_Batch]]:
-    """Make one attempt; add to *failed*, and return the batches that are left."""
-    started, parts, left = monotonic(), [], list[_Batch]()
-    yield from _reach(runtime, (host_id_of(host) for (_, host), _ in batches), until)
-    for path, strings in batches:
-        if (upstream := runtime.upstreams.by_host.get(host_id_of(path[1]))) is None:
-            failed.setdefault(path, BUSY)
+    runtime: Runtime, groups: _Groups, batches: list[_Batch], until: float
+) -> Steps[list[int]]:
+    """Make one attempt, and return the status of each batch."""
+    statuses, parts, mine = [_SILENT] * len(batches), {}, runtime.store.shared.host
+    hosts = {h for (_, h), _ in batches if h != mine and not runtime.is_silent(h)}
+    yield from _reach(runtime, map(host_id_of, hosts), until)
+    for index, ((owner, host), strings) in enumerate(batches):
+        writes = groups[owner, host]
+        if host == mine:
+            changes = [*map(requests.decode_change, strings)]
+            statuses[index] = yield from _accept_here(runtime, owner, changes, writes)
+        elif host in hosts and (up := runtime.upstreams.by_host.get(host_id_of(host))):
+            parts[index] = _build_request(runtime, up, writes, strings)
+    replies = (yield SendRequests([*parts.values()], until)) if parts else ()
+    for (index, part), reply in zip(parts.items(), replies, strict=True):
+        upstream = cast("Upstream", part.upstream)
+        if not reply:
+            statuses[index] = _GONE if upstream.gone else _UNANSWERED
             continue
-        until = max(until, started + find_patience(runtime, upstream))
-        parts.append((path, _build_request(runtime, upstream, groups[path], strings)))
-    replies = yield SendRequests([part for _, part in parts], until)
-    for (path, part), reply in zip(parts, replies, strict=True):
-        upstream, status = cast("Upstream", part.upstream), reply and reply[0][0]
-        if reply and status == LATE:
+        statuses[index] = reply[0][0]
+        if reply[0][0] == LATE:
             record_time(upstream.peer, reply[0][4], monotonic())
-        elif reply is None and monotonic() >= until and not upstream.is_replaced:
-            runtime.report_slow(path[1])
-        if status == AWAY:
-            failed[path] = AWAY
-        elif status != HIT:
-            left.append((path, [*part.strings[1:]]))
-            if reply:
-                refusals[path] = reply[0][0]
-    return left
+    return statuses
 
 
 def _find_deadline(runtime: Runtime, writes: Sequence[ExecutedWrite]) -> float:

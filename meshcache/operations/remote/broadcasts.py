@@ -2,7 +2,7 @@
 
 The caller sends the rounds (`engine/invalidation/broadcast.py`) as direct requests,
 which need no other host's engine or GIL. If any host cannot be asked that way, or does
-not confirm at once, or names a host that was not asked, the engine runs the rounds
+not confirm in time, or names a host that was not asked, the engine runs the rounds
 again, with its retries and relays. Applying a record twice costs a miss at most. The
 outbox has the record throughout.
 """
@@ -37,9 +37,6 @@ from meshcache.wire.recovery import NO_TAGS, Invalidation, read_pattern
 from meshcache.wire.requests import HIT, INVALIDATE, decode_hosts, encode_invalidations
 
 MAX_BROADCAST_RECORDS: Final = 32
-
-DIRECT_TIMEOUT_SHARE: Final = 0.25
-"""The part of `request_timeout` after which a silent host is left to the engine."""
 
 QUEUE_RETRY_DELAY: Final = 0.01
 """Seconds before an operation is submitted again when the engine's queue is full."""
@@ -179,7 +176,7 @@ def _run_round(
         return None if upstreams is None else version
     strings = encode_invalidations(version, records)
     parts = [PeerRequest(upstream, INVALIDATE, strings) for upstream in upstreams]
-    timeout = DIRECT_TIMEOUT_SHARE * runtime.config.request_timeout
+    timeout = runtime.config.request_timeout
     replies: Replies = yield SendRequests(parts, monotonic() + timeout)
     is_confirmed = True
     asked = {runtime.me.store, *(each.peer.member.store for each in upstreams)}

@@ -25,6 +25,7 @@ from meshcache.operations.remote.reads import (
 from meshcache.operations.remote.retry import (
     Attempt,
     IndexedItem,
+    find_busy_deadline,
     find_turn,
     find_upstream,
     list_attempts,
@@ -160,7 +161,7 @@ def fill_remote(
     part = PeerRequest(
         upstream, FILL, (encode_fill(granted.lease, seconds), key, value)
     )
-    (items,) = yield SendRequests([part], monotonic() + runtime.config.request_timeout)
+    (items,) = yield SendRequests([part], find_busy_deadline(runtime))
     return bool(items)
 
 
@@ -179,7 +180,7 @@ def fail_remote(
         PeerRequest(upstream, FAIL, [encode_failure(failure), *strings.values()])
         for upstream, strings in by_upstream.items()
     ]
-    replies = yield SendRequests(parts, monotonic() + runtime.config.request_timeout)
+    replies = yield SendRequests(parts, find_busy_deadline(runtime))
     pairs = zip(by_upstream.values(), replies, strict=True)
     return {key for keys, items in pairs for key in [*keys][: len(items or ())]}
 
@@ -210,6 +211,27 @@ def _decode_load(item: Item) -> Acquired:
 
 
 class _LeaseCall(Lookup[Granted | Other]):
+    """It waits for an owner that is busy, or else every caller would load the key."""
+
+    _busy_until = 0.0
+
+    def compute_reply_deadline(self) -> float:
+        self._busy_until = self._busy_until or find_busy_deadline(self.runtime)
+        return max(super().compute_reply_deadline(), self._busy_until)
+
+    def exchange(
+        self, requests: list[tuple[PeerRequest, list[int]]], deadline: float
+    ) -> Steps[None]:
+        sent_at, is_load = monotonic(), self.kind == LOAD
+        yield from super().exchange(requests, deadline)
+        if not is_load and not any(part.upstream.gone for part, _ in requests):
+            self.deadline = min(self.deadline + monotonic() - sent_at, self._busy_until)
+
+    def report_no_reply(self, attempt: Attempt) -> bool:
+        may_wait = self.runtime.config.outage_timeout and not self._busy_until
+        is_early = super().report_no_reply(attempt)
+        return is_early or bool(may_wait and not attempt.upstream.gone)
+
     def encode(self, indexes: list[int], keys: list[bytes]) -> list[bytes]:
         return [*map(encode_want, keys, map(self.newer_than.__getitem__, indexes))]
 
@@ -287,6 +309,8 @@ class _Load(_LeaseCall[LoadFailed | TimedOut | OwnerChanged]):
         self._runner: Upstream | None = None
 
     def send(self, indexes: list[int]) -> Steps[None]:
+        if self.kind == LOAD:
+            self._busy_until = min(find_busy_deadline(self.runtime), self._until)
         if self.kind == LOAD and self._op.loader:
             # Loaders are spread over a host's processes by key.
             selected = yield SelectLoader(self._op.hashed)
@@ -342,11 +366,7 @@ class _Load(_LeaseCall[LoadFailed | TimedOut | OwnerChanged]):
             yield 0, item
 
     def on_must_wait(self, index: int) -> None:
-        if self.kind == LOAD:  # Too many threads wait already, so this one polls.
-            self.kind = TAKE
-            self.deadline = monotonic() + self.runtime.config.request_timeout
-        else:
-            self.kind = LOAD
+        self.kind = LOAD
         self.retry([index])
 
     def serve_locally(self, index: int) -> Steps[None]:

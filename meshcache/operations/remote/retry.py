@@ -8,7 +8,7 @@ Each key then has a result, or is in one of these cases:
     not served yet               sent again after a growing delay
     connection lost              sent again, unless that could apply a write twice
     a sibling answered first     sent to that one, with the same exception
-    no reply in time             abandoned; the node is avoided and probed
+    no reply in time             abandoned; the engine checks whether the node lives
 
 Retries end after one `request_timeout`. Writes, and reads without a loader, then start
 over for as long as `operations.outages` allows.
@@ -90,9 +90,18 @@ Made: TypeAlias = Sequence[tuple[Attempt, list[int]]]
 
 
 def find_patience(runtime: Runtime, upstream: Upstream) -> float:
-    """Return the seconds for which a call waits for one of a key's two hosts."""
+    """Return the seconds for which a read waits for one of a key's two hosts."""
     timeout = runtime.config.request_timeout
     return min(max(PATIENCE_SHARE * timeout, upstream.patience), timeout)
+
+
+def find_busy_deadline(runtime: Runtime) -> float:
+    """Return the deadline of a request that is worth waiting for while its node lives.
+
+    The engine ends the wait for a silent node sooner, after `request_timeout`.
+    """
+    config = runtime.config
+    return monotonic() + max(config.request_timeout, config.outage_timeout)
 
 
 def find_turn(runtime: Runtime, parts: Iterable[PeerRequest], started: float) -> float:
@@ -229,9 +238,10 @@ class RemoteCall(ABC, Generic[Result]):
         if is_early and upstream.is_replaced:
             self._has_switched = True  # Every node of an overloaded host is slow.
             return True
-        is_gone = upstream.gone
-        self.runtime.report_timeout(upstream)
-        return is_early and is_gone
+        if upstream.gone:
+            return is_early
+        upstream.report_silence(monotonic(), is_late=True)
+        return False
 
     def on_not_fetched(self, index: int) -> Steps[None]:
         """Handle a key of this host that its previous owner may still have."""
@@ -317,9 +327,10 @@ class RemoteCall(ABC, Generic[Result]):
         by_host = yield from self._route(indexes)
         requests = self._build_requests(by_host)
         if requests:
-            yield from self.exchange(requests, self._compute_reply_deadline())
+            yield from self.exchange(requests, self.compute_reply_deadline())
 
-    def _compute_reply_deadline(self) -> float:
+    def compute_reply_deadline(self) -> float:
+        """Return until when the next attempt waits for its replies."""
         least = self.MIN_TIMEOUT_SHARE * self.runtime.config.request_timeout
         return max(self.deadline, monotonic() + least)
 

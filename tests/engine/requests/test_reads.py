@@ -31,7 +31,7 @@ from meshcache.wire.requests import (
     encode_verb,
     encode_want,
 )
-from tests.native.office import Office
+from tests.native.office import ROUTE, Office
 
 KEY = b"c\0k"
 CALLER, OTHER = b"a" * 16, b"b" * 16
@@ -49,11 +49,11 @@ class Host:
             Office(self.engine.request_handler.get_context()) if compiled else None
         )
 
-    def ask(self, kind, *strings, by=b"one", epoch=None):
+    def ask(self, kind, *strings, by=ROUTE, epoch=None):
         self.number += 1
         meant = self.runtime.me.epoch if epoch is None else epoch
         frame = encode_request(kind, self.number, meant, strings)
-        came = self.office and self.office.ask(frame, by)
+        came = by == ROUTE and self.office and self.office.ask(frame)
         found = decode_reply(
             came or self.engine.request_handler.answer(by, frame, monotonic())
         )
@@ -141,7 +141,7 @@ def test_a_value_that_is_too_old_is_leased_again(host):
 
 def test_a_fill_after_its_lease_has_ended_is_not_stored(host):
     _, first = host.take()
-    host.engine.receive(Cancel(host.number), b"one", monotonic())
+    host.engine.receive(Cancel(host.number), ROUTE, monotonic())
     _, second = host.take(OTHER, by=b"two")
     host.fill(first, b"late")
 
@@ -154,7 +154,7 @@ def test_a_cancelled_request_releases_its_lease(host):
     assert LEASED == host.take()[0]
     host.engine.receive(Cancel(host.number), b"two", monotonic())
     assert BUSY == host.take(OTHER)[0]
-    host.engine.receive(Cancel(host.number - 1), b"one", monotonic())
+    host.engine.receive(Cancel(host.number - 1), ROUTE, monotonic())
 
     assert LEASED == host.take(OTHER)[0]
 
@@ -253,7 +253,7 @@ def test_a_request_for_another_epoch_is_not_executed(host):
 def test_malformed_requests_change_nothing(host, strings):
     for kind in (TAKE, FILL, WRITE):
         frame = encode_request(kind, 1, host.runtime.me.epoch, strings)
-        found = host.engine.request_handler.answer(b"one", frame, monotonic())
+        found = host.engine.request_handler.answer(ROUTE, frame, monotonic())
         assert found is None or not len(decode_reply(found).items)
 
     assert (MISS, b"") == host.read()

@@ -10,7 +10,7 @@ from threading import Event
 
 import pytest
 
-from meshcache.transport import connections
+from tests.transport.ends import break_accepted
 
 pytestmark = pytest.mark.slow
 
@@ -90,30 +90,23 @@ def test_waiting_tasks_block_no_reads_and_all_receive_a_large_value(hosts, until
     assert [found == value for found in asyncio.run(main())] == [True] * 59
 
 
-def test_threads_over_the_connection_limit_poll(hosts, until, monkeypatch):
-    monkeypatch.setattr(connections, "MAX_WAITING_THREADS", 1)
-    with hosts.loading("shared") as pool:
-        first = pool.submit(hosts.wait)
-        until(hosts.count_waiting)
-        second = pool.submit(hosts.wait)
+def test_threads_that_share_a_connection_all_wait_for_a_slow_load(hosts, until):
+    with ThreadPoolExecutor(20) as pool, hosts.loading("shared"):
+        waiters = [pool.submit(hosts.wait) for _ in range(20)]
+        until(lambda: hosts.count_waiting() == 20)
         with pytest.raises(TimeoutError):
-            second.result(1.5 * REQUEST_TIMEOUT)
-        assert hosts.count_waiting() == 1
+            waiters[-1].result(1.5 * REQUEST_TIMEOUT)
 
-    assert (first.result(), second.result()) == ("shared", "shared")
+    assert [waiter.result() for waiter in waiters] == ["shared"] * 20
 
 
 def test_a_waiter_reconnects_and_its_old_request_is_dropped(hosts, until):
-    loads, server = (
-        hosts.owner._runtime._engine._requests.loads,
-        hosts.owner._runner._transport,
-    )
+    loads = hosts.owner._runtime._engine._requests.loads
     with hosts.loading("shared") as pool:
         waiter = pool.submit(hosts.wait)
         until(hosts.count_waiting)
         (request,) = loads._open
-        for client in list(server._tcp._clients.values()):
-            client.socket._socket.shutdown(2)
+        break_accepted(hosts.owner.me.data_address)
         until(lambda: request not in loads._open and hosts.count_waiting() == 1)
 
     assert waiter.result() == "shared"

@@ -1,0 +1,140 @@
+"""Tell a node that is busy from one that has failed, by asking its data port.
+
+A node's engine needs the GIL, so busy threads can delay it for seconds. Its data port
+does not. So lateness alone proves nothing, and only starts a *check* of that port. A
+node that passes it is *busy*: it keeps its callers, its backups and its membership.
+
+A suspect that stays busy for `MAX_BUSY_SECONDS` is declared dead all the same, because
+its Python may have stopped for good.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, final
+
+from meshcache.engine.cluster.peers import Peer, Peers
+from meshcache.engine.context import HEARTBEAT_INTERVAL, Context
+from meshcache.engine.dispatch import Signal
+from meshcache.membership.machine import Swim
+from meshcache.model import PortState, State
+
+MAX_CHECK_SECONDS: Final = 2.0
+"""A check takes the second half of `request_timeout`, but no longer than this."""
+
+MAX_BUSY_SECONDS: Final = 15.0
+
+KEEP_SECONDS: Final = 60.0
+"""How long the connections to a node stay open after its last check."""
+
+
+@final
+class Liveness:
+    """The checks of other nodes' data ports. Confined to the I/O thread.
+
+    Attributes:
+        timeout: seconds for which a check waits.
+        ask_port: begins the check of a peer at an address, whose result goes to
+            `record`. It is None if this node makes no direct requests.
+        find_port_holder: see `ZmqTransport.find_port_holder`.
+        found_busy: emitted with a late peer that has passed a check.
+        found_silent: emitted with a busy peer that has failed one.
+    """
+
+    def __init__(self, context: Context, peers: Peers, swim: Swim) -> None:
+        self._context = context
+        self._peers = peers
+        self._swim = swim
+        self._waiting: dict[Peer, list[Callable[[PortState], None]]] = {}
+        self._asked: dict[Peer, tuple[str, float]] = {}
+        self._suspected: dict[Peer, float] = {}
+        self.timeout: Final = min(context.config.request_timeout / 2, MAX_CHECK_SECONDS)
+        self.ask_port: Callable[[Peer, str], None] | None = None
+        self.find_port_holder: Callable[[str], tuple[str, str] | None] = lambda _: None
+        self.found_busy: Final = Signal[[Peer]]()
+        self.found_silent: Final = Signal[[Peer]]()
+
+    def list_addresses(self) -> set[str]:
+        """Return the addresses that have been checked lately. Thread-safe."""
+        return {address for address, _ in self._asked.copy().values()}
+
+    def locate(self, peer: Peer) -> tuple[str, str]:
+        """Return both addresses of a peer; behind a firewall, of its port holder."""
+        direct = peer.member.address, peer.member.data_address
+        return self.find_port_holder(peer.member.data_address) or direct
+
+    def test_port(self, peer: Peer, done: Callable[[PortState], None]) -> None:
+        """Ask a peer's data port for a reply, unless that is being done already."""
+        control, address = self.locate(peer)
+        is_alone = self._peers.host_ids.keys() <= {self._context.me.host_id}
+        if self.ask_port is None or is_alone or control != peer.member.address:
+            done(PortState.SILENT)
+        elif peer in self._waiting:
+            self._waiting[peer].append(done)
+        else:
+            self._waiting[peer] = [done]
+            self._asked[peer] = address, self._context.now
+            self.ask_port(peer, address)
+
+    def record(self, peer: Peer, state: PortState) -> None:
+        """Handle the result of `ask_port`."""
+        if state is not PortState.ANSWERS:
+            self._asked.pop(peer, None)
+            was_busy, peer.is_busy = peer.is_busy, False
+            if was_busy:
+                self.found_silent.emit(peer)
+        for done in self._waiting.pop(peer):
+            done(state)
+
+    def check(self, peer: Peer, done: Callable[[bool], None] = lambda _: None) -> None:
+        """Tell *done* whether a late peer is busy. A recent answer counts again."""
+
+        def finish(state: PortState) -> None:
+            peer.is_busy = state is PortState.ANSWERS and peer in self._asked
+            if peer.is_busy:
+                self.found_busy.emit(peer)
+            done(peer.is_busy)
+
+        asked = None if peer in self._waiting else self._asked.get(peer)
+        if peer.is_busy and asked and self._context.now < asked[1] + self.timeout / 2:
+            finish(PortState.ANSWERS)
+        else:
+            self.test_port(peer, finish)
+
+    def defer_verdict(self, peer: Peer) -> None:
+        """Keep a new suspect from being declared dead, for as long as it is busy."""
+        context, node_id = self._context, peer.member.node_id
+        self._suspected[peer] = since = context.now
+
+        def is_current() -> bool:
+            is_suspect = peer.member.state is State.SUSPECT
+            return is_suspect and self._suspected.get(peer) == since
+
+        def check(_now: float) -> None:
+            if is_current():
+                self.check(peer, finish)
+
+        def finish(is_busy: bool) -> None:  # noqa: FBT001
+            if is_current():
+                self._swim.set_grace(node_id, MAX_BUSY_SECONDS if is_busy else 0.0)
+                context.timers.at(context.now + HEARTBEAT_INTERVAL, check)
+
+        self._swim.set_grace(node_id, MAX_BUSY_SECONDS)
+        # Most suspicions are refuted sooner, and then cost the suspect nothing.
+        delay = min(self._swim.settings.probe_interval, HEARTBEAT_INTERVAL)
+        context.timers.at(since + delay, check)
+
+    def forget(self, peer: Peer) -> None:
+        """Forget a peer that is no longer a member."""
+        peer.is_busy = False
+        self._asked.pop(peer, None)
+        self._suspected.pop(peer, None)
+
+    def expire(self) -> None:
+        """Drop the results of old checks. A peer that stays late gets new ones."""
+        for peer, (_, asked_at) in [*self._asked.items()]:
+            age = 0.0 if peer in self._waiting else self._context.now - asked_at
+            if age > KEEP_SECONDS:
+                del self._asked[peer]
+            if age > KEEP_SECONDS or (age > 2 * self.timeout and peer.usable):
+                peer.is_busy = False
