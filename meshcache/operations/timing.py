@@ -192,10 +192,12 @@ class CallTimer:
         host_id = cast("Upstream", part.upstream).peer.member.host_id
         return _REQUESTS[part.kind][1], host_id
 
-    def _blame_step(self, step: object, outcome: object) -> Wait | None:
+    def _blame_step(self, step: object, outcome: object) -> Wait | None:  # noqa: PLR0911
         """Return what a step has waited for; None if the caller chose to wait."""
         if isinstance(delay := getattr(step, "delay", step), float):
             return self._blame_delay(delay)
+        if isinstance(step, ops.FindWitness) and self._runtime.is_overloaded:
+            return "local", self._runtime.me.host_id
         if isinstance(step, ops.SelectUpstreams):
             silent = outcome.addresses if isinstance(outcome, ops.Unresponsive) else ()
             host_id = next(iter(silent or step.hosts))

@@ -20,7 +20,7 @@ from xxhash import xxh3_64_intdigest
 from meshcache import native
 from meshcache.hashing import PARTITIONS
 from meshcache.model import NodeId, split_location
-from meshcache.placement.sets import EVERY, held_by, members
+from meshcache.sets import EVERY, held_by, members
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, Final, final
 from meshcache.hashing import PARTITIONS
 from meshcache.model import NodeId
 from meshcache.placement.choices import Choices
-from meshcache.placement.sets import held_by, members, tally
 from meshcache.placement.table import NO_HOST, Table
+from meshcache.sets import held_by, members, tally
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, final
 
 from meshcache.hashing import PARTITIONS, partition_of, set_hash
-from meshcache.placement.sets import differing, members
+from meshcache.sets import differing, members
 
 if TYPE_CHECKING:
     from meshcache.model import Member, NodeId

@@ -18,13 +18,13 @@ No change needs a lock, except adding a host. `native/backups.h` reads the same 
 
 from __future__ import annotations
 
-from collections import defaultdict
+from array import array
 from collections.abc import Collection, Iterable
 from enum import IntEnum, IntFlag
-from itertools import compress
 from typing import Final, TypeAlias, final
 
 from meshcache.hashing import PARTITIONS
+from meshcache.sets import group_by_word, members
 from meshcache.store.layout import SharedWord
 
 MAX_ROWS: Final = 1023
@@ -285,7 +285,10 @@ class BackupTable:
 
     def read_inherited(self) -> bytes:
         """Return bytes that `inherit` changes."""
-        return self._slots[::SLOTS].tobytes()
+        return self._read_column(0)
+
+    def _read_column(self, index: int) -> bytes:
+        return array("H", self._slots.tobytes())[index::SLOTS].tobytes()
 
     def list_backups(self, *, inherited: bool = False) -> Listing:
         """Return the partitions of each backup host, by its store id and their grade.
@@ -294,14 +297,10 @@ class BackupTable:
         """
         found: Listing = {}
         for index in (0,) if inherited else range(1, SLOTS):
-            slots = self._slots[index::SLOTS].tolist()
-            groups = defaultdict[int, list[int]](list)
-            for partition in compress(range(PARTITIONS), slots):
-                groups[slots[partition]].append(partition)
-            for slot, partitions in groups.items():
+            for slot, partitions in group_by_word(self._read_column(index)).items():
                 store = self.words[(slot & _ROW_MASK) * ROW_WORDS]
                 name = store, Grade(slot >> _ROW_BITS)
-                found.setdefault(name, set()).update(partitions)
+                found.setdefault(name, set()).update(members(partitions))
         return found
 
     def has_entries_at(self, partition: int, row: HostRow) -> bool:

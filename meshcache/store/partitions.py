@@ -18,12 +18,14 @@ from bisect import bisect_left
 from collections.abc import Collection, Iterable
 from enum import IntEnum
 from functools import lru_cache
-from itertools import compress, count, pairwise
+from itertools import pairwise
 from struct import pack as pack_words
 from struct import unpack as unpack_words
 from typing import Final
 
+from meshcache import native
 from meshcache.hashing import PARTITIONS
+from meshcache.sets import members
 from meshcache.store.layout import ARRIVING_BIT, BACKUP_BIT, CLOSED, LEAVING_BIT
 
 DECODE_CACHE_SIZE: Final = 1024
@@ -143,6 +145,7 @@ def split_by_segment(partitions: Iterable[int], segments: int) -> dict[int, list
     }
 
 
+@native.pack_bits
 def pack(partitions: Iterable[int]) -> bytes:
     """Return a set of partitions as a bit for each."""
     digits, one = bytearray(b"0") * PARTITIONS, ord("1")
@@ -154,11 +157,16 @@ def pack(partitions: Iterable[int]) -> bytes:
 _DIGIT_VALUES: Final = bytes.maketrans(b"01", b"\0\1")
 
 
+@native.expand_bits
+def expand(bits: bytes) -> bytes:
+    """Return the partitions whose bits are set, as a set of `meshcache.sets`."""
+    digits = f"{int.from_bytes(bits, 'little'):0{PARTITIONS}b}".encode()[::-1]
+    return digits[:PARTITIONS].translate(_DIGIT_VALUES)
+
+
 def unpack(bits: bytes) -> list[int]:
     """Return the partitions whose bits are set, in order."""
-    digits = f"{int.from_bytes(bits, 'little'):b}".encode()[::-1]
-    first = max(0, digits.find(b"1"))
-    return list(compress(count(first), digits[first:].translate(_DIGIT_VALUES)))
+    return members(expand(bits))
 
 
 def encode_words(words: Collection[int]) -> bytes:

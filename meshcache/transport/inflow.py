@@ -241,7 +241,7 @@ def _shut_down(descriptor: int, ports: Collection[int]) -> None:
 def _borrow_socket(
     descriptor: int, ports: Collection[int] | None
 ) -> Iterator[_socket.socket]:
-    """Wrap a descriptor without owning it. One of its ends must have one of any *ports*.
+    """Wrap a descriptor without owning it. With *ports*, an end must have one.
 
     Raises:
         OSError: it has been closed, or reused for another file.

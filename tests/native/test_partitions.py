@@ -9,9 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from meshcache import sets
 from meshcache.hashing import PARTITIONS
 from meshcache.placement.choices import contest
-from meshcache.placement.sets import differing, held_by, members, tally
+from meshcache.sets import differing, held_by, members, tally
+from meshcache.store.partitions import expand, pack
 
 NODES = st.binary(min_size=4, max_size=16)
 
@@ -89,3 +91,25 @@ def test_partition_sets_do_not_leak(compiled, check_leaks):
         tally(host_ids)
 
     check_leaks(work, host_ids, host_ids[0])
+
+
+@pytest.mark.parametrize("kind", "BHIQ")
+def test_compiled_set_operations_match_python(compiled, kind):
+    rng, top = random.Random(kind), 256 ** array(kind).itemsize - 1
+    old, new = (
+        array(kind, rng.choices([0, 1, top // 2, top], k=PARTITIONS)).tobytes()
+        for _ in range(2)
+    )
+    some, others = sets.find_words(old, (0,)), sets.find_changed(old, new)
+    for function, *arguments in [
+        (sets.find_words, old, (1, top)),
+        (sets.find_words, old, ()),
+        (sets.find_changed, old, new),
+        (sets.both, some, others),
+        (sets.without, some, others),
+        (pack, members(some)),
+        (expand, pack(members(others))),
+    ]:
+        assert plain(function)(*arguments) == function(*arguments)
+    with pytest.raises(IndexError):
+        pack([PARTITIONS])

@@ -7,6 +7,7 @@ from collections.abc import Set as AbstractSet
 from itertools import compress
 from typing import Final, final
 
+from meshcache import sets
 from meshcache.engine.cluster.peers import Peer, Peers
 from meshcache.engine.context import Context
 from meshcache.engine.dispatch import Signal
@@ -15,10 +16,9 @@ from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.hashing import partition_of
 from meshcache.membership.machine import Swim
 from meshcache.model import host_id_of
-from meshcache.placement import sets
 from meshcache.placement.placement import Placement
-from meshcache.placement.sets import both, differing, held_by, members, without
 from meshcache.placement.table import NO_HOST, Table
+from meshcache.sets import both, differing, held_by, members, without
 from meshcache.store.partitions import State
 from meshcache.store.store import StoreSteps
 

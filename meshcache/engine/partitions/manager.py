@@ -25,7 +25,7 @@ from meshcache.engine.partitions.sets import States
 from meshcache.hashing import PARTITIONS
 from meshcache.model import host_id_of
 from meshcache.placement.placement import Placement
-from meshcache.placement.sets import both, members
+from meshcache.sets import both, members
 from meshcache.store.backups import Grade, HostRow, Reunion
 from meshcache.store.changes import Clock
 from meshcache.store.layout import (

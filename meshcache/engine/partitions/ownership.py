@@ -17,8 +17,8 @@ from meshcache.hashing import PARTITIONS
 from meshcache.model import NodeId, host_id_of
 from meshcache.placement.choices import find_domain
 from meshcache.placement.placement import Placement
-from meshcache.placement.sets import ALL, NONE, both, held_by, members, without
 from meshcache.placement.table import NO_HOST
+from meshcache.sets import ALL, NONE, both, held_by, members, without
 from meshcache.store.recovery.ledger import ReplicationState, digest_hosts
 from meshcache.store.recovery.outbox import Outbox
 from meshcache.store.store import Store

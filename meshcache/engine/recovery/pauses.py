@@ -6,7 +6,8 @@ taken its partitions, and confirmed writes without it. Readers on this host then
 time in the past, before any engine has woken, and use no entry.
 
 The host is trusted again once every other host confirms that it lists this one, has
-sent it all invalidations, and has handed its partitions back.
+sent it all invalidations, and has handed its partitions back. A host that has
+listed this one throughout has taken none, so an ordinary handover may still be running.
 """
 
 from __future__ import annotations
@@ -94,6 +95,12 @@ class PauseRecovery:
             self._finish()
             return
 
+        paused_at = self._store.shared.trusted_until - self._seconds
+
+        def is_settled(standing: Standing) -> bool:
+            listed_at = self._context.now - standing.listed_ms / 1000
+            return standing.returned or listed_at < paused_at
+
         def on_answers(standings: dict[int, Standing] | None) -> None:
             if standings is not None:
                 self._manager.informed_at = now
@@ -102,7 +109,7 @@ class PauseRecovery:
             if (
                 standings is not None
                 and is_recent
-                and all(each.returned for each in standings.values())
+                and all(map(is_settled, standings.values()))
             ):
                 self._finish()
             else:

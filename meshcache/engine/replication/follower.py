@@ -223,7 +223,7 @@ class Follower(ABC):
                 self._retry(lane)
                 return
             received = sum(map(len, data.blocks))
-            self._flow.record_round_trip(lane.asked_at, received)
+            self._flow.record_round_trip(lane.asked_at, received, is_busy=peer.is_busy)
             self._flow.charge(received if is_limited else 0)
             self._receive(lane, data)
 
@@ -319,8 +319,15 @@ class FlowControl:
         self._limit = min(MAX_BATCH_BYTES, context.config.max_batch_bytes)
         self.batch_bytes = min(FIRST_BATCH_BYTES, self._limit)
 
-    def record_round_trip(self, sent_at: float, size: int) -> None:
-        """Adapt to a request that has ended, with or without a reply."""
+    def record_round_trip(
+        self, sent_at: float, size: int, *, is_busy: bool = False
+    ) -> None:
+        """Adapt to a request that has ended, with or without a reply.
+
+        If the other node *is_busy*, or this one, smaller batches would be no faster.
+        """
+        if is_busy or self._context.is_overloaded:
+            return
         share = (self._context.now - sent_at) / self._context.config.request_timeout
         if share > SLOW_REPLY:
             self.batch_bytes = max(self.batch_bytes // 2, MIN_BATCH_BYTES)

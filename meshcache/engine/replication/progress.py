@@ -19,8 +19,8 @@ AMPLE_SHARE: Final = 0.2
 
 
 def _read_states(store: Store, segment: int) -> States:
-    size = 8 * PARTITIONS // len(store.segments)
-    return States(store.shared.read_floors()[segment * size : (segment + 1) * size])
+    size = PARTITIONS // len(store.segments)
+    return States(store.shared.floors[segment * size : (segment + 1) * size].tobytes())
 
 
 def estimate_snapshot(
@@ -64,7 +64,8 @@ def update_progress(context: Context, manager: PartitionManager) -> None:
         incomplete = max(held - finished, 0) // len(store.segments)
         for segment, cursor in enumerate(ledger.read_cursors()):
             lag_bytes += manager.stream.measure_lag(segment, cursor)
-            lag_bytes += estimate_snapshot(store, segment, incomplete)[1]
+            if incomplete:
+                lag_bytes += estimate_snapshot(store, segment, incomplete)[1]
         if since := ledger.behind_since:
             lag_ms = max(int(context.now * 1000) - since, 0)
     counters.backup_lag_bytes, counters.backup_lag_ms = lag_bytes, lag_ms

@@ -46,15 +46,14 @@ MAX_RETRY_DELAY: Final = 0.01
 MAX_REFUSAL_DELAY: Final = 0.1
 MAX_DEAD_OWNERS: Final = 256
 
-REFUSAL_TIMEOUTS: Final = {BUSY: 1.5, LATE: 8.0}
-"""Request timeouts for which a backup that refuses is asked again. It is `BUSY` while a
-lock is taken. A `LATE` value needs a new deadline, or else must come by the stream.
-"""
-
 _UNANSWERED: Final = -1
 _GONE: Final = -2
 _SILENT: Final = -3
 """Statuses without a reply: the node lives; it has failed; its whole host has."""
+
+_RETRY_TIMEOUTS: Final = {_UNANSWERED: NEVER, _GONE: 1.0, BUSY: 5.0, LATE: 8.0}
+"""Request timeouts for which a backup is asked again. It is `BUSY` while a lock is
+taken. A `LATE` value needs a new deadline, or else must come by the stream."""
 
 _Path: TypeAlias = tuple[int, int]
 """The store ids of an owner and of one of its backup hosts."""
@@ -213,20 +212,15 @@ def _replicate(
     while batches:
         statuses, left = (yield from _send_batches(runtime, groups, batches, until)), []
         for (path, strings), status in zip(batches, statuses, strict=True):
-            if status == HIT:
-                continue
-            end = until
-            if status in REFUSAL_TIMEOUTS:
+            if status in {BUSY, LATE}:
                 refusals[path] = status
-                end = since + REFUSAL_TIMEOUTS[status] * config.request_timeout
-            elif status == _GONE:  # A sibling may answer, if there is time for that.
-                end = since + config.request_timeout
-            if status == AWAY:
-                failed[path] = AWAY
-            elif status == _SILENT or runtime.closed or monotonic() >= min(end, until):
-                failed.setdefault(path, BUSY)
-            else:
+            end = min(
+                since + _RETRY_TIMEOUTS.get(status, 0.0) * config.request_timeout, until
+            )
+            if monotonic() < end and not runtime.closed:
                 left.append((path, strings))
+            elif status != HIT and failed.get(path) != AWAY:
+                failed[path] = status
         if left and delay > MIN_RETRY_DELAY:  # A first refusal may only tell the time.
             yield delay
             for path in dict(left):

@@ -25,9 +25,9 @@ from meshcache.operations.outages import OutageWait
 from meshcache.operations.outbox import change_or_defer
 from meshcache.operations.remote.writes import await_abandoned
 from meshcache.operations.steps import Replies, SendRequests, Steps
-from meshcache.placement.sets import members
 from meshcache.results import Unreached
 from meshcache.runtime.runtime import Runtime
+from meshcache.sets import members
 from meshcache.store.closures import CLOSURE_SECONDS
 from meshcache.store.recovery.invalidator import LogEntry
 from meshcache.store.recovery.log import Progress

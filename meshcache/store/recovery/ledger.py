@@ -9,10 +9,10 @@ from __future__ import annotations
 from array import array
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import lru_cache
 from typing import Final, final
 
 from meshcache.hashing import PARTITIONS
+from meshcache.sets import find_words
 from meshcache.store.layout import HOSTS, PAGE, SharedHeader, SharedWord
 from meshcache.store.partitions import floor_of
 from meshcache.store.shared import Shared
@@ -137,8 +137,8 @@ class ReplicationState:
 
     def find_sent_by(self, stores: Iterable[int]) -> bytes:
         """Return the set of the partitions whose last backup came from *stores*."""
-        senders = frozenset(_digest(0, store) for store in stores)
-        return _find_among(self.backup_senders(), self._senders.format, senders)
+        senders = tuple(_digest(0, store) for store in stores)
+        return find_words(self.backup_senders(), senders)
 
     def group_by_sender(
         self, partitions: Iterable[int], stores: Iterable[int]
@@ -221,7 +221,7 @@ class ReplicationState:
 
     def count_backups(self) -> int:
         """Return how many partitions have a backup that needs nothing but the log."""
-        return PARTITIONS - self._backups.tolist().count(0)
+        return find_words(self._backups.tobytes(), (0,)).count(0)
 
     def record_cursors(self, cursors: Sequence[StreamCursor]) -> None:
         """Record the position in each segment that all backups have reached."""
@@ -258,11 +258,6 @@ class ReplicationState:
 def digest_hosts(hosts: Mapping[int, int]) -> int:
     """Return a number that identifies a result of `Shared.read_hosts`."""
     return sum(store * (2 * word + 1) for store, word in hosts.items()) % 2**64
-
-
-@lru_cache(maxsize=8)
-def _find_among(words: bytes, kind: str, wanted: frozenset[int]) -> bytes:
-    return bytes(map(wanted.__contains__, array(kind, words)))
 
 
 def _digest(token: int, store: int) -> int:

@@ -7,7 +7,7 @@ from array import array
 
 from meshcache.engine.partitions.sets import States
 from meshcache.hashing import PARTITIONS
-from meshcache.placement.sets import NONE, both, members, without
+from meshcache.sets import NONE, both, members, without
 from meshcache.store.partitions import PartitionEvent, State, apply_event, state_of
 
 WAYS = {
