@@ -165,6 +165,7 @@ class StoreHandle:
             segments,
             guard=ByteLock(locks, SHARED),
             me=me,
+            alive=self._alive,
             reserver=self._reserver,
             reopen=self._reopen,
             notify=self._waker.wake,

@@ -54,6 +54,7 @@ from meshcache.runtime.tickets import AsyncTicket, ChangeNotifier, SyncTicket, T
 from meshcache.store.coherence.readers import Holders
 from meshcache.store.coherence.tables import Header
 from meshcache.store.near import Near
+from meshcache.store.outcomes import ABANDONED
 from meshcache.store.recovery.state import RecoveryState
 from meshcache.store.segment import Code
 from meshcache.transport.connections import Connections
@@ -419,7 +420,10 @@ class Runtime:
         expires = expiry_of(done.ttl_ms, now)
         finish = self.store.segments[done.hashed >> self.store.shift].finish
         arguments = done.lease, done.key, done.hashed, value, expires, now, wall_ns
-        if finish(*arguments, outcome) in {Code.BUSY, *range(Code.RESERVE, 64)}:
+        if finish(*arguments, outcome or ABANDONED) in {
+            Code.BUSY,
+            *range(Code.RESERVE, 64),
+        }:
             self.notify(done)
 
     # --- calls into the engine ---------------------------------------------------

@@ -124,6 +124,7 @@ class Store:
         "copies",
         "gets",
         "headers",
+        "is_alive",
         "keeps_entries",
         "lock_retries",
         "me",
@@ -143,12 +144,14 @@ class Store:
         *,
         guard: Lock,
         me: int,
+        alive: Callable[[int], bool],
         reserver: Callable[[int], Reserve],
         reopen: Callable[[int], Parts],
         notify: Callable[[int], None],
         coherence: CoherenceTables,
         copy_space: CopySpace,
     ) -> None:
+        self.is_alive: Final = alive
         self.shared: Final = shared
         self.segments = tuple(segment for segment, *_ in segments)
         self.shift: Final = 64 - (len(segments) - 1).bit_length()
@@ -617,6 +620,10 @@ class Store:
         """Return whether another caller's load has ended."""
         rows = self.rows[hashed >> self.shift]
         return rows[lease.row * ROW_WORDS + Row.TOKEN] != lease.token
+
+    def get_holder(self, lease: LoadLease, hashed: int) -> int:
+        """Return the id of the process that has taken or granted a running lease."""
+        return self.rows[hashed >> self.shift][lease.row * ROW_WORDS + Row.HOLDER]
 
     def is_waited_for(self, lease: LoadLease, hashed: int) -> bool:
         """Return whether a load has waiters."""

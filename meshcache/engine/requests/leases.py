@@ -18,7 +18,7 @@ from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.hashing import key_hash
 from meshcache.model import host_id_of
 from meshcache.store.layout import ROWS
-from meshcache.store.outcomes import FAILED, VALUE, encode_outcome
+from meshcache.store.outcomes import ABANDONED, FAILED, VALUE, encode_outcome
 from meshcache.store.segment import UNSHARED
 from meshcache.wire.messages import LeaseRelease, LeaseSet, LoadLease
 
@@ -50,7 +50,9 @@ class LeaseReleases:
             failure = load.failure
             self._finish(
                 load,
-                failure and encode_outcome(FAILED, load.key, encode_failure(failure)),
+                encode_outcome(FAILED, load.key, encode_failure(failure))
+                if failure
+                else ABANDONED,
             )
         elif len(load.value) > self._context.config.max_value_bytes:
             self._finish(load._replace(value=None, ttl_ms=0), UNSHARED)

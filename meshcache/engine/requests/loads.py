@@ -68,7 +68,7 @@ class _Request:
     spec: LoadSpec
     hashed: int
     deadline: float
-    awaited: set[LoadLease] = field(default_factory=set)
+    awaited: outcomes.AwaitedLoads = field(default_factory=outcomes.AwaitedLoads)
 
 
 class _Run(NamedTuple):
@@ -179,9 +179,9 @@ class LoadServer:
     def _on_acquired(self, request: _Request, found: Entry | LoadLease | int) -> None:
         context = self._context
         if isinstance(found, Entry):
-            context.counters.served_hits += not request.awaited
+            context.counters.served_hits += not request.awaited.latest
             status, seconds = (
-                LOADED if request.awaited else HIT,
+                LOADED if request.awaited.latest else HIT,
                 found[2] - context.now,
             )
             self._reply(request, (status, found.value, found.version, 0, seconds))
@@ -194,11 +194,10 @@ class LoadServer:
         elif found.version:
             self._grant(request, found)
         elif (request.route, request.number) in self._open:
-            request.awaited.add(found)
-            if len(request.awaited) > outcomes.MAX_AWAITED_LOADS:
-                self._reply(request, _LOAD_YOURSELF)
-            else:
+            if request.awaited.join(self._store, found, request.hashed, context.now):
                 self._waiting[request] = found
+            else:
+                self._reply(request, _LOAD_YOURSELF)
 
     def _grant(self, request: _Request, lease: LoadLease) -> None:
         context = self._context

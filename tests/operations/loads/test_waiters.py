@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from threading import Barrier, Event
@@ -119,6 +121,62 @@ def test_batches_load_each_key_of_an_interrupted_batch_once(spot, pool, until):
 
     assert [dict.fromkeys(keys, "v")] * 4 == [waiter.result() for waiter in waiters]
     assert keys == sorted(loaded)
+
+
+def test_one_waiter_at_a_time_takes_over_from_interrupted_loads(spot, pool, until):
+    key, loads, interrupted = spot.key(), [], 2 * MAX_AWAITED_LOADS
+
+    def load():
+        loads.append(None)
+        if len(loads) <= interrupted:
+            Event().wait(0.05)  # The others join this load meanwhile.
+            raise KeyboardInterrupt
+
+    with held_load(pool, spot.cache().get_or_load, key, load):
+        for _ in range(12):
+            pool.submit(spot.cache().get_or_load, key, load)
+        until(lambda: spot.waiting() == 12)
+    pool.shutdown()
+
+    assert interrupted + 1 == len(loads)
+
+
+HOLDER = """
+import sys, time, meshcache
+_, name, folder = sys.argv
+node = meshcache.start(cluster=name, runtime_dir=folder, observer=True, host_lane=False)
+node.wait_ready(peers=2, timeout=30)
+hold = lambda keys: print(flush=True) or time.sleep(60)
+node.cache("c").get_or_load_many(range(200), hold)
+"""
+
+
+@pytest.mark.processes
+def test_each_key_of_a_killed_worker_is_loaded_once_more(
+    make_pair, pool, until, cluster, tmp_path
+):
+    nodes, loaded = make_pair(), []
+
+    def load(keys):
+        loaded.extend(keys)
+        return dict.fromkeys(keys, "v")
+
+    command = [sys.executable, "-c", HOLDER, cluster, tmp_path]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as holder:
+        try:
+            assert holder.stdout.readline()
+            waiters = [
+                pool.submit(node.cache("c").get_or_load_many, range(first, 200), load)
+                for node in nodes
+                for first in range(0, 200, 25)
+            ]
+            until(lambda: sum(node.stats()["waited"] for node in nodes) == 16)
+            assert [] == loaded
+        finally:
+            holder.kill()
+
+    assert all({"v"} == {*waiter.result().values()} for waiter in waiters)
+    assert [*range(200)] == sorted(loaded)
 
 
 def test_waiters_stop_taking_turns_if_each_load_is_invalidated(spot, pool, until):
