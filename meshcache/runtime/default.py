@@ -164,6 +164,11 @@ def node() -> Node:
     return _default.ensure({}) if found is None else found
 
 
+def is_default(candidate: Node) -> bool:
+    """Return whether *candidate* is the default node, without creating that."""
+    return candidate is _default.node
+
+
 def find_config() -> Config | None:
     """Return the default node's settings without creating it; None if it is disabled.
 
