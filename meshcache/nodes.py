@@ -32,7 +32,7 @@ from meshcache.engine.ops import (
 )
 from meshcache.errors import NodeClosed, NotReady, SerializationError
 from meshcache.hashing import partition_of
-from meshcache.memoized.identity.splits import SplitMonitor
+from meshcache.memoized.monitor import FunctionMonitor
 from meshcache.model import Member, NodeId, State
 from meshcache.operations.entry import find_stored
 from meshcache.operations.region import Region
@@ -116,7 +116,7 @@ class Node(Lifecycle):
         ConfigError: a setting is unknown or out of its bounds.
     """
 
-    make_monitor = SplitMonitor
+    make_monitor = FunctionMonitor
 
     # --- the cluster -------------------------------------------------------------
 

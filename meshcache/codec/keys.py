@@ -17,6 +17,8 @@ it can be decoded, so that an owner can run a loader from the key alone.
     named tuple, frozen pydantic model, path, numpy scalar, a library's time zone
                V  class, the payload that it has as a value
     any class  K  class, the result of its `__cache_key__`; cannot be decoded
+    a subclass of str, bytes, int or float, only in `encode_argument`
+               S  class, its content; cannot be decoded
 
 `n`, `F` and `T` are None, False and True; the other letters are those of `scalars`.
 
@@ -30,6 +32,7 @@ changing it would make a running cluster's entries unreachable.
 
 from __future__ import annotations
 
+from contextvars import ContextVar
 from enum import Enum
 from functools import lru_cache
 from struct import Struct
@@ -70,6 +73,8 @@ _LONG: Final = 0xFF
 _LONG_SIZE: Final = 4
 _SHORT: Final = [bytes([size]) for size in range(_LONG)]
 
+_is_argument: Final = ContextVar("meshcache_is_argument", default=False)
+
 
 @native.encoder
 def encode_key(value: Any, *, name: str = "key") -> bytes:
@@ -97,6 +102,21 @@ def encode_key(value: Any, *, name: str = "key") -> bytes:
     if len(data) > MAX_KEY_BYTES:
         raise ValueTooLarge(_explain_size(len(data)))
     return data
+
+
+def encode_argument(value: Any, *, name: str = "key") -> bytes:
+    """Do `encode_key`, but also accept scalars such as Django's `SafeString`.
+
+    A cache's own keys exclude those, since deleting the equal string would miss them.
+    """
+    try:
+        return encode_key(value)
+    except KeyRefused:
+        token = _is_argument.set(True)
+    try:
+        return encode_key(value, name=name)
+    finally:
+        _is_argument.reset(token)
 
 
 def _full_key(prefix: bytes, key: object) -> tuple[bytes, int]:
@@ -182,6 +202,16 @@ def _encode_elements(
         unsupported.path.append(step(len(parts) - 1))
         raise
     return b"".join(parts)
+
+
+def join_elements(keys: Iterable[bytes]) -> bytes:
+    """Return the content of a container that has these encoded keys."""
+    return b"".join(
+        [
+            _SHORT[len(key)] + key if len(key) < _LONG else _prefix_long(key)
+            for key in keys
+        ]
+    )
 
 
 def _prefix_long(data: bytes) -> bytes:
@@ -272,15 +302,23 @@ def _find_immutable_converter(cls: type[Any]) -> Converter | None:
     return converter if converter is not None and is_immutable(converter.name) else None
 
 
+@lru_cache(maxsize=256)
+def _find_scalar_converter(cls: type[Any]) -> Converter | None:
+    name = key_name(cls) if issubclass(cls, str | bytes | int | float) else None
+    return None if name is None else make_subclass_converter(cls, name)
+
+
 def _encode_payload(cls: Any, value: Any, depth: int) -> bytes:
-    converter = _find_immutable_converter(cls)
+    tag, converter = b"V", _find_immutable_converter(cls)
+    if converter is None and _is_argument.get():
+        tag, converter = b"S", _find_scalar_converter(cls)
     if converter is None:
         raise _UnsupportedKey(*_explain_type(cls))
     try:
         payload = converter.to_payload(value)
     except ValueError as error:
         raise _UnsupportedKey(f"has no stable encoding: {error}", "") from None
-    return _encode_elements(b"V", (converter.name, payload), depth, lambda _: "")
+    return _encode_elements(tag, (converter.name, payload), depth, lambda _: "")
 
 
 def _encode_opaque(cls: type[Any], token: object, depth: int) -> bytes:
@@ -379,7 +417,11 @@ def _decode(data: bytes, depth: int) -> object:
 
 
 def _decode_elements(data: bytes, depth: int) -> list[object]:
-    """Decode the elements in *data*.
+    return [_decode(key, depth + 1) for key in split_elements(data)]
+
+
+def split_elements(data: bytes) -> list[bytes]:
+    """Return the encoded keys in the content of a container.
 
     An element whose length exceeds the data is truncated here. `decode_key` then
     rejects the key as not canonical.
@@ -392,7 +434,7 @@ def _decode_elements(data: bytes, depth: int) -> list[object]:
         if size == _LONG:
             size = int.from_bytes(data[start : start + _LONG_SIZE], "big")
             start += _LONG_SIZE
-        values.append(_decode(data[start : start + size], depth + 1))
+        values.append(data[start : start + size])
         start += size
     return values
 

@@ -10,18 +10,22 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from functools import cached_property
 from inspect import Parameter
 from typing import Any, Final, TypeAlias, final
 
 from meshcache.clock import register_generated
-from meshcache.codec.keys import encode_key
+from meshcache.codec.keys import encode_argument, encode_key
 from meshcache.errors import ConfigError, KeyRefused
 
 RESERVED_PREFIX: Final = "_mesh_"
 """The prefix of the names that generated functions use internally."""
 
 Bound: TypeAlias = tuple[Any, ...]
+
+Signature: TypeAlias = tuple[tuple[str, bytes], ...]
+"""The parameters in a key, each with its encoded default, which may be empty."""
 
 _DEFINED: Final = f"{RESERVED_PREFIX}defined"
 _PAIRS: Final = f"{RESERVED_PREFIX}pairs"
@@ -103,6 +107,10 @@ class Binder:
         try:
             return encode_key(bound)
         except KeyRefused:
+            pass
+        try:
+            return encode_argument(bound)
+        except KeyRefused:
             if len(bound) == len(self._kept):
                 self._raise_for_argument(bound)
             raise
@@ -112,7 +120,7 @@ class Binder:
         for parameter, value in zip(self._kept, bound, strict=True):
             where = f"argument {parameter.name!r} of {_format_name(self._function)}"
             try:
-                encode_key(value, name=where)
+                encode_argument(value, name=where)
             except KeyRefused:
                 if parameter is self._parameters[0] and _lacks_cache_key(
                     parameter, value
@@ -121,6 +129,10 @@ class Binder:
                         _explain_missing_key(parameter.name, where, value)
                     ) from None
                 raise
+
+    def describe_signature(self) -> Signature:
+        """Return what another release needs to compute this function's keys."""
+        return tuple((each.name, _encode_default(each)) for each in self._kept)
 
     def unbind(self, bound: Bound) -> tuple[Bound, dict[str, Any]]:
         """Return the arguments of a call whose canonical tuple is *bound*.
@@ -219,6 +231,13 @@ def _format_canonical(parameter: Parameter) -> str:
     if parameter.kind is Parameter.VAR_KEYWORD:
         return f"{_PAIRS}({parameter.name})"
     return parameter.name
+
+
+def _encode_default(parameter: Parameter) -> bytes:
+    default = () if parameter.kind in _VARIADIC else parameter.default
+    with suppress(Exception):  # No call that uses such a default has a key.
+        return b"" if default is Parameter.empty else encode_argument(default)
+    return b""
 
 
 def _sorted_pairs(named: dict[str, Any]) -> Bound:

@@ -16,7 +16,9 @@ from functools import update_wrapper
 from inspect import Parameter, iscoroutinefunction
 from typing import Any, Generic, TypeVar, cast, final
 
+from meshcache.codec.keys import encode_key
 from meshcache.errors import ConfigError
+from meshcache.memoized.aliases import Aliases
 from meshcache.memoized.arguments import POSITIONAL, Bound, signature_of
 from meshcache.memoized.function import RegionHandles, RegionRecipe
 from meshcache.memoized.identity.dependencies import VERSION_ATTRIBUTE
@@ -25,6 +27,7 @@ from meshcache.memoized.names import loader_name
 from meshcache.operations.bypass import is_bypassed
 from meshcache.operations.loads.batch import Batch, load_many
 from meshcache.operations.loads.objects import contains_objects
+from meshcache.operations.lookups import PLAIN_TYPES
 from meshcache.operations.options import Settings
 from meshcache.operations.region import Region
 from meshcache.operations.steps import Steps, arun, run
@@ -45,7 +48,7 @@ class _BatchFunction(RegionHandles, Generic[K]):
         identity = FunctionIdentity(function, settings, cache)
         name = loader_name(function, settings.name)
         region = RegionRecipe(name, function, cache, settings, identity).create()
-        super().__init__(region, identity)
+        super().__init__(region, identity, Aliases(region, None))
         vars(self)[VERSION_ATTRIBUTE] = settings.version
         self._object_region = RegionRecipe(
             name, function, cache, settings, identity, region
@@ -61,6 +64,7 @@ class _BatchFunction(RegionHandles, Generic[K]):
             settings.load_timeout,
             tags_of,
             settings.freshness.wait_timeout,
+            self._register,
         )
 
     def _choose_region(self, keys: list[K]) -> Region:
@@ -79,11 +83,20 @@ class _BatchFunction(RegionHandles, Generic[K]):
         runtime = region.runtime or region.bind()
         return runtime, load_many(region, runtime, self._batch._replace(keys=keys))
 
+    def _register(
+        self, runtime: Runtime, keys: list[K], steps: Steps[None]
+    ) -> Steps[None]:
+        encoded = (encode_key(key) for key in keys if type(key) not in PLAIN_TYPES)
+        return self._aliases.register_before(runtime, encoded, steps)
+
     def _delete(
         self, region: Region, keys: Iterable[K]
     ) -> tuple[Runtime | None, Steps[int]]:
         runtime = region.attached()
-        return runtime, delete_many(region, runtime, region.encode_keys(runtime, keys))
+        full = region.encode_keys(runtime, keys)
+        return runtime, self._aliases.delete_after(
+            runtime, full, delete_many(region, runtime, full)
+        )
 
     def _encode_call(self, runtime: Runtime | None, args: Bound) -> list[bytes]:
         return self._region.encode_keys(runtime, args)

@@ -5,6 +5,7 @@ stored and what `invalidate` removes. The *spelling* is whatever else the functi
 observe: the order of dicts and keywords and, beneath another decorator, which arguments
 were passed and how. The spelling goes into the key's variant (`hashing`). So each
 spelling has its own result, and deleting one deletes all, in earlier releases too.
+Equal arguments with different encodings, such as enums, are left to `aliases`.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from weakref import WeakKeyDictionary
 from xxhash import xxh3_64_digest
 
 from meshcache.codec.converters import list_dataclass_fields
-from meshcache.codec.keys import MAX_KEY_DEPTH, encode_key
+from meshcache.codec.keys import MAX_KEY_DEPTH, encode_argument, encode_key
 from meshcache.errors import KeyRefused, ValueTooLarge
 from meshcache.hashing import VARIANT, strip_variant
 from meshcache.memoized.arguments import RECEIVER_NAMES, Binder, Bound
@@ -137,7 +138,7 @@ class CallKeys:
         canonical: object
         if self._make_key is not None:
             keyed = (self._make_key(*args, **kwargs),)
-            canonical = encode_key(keyed[0], name="the result of key=")
+            canonical = encode_argument(keyed[0], name="the result of key=")
         else:
             canonical = self.canonical_key(bound)
             if self._is_wrapped:
@@ -168,7 +169,7 @@ class CallKeys:
             return
         for argument in args[self.binder.first in RECEIVER_NAMES :]:
             with suppress(KeyRefused, ValueTooLarge):
-                yield encode_key(argument)
+                yield encode_argument(argument)
 
     def full_key(self, prefix: bytes, call: Call) -> bytes:
         """Return the key of *call* in the cluster, given its region's prefix."""
@@ -238,7 +239,10 @@ def list_dict_orders(value: Any, orders: list[bytes]) -> list[bytes]:
     cls = type(value)
     if cls is dict:
         if len(value) > 1:
-            orders.append(encode_key(tuple(value)))
+            try:
+                orders.append(encode_key(tuple(value)))
+            except KeyRefused:
+                orders.append(encode_argument(tuple(value)))
         children = value.values()
     elif cls in {list, tuple} or _is_named_tuple(cls):
         children = value

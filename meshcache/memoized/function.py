@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple, TypeAlias, final
 from meshcache import native
 from meshcache.clock import monotonic
 from meshcache.codec.values import codec
+from meshcache.memoized.aliases import Aliases
 from meshcache.memoized.arguments import RESERVED_PREFIX, Bound
 from meshcache.memoized.calls import NO_KEY_METHOD, Call
 from meshcache.memoized.handles import CacheInfo
@@ -29,6 +30,7 @@ from meshcache.memoized.names import (
     loader_name,
     should_unwrap,
 )
+from meshcache.memoized.reloading import follow_cells, make_reloadable
 from meshcache.memoized.return_types import codec_for
 from meshcache.model import MISSING
 from meshcache.operations import lookups, reads
@@ -47,7 +49,10 @@ Operation: TypeAlias = Callable[[Runtime | None, Call], Steps[Any]]
 class RegionHandles:
     """The helper methods that apply to all results of a function. Thread-safe."""
 
-    def __init__(self, region: Region, identity: FunctionIdentity) -> None:
+    def __init__(
+        self, region: Region, identity: FunctionIdentity, aliases: Aliases
+    ) -> None:
+        self._aliases = aliases
         self._region = region
         self._identity = identity
 
@@ -70,6 +75,8 @@ class RegionHandles:
         """Return hits, misses and sizes, as `functools.lru_cache` does."""
         region, now = self._region, monotonic()
         counts, runtime = region.counters.as_dict(), region.runtime
+        if runtime is None and region.shelf.entries:  # See `reloading`.
+            runtime = region.attached()
         return CacheInfo(
             counts["near"] + counts["host"] + counts["peer"],
             counts["fill"] + counts["local"] + counts["raised"],
@@ -116,6 +123,7 @@ class RegionRecipe(NamedTuple):
         region.identity, region.rebuild = identity, self.create
         if plain is not None:
             region.counters = plain.counters
+        follow_cells(region)
         return region
 
 
@@ -145,7 +153,7 @@ def memoized(
     )
     if settings.fill == "owner":
         memo.region.register(memo)
-    return wrap_if_method(wrapper, memo.binder.first)
+    return wrap_if_method(make_reloadable(wrapper, function), memo.binder.first)
 
 
 @final
@@ -153,7 +161,7 @@ class _CallHandles(RegionHandles):
     """The attributes of a memoized function; `Memoized` describes them."""
 
     def __init__(self, memo: Memo) -> None:
-        super().__init__(memo.region, memo.identity)
+        super().__init__(memo.region, memo.identity, memo.aliases)
         self._memo = memo
         self.uncached = memo.function
         self.key_for = memo.key_for

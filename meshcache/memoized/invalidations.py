@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any, NamedTuple, final
 
+from meshcache.memoized.aliases import Aliases
 from meshcache.memoized.function import RegionHandles
 from meshcache.operations.invalidations import clear
 from meshcache.operations.region import Region
@@ -20,7 +21,7 @@ class _Group(NamedTuple):
 
     region: Region
     runtime: Runtime | None
-    keys: list[bytes]
+    keys: dict[Aliases, list[bytes]]
     cleared: list[Region]
 
 
@@ -44,19 +45,22 @@ class InvalidationBatch:
             return False
         region, encode = handles._region, handles._encode_call  # noqa: SLF001
         runtime = region.attached()
-        empty = _Group(region, runtime, [], [])
+        empty = _Group(region, runtime, {}, [])
         group = self._groups.setdefault((runtime, region.lenient), empty)
         if calls is None:
             group.cleared.append(region)
         else:
-            group.keys.extend(key for args in calls for key in encode(runtime, args))
+            keys = group.keys.setdefault(handles._aliases, [])  # noqa: SLF001
+            keys.extend(key for args in calls for key in encode(runtime, args))
         return True
 
     def list_writes(self) -> Iterator[Callable[[], object]]:
         """Yield the writes to call. Each one may fail without affecting the others."""
         for region, runtime, keys, cleared in self._groups.values():
-            if keys:
-                yield partial(run, runtime, delete_many(region, runtime, keys))
+            if all_keys := [key for own in keys.values() for key in own]:
+                yield partial(run, runtime, delete_many(region, runtime, all_keys))
+            for aliases, own in keys.items():
+                yield partial(run, runtime, aliases.delete(runtime, own))
             for at in range(0, len(cleared), MAX_BROADCAST_RECORDS):
                 first, *others = cleared[at : at + MAX_BROADCAST_RECORDS]
                 yield partial(run, runtime, clear(first, runtime, *others))

@@ -14,6 +14,7 @@ from meshcache.codec.keys import decode_key, encode_key
 from meshcache.codec.values import MsgpackCodec
 from meshcache.errors import SerializationError, ValueTooLarge
 from meshcache.hashing import key_hash, strip_variant
+from meshcache.memoized.aliases import Aliases
 from meshcache.memoized.arguments import Bound
 from meshcache.memoized.calls import Call, CallKeys, is_mutable
 from meshcache.memoized.identity.fingerprint import FunctionIdentity
@@ -48,6 +49,8 @@ if TYPE_CHECKING:
     import asyncio
 
 
+MAX_SEEN_TYPES: Final = 1024
+
 _codec: Final = MsgpackCodec()
 
 
@@ -67,6 +70,8 @@ class Memo:
         self.identity: Final = identity
         self.keys: Final = CallKeys(function, settings)
         self.binder: Final = self.keys.binder
+        self.aliases: Final = Aliases(region, None if settings.key else self.binder)
+        self._seen_types: set[tuple[type, ...]] = set()
         self.is_async: Final = iscoroutinefunction(get_call_target(function))
         self.loop: asyncio.AbstractEventLoop | None = None
         self._settings = settings
@@ -77,7 +82,7 @@ class Memo:
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave the event loop behind when cloudpickle copies the function."""
-        return vars(self) | {"loop": None}
+        return vars(self) | {"loop": None, "_seen_types": set()}
 
     def _get_prefix(self, *, has_objects: bool) -> bytes:
         """Return the prefix of a call's key, which has the call's fingerprint."""
@@ -124,10 +129,12 @@ class Memo:
             return value
         if spelling := self.keys.spell(bound, key, values[-1]):
             return near_value(region, (key, spelling))
-        full = b""
-        if contains_objects(bound):
-            if True not in self.identity.fingerprints:
-                return MISSING
+        full, has_objects = b"", contains_objects(bound)
+        if not self._has_seen(bound) or (
+            has_objects and True not in self.identity.fingerprints
+        ):
+            return MISSING
+        if has_objects:
             full = self._get_prefix(has_objects=True) + key
         value = read_host(region, runtime, key, None, monotonic(), full)
         return MISSING if value is ABSENT else value
@@ -139,9 +146,7 @@ class Memo:
         value = self._read_local(runtime, call)
         if value is not MISSING:
             return value
-        return run(
-            runtime, load(self.region, runtime, self._build_request(runtime, call))
-        )
+        return run(runtime, self._load(runtime, call))
 
     async def acall(self, args: Bound, kwargs: dict[str, Any]) -> Any:
         """Return the result of calling an `async def` function; see `call`."""
@@ -153,16 +158,37 @@ class Memo:
         if value is not MISSING:
             return value
         self.loop = require_asyncio()  # Loads for peers run on this loop from now on.
-        return await arun(
-            runtime, load(self.region, runtime, self._build_request(runtime, call))
-        )
+        return await arun(runtime, self._load(runtime, call))
+
+    def _load(self, runtime: Runtime | None, call: Call) -> Steps[Any]:
+        steps = load(self.region, runtime, self._build_request(runtime, call))
+        return self._register_before(runtime, call, steps)
+
+    def _register_before(
+        self, runtime: Runtime | None, call: Call, steps: Steps[Any]
+    ) -> Steps[Any]:
+        if type(call.canonical) is not bytes:
+            return self.aliases.register_before(runtime, (), steps)
+        if runtime is not None and not self._has_seen(call.bound):
+            self._seen_types.add(tuple(map(type, call.bound)))
+        return self.aliases.register_before(runtime, (call.canonical,), steps)
+
+    def _has_seen(self, bound: Bound) -> bool:
+        """Whether a call with these types has registered its form.
+
+        The first does so even on a hit, since release 0.5 may have stored the result.
+        """
+        seen = self._seen_types
+        return tuple(map(type, bound)) in seen or len(seen) >= MAX_SEEN_TYPES
 
     def _read_local(self, runtime: Runtime | None, call: Call) -> Any:
         if runtime is None:
             return MISSING
         region, key = self.region, call.near_key
         value = near_value(region, key)
-        if value is MISSING:
+        if value is MISSING and (
+            type(call.canonical) is not bytes or self._has_seen(call.bound)
+        ):
             full = self._build_key(call) if call.spelling or call.has_objects else b""
             value = read_host(region, runtime, key, call.bound, monotonic(), full)
         return MISSING if value is ABSENT else value
@@ -297,9 +323,10 @@ class Memo:
         return MISSING if held is None or not held.fresh else held.value
 
     def delete(self, runtime: Runtime | None, call: Call) -> Steps[bool]:
-        """Delete a call's result for all dict orders; return whether it existed."""
+        """Delete a call's result, however it was written; return whether it existed."""
         full, _ = self.locate(runtime, call)
-        return bool((yield from delete_many(self.region, runtime, [full])))
+        steps = delete_many(self.region, runtime, [full])
+        return bool((yield from self.aliases.delete_after(runtime, [full], steps)))
 
     def store(self, value: Any, runtime: Runtime | None, call: Call) -> Steps[None]:
         """Store *value* as the result of *call*, overriding a load in progress."""
@@ -307,11 +334,17 @@ class Memo:
         full, _ = self.locate(runtime, call)
         stored, ttl_ms = region.encode_loaded(value, self._policy_for(call), 0)
         region.check_size(runtime, full, stored)
-        yield from write_one(region, runtime, Verb.SET, Item(full, stored, ttl_ms))
+        steps = write_one(region, runtime, Verb.SET, Item(full, stored, ttl_ms))
+        steps = self._register_before(runtime, call, steps)
+        yield from self.aliases.delete_after(runtime, [full], steps)
 
     def refresh(self, runtime: Runtime | None, call: Call) -> Steps[Any]:
         """Run the function now, and store and return its result."""
-        return refresh(self.region, runtime, self._build_request(runtime, call))
+        request = self._build_request(runtime, call)
+        steps = self._register_before(
+            runtime, call, refresh(self.region, runtime, request)
+        )
+        return self.aliases.delete_after(runtime, [request.op.key], steps)
 
     def key_for(self, /, *args: Any, **kwargs: Any) -> bytes:
         """Return the key of this call in the cluster."""

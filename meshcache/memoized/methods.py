@@ -88,6 +88,11 @@ class Bound(partial[Any]):
 class Method(partial[Any]):
     """A memoized function in the body of a class: `Shop.price`. Thread-safe."""
 
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:  # pyright: ignore[reportIncompatibleMethodOverride]
+        """Pass for a class of `functools`, or pydantic would take this for a field."""
+        return partial
+
     def __get__(self, instance: object, owner: type | None = None) -> Any:
         if instance is None:
             return self

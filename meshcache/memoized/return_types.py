@@ -19,6 +19,7 @@ import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
+from inspect import unwrap
 from types import SimpleNamespace
 from typing import (
     Any,
@@ -31,6 +32,7 @@ from typing import (
     get_type_hints,
     is_typeddict,
 )
+from weakref import WeakSet
 
 from meshcache.codec.classes import find_class, get_class_name, is_resolvable
 from meshcache.codec.converters import (
@@ -46,6 +48,14 @@ from meshcache.codec.values import Codec, MsgpackCodec
 
 _WORD: Final = re.compile(r"[^\W\d]\w*")
 
+_searched: Final[WeakSet[AnnotatedTypes]] = WeakSet()
+
+
+def forget_classes() -> None:
+    """Resolve all annotations again, since classes may have been redefined."""
+    for types in [*_searched]:
+        types.reset()
+
 
 def codec_for(function: Callable[..., Any], codec: Codec) -> Codec:
     """Return *codec*, extended by the classes in the function's return annotation."""
@@ -60,6 +70,10 @@ class AnnotatedTypes:
 
     def __init__(self, function: Callable[..., Any]) -> None:
         self._function: Final = function
+        self.reset()
+
+    def reset(self) -> None:
+        """Forget the classes that were found."""
         self._modules = 0
         self._classes: dict[str, type[Any]] = {}
         self._known: dict[type[Any], Converter | None] = {}
@@ -74,9 +88,9 @@ class AnnotatedTypes:
             found = self._classes.setdefault(name, cls) if is_allowed else None
         if found is not cls:
             return None
-        if cls not in self._known:
-            self._known[cls] = _make_converter(cls, name)
-        return self._known[cls]
+        if cls not in (known := self._known):
+            known[cls] = _make_converter(cls, name)
+        return known[cls]
 
     def find_by_name(self, name: object) -> Converter | None:
         """Return the converter for the class with this name, or None."""
@@ -87,7 +101,9 @@ class AnnotatedTypes:
         # Search again only if a module was imported since the last search.
         if name not in self._classes and self._modules != len(sys.modules):
             modules = len(sys.modules)
-            self._classes = _collect_classes(_read_return_hint(self._function))
+            scope = getattr(unwrap(self._function), "__globals__", {})
+            self._classes = _collect_classes(_read_return_hint(self._function), scope)
+            _searched.add(self)
             self._modules = modules
         return self._classes.get(name)
 
@@ -155,13 +171,18 @@ def _resolve_hint(annotation: object, scope: dict[str, Any]) -> object:
         return annotation
 
 
-def _collect_classes(hints: Iterable[object]) -> dict[str, type[Any]]:
-    """Return the classes in *hints*, with their subclasses and field types."""
+def _collect_classes(
+    hints: Iterable[object], scope: dict[str, Any]
+) -> dict[str, type[Any]]:
+    """Return the classes in *hints*, with their subclasses and field types.
+
+    A class that was defined again gives way to the one in the function's globals.
+    """
     found: dict[str, type[Any]] = {}
     seen: dict[int, object] = {}
     todo = list(hints)
     while todo:
-        hint = todo.pop()
+        hint = _find_redefined(todo.pop(), scope)
         if id(hint) in seen:
             continue
         seen[id(hint)] = hint  # The reference prevents reuse of the id.
@@ -178,6 +199,14 @@ def _collect_classes(hints: Iterable[object]) -> dict[str, type[Any]]:
         else:
             todo += get_args(hint)  # list[User] is a class as well
     return found
+
+
+def _find_redefined(hint: object, scope: dict[str, Any]) -> object:
+    if not isinstance(hint, type):
+        return hint
+    found: Any = scope.get(hint.__qualname__)
+    is_class = issubclass(type(found), type)
+    return found if is_class and get_class_name(found) == get_class_name(hint) else hint
 
 
 def _split_hint(hint: Any) -> Iterable[object]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from enum import Enum
 
 from meshcache.codec.envelope import tag_hash
 from meshcache.errors import ConfigError, PeerTimeout, PeerUnavailable
@@ -108,7 +109,8 @@ def invalidate_tags(
         else limit_tags(tag)
         for tag in tags
     )
-    names = list(dict.fromkeys(_tag_text(tag) for group in groups for tag in group))
+    texts = (text for group in groups for tag in group for text in _list_texts(tag))
+    names = list(dict.fromkeys(texts))
     if runtime is None:
         check_disabled(region, "invalidate_tags")
         return
@@ -124,6 +126,11 @@ def invalidate_tags(
     if missed := (yield from _broadcast(region, runtime, records, "invalidate_tags")):
         what = f"invalidate_tags of {redact_key(names)} in {region.name!r}"
         region.report_failed_write(_broadcast_error(what, missed))
+
+
+def _list_texts(tag: object) -> list[str]:
+    """Return the tags that *tag* stands for. An enum member also means its value."""
+    return [*map(_tag_text, (tag, tag.value) if isinstance(tag, Enum) else (tag,))]
 
 
 def _tag_text(tag: object) -> str:

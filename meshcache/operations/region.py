@@ -73,6 +73,9 @@ _log: Final = logging.getLogger("meshcache.values")
 class Prepared(Protocol):
     """The identity of a memoized function, from which its variant comes."""
 
+    def get_near_scope(self) -> int:
+        """Return a number that is equal for functions that may share decoded values."""
+
     async def prepare(self) -> None:
         """Compute the variant, so that it is ready for `resolve_variant`."""
 
@@ -111,7 +114,7 @@ class Region:
     ) -> None:
         self.name: Final = name
         self.prefix = name.encode() + b"\0"
-        self._compute_variant = variant
+        self._variant = self._compute_variant = variant
         self._identities: list[tuple[bytes, str]] = []
         self.codec: Final = add_counter_support(codec)
         self.ttl: Final = ttl
@@ -215,10 +218,18 @@ class Region:
             near_id = _compute_near_id(
                 prefix, self.codec, self.near_ttl, copy=self.copy
             )
+            if self.identity is not None:
+                near_id = intern(f"{near_id}\0{self.identity.get_near_scope()}")
             # Threads that race here all use the first result.
-            self._identities.append((prefix, near_id))
-            self.prefix, self.id = self._identities[0]
+            identities = self._identities
+            identities.append((prefix, near_id))
+            self.prefix, self.id = identities[0]
             self._compute_variant = None
+
+    def forget_variant(self) -> None:
+        """Compute the variant again at the next use. The shelf is kept until then."""
+        self._identities, self._compute_variant = [], self._variant
+        self.runtime, self.entries = None, {}
 
     async def prepare(self) -> None:
         """Do the slow part of `resolve_variant` without blocking the event loop."""

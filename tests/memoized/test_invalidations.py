@@ -54,6 +54,8 @@ def test_a_commit_sends_one_write_and_one_broadcast(node, monkeypatch):
 
     # The first write to a node takes another request, to learn its clock.
     node.cache("other").set_many(dict.fromkeys(ROWS, 0))
+    # So does the first invalidation of a function, to mark the record of its usage.
+    commit({one: [-1], two: [-1], many: [-1]})
     read_all()
     connections, sent = node.cache("shop").region.bind().connections, Counter()
     exchange = type(connections).exchange

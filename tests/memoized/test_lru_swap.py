@@ -18,6 +18,7 @@ import sys
 import weakref
 from functools import singledispatch
 from pathlib import Path
+from types import ModuleType
 from typing import get_type_hints
 
 import pytest
@@ -377,3 +378,42 @@ def printed(program, place, cluster):
     )
     assert (0, "") == (run.returncode, run.stderr)
     return run.stdout
+
+
+@pytest.mark.slow
+def test_a_pydantic_model_can_have_memoized_methods(node):
+    pydantic = pytest.importorskip("pydantic")
+    memoize = node.cache("c").memoize(identity="code")
+
+    @meshcache.register(name="memoized-price")
+    class Price(pydantic.BaseModel, frozen=True):
+        net: int
+
+        @memoize
+        def gross(self, tax):
+            return self._double() + tax
+
+        @memoize
+        def _double(self):
+            return 2 * self.net
+
+    assert [3, 3, 5] == [Price(net=net).gross(1) for net in (1, 1, 2)]
+    assert (1, 2) == Price.gross.cache_info()[:2]
+    assert Price(net=1).gross.invalidate(1)
+    assert {"net": 1} == Price(net=1).model_dump()
+
+
+def test_a_script_that_runs_again_gets_hits_of_its_own_class(node, monkeypatch):
+    script = (
+        "import dataclasses\n@dataclasses.dataclass\nclass Row:\n    n: int\n"
+        "@cache.memoize(identity='code')\ndef load() -> Row:\n    return Row(1)"
+    )
+    runs = [ModuleType("page") for _ in range(3)]
+    for run in runs:  # As Streamlit does, for sessions that overlap.
+        monkeypatch.setitem(sys.modules, "page", run)
+        run.cache = node.cache("c")
+        exec(script, vars(run))
+
+    for run in runs * 4:
+        assert run.Row(1) == run.load()
+    assert [1, 0, 0] == [run.load.cache_info().misses for run in runs]

@@ -32,7 +32,7 @@ def start(project, make_node, monkeypatch, until, caplog):
         return node, functions[-1]
 
     def compared(node):
-        monitor = node._monitor
+        monitor = node._monitor._splits
         until(lambda: monitor._checks and not monitor._is_busy)
 
     project.write(APP)
@@ -53,8 +53,8 @@ def test_one_warning_names_the_function_the_variable_and_the_remedy(
 
     node, vat = start("swordfish")
     vat.refresh()
-    until(lambda: 2 == next(iter(node._monitor._checks.values())).loads)
-    until(lambda: not node._monitor._is_busy)
+    until(lambda: 2 == next(iter(node._monitor._splits._checks.values())).loads)
+    until(lambda: not node._monitor._splits._is_busy)
     (warning,) = list_warnings(caplog)
     assert "billing:vat, because they differ in KEY. " in warning
     assert "MESHCACHE_PER_WORKER" in warning

@@ -76,6 +76,7 @@ class Dependencies:
         texts: the strings and paths that were seen, which may lead to files.
         folders: those of the functions that were visited.
         readers: the functions that open files.
+        objects: the untracked objects that are only read, by module and name.
     """
 
     parts: list[tuple[str, str]] = field(default_factory=list)
@@ -85,6 +86,7 @@ class Dependencies:
     texts: set[str] = field(default_factory=set)
     folders: dict[str, None] = field(default_factory=dict)
     readers: dict[str, None] = field(default_factory=dict)
+    objects: dict[tuple[str, str], object] = field(default_factory=dict)
 
 
 class _Scope(NamedTuple):
@@ -363,6 +365,9 @@ class Walk:
         if is_state or not self._add_value(
             label, value, ordered=not reference.is_lookup
         ):
+            is_state |= id(value) in self._mutated and type(value) in NATIVE_TYPES
+            if is_data and not is_state:
+                self._found.objects[str(origin[1].get("__name__")), label] = value
             for namespace in self._list_holders(*origin):
                 self._note_module(namespace)
                 self._add_command_line(origin[0], namespace)

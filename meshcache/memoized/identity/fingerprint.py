@@ -11,6 +11,7 @@ import logging
 import os
 from collections.abc import Callable, Collection, Iterable
 from functools import cached_property
+from inspect import isfunction
 from pathlib import Path
 from typing import Any, Final, NamedTuple, final
 
@@ -23,11 +24,12 @@ from meshcache.memoized.arguments import RECEIVER_NAMES
 from meshcache.memoized.identity.bytecode import summarize_code
 from meshcache.memoized.identity.dependencies import Dependencies, Walk
 from meshcache.memoized.identity.imports import import_times
-from meshcache.memoized.identity.inspection import get_namespace
+from meshcache.memoized.identity.inspection import get_namespace, has_type
 from meshcache.memoized.identity.installed import (
     describe_installation,
     describe_libraries,
 )
+from meshcache.memoized.identity.notebook import find_shell, list_notebook_parts
 from meshcache.memoized.identity.project import (
     MAX_NAME_LENGTH,
     find_root,
@@ -119,6 +121,10 @@ class FunctionIdentity:
         self._settings = settings
         self._cache = cache
         self._defined = monotonic()
+        self._definition = os.urandom(8).hex()
+        # In IPython: the last fingerprints, and the parts that they were made from.
+        self._earlier: dict[bool, tuple[list[tuple[str, str]], Fingerprint]] = {}
+        self._has_warned = False
 
     def __getstate__(self) -> dict[str, Any]:
         """Carry the fingerprints along, since the receiver may not have the files."""
@@ -128,9 +134,21 @@ class FunctionIdentity:
 
     def get(self, *, has_objects: bool) -> Fingerprint:
         """Return a fingerprint, computing it if necessary."""
-        while has_objects not in self.fingerprints:
+        while (found := self.fingerprints.get(has_objects)) is None:
             self._compute(has_objects=has_objects, may_read_files=True)
-        return self.fingerprints[has_objects]
+        return found
+
+    def expire(self) -> None:
+        """Have the next call check whether what counts has changed."""
+        self.fingerprints = {}
+
+    def get_near_scope(self) -> int:
+        """Return a number that changes when a class of its module is defined again.
+
+        The fingerprint may stay the same then, but decoded results have the old class.
+        """
+        values = [*get_namespace(self._inner).values()]
+        return hash(tuple(id(value) for value in values if has_type(value, type)))
 
     def get_variant(self, *, has_objects: bool = False) -> bytes:
         """Return the variant of the function's keys; see `hashing`."""
@@ -188,22 +206,21 @@ class FunctionIdentity:
         return find_root(self._file or str(Path.cwd() / "prompt"), package)
 
     def _compute(self, *, has_objects: bool, may_read_files: bool) -> None:
-        node = self._cache.node
+        node, in_shell = self._cache.node, find_shell() is not None
+        walked: list[tuple[str, str]] = []
 
         def compute() -> Fingerprint | None:
             found = self._find_dependencies(has_objects=has_objects)
-            names = sorted(filter(is_config_file, found.texts))
+            if in_shell:
+                self._warn_if_outdated()
+                found.parts += list_notebook_parts(found, self._definition)
+                walked[:] = found.parts
+                earlier = self._earlier.get(has_objects)
+                if earlier and earlier[0] == walked:
+                    return earlier[1]
             if not may_read_files and (found.untracked or found.libraries):
                 return None
-            found.parts += describe_libraries(found.libraries, node.find_store_folder)
-            release = None
-            if found.untracked:
-                release = node.config.release or self._add_release(node, found)
-                if INSTALLATION not in node.config.per_worker:
-                    digest = describe_installation(node.find_store_folder)
-                    found.parts.append((INSTALLATION, digest))
-            uncovered = self._add_configuration(node, found, names)
-            return self._combine(node, found, release)._replace(uncovered=uncovered)
+            return self._complete(node, found)
 
         try:
             fingerprint = compute()
@@ -219,7 +236,42 @@ class FunctionIdentity:
             fingerprint = Fingerprint(VARIANT + os.urandom(8), {})
         if fingerprint is not None:
             # Threads that race here all use the first result.
-            self.fingerprints.setdefault(has_objects, fingerprint)
+            fingerprint = self.fingerprints.setdefault(has_objects, fingerprint)
+            if in_shell:
+                self._earlier[has_objects] = walked, fingerprint
+
+    def _complete(self, node: Node, found: Dependencies) -> Fingerprint:
+        """Add what must be read from files, and return the fingerprint."""
+        names = sorted(filter(is_config_file, found.texts))
+        found.parts += describe_libraries(found.libraries, node.find_store_folder)
+        release = None
+        if found.untracked:
+            release = node.config.release or self._add_release(node, found)
+            if INSTALLATION not in node.config.per_worker:
+                digest = describe_installation(node.find_store_folder)
+                found.parts.append((INSTALLATION, digest))
+        uncovered = self._add_configuration(node, found, names)
+        return self._combine(node, found, release)._replace(uncovered=uncovered)
+
+    def _warn_if_outdated(self) -> None:
+        """Warn once if its module has been reloaded with a newer version of it."""
+        inner = self._inner
+        current = get_namespace(inner).get(inner.__qualname__) if self._file else None
+        while (found := _unwrap_once(current)) is not None:
+            current = found
+        if self._has_warned or not (isfunction(inner) and isfunction(current)):
+            return
+        if (
+            summarize_code(inner.__code__).digest
+            != summarize_code(current.__code__).digest
+        ):
+            self._has_warned = True
+            _log.warning(
+                "%s was reloaded, but this reference to %s still has the old code and "
+                "its results; import it again",
+                self._module,
+                inner.__qualname__,
+            )
 
     def _find_dependencies(self, *, has_objects: bool) -> Dependencies:
         settings, inner = self._settings, self._inner

@@ -103,6 +103,7 @@ class Batch(NamedTuple):
         timeout: seconds to wait for another caller's load; 0 uses the node's setting.
         tags_of: returns the tags of one key, in place of those of `policy`.
         wait_timeout: seconds after which it loads the keys that it waits for; 0 is off.
+        wrap_fetch: wraps the steps that fetch or load the keys that this host lacks.
     """
 
     keys: Sequence[Any]
@@ -111,6 +112,7 @@ class Batch(NamedTuple):
     timeout: float
     tags_of: Callable[[Any], Tags] | None = None
     wait_timeout: float = 0.0
+    wrap_fetch: Callable[[Runtime, list[Any], Steps[None]], Steps[None]] | None = None
 
 
 class _Key(NamedTuple):
@@ -176,8 +178,11 @@ class _BatchLoad:
         missing = [
             self._describe_key(runtime, key) for key in keys if key not in values
         ]
-        if runtime is not None:
-            yield from self._fetch_missing(runtime, missing, values)
+        if missing and runtime is not None:
+            steps = self._fetch_missing(runtime, missing, values)
+            if wrap := self.batch.wrap_fetch:
+                steps = wrap(runtime, [key.key for key in missing], steps)
+            yield from steps
         elif missing:
             yield from self._load(missing, {})
         for key, cached in self.found.items():

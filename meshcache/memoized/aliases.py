@@ -1,0 +1,319 @@
+"""Let an invalidation reach the other keys of the same call, its *aliases*.
+
+A call has another key if an argument is written in another form (`codec.forms`), or if
+a release has another signature. One entry of the cache records a function's `Usage`:
+
+    1. A caller adds its signature and its form to the record, and then loads.
+    2. An invalidation reads the record, and deletes the call's key in each of them.
+
+So if step 2 does not find a form, the first load of that form began after the data had
+changed.
+
+The record can be lost with its host. Each process remembers what it has seen there, and
+writes that back. If an invalidation may have lacked a part of the record meanwhile, the
+process invalidates all results of the function.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any, Final, TypeVar, final
+from weakref import WeakSet
+
+from xxhash import xxh3_64_hexdigest
+
+from meshcache.clock import monotonic
+from meshcache.codec.forms import Form, TooManyKeys, split_key
+from meshcache.codec.values import BytesCodec
+from meshcache.errors import PeerUnavailable
+from meshcache.hashing import VARIANT_BYTES, strip_variant
+from meshcache.memoized.arguments import Binder, Signature
+from meshcache.memoized.usage import Usage, decode_usage, get_place
+from meshcache.operations.invalidations import clear
+from meshcache.operations.outbox import abandon_writes
+from meshcache.operations.region import Region
+from meshcache.operations.remote.reads import read_one
+from meshcache.operations.steps import Steps
+from meshcache.operations.timing import Subject
+from meshcache.operations.writes import delete_many, write
+from meshcache.results import UNANSWERED, Unreached
+from meshcache.runtime.metrics.totals import IDENTITY_CACHE
+from meshcache.runtime.runtime import Runtime
+from meshcache.wire.fields import NO_EXPIRY
+from meshcache.wire.messages import Item, Status, Verb, When
+
+Result = TypeVar("Result")
+
+MAX_ATTEMPTS: Final = 8
+"""Attempts to change the record while other processes do."""
+MAX_RECORD_BYTES: Final = 512 * 1024
+
+_log: Final = logging.getLogger("meshcache.values")
+
+
+@dataclass(slots=True)
+class _Memory:
+    """What one running node knows of the record.
+
+    Attributes:
+        known: all that it has seen there, or has failed to add.
+        stored: the record as it was last read, and its bytes.
+        guesses: what invalidations went by when they could not read it.
+        is_registered: whether it has tried to add its signature.
+        is_in_doubt: whether its last attempt failed.
+    """
+
+    node_id: bytes
+    known: Usage = field(default_factory=Usage)
+    stored: tuple[bytes, Usage] | None = None
+    guesses: set[Usage] = field(default_factory=set)
+    is_registered: bool = False
+    is_in_doubt: bool = False
+
+
+@final
+class Aliases:
+    """The aliases of one function's calls. Thread-safe.
+
+    Args:
+        region: the function's own.
+        binder: None unless its keys are tuples of arguments.
+    """
+
+    def __init__(self, region: Region, binder: Binder | None) -> None:
+        self._region = region
+        self._binder = binder
+        self._memory = _Memory(b"")
+        self._has_warned = False
+        _instances.add(self)
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave out what belongs to this process's node."""
+        return {
+            name: value for name, value in vars(self).items() if name != "_registry"
+        }
+
+    @property
+    def is_in_doubt(self) -> bool:
+        """Whether `synchronize` has work left over."""
+        return self._memory.is_in_doubt or bool(self._memory.guesses)
+
+    def uses(self, runtime: Runtime) -> bool:
+        """Return whether the function has been used on this node."""
+        return (
+            self._region.runtime is runtime
+            or self._memory.node_id == runtime.me.node_id
+        )
+
+    def register_before(
+        self, runtime: Runtime | None, keys: Iterable[bytes], steps: Steps[Result]
+    ) -> Steps[Result]:
+        """Return *steps*, which may store results, preceded by step 1 if that is due.
+
+        *keys* are the calls' encoded arguments. Plain ones can be left out.
+        """
+        if runtime is None:
+            return steps
+        memory, place = self._recall(runtime), get_place(self._signature)
+        forms = {form for key in keys if (form := split_key(key, place)[1])}
+        is_registered = memory.is_registered or self._signature is None
+        if is_registered and (forms <= memory.known.forms or memory.known.is_full):
+            return steps
+
+        def register_and_run() -> Steps[Result]:
+            yield from self.synchronize(runtime, frozenset(forms))
+            return (yield from steps)
+
+        return register_and_run()
+
+    def delete_after(
+        self, runtime: Runtime | None, keys: Sequence[bytes], steps: Steps[Result]
+    ) -> Steps[Result]:
+        """Run *steps*, which write these full keys, and then delete their aliases."""
+        try:
+            result = yield from steps
+        except BaseException as error:
+            # A failed or cancelled write is queued as a delete, so its aliases are too.
+            if isinstance(error, PeerUnavailable) or not isinstance(error, Exception):
+                self._abandon(runtime, keys)
+            raise
+        yield from self.delete(runtime, keys)
+        return result
+
+    def delete(self, runtime: Runtime | None, keys: Sequence[bytes]) -> Steps[None]:
+        """Delete the aliases of these full keys.
+
+        Raises:
+            PeerUnavailable: as any delete, or this node has never got the record.
+        """
+        if runtime is None or not keys:
+            return
+        region, memory = self._region, self._recall(runtime)
+        try:
+            known = yield from self.synchronize(runtime, is_invalidation=True)
+        except BaseException:
+            self._abandon(runtime, keys)
+            raise
+        if known is None:
+            memory.guesses.add(known := memory.known)
+        try:
+            aliases = self._list_aliases(runtime, keys, known)
+        except TooManyKeys:
+            self._warn_of_clearing()
+            yield from clear(region, runtime)
+            return
+        if aliases:
+            yield from delete_many(region, runtime, aliases)
+        if memory.stored is None:
+            error = (
+                f"the host that knows how {region.name} is called did not answer, so "
+                "results for equal arguments may remain; calling again is safe"
+            )
+            region.report_failed_write(PeerUnavailable(error))
+
+    def _abandon(self, runtime: Runtime | None, keys: Sequence[bytes]) -> None:
+        """Leave the aliases to the outbox, and any unknown ones to `synchronize`."""
+        if runtime is None or runtime.closed or not keys:
+            return
+        memory = self._recall(runtime)
+        memory.guesses.add(memory.known.add_signature(self._signature))
+        try:
+            aliases = self._list_aliases(runtime, keys, memory.known)
+        except TooManyKeys:
+            memory.guesses.add(Usage())
+        else:
+            if items := [Item(key, b"", 0) for key in aliases]:
+                abandon_writes(runtime, Verb.DELETE, items)
+
+    def _list_aliases(
+        self, runtime: Runtime, keys: Sequence[bytes], known: Usage
+    ) -> list[bytes]:
+        prefix = keys[0][:VARIANT_BYTES] + strip_variant(self._region.prefix)
+        own = {strip_variant(key).partition(b"\0")[2] for key in keys}
+        found = {each for key in own for each in known.list_keys(key, self._signature)}
+        aliases = (prefix + key for key in sorted(found - own))
+        return [key for key in aliases if len(key) <= runtime.max_key_bytes]
+
+    def _warn_of_clearing(self) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            _log.warning(
+                "invalidating a call of %s removes all of its results, because its "
+                "enums, decimals, time zones or numpy scalars are written in more ways "
+                "than this process can list; convert them with key= and raise version=",
+                self._region.name,
+            )
+
+    # --- the record --------------------------------------------------------------
+
+    def synchronize(
+        self,
+        runtime: Runtime,
+        forms: frozenset[Form] = frozenset(),
+        *,
+        is_invalidation: bool = False,
+    ) -> Steps[Usage | None]:
+        """Add to the record what it lacks, and return it; None if that has failed."""
+        memory, new = self._recall(runtime), Usage(forms=forms)
+        remembered, guesses = memory.known, memory.guesses.copy()
+        signature = None if memory.is_registered else self._signature
+        # Only a process that has nothing to go by waits out an outage.
+        waits = is_invalidation and memory.stored is None and not self._region.lenient
+        is_done, stored, wanted = False, Usage(), Usage()
+        for _ in range(MAX_ATTEMPTS):
+            if (found := (yield from self._read(runtime, waits=waits))) is None:
+                break
+            stored, version = found
+            wanted = stored.merge(remembered).merge(new).add_signature(signature)
+            wanted = wanted._replace(
+                is_consulted=stored.is_consulted or is_invalidation
+            )
+            status = (
+                Status.HIT
+                if wanted == stored
+                else (yield from self._write(runtime, wanted, version))
+            )
+            if (is_done := status is Status.HIT) or status is None:
+                break
+        memory.known = stored.merge(memory.known).merge(new).add_signature(signature)
+        memory.is_registered = True
+        # Another thread may have failed to add its form meanwhile.
+        memory.is_in_doubt = not is_done or not wanted.covers(memory.known)
+        if is_done:
+            was_incomplete = stored.is_consulted and not stored.covers(remembered)
+            if was_incomplete or not all(guess.covers(stored) for guess in guesses):
+                with suppress(PeerUnavailable):  # The engine keeps trying.
+                    yield from clear(self._region, runtime)
+            memory.guesses -= guesses
+        return wanted if is_done else None
+
+    def _read(
+        self, runtime: Runtime, *, waits: bool
+    ) -> Steps[tuple[Usage, int] | None]:
+        """Return the record and its version; None if its host does not answer."""
+        memory, store, now = self._recall(runtime), runtime.store, monotonic()
+        key, hashed = self._location
+        is_here = store.holds(hashed) and now < store.shared.trusted_until
+        found: Any = store.get(key, hashed, now) if is_here else None
+        if found is None and not (is_here and store.lacks(key, hashed, now)):
+            yield Subject("read", IDENTITY_CACHE, (hashed,))
+            timeout = self._region.outage_timeout if waits else 0
+            found = yield from read_one(runtime, key, hashed, outage_timeout=timeout)
+        if found is UNANSWERED:
+            return None
+        data, stored = found.value if found else b"", memory.stored
+        if stored is None or stored[0] != data:
+            stored = memory.stored = data, decode_usage(data)
+        return stored[1], found.version if found else When.NOTHING
+
+    def _write(
+        self, runtime: Runtime, usage: Usage, version: int
+    ) -> Steps[Status | None]:
+        """Replace the record if it has this version; None if its host is silent."""
+        data = usage.encode()
+        if len(data) > min(MAX_RECORD_BYTES, runtime.config.max_value_bytes):
+            data = usage.merge(Usage(is_full=True)).encode()
+        item = Item(self._location[0], data, NO_EXPIRY, when=version)
+        (result,) = yield from write(self._registry, runtime, Verb.SET, [item])
+        return None if isinstance(result, Unreached) else result.status
+
+    def _recall(self, runtime: Runtime) -> _Memory:
+        if self._memory.node_id != runtime.me.node_id:
+            self._memory = _Memory(runtime.me.node_id)
+        return self._memory
+
+    @cached_property
+    def _signature(self) -> Signature | None:
+        return None if self._binder is None else self._binder.describe_signature()
+
+    @cached_property
+    def _location(self) -> tuple[bytes, int]:
+        name = xxh3_64_hexdigest(self._region.name.encode())
+        return self._registry.locate_key(None, f"usage:{name}")
+
+    @cached_property
+    def _registry(self) -> Region:
+        """A region whose writes are not counted, and do not wait for a silent host."""
+        return Region(
+            IDENTITY_CACHE,
+            codec=BytesCodec(),
+            ttl=None,
+            near_ttl=None,
+            jitter=0,
+            copy=False,
+            node_source=lambda: self._region.node,
+            lenient=True,
+            outage_timeout=0,
+        )
+
+
+_instances: Final[WeakSet[Aliases]] = WeakSet()
+
+
+def list_aliases(runtime: Runtime) -> list[Aliases]:
+    """Return the `Aliases` of the functions that have been used on a node."""
+    return [each for each in [*_instances] if each.uses(runtime)]

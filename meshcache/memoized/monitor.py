@@ -1,0 +1,70 @@
+"""The background work for the memoized functions of one running node."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from functools import partial
+from typing import Final, final
+
+from meshcache.clock import monotonic
+from meshcache.memoized.aliases import Aliases, list_aliases
+from meshcache.memoized.identity.splits import SplitMonitor
+from meshcache.operations.steps import run
+from meshcache.runtime.attached import Attached
+from meshcache.runtime.lifecycle import Lifecycle as Node
+from meshcache.runtime.runtime import Runtime
+from meshcache.transport.threads import start_thread
+
+MIN_CHECK_INTERVAL: Final = 2.0
+MAX_CHECK_INTERVAL: Final = 300.0
+"""Seconds between checks of the records of `aliases`. They start short when a host has
+come or gone, since a record may be lost then, or in the merge that follows."""
+
+_log: Final = logging.getLogger("meshcache.values")
+
+
+@final
+class FunctionMonitor:
+    """Compares fingerprints with other workers, and restores lost records."""
+
+    def __init__(self, node: Node, runtime: Runtime) -> None:
+        self._splits = SplitMonitor(node, runtime)
+        self._runtime = runtime
+        self._hosts = {runtime.me.host_id}
+        self._interval = MAX_CHECK_INTERVAL
+        self._check_at = monotonic() + MAX_CHECK_INTERVAL
+        self._is_busy = False
+
+    def describe(self) -> dict[str, list[str]]:
+        """Return the names that differ from a live worker's, by function."""
+        return self._splits.describe()
+
+    def poll(self, regions: Iterable[Attached]) -> None:
+        """Start the checks that are due, without waiting for them."""
+        self._splits.poll(regions)
+        if self._is_busy:
+            return
+        due, now = list_aliases(self._runtime), monotonic()
+        hosts = {each.host_id for each in self._runtime.members() if each.routable}
+        if hosts != self._hosts:
+            self._hosts, self._interval, self._check_at = hosts, MIN_CHECK_INTERVAL, now
+        if now >= self._check_at:
+            self._check_at = now + self._interval
+            self._interval = min(4 * self._interval, MAX_CHECK_INTERVAL)
+        else:
+            due = [each for each in due if each.is_in_doubt]
+        if due:
+            self._is_busy = True
+            start_thread("aliases", partial(self._check_all, due))
+
+    def _check_all(self, functions: list[Aliases]) -> None:
+        runtime = self._runtime
+        try:
+            for aliases in functions:
+                if not runtime.closed:
+                    run(runtime, aliases.synchronize(runtime))
+        except Exception:  # noqa: BLE001 - the node may be stopping
+            _log.debug("cannot check how functions are called", exc_info=True)
+        finally:
+            self._is_busy = False

@@ -1,0 +1,121 @@
+"""How a function is called in the cluster, and so which keys one call can have."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final, NamedTuple
+
+from meshcache.codec.forms import (
+    ARGUMENTS,
+    MAX_KEYS,
+    Form,
+    TooManyKeys,
+    apply_form,
+    combine,
+    split_key,
+)
+from meshcache.codec.keys import join_elements, split_elements
+from meshcache.codec.values import MsgpackCodec
+from meshcache.errors import SerializationError
+from meshcache.memoized.arguments import Signature
+
+MAX_SIGNATURES: Final = 8
+MAX_FORMS: Final = 256
+
+_codec: Final = MsgpackCodec()
+
+
+class Usage(NamedTuple):
+    """The signatures that a function has had, and the forms of its arguments.
+
+    Attributes:
+        signatures: the oldest first.
+        forms: all but the plain one.
+        is_full: whether forms had to be left out.
+        is_consulted: whether an invalidation has relied on this record.
+    """
+
+    signatures: tuple[Signature, ...] = ()
+    forms: frozenset[Form] = frozenset()
+    is_full: bool = False
+    is_consulted: bool = False
+
+    def merge(self, older: Usage) -> Usage:
+        """Add the signatures and forms of *older*, as far as there is room."""
+        missing = (each for each in older.signatures if each not in self.signatures)
+        signatures = (*missing, *self.signatures)[-MAX_SIGNATURES:]
+        forms = self.forms | older.forms
+        is_full = self.is_full or older.is_full or len(forms) > MAX_FORMS
+        return Usage(
+            signatures, frozenset() if is_full else forms, is_full, self.is_consulted
+        )
+
+    def covers(self, other: Usage) -> bool:
+        """Return whether merging *other* would add nothing."""
+        return self.merge(other) == self
+
+    def add_signature(self, signature: Signature | None) -> Usage:
+        """Add a signature as the latest, unless it is known."""
+        if signature is None or signature in self.signatures:
+            return self
+        return self._replace(signatures=(*self.signatures, signature)[-MAX_SIGNATURES:])
+
+    def list_keys(self, key: bytes, signature: Signature | None) -> set[bytes]:
+        """Return all keys of the call that has *key* under *signature*.
+
+        Raises:
+            TooManyKeys: they cannot be listed.
+        """
+        if self.is_full:
+            raise TooManyKeys
+        keys, place = {key}, get_place(signature)
+        for other in self.signatures:
+            if signature is not None and other != signature:
+                keys.update(_rebind(key, signature, other))
+        for plain in {split_key(each, place)[0] for each in keys}:
+            keys.add(plain)
+            for form in self.forms:
+                keys |= apply_form(plain, form, place)
+                if len(keys) > MAX_KEYS:
+                    raise TooManyKeys
+        return keys
+
+    def encode(self) -> bytes:
+        """Return the record as it is stored."""
+        return _codec.encode(tuple(self))
+
+
+def decode_usage(data: bytes) -> Usage:
+    """Return a stored record; an empty one if *data* is something else."""
+    try:
+        fields: Any = _codec.decode(data)
+    except SerializationError:
+        return Usage()
+    is_valid = type(fields) is tuple and [*map(type, fields)] == [*map(type, Usage())]
+    return Usage(*fields) if is_valid else Usage()
+
+
+def get_place(signature: Signature | None) -> str:
+    """Return the place of a whole key; see `forms`."""
+    return "" if signature is None else ARGUMENTS
+
+
+def _rebind(key: bytes, ours: Signature, theirs: Signature) -> Iterator[bytes]:
+    """Yield the keys that the same call has under another signature."""
+    values, defaults = split_elements(key[1:]), dict(ours)
+    if len(values) != len(ours):
+        return  # A decorator supplies some arguments, so the key has no defaults.
+    given, names, choices = dict(zip(defaults, values, strict=True)), dict(theirs), []
+    for index, (name, default) in enumerate(theirs):
+        options, source = set[bytes](), name
+        if name not in given:
+            options.add(default)
+            if index < len(ours) and ours[index][0] not in names:
+                source = ours[index][0]  # It may have been renamed.
+        if source in given:
+            options.add(given[source])
+            if given[source] == defaults[source]:  # The caller may have left it out.
+                options.add(default)
+        choices.append(options - {b""})
+    for parts in combine(choices):
+        yield b"(" + join_elements(parts)
