@@ -24,10 +24,11 @@ from typing import (
     overload,
 )
 
+from meshcache.clock import monotonic
 from meshcache.codec.blocks import join_parts
 from meshcache.codec.compression import parse_compression
 from meshcache.codec.counters import NUMBERS, encode_counter
-from meshcache.codec.keys import full_key
+from meshcache.codec.keys import encode_key, full_key
 from meshcache.codec.values import Codec, codec
 from meshcache.config import units
 from meshcache.config.gateways import is_for_clients
@@ -43,6 +44,7 @@ from meshcache.operations.loads.audit import add_audit
 from meshcache.operations.loads.batch import Batch, load_many
 from meshcache.operations.loads.single import LoadRequest, load, resolve_load_timeout
 from meshcache.operations.lock import Lock, make_lock_region
+from meshcache.operations.lookups import find_near
 from meshcache.operations.options import (
     ManyOptions,
     MemoizeOptions,
@@ -59,6 +61,7 @@ from meshcache.operations.reads import (
     ABSENT,
     contains,
     read,
+    read_host,
     read_local,
     read_many,
     read_now,
@@ -721,10 +724,19 @@ class Cache:
             RecursiveLoad: the loader of this key requested it again.
             SerializationError: the value cannot be stored, and `strict` is set.
         """
-        runtime = self.region.runtime or self.region.bind()
-        value: Value = read_local(self.region, runtime, key)
-        if value is not MISSING and value is not ABSENT:
-            return value
+        region, kind = self.region, type(key)
+        if (runtime := region.runtime or region.bind()) is not None:
+            # This is `read_local`, without the cost of a call.
+            near_key = key if kind is str or kind is int else encode_key(key)
+            kept = find_near(region, monotonic, near_key)
+            if kept is not MISSING:
+                value: Value = (
+                    cast("Value", region.codec.decode(kept)) if region.copy else kept
+                )
+                return value
+            value = read_host(region, runtime, near_key, key, monotonic())
+            if value is not MISSING and value is not ABSENT:
+                return value
         request = self._make_request(
             runtime, key, loader, ttl, tags, load_timeout, wait_timeout
         )
@@ -768,10 +780,16 @@ class Cache:
         *loader* is a coroutine function, or a plain one, which runs in a thread. A
         coroutine that takes longer than *load_timeout* is cancelled.
         """
-        runtime = self.region.runtime or self.region.bind()
-        value = read_local(self.region, runtime, key)
-        if value is not MISSING and value is not ABSENT:
-            return value
+        region, kind = self.region, type(key)
+        if (runtime := region.runtime or region.bind()) is not None:
+            # This is `read_local`, without the cost of a call.
+            near_key = key if kind is str or kind is int else encode_key(key)
+            value = find_near(region, monotonic, near_key)
+            if value is not MISSING:
+                return region.codec.decode(value) if region.copy else value
+            value = read_host(region, runtime, near_key, key, monotonic())
+            if value is not MISSING and value is not ABSENT:
+                return value
         request = self._make_request(
             runtime, key, loader, ttl, tags, load_timeout, wait_timeout
         )

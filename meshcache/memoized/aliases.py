@@ -228,6 +228,9 @@ class Aliases:
             if (found := (yield from self._read(runtime, waits=waits))) is None:
                 break
             stored, version = found
+            is_idle = not forms and signature is None and not self.is_in_doubt
+            if is_idle and stored.is_consulted and stored == remembered:
+                return stored
             wanted = stored.merge(remembered).merge(new).add_signature(signature)
             wanted = wanted._replace(
                 is_consulted=stored.is_consulted or is_invalidation

@@ -121,7 +121,7 @@ class CallKeys:
             return *orders, *(name for name in keywords if name in extra)
         return tuple(orders)
 
-    def identify(self, args: Bound, kwargs: dict[str, Any]) -> Call:
+    def identify(self, args: Bound, kwargs: dict[str, Any]) -> Call:  # noqa: C901 - the hot path
         """Compute the cache keys of a call.
 
         Raises:
@@ -138,7 +138,10 @@ class CallKeys:
         canonical: object
         if self._make_key is not None:
             keyed = (self._make_key(*args, **kwargs),)
-            canonical = encode_argument(keyed[0], name="the result of key=")
+            try:
+                canonical = encode_key(keyed[0])
+            except KeyRefused:
+                canonical = encode_argument(keyed[0], name="the result of key=")
         else:
             canonical = self.canonical_key(bound)
             if self._is_wrapped:
