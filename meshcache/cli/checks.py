@@ -37,7 +37,7 @@ REMEDIES: Final = {
     "health": "Check that host for a lack of CPU, swapping, a flapping link and "
     "closed ports. It takes its partitions back by itself once it is well.",
     "cut off": "Check that host's network. If the other hosts are gone, start one, or "
-    "stop all processes of that host and start them again.",
+    "wait until MESHCACHE_WITNESS_TIMEOUT ends.",
     "backups": "Run at least two hosts. If hosts have just "
     "joined or left, wait for the backups before you stop another.",
     "slow host": "Check that host for a lack of CPU, pauses and packet loss. A busy "

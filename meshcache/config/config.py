@@ -27,6 +27,7 @@ from meshcache.config.environment import (
 from meshcache.config.gateways import check_gateways, read_secret
 from meshcache.config.seed import Seed
 from meshcache.config.setting import (
+    SECONDS,
     Setting,
     Unit,
     check_expanded,
@@ -325,6 +326,18 @@ class Config(Deprecated):
         "the same value on all nodes.",
         "With 1, entries survive the loss of a host. Capacity is halved, "
         "and each write waits for a second host.",
+    )
+    witness_timeout: float | None = setting(
+        15.0,
+        unit=SECONDS,
+        low=0,
+        high=86_400,
+        none="no limit",
+        none_word="never",
+        meaning="With replicas=1, how long a host refuses incr, add, touch and locks "
+        "after it has lost all others at once. It then serves alone.",
+        choose="`never` keeps counters and locks exact however long a host is cut "
+        "off, but the last host to survive then refuses logins until another joins.",
     )
     zone: str = setting(
         "",

@@ -96,4 +96,5 @@ class Keywords(TypedDict, total=False):
     host_lane: bool
     arena_dir: str | PathLike[str] | None
     replicas: int
+    witness_timeout: float | str | None
     zone: str | None

@@ -62,6 +62,7 @@ class Setting:
         low: the minimum value or length.
         high: the maximum value or length.
         none: the meaning of None; empty if None is not allowed.
+        none_word: a word that stands for None, as a variable needs one.
         hidden: whether the value is a secret that must never be shown.
     """
 
@@ -71,6 +72,7 @@ class Setting:
     low: float = 0
     high: float = 0
     none: str = ""
+    none_word: str = ""
     hidden: bool = False
 
     @staticmethod
@@ -86,6 +88,8 @@ class Setting:
         Reading is idempotent.
         """
         if value is None and self.none:
+            return None
+        if self.none_word and str(value).lower() == self.none_word:
             return None
         check_expanded(name, value, hidden=self.hidden)
         try:

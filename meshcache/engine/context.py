@@ -66,6 +66,9 @@ class EngineCounters(Counters):
     cut_off: int = gauge(
         "1 while this host has lost all others, and so refuses conditional writes"
     )
+    serving_alone: int = gauge(
+        "1 while it is still alone after `witness_timeout`, and accepts them again"
+    )
     partitions_moved: int = counter("partitions that came to this host or left it")
     entries_arrived: int = counter("entries that other hosts handed over to this one")
     entries_backed_up: int = counter("entries sent to backups")

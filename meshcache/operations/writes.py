@@ -551,7 +551,7 @@ def _unreachable_error(item: Item, result: Unreached) -> PeerUnavailable:
     if result is CUT_OFF:
         return PeerUnavailable(
             f"{what}: {where} cannot be reached and may have changed it, so the write "
-            "was not done; if the other hosts are gone, start one or restart this one"
+            "was not done; this ends when another host answers or after witness_timeout"
         )
     if result.unknown:
         return PeerTimeout(

@@ -188,6 +188,8 @@ class BackupTable:
     """Until when it may make conditional writes; see `engine.replication.witnesses`."""
     unconfirmed_loss = SharedWord[int](11)
     """The first host that it has declared dead since it last had a witness, or 0."""
+    lost_all_at_ms = SharedWord[int](15)
+    """When such verdicts left it without any other host; 0 while it lists one."""
     alone_since = SharedWord[int](12)
     """The version from which its loads must be discarded after a return, or 0."""
 

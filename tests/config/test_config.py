@@ -37,6 +37,11 @@ def test_config_is_immutable():
         config.max_bytes = 1
 
 
+@pytest.mark.parametrize(("text", "seconds"), [("", 15), ("2m", 120), ("Never", None)])
+def test_the_witness_timeout_can_be_unlimited(text, seconds):
+    assert seconds == Config.load({"MESHCACHE_WITNESS_TIMEOUT": text}).witness_timeout
+
+
 def test_every_setting_is_documented():
     for known in SETTINGS.values():
         assert known.meaning.endswith(".")

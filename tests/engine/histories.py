@@ -216,6 +216,8 @@ class History:
         hosts = hosts or (12 if seed % 100 == 98 else rng.choice([3, 3, 3, 3, 4, 4, 5]))
         skew = {f"host-{number}": rng.uniform(0, MAX_SKEW) for number in range(32)}
         settings = {} if self.waits else {"outage_timeout": 0}
+        if seed % 7 in {5, 6}:  # Few splits outlast the default.
+            settings["witness_timeout"] = 2
         self.mesh = world(seed, skew=skew, replicas=self.replicas, **settings)
         self.simulator = self.mesh.simulator
         self.simulator.start(hosts + 1, hosts=hosts)  # One host has two workers.

@@ -11,7 +11,7 @@ the last confirmed value. While a host is away, a tag is invalidated and its key
 set again. All hosts, also the failing one, raise the same counters, and each count
 must be exact.
 
-Only four things are excused, and none allows an old value after recovery:
+Only five things are excused, and none allows an old value after recovery:
 
 - A key may be lost if its only two holders have failed together: before its cluster had
   reported that it had recovered from the first failure.
@@ -21,6 +21,7 @@ Only four things are excused, and none allows an old value after recovery:
   sides may disagree until they have merged, so the keys are only read afterwards.
 - A host that knows only one other cannot tell which of them is cut off. It does not
   count meanwhile.
+- A host that has been cut off for longer than `witness_timeout` counts on its own.
 """
 
 from __future__ import annotations
@@ -40,6 +41,7 @@ from unittest.mock import patch
 
 from meshcache.clock import NEVER
 from meshcache.codec.keys import full_key
+from meshcache.engine.cluster.silences import VERDICT_DELAY
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.errors import PeerUnavailable
 from meshcache.hashing import PARTITIONS
@@ -117,6 +119,8 @@ class Scene:
         self.keys = self.untouched + self.changing + self.alone + self.tagged
         self.counting: Counter[str] = Counter()
         self.uncounted: set[str] = set()
+        self.cut_off_at: dict[str, float] = {}
+        self.has_split = False
         self.stamp = 0
         self.reads: list[list[None]] = []
         self.idle: set[str] = set()
@@ -183,7 +187,7 @@ class Scene:
         tally.attempts += 1
         count = await self.cache(seat).aincr(tally.name)
         is_exact = least < count <= tally.attempts and count not in tally.counts
-        if not is_exact and not tally.may_be_lost:
+        if not is_exact and not (tally.may_be_lost or self.has_split):
             raise InvariantBroken(
                 f"undone: {seat.host} at {self.simulator.now:.3f} counted {count} "
                 f"after {tally.counts[-5:]}: {tally}"
@@ -197,7 +201,9 @@ class Scene:
         with suppress(PeerUnavailable):
             if key.may_be_lost or self.rng.random() < 0.7:
                 await self.count(seat, self.rng.choice(self.tallies))
-            elif await cache.aadd(key.name, 0) and not key.may_be_lost:
+            elif await cache.aadd(key.name, 0) and not (
+                key.may_be_lost or self.has_split
+            ):
                 raise InvariantBroken(f"lost: {seat.host} has added {key}")
         self.counting[seat.host] -= 1
 
@@ -240,6 +246,8 @@ class Scene:
                         self.reads.append(self.mesh.begin(node, self.read, some))
                 elif not key.is_busy:
                     self.mesh.begin(node, self.write, key)
+            longest = self.simulator.now - min(self.cut_off_at.values(), default=NEVER)
+            self.has_split |= longest > VERDICT_DELAY + self.mesh.config.witness_timeout
             self.simulator.advance(tick)
 
     def await_settled(self) -> None:
@@ -286,6 +294,7 @@ class Scene:
     def start_return(self):
         (node,) = self.nodes(["host-1"])
         self.idle.add("host-1")
+        self.cut_off_at["host-1"] = self.simulator.now
         self.simulator.partition([node], self.nodes({*self.hosts()} - self.idle))
         self.work(FAULT_SECONDS, CALM_RATE)
         self.simulator.advance_until(
@@ -342,7 +351,7 @@ class Scene:
             self.work(TICK, BUSY_RATE if is_busy else CALM_RATE)
             if self.simulator.now > end:
                 raise InvariantBroken("the change has not ended within a minute")
-        self.first_failure, self.alone = None, []
+        self.first_failure, self.alone, self.cut_off_at = None, [], {}
         yield
 
     def check_holders(self, protected: set[Key]) -> set[Key]:
@@ -371,6 +380,9 @@ class Scene:
         shared = self.mesh.places[victim].store.shared
         if fault == "cut_off" and len(shared.list_hosts().keys() - {shared.host}) == 1:
             self.uncounted.add(victim)
+        # A host that is cut off again before it has merged may never have been back.
+        since = self.cut_off_at.get(victim, self.simulator.now)
+        self.cut_off_at = {victim: since} if fault == "cut_off" else {}
         if fault == "kill":
             self.mesh.stop_host(victim, silent=self.rng.random() < 0.5)
         elif fault == "pause":
@@ -416,6 +428,7 @@ class Scene:
 
     def recover(self) -> None:
         """End the fault, and check every key on every host."""
+        self.cut_off_at = {}
         self.simulator.heal()
         self.mesh.find_each_other()
         self.work(0.5, 4 * CALM_RATE)

@@ -245,6 +245,14 @@ def test_with_backups_a_cut_excuses_a_lost_increment_only_among_two_hosts():
     assert set() == find(*calls, **cut)
 
 
+@pytest.mark.parametrize(("at", "found"), [(23, {"increment lost"}), (26, set())])
+def test_a_long_cut_excuses_a_lost_increment_after_the_witness_timeout(at, found):
+    calls = call("count", 12, result=1), call("count", at, OWNER, result=1)
+    cut = {"outages": [Outage("cut", OWNER, 10, 30)], "replicas": 1}
+
+    assert found == find(*calls, **cut, faults=[Fault("flap", 10, 35, [])])
+
+
 def test_an_increment_that_returns_during_a_split_may_count_before_it():
     assert not find(*count(1, 3), call("count", 9, end=16, result=2), **split())
     assert find(*count(1, 3), call("count", 16, result=2), **split())

@@ -14,6 +14,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(300)]
 def test_a_host_that_returns_undoes_no_count(lab, capfd):
     mesh = lab(3)
     mesh.settings |= {"MESHCACHE_REPLICAS": "1", "MESHCACHE_OUTAGE_TIMEOUT": "3"}
+    mesh.settings["MESHCACHE_WITNESS_TIMEOUT"] = "never"
     mesh.start(1, 2, 3)
     wait_until(lambda: all(mesh.all("ready")), "complete backups")
     healthy, _, alone = mesh.workers

@@ -258,6 +258,9 @@ class Withdrawal:
         else:  # If the other owners are dead, this host may be the one that is cut off.
             has_dead = any(m.state is State.DEAD and m.weight for m in members)
             is_needed = not (has_dead or self._store.shared.host_count)
+            if (timeout := self._context.config.witness_timeout) is not None:
+                end_ms = int((self._context.now + timeout) * 1000)
+                table.out_until_ms = min(table.out_until_ms, end_ms)
         if is_needed or self._context.now >= table.out_until_ms / 1000:
             table.ailment = Ailment.NONE
             table.out_until_ms = int(self._context.now * 1000)

@@ -7,7 +7,9 @@ just confirmed that this host is alive and has not been replaced.
 
 A host cannot tell whether it is cut off or all others have died. So it needs no witness
 where one failure explains their silence (`Ownership.needs_witness`). Its own verdicts
-do not end that need, until a witness has the same list of hosts.
+do not end that need, until a witness has the same list of hosts, or until it has been
+alone for `witness_timeout`. It then serves as one side of a split, and needs a witness
+again as soon as it lists another host.
 """
 
 from __future__ import annotations
@@ -57,10 +59,37 @@ class Witnesses:
         self._cluster = cluster
         self._waiting: list[Callable[[], None]] = []
         self._renews_until: float | None = None
+        self._is_overdue = False
         cluster.hosts.losing.connect(self._record_loss)
+        cluster.hosts.checking.connect(self._time_isolation)
         cluster.hosts.current.connect(self._confirm_loss)
         dispatch.on_operation(ops.FindWitness, self._find_for_caller)
         dispatch.on_request(AskWitness, self._serve)
+
+    @property
+    def has_lost_all(self) -> bool:
+        """Whether only its own verdicts have left this host alone. Thread-safe."""
+        shared = self._store.shared
+        is_alone = shared.host_count == 1 and shared.owns_partitions
+        return is_alone and bool(self._store.backups.unconfirmed_loss)
+
+    @property
+    def serves_alone(self) -> bool:
+        """Whether this host has given up waiting for a witness. Thread-safe."""
+        return self._is_overdue and self.has_lost_all
+
+    def _time_isolation(self) -> None:
+        """Keep the start of the wait in the store, so that it outlasts any worker."""
+        context, table = self._context, self._store.backups
+        timeout, is_overdue = context.config.witness_timeout, False
+        if self.has_lost_all:
+            since_ms = table.lost_all_at_ms or max(int(context.now * 1000), 1)
+            table.lost_all_at_ms = since_ms
+            waited = context.count_waited(since_ms / 1000)
+            is_overdue = timeout is not None and waited >= timeout
+        elif table.lost_all_at_ms:
+            table.lost_all_at_ms = 0
+        self._is_overdue = is_overdue
 
     def _record_loss(self, store: int, _last_contact: float) -> None:
         """Remember the first host that is dropped only because it was silent."""
@@ -81,7 +110,9 @@ class Witnesses:
             table.unconfirmed_loss, table.witnessed_until_ms = store, 0
 
     def _confirm_loss(self) -> None:
-        if self._store.backups.unconfirmed_loss and not self._waiting:
+        if self._store.backups.unconfirmed_loss and not (
+            self._waiting or self.has_lost_all
+        ):
             self._find(lambda: None)
 
     def _find_for_caller(self, ticket: ops.Ticket, op: ops.FindWitness) -> None:
@@ -109,14 +140,16 @@ class Witnesses:
         context, table, waiting = self._context, self._store.backups, self._waiting
         until_ms = int((context.now + CONFIRMATION_SECONDS) * 1000)
         hosts, loss = self._ownership.hosts().keys(), table.unconfirmed_loss
-        is_needed = self._ownership.needs_witness
+        self._time_isolation()
+        is_needed = self._ownership.needs_witness and not self.serves_alone
         asked = self._choose_witnesses() if is_needed else []
         left = len(asked)
 
         def finish(*, is_confirmed: bool) -> None:
             if is_confirmed and table.unconfirmed_loss in {0, loss}:
                 table.witnessed_until_ms = max(table.witnessed_until_ms, until_ms)
-                if loss and hosts == self._ownership.hosts().keys():
+                # Without a witness the loss stays unconfirmed, for a later merge.
+                if loss and asked and hosts == self._ownership.hosts().keys():
                     table.unconfirmed_loss = 0
             self._waiting = []
             for each in waiting:

@@ -55,7 +55,7 @@ class IncidentLog:
         self._broken: set[bytes] = set()
         self._withdrawn: set[int] = set()
         self._has_warned_of_seeds = False
-        self._is_cut_off = False
+        self._is_cut_off = self._serves_alone = False
 
     def check_member(self, member: Member, own_host_id: bytes | None) -> None:
         """Warn if *member* was the last process of another host, and did not leave."""
@@ -111,8 +111,8 @@ class IncidentLog:
         if is_cut_off and not self._is_cut_off:
             _log.warning(
                 "this host has lost all others at once. They may be serving without "
-                "it, so it refuses incr, add, touch and locks. If they are gone, start "
-                "another host, or stop all processes of this one and start them again"
+                "it, so it refuses incr, add, touch and locks until another host "
+                "answers or witness_timeout ends"
             )
         self._is_cut_off = is_cut_off
 
@@ -128,6 +128,7 @@ class IncidentLog:
     def check_counters(self, stats: Mapping[str, Any], now: float) -> None:
         """Warn if a counter of discarded data has grown, or backups fall behind."""
         self._check_backups(stats.get("engine", {}), now)
+        self._check_alone(stats.get("engine", {}))
         for (section, name), reason in _DISCARDS.items():
             count = stats.get(section, {}).get(name, 0)
             # The store's counters include what happened before this node started.
@@ -137,6 +138,16 @@ class IncidentLog:
                 if now >= self._quiet_until.get(name, now):
                     _log.warning("this host discarded cached entries: %s", reason)
                 self._quiet_until[name] = now + _QUIET_SECONDS
+
+    def _check_alone(self, engine: Mapping[str, int]) -> None:
+        serves_alone = bool(engine.get("serving_alone"))
+        if serves_alone and not self._serves_alone:
+            _log.warning(
+                "no other host has answered within witness_timeout, so this host now "
+                "serves alone. If the others still run, each side counts and grants "
+                "locks on its own until the network is repaired"
+            )
+        self._serves_alone = serves_alone
 
     def _check_backups(self, engine: Mapping[str, int], now: float) -> None:
         name = "backups_restarted"

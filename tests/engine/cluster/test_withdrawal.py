@@ -176,6 +176,19 @@ def test_a_host_returns_if_one_other_dies_and_the_last_shuts_down(world, delay):
     assert OLD == call(mesh, SICK, "aget_many", KEYS)
 
 
+def test_a_host_returns_after_the_witness_timeout_if_all_others_die(world):
+    mesh = fill(start(world, replicas=1, witness_timeout=3))
+    stutter(mesh, 2)
+    settle(mesh)
+    assert 0 == mesh.held(SICK)
+
+    mesh.stop_host("host-0")
+    mesh.stop_host("host-1")
+
+    await_return(mesh, FIRST_ABSENCE / 2)
+    assert 1 == call(mesh, SICK, "aincr", "visits")
+
+
 def test_a_host_that_flaps_withdraws_at_its_second_return(world):
     mesh = fill(start(world, replicas=1))
 

@@ -197,16 +197,61 @@ def test_the_later_set_wins_and_a_load_replaces_nothing(mesh):
         assert one == other
 
 
-def test_the_last_of_three_hosts_counts_again_once_another_has_joined(mesh):
+def test_the_last_host_serves_after_the_timeout_though_its_worker_is_replaced(world):
+    mesh = start(world, replicas=1, outage_timeout=0)
+    key = find_keys(mesh, "host-0", "host-1")[0]
+    call(mesh, "host-0", "aset", key, 100)
+    mesh.stop_host("host-1", silent=True)
+    mesh.stop_host("host-2", silent=True)
+    await_takeover(mesh, "host-0")
+    mesh.simulator.advance(9.0)
+    mesh.add_worker("host-0")
+    mesh.simulator.advance(3.0)
+    mesh.simulator.leave(0)
+    mesh.simulator.advance(1.0)
+    with pytest.raises(PeerUnavailable, match="witness_timeout"):
+        call(mesh, "host-0", "aincr", key)
+
+    mesh.simulator.advance(2.5)
+
+    assert 101 == call(mesh, "host-0", "aincr", key)
+    assert [0, 1] == [
+        read_stat(mesh, "host-0", n) for n in ("cut_off", "serving_alone")
+    ]
+
+
+def test_a_host_that_has_served_alone_merges_and_refuses_again_the_next_time(world):
+    mesh = start(world, replicas=1, witness_timeout=4, outage_timeout=1)
+    key = find_keys(mesh, "host-2", "host-0")[0]
+    cut_off(mesh)
+    await_takeover(mesh, "host-2")
+    mesh.simulator.advance(5.0)
+    call(mesh, "host-0", "adelete", key)
+    assert call(mesh, "host-2", "aadd", "session", "Ada")
+
+    heal(mesh)
+
+    for host in HOSTS:
+        assert {"session": "Ada"} == call(mesh, host, "aget_many", [key, "session"])
+    mesh.simulator.advance(4.0)
+    cut_off(mesh)
+    await_takeover(mesh, "host-2")
+    with pytest.raises(PeerUnavailable):
+        call(mesh, "host-2", "aincr", "visits")
+
+
+def test_without_a_timeout_the_last_host_counts_only_once_another_has_joined(world):
+    mesh = start(world, replicas=1, witness_timeout="never")
     key = find_keys(mesh, "host-0", "host-1")[0]
     call(mesh, "host-0", "aset", key, 100)
     mesh.stop_host("host-1", silent=True)
     mesh.stop_host("host-2", silent=True)
     settle(mesh)
+    mesh.simulator.advance(20.0)
     stats = mesh.simulator.seats[0].machine.stats() | {"store": {"max_bytes": 0}}
     (problem,) = check_reports({"host-0": {"stats": stats}}, 0.0, 0.0)
     assert "refuses incr" in str(problem)
-    with pytest.raises(PeerUnavailable, match="start one or restart this one"):
+    with pytest.raises(PeerUnavailable, match="when another host answers"):
         call(mesh, "host-0", "aincr", key)
 
     mesh.add_worker("host-3")
@@ -332,6 +377,6 @@ def test_a_witness_confirms_only_a_live_host_with_the_same_list(mesh, doubt):
         peer.member = peer.member._replace(state=model.State.SUSPECT)
     digest = digest_stores({me.store} if doubt == "other hosts" else hosts)
 
-    witness._replication._witnesses._serve(b"", AskWitness(1, 0, me.store, digest))
+    witness._replication.witnesses._serve(b"", AskWitness(1, 0, me.store, digest))
 
     assert (doubt is None) == (witness._context.out.pop().message == Acknowledged(1))

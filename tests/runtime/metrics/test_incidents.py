@@ -37,6 +37,15 @@ def test_each_loss_of_all_other_hosts_is_logged_once(caplog):
     assert 2 == caplog.text.count("refuses incr")
 
 
+def test_a_host_warns_once_when_it_begins_to_serve_alone(caplog):
+    log = IncidentLog()
+
+    for now, gauge in enumerate([0, 1, 1, 0]):
+        log.check_counters({"engine": {"serving_alone": gauge}}, now)
+
+    assert 1 == caplog.text.count("serves alone")
+
+
 def test_repeated_discards_are_one_incident(make_node, caplog):
     node = make_node()
     assert {"outbox_overruns", "outbox_overflows"} <= node.stats()["engine"].keys()
