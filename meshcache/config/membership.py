@@ -22,8 +22,8 @@ class Membership:
         0.01,
         60,
         "Time between two probes, each of one member.",
-        "A shorter interval detects failures sooner. Each probe costs about "
-        "two messages.",
+        "A shorter interval detects failures sooner, but a suspect always has 3.5s to "
+        "answer. Each probe costs about two messages.",
     )
     probe_timeout: float = seconds(
         0.5,
@@ -45,8 +45,8 @@ class Membership:
         20,
         "The minimum suspicion time in probe intervals, multiplied by log10 "
         "of the cluster size.",
-        "Compared with 4, a value of 2 takes two thirds of the time and "
-        "gives eight times as many false positives.",
+        "Raise it if processes pause for seconds. The time is never below 3.5s, "
+        "which a paused host needs to stop trusting its entries.",
     )
     suspicion_beta: int = count(
         6,
@@ -68,7 +68,8 @@ class Membership:
         0.01,
         3600,
         "The minimum suspicion time after the connection to a member is lost.",
-        "A member can pause for about this long without being declared dead.",
+        "A member can pause for about this long without being declared dead. "
+        "Less than the default counts as the default.",
     )
     max_health: int = count(
         8,

@@ -12,10 +12,16 @@ from typing import Final, Self
 
 from meshcache.config.membership import Membership
 from meshcache.config.setting import Setting, make_error
+from meshcache.config.timers import (
+    MIN_DETECTION_ALLOWANCE,
+    MIN_REFUTATION_SECONDS,
+    MIN_SUSPICION_SECONDS,
+)
 from meshcache.errors import ConfigError
 
 _QUICK_LIVE: Final = 3
 _SCALE_FROM: Final = 32
+_PROBES_TO_NOTICE: Final = 6
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,7 +66,24 @@ class Settings(Membership):
     def suspicion_bounds(self, live: int) -> tuple[float, float]:
         """Return the minimum and maximum suspicion timeout, given *live* members."""
         shortest = self.suspicion_alpha * max(1.0, log10(live)) * self.probe_interval
-        return shortest, shortest * self.suspicion_beta
+        longest = shortest * self.suspicion_beta
+        return max(shortest, MIN_SUSPICION_SECONDS), max(longest, MIN_SUSPICION_SECONDS)
+
+    @property
+    def unlinked_timeout(self) -> float:
+        """The minimum suspicion timeout of a member whose connection is lost."""
+        return max(self.suspicion_unlinked, MIN_SUSPICION_SECONDS)
+
+    @property
+    def refutation_time(self) -> float:
+        """Seconds in which a member can refute an unexpected report of its death."""
+        return max(self.probe_interval, MIN_REFUTATION_SECONDS)
+
+    @property
+    def detection_time(self) -> float:
+        """Seconds to allow for a round of probes and an unconfirmed suspicion."""
+        seconds = _PROBES_TO_NOTICE * self.probe_interval + self.suspicion_bounds(1)[1]
+        return max(seconds, MIN_DETECTION_ALLOWANCE)
 
     def confirmations(self, live: int) -> int:
         """Return how many confirmations reduce a suspicion to its minimum timeout.

@@ -74,9 +74,9 @@ class View:
         """Accept a death report if the member has had time to refute it.
 
         A suspicion normally arrives long before the death. If none has, the reporter
-        was cut off or has proof of death, and the member gets one more probe interval.
+        was cut off or has proof of death, and the member gets `refutation_time`.
         """
-        period = self._core.settings.probe_interval
+        period = self._core.settings.refutation_time
         suspicion = self.suspicions.get(verdict.node_id)
         warned = suspicion is not None and suspicion.began + period <= self._core.now
         if not from_list and (warned or record.unlinked):
@@ -273,7 +273,7 @@ class View:
             core.now,
             *settings.suspicion_bounds(core.live_count),
             self._confirmations(),
-            settings.suspicion_unlinked,
+            settings.unlinked_timeout,
         )
         record = core.roster.get(node_id)
         suspicion.unlinked = record is not None and record.unlinked

@@ -41,7 +41,7 @@ from unittest.mock import patch
 
 from meshcache.clock import NEVER
 from meshcache.codec.keys import full_key
-from meshcache.engine.cluster.silences import VERDICT_DELAY
+from meshcache.config.timers import EARLIEST_VERDICT
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.errors import PeerUnavailable
 from meshcache.hashing import PARTITIONS
@@ -247,7 +247,9 @@ class Scene:
                 elif not key.is_busy:
                     self.mesh.begin(node, self.write, key)
             longest = self.simulator.now - min(self.cut_off_at.values(), default=NEVER)
-            self.has_split |= longest > VERDICT_DELAY + self.mesh.config.witness_timeout
+            self.has_split |= (
+                longest > EARLIEST_VERDICT + self.mesh.config.witness_timeout
+            )
             self.simulator.advance(tick)
 
     def await_settled(self) -> None:

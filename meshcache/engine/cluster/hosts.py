@@ -8,6 +8,7 @@ weight 0 is draining, and counts as gone.
 from __future__ import annotations
 
 from collections.abc import Collection
+from functools import partial
 from typing import Final, final
 
 from meshcache.clock import version_at
@@ -18,6 +19,7 @@ from meshcache.engine.context import Context
 from meshcache.engine.dispatch import Signal
 from meshcache.engine.effects import TableChanged
 from meshcache.engine.partitions.manager import PartitionManager
+from meshcache.membership.settings import Settings
 from meshcache.model import State, host_id_of
 from meshcache.store.store import StoreSteps
 
@@ -193,7 +195,10 @@ class Hosts:
                 )
 
         def track(present: Collection[int]) -> None:
-            self._outbox.track_hosts(present, self._last_contact, self._context.now)
+            # A backlog must begin before the silence, however late the verdict was.
+            within = Settings.of(self._context.config).detection_time
+            find_contact = partial(self._last_contact, within=within)
+            self._outbox.track_hosts(present, find_contact, self._context.now)
             self._store.track_hosts(present, self._context.now)
 
         yield from self._manager.update_hosts(hosts, gone, track, self._locate())
@@ -217,6 +222,6 @@ class Hosts:
         at = int(self._last_contact(store) * 1e9) + self._context.wall_offset_ns
         return version_at(at)
 
-    def _last_contact(self, store: int) -> float:
-        earliest = self._context.now - MAX_DETECTION_TIME
+    def _last_contact(self, store: int, within: float = MAX_DETECTION_TIME) -> float:
+        earliest = self._context.now - within
         return max(self._peers.contacts.get(store, earliest), earliest)

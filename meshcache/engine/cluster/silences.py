@@ -19,6 +19,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, final
 
+from meshcache.config.timers import EARLIEST_VERDICT
 from meshcache.engine.cluster.calls import Answer, Calls, Loss
 from meshcache.engine.cluster.liveness import Liveness
 from meshcache.engine.cluster.peers import Peer, Peers
@@ -32,9 +33,6 @@ from meshcache.wire.messages import GetTableDigest
 MARK_SECONDS: Final = 1.5 * HEARTBEAT_INTERVAL
 MAX_PROBED_NODES: Final = 3
 
-VERDICT_DELAY: Final = 3.0
-"""Seconds from a slow mark to an early verdict. A host whose whole machine was frozen
-for this long knows that it may have been replaced; see `engine.recovery.pauses`."""
 VERDICT_POLL_INTERVAL: Final = 0.1
 
 
@@ -95,7 +93,7 @@ class Silences:
         if self._context.config.replicas and store not in self._slow_since:
             self._slow_since[store] = now
             self._context.timers.at(
-                now + VERDICT_DELAY, partial(self._judge, store, now)
+                now + EARLIEST_VERDICT, partial(self._judge, store, now)
             )
 
     def _judge(self, store: int, since: float, now: float) -> None:
@@ -111,7 +109,7 @@ class Silences:
         heard = {s for s, at in contacts if at > since + HEARTBEAT_INTERVAL}
         # If no third host is heard, this one may be cut off.
         is_sure = store not in heard and bool(heard - {context.me.store})
-        if is_sure and context.count_waited(since) >= VERDICT_DELAY - 1e-6:
+        if is_sure and context.count_waited(since) >= EARLIEST_VERDICT - 1e-6:
             for peer in peers:
                 self._swim.expire_unlinked(peer.member.node_id, now)
         context.timers.at(

@@ -8,6 +8,7 @@ time in the past, before any engine has woken, and use no entry.
 The host is trusted again once every other host confirms that it lists this one, has
 sent it all invalidations, and has handed its partitions back. A host that has
 listed this one throughout has taken none, so an ordinary handover may still be running.
+Without that, it serves again after `Settings.detection_time`, as it would in a split.
 """
 
 from __future__ import annotations
@@ -17,9 +18,10 @@ from functools import partial
 from typing import Final, final
 
 from meshcache.clock import NEVER
+from meshcache.config.timers import TRUST_SECONDS
 from meshcache.engine.cluster.calls import Answer, Loss
 from meshcache.engine.cluster.cluster import Cluster
-from meshcache.engine.context import HEARTBEAT_INTERVAL, Context
+from meshcache.engine.context import Context
 from meshcache.engine.dispatch import Dispatch
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.partitions.ownership import digest_stores
@@ -30,12 +32,8 @@ from meshcache.store.recovery.outbox import Outbox
 from meshcache.wire.outgoing import Route
 from meshcache.wire.recovery import CheckStanding, Standing
 
-MAX_TRUST_SECONDS: Final = 3.0
-MIN_TRUST_SECONDS: Final = 1.5 * HEARTBEAT_INTERVAL
 RETRY_DELAY: Final = 0.05
 MAX_AGE_MS: Final = 2**53
-GIVE_UP_SECONDS: Final = 30.0
-"""Seconds after which a host serves again unconfirmed, as it would in a split."""
 
 
 @final
@@ -56,8 +54,6 @@ class PauseRecovery:
         self._manager = manager
         self._cluster = cluster
         self._asking_since: float | None = None
-        shortest, _ = cluster.swim.settings.suspicion_bounds(1)
-        self._seconds = min(max(shortest, MIN_TRUST_SECONDS), MAX_TRUST_SECONDS)
         dispatch.on_request(CheckStanding, self._serve)
         cluster.hosts.checking.connect(self._renew)
 
@@ -81,7 +77,7 @@ class PauseRecovery:
         shared = self._store.shared
         was_alone = shared.trusted_until == NEVER
         if self._has_partitions() and self._list_others():
-            shared.trusted_until = self._context.now + self._seconds
+            shared.trusted_until = self._context.now + TRUST_SECONDS
             if was_alone:  # Near entries from until now have no such limit.
                 self._store.invalidate_near(range(PARTITIONS))
         else:
@@ -89,13 +85,14 @@ class PauseRecovery:
 
     def _ask_all(self, now: float) -> None:
         assert self._asking_since is not None
-        is_overdue = self._context.count_waited(self._asking_since) >= GIVE_UP_SECONDS
+        limit = self._cluster.swim.settings.detection_time
+        is_overdue = self._context.count_waited(self._asking_since) >= limit
         is_trusted = now < self._store.shared.trusted_until
         if is_overdue or is_trusted or not self._has_partitions():
             self._finish()
             return
 
-        paused_at = self._store.shared.trusted_until - self._seconds
+        paused_at = self._store.shared.trusted_until - TRUST_SECONDS
 
         def is_settled(standing: Standing) -> bool:
             listed_at = self._context.now - standing.listed_ms / 1000
@@ -105,7 +102,7 @@ class PauseRecovery:
             if standings is not None:
                 self._manager.informed_at = now
             # After another pause, the answers may be out of date.
-            is_recent = self._context.now < now + self._seconds
+            is_recent = self._context.now < now + TRUST_SECONDS
             if (
                 standings is not None
                 and is_recent

@@ -19,6 +19,7 @@ from functools import partial
 from itertools import chain, filterfalse, islice, zip_longest
 from typing import Final, final
 
+from meshcache.config.timers import CONFIRMATION_SECONDS
 from meshcache.engine import ops
 from meshcache.engine.cluster.calls import Answer, Loss
 from meshcache.engine.cluster.cluster import Cluster
@@ -32,9 +33,6 @@ from meshcache.model import State, host_id_of
 from meshcache.wire.messages import Reason, Refused
 from meshcache.wire.outgoing import Route
 from meshcache.wire.replication import Acknowledged, AskWitness
-
-CONFIRMATION_SECONDS: Final = 1.0
-"""How long a confirmation holds. It takes longer to declare a live host dead."""
 
 RENEWAL_INTERVAL: Final = CONFIRMATION_SECONDS / 3
 
