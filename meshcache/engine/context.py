@@ -183,9 +183,7 @@ class Context:
         self.now = now
 
     def record_lateness(self, seconds: float) -> None:
-        """Record by how much a timer has run late."""
-        if seconds > self.config.request_timeout / 2:
-            self.stalled_at = self.now
+        """Record how late the I/O thread has woken for a timer."""
         latest = self.late_timers << 1 | (seconds > LATE_TIMER_SECONDS)
         self.late_timers = latest % (1 << TIMERS_COMPARED)
         if 2 * self.late_timers.bit_count() > TIMERS_COMPARED:

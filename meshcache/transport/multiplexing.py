@@ -134,7 +134,7 @@ class SharedConnection:
             return ()
         number, epoch, items = reply
         if not epoch:  # A goodbye.
-            self.is_retired = True
+            self.retire()
             return [*self._slots]
         return [item[2] for item in items] if is_keepalive(frame) else (number,)
 

@@ -233,15 +233,22 @@ class Cluster:
 
     def _check_upstream(self, _ticket: Ticket, op: ops.CheckUpstream) -> None:
         """Give up a node whose callers wait in vain, unless it is only busy."""
+        peer, check = self.peers.get(op.node), self.liveness.check
+        if peer is None:
+            return
+        due = self._context.now + 0.9 * self.liveness.timeout
 
-        def finish(peer: Peer, is_busy: bool) -> None:  # noqa: FBT001
+        def finish(is_busy: bool, *, is_final: bool = False) -> None:  # noqa: FBT001
             if is_busy:
                 self._tables.probe(peer)  # If its engine is late, a sibling takes over.
-            elif self.upstreams.is_selected(peer):
+            elif not self.upstreams.is_selected(peer):
+                return
+            elif is_final or self._context.now >= due:
                 self.calls.record_timeout(peer)
+            else:  # That check had begun before the request was late.
+                check(peer, partial(finish, is_final=True))
 
-        if (peer := self.peers.get(op.node)) is not None:
-            self.liveness.check(peer, partial(finish, peer))
+        check(peer, finish)
 
     def _on_silence(self, peer: Peer) -> None:
         """Do what was put off while a peer was busy."""

@@ -282,14 +282,14 @@ class Routes:
             the rerouted partitions; none if *host_id* is about to take over.
         """
         first, owner = group_of(partition) * GROUP_SIZE, self._owners[partition]
+        if self.host_ids[partition] != host_id:  # Another key has been redirected.
+            return []
         known = holder in self.reachable or holder == self._mine
-        if (
-            known
-            and holder not in {host_id, owner}
-            and self.host_ids[partition] == host_id
-        ):
+        if known and holder not in {host_id, owner}:
             self.host_ids[partition] = holder
             return [partition]
+        if owner == host_id:
+            return []
         if owner == self._mine:  # Callers check the local store first anyway.
             return self._route_to_owners((partition,), host_id)
         near = range(first, first + GROUP_SIZE)

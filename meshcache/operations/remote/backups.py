@@ -115,12 +115,13 @@ def _send_or_skip(
 ) -> Steps[None]:
     """Send each group until its host has it, or its owner lets it skip that host."""
     started, failed_at, timeout = monotonic(), NEVER, runtime.config.request_timeout
-    refusals: dict[_Path, int] = {}
+    refusals, busy_until = dict[_Path, int](), find_busy_deadline(runtime)
     while groups and (
         statuses := (yield from _replicate(runtime, groups, refusals, started))
     ):
         failed_at = min(failed_at, monotonic())
         until, sent, groups = max(failed_at, started + timeout) + timeout, groups, {}
+        until = max(until, busy_until) if runtime.is_overloaded else until
         is_retried = monotonic() >= started + timeout
         for (owner, host), status in statuses.items():
             missed, refusal = sent[owner, host], refusals.get((owner, host))
@@ -138,6 +139,7 @@ def _send_or_skip(
             if is_skipped and not (are_conditional and is_old):
                 continue
             has_failed = status == AWAY or runtime.is_silent(owner)
+            has_failed |= is_skipped and status == _SILENT  # It cannot confirm either.
             if has_failed or runtime.closed or monotonic() >= until:
                 doubtful.update(each.key for each in missed)
             else:

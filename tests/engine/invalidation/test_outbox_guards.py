@@ -93,7 +93,7 @@ def test_a_late_invalidation_ends_the_copies_of_other_hosts_values(world):
     message = ApplyInvalidations(1, 0, 7, Delivery.BACKLOG, 0, (record,))
     assert stamp.is_current
 
-    list(_apply_backlog(engine._context, engine._manager, None, message))
+    list(_apply_backlog(engine._context, engine._manager, message))
 
     assert not stamp.is_current
 
