@@ -46,10 +46,8 @@ nav:
       - reference/metrics.md
       - reference/gateways.md
       - reference/platforms.md
-      - reference/wire.md
       - reference/glossary.md
   - Design:
-      - explanation/architecture.md
       - explanation/consistency.md
       - explanation/recovery.md
       - explanation/security.md
@@ -59,7 +57,9 @@ nav:
       - explanation/store.md
       - explanation/eviction.md
       - explanation/membership.md
-  - Project:
-      - changelog.md
+  - changelog.md
+  - For contributors:
       - contributing.md
+      - explanation/architecture.md
       - explanation/protocol.md
+      - reference/wire.md

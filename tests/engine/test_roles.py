@@ -153,3 +153,18 @@ def test_a_backup_that_a_replaced_sender_unlists_is_listed_again(
 
     assert former is not find_sender(mesh, "host-0")
     assert listing == table.list_backups()
+
+
+@pytest.mark.slow
+def test_an_overloaded_sibling_takes_a_role_only_after_a_long_stall(world):
+    mesh = world()
+    mesh.start(2, hosts=1)
+    first, second = make_leases(mesh, Role.OUTBOX)
+    assert first.try_acquire()
+    mesh.simulator.pause(0, 10.0)
+    for _ in range(12):
+        mesh.simulator.seats[1].machine.record_lateness(0.08)
+    mesh.simulator.advance(2.1)
+
+    assert not second.try_acquire()
+    mesh.simulator.advance_until(second.try_acquire, within=7.0)

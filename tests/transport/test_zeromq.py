@@ -1038,3 +1038,13 @@ def test_incoming_connections_leave_descriptors_for_the_application(
         scanner.stdin.close()
 
     assert 1 == len(caplog.records)
+
+
+def test_frames_are_exchanged_where_libzmq_cannot_be_called_directly(monkeypatch):
+    monkeypatch.setattr("meshcache.transport.nonblocking._load_library", lambda: None)
+    with closing(Peer()) as ann, closing(Peer()) as bob:
+        ann.transport.wake()
+        ann.send(bob.control, b"hello")
+        until(lambda: bob.arrived, ann, bob)
+
+        assert [b"hello"] == bob.frames()
