@@ -51,7 +51,10 @@ class Agent:
         self.process.stdin.flush()
 
     def answer(self, timeout: float = 30.0) -> Any:
-        line = self._answers.get(timeout=timeout)
+        try:
+            line = self._answers.get(timeout=timeout)
+        except queue.Empty:
+            raise TimeoutError(f"agent {self.pid} did not answer") from None
         assert line, f"agent {self.pid} ended with {self.process.poll()}"
         answer = json.loads(line)
         assert "error" not in answer, answer["error"]
