@@ -28,6 +28,11 @@ KEEP_SECONDS: Final = 60.0
 """How long the connections to a node stay open after its last check."""
 
 
+def extend_if_busy(timeout: float, peer: Peer | None) -> float:
+    """Return a timeout that outlasts the verdict on a *peer*, even if it is busy."""
+    return timeout + (MAX_BUSY_SECONDS if peer is not None and peer.is_busy else 0.0)
+
+
 @final
 class Liveness:
     """The checks of other nodes' data ports. Confined to the I/O thread.

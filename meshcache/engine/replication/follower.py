@@ -16,6 +16,7 @@ from typing import Final, final
 from meshcache.clock import NEVER
 from meshcache.engine.cluster.calls import Answer, Loss
 from meshcache.engine.cluster.cluster import Cluster
+from meshcache.engine.cluster.liveness import extend_if_busy
 from meshcache.engine.cluster.peers import Peer
 from meshcache.engine.context import Context
 from meshcache.engine.partitions.manager import Keeper, PartitionManager
@@ -259,7 +260,8 @@ class Follower(ABC):
         lane.busy, lane.retry_at = False, now + RETRY_DELAY
         failures.append(now)
         waited = self._context.count_waited(failures[0])
-        if len(failures) >= MAX_FAILURES and waited > FAILURE_TIMEOUT:
+        timeout = extend_if_busy(FAILURE_TIMEOUT, self._peer)
+        if len(failures) >= MAX_FAILURES and waited > timeout:
             self._close(lane)
 
     def _close(self, lane: Lane) -> None:

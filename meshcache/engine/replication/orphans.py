@@ -21,6 +21,7 @@ from typing import Final, final
 
 from meshcache.engine.cluster.calls import Answer, Loss
 from meshcache.engine.cluster.cluster import Cluster
+from meshcache.engine.cluster.liveness import extend_if_busy
 from meshcache.engine.context import Context
 from meshcache.engine.dispatch import Dispatch
 from meshcache.engine.partitions.manager import PartitionManager
@@ -102,7 +103,8 @@ class Orphans:
     def _ask(self, check: _Check, store: int, _now: float = 0.0) -> None:
         context, table = self._context, self._store.backups
         peer, row = self._cluster.peers.choose(host_id_of(store)), table.find_row(store)
-        is_overdue = context.count_waited(check.started_at) >= SILENCE_TIMEOUT
+        timeout = extend_if_busy(SILENCE_TIMEOUT, peer)
+        is_overdue = context.count_waited(check.started_at) >= timeout
         is_dead = peer is None and (row is None or row.is_dead)
         if is_overdue or is_dead:
             self._record(check, store)

@@ -44,16 +44,13 @@ from meshcache.wire.requests import AWAY, BUSY, HIT, LATE, MISS
 
 MAX_RETRY_DELAY: Final = 0.01
 MAX_REFUSAL_DELAY: Final = 0.1
+MAX_LATE_TIMEOUTS: Final = 8
 MAX_DEAD_OWNERS: Final = 256
 
 _UNANSWERED: Final = -1
 _GONE: Final = -2
 _SILENT: Final = -3
 """Statuses without a reply: the node lives; it has failed; its whole host has."""
-
-_RETRY_TIMEOUTS: Final = {_UNANSWERED: NEVER, _GONE: 1.0, BUSY: 5.0, LATE: 8.0}
-"""Request timeouts for which a backup is asked again. It is `BUSY` while a lock is
-taken. A `LATE` value needs a new deadline, or else must come by the stream."""
 
 _Path: TypeAlias = tuple[int, int]
 """The store ids of an owner and of one of its backup hosts."""
@@ -210,26 +207,40 @@ def _replicate(
         strings = [requests.encode_change(w.make_change(monotonic())) for w in writes]
         batches += ((path, strings[each]) for each in split_batches(config, strings))
     size = sum(len(string) for _, strings in batches for string in strings)
-    until = find_busy_deadline(runtime) + size / MIN_BYTES_PER_SECOND
+    transfer, paused = size / MIN_BYTES_PER_SECOND, 0.0
+    until = find_busy_deadline(runtime) + transfer
     while batches:
-        statuses, left = (yield from _send_batches(runtime, groups, batches, until)), []
+        # The waits double, so that a slow host gets few repetitions.
+        seconds = max(config.request_timeout, monotonic() - since) + transfer
+        attempt = _send_batches(runtime, groups, batches, seconds, until)
+        statuses, left = (yield from attempt), []
+        has_time = monotonic() < until and not runtime.closed
         for (path, strings), status in zip(batches, statuses, strict=True):
             if status in {BUSY, LATE}:
                 refusals[path] = status
-            end = min(
-                since + _RETRY_TIMEOUTS.get(status, 0.0) * config.request_timeout, until
-            )
-            if monotonic() < end and not runtime.closed:
+            # The time that a busy host takes to refuse does not count against it.
+            waited = paused if status == BUSY else monotonic() - since
+            if has_time and _is_worth_retrying(status, waited / config.request_timeout):
                 left.append((path, strings))
             elif status != HIT and failed.get(path) != AWAY:
                 failed[path] = status
         if left and delay > MIN_RETRY_DELAY:  # A first refusal may only tell the time.
             yield delay
+            paused += delay
             for path in dict(left):
                 if refusals.get(path) == LATE:
                     yield from _renew_deadlines(runtime, groups[path])
         batches, delay = left, min(2 * delay, MAX_REFUSAL_DELAY)
     return failed
+
+
+def _is_worth_retrying(status: int, timeouts: float) -> bool:
+    """Return whether to ask a backup again, after that many request *timeouts*."""
+    if status in {BUSY, _GONE}:  # The lock may be released, or a sibling may answer.
+        return timeouts < 1
+    if status == LATE:  # The value needs a new deadline, or must come by the stream.
+        return timeouts < MAX_LATE_TIMEOUTS
+    return status == _UNANSWERED
 
 
 def _renew_deadlines(runtime: Runtime, writes: list[ExecutedWrite]) -> Steps[None]:
@@ -248,9 +259,13 @@ def _renew_deadlines(runtime: Runtime, writes: list[ExecutedWrite]) -> Steps[Non
 
 
 def _send_batches(
-    runtime: Runtime, groups: _Groups, batches: list[_Batch], until: float
+    runtime: Runtime,
+    groups: _Groups,
+    batches: list[_Batch],
+    seconds: float,
+    until: float,
 ) -> Steps[list[int]]:
-    """Make one attempt, and return the status of each batch."""
+    """Make one attempt of at most *seconds*, and return the status of each batch."""
     statuses, parts, mine = [_SILENT] * len(batches), {}, runtime.store.shared.host
     hosts = {h for (_, h), _ in batches if h != mine and not runtime.is_silent(h)}
     yield from _reach(runtime, map(host_id_of, hosts), until)
@@ -261,6 +276,7 @@ def _send_batches(
             statuses[index] = yield from _accept_here(runtime, owner, changes, writes)
         elif host in hosts and (up := runtime.upstreams.by_host.get(host_id_of(host))):
             parts[index] = _build_request(runtime, up, writes, strings)
+    until = min(monotonic() + seconds, until)
     replies = (yield SendRequests([*parts.values()], until)) if parts else ()
     for (index, part), reply in zip(parts.items(), replies, strict=True):
         upstream = cast("Upstream", part.upstream)

@@ -10,7 +10,7 @@ from meshcache.engine.cluster.liveness import MAX_BUSY_SECONDS
 from meshcache.engine.cluster.upstreams import VERIFY_INTERVAL
 from meshcache.engine.replication.backup_sender import BackupSender
 from meshcache.operations.steps import SendRequests
-from tests.engine.calls import KEYS, OLD, bind, call, start
+from tests.engine.calls import KEYS, OLD, bind, call, settle, start
 from tests.engine.world import Loader
 
 pytestmark = pytest.mark.slow
@@ -114,3 +114,21 @@ def test_a_task_of_a_clogged_event_loop_still_counts(world, monkeypatch):
     for key in KEYS[:8]:
         delays[:] = [2.5]
         assert 1 == call(mesh, "host-0", "aincr", key)
+
+
+@pytest.mark.parametrize(
+    "busy", ["host-0", pytest.param("host-2", marks=pytest.mark.release)]
+)
+@pytest.mark.parametrize("delay", [0.05, pytest.param(1.02, marks=pytest.mark.release)])
+def test_a_handover_outlasts_a_host_that_is_busy(world, busy, delay):
+    mesh = world()
+    mesh.start(4, hosts=2)
+    call(mesh, "host-1", "aset_many", OLD)
+    mesh.add_worker("host-2")
+    mesh.simulator.advance(delay)
+    mesh.hold_gil(busy, 14.5)
+    mesh.simulator.advance(14.4)
+
+    assert sum(map(mesh.held, mesh.places)) <= 16_384
+    settle(mesh)
+    assert OLD == call(mesh, "host-1", "aget_many", KEYS)
