@@ -150,7 +150,7 @@ def test_joining_another_programs_cluster_is_reported_once(
         node.stop()
     pytester.makepyfile(
         f"""
-        import meshcache
+        import meshcache, os, time
 
         def test_that_stops_its_node():
             meshcache.Cache("c").set("k", "mocked")
@@ -158,7 +158,12 @@ def test_joining_another_programs_cluster_is_reported_once(
 
         def test_that_leaves_it():
             meshcache.Cache("c").set("k", "mocked")
-            meshcache.node().wait_ready(peers={int("each" in options)}, timeout=30)
+            # Workers that each run this test stay until both have a node.
+            os.makedirs(f"started/{{os.getpid()}}")
+            for _ in range(3000):
+                if len(os.listdir("started")) > {int("each" in options)}:
+                    break
+                time.sleep(0.01)
         """
     )
 
