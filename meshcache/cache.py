@@ -68,6 +68,7 @@ from meshcache.operations.reads import (
 )
 from meshcache.operations.region import NodeSource, Region
 from meshcache.operations.remote.copies import drop_copies
+from meshcache.operations.shielding import shield
 from meshcache.operations.steps import Steps, arun, run
 from meshcache.operations.timing import Subject
 from meshcache.operations.ttl import Seconds, Ttl, checked_timeout, checked_ttl
@@ -283,7 +284,7 @@ class Cache:
     def get_many(self, keys: Iterable[object]) -> dict[Any, Any]:
         """Return a dict with the values of the keys that exist.
 
-        Keys on other hosts are fetched with one request per host.
+        Keys on other hosts are fetched 1,000 at a time, with one request per host.
         """
         runtime = self.region.bind()
         return run(runtime, read_many(self.region, runtime, list(keys)))
@@ -430,7 +431,8 @@ class Cache:
 
     def _drop_copies(self, runtime: Runtime, outdated: StaleCopies) -> Steps[bool]:
         yield Subject("write", self.region.name, (outdated.hashed,))
-        yield from drop_copies(runtime, [outdated], wait=self.region.waits_for_readers)
+        drops = drop_copies(runtime, [outdated], wait=self.region.waits_for_readers)
+        yield from shield(self.region, runtime, drops)
         return True
 
     def _write(self, runtime: Runtime | None, verb: Verb, item: Item) -> Steps[bool]:
@@ -614,7 +616,8 @@ class Cache:
     ) -> list[Any]:
         """Store all items of *mapping*; return the keys that failed.
 
-        One request goes to each owner. The tags apply to every value.
+        They are sent in slices of 1,000, each with one request per owner and its own
+        timeouts. The tags apply to every value.
         """
         runtime = self.region.attached()
         return run(runtime, self._set_many(runtime, mapping, ttl, tags))

@@ -104,7 +104,7 @@ class EngineCounters(Counters):
     )
     outbox_sent: int = counter("invalidations that this node sent from the outbox")
     outbox_overflows: int = counter(
-        "keys that did not fit in the host's outbox; their partitions were invalidated"
+        "keys that did not fit in the host's outbox; their cache was cleared"
     )
     outbox_overruns: int = counter(
         "times that this host discarded entries because it had missed more "

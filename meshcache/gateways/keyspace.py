@@ -38,7 +38,9 @@ from meshcache.operations.outages import wait_until_caught_up
 from meshcache.operations.remote.backups import describe_local_write
 from meshcache.operations.remote.copies import drop_copies, list_outdated
 from meshcache.operations.remote.reads import read_remote
+from meshcache.operations.remote.retry import SLICE_KEYS
 from meshcache.operations.remote.writes import WriteLog
+from meshcache.operations.shielding import shield
 from meshcache.operations.steps import Steps
 from meshcache.operations.timing import Subject
 from meshcache.redaction import redact_key
@@ -172,9 +174,14 @@ class Keyspace:
         if remote:
             located = list(remote.values())
             yield Subject("read", self._region.name, [hashed for _, hashed in located])
-            results = yield from read_remote(
-                runtime, located, count_bytes=budget.spend, ask_owner=True
-            )
+            results = []
+            for at in range(0, len(located), SLICE_KEYS):
+                results += yield from read_remote(
+                    runtime,
+                    located[at : at + SLICE_KEYS],
+                    count_bytes=budget.spend,
+                    ask_owner=True,
+                )
             for index, got in zip(remote, results, strict=True):
                 if not got:
                     counters.count("miss" if got is None else "unanswered")
@@ -224,7 +231,8 @@ class Keyspace:
 
     def _drop_copies(self, outdated: StaleCopies, reply: bytes) -> Steps[bytes]:
         yield Subject("write", self._region.name, (outdated.hashed,))
-        yield from drop_copies(self.runtime, [outdated])
+        runtime = self.runtime
+        yield from shield(self._region, runtime, drop_copies(runtime, [outdated]))
         return reply
 
     def _set_at_owner(self, item: Item, reply: bytes) -> Steps[bytes]:
@@ -232,7 +240,7 @@ class Keyspace:
         return reply
 
     def set_many(self, items: dict[bytes, bytes]) -> Steps[None]:
-        """Store values without a TTL, with one request to each other owner."""
+        """Store values without a TTL."""
         keys = list(map(self._encode_key, items))
         bodies = list(map(self._encode, keys, items.values()))
         _, results = yield from writes.write_many(
@@ -301,7 +309,9 @@ class Keyspace:
             subject = Subject("write", self._region.name, (hashed,))
             yield from wait_until_caught_up(runtime, subject, None)
         began = monotonic()
-        must_wait = runtime.config.replicas and runtime.lacks_witness(began)
+        must_wait = hashed in runtime.detached.by_key or (
+            runtime.config.replicas and runtime.lacks_witness(began)
+        )
         if store.holds(hashed) and (not must_wait or program.is_readonly):
             clock = began, wall_ns
             try:
@@ -323,7 +333,8 @@ class Keyspace:
         if outdated or executed:
             yield Subject("write", self._region.name, (hashed,))
             log = WriteLog(outdated=outdated, executed=executed, is_conditional=True)
-            if (yield from writes.tell_holders(self._region, runtime, log)):
+            steps = writes.tell_holders(self._region, runtime, log)
+            if (yield from shield(self._region, runtime, steps)):
                 writes.check_result(Item(full_key, b"", 0), writes.IN_DOUBT)
         return result
 

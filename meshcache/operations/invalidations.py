@@ -14,6 +14,7 @@ from meshcache.operations.listing import scan_keys
 from meshcache.operations.outages import await_cluster
 from meshcache.operations.region import Region
 from meshcache.operations.remote.broadcasts import abandon_broadcast, broadcast
+from meshcache.operations.shielding import await_detached, shield
 from meshcache.operations.steps import Steps
 from meshcache.operations.timing import Subject
 from meshcache.operations.writes import check_disabled, delete_many, report_stopped
@@ -44,7 +45,8 @@ def clear(region: Region, runtime: Runtime | None, *others: Region) -> Steps[Non
         Invalidation(0, Scope.CACHE, name.encode(errors="surrogatepass"))
         for name in names
     ]
-    if missed := (yield from _broadcast(region, runtime, records, "clear")):
+    steps = _broadcast(region, runtime, records, "clear")
+    if missed := (yield from shield(region, runtime, steps)):
         what = f"clear of {', '.join(map(repr, names))}"
         region.report_failed_write(_broadcast_error(what, missed))
 
@@ -64,6 +66,13 @@ def delete_matching(
     if runtime is None:
         check_disabled(region, "delete_pattern")
         return 0
+    steps = _delete_matching(region, runtime, prefix, globs)
+    return (yield from shield(region, runtime, steps))
+
+
+def _delete_matching(
+    region: Region, runtime: Runtime, prefix: bytes, globs: Sequence[bytes]
+) -> Steps[int]:
     records, patterns = [*map(make_pattern_record, globs)], [*map(compile_glob, globs)]
     deleted, prefix = 0, max(prefix, find_literal_prefix(*globs), key=len)
     with suppress(PeerUnavailable):  # The second scan reports a lasting failure.
@@ -123,7 +132,8 @@ def invalidate_tags(
         return
     hashes = tuple(tag_hash(region.name, name) for name in names)
     records = [Invalidation(0, Scope.TAGS, b"", hashes)]
-    if missed := (yield from _broadcast(region, runtime, records, "invalidate_tags")):
+    steps = _broadcast(region, runtime, records, "invalidate_tags")
+    if missed := (yield from shield(region, runtime, steps)):
         what = f"invalidate_tags of {redact_key(names)} in {region.name!r}"
         region.report_failed_write(_broadcast_error(what, missed))
 
@@ -150,6 +160,8 @@ def _broadcast(
     region.counters.add("invalidations", len(tags) if scope is Scope.TAGS else 1)
     try:
         yield Subject("invalidate", region.name)
+        if runtime.detached.by_key:
+            yield from await_detached(region, runtime)
         yield from await_cluster(region, runtime)
     except BaseException:
         abandon_broadcast(runtime, records)

@@ -21,6 +21,7 @@ from meshcache.errors import (
     LockNotHeld,
     LockTimeout,
     MeshCacheError,
+    PeerTimeout,
     PeerUnavailable,
 )
 from meshcache.forks import watch_forks
@@ -30,7 +31,7 @@ from meshcache.operations.outages import get_outage_timeout
 from meshcache.operations.region import Region
 from meshcache.operations.steps import Steps, arun, run
 from meshcache.operations.ttl import Seconds, Ttl, checked_ttl
-from meshcache.operations.writes import write_one
+from meshcache.operations.writes import undo_later, write_one
 from meshcache.redaction import are_keys_shown, redact_key
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.changes import DONE, WriteResult
@@ -224,11 +225,15 @@ class Lock:
         started = monotonic()
         try:
             self._grant = grant = yield from self._request_grant(runtime, holder)
+        except PeerTimeout:  # The entry may have been written.
+            assert runtime is not None
+            with suppress(MeshCacheError):
+                yield from self._withdraw(runtime, holder, monotonic() - started)
+            raise
         except BaseException as error:
-            # After a timeout or a cancellation the entry may have been written.
-            if runtime and type(error) not in {GeneratorExit, PeerUnavailable}:
-                with suppress(MeshCacheError):
-                    yield from self._withdraw(runtime, holder, monotonic() - started)
+            if runtime and not isinstance(error, GeneratorExit | PeerUnavailable):
+                item = self._make_item(runtime, When.SAME, holder, 0)
+                undo_later(self._region, runtime, item)
             raise
         finally:
             if grant is None:
@@ -236,17 +241,11 @@ class Lock:
         return grant is not None
 
     def _withdraw(self, runtime: Runtime, holder: bytes, waited: float) -> Steps[None]:
-        """Delete the entry, and again after a cancelled request can no longer add it.
-
-        The first is sent at once, because anyio also cancels every later wait. The
-        seconds that the request has *waited* count towards the `outage_timeout`.
-        """
+        """Delete the entry. The seconds *waited* count towards `outage_timeout`."""
         timeout = get_outage_timeout(runtime, self._region.outage_timeout)
         region = make_lock_region(self._region, max(timeout - int(waited), 0))
         item = self._make_item(runtime, When.SAME, holder, 0)
-        delete = region, runtime, Verb.DELETE, item
-        if (yield from write_one(*delete, may_overtake=True)) != DONE:
-            yield from write_one(*delete)
+        yield from write_one(region, runtime, Verb.DELETE, item)
 
     def _request_grant(
         self, runtime: Runtime | None, holder: bytes

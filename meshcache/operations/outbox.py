@@ -2,23 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from typing import Final
 
 from meshcache.clock import monotonic, time_ns
 from meshcache.engine.ops import DeliverOutbox
-from meshcache.hashing import key_hash, partition_of
+from meshcache.hashing import key_hash, list_caches, partition_of
 from meshcache.model import host_id_of
 from meshcache.operations.steps import Steps
 from meshcache.results import ReadResult, Unreached
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.changes import DONE, Clock, WriteResult
-from meshcache.store.recovery.log import Progress
+from meshcache.store.recovery.log import Progress, record_size
 from meshcache.store.recovery.purge import remove_keys
 from meshcache.store.store import LockUnavailable, StoreSteps
 from meshcache.transport.streams import PeerRequest
 from meshcache.wire.messages import Item, Verb, When
 from meshcache.wire.recovery import Invalidation, Scope
+
+HEAD_START: Final = 0.1
+"""Seconds for a write that has waited to make the outbox's delete unnecessary."""
 
 
 def is_invalidated(runtime: Runtime, key: bytes, hashed: int, found: object) -> bool:
@@ -95,6 +99,9 @@ def record_failures(
     if failed:
         yield from outbox.queue_keys(failed, Clock(monotonic(), time_ns()))
         runtime.notify(DeliverOutbox())
+    if sum(map(record_size, stalled)) > outbox.broadcasts.capacity // 4:
+        # If they overran the log, their owner would discard the entries of all caches.
+        stalled = [Invalidation(0, Scope.CACHE, list_caches(failed[0])[0])]
     if stalled:
         yield from outbox.log(stalled, monotonic(), Progress.CONFIRMED)
     with suppress(LockUnavailable):  # They may have moved here meanwhile.
@@ -102,27 +109,25 @@ def record_failures(
 
 
 def find_queued(
-    runtime: Runtime, verb: Verb, items: Sequence[Item], awaited: Container[float]
-) -> list[list[int]]:
+    runtime: Runtime, verb: Verb, items: Sequence[Item]
+) -> Steps[list[list[int]]]:
     """Return, for each item, the queued deletes that its success makes unnecessary.
 
-    A delete that is scheduled for later must follow a write that may still be executed.
-    So it stays, unless its time is that of a call that the caller has *awaited*.
+    A delete that is scheduled for later follows an abandoned write that may still be
+    executed. This waits until that has expired, for `request_timeout` at most.
     """
-    pending = runtime.recovery.pending
-    log = runtime.recovery.outbox.keys
-    now = monotonic()
-
-    def is_obsolete(position: int) -> bool:
-        logged = log.get(position)
-        return logged is not None and (logged.at <= now or logged.at in awaited)
-
-    return [
-        [*filter(is_obsolete, pending.find_key(item.key))]
+    pending, log = runtime.recovery.pending, runtime.recovery.outbox.keys
+    latest = monotonic() + runtime.config.request_timeout + HEAD_START
+    found = [
+        [e for e in map(log.get, pending.find_key(item.key)) if e and e.at <= latest]
         if _supersedes(verb, item) or item.when == When.NOTHING
         else []
         for item in items
     ]
+    due = max((logged.at for each in found for logged in each), default=0.0)
+    while (delay := due - HEAD_START - monotonic()) > 0:
+        yield min(delay + 0.001, HEAD_START / 2)
+    return [[logged.position for logged in each] for each in found]
 
 
 def cancel_queued(
@@ -142,20 +147,20 @@ def abandon_writes(
     items: Sequence[Item],
     sent: Sequence[PeerRequest] = (),
 ) -> None:
-    """Queue deletes for the writes of a caller that was cancelled or interrupted.
+    """Queue deletes for writes that nothing is left to finish; see `shielding`.
 
-    They are scheduled for when the requests that it has *sent* have expired.
+    They are scheduled for when the requests that were *sent* have expired.
     """
     hashes, outbox = [key_hash(item.key) for item in items], runtime.recovery.outbox
-    clock = Clock(
-        runtime.connections.abandoned.add(hashes, sent, monotonic()), time_ns()
-    )
+    now = monotonic()
+    ends = (part.expires + HEAD_START for part in sent if part.may_run(now))
+    clock = Clock(max(ends, default=now), time_ns())
     for hashed in hashes:
         runtime.store.stamps.invalidate(hashed)
     if keys := [item.key for item in items if _supersedes(verb, item)]:
         change_or_defer(outbox.queue_keys(keys, clock))
         runtime.notify(DeliverOutbox())
-    for key in keys:  # It may have moved here. A cancelled caller waits for no lock.
+    for key in keys:  # It may have moved here. A closed generator waits for no lock.
         with suppress(LockUnavailable):
             next(remove_keys(runtime.store, [key], Clock(monotonic(), time_ns())), None)
 

@@ -31,7 +31,12 @@ from meshcache.operations.outages import wait_until_caught_up
 from meshcache.operations.region import Region
 from meshcache.operations.remote.copies import read_copy
 from meshcache.operations.remote.reads import read_one, read_remote, resume_read
-from meshcache.operations.remote.retry import IndexedItem, find_turn, list_attempts
+from meshcache.operations.remote.retry import (
+    SLICE_KEYS,
+    IndexedItem,
+    find_turn,
+    list_attempts,
+)
 from meshcache.operations.steps import Replies, SendRequests, Steps, run
 from meshcache.operations.timing import Subject, time_call
 from meshcache.redaction import redact_key
@@ -460,9 +465,10 @@ def read_many(
             elif cached.fresh:
                 region.counters.host()
                 values[key] = cached.value
-        if names:
-            unanswered = yield from _read_remote_values(
-                region, runtime, values, names, located
+        for at in range(0, len(names), SLICE_KEYS):
+            end = at + SLICE_KEYS
+            unanswered += yield from _read_remote_values(
+                region, runtime, values, names[at:end], located[at:end]
             )
     if len(values) == len(keys):
         return values if [*values] == keys else {key: values[key] for key in keys}

@@ -10,7 +10,8 @@ Each operation is a generator of steps. `write` deals with everybody in this ord
     4. If an owner has failed before its backups had a write, that is in doubt. It
        starts again if it can be repeated, and goes to the outbox otherwise.
 
-A write that was not confirmed raises, unless the cache ignores that.
+A write that was not confirmed raises, unless the cache ignores that. One whose caller
+stops waiting goes on in the background (`shielding`).
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import compress
 from time import perf_counter
-from typing import Final, TypeAlias
+from typing import Final, TypeAlias, TypeVar
 
 from meshcache.clock import monotonic, time_ns
 from meshcache.codec.counters import increment_counter
@@ -43,16 +44,21 @@ from meshcache.operations.outbox import (
 from meshcache.operations.region import Region
 from meshcache.operations.remote.backups import update_backups
 from meshcache.operations.remote.copies import drop_copies, list_outdated
-from meshcache.operations.remote.retry import Made, list_attempts
+from meshcache.operations.remote.retry import (
+    SLICE_KEYS,
+    Made,
+    list_attempts,
+    split_batches,
+)
 from meshcache.operations.remote.writes import (
     BLOCKED,
     CUT_OFF,
     WriteLog,
-    await_abandoned,
     find_witness,
     start_write,
     write_remote,
 )
+from meshcache.operations.shielding import await_detached, detach, resume, shield
 from meshcache.operations.steps import SendRequests, Steps, run, run_together
 from meshcache.operations.timing import Subject, time_call
 from meshcache.redaction import redact_key
@@ -75,6 +81,8 @@ from meshcache.store.store import LockUnavailable
 from meshcache.wire.fields import ttl_of
 from meshcache.wire.messages import Item, Status, Verb, When
 
+Result = TypeVar("Result")
+
 IndexedResult: TypeAlias = tuple[int, Item, WriteResult | Unreached]
 """A write's position in its batch, the write, and its result."""
 
@@ -82,23 +90,60 @@ IN_DOUBT: Final = Unreached("", unknown=True)
 
 
 def write(
+    region: Region, runtime: Runtime | None, verb: Verb, items: Sequence[Item]
+) -> Steps[Sequence[WriteResult | Unreached]]:
+    """Execute each item, and return the results in order.
+
+    Raises:
+        NodeClosed: the node is not running.
+    """
+    steps = _write(region, runtime, verb, items)
+    if runtime is None:
+        return steps
+    if runtime.detached.by_key:
+        turn = await_detached(region, runtime, verb, [item.key for item in items])
+        steps = _write_in_turn(runtime, verb, items, turn, steps)
+    return shield(region, runtime, steps, verb, items)
+
+
+def undo_later(region: Region, runtime: Runtime, item: Item) -> None:
+    """Delete *item* in the background, after the detached write that may add it."""
+    verb, items = Verb.DELETE, [item]
+    turn = await_detached(region, runtime, verb, [item.key])
+    steps = _write(region, runtime, verb, items)
+    steps = _write_in_turn(runtime, verb, items, turn, steps)
+    detach(region, runtime, steps, verb, items, is_cleanup=True)
+
+
+def _write_in_turn(
+    runtime: Runtime,
+    verb: Verb,
+    items: Sequence[Item],
+    turn: Steps[None],
+    steps: Steps[Result],
+) -> Steps[Result]:
+    """Wait for the *turn* of *items*, and then write them with *steps*."""
+    try:
+        yield from turn
+    except BaseException:
+        abandon_writes(runtime, verb, items)
+        raise
+    return (yield from steps)
+
+
+def _write(
     region: Region,
     runtime: Runtime | None,
     verb: Verb,
     items: Sequence[Item],
     earlier: Sequence[StaleCopies] = (),
     *,
-    may_overtake: bool = False,
     made: Made = (),
 ) -> Steps[Sequence[WriteResult | Unreached]]:
-    """Execute each item, and return the results in order.
+    """Do `write` without a shield.
 
-    The copies that *earlier* writes have outdated are dropped in the same round. Unless
-    it *may_overtake* them, it first waits for cancelled writes of the same keys. A
+    The copies that *earlier* writes have outdated are dropped in the same round. A
     compiled call may have *made* the first attempt for all items.
-
-    Raises:
-        NodeClosed: the node is not running.
     """
     if runtime is None:
         is_disabled = check_disabled(region, verb.name.lower())
@@ -111,9 +156,7 @@ def write(
     for attempt, _ in made:
         log.sent.append(attempt.part)
     keys = [(item.key, key_hash(item.key)) for item in items]
-    results = yield from _execute(
-        region, runtime, verb, items, keys, log, may_overtake=may_overtake, made=made
-    )
+    results = yield from _execute(region, runtime, verb, items, keys, log, made=made)
     if not log.outdated and not log.executed:
         return results
     yield _describe(region, verb, keys)
@@ -128,25 +171,20 @@ def _execute(  # noqa: C901, PLR0917
     keys: Keys,
     log: WriteLog,
     *,
-    may_overtake: bool = False,
     made: Made = (),
 ) -> Steps[list[WriteResult | Unreached]]:
     """Have the owners execute the items, and keep the outbox in step with that."""
-    store, awaited = runtime.store, set[float]()
+    store, queued, remote = runtime.store, None, []
     results: list[WriteResult | Unreached] = [NOT_OURS] * len(items)
     try:
-        if runtime.connections.abandoned and not may_overtake:
-            yield _describe(region, verb, keys)
-            awaited = yield from await_abandoned(runtime, (key[1] for key in keys))
+        if runtime.recovery.pending and not made:
+            queued = yield from find_queued(runtime, verb, items)
         if (began := monotonic()) >= store.shared.trusted_until:
             subject = _describe(region, verb, keys)
             yield from wait_until_caught_up(
                 runtime, subject, region.outage_timeout, log.since
             )
             began = monotonic()
-        queued, remote = None, []
-        if runtime.recovery.pending and not made:
-            queued = find_queued(runtime, verb, items, awaited)
         for index, key in enumerate(keys):
             if not made and store.holds(key[1]):
                 steps = _write_here(region, runtime, verb, items[index], key[1])
@@ -316,7 +354,7 @@ def _write_compiled(  # noqa: PLR0917
         abandon_writes(runtime, verb, items, call.parts)
         raise
     if made:
-        return (yield from write(region, runtime, verb, items, earlier, made=made))
+        return (yield from _write(region, runtime, verb, items, earlier, made=made))
     return (yield from _finish_compiled(region, runtime, verb, items, earlier, call))
 
 
@@ -354,11 +392,18 @@ def set_remote(region: Region, runtime: Runtime, item: Item) -> bool | None:
     else:
         region.counters.deletes()
     deadline, began = call.started + runtime.config.request_timeout, perf_counter()
+    call.parts[0].is_resumable, replies = True, None
     try:
         replies = runtime.connections.exchange(call.parts, deadline)
         made = () if call.take(replies) else list_attempts(call, replies, deadline)
     except BaseException:
-        abandon_writes(runtime, Verb.SET, items, call.parts)
+        if replies is None:
+            steps = _write_compiled(region, runtime, Verb.SET, items, (), call)
+            detach(
+                region, runtime, resume(runtime, steps, next(steps)), Verb.SET, items
+            )
+        else:
+            abandon_writes(runtime, Verb.SET, items, call.parts)
         time_call(runtime, "write", region.name, call, began, Verb.SET).finish()
         raise
     results: Sequence[WriteResult | Unreached] = call.results
@@ -366,10 +411,10 @@ def set_remote(region: Region, runtime: Runtime, item: Item) -> bool | None:
     if not is_done or (seconds := perf_counter() - began) >= SLOW_SECONDS:
         timer = time_call(runtime, "write", region.name, call, began, Verb.SET)
         if made:
-            steps = write(region, runtime, Verb.SET, items, made=made)
+            steps = _write(region, runtime, Verb.SET, items, made=made)
         else:
             steps = _finish_compiled(region, runtime, Verb.SET, items, (), call)
-        results = run(runtime, steps, timer)
+        results = run(runtime, shield(region, runtime, steps, Verb.SET, items), timer)
     else:
         runtime.calls.count("write", seconds)
     if type(result := results[0]) is not WriteResult or result.status > Status.HIT:
@@ -381,19 +426,14 @@ def set_remote(region: Region, runtime: Runtime, item: Item) -> bool | None:
 
 
 def write_one(
-    region: Region,
-    runtime: Runtime | None,
-    verb: Verb,
-    item: Item,
-    *,
-    may_overtake: bool = False,
+    region: Region, runtime: Runtime | None, verb: Verb, item: Item
 ) -> Steps[WriteResult]:
     """Execute one item, and raise if it fails."""
     if item.ttl_ms or verb is Verb.INCR or item.when == When.PROGRAM:
         region.counters.writes()
     else:
         region.counters.deletes()
-    results = yield from write(region, runtime, verb, [item], may_overtake=may_overtake)
+    results = yield from write(region, runtime, verb, [item])
     if type(result := results[0]) is WriteResult and result.status <= Status.HIT:
         return result
     return resolve_result(region, verb, item, result)
@@ -409,11 +449,68 @@ def write_many(  # noqa: PLR0917 - columns of one table
 ) -> Steps[tuple[int, list[IndexedResult]]]:
     """Set or delete many full keys. A value of None removes its key.
 
+    The keys are written in slices, each with its own deadlines.
+
     Returns:
         the number of values removed in bulk, and the results that the caller must
             check.
     """
     region.counters.add("deletes" if None in values[:1] else "writes", len(keys))
+    if runtime is None:
+        return (yield from _write_slice(region, None, verb, keys, values, expires))
+    steps = _write_slices(region, runtime, verb, keys, values, expires)
+    items = zip(keys, values, strict=True)
+    return (yield from shield(region, runtime, steps, verb, items))
+
+
+def _write_slices(  # noqa: PLR0917
+    region: Region,
+    runtime: Runtime,
+    verb: Verb,
+    keys: list[bytes],
+    values: Sequence[bytes | None],
+    expires: list[float],
+) -> Steps[tuple[int, list[IndexedResult]]]:
+    removed, results, end = 0, [], 0
+    try:
+        if runtime.detached.by_key:
+            yield from await_detached(region, runtime, verb, keys)
+        while (start := end) < len(keys):
+            end = _find_slice_end(runtime, values, start)
+            columns = keys[start:end], values[start:end], expires[start:end]
+            count, found = yield from _write_slice(
+                region, runtime, verb, *columns, start
+            )
+            removed += count
+            results += found
+    except BaseException:
+        abandon_writes(runtime, Verb.DELETE, [Item(key, b"", 0) for key in keys[end:]])
+        raise
+    return removed, results
+
+
+def _find_slice_end(
+    runtime: Runtime, values: Sequence[bytes | None], start: int
+) -> int:
+    """Return where the slice from *start* ends. Its values fit one request."""
+    following, config = values[start : start + SLICE_KEYS], runtime.config
+    is_local = runtime.store.shared.is_only_host
+    if is_local or sum(map(len, filter(None, following))) <= config.max_batch_bytes:
+        return start + SLICE_KEYS
+    first = split_batches(config, [value or b"" for value in following])[0]
+    return start + len(following[first])
+
+
+def _write_slice(  # noqa: PLR0917
+    region: Region,
+    runtime: Runtime | None,
+    verb: Verb,
+    keys: list[bytes],
+    values: Sequence[bytes | None],
+    expires: list[float],
+    start: int = 0,
+) -> Steps[tuple[int, list[IndexedResult]]]:
+    """Do `write_many` for the keys of a batch that begin at the position *start*."""
     now, outcomes = monotonic(), bytearray(len(keys))
     outdated: list[StaleCopies] = []
     # Writes that must also reach backups take the general path.
@@ -449,8 +546,9 @@ def write_many(  # noqa: PLR0917 - columns of one table
         else Item(keys[index], value, ttl_of(expires[index], now))
         for index in left
     ]
-    results = yield from write(region, runtime, verb, items, outdated)
-    return removed, list(zip(left, items, results, strict=True))
+    results = yield from _write(region, runtime, verb, items, outdated)
+    positions = [start + index for index in left] if start else left
+    return removed, list(zip(positions, items, results, strict=True))
 
 
 def delete_many(
@@ -467,8 +565,11 @@ def delete_many(
 
 def back_up_entry(region: Region, runtime: Runtime, key: bytes) -> Steps[None]:
     """Send a key's entry to its backups, as after a load that has replaced a value."""
-    if not runtime.has_backups or not region.waits_for_backup:
-        return
+    if runtime.has_backups and region.waits_for_backup:
+        yield from shield(region, runtime, _back_up_entry(region, runtime, key))
+
+
+def _back_up_entry(region: Region, runtime: Runtime, key: bytes) -> Steps[None]:
     hashed, log = key_hash(key), WriteLog()
     if runtime.store.holds(hashed) and not (yield from find_witness(runtime)):
         return  # This host is cut off, and discards its loads when it returns.

@@ -16,11 +16,11 @@ from meshcache.config import Config
 from meshcache.engine.cluster.peers import MIN_CLOCK_RATE
 from meshcache.engine.engine import Engine
 from meshcache.results import ExecutedWrite, ReadResult, Tier
+from meshcache.runtime.detached import DetachedWrites
 from meshcache.store.changes import WriteResult
 from meshcache.store.coherence.readers import Holders, StaleCopies
 from meshcache.store.coherence.tables import draw_number
 from meshcache.store.store import Store
-from meshcache.transport.connections import Connections
 from meshcache.transport.streams import PeerRequest
 from meshcache.wire.messages import Item as Change
 from meshcache.wire.messages import Status
@@ -93,7 +93,7 @@ class Client(Protocol):
 
 
 def create_client(
-    config: Config, engine: Engine, store: Store, connections: Connections
+    config: Config, engine: Engine, store: Store, detached: DetachedWrites
 ) -> Client | None:
     """Return the client for a member of a cluster; None if it is not compiled."""
     if (create := native.client()) is None:
@@ -111,7 +111,7 @@ def create_client(
         upstreams=upstreams.by_host,
         dropped=upstreams.dropped,
         counters=upstreams.counters,
-        abandoned=connections.abandoned.by_key,
+        abandoned=detached.by_key,
         note_read=engine.uses.noted.append,
         draw_number=draw_number,
         namespace=vars(clock),  # Tests replace `monotonic` in it.

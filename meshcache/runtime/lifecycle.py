@@ -467,6 +467,8 @@ class Lifecycle:
         if self._publisher is not None:
             self._publisher.publish()  # The gateways' counters end with them.
         ended = self._gateways.stop(max(0.0, end - monotonic()))
+        if (runtime := self._runtime) is not None:
+            runtime.detached.close((end - monotonic()) / 2)
         with self._lock:
             runner = self._detach_runner()
             self._stopped = True

@@ -42,6 +42,7 @@ from meshcache.host.stores import StoreHandle
 from meshcache.model import Member, State, host_id_of, make_location, make_node_id
 from meshcache.placement.table import Table
 from meshcache.runtime.client import Client, create_client
+from meshcache.runtime.detached import DetachedWrites
 from meshcache.runtime.driver import EventCallback, Post
 from meshcache.runtime.loading.background import Background
 from meshcache.runtime.loading.loaders import Loader, Loaders
@@ -164,6 +165,7 @@ class Runtime:
         self.near = Near(config.near_entries, config.near_bytes, self.note_read)
         self.loops = Loops()
         self.background = Background(config, self.loops)
+        self.detached: Final = DetachedWrites()
         self.waiters = Waiters()
         self.changes = ChangeNotifier()
         self.router: Final = engine.router
@@ -176,6 +178,7 @@ class Runtime:
         self.upstreams.notify = self.notify
         self._loaders = Loaders(config, self.loops, self.notify)
         self._writes = self.store.writes
+        self._detached_keys = self.detached.by_key
         self._coherence = self.store.coherence.header
         self._greenlets = is_patched("threading")
         self._find_siblings = find_siblings
@@ -184,7 +187,7 @@ class Runtime:
         self._members = engine.members()
         self.client: Client | None = None
         if connections is not None:
-            self.client = create_client(config, engine, self.store, connections)
+            self.client = create_client(config, engine, self.store, self.detached)
         self._driver = make_driver(self)
 
     # --- for the driver and the runner -------------------------------------------
@@ -206,6 +209,7 @@ class Runtime:
 
     def close(self) -> None:
         """End the loader threads, and close the callers' sockets."""
+        self.detached.close(0.0)
         self._loaders.close()
         self.background.close()
         self.waiters.close()
@@ -362,7 +366,7 @@ class Runtime:
 
     # --- this host's store -------------------------------------------------------
 
-    def set_now(
+    def set_now(  # noqa: PLR0911
         self,
         key: bytes,
         hashed: int,
@@ -377,10 +381,13 @@ class Runtime:
 
         It is not done if another host owns the key, the lock is taken, the key or value
         is too large, or this host was paused. Nor is a write that has to reach a
-        backup, as a TTL of 0 always must, because it is a removal.
+        backup, as a TTL of 0 always must, because it is a removal, or one that has to
+        follow a detached write.
         """
         limit = self.config.max_value_bytes  # A tuple of parts has been checked.
         if not ttl_ms or len(key) > self.max_key_bytes or len(value) > limit:
+            return False
+        if self._detached_keys and hashed in self._detached_keys:
             return False
         store, now, is_clustered = self.store, monotonic(), self._coherence[Header.ROWS]
         if is_clustered and (

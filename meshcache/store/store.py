@@ -537,13 +537,13 @@ class Store:
 
     def clear(self, cache: bytes, wall_ns: int, up_to: int = 0) -> StoreSteps[None]:
         """Invalidate the entries and loads of *cache*: all, or *up_to* a version."""
+        return self._mark(partial(self.mark_cleared, cache, wall_ns, up_to))
 
-        def mark() -> None:
-            self.shared.clear(cache, up_to or self.new_version(wall_ns))
-            self.shared.history.reset_all(self._number())
-            self.stamps.reset_all()
-
-        return self._mark(mark)
+    def mark_cleared(self, cache: bytes, wall_ns: int, up_to: int = 0) -> None:
+        """Do `clear` for a caller that holds the lock of the shared part."""
+        self.shared.clear(cache, up_to or self.new_version(wall_ns))
+        self.shared.history.reset_all(self._number())
+        self.stamps.reset_all()
 
     def invalidate_tags(
         self, tags: Sequence[int], wall_ns: int, up_to: int = 0

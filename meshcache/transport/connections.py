@@ -15,7 +15,6 @@ may have been executed.
 from __future__ import annotations
 
 import time
-from _thread import RLock  # not patched by gevent
 from collections.abc import (
     Callable,
     Collection,
@@ -24,9 +23,10 @@ from collections.abc import (
     Iterator,
     Sequence,
 )
+from concurrent.futures import Future
 from contextlib import suppress
 from itertools import count
-from typing import TYPE_CHECKING, Final, NamedTuple, final
+from typing import TYPE_CHECKING, Final, final
 from weakref import WeakKeyDictionary, finalize
 
 from meshcache import native
@@ -36,6 +36,7 @@ from meshcache.transport.interfaces import Upstream
 from meshcache.transport.keys import Keyring
 from meshcache.transport.multiplexing import Slot
 from meshcache.transport.pool import Dial, Lane, Pool
+from meshcache.transport.splitting import Branch
 from meshcache.transport.streams import (
     MERGED_KINDS,
     POLL_INTERVAL,
@@ -65,6 +66,9 @@ if TYPE_CHECKING:
 
 MIN_POLL_INTERVAL: Final = 0.0005
 """Seconds between the first checks of a caller that cannot block; it then backs off."""
+
+MAX_RESUMED_INTERVAL: Final = 0.1
+"""The longest pause for a request without a caller. There can be thousands of those."""
 
 MAX_SMALL_BYTES: Final = 1 << 16
 """Sending a larger request may block, so a task leaves such a write to a thread."""
@@ -96,9 +100,6 @@ class Connections:
         max_frame: the size of the largest reply that is accepted.
         encode_cancel: returns the frame that cancels a request.
         lacks_descriptors: returns whether to close idle connections before connecting.
-
-    Attributes:
-        abandoned: the writes that may be executed although their callers have left.
     """
 
     def __init__(
@@ -108,7 +109,6 @@ class Connections:
         encode_cancel: Callable[[int], bytes],
         lacks_descriptors: Callable[[], bool],
     ) -> None:
-        self.abandoned: Final = AbandonedWrites()
         self._pool = Pool(keyring, max_frame, lacks_descriptors)
         self._encode_cancel = encode_cancel
         # A greenlet that blocked on a socket would block its whole thread.
@@ -147,9 +147,13 @@ class Connections:
         self, parts: Sequence[PeerRequest], deadline: float
     ) -> Iterator[Sequence[Item] | None]:
         try:
-            for index in range(len(parts)):
+            for index, part in enumerate(parts):
                 polls = self._poll(parts[index:], deadline, self._greenlets)
-                yield _finish(polls, time.sleep)
+                if part.is_resumable:
+                    part.reply = _finish(polls, time.sleep)
+                    yield part.reply
+                else:
+                    yield _finish(polls, time.sleep)
         finally:
             self._abandon_all(parts)  # Any are left only if the caller was interrupted.
 
@@ -205,7 +209,7 @@ class Connections:
                 if not waits and isinstance(connection, Slot):
                     pool.grow(address)  # In case a connection has broken.
                 return None
-        part.is_idle = True
+        part.is_idle, part.reply = True, ()
         return pool.grow(address, lane if waits or pool.is_full(address) else None)
 
     def _receive(self, part: PeerRequest, flags: int) -> Sequence[Item] | None:
@@ -239,8 +243,10 @@ class Connections:
     def _end(self, part: PeerRequest, *, is_usable: bool) -> None:
         """Give a request's connection back to the pool."""
         assert part.in_flight is not None
-        (connection, _), part.in_flight = part.in_flight, None
-        if is_usable:
+        (connection, _), part.reply, part.in_flight = part.in_flight, None, None
+        if isinstance(connection, Branch):
+            connection.close()
+        elif is_usable and not part.is_torn:
             self._pool.release(part.upstream.address, connection)
         else:
             self._pool.discard(connection)
@@ -257,8 +263,45 @@ class Connections:
     def _abandon_all(self, parts: Sequence[PeerRequest]) -> None:
         """Clean up after an interrupt, which may have come in the middle of a frame."""
         for part in parts:
+            if (in_flight := part.in_flight) is not None:
+                part.is_torn = not isinstance(in_flight[0], Slot)
+                if not part.is_resumable:
+                    self._abandon(part, is_usable=True)
+
+    def resume(
+        self, parts: Sequence[PeerRequest], deadline: float
+    ) -> Generator[float, None, list[Sequence[Item] | None]]:
+        """Return the replies of an interrupted exchange. Yields the times to sleep.
+
+        Any thread may do this for resumable *parts*, and must then call `abandon`. It
+        sends nothing: the reply to a request that was not sent is empty.
+        """
+        delay = MIN_POLL_INTERVAL
+        if parts and (job := parts[0].job) and not job.cancel():
+            while not job.done():
+                yield (delay := min(2 * delay, MAX_RESUMED_INTERVAL))
+            return job.result()
+        for part in parts:
             if part.in_flight is not None:
-                self._abandon(part, is_usable=isinstance(part.in_flight[0], Slot))
+                polls = self._poll([part], deadline, 1)
+                try:
+                    while next(polls):
+                        yield (delay := min(2 * delay, MAX_RESUMED_INTERVAL))
+                except StopIteration as end:
+                    part.reply = end.value
+            elif part.reply == ():  # A signal can lose what compiled code has returned.
+                part.reply = None if part.is_answered else []
+        return [part.reply for part in parts]
+
+    def abandon(self, parts: Sequence[PeerRequest]) -> None:
+        """Give up the resumable requests of an interrupted exchange."""
+        if parts and (job := parts[0].job):
+            job.cancel()
+            return
+        for part in parts:
+            if part.in_flight is not None:
+                self._abandon(part, is_usable=True)
+            part.is_resumable = False
 
     def test_port(self, upstream: Upstream, timeout: float) -> PortState:
         """Ask a node for a reply that needs no GIL, blocking the OS thread.
@@ -305,7 +348,7 @@ class Connections:
                 return [reply and reply[1]]
         # Decided before any request is sent, so that none is sent twice.
         if any(map(_may_block, parts)):
-            return await asyncio.to_thread(lambda: [*self.exchange(parts, deadline)])
+            return await self._exchange_in_thread(parts, deadline)
         futures: list[ReplyFuture] = []
         try:
             for part in parts:
@@ -318,15 +361,33 @@ class Connections:
                     futures.append(stream.submit(loop, part, deadline))
             replies = [await future for future in futures]
         except NotImplementedError:  # This loop has no `add_reader`.
-            return await asyncio.to_thread(lambda: [*self.exchange(parts, deadline)])
-        except BaseException:
+            return await self._exchange_in_thread(parts, deadline)
+        except BaseException as error:
             for part, future in zip(parts, futures, strict=False):
-                if part.upstream.address in streams:
-                    streams[part.upstream.address].cancel(part, future)
+                if stream := streams.get(part.upstream.address):
+                    stream.cancel(part, future)
+                    stream.divert(loop, part, error)
                 with suppress(RuntimeError):  # The loop is closed.
                     future.cancel()
             raise
         return [reply and reply[1] for reply in replies]
+
+    async def _exchange_in_thread(
+        self, parts: Sequence[PeerRequest], deadline: float
+    ) -> list[Sequence[Item] | None]:
+        import asyncio  # noqa: PLC0415 - only tasks need it
+
+        job = parts[0].job = Future[list[Sequence[Item] | None]]()
+
+        def exchange() -> None:
+            if job.set_running_or_notify_cancel():
+                try:
+                    job.set_result([*self.exchange(parts, deadline)])
+                except Exception as error:  # noqa: BLE001 - `result` raises it
+                    job.set_exception(error)
+
+        await asyncio.to_thread(exchange)
+        return job.result()
 
     def _register_loop(self, loop: asyncio.AbstractEventLoop) -> dict[str, Stream]:
         streams = self._loops.get(loop)
@@ -373,6 +434,8 @@ class Connections:
             while True:  # noqa: ASYNC110 - no loop watches that connection
                 await asyncio.sleep(next(polls))
         except StopIteration as end:
+            if part.is_resumable:
+                part.reply = end.value
             return None if end.value is None else (0, end.value)
         finally:
             self._abandon_all([part])
@@ -450,65 +513,3 @@ def _close_on_loop(loop: asyncio.AbstractEventLoop, stream: Stream) -> None:
 
 def _reply_if_unsent(part: PeerRequest, deadline: float) -> Sequence[Item] | None:
     return [] if part.upstream.gone and monotonic() < deadline else None
-
-
-# --- The writes of this process whose callers were cancelled or interrupted ---------
-#
-# Such a write may still be executed, until its reply arrives or it expires. A later
-# write of the same key waits for that, because the two can take different ways to the
-# owner.
-
-HEAD_START: Final = 0.1
-"""Seconds for a write that has waited to make the outbox's delete unnecessary."""
-
-
-class AbandonedCall(NamedTuple):
-    """The requests of a call that had no reply, and when its delete is due."""
-
-    parts: Sequence[PeerRequest]
-    until: float
-
-
-@final
-class AbandonedWrites:
-    """The abandoned calls by key hash, each until it expires. Thread-safe."""
-
-    __slots__ = ("_lock", "by_key")
-
-    def __init__(self) -> None:
-        self.by_key: dict[int, list[AbandonedCall]] = {}
-        self._lock = RLock()  # The garbage collector may close a call.
-
-    def __bool__(self) -> bool:
-        return bool(self.by_key)
-
-    def add(
-        self, hashes: Iterable[int], parts: Sequence[PeerRequest], now: float
-    ) -> float:
-        """Record the requests of a call; return when the outbox may delete its keys."""
-        running = [part for part in parts if part.may_run(now)]
-        if not running:
-            return now
-        call = AbandonedCall(
-            running, max(part.expires for part in running) + HEAD_START
-        )
-        with self._lock:
-            self._remove_expired(now)
-            for hashed in hashes:
-                earlier = self.by_key.pop(hashed, ())  # The newest keys come last.
-                self.by_key[hashed] = [*(c for c in earlier if c.until > now), call]
-        return call.until
-
-    def find(self, hashes: Iterable[int] | None, now: float) -> list[AbandonedCall]:
-        """Return the calls that have written one of these keys; None for any key."""
-        with self._lock:
-            self._remove_expired(now)
-            keys = [*self.by_key] if hashes is None else hashes
-            return [call for hashed in keys for call in self.by_key.get(hashed, ())]
-
-    def _remove_expired(self, now: float) -> None:
-        while self.by_key:
-            oldest = next(iter(self.by_key))
-            if any(call.until > now for call in self.by_key[oldest]):
-                return
-            del self.by_key[oldest]

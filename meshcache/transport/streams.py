@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias, final
 
 from meshcache.clock import monotonic
 from meshcache.transport.interfaces import Upstream
+from meshcache.transport.splitting import Branch, Splitter
 from meshcache.transport.tcp import TcpSocket
 from meshcache.wire.requests import (
     LEASING_KINDS,
@@ -35,6 +36,7 @@ from meshcache.wire.requests import (
 
 if TYPE_CHECKING:
     import asyncio
+    from concurrent.futures import Future
 
     from meshcache.transport.multiplexing import Slot
 
@@ -64,6 +66,10 @@ class PeerRequest:
 
     A thread's request that was sent has its connection and number `in_flight`. The node
     `was_silent` if compiled code has already waited in vain.
+
+    One that `is_resumable` outlives an interrupted caller; see `Connections.resume`.
+    It then is `in_flight`, has its `reply`, or belongs to a thread's `job`. Its
+    connection `is_torn` if the interrupt may have come in the middle of a frame.
     """
 
     upstream: Upstream
@@ -77,8 +83,12 @@ class PeerRequest:
     may_switch: bool = True
     silent_since: float = 0.0
     kept_until: float = 0.0
-    in_flight: tuple[TcpSocket | Slot, int] | None = None
+    in_flight: tuple[TcpSocket | Slot | Branch, int] | None = None
     was_silent: bool = False
+    is_resumable: bool = False
+    is_torn: bool = False
+    reply: Sequence[Item] | None = ()
+    job: Future[list[Sequence[Item] | None]] | None = None
 
     def may_run(self, now: float) -> bool:
         """Return whether this is a write that its owner may still execute."""
@@ -169,6 +179,7 @@ class Stream:
         release: Release,
     ) -> None:
         self._socket = socket
+        self._splitter = Splitter(socket)
         self._numbers = numbers
         self._encode_cancel = encode_cancel
         self._release = release
@@ -195,6 +206,7 @@ class Stream:
         waiter = part, deadline, future
         part.is_idle = False
         if part.kind not in MERGED_KINDS:
+            part.reply = None
             self._send(_InFlight({}, [waiter]))
         else:
             self._queued.append(waiter)
@@ -230,11 +242,12 @@ class Stream:
         part, _, future = sent.waiters[0]
         strings = [*sent.keys, *_split_read(part)[1]] if sent.keys else part.strings
         frame = encode_request(part.kind, number, part.upstream.epoch, strings)
+        splitter = self._splitter
         try:
-            self._socket.channel.send(frame, 1)
+            (splitter if splitter.branches else self._socket.channel).send(frame, 1)
         except OSError:  # The connection was already broken, so nothing was executed.
             for unsent, _, future in sent.waiters:
-                unsent.is_idle = True
+                unsent.is_idle, unsent.reply = True, ()
                 if not future.done():
                     future.set_result((number, []))
             self._receive()  # Replies and a goodbye may have arrived before.
@@ -245,10 +258,11 @@ class Stream:
             self._leasing[future] = number
 
     def _receive(self) -> None:
-        more, woken = True, 0
+        more, woken, splitter = True, 0, self._splitter
+        source = splitter if splitter.branches or splitter.frames else self._socket
         while more and not self.closed:
             try:
-                reply = parse_reply(frame := self._socket.recv(1))
+                reply = parse_reply(frame := source.recv(1))
             except BlockingIOError:
                 return
             except OSError:
@@ -265,7 +279,7 @@ class Stream:
                 self._deliver(sent, number, epoch, items)
                 woken += len(sent.waiters)
                 self._is_batching = woken > 1
-            more = bool(self._in_flight)
+            more = bool(self._in_flight or splitter.frames)
 
     def _extend_deadlines(self, keepalives: Sequence[Item]) -> None:
         now = monotonic()
@@ -285,6 +299,9 @@ class Stream:
             by_key.update(zip(sent.keys, found, strict=False))
         for part, _, future in sent.waiters:
             part.is_idle = part.is_answered = True
+            if part.is_resumable:
+                is_its_own = part.upstream.epoch == epoch and not sent.keys
+                part.reply = items if is_its_own else []
             if future.done():
                 self._abandon(future)
             elif part.upstream.epoch != epoch:
@@ -304,6 +321,7 @@ class Stream:
 
         for part, _, future in self._list_waiters():
             items = part.accept_goodbye() if is_orderly else part.reply_if_lost
+            part.reply = items
             if not future.done():
                 future.set_result(None if items is None else (0, items))
         self._is_broken = True
@@ -325,7 +343,8 @@ class Stream:
             for part, deadline, future in sent.waiters:
                 if part.is_overdue(deadline, now) or future.done():
                     self._abandon(future)
-                    is_awaited |= part.may_run(now)  # Later writes wait for the reply.
+                    # A task that was just cancelled has yet to call `divert`.
+                    is_awaited |= part.is_resumable and future.cancelled()
                 else:
                     is_awaited = True
             if not is_awaited:
@@ -342,7 +361,25 @@ class Stream:
 
     def _send_cancel(self, number: int) -> None:
         with suppress(OSError):
-            self._socket.channel.send(self._encode_cancel(number), 1)
+            self._splitter.send(self._encode_cancel(number), 1)
+
+    def divert(
+        self, loop: asyncio.AbstractEventLoop, part: PeerRequest, cause: BaseException
+    ) -> None:
+        """Let any thread read the reply to a cancelled task's request, if it is due."""
+
+        def wake_loop() -> None:
+            with suppress(RuntimeError):  # The loop is closed.
+                loop.call_soon_threadsafe(self._receive)
+
+        # The garbage collector closes a task on any thread.
+        if self.closed or not part.is_resumable or isinstance(cause, GeneratorExit):
+            return
+        for number, sent in self._in_flight.items():
+            if sent.waiters[0][0] is part and not sent.keys:
+                del self._in_flight[number]
+                part.in_flight = self._splitter.open_branch(number, wake_loop), number
+                return
 
     def cancel(self, part: PeerRequest, future: ReplyFuture) -> None:
         """Withdraw a cancelled task's request, with any lease it was just granted."""
@@ -367,4 +404,7 @@ class Stream:
             loop.remove_reader(self._descriptor)
             for _, _, future in self._list_waiters():
                 self._abandon(future)
-        self._release(idle=not self._in_flight and not self._is_broken)
+        if self._splitter.branches:
+            self._splitter.close_later(lambda: self._release(idle=False))
+        else:
+            self._release(idle=not self._in_flight and not self._is_broken)

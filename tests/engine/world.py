@@ -32,7 +32,7 @@ from meshcache.host.recovery import map_recovery
 from meshcache.host.stores import StoreHandle, open_private_store
 from meshcache.membership.settings import Settings
 from meshcache.model import Member, PortState, make_location, make_node_id
-from meshcache.operations import invalidations, steps, writes
+from meshcache.operations import invalidations, shielding, steps, writes
 from meshcache.operations.freshness import StorePolicy
 from meshcache.operations.loads import single as loads
 from meshcache.operations.remote.reads import read_one
@@ -101,6 +101,18 @@ def _yield_step(_runtime: Runtime, step: Any) -> Generator[Any, Any, Any]:
     return (yield step)
 
 
+def _start_detached(runtime: Runtime, operation: Any) -> None:
+    world, seat = runtime._driver.world, runtime._driver.seat
+    world._later(seat, 0.0, lambda: world.begin(seat.index, lambda _: operation))
+
+
+def _resume(parts: list[PeerRequest], _deadline: float) -> Generator[float, None, Any]:
+    """Stand in for `Connections.resume`. A reply that is still due is `...`."""
+    while any(part.reply is ... for part in parts):
+        yield 0.002
+    return [[] if part.reply == () else part.reply for part in parts]
+
+
 async def _call_loader(step: CallLoader) -> Any:
     with step.scope:
         result = step.loader()
@@ -119,6 +131,7 @@ def simulated_runtime() -> Iterator[None]:
     try:
         with (
             patch.object(steps, "_arun_step", _yield_step),
+            patch.object(shielding, "_start", _start_detached),
             patch.object(
                 Placement, "_assign", lambda _, h: place(frozenset(h.items()))
             ),
@@ -371,6 +384,7 @@ class World:
             self._runtimes[seat] = Runtime(
                 self.config, handle, seat.machine, lambda _: driver
             )
+            self._runtimes[seat].connections.resume = _resume
         return self._runtimes[seat]
 
     def cache(self, seat: Seat, name: str, **options: Any) -> Cache:
@@ -510,13 +524,14 @@ class World:
         answers: dict[int, Any] = {}
 
         def collect(index: int, items: Any) -> None:
-            answers[index] = items
+            answers[index] = step.parts[index].reply = items
             if len(answers) == len(step.parts):
                 finish([answers[index] for index in sorted(answers)])
 
         if not step.parts:
             finish([])
         for index, part in enumerate(step.parts):
+            part.reply = ...
             self._ask_host(seat, part, step.until, partial(collect, index))
 
     def _ask_host(

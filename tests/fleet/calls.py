@@ -49,6 +49,8 @@ WEIGHTS = {
     "add_once": 4,
     "swap": 4,
     "hold": 4,
+    "save": 3,
+    "find_saved": 3,
 }
 SCOPE_WEIGHTS = {"key": 1, "keys": 0.5, "tag": 0.7, "pattern": 0.1, "cache": 0.1}
 SHAPED_SHARE = 0.35
@@ -96,7 +98,7 @@ def choose_burst(rng, *, is_task):
             )
         elif kind == "add_once":
             yield kind, "exact", [int(monotonic() * 2) - rng.randrange(8)]
-        elif kind in {"count", "swap", "hold"}:
+        elif kind in {"count", "swap", "hold", "save", "find_saved"}:
             yield kind, "exact", [rng.randrange(EXACT_KEYS)]
         else:
             yield kind, cache, list_keys(kind, key)
@@ -181,6 +183,13 @@ class Client:
         """Return `REFUSED`, or the keys that failed."""
         result = await WRITES[call.kind].run(self._api, make_target(call))
         return [*number_keys(dict.fromkeys(result))] if type(result) is list else result
+
+    async def save(self, call):
+        """Set a key that no call ever removes."""
+        await self._forward(call, "set", f"saved:{call.keys[0]}", True)
+
+    async def find_saved(self, call):
+        return await self._forward(call, "get", f"saved:{call.keys[0]}", False)
 
     def hash_keys(self, cache, keys):
         if cache != "memoized":

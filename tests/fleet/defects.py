@@ -7,6 +7,7 @@ import random
 
 from meshcache import Cache, Node, native
 from meshcache.operations.remote import copies
+from meshcache.runtime import detached
 
 
 def skip_copies():
@@ -25,6 +26,10 @@ def skip_deletes():
 
 def skip_tags():
     Cache.invalidate_tags = lambda *_: None
+
+
+def abandon_cancelled():
+    detached.DetachedWrites.add = lambda *_, **__: False
 
 
 def count_twice():
@@ -81,6 +86,7 @@ DEFECTS = {
         skip_handover,
         skip_deletes,
         skip_tags,
+        abandon_cancelled,
         count_twice,
         add_always,
         lock_per_process,

@@ -36,6 +36,8 @@ class Call:
     owners: list[str | None] = field(default_factory=list)
     """For a write, the host to which each key was assigned."""
     held: Hold | None = None
+    left: float | None = None
+    """When it was cancelled. It ends once the background has finished it."""
 
     @property
     def host(self) -> str:
@@ -164,6 +166,8 @@ def read_history(folder: Path) -> History:
         call = calls[name]
         call.end, call.outcome, call.result = end, outcome, result
         call.owners = [*map(hosts.get, owners)]
+    for name, time in rows("left"):
+        calls[name].left = time
     for name, *fields in rows("held"):
         hold = Hold(*fields)
         calls[name].held = hold if hold.start < run_end else None

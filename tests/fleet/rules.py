@@ -77,6 +77,11 @@ def list_outages(history: History, kind: str):
     return [outage for outage in history.outages if outage.kind == kind]
 
 
+def list_disorderly(history: History):
+    """Return the faults that were more than joins, stops and reloads."""
+    return [f for f in history.faults if any(overlaps(f, o) for o in history.outages)]
+
+
 def list_losses(history: History):
     """Return the crashes that take entries along: those without backups."""
     return [] if history.replicas else list_outages(history, "crashed")
@@ -161,24 +166,34 @@ def check_freshness(history: History) -> Violations:
 
 
 def index_writes(history: History) -> dict[tuple[str, object], list[Call]]:
-    """Return the writes by cache and key or tag, in the order of their start."""
-    writes = defaultdict(list)
+    """Return the writes by cache and key or tag, in the order of their start.
+
+    One that was cancelled on a healthy cluster counts as confirmed.
+    """
+    writes, disorderly = defaultdict(list), list_disorderly(history)
     for call in history.calls:
         write = WRITES.get(call.kind)
         if not write or write.effect is Effect.KEEPS:
             continue
         if call.outcome == "ok" or (write.is_queued and call.outcome in UNREACHED):
+            is_done = call.outcome == "cancelled" and not any(
+                overlaps(call, fault) for fault in disorderly
+            )
+            done = replace(call, outcome="ok") if is_done else call
             group = f"{call.cache}{call.keys[0] % TAGS}"
             scopes = {"cache": ["all"], "tag": [f"tag {group}"], "pattern": [group]}
             for scope in scopes.get(write.scope, [(call.cache, k) for k in call.keys]):
-                writes[CACHES.get(call.cache, call.cache), scope].append(call)
+                writes[CACHES.get(call.cache, call.cache), scope].append(done)
     return writes
 
 
 def list_later_writes(writes, read: Call, value: Value, source) -> Iterator[Call]:
-    """Yield the writes that began after a value was made and ended before its read."""
+    """Yield the writes that began after a value was made and ended before its read.
+
+    Those of its own worker follow a write from the moment of its cancellation.
+    """
     made, group = (
-        source.end if source else value.loaded_at,
+        (source.left or source.end) if source else value.loaded_at,
         f"{read.cache}{value.key % TAGS}",
     )
     scopes = [f"tag {group}"]  # Nothing else reaches a result that is made from it.
@@ -189,7 +204,10 @@ def list_later_writes(writes, read: Call, value: Value, source) -> Iterator[Call
         first, last = (bisect(calls, t, key=get_start) for t in (made, read.start))
         for write in calls[first:last]:
             is_its_edit = value.is_edited and WRITES[write.kind].effect is Effect.EDITS
-            if write.end < read.start and not is_its_edit:
+            is_concurrent = (
+                source and source.worker != write.worker and write.start < source.end
+            )
+            if write.end < read.start and not (is_its_edit or is_concurrent):
                 yield write
 
 
@@ -211,10 +229,8 @@ class Staleness(NamedTuple):
 
 
 def is_excused(history: History, splits: list[Split], stale: Staleness) -> bool:
-    return (
-        is_excused_by_outbox(history, stale)
-        or is_excused_by_cancellation(history, stale)
-        or any(is_excused_by_split(history, split, stale) for split in splits)
+    return is_excused_by_outbox(history, stale) or any(
+        is_excused_by_split(history, split, stale) for split in splits
     )
 
 
@@ -234,16 +250,6 @@ def is_undelivered(history: History, write: Call, read: Call) -> bool:
         return True
     is_hidden = read.host == write.host and write.host not in write.owners
     return not is_hidden and read.start < due
-
-
-def is_excused_by_cancellation(history: History, stale: Staleness) -> bool:
-    """A cancelled write may overtake other processes. The outbox then deletes a set."""
-    read, _, source, write = stale
-    if source is None or source.outcome != "cancelled" or source.worker == write.worker:
-        return False
-    is_running = write.start < source.end + REQUEST_TIMEOUT
-    is_final = not WRITES[source.kind].is_queued
-    return is_running and (is_final or is_undelivered(history, source, read))
 
 
 def is_excused_by_split(history: History, split: Split, stale: Staleness) -> bool:
@@ -392,10 +398,27 @@ def is_excused_by_absence(history: History, read: Call) -> bool:
     return any(overlaps(read, each) for each in away)
 
 
+def check_saves(history: History) -> Violations:
+    """On a healthy cluster a save keeps its key, also if it is cancelled."""
+    saves, disorderly = defaultdict(list), list_disorderly(history)
+    for call in history.calls:
+        if call.kind == "save":
+            saves[call.keys[0]].append(call)
+    for read in () if history.is_full else history.calls:
+        if read.kind != "find_saved" or read.outcome != "ok" or read.result:
+            continue
+        own = saves[read.keys[0]]
+        failed = [save for save in own if save.outcome not in {"ok", "cancelled"}]
+        ends = [fault.end for fault in disorderly if fault.start < read.end]
+        ends += (find_last_moment(history, c) for c in failed if c.start < read.end)
+        healthy_since = max(ends, default=-math.inf) + OUTBOX_SECONDS
+        if any(healthy_since < save.start and save.end < read.start for save in own):
+            yield "saved key lost", describe(read)
+
+
 def check_failed_writes(history: History) -> Violations:
     """No write fails while hosts and workers only join, stop and reload."""
-    outages = history.outages
-    disorderly = [f for f in history.faults if any(overlaps(f, o) for o in outages)]
+    disorderly = list_disorderly(history)
     for call in history.calls:
         has_failed = call.outcome in {"PeerUnavailable", "PeerTimeout"} or (
             call.kind == "set_many" and call.outcome == "ok" and call.result
@@ -439,6 +462,7 @@ RULES = (
     check_locks,
     check_untouched_keys,
     check_misses,
+    check_saves,
     check_failed_writes,
     check_progress,
     check_growth,

@@ -117,21 +117,29 @@ def test_a_write_that_timed_out_must_not_overtake_the_next():
     assert {ON_ANOTHER} == find(late, call("set", 1.02), read(2, source=late))
 
 
-def test_a_cancelled_write_may_briefly_overtake_another_process():
-    late = call("set", 1, outcome="cancelled")
+def test_a_cancelled_write_overtakes_only_other_processes_while_it_runs():
+    late = call("set", 1, outcome="cancelled", left=1.01, end=1.1)
 
-    assert set() == find(late, call("set", 1.9, READER), read(3, OWNER, late))
-    assert find(late, call("set", 2.1, READER), read(3, OWNER, late))
-    assert find(late, call("set", 1.9, READER), read(4.1, OWNER, late))
-    assert find(late, call("set", 1.9, READER), read(3, SIBLING, late))
-    assert find(late, call("set", 1.9), read(3, OWNER, late))
+    assert set() == find(late, call("set", 1.05, READER), read(3, OWNER, late))
+    assert find(late, call("set", 1.11, READER), read(3, OWNER, late))
+    assert find(late, call("set", 1.05), read(3, OWNER, late))
 
 
-def test_a_cancelled_command_that_overtakes_another_process_is_not_undone():
-    late = call("redis hset", 1, outcome="cancelled")
+def test_a_cancelled_write_may_fail_only_in_an_outage():
+    calls = call("set", 11, outcome="cancelled"), read(11.02)
+    faults = [Fault("pause", 10, 20, [])]
 
-    assert set() == find(late, call("set", 1.9, READER), read(4.1, SIBLING, late))
-    assert find(late, call("set", 2.1, READER), read(4.1, SIBLING, late))
+    assert {ON_ANOTHER} == find(*calls, faults=faults)
+    assert set() == find(*calls, faults=faults, **outage("paused"))
+
+
+def test_a_cancelled_save_may_lose_its_key_only_in_an_outage():
+    calls = call("save", 11, outcome="cancelled"), call("find_saved", 12, result=False)
+    faults = [Fault("pause", 10, 20, [])]
+
+    assert {"saved key lost"} == find(*calls, faults=faults)
+    assert set() == find(*calls, faults=faults, **outage("paused"))
+    assert set() == find(calls[1])
 
 
 def test_a_write_that_was_not_done_must_not_be_read():
@@ -161,7 +169,6 @@ def test_a_run_without_hits_does_not_pass():
     "failed",
     [
         call("delete", 11, outcome="PeerTimeout"),
-        call("delete", 11, outcome="cancelled"),
         call("set_many", 11, result=[KEY]),
     ],
 )

@@ -24,6 +24,7 @@ FOUND_BY = {
     "skip_handover": "untouched keys lost",
     "skip_deletes": "old value after delete on the writer's host",
     "skip_tags": "old value after invalidate_tags on the writer's host",
+    "abandon_cancelled": "saved key lost",
     "count_twice": "increment counted twice",
     "add_always": "add has two winners",
     "lock_per_process": "lock has two holders",

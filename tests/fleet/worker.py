@@ -34,7 +34,7 @@ from tests.writes import REFUSED
 
 TICK = 0.2
 CANCELLED_SHARE = 0.05
-"""The share of the tasks' calls that are cancelled within 2 ms."""
+"""The share of the tasks' calls that are cancelled within 2 ms. All saves are."""
 
 ENDINGS = {signal.SIGTERM, signal.SIGUSR1}
 PR_SET_PDEATHSIG = 1
@@ -128,7 +128,9 @@ class Worker:
             self._make_calls(caller, is_task=False).send(None)
 
     async def _run_tasks(self):
-        await asyncio.gather(*(self._make_calls(n, is_task=True) for n in "23"))
+        async with asyncio.TaskGroup() as self._tasks:
+            for caller in "23":
+                self._tasks.create_task(self._make_calls(caller, is_task=True))
 
     async def _make_calls(self, caller, *, is_task):
         client = Client(self._node, self._journal, is_task=is_task)
@@ -136,7 +138,9 @@ class Worker:
         while not self._is_ending:
             await client.sleep(time_until_tick())
             for choice in choose_burst(rng, is_task=is_task):
-                is_cancelled = is_task and rng.random() < CANCELLED_SHARE
+                is_cancelled = is_task and (
+                    rng.random() < CANCELLED_SHARE or choice[0] == "save"
+                )
                 limit = asyncio.timeout(rng.random() / 500) if is_cancelled else None
                 await self._make_call(client, limit, *choice)
 
@@ -154,7 +158,18 @@ class Worker:
         except TimeoutError:
             if not (limit and limit.expired()):
                 raise
-            outcome, result = "cancelled", None
+            self._journal.write("left", name, monotonic())
+            writes = self._runtime.detached._writes.copy()
+            self._tasks.create_task(self._end_cancelled(writes, name, kind, owners))
+            return
+        self._end_call(name, kind, owners, outcome, result)
+
+    async def _end_cancelled(self, writes, *call):
+        while not all(write.is_done for write in writes):  # noqa: ASYNC110
+            await asyncio.sleep(0.005)
+        self._end_call(*call, "cancelled", None)
+
+    def _end_call(self, name, kind, owners, outcome, result):
         has_failed = outcome != "ok" or (kind in {"set_many", "untouched"} and result)
         if result == REFUSED:
             outcome, result = REFUSED, None

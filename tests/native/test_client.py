@@ -27,10 +27,10 @@ from meshcache.operations.remote.copies import drop_copies, read_copy
 from meshcache.operations.steps import CallLoader, SendRequests
 from meshcache.operations.timing import Subject
 from meshcache.runtime.client import create_client
+from meshcache.runtime.detached import DetachedWrite
 from meshcache.store.coherence import tables
 from meshcache.store.coherence.readers import Holders, StaleCopies
 from meshcache.testing.network import Conditions
-from meshcache.transport.streams import PeerRequest
 from meshcache.wire import requests
 from meshcache.wire.messages import Item, Verb
 from meshcache.wire.recovery import Invalidation, Scope
@@ -111,11 +111,12 @@ class Cluster:
         self.seats = self.world.simulator.running()
         for seat in self.seats:
             runtime = self.world.runtime(seat)
-            parts = runtime.config, seat.machine, runtime.store, runtime.connections
+            parts = runtime.config, seat.machine, runtime.store, runtime.detached
             client = Counted(create_client(*parts), self.built)
             runtime.client = client if compiled else None
             runtime.connections.exchange = lambda *step: self.wait(SendRequests(*step))
         self.ask_host, self.world._ask_host = self.world._ask_host, self.ask_or_fail
+        self.ask_hosts, self.world._ask_hosts = self.world._ask_hosts, self.ask_in_order
         self.enter(self.seats[0])
 
     def __enter__(self):
@@ -137,12 +138,17 @@ class Cluster:
                 return step.loader()
         if isinstance(step, steps.Refresh):
             return steps.PENDING
-        if isinstance(step, SendRequests):  # The order of the hosts does not matter.
-            parts = sorted(step.parts, key=lambda part: part.upstream.address)
-            replies = self.advance(SendRequests(parts, step.until))
-            by_part = dict(zip(map(id, parts), replies, strict=True))
-            return [by_part[id(part)] for part in step.parts]
         return self.advance(step)
+
+    def ask_in_order(self, seat, step, finish):
+        """Sort the requests, because the order of the hosts does not matter."""
+        parts = sorted(step.parts, key=lambda part: part.upstream.address)
+
+        def restore_order(replies):
+            by_part = dict(zip(map(id, parts), replies, strict=True))
+            finish([by_part[id(part)] for part in step.parts])
+
+        self.ask_hosts(seat, SendRequests(parts, step.until), restore_order)
 
     def advance(self, step):
         answers, self.interrupt = [], None
@@ -378,8 +384,8 @@ class Reader:
         abandon_writes(self.runtime, Verb.DELETE, [Item(b"another key", b"", 0)])
 
     def abandon_write(self):
-        part = PeerRequest(None, requests.WRITE, [], 0.0, NEVER)
-        self.runtime.connections.abandoned.add([self.key[1]], [part], 0.0)
+        write = DetachedWrite((_ for _ in ()), "c", [self.key[1]], 0, False)
+        self.runtime.detached.add(write, is_cleanup=False)
 
 
 @pytest.mark.slow

@@ -102,4 +102,4 @@ def test_a_write_waits_only_for_the_reply_to_a_cancelled_one(
 
     runner.run(write_twice())
 
-    assert not is_connected or "new" == cache.get(key) == two.cache("c").get(key)
+    assert "new" == cache.get(key) == two.cache("c").get(key)

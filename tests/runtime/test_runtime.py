@@ -305,6 +305,7 @@ def test_the_driver_forgets_an_operation_whose_caller_was_cancelled(
     async def cancel_clear():
         clearing = asyncio.create_task(two_hosts.cache("users").aclear())
         await asyncio.to_thread(until, lambda: driver._unanswered)
+        monkeypatch.undo()  # The clear goes on, and asks again.
         clearing.cancel()
         await asyncio.wait([clearing])
 

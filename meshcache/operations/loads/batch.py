@@ -59,6 +59,7 @@ from meshcache.operations.reads import (
 )
 from meshcache.operations.region import Region
 from meshcache.operations.remote.leases import release_leases, try_acquire_remote
+from meshcache.operations.remote.retry import SLICE_KEYS
 from meshcache.operations.steps import PENDING, CallLoader, Refresh, Steps
 from meshcache.operations.timing import Subject
 from meshcache.redaction import describe_callable
@@ -494,15 +495,16 @@ def _acquire_all(
                     outcomes[index] = Busy() if isinstance(found, StoreLease) else found
                     continue
             remote.append(index)
-        if remote:
-            requested = [located[index] for index in remote]
-            newer = [versions[index] for index in remote]
+        for at in range(0, len(remote), SLICE_KEYS):
+            indexes = remote[at : at + SLICE_KEYS]
+            requested = [located[index] for index in indexes]
+            newer = [versions[index] for index in indexes]
             terms = batch.timeout, batch.policy.tags, newer
             yield Subject("load", region.name, [hashed for _, hashed in requested])
             replies = yield from try_acquire_remote(
                 runtime, requested, *terms, copy=region.near_ttl != 0
             )
-            for index, one in zip(remote, replies, strict=True):
+            for index, one in zip(indexes, replies, strict=True):
                 outcomes[index] = one
     except BaseException:
         release_leases(runtime, located, outcomes)

@@ -23,7 +23,6 @@ from meshcache.engine.ops import (
 from meshcache.engine.partitions.sets import States
 from meshcache.operations.outages import OutageWait
 from meshcache.operations.outbox import change_or_defer
-from meshcache.operations.remote.writes import await_abandoned
 from meshcache.operations.steps import Replies, SendRequests, Steps
 from meshcache.results import Unreached
 from meshcache.runtime.runtime import Runtime
@@ -75,7 +74,7 @@ def abandon_broadcast(
     records: Sequence[Invalidation],
     entries: Sequence[LogEntry | None] = (),
 ) -> None:
-    """Leave a cancelled call's *records* to the outbox, which has some as *entries*."""
+    """Leave unfinished *records* to the outbox, which has some as *entries*."""
     outbox = runtime.recovery.outbox
     for _, position in filter(None, entries):
         change_or_defer(outbox.finish_broadcast(position, confirmed=False))
@@ -108,8 +107,6 @@ def _apply_everywhere(
         record if entry is None else Invalidation(entry[0], *record[1:])
         for record, entry in zip(records, entries, strict=True)
     )
-    if runtime.connections.abandoned:
-        yield from await_abandoned(runtime, None)
     missed, wait = [], OutageWait(runtime, monotonic(), outage_timeout)
     if not (yield from _send_directly(runtime, numbered, records, started)):
         while not runtime.upstreams.has_cluster and (yield from wait.pause()):

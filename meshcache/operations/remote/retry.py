@@ -61,6 +61,9 @@ MAX_RETRY_DELAY: Final = 0.02
 MIN_BYTES_PER_SECOND: Final = 4e6
 """A request gets more time for its transfer, at this rate."""
 
+SLICE_KEYS: Final = 1000
+"""A batch is done in slices of this many keys, each with its own deadlines."""
+
 OWNER_SWITCH_TIME: Final = 0.02
 """Seconds that a partition normally needs to change owner. A call that is still being
 redirected after that uses the waiting form."""

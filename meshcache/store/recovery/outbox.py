@@ -3,7 +3,8 @@
 The outbox has two logs:
 
 - `keys` has the keys whose set or delete was not confirmed. Each stays until its owner
-  has deleted it. When the log is full, a key's whole partition is invalidated instead.
+  has deleted it. When the log is full, a clear replaces the keys of the cache that
+  takes the most room.
 - `broadcasts` has every tag invalidation and clear applied on this host, whichever
   host issued it. A cursor says which of them another host still needs. When the log is
   full it overwrites the oldest, and a host that needed those discards entries instead.
@@ -15,7 +16,7 @@ process and made later.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -24,11 +25,11 @@ from typing import Final, final
 from xxhash import xxh3_64_intdigest
 
 from meshcache.clock import NEVER
-from meshcache.hashing import key_hash, partition_of
+from meshcache.hashing import key_hash, list_caches, partition_of
 from meshcache.store.changes import Clock
 from meshcache.store.layout import SharedWord
 from meshcache.store.recovery.cursors import CURSORS_BYTES, Cursor, Cursors
-from meshcache.store.recovery.log import Log, Progress
+from meshcache.store.recovery.log import Log, Logged, Progress, record_size
 from meshcache.store.store import LockUnavailable, Store, StoreSteps
 from meshcache.wire.fields import MAX_INVALIDATED_TAGS
 from meshcache.wire.recovery import Invalidation, Scope
@@ -44,6 +45,9 @@ MAX_DEFERRED: Final = 10_000
 
 LOCKED_KEYS: Final = 1024
 """Keys that are queued under one lock."""
+
+COMPACTED_SHARE: Final = 0.75
+"""The part of a full log of keys that may stay in use, so that compacting is rare."""
 
 _HEADER_BYTES: Final = 128
 OUTBOX_FIXED_BYTES: Final = _HEADER_BYTES + CURSORS_BYTES
@@ -145,17 +149,46 @@ class Outbox:
 
     def _queue_keys(self, keys: Sequence[bytes], clock: Clock) -> None:
         self.words[Word.PENDING] = 1
-        overflow: set[int] = set()
+        cleared: set[bytes] = set()
         for key in keys:
-            record = Invalidation(0, Scope.KEY, key)
-            if self.keys.has_room(record):
+            record, cache = Invalidation(0, Scope.KEY, key), list_caches(key)[0]
+            if cache not in cleared and not self.keys.has_room(record):
+                cleared |= self._compact_keys(record, clock)
+            if cache in cleared:
+                self.words[Word.OVERFLOWS] += 1
+            else:
                 self.keys.append(record, clock.now, Progress.PENDING)
-                continue
-            overflow.add(partition_of(key_hash(key)))
-            self.words[Word.OVERFLOWS] += 1
         self._store.invalidate_near({partition_of(key_hash(key)) for key in keys})
-        if overflow:
-            self._queue_partitions(overflow, clock)
+
+    def _compact_keys(self, new: Invalidation, clock: Clock) -> set[bytes]:
+        """Make room for a *new* record, and return the caches that this has cleared."""
+        log, end = self.keys, self.keys.head
+        by_cache: dict[bytes, dict[bytes, Logged]] = {}
+        sizes = Counter({list_caches(new.name)[0]: record_size(new)})
+        for logged in sorted(log.read(), key=lambda each: each.at):
+            if logged.progress is Progress.PENDING:
+                key = logged.record.name
+                by_cache.setdefault(list_caches(key)[0], {})[key] = logged
+        for cache, records in by_cache.items():
+            sizes[cache] += sum(each.end - each.position for each in records.values())
+        cleared = set()
+        while sizes.total() > COMPACTED_SHARE * log.capacity:
+            cleared.add(cache := max(sizes, key=sizes.__getitem__))
+            del sizes[cache]
+            self._append(
+                Invalidation(0, Scope.CACHE, cache), clock.now, Progress.PENDING
+            )
+            self._store.mark_cleared(cache, clock.wall_ns)
+            self.words[Word.OVERFLOWS] += len(by_cache.pop(cache, ()))
+        kept = (each for records in by_cache.values() for each in records.values())
+        # One at a time, so that a writer that is killed here leaves the others.
+        for logged in sorted(kept, key=lambda each: each.position):
+            log.truncate(logged.position)
+            if not log.has_room(logged.record):
+                log.truncate(logged.end)
+            log.append(logged.record, logged.at, Progress.PENDING)
+        log.truncate(end)
+        return cleared
 
     def queue_partitions(
         self, partitions: Collection[int], clock: Clock

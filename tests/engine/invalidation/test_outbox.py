@@ -152,7 +152,7 @@ def test_conditional_writes_are_never_queued(world):
 
 
 @slow
-def test_a_cancelled_delete_is_delivered(world):
+def test_the_delete_of_a_destroyed_task_is_delivered(world):
     mesh = fill(world())
     key, tasks = key_on(mesh, "host-1"), []
 
@@ -239,15 +239,32 @@ def test_a_load_that_spans_a_merge_does_not_undo_a_delete(world):
 
 
 @slow
-def test_keys_that_overflow_the_outbox_invalidate_their_partitions(world):
+@pytest.mark.parametrize("method", ["adelete_many", "aset_many"])
+def test_keys_that_overflow_the_outbox_cost_only_their_own_cache(world, method):
     mesh = fill(world())
     mesh.simulator.partition([0], [1])
-    call(mesh, 0, "adelete_many", [*(f"{n:0200}" for n in range(1500)), *KEYS])
+    many = dict.fromkeys([*KEYS, *(f"{n:0400}" for n in range(2500))], "new")
+    call(mesh, 0, method, many)
+    call(mesh, 0, "adelete_many", KEYS[:20], name="other")
+    call(mesh, 0, method, many)
+    assert (count_old(mesh, 0), count_old(mesh, 0, "other") > 0) == (0, True)
     recover(mesh)
 
     assert stats(mesh, 0)["outbox_overflows"] > 0
     assert count_old(mesh, 1) == 0
-    assert count_old(mesh, 1, "other") >= 0.9 * len(KEYS)
+    assert [*call(mesh, 1, "aget_many", KEYS, name="other")] == [*KEYS[20:]]
+    assert count_old(mesh, 1, "untagged") == len(KEYS)
+
+
+@slow
+def test_repeated_failures_of_few_keys_clear_nothing(world):
+    mesh = fill(world())
+    mesh.simulator.partition([0], [1])
+    for _ in range(20):
+        call(mesh, 0, "adelete_many", [0, 1, 2, *(f"{n:0400}" for n in range(100))])
+    recover(mesh)
+
+    assert [*call(mesh, 1, "aget_many", KEYS)] == [*KEYS[3:]]
 
 
 @slow

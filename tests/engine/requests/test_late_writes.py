@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from unittest.mock import Mock
 
 import pytest
 
@@ -13,7 +12,6 @@ from meshcache.engine.invalidation.replay import Replayer
 from meshcache.engine.replication.backup_sender import BackupSender
 from meshcache.errors import PeerTimeout
 from meshcache.hashing import key_hash
-from meshcache.operations import writes
 from meshcache.operations.outbox import abandon_writes
 from meshcache.operations.steps import SendRequests
 from meshcache.store.recovery.invalidator import Invalidator
@@ -75,7 +73,7 @@ class Scene:
                 step = steps.throw(error) if error else steps.send([None])
                 while True:
                     step = steps.send((yield step))
-            except (StopIteration, asyncio.CancelledError):
+            except (StopIteration, asyncio.CancelledError, GeneratorExit):
                 return
 
         self.mesh.do(CALLER, run)
@@ -118,6 +116,15 @@ def test_a_cancelled_write_does_not_overtake_the_next(scene, earlier, later, lef
     assert [left] == scene.watch()
 
 
+def test_an_abandoned_set_neither_overtakes_nor_deletes_the_next(scene):
+    scene.pause_upstream()
+    scene.interrupt(operation(scene.mesh, "aset", scene.key, "late"), GeneratorExit())
+
+    call(scene.mesh, SIBLING, "aset", scene.key, 7)
+
+    assert [7] == scene.watch()
+
+
 def test_a_cancelled_set_does_not_overtake_a_clear(scene):
     scene.pause_upstream(0.1)
     scene.cancel("aset", scene.key, "late")
@@ -128,13 +135,13 @@ def test_a_cancelled_set_does_not_overtake_a_clear(scene):
 
 
 @pytest.mark.parametrize("node", [SIBLING, OTHER])
-def test_a_cancelled_set_that_overtakes_another_process_is_deleted(scene, node):
+def test_a_cancelled_set_is_concurrent_with_those_of_other_processes(scene, node):
     scene.pause_upstream()
     scene.cancel("aset", scene.key, "late")
 
     call(scene.mesh, node, "aset", scene.key, 7)
 
-    assert [7, "late", None] == scene.watch()
+    assert [7, "late"] == scene.watch()
 
 
 @pytest.mark.parametrize("is_late", [False, True])
@@ -165,7 +172,7 @@ def test_a_result_made_from_a_cancelled_set_ends_with_the_next_invalidation(
         assert not call(mesh, node, "aget_many", [scene.key, "result"])
 
 
-def test_a_cancelled_write_hides_the_old_value_at_once(scene):
+def test_an_abandoned_write_hides_the_old_value_at_once(scene):
     call(scene.mesh, CALLER, "aset", scene.key, "old")
     scene.pause_upstream()
     pending = scene.mesh.runtime(scene.mesh.simulator.seats[SIBLING]).recovery.pending
@@ -180,7 +187,7 @@ def test_a_cancelled_write_hides_the_old_value_at_once(scene):
     assert scene.mesh.do(CALLER, cancel)
 
 
-def test_a_cancelled_write_hides_an_old_value_that_has_just_moved_to_its_host(world):
+def test_an_abandoned_write_hides_an_old_value_that_has_just_moved_here(world):
     mesh = fill(world())
     key, begun = key_on(mesh, "host-0"), []
 
@@ -208,24 +215,24 @@ def test_a_write_that_is_cancelled_before_its_backup_has_it_is_delivered(
     mesh = fill(world(replicas=1), 3, 3)
     key = key_on(mesh, owner)
 
-    async def cancel(seat):
+    def cancel(seat):
+        steps = operation(mesh, write[0], key, *write[1:])(seat)
+        steps.send(None)
         with pytest.raises(asyncio.CancelledError):
-            await operation(mesh, write[0], key, *write[1:])(seat)
+            steps.throw(asyncio.CancelledError())
+        yield from ()
 
     with monkeypatch.context() as patch:
         patch.setattr(BackupSender, "_advance", lambda *_: None)
-        patch.setattr(
-            writes, "update_backups", Mock(side_effect=asyncio.CancelledError)
-        )
         mesh.do(1, cancel)
         mesh.simulator.advance(0.1)
         mesh.stop_host(owner)
     mesh.simulator.advance_until(mesh.settled, within=30.0, every=0.1)
 
-    assert call(mesh, 2, "aget", key) is None
+    assert call(mesh, 2, "aget", key) == ("new" if write[0] == "aset" else None)
 
 
-def test_a_cancelled_batch_queues_the_local_writes_that_their_backups_lack(world):
+def test_an_abandoned_batch_queues_the_local_writes_that_their_backups_lack(world):
     mesh = fill(world(replicas=1))
     own, other = key_on(mesh, "host-0"), key_on(mesh, "host-1")
 
@@ -240,7 +247,7 @@ def test_a_cancelled_batch_queues_the_local_writes_that_their_backups_lack(world
     assert mesh.do(0, cancel)
 
 
-def test_a_delete_that_is_cancelled_at_a_lock_of_its_own_store_is_delivered(scene):
+def test_a_delete_that_is_abandoned_at_a_lock_of_its_own_store_is_delivered(scene):
     store = scene.mesh.places["host-0"].store
     segment = store.segments[full_key(b"c\0", scene.key)[1] >> store.shift]
 
@@ -349,7 +356,7 @@ BROADCASTS = [("ainvalidate_tags", "red"), ("aclear",)]
 
 
 @pytest.mark.parametrize("arguments", BROADCASTS)
-def test_a_cancelled_broadcast_hides_the_old_values_at_once(world, arguments):
+def test_an_abandoned_broadcast_hides_the_old_values_at_once(world, arguments):
     mesh = fill(world())
     key = key_on(mesh, "host-1")
 
@@ -363,7 +370,7 @@ def test_a_cancelled_broadcast_hides_the_old_values_at_once(world, arguments):
 
 
 @pytest.mark.parametrize("arguments", BROADCASTS)
-def test_a_broadcast_that_is_cancelled_before_it_is_logged_is_delivered(
+def test_a_broadcast_that_is_abandoned_before_it_is_logged_is_delivered(
     world, monkeypatch, arguments
 ):
     mesh = fill(world())

@@ -1,0 +1,47 @@
+"""A batch that takes longer than every timeout is only slow."""
+
+from __future__ import annotations
+
+import pytest
+
+from meshcache.operations.steps import SendRequests
+from tests.engine.invalidation.test_outbox import call
+
+pytestmark = pytest.mark.slow
+
+VALUES = {key: key for key in range(4200)}
+SECONDS_PER_KEY = 0.0004
+
+
+@pytest.fixture
+def mesh(world, monkeypatch):
+    """Two hosts on which a request takes time for each of its keys."""
+    mesh = world(outage_timeout=0, request_timeout=0.6)
+    mesh.start(2, 2)
+    ask = mesh._ask_hosts
+
+    def ask_slowly(seat, step: SendRequests, finish):
+        seconds = SECONDS_PER_KEY * sum(len(part.strings) for part in step.parts)
+        if mesh._now(seat) + seconds > step.until:
+            finish([None] * len(step.parts), seconds)
+        else:
+            mesh.simulator.after(seconds, lambda: ask(seat, step, finish))
+
+    monkeypatch.setattr(mesh, "_ask_hosts", ask_slowly)
+    return mesh
+
+
+def test_each_slice_of_a_batch_has_its_own_deadline(mesh):
+    assert [] == call(mesh, 0, "aset_many", VALUES, mode="raise")
+    assert VALUES == call(mesh, 0, "aget_many", VALUES)
+    assert VALUES == call(mesh, 1, "aget_or_load_many", VALUES, lambda _: {})
+    assert len(VALUES) == call(mesh, 0, "adelete_many", VALUES, mode="raise")
+
+
+def test_a_large_batch_names_exactly_the_keys_that_failed(mesh):
+    mesh.simulator.partition([0], [1])
+
+    failed = call(mesh, 0, "aset_many", VALUES)
+
+    assert failed
+    assert {*failed} == VALUES.keys() - call(mesh, 0, "aget_many", VALUES).keys()
