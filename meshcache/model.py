@@ -20,6 +20,10 @@ It never stands for a feature. Each feature has a named check with its own numbe
 _UUID_VERSION_BYTE: Final = 6
 _CUSTOM_UUID: Final = 0x80
 
+_UUID_VARIANT_BYTE: Final = 8
+_REPLICAS_BIT: Final = 0x40
+"""It is 0 in a random UUID, and so in the ids of release 0.5."""
+
 _LOCATION_BYTES: Final = slice(12, 16)
 
 
@@ -38,18 +42,27 @@ def split_location(location: int) -> tuple[int, int]:
     return divmod(location, 1 << 16)
 
 
-def make_node_id(entropy: bytes, revision: int = REVISION, location: int = 0) -> NodeId:
+def make_node_id(
+    entropy: bytes, revision: int = REVISION, location: int = 0, replicas: int = 0
+) -> NodeId:
     """Return a node id, made from 16 random bytes, that announces *revision*.
 
     An id has the UUID version 8, followed by the revision, so every node knows a peer's
     revision as soon as it knows the peer. Release 0.1 used version 4: revision 0.
-    The id ends in the *location*.
+    One bit announces the setting *replicas*, and the id ends in the *location*.
     """
     node_id = bytearray(entropy)
     node_id[_UUID_VERSION_BYTE] = _CUSTOM_UUID | revision
+    node_id[_UUID_VARIANT_BYTE] &= ~_REPLICAS_BIT
+    node_id[_UUID_VARIANT_BYTE] |= _REPLICAS_BIT if replicas else 0
     if location:
         node_id[_LOCATION_BYTES] = location.to_bytes(4)
     return NodeId(bytes(node_id))
+
+
+def announces_replicas(node_id: NodeId) -> bool:
+    """Return whether a node says that it runs with `replicas=1`."""
+    return bool(node_id[_UUID_VARIANT_BYTE] & _REPLICAS_BIT)
 
 
 class PortState(Enum):

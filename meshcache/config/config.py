@@ -323,7 +323,8 @@ class Config(Deprecated):
         0,
         1,
         "The number of other hosts that keep a backup of each entry. Use "
-        "the same value on all nodes.",
+        "the same value on all hosts. A job or a shell that lacks it still waits "
+        "for the backups.",
         "With 1, entries survive the loss of a host. Capacity is halved, "
         "and each write waits for a second host.",
     )

@@ -310,7 +310,7 @@ class Keyspace:
             yield from wait_until_caught_up(runtime, subject, None)
         began = monotonic()
         must_wait = hashed in runtime.detached.by_key or (
-            runtime.config.replicas and runtime.lacks_witness(began)
+            runtime.ownership.awaits_backups and runtime.lacks_witness(began)
         )
         if store.holds(hashed) and (not must_wait or program.is_readonly):
             clock = began, wall_ns

@@ -215,7 +215,9 @@ def _write_here(
     region: Region, runtime: Runtime, verb: Verb, item: Item, hashed: int
 ) -> Steps[WriteResult | Unreached]:
     """Execute an item in this host's store; `NOT_OURS` if it must be tried again."""
-    needs_witness = runtime.config.replicas and not is_unconditional(verb, item)
+    needs_witness = runtime.ownership.awaits_backups and not is_unconditional(
+        verb, item
+    )
     if needs_witness and runtime.lacks_witness(monotonic()):
         yield Subject("write", region.name, (hashed,), verb)
         if not (yield from find_witness(runtime)):

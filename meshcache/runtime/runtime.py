@@ -169,6 +169,7 @@ class Runtime:
         self.waiters = Waiters()
         self.changes = ChangeNotifier()
         self.router: Final = engine.router
+        self.ownership: Final = engine.ownership
         self.outages: Final[dict[float, Outage]] = {}
         self.table_changed_at = -NEVER
         self.unanswered_logged_at = -NEVER
@@ -267,7 +268,7 @@ class Runtime:
     @property
     def has_backups(self) -> bool:
         """Whether keys are replicated to other hosts."""
-        return bool(self.config.replicas and self._coherence[Header.ROWS])
+        return bool(self.ownership.awaits_backups and self._coherence[Header.ROWS])
 
     @property
     def is_cut_off(self) -> bool:
@@ -393,7 +394,7 @@ class Runtime:
         if is_clustered and (
             not store.accepts_writes(hashed)
             or now >= store.shared.trusted_until
-            or (waits_for_backup and self.config.replicas)
+            or (waits_for_backup and self.ownership.awaits_backups)
         ):
             return False
         expires = NEVER if ttl_ms < 0 else now + ttl_ms / 1000
@@ -524,7 +525,11 @@ def member_of(
     """Return the member record of a new node."""
     machine = identify_kernel() or host_id_of(handle.store.shared.host)
     return Member(
-        make_node_id(uuid4().bytes, location=make_location(config.zone, machine)),
+        make_node_id(
+            uuid4().bytes,
+            location=make_location(config.zone, machine),
+            replicas=config.replicas,
+        ),
         time_ns(),
         0,
         State.ALIVE,

@@ -237,7 +237,10 @@ class World:
         machine = self.machines.get(me.host, me.host).encode()
         location = make_location(self.zones.get(me.host), machine)
         revision = self.revisions.get(me.host, me.revision)
-        me = me._replace(node_id=make_node_id(me.node_id, revision, location))
+        node_id = make_node_id(me.node_id, revision, location, self.config.replicas)
+        me = me._replace(
+            node_id=node_id, weight=0 if self.config.observer else me.weight
+        )
         engine = Engine(
             me._replace(store=host_id, weight=me.weight and place.weight),
             self.config,

@@ -22,7 +22,7 @@ from meshcache.engine.tasks import Gather
 from meshcache.membership.core import Changed, Effect, Reached
 from meshcache.membership.machine import Swim
 from meshcache.membership.settings import Settings
-from meshcache.model import Member, State
+from meshcache.model import Member, State, announces_replicas
 from meshcache.placement.placement import Placement
 from meshcache.wire.messages import (
     Ack,
@@ -72,7 +72,9 @@ class Cluster:
         self._context = context
         self._store = manager.store
         self._ownership = manager.ownership
-        self._ownership.replication_enabled = bool(context.config.replicas)
+        # Until this node meets the others, a term shows that its host has backups.
+        has_term = not founder and bool(self._store.backups.term)
+        self._set_replication(here=has_term, anywhere=has_term)
         self._releases = ReleaseFilter()
         self.member_changed: Final = Signal[[Member]]()
         self.member_gone: Final = Signal[[Member]]()
@@ -198,11 +200,34 @@ class Cluster:
             if isinstance(effect, Changed):
                 self._update_member(effect.member)
         if changed:
+            self._follow_replicas()
             self.router.on_members_changed()
         doubts = self.swim.counters.late, self.swim.counters.refutations
         if doubts != self._doubts:
             has_stalled, self._doubts = doubts[0] != self._doubts[0], doubts
             self.doubted.emit(has_stalled)
+
+    def _follow_replicas(self) -> None:
+        """Go by the owners' `replicas`, which a job or a shell may lack."""
+        config, mine = self._context.config, self._context.me.store
+        if config.replicas or len(self.swim.members()) == 1:
+            return
+        members = (peer.member for peer in self.peers)
+        keepers = [each for each in members if announces_replicas(each.node_id)]
+        stores = {each.store for each in keepers if each.weight}
+        if self._ownership.replication_enabled:  # A node that drains has no weight.
+            stores.update(each.store for each in keepers)
+        is_client = config.observer and not self.peers.list_on_host(
+            self._context.me.host_id
+        )
+        self._set_replication(
+            here=bool(stores) if is_client else mine in stores, anywhere=bool(keepers)
+        )
+
+    def _set_replication(self, *, here: bool, anywhere: bool) -> None:
+        here = here or bool(self._context.config.replicas)
+        self._store.keeps_entries = self._ownership.replication_enabled = here
+        self._ownership.awaits_backups = here or anywhere
 
     def _update_member(self, member: Member) -> None:
         self.member_changed.emit(member)

@@ -126,7 +126,7 @@ class BroadcastCall:
 
     def _start_third_round(self) -> None:
         context = self._context
-        if self._list_failures() or not self._ownership.replication_enabled:
+        if self._list_failures() or not self._ownership.awaits_backups:
             self._finish()
             return
         self._version = max(self._version, self._store.new_version(context.wall_ns))

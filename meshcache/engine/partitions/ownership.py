@@ -74,13 +74,14 @@ class Ownership:
     """Read-only queries about the owners and states of partitions.
 
     Attributes:
-        replication_enabled: whether this node runs with `replicas=1`.
+        replication_enabled: whether this host runs with `replicas=1`.
+        awaits_backups: whether any host does, so that writers must ask for backups.
     """
 
     def __init__(
         self, store: Store, placement: Placement, ledger: ReplicationState
     ) -> None:
-        self.replication_enabled = False
+        self.replication_enabled = self.awaits_backups = False
         self._store = store
         self._ledger = ledger
         self._me = host_id_of(store.shared.host)

@@ -157,7 +157,7 @@ def _send_directly(
     version = yield from _run_round(runtime, second, version)
     if version is None or monotonic() >= started + CLOSURE_SECONDS:
         return False
-    if not runtime.config.replicas:
+    if not runtime.ownership.awaits_backups:
         return True
     version = max(version, newest)
     yield from apply(NO_TAGS, None, version, monotonic(), time_ns())
