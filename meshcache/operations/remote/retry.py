@@ -43,7 +43,14 @@ from meshcache.operations.steps import Replies, Steps
 from meshcache.runtime.client import Call
 from meshcache.runtime.runtime import Runtime
 from meshcache.transport.streams import PeerRequest
-from meshcache.wire.requests import AWAY, COPYING_FORM, MAX_STRINGS, WAITING_FORM, Item
+from meshcache.wire.requests import (
+    AWAY,
+    COPYING_FORM,
+    HIT,
+    MAX_STRINGS,
+    WAITING_FORM,
+    Item,
+)
 
 Result = TypeVar("Result")
 
@@ -346,7 +353,11 @@ class RemoteCall(ABC, Generic[Result]):
         if not items:  # Nothing was executed.
             self.retry(indexes)
             return
-        self._pending += indexes[len(items) :]
+        if len(items) < len(indexes):
+            self._pending += indexes[len(items) :]
+            if items[0][0] == HIT:  # Progress is not a retry, so it has its own time.
+                renewed = monotonic() + self.runtime.config.request_timeout
+                self.deadline = max(self.deadline, renewed)
         for index, (status, _, owner, _, _) in self.accept(part, indexes, items):
             if status == AWAY:
                 self._follow_redirect(attempt, index, owner)

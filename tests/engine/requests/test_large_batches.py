@@ -16,7 +16,7 @@ SECONDS_PER_KEY = 0.0004
 @pytest.fixture
 def mesh(world, monkeypatch):
     """Two hosts on which a request takes time for each of its keys."""
-    mesh = world(outage_timeout=0, request_timeout=0.6)
+    mesh = world(outage_timeout=0, request_timeout=0.6, max_batch_bytes=65536)
     mesh.start(2, 2)
     ask = mesh._ask_hosts
 
@@ -36,6 +36,14 @@ def test_each_slice_of_a_batch_has_its_own_deadline(mesh):
     assert VALUES == call(mesh, 0, "aget_many", VALUES)
     assert VALUES == call(mesh, 1, "aget_or_load_many", VALUES, lambda _: {})
     assert len(VALUES) == call(mesh, 0, "adelete_many", VALUES, mode="raise")
+
+
+def test_a_read_goes_on_for_as_long_as_its_replies_are_full(mesh, monkeypatch):
+    values = dict.fromkeys(range(80), "x" * 17_000)
+    assert [] == call(mesh, 0, "aset_many", values, mode="raise")
+    monkeypatch.setitem(globals(), "SECONDS_PER_KEY", 0.008)
+
+    assert values.keys() == call(mesh, 0, "aget_many", values).keys()
 
 
 def test_a_large_batch_names_exactly_the_keys_that_failed(mesh):
