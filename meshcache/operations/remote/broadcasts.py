@@ -37,6 +37,10 @@ from meshcache.wire.requests import HIT, INVALIDATE, decode_hosts, encode_invali
 
 MAX_BROADCAST_RECORDS: Final = 32
 
+DIRECT_TIMEOUTS: Final = 1.25
+"""Request timeouts after which a round is left to the engine. That knows by then which
+hosts are silent, and so does not wait for them again."""
+
 QUEUE_RETRY_DELAY: Final = 0.01
 """Seconds before an operation is submitted again when the engine's queue is full."""
 
@@ -173,7 +177,7 @@ def _run_round(
         return None if upstreams is None else version
     strings = encode_invalidations(version, records)
     parts = [PeerRequest(upstream, INVALIDATE, strings) for upstream in upstreams]
-    timeout = runtime.config.request_timeout
+    timeout = DIRECT_TIMEOUTS * runtime.config.request_timeout
     replies: Replies = yield SendRequests(parts, monotonic() + timeout)
     is_confirmed = True
     asked = {runtime.me.store, *(each.peer.member.store for each in upstreams)}

@@ -105,7 +105,7 @@ def test_a_silent_backup_delays_writes_once(mesh):
     _, seconds = time_call(mesh, "host-0", "aset", first, "new")
     later = [time_call(mesh, host, "aset", rest[0], 1)[1] for host in HOSTS[:2]]
 
-    assert 0.2 < seconds < 0.7
+    assert 1.0 < seconds < 1.5
     assert max(later) < 0.05
     assert read_stat(mesh, "host-1", "partitions_unprotected") > 0
 
@@ -179,7 +179,7 @@ def test_a_skipped_backup_is_not_promoted_although_its_host_has_answered(
 def test_a_writer_that_keeps_failing_at_a_backup_gets_it_skipped(mesh, monkeypatch):
     key, *_ = find_keys(mesh, "host-1", "host-2")
     backup = mesh.places["host-2"].store.shared.host
-    monkeypatch.setattr(Runtime, "is_slow", lambda _, host: host == backup)
+    monkeypatch.setattr(Runtime, "is_silent", lambda _, host: host == backup)
 
     assert call(mesh, "host-0", "atouch", key, 500)
     assert 1 == read_stat(mesh, "host-1", "backups_skipped")
@@ -203,7 +203,7 @@ def test_the_failures_of_an_owners_own_writer_do_not_cost_the_backups(
     monkeypatch.setattr(BackupSender, "_push", lambda *_: None)
 
     with monkeypatch.context() as patch:
-        patch.setattr(Runtime, "is_slow", lambda *_: True)
+        patch.setattr(Runtime, "is_silent", lambda *_: True)
         assert call(mesh, "host-1", "atouch", own, 500)
     assert call(mesh, "host-0", "adelete", other)
 
@@ -276,7 +276,7 @@ def test_a_count_that_is_old_enough_to_be_replaced_skips_no_backup(mesh, monkeyp
     key, *_ = find_keys(mesh, "host-1", "host-2")
     call(mesh, "host-1", "aset", key, 0)
 
-    def fail_late(_runtime, groups, _refusals):
+    def fail_late(_runtime, groups, *_):
         yield 3.1
         return dict.fromkeys(groups, BUSY)
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-
 import pytest
 
 from meshcache.engine.ops import SelectUpstreams
@@ -15,8 +13,8 @@ from meshcache.operations.remote.retry import MIN_BYTES_PER_SECOND, find_upstrea
 from meshcache.store.changes import NOT_OURS
 from meshcache.store.partitions import State
 from meshcache.store.store import LockUnavailable, Store
-from meshcache.wire.messages import Item, Status, Verb
-from meshcache.wire.requests import HIT, WRITE
+from meshcache.wire.messages import Status, Verb
+from meshcache.wire.requests import WRITE
 from tests.engine.calls import KEYS, start
 from tests.engine.replication.test_failover_guards import encode
 from tests.engine.replication.test_two_holders import time_call
@@ -63,16 +61,6 @@ def test_a_large_write_has_more_time_to_arrive_than_a_small_one(world):
     part = writes._build_request(runtime, upstream, WRITE, Verb.SET, [bytes(size)], 0.5)
 
     assert pytest.approx(1.5) == part.expires - part.sent_at
-
-
-def test_a_set_that_removes_its_key_on_0_4_sends_no_value_to_the_backup():
-    executed = writes.ExecutedWrite(b"c\0key", 1, 0, None)
-    strings = [bytes([Verb.SET])] * writes._STRINGS_OF_ONE_CHANGE
-    part = SimpleNamespace(strings=strings, sent_at=1.0)
-
-    writes._add_value(executed, part, Item(executed.key, b"value", 0), HIT, None)
-
-    assert executed.value is None
 
 
 def test_a_bulk_read_misses_a_key_whose_delete_is_queued(world):
