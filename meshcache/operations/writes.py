@@ -357,6 +357,8 @@ def _write_compiled(  # noqa: PLR0917
         raise
     if made:
         return (yield from _write(region, runtime, verb, items, earlier, made=made))
+    if not (earlier or call.outdated or call.executed):
+        return call.results
     return (yield from _finish_compiled(region, runtime, verb, items, earlier, call))
 
 
@@ -460,7 +462,10 @@ def write_many(  # noqa: PLR0917 - columns of one table
     region.counters.add("deletes" if None in values[:1] else "writes", len(keys))
     if runtime is None:
         return (yield from _write_slice(region, None, verb, keys, values, expires))
-    steps = _write_slices(region, runtime, verb, keys, values, expires)
+    if runtime.detached.by_key or _find_slice_end(runtime, values, 0) < len(keys):
+        steps = _write_slices(region, runtime, verb, keys, values, expires)
+    else:
+        steps = _write_slice(region, runtime, verb, keys, values, expires)
     items = zip(keys, values, strict=True)
     return (yield from shield(region, runtime, steps, verb, items))
 
