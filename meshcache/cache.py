@@ -135,7 +135,7 @@ class Cache:
             entries never expire but can still be evicted.
         near_ttl: seconds for which this process may reuse a decoded value. Writes
             invalidate it at once. None uses the node's setting, which is also the
-            maximum; 0 turns it off.
+            maximum. 0 turns it off, and also this cache's copies of other hosts' keys.
         jitter: each TTL is shortened at random by up to this fraction (0 to 1, by
             default 0.1), so that entries stored together do not expire together.
         codec: the serializer: "msgpack", "json", "bytes", "pickle" or a `Codec`. With
@@ -679,8 +679,8 @@ class Cache:
         """Invalidate all entries of this cache that have any of *tags*.
 
         Each argument is a tag or a collection of tags. Memoized results are included.
-        A load in progress with such a tag still serves its waiters, but its result is
-        not stored.
+        A load in progress with such a tag returns its result to its own caller, but
+        does not store it, and its waiters load again.
 
         Raises:
             PeerUnavailable: a host was unreachable. The other hosts applied it.

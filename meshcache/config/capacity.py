@@ -71,7 +71,8 @@ class Capacity(Membership):
         0,
         86_400,
         "How long a process reuses a decoded value before it reads it again.",
-        "Writes invalidate it at once; 0s turns the near cache off.",
+        "Writes invalidate it at once; 0s turns the near cache off. As an option of a "
+        "cache, 0 also turns off its copies of other hosts' keys.",
     )
     request_timeout: float = seconds(
         1.0,
