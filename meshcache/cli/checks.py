@@ -10,6 +10,7 @@ from meshcache.config.address import Address, parse
 from meshcache.hashing import PARTITIONS
 from meshcache.model import Member, NodeId
 from meshcache.placement.choices import find_domain
+from meshcache.placement.forecast import forecast_shares
 from meshcache.runtime.metrics.shortages import (
     CPU_REMEDY,
     describe_throttling,
@@ -212,6 +213,38 @@ def check_zones(
                 f"memory, and its backups must fit into the other {1 - share:.0%}",
             )
             return
+
+
+def measure_shortfall(
+    members: Iterable[Member], reports: Mapping[NodeId, Mapping[str, Any]]
+) -> float | None:
+    """Return by what part a store would be too small without the largest host.
+
+    It is 0 if the entries would fit, and None if no other host is left, or one has not
+    reported its room. Of several largest hosts, the one with the most room is lost.
+    """
+    owners = [member for member in members if member.routable]
+    facts = [(m, reports.get(m.node_id, {}).get("environment", {})) for m in owners]
+    limits = {m.store: each["max_share"] for m, each in facts if each.get("max_share")}
+    if len(limits) <= 1 or any(member.store not in limits for member in owners):
+        return None
+    largest = max(owners, key=lambda member: (member.weight, limits[member.store]))
+    shares = forecast_shares(
+        (member for member in owners if member.store != largest.store),
+        has_backups=any(each.get("replicas") for _, each in facts),
+    )
+    return max(0.0, *(share / float(limits[s]) - 1 for s, share in shares.items()))
+
+
+def describe_shortfall(shortfall: float) -> str:
+    """Return a sentence about a result of `measure_shortfall`."""
+    if not shortfall:
+        return "the entries in use would fit without the largest host"
+    return (
+        "the entries in use would not fit without the largest host, so a deploy or a "
+        f"failure may evict some; they need about {max(shortfall, 0.01):.0%} more "
+        "MESHCACHE_MAX_BYTES"
+    )
 
 
 def list_broken_links(reports: Mapping[str, Mapping[str, Any]]) -> list[str]:

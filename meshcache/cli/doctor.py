@@ -20,7 +20,9 @@ from meshcache.cli.checks import (
     check_seed,
     check_speed,
     check_zones,
+    describe_shortfall,
     describe_unprotected,
+    measure_shortfall,
     measure_unprotected,
 )
 from meshcache.cli.options import join_options, json_option
@@ -51,7 +53,8 @@ def doctor(*, as_json: bool, timeout: float, **settings: Any) -> None:
     It checks seeds, ports, TLS, secrets, releases, backups, clocks, memory and CPU
     limits, the compiled extension, and whether a host keeps others waiting or has given
     up its partitions. Connections are tested from this machine, so run it where the
-    application runs.
+    application runs. It also says whether the entries would fit without the largest
+    host.
     """
     settings = extend_timeout(drop_unset(**settings))
     data_port = Config.load(os.environ, **settings).data_port
@@ -62,19 +65,25 @@ def doctor(*, as_json: bool, timeout: float, **settings: Any) -> None:
             if member.routable:
                 hosts.setdefault(member.host_id, []).append(member)
         groups = list(hosts.values())
+        # This round opens connections, so the next bounds the clocks more tightly.
+        shortfall = measure_shortfall(node.members(), node.reports()) if hosts else None
         problems = [
             *_check_nodes(node, groups),
             *_check_network(node, groups, data_port),
         ]
     if as_json:
         rows = [each._asdict() | {"remedy": REMEDIES[each.check]} for each in problems]
-        click.echo(json.dumps({"ok": not rows, "hosts": len(hosts), "problems": rows}))
+        fits = None if shortfall is None else not shortfall
+        result = {"ok": not rows, "hosts": len(hosts), "problems": rows}
+        click.echo(json.dumps(result | {"fits_without_largest_host": fits}))
     else:
         for check, remedy in REMEDIES.items():
             if messages := [escape(p.message) for p in problems if p.check == check]:
                 click.echo(
                     "\n  ".join([f"FAILED {check}", *messages, f"Fix: {remedy}"])
                 )
+        if shortfall is not None:
+            click.echo(f"Memory: {describe_shortfall(shortfall)}.")
         click.echo(f"Checked {len(hosts)} host(s): {len(problems)} problem(s).")
     sys.exit(1 if problems else 0)
 
@@ -84,8 +93,6 @@ def _check_nodes(node: Node, hosts: list[list[Member]]) -> Iterator[Problem]:
         message = f"no node of cluster {node.config.cluster!r} was found"
         yield Problem("cluster", message + describe_other_clusters(node.config))
         return
-    # The first round opens connections, so the second bounds the clocks more tightly.
-    node.reports()
     started, reports, ended = time.time(), node.reports(), time.time()
     by_address = {}
     for members in hosts:

@@ -59,6 +59,7 @@ from meshcache.runtime.servers import (
     warn_of_late_start,
 )
 from meshcache.store.accounts import Usage
+from meshcache.store.headroom import estimate_max_share
 from meshcache.transport.threads import CooperativeLock, allocate_lock, start_thread
 from meshcache.wire.messages import LoaderName, Publish
 
@@ -418,6 +419,7 @@ class Lifecycle:
             facts["unreachable"] = [*runtime.upstreams.reachability.broken.values()]
             facts["withdrawn"] = {f"{s:x}": why for s, why in runtime.withdrawn.items()}
             facts["lacks_openssl"] = environment.lacks_openssl(self.config)
+            facts["max_share"] = estimate_max_share(runtime.store, monotonic())
             facts["host_id"] = runtime.me.host_id.hex()
             facts["shortages"] = self._cpu.list_shortages(monotonic())
             floors, slow = runtime.store.shared.floors, runtime.calls.list_slow()

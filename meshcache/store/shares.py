@@ -31,7 +31,7 @@ def divide_memory(entries: Entries, now: float) -> None:
     """Decide how many bytes each account keeps. Requires the segment's lock."""
     caches, words = entries.accounts.sum_caches(), entries.words
     capacity = words[SMALL + Ring.SIZE] + words[MAIN + Ring.SIZE]
-    reserved = _read_reservations(entries, caches)
+    reserved = read_reservations(entries, caches)
     while (kept := _sum_kept(caches, reserved)) > capacity // _RESERVED_PART:
         reserved = {cache: size * 7 // 8 for cache, size in reserved.items()}
     active = [
@@ -53,7 +53,7 @@ def divide_memory(entries: Entries, now: float) -> None:
     entries.accounts.set_shares(caches, shares)
 
 
-def _read_reservations(
+def read_reservations(
     entries: Entries, caches: Mapping[int, CacheUse]
 ) -> dict[int, int]:
     """Return this segment's part of the reservations of *caches*."""

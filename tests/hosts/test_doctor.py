@@ -90,7 +90,8 @@ class Site:
             stdout=subprocess.PIPE,
             check=False,
         )
-        problems = json.loads(result.stdout)["problems"]
+        self.report = json.loads(result.stdout)
+        problems = self.report["problems"]
         assert bool(problems) == result.returncode
         return {problem["check"]: problem["message"] for problem in problems}
 
@@ -107,6 +108,7 @@ def test_a_healthy_cluster_is_quiet_and_a_dead_host_is_logged_once(site, until):
     site.start(2)
     site.run(2), site.run(1), site.run(1, WRITE)
     assert {} == site.diagnose()
+    assert site.report["fits_without_largest_host"] is True
     assert "" == site.read_log(1) + site.read_log(2)
 
     site.processes[2].kill()
