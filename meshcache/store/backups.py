@@ -75,6 +75,7 @@ class Ailment(IntEnum):
     NONE = 0
     FAILING = 1
     UNREACHABLE = 2
+    PORT_CLOSED = 3
 
 
 class Reunion(IntFlag):

@@ -226,8 +226,10 @@ class Standing(NamedTuple):
 class CheckHealth(NamedTuple):
     """Asks how the host `store` has been doing, and says whether it has withdrawn.
 
-    `ailment` is 0 if it has not, 1 if it kept failing, and 2 if it was unreachable.
-    `is_empty` is true once it has handed over all partitions and backups.
+    `ailment` is 0 if it has not, 1 if it kept failing, 2 if it was unreachable, and 3
+    if its data ports were closed. `is_empty` is true once it has handed over all
+    partitions and backups. If `store` is the receiver's own, the sender cannot connect
+    to its data ports, and the receiver asks the other hosts.
     """
 
     rid: U64
@@ -237,12 +239,20 @@ class CheckHealth(NamedTuple):
     is_empty: bool
 
 
+LACKS_ROOM: Final = 1 << 32
+PORT_CLOSED: Final = 1 << 33
+"""Flags in `Health.owners`. To release 0.5 they only say that it is not needed."""
+
+
 class Health(NamedTuple):
     """The reply to a `CheckHealth`.
 
     `owners` counts the hosts with partitions other than the asker. `can_spare` is true
     if they are enough, and are healthy. The rest is about the asker: whether it
     was silent twice within a minute, counts as alive, and has just missed a request.
+
+    Bit 32 of `owners` is set if the sender lacks room for its part of the asker's
+    entries, and bit 33 if it cannot connect to any of the asker's data ports.
     """
 
     rid: U64
@@ -251,6 +261,11 @@ class Health(NamedTuple):
     keeps_failing: bool
     is_member: bool
     is_unreachable: bool
+
+    @property
+    def owner_count(self) -> int:
+        """`owners` without its flags."""
+        return self.owners % LACKS_ROOM
 
 
 Recovery: TypeAlias = (

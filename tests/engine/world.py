@@ -182,6 +182,7 @@ class World:
         revisions: the wire revisions of hosts that announce an earlier one.
         zones, machines: those of some hosts. By default a host shares neither.
         lazy_hosts: hosts whose nodes were started by the use of a cache.
+        closed_ports: hosts whose data ports refuse connections.
         requests: how many direct requests of each kind were sent.
     """
 
@@ -201,6 +202,7 @@ class World:
         self.zones: dict[str, str] = {}
         self.machines: dict[str, str] = {}
         self.lazy_hosts: set[str] = set()
+        self.closed_ports: set[str] = set()
         self.requests: Counter[int] = Counter()
         self._waiting: dict[object, Callable[[Any], None]] = {}
         self._recovery: dict[str, mmap] = {}
@@ -347,6 +349,14 @@ class World:
             if seat.host == host:
                 self.simulator.crash(seat.index, silent=silent)
         self._lingering[host] = self.places.pop(host)
+
+    def restart_empty(self, host: str) -> list[Seat]:
+        """Start a host at its old addresses without its store, as Docker does."""
+        del self._lingering[host]
+        indexes = [seat.index for seat in self.simulator.seats if seat.host == host]
+        seats = [self.simulator.restart(index, seeds=()) for index in indexes]
+        self.find_each_other()
+        return seats
 
     def drain_host(self, host: str, seats: Sequence[Seat] = ()) -> None:
         """Begin a graceful shutdown, which waits for the handover as `stop()` does."""
@@ -573,7 +583,9 @@ class World:
         self.requests[part.kind] += 1
         self._waiting[number] = receive
         frame = encode_request(part.kind, number, upstream.epoch, part.strings)
-        if self._is_busy(server) and part.kind not in WAITING_KINDS:
+        if server.host in self.closed_ports:
+            part.is_idle = True
+        elif self._is_busy(server) and part.kind not in WAITING_KINDS:
             self._serve(server, frame, Way(seat.name, network._lives[seat.name]))
         else:
             network.send_direct(seat.name, server.name, frame, simulator.now)
@@ -592,7 +604,9 @@ class World:
             )
             is_there = server.running and server.machine.me.epoch == peer.member.epoch
             is_stopped = server.name in network._paused and not self._is_busy(server)
-            if is_open and is_there and not is_stopped:
+            if is_open and server.host in self.closed_ports:
+                state = PortState.CLOSED
+            elif is_open and is_there and not is_stopped:
                 state = PortState.ANSWERS
             elif is_open and not is_there and address not in network._dark:
                 state = PortState.CLOSED

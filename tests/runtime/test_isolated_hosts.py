@@ -64,14 +64,32 @@ def test_a_host_whose_seeds_stay_silent_warns(make_host, monkeypatch, caplog):
         wait_until(lambda: "no seed has answered" in caplog.text and node.ready)
 
 
-def test_a_closed_data_port_is_reported_and_costs_no_timeouts(make_host, caplog):
-    with socket.socket() as closed, socket.socket() as free:
+def test_a_host_with_a_closed_data_port_hands_its_keys_over(
+    make_host, free_port, caplog
+):
+    values = dict.fromkeys(range(40), "kept")
+    with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
-        free.bind(("127.0.0.1", 0))
-        mapped, port = closed.getsockname()[1], free.getsockname()[1]
-        free.close()
-        hidden = make_host(data_port=port, advertise_data_port=mapped).start()
+        mapped = closed.getsockname()[1]
+        hidden = make_host(data_port=free_port(), advertise_data_port=mapped).start()
+        Cache("c", node=hidden).set_many(values)
+
         node = make_host(seeds=hidden.me.address).start()
+
+        wait_until(lambda: "cannot connect to its data port" in caplog.text)
+        wait_until(lambda: not hidden.stats()["engine"]["partitions_served"])
+        for each in (node, hidden):
+            assert values == Cache("c", node=each).get_many(values)
+
+
+def test_a_closed_data_port_is_reported_and_costs_no_timeouts(
+    make_host, free_port, caplog
+):
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        mapped = closed.getsockname()[1]
+        hidden = make_host(data_port=free_port(), advertise_data_port=mapped).start()
+        node = make_host(seeds=hidden.me.address, observer=True).start()
         wait_until(lambda: f"at 127.0.0.1:{mapped}; its keys" in caplog.text)
         wait_until(lambda: node.settled)
         before = node.stats()["engine"]["timeouts"]

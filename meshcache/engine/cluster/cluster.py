@@ -11,6 +11,7 @@ from meshcache.engine.cluster.hosts import Hosts
 from meshcache.engine.cluster.joining import Joining, Probation
 from meshcache.engine.cluster.liveness import Liveness
 from meshcache.engine.cluster.peers import Peer, Peers, ReleaseFilter
+from meshcache.engine.cluster.ports import DataPorts
 from meshcache.engine.cluster.router import Router
 from meshcache.engine.cluster.silences import Silences
 from meshcache.engine.cluster.upstreams import Upstreams
@@ -87,6 +88,7 @@ class Cluster:
         self.swim: Final = Swim(context.me, Settings.of(context.config), context.rng)
         self.liveness: Final = Liveness(context, peers, self.swim)
         self.calls: Final = Calls(context, peers, self.liveness, self._on_timeout)
+        self.ports: Final = DataPorts(context, peers, self.calls, self.liveness)
         self.silences: Final = Silences(
             context, self._store, peers, self.calls, self.swim, liveness=self.liveness
         )
@@ -306,6 +308,7 @@ class Cluster:
         self.hosts.reconcile()
         self.joining.check_seeds()
         self.upstreams.retry_closed_ports()
+        self.ports.report_closed()
         self.upstreams.reachability.check()
 
 

@@ -83,6 +83,7 @@ class Liveness:
 
     def record(self, peer: Peer, state: PortState) -> None:
         """Handle the result of `ask_port`."""
+        peer.port_state = state
         if state is not PortState.ANSWERS:
             self._asked.pop(peer, None)
             was_busy, peer.is_busy = peer.is_busy, False

@@ -1,9 +1,9 @@
 """Take a host that keeps failing the others out of placement, until it is well.
 
-The host decides that by itself, so no agreement is needed. When it has stalled or been
-suspected, it asks a few other hosts what they have seen (`silences`). It *withdraws* if
-most of them have found it silent twice within a minute, or cannot connect to it, and if
-few others stall or fail. Its nodes then announce weight 0, and go on as clients.
+The host decides that by itself, so no agreement is needed. When it has stalled, been
+suspected or been told that its data ports are closed, it asks a few other hosts what
+they have seen (`silences`, `ports`). If `diagnosis` finds a reason in their replies, it
+*withdraws*: its nodes announce weight 0, and go on as clients.
 
 Other hosts cannot fetch partitions from a host that they cannot reach. Such a host
 stops serving and reports its own death, so that its backups take over.
@@ -17,15 +17,19 @@ from typing import Final, final
 from meshcache.clock import MAX_VERSION, NEVER
 from meshcache.engine.cluster.calls import Answer, Loss
 from meshcache.engine.cluster.cluster import Cluster
+from meshcache.engine.cluster.diagnosis import Evidence, diagnose, has_closed_port
 from meshcache.engine.cluster.peers import Peer
 from meshcache.engine.context import HEARTBEAT_INTERVAL, Context
 from meshcache.engine.dispatch import Dispatch
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.tasks import Gather
 from meshcache.model import State, host_id_of
+from meshcache.placement.forecast import forecast_shares
 from meshcache.store.backups import Ailment
+from meshcache.store.headroom import estimate_max_share
 from meshcache.wire.outgoing import Route
-from meshcache.wire.recovery import CheckHealth, Health
+from meshcache.wire.recovery import LACKS_ROOM, PORT_CLOSED, CheckHealth, Health
+from meshcache.wire.replication import Acknowledged
 
 FAILURE_WINDOW: Final = 60.0
 """Seconds within which a second failure makes a host withdraw."""
@@ -45,14 +49,13 @@ RECHECK_DELAY: Final = 0.1
 MEETING_TIME: Final = 3.0
 """Seconds in which a host that returns has met enough others to ask."""
 
-UNREACHABLE_TIMEOUTS: Final = 2
-CAUTIOUS_TIMEOUTS: Final = 5
-"""Request timeouts for which a host must be unreachable. It is cautious if it has no
-backups, or if it was declared dead, because connections take time after a split."""
+MIN_TIMEOUT: Final = 1.0
+"""A shorter `request_timeout` does not make a host count as unreachable sooner."""
 
 _REASONS: Final[dict[int, str]] = {
     Ailment.FAILING: "it has stopped answering twice within a minute",
     Ailment.UNREACHABLE: "the other hosts cannot connect to it",
+    Ailment.PORT_CLOSED: "the other hosts cannot connect to its data port",
 }
 
 
@@ -78,14 +81,16 @@ class Withdrawal:
         self._cluster = cluster
         self._peers = cluster.peers
         self._is_due = False
-        self._stalled_at = self._doubted_at = -NEVER
-        self._unreachable_since = NEVER
+        self._stalled_at = self._doubted_at = self._complaint_at = -NEVER
+        self._timeout = max(context.config.request_timeout, MIN_TIMEOUT)
+        self._suspected, self._suspected_since = Ailment.NONE, NEVER
         self._was_empty = False
+        self._max_share, self._measured_at = 0.0, -NEVER
         self.withdrawn: dict[int, str] = {}
         cluster.doubted.connect(self._on_doubt)
         cluster.hosts.checking.connect(self._follow_siblings)
         cluster.hosts.checking.connect(self._read_table)
-        dispatch.on_request(CheckHealth, self._report)
+        dispatch.on_request(CheckHealth, self._serve)
         context.repeat(HEARTBEAT_INTERVAL, self._run_heartbeat)
 
     def _read_table(self) -> None:
@@ -120,6 +125,16 @@ class Withdrawal:
         if is_serious or not context.is_overloaded:  # Otherwise it would ask all day.
             self._check_soon(0.0)
 
+    def _serve(self, route: Route, request: CheckHealth) -> None:
+        context = self._context
+        if request.store != context.me.store:
+            self._report(route, request)
+            return
+        context.reply(route, Acknowledged(request.rid))
+        if context.now >= self._complaint_at + HEARTBEAT_INTERVAL / 2:
+            self._complaint_at = context.now
+            self._check_soon(0.0)
+
     def _run_heartbeat(self) -> None:
         table, now_ms = self._store.backups, int(self._context.now * 1000)
         if table.ailment and now_ms >= table.checked_at_ms + 900 * HEARTBEAT_INTERVAL:
@@ -151,11 +166,13 @@ class Withdrawal:
             # The last owner may be dead, while another host has entries to hand over.
             asked += self._list_hosts(are_owners=False)[:MAX_ASKED]
         elif not ailment:
-            is_owner = context.me.weight and len(asked) >= MIN_OWNERS
+            has_complaint = now < self._complaint_at + MEETING_TIME
+            is_owner = context.me.weight and (len(asked) >= MIN_OWNERS or has_complaint)
             asked = asked[:MAX_ASKED] if is_owner else []
 
         def finish(answers: tuple[Answer | Loss | None, ...]) -> None:
-            replies = [each for each in answers if isinstance(each, Health)]
+            pairs = zip(asked, answers[1:], strict=True)
+            replies = {peer: each for peer, each in pairs if isinstance(each, Health)}
             self._cluster.is_checking_health = False
             is_unanswered = len(replies) < MIN_OWNERS and context.me.weight
             if self._is_due or (
@@ -163,8 +180,10 @@ class Withdrawal:
             ):
                 self._check_soon()
             if self._store.backups.ailment:
-                self._consider_return(replies, len(asked))
-            self._consider_withdrawal(replies, len(asked), now)
+                evidence = self._collect_evidence(replies, len(asked), now)
+                self._consider_return(evidence, [*replies.values()])
+            evidence = self._collect_evidence(replies, len(asked), now)
+            self._consider_withdrawal(evidence, now)
 
         gather = Gather[Answer | Loss | None](len(asked) + 1, None, finish)
         is_empty = self._was_empty = bool(ailment) and self._is_empty()
@@ -178,7 +197,7 @@ class Withdrawal:
                     is_empty=is_empty,
                 ),
                 partial(gather.put, index),
-                timeout=2 * context.config.request_timeout,
+                timeout=2 * self._timeout,
                 avoided_too=True,
                 may_be_slow=True,
             )
@@ -192,39 +211,40 @@ class Withdrawal:
             or ownership.backups_left
         )
 
-    def _consider_withdrawal(
-        self, replies: list[Health], asked: int, asked_at: float
-    ) -> None:
-        context, ailment = self._context, self._store.backups.ailment
-        timeout = context.config.request_timeout
+    def _collect_evidence(
+        self, by_peer: dict[Peer, Health], asked: int, asked_at: float
+    ) -> Evidence:
+        ports, replies = self._cluster.ports, by_peer.values()
+        accusers = [p.member for p, r in by_peer.items() if r.owners & PORT_CLOSED]
+        successors = [member.host_id for member in accusers if member.weight]
+        for host_id in successors:  # For the next check.
+            ports.test(host_id)
+        return Evidence(
+            asked,
+            can_spare=sum(reply.can_spare for reply in replies),
+            have_room=sum(not reply.owners & LACKS_ROOM for reply in replies),
+            saw_failures=sum(reply.keeps_failing for reply in replies),
+            cannot_reach=sum(reply.is_unreachable for reply in replies),
+            find_port_closed=len(accusers),
+            have_open_port=sum(map(ports.is_open, successors)),
+            regard_as_alive=sum(reply.is_member for reply in replies),
+            regard_as_dead=sum(not reply.is_member for reply in replies),
+            ailment=self._store.backups.ailment,
+            has_stalled=asked_at < self._stalled_at + self._timeout,
+            has_backups=self._manager.ownership.replication_enabled,
+        )
 
-        def is_majority(votes: int) -> bool:
-            return 2 * votes > asked
-
-        can_leave = bool(ailment) or is_majority(sum(r.can_spare for r in replies))
-        if not can_leave or not is_majority(sum(r.is_unreachable for r in replies)):
-            self._unreachable_since = NEVER
-        elif ailment != Ailment.UNREACHABLE or any(r.is_member for r in replies):
-            self._unreachable_since = min(self._unreachable_since, asked_at)
-            is_member = all(reply.is_member for reply in replies)
-            is_safe = is_member and self._manager.ownership.replication_enabled
-            patience = timeout * (
-                UNREACHABLE_TIMEOUTS if is_safe else CAUTIOUS_TIMEOUTS
-            )
-            if context.count_waited(self._unreachable_since) >= patience:
-                self._withdraw(Ailment.UNREACHABLE)
-            else:
-                self._check_soon()
+    def _consider_withdrawal(self, evidence: Evidence, asked_at: float) -> None:
+        ailment, timeouts = diagnose(evidence)
+        if ailment is not self._suspected:
+            self._suspected, self._suspected_since = ailment, asked_at
+        if not ailment:
             return
-        has_stalled = asked_at < self._stalled_at + timeout
-        accusers = sum(reply.keeps_failing for reply in replies)
-        if (
-            can_leave
-            and not ailment
-            and accusers
-            and is_majority(accusers + has_stalled)
-        ):
-            self._withdraw(Ailment.FAILING)
+        waited = self._context.count_waited(self._suspected_since)
+        if timeouts and waited < timeouts * self._timeout:
+            self._check_soon()
+        else:
+            self._withdraw(ailment)
 
     def _withdraw(self, ailment: Ailment) -> None:
         context, table = self._context, self._store.backups
@@ -236,7 +256,7 @@ class Withdrawal:
             )
             context.counters.withdrawals += 1
         table.ailment = ailment
-        self._unreachable_since = NEVER
+        self._suspected = Ailment.NONE
         self._extend_absence()
         self._cluster.probation.begin()
         self._check_soon(0.0)
@@ -248,13 +268,18 @@ class Withdrawal:
         table = self._store.backups
         table.out_until_ms = int((self._context.now + table.absence_seconds) * 1000)
 
-    def _consider_return(self, replies: list[Health], asked: int) -> None:
+    def _consider_return(self, evidence: Evidence, replies: list[Health]) -> None:
         """End the absence if this host has been well for long enough, or is needed."""
         table, members = self._store.backups, self._cluster.swim.members()
-        if any(reply.is_unreachable for reply in replies):
+        if evidence.cannot_reach:
             return
-        if asked:
-            is_needed = bool(replies) and all(r.owners < MIN_OWNERS for r in replies)
+        if has_closed_port(evidence):
+            self._extend_absence()
+            return
+        if evidence.asked:
+            # A host that writers cannot connect to is no use as a backup either.
+            least = 1 if table.ailment == Ailment.PORT_CLOSED else MIN_OWNERS
+            is_needed = bool(replies) and all(r.owner_count < least for r in replies)
         else:  # If the other owners are dead, this host may be the one that is cut off.
             has_dead = any(m.state is State.DEAD and m.weight for m in members)
             is_needed = not (has_dead or self._store.shared.host_count)
@@ -276,6 +301,20 @@ class Withdrawal:
 
     # --- any other host-----------------------------------------------------------
 
+    def _has_room_without(self, store: int) -> bool:
+        """Return whether this host could take its part of another's entries."""
+        now = self._context.now
+        if now >= self._measured_at + HEARTBEAT_INTERVAL:
+            self._measured_at = now
+            self._max_share = estimate_max_share(self._store, now)
+        if self._max_share >= 1:
+            return True
+        shares = forecast_shares(
+            (m for m in self._cluster.router.table.members if m.store != store),
+            has_backups=self._manager.ownership.replication_enabled,
+        )
+        return shares.get(self._context.me.store, 0.0) <= self._max_share
+
     def _report(self, route: Route, request: CheckHealth) -> None:
         context, table = self._context, self._store.backups
         row, now_ms = table.find_row(request.store), int(context.now * 1000)
@@ -294,19 +333,21 @@ class Withdrawal:
             len(failing) <= len(others | failing | {0}) // HOSTS_PER_FAILING_HOST
         )
         is_healthy &= context.now > context.stalled_at + FAILURE_WINDOW
+        ports, host_id = self._cluster.ports, host_id_of(request.store)
+        ports.test(host_id)
+        lacks_room = not (request.ailment or self._has_room_without(request.store))
 
         def reply(is_silent: bool) -> None:  # noqa: FBT001
             has_recovered = row is not None and row.answered_at_ms > now_ms
+            is_closed = not is_silent and ports.is_closed(host_id)
             health = Health(
                 request.rid,
-                owners,
+                owners | LACKS_ROOM * lacks_room | PORT_CLOSED * is_closed,
                 can_spare=is_healthy and owners >= MIN_OWNERS,
                 keeps_failing=row is not None and row.has_failed_twice_since(recently),
-                is_member=host_id_of(request.store) in self._peers.host_ids,
+                is_member=host_id in self._peers.host_ids,
                 is_unreachable=is_silent and not has_recovered,
             )
             context.reply(route, health)
 
-        self._cluster.silences.try_host(
-            request.store, context.config.request_timeout, reply
-        )
+        self._cluster.silences.try_host(request.store, self._timeout, reply)

@@ -110,6 +110,28 @@ def test_a_host_returns_when_it_is_well_and_later_after_a_relapse(world):
     assert OLD == call(mesh, SICK, "aget_many", KEYS)
 
 
+@pytest.mark.parametrize(("are_read", "withdraws"), [(True, False), (False, True)])
+def test_a_full_host_withdraws_only_at_the_cost_of_cold_pages(
+    world, are_read, withdraws
+):
+    mesh, sessions = start(world), dict.fromkeys(range(200, 500), bytes(2000))
+    for key in range(2500):
+        full = b"pages\0%d" % key
+        node = mesh.node_on(mesh.host_of(full))
+        mesh.begin(node, mesh.read, full)
+        mesh.begin(node, mesh.write, full, bytes(2000))
+        if are_read:
+            mesh.begin(node, mesh.read, full)
+    call(mesh, "host-0", "aset_many", sessions)
+    assert mesh.places[SICK].store.stats(1)["evicted_unexpired"] > 0
+
+    stutter(mesh, 2)
+    settle(mesh)
+
+    assert withdraws == (mesh.held(SICK) == 0)
+    assert len(sessions) == len(call(mesh, "host-0", "aget_many", sessions))
+
+
 def test_pauses_that_are_far_apart_move_nothing(world):
     mesh = fill(start(world))
 
