@@ -604,7 +604,7 @@ class World:
             )
             is_there = server.running and server.machine.me.epoch == peer.member.epoch
             is_stopped = server.name in network._paused and not self._is_busy(server)
-            if is_open and server.host in self.closed_ports:
+            if server.host in self.closed_ports:
                 state = PortState.CLOSED
             elif is_open and is_there and not is_stopped:
                 state = PortState.ANSWERS

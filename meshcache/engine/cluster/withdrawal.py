@@ -332,18 +332,23 @@ class Withdrawal:
         is_healthy = (
             len(failing) <= len(others | failing | {0}) // HOSTS_PER_FAILING_HOST
         )
-        is_healthy &= context.now > context.stalled_at + FAILURE_WINDOW
+        has_stalled = context.now <= context.stalled_at + FAILURE_WINDOW
         ports, host_id = self._cluster.ports, host_id_of(request.store)
         ports.test(host_id)
         lacks_room = not (request.ailment or self._has_room_without(request.store))
 
         def reply(is_silent: bool) -> None:  # noqa: FBT001
             has_recovered = row is not None and row.answered_at_ms > now_ms
-            is_closed = not is_silent and ports.is_closed(host_id)
+            is_closed = ports.is_closed(host_id)
+            # A stall of this host explains late replies, but no failed connections.
+            is_sure = not has_stalled or (is_silent and is_closed)
+            flags = LACKS_ROOM * lacks_room | PORT_CLOSED * (
+                is_closed and not is_silent
+            )
             health = Health(
                 request.rid,
-                owners | LACKS_ROOM * lacks_room | PORT_CLOSED * is_closed,
-                can_spare=is_healthy and owners >= MIN_OWNERS,
+                owners | flags,
+                can_spare=is_healthy and is_sure and owners >= MIN_OWNERS,
                 keeps_failing=row is not None and row.has_failed_twice_since(recently),
                 is_member=host_id in self._peers.host_ids,
                 is_unreachable=is_silent and not has_recovered,

@@ -59,3 +59,17 @@ def test_no_host_withdraws_if_all_data_ports_are_closed(world):
     read_for(mesh, 10.0)
 
     assert all(map(mesh.held, mesh.places))
+
+
+def test_a_stall_of_the_others_does_not_keep_a_host_behind_a_firewall(world):
+    mesh = fill(start(world, replicas=1))
+    for node in (0, 1):
+        mesh.simulator.pause(node, 1.6)
+    mesh.simulator.advance(4.0)
+    mesh.simulator.firewall([2], [0, 1])
+    mesh.closed_ports.add(SICK)
+
+    read_for(mesh, 12.0)
+
+    assert 0 == mesh.held(SICK)
+    assert OLD == call(mesh, "host-0", "aget_many", KEYS)
