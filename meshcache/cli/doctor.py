@@ -6,7 +6,7 @@ import json
 import os
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
@@ -66,10 +66,12 @@ def doctor(*, as_json: bool, timeout: float, **settings: Any) -> None:
                 hosts.setdefault(member.host_id, []).append(member)
         groups = list(hosts.values())
         # This round opens connections, so the next bounds the clocks more tightly.
-        shortfall = measure_shortfall(node.members(), node.reports()) if hosts else None
+        reports = node.reports() if hosts else {}
+        shortfall = measure_shortfall(node.members(), reports)
+        withdrawn = _group_withdrawn(node, reports.values())
         problems = [
             *_check_nodes(node, groups),
-            *_check_network(node, groups, data_port),
+            *_check_network(node, groups + withdrawn, data_port),
         ]
     if as_json:
         rows = [each._asdict() | {"remedy": REMEDIES[each.check]} for each in problems]
@@ -86,6 +88,20 @@ def doctor(*, as_json: bool, timeout: float, **settings: Any) -> None:
             click.echo(f"Memory: {describe_shortfall(shortfall)}.")
         click.echo(f"Checked {len(hosts)} host(s): {len(problems)} problem(s).")
     sys.exit(1 if problems else 0)
+
+
+def _group_withdrawn(
+    node: Node, reports: Iterable[Mapping[str, Any]]
+) -> list[list[Member]]:
+    """Return the live nodes of each host that has withdrawn, perhaps over a port."""
+    facts = (report.get("environment", {}) for report in reports)
+    stores = {store for each in facts for store in each.get("withdrawn", ())}
+    hosts: dict[int, list[Member]] = {}
+    for member in node.members():
+        is_client = member.state <= State.SUSPECT and not member.weight
+        if is_client and f"{member.store:x}" in stores:
+            hosts.setdefault(member.store, []).append(member)
+    return [*hosts.values()]
 
 
 def _check_nodes(node: Node, hosts: list[list[Member]]) -> Iterator[Problem]:

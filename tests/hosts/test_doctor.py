@@ -121,7 +121,8 @@ def test_doctor_reports_blocked_ports(site):
     site.start(2)
     site.run(2)
     site.block(7947)
-    assert ["data port"] == list(site.diagnose())
+    # The first host may notice it too, and the second then withdraws.
+    assert {"data port"} == site.diagnose().keys() - {"link", "health"}
     site.block(7946)
     assert ":7946" in site.diagnose()["control port"]
 
