@@ -49,8 +49,16 @@ from meshcache.testing.invariants import InvariantBroken
 from meshcache.testing.network import Conditions
 from tests.engine.world import World, simulated_runtime
 
-CHANGES = "join", "shutdown", "restart", "quick_restart", "return", "failover"
-FAULTS = "kill", "pause", "cut_off"
+CHANGES = (
+    "join",
+    "shutdown",
+    "restart",
+    "quick_restart",
+    "empty_restart",
+    "return",
+    "failover",
+)
+FAULTS = "kill", "pause", "cut_off", "restart_empty"
 FAULT_SECONDS = 8.0
 """Long enough for the other hosts to declare a host dead."""
 TICK = 0.002
@@ -289,6 +297,12 @@ class Scene:
 
         return is_done
 
+    def start_empty_restart(self):
+        self.fail_first("host-1")
+        self.work(0.3, CALM_RATE)
+        self.mesh.restart_empty("host-1")
+        return self.mesh.settled
+
     def start_failover(self):
         self.fail_first("host-1")
         return self.mesh.settled
@@ -385,21 +399,28 @@ class Scene:
         # A host that is cut off again before it has merged may never have been back.
         since = self.cut_off_at.get(victim, self.simulator.now)
         self.cut_off_at = {victim: since} if fault == "cut_off" else {}
-        if fault == "kill":
-            self.mesh.stop_host(victim, silent=self.rng.random() < 0.5)
-        elif fault == "pause":
-            for node in self.nodes([victim]):
-                self.simulator.pause(node, FAULT_SECONDS)
-        else:
-            self.simulator.partition(self.nodes([victim]), self.nodes(others))
+        self.inflict(victim, fault)
         for node in self.nodes(others - self.idle)[:1]:
             self.mesh.begin(node, self.read, self.untouched[:100])
         self.work(0.2, BUSY_RATE)
+        if fault == "restart_empty":
+            self.mesh.restart_empty(victim)
+            self.counting[victim] = 0
         self.work(FAULT_SECONDS - 1, CALM_RATE)
         for node in self.nodes(others - self.idle)[:1]:
             self.mesh.do(node, self.renew)
         self.work(1.0, CALM_RATE)
         self.recover()
+
+    def inflict(self, victim: str, fault: str) -> None:
+        nodes = self.nodes([victim])
+        if fault == "pause":
+            for node in nodes:
+                self.simulator.pause(node, FAULT_SECONDS)
+        elif fault == "cut_off":
+            self.simulator.partition(nodes, self.nodes({*self.hosts()} - {victim}))
+        else:
+            self.mesh.stop_host(victim, silent=self.rng.random() < 0.5)
 
     def flap(self, seed: int) -> None:
         """Fail a host three times, and check that it never has a key's only copy."""
