@@ -203,7 +203,7 @@ def test_the_failures_of_an_owners_own_writer_do_not_cost_the_backups(
     monkeypatch.setattr(BackupSender, "_push", lambda *_: None)
 
     with monkeypatch.context() as patch:
-        patch.setattr(Runtime, "is_silent", lambda *_: True)
+        patch.setattr(Runtime, "is_silent", lambda r, host: host != r.store.shared.host)
         assert call(mesh, "host-1", "atouch", own, 500)
     assert call(mesh, "host-0", "adelete", other)
 
