@@ -6,11 +6,12 @@ import asyncio
 import subprocess
 import sys
 
-import anyio
 import pytest
 
 from meshcache.runtime import detached
 from meshcache.transport import connections
+
+anyio = pytest.importorskip("anyio")
 
 pytestmark = pytest.mark.slow
 

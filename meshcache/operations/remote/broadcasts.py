@@ -112,7 +112,8 @@ def _apply_everywhere(
         for record, entry in zip(records, entries, strict=True)
     )
     missed, wait = [], OutageWait(runtime, monotonic(), outage_timeout)
-    if not (yield from _send_directly(runtime, numbered, records, started)):
+    asked = set[str]()
+    if not (yield from _send_directly(runtime, numbered, records, started, asked)):
         while not runtime.upstreams.has_cluster and (yield from wait.pause()):
             pass
         missed = yield from _submit(
@@ -129,7 +130,7 @@ def _apply_everywhere(
         with suppress(LockUnavailable):
             for record in records:  # For what was read from those hosts meanwhile.
                 yield from recovery.invalidator.mark(record, 0, time_ns())
-    return missed
+    return [m._replace(unknown=True) if m.address in asked else m for m in missed]
 
 
 def _is_only_host(runtime: Runtime) -> bool:
@@ -142,13 +143,18 @@ def _send_directly(
     first: Sequence[Invalidation],
     second: Sequence[Invalidation],
     started: float,
+    asked: set[str],
 ) -> Steps[bool]:
     """Run the rounds; return whether every host has confirmed them.
 
-    The records of the *second* have no ids, so that they are logged once.
+    The records of the *second* have no ids, so that they are logged once. *asked* gets
+    the addresses of the nodes that may have applied them.
     """
     if read_pattern(first[0]) is not None:
         return False  # It does not fit a direct request.
+    asked.update(
+        each.peer.member.data_address for each in runtime.upstreams.find_all() or ()
+    )
     version = yield from _run_round(
         runtime, first, runtime.store.new_version(time_ns())
     )
