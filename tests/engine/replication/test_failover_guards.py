@@ -378,7 +378,7 @@ def test_a_skip_is_refused_while_no_known_node_sends_the_backups(mesh):
 
 def test_no_witness_confirms_a_host_that_has_yet_to_learn_of_its_replacement(mesh):
     engine, row = get_engine(mesh, "host-0"), find_row(mesh, "host-0", "host-1")
-    witnesses, cursors = engine._replication._witnesses, engine.recovery.outbox.cursors
+    witnesses, cursors = engine._replication.witnesses, engine.recovery.outbox.cursors
     cursors.write(cursors.read()[row.store]._replace(met_at=engine._context.now))
     witnesses._context = context = Mock()
 

@@ -172,6 +172,7 @@ def test_a_host_counts_as_empty_only_after_unbroken_silence(
     monkeypatch.setattr(Departures, "_release", lambda *_: repeat(60.0))
     engine, answers = mesh.simulator.seats[0].machine, []
     (peer,) = engine._cluster.peers
+    engine.liveness.ask_port = None  # A host whose port answers gets more time.
     for _ in range(2 if pause else 11):
         engine._replication.arrivals._claim(peer, {7}, [], answers.append)
         mesh.simulator.advance(1.2 + pause)
