@@ -102,7 +102,8 @@ def test_an_unresponsive_owner_costs_only_one_timeout(agents):
         os.kill(owner.pid, signal.SIGCONT)
 
     assert f"value of {keys[0]}" == first["value"]
-    assert 0.9 * TIMEOUT < first["seconds"] < 2 * TIMEOUT
+    # A suspicion can start the check of its port at once, which takes half a timeout.
+    assert 0.45 * TIMEOUT < first["seconds"] < 2 * TIMEOUT
     assert f"value of {keys[1]}" == second["value"]
     assert second["seconds"] < TIMEOUT
 
