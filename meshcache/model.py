@@ -9,13 +9,15 @@ from typing import Final, Literal, NamedTuple, NewType
 NodeId = NewType("NodeId", bytes)
 """16 bytes, made when a node starts and never used again; see `make_node_id`."""
 
-REVISION: Final = 4
+REVISION: Final = 5
 """The additions to wire protocol 2 that this release understands, from 0 to 15."""
 OLDEST_REVISION: Final = 4
 """The revision of release 0.5. Members that announce an earlier one are refused.
 
 It never stands for a feature. Each feature has a named check with its own number.
 """
+
+_CHECKS_REVISION: Final = 5
 
 _UUID_VERSION_BYTE: Final = 6
 _CUSTOM_UUID: Final = 0x80
@@ -58,6 +60,11 @@ def make_node_id(
     if location:
         node_id[_LOCATION_BYTES] = location.to_bytes(4)
     return NodeId(bytes(node_id))
+
+
+def checks_backups(member: Member) -> bool:
+    """Return whether a member knows the messages `CheckBackups` and `RequestPush`."""
+    return member.revision >= _CHECKS_REVISION
 
 
 def announces_replicas(node_id: NodeId) -> bool:

@@ -174,6 +174,12 @@ class EndLoad(NamedTuple):
     failure: Failure | None = None
 
 
+class RequestPush(NamedTuple):
+    """Ask the host with this store id to send its backups what a writer has not."""
+
+    owner: int
+
+
 class CancelRequest(NamedTuple):
     """The caller has stopped waiting for this ticket."""
 
@@ -218,7 +224,13 @@ Awaited: TypeAlias = (
 )
 Notification: TypeAlias = EndLoad | CancelRequest | Register | RunEnded | ReportMade
 Operation: TypeAlias = (
-    Awaited | Notification | DeliverOutbox | ReplaceUpstream | CheckUpstream | ProbeHost
+    Awaited
+    | Notification
+    | DeliverOutbox
+    | ReplaceUpstream
+    | CheckUpstream
+    | ProbeHost
+    | RequestPush
 )
 
 

@@ -98,7 +98,7 @@ shelf_has_moved(const shelf *from)
     return 0;
 }
 
-/* Wake the engines that watch for writes, as `Store.notify_watchers`. They also poll. */
+/* Wake the engines that watch for writes, as `Store.request_push`. They also poll. */
 static void
 shelf_notify_watchers(const shelf *from)
 {

@@ -306,23 +306,44 @@ reply_holders(reply *to, segment *in, const request *of, size_t item)
     PUT(double, at + 24, found.seconds);
 }
 
+/* Count a change that no writer sends to its backups, as `Store.request_push`. */
+static void
+reply_request_push(reply *to, const segment *in, uint64_t hashed)
+{
+    uint64_t stores[BACKUP_SLOTS], *shared = in->entries.shared;
+    if (!load(shared + SHARED_COPIER))
+        return;
+    for (size_t left = backups_list_awaited(&in->coherence, hashed, stores); left--;) {
+        uint8_t *count = (uint8_t *)(shared + SHARED_UNSENT) + stores[left] % UNSENT_COUNTS;
+        uint8_t before = __atomic_load_n(count, __ATOMIC_RELAXED);
+        __atomic_store_n(count, (uint8_t)smaller(before + 1U, UINT8_MAX), __ATOMIC_SEQ_CST);
+    }
+    to->tells |= load(shared + SHARED_WATCHED) != 0;
+}
+
+/* As `Store.check_log`. */
+static void
+reply_check_log(reply *to, const segment *in)
+{
+    const uint64_t *words = in->entries.words;
+    to->tells |= load(in->entries.shared + SHARED_WATCHED) &&
+                 load(words + SMALL + HEAD) + load(words + MAIN + HEAD) / 8 >=
+                     load(words + WORD_PUSH_AT);
+}
+
 /* Store what a lease has brought, and say so; 0 if that is for Python. */
 static int
 reply_stored(reply *to, const shelf *from, request *of, const lease *by)
 {
     of->hashed = key_hash(of->key, of->length);
     segment *in = segment_of(from->segments, of->hashed);
-    const uint64_t *generation = in->entries.generations + (of->hashed >> PARTITION_SHIFT);
-    const uint64_t *shared = in->entries.shared;
-    uint64_t before = load(generation);
     if (!of->length || of->length > KEY_MOST || (long long)of->valued > from->most_value)
         return 0;
     char *item = reply_room(to, ANSWER_ITEM);
     if (!item || !quiet_store(in, of, by))
         return 0;
     reply_item(item, STATUS_HIT, 0, 0, 0, INFINITY);
-    to->tells |= (load(generation) != before || load(shared + SHARED_COPIER)) &&
-                 load(shared + SHARED_WATCHED);
+    reply_request_push(to, in, of->hashed);
     return 1;
 }
 
@@ -413,15 +434,12 @@ reply_change(reply *to, const shelf *from, change *one, int is_backed_up)
     request *of = &one->of;
     of->hashed = key_hash(of->key, of->length);
     segment *in = segment_of(from->segments, of->hashed);
-    const uint64_t *generation = in->entries.generations + (of->hashed >> PARTITION_SHIFT);
-    uint64_t before = load(generation);
     size_t used = to->used;
     /* Nothing may fail once it is executed. */
     char *item = reply_room(to, ANSWER_ITEM + spare + NUMBER_BYTES + 8 * HOST_ROWS);
     to->used = used;
     if (!item || (long long)of->valued > from->most_value || !change_apply(one, in))
         return 0;
-    uint64_t after = load(generation);
     size_t size = is_backed_up ? reply_backups(item + ANSWER_ITEM, in, one) : 0;
     one->stored = NULL;
     reply_item(item, one->is_hit ? STATUS_HIT : STATUS_MISS, size + one->number_size, 0,
@@ -429,7 +447,10 @@ reply_change(reply *to, const shelf *from, change *one, int is_backed_up)
     memcpy(item + ANSWER_ITEM + size, one->number, one->number_size);
     to->used += ANSWER_ITEM + size + one->number_size;
     reply_holders(to, in, of, used);
-    to->tells |= after != before && load(in->entries.shared + SHARED_WATCHED);
+    if (is_backed_up)
+        reply_check_log(to, in);
+    else
+        reply_request_push(to, in, of->hashed);
     return 1;
 }
 
@@ -508,15 +529,20 @@ reply_replicate(reply *to, const shelf *from, const char *start, size_t size, do
             return 0;
     if (at != end)
         return 0;
-    for (at = head.at + head.size; request_next_change(&at, end, now, &one);)
+    const segment *changed = NULL;
+    for (at = head.at + head.size; request_next_change(&at, end, now, &one);) {
         if (!reply_replica(from, &one))
             return 0;
+        changed = segment_of(from->segments, one.of.hashed);
+    }
     /* Afterwards: a backup that is handed on must have had these changes by then. */
     if (backups_is_dead(tables, GET(uint64_t, head.at + 1 + sizeof(double))))
         return 0;
     char *item = reply_begin(to, start, 1) ? reply_room(to, ANSWER_ITEM) : NULL;
     if (item)
         reply_item(item, STATUS_HIT, 0, 0, 0, now);
+    if (changed)
+        reply_check_log(to, changed);
     return item != NULL;
 }
 
@@ -567,7 +593,6 @@ reply_invalidate(reply *to, const shelf *from, const char *start, size_t size, d
         PUT(uint32_t, to->start + to->used - ANSWER_ITEM + 4, (uint32_t)listed);
         to->used += listed;
     }
-    to->tells = load(in->shared + SHARED_WATCHED) != 0;
     return done > 0;
 }
 

@@ -48,11 +48,11 @@ intersect_sets(PyObject *self, PyObject *const *given, size_t count, PyObject *n
     if (PyVectorcall_NARGS(count) != 2 || names || !has_size(given[0], PARTITIONS) ||
         !has_size(given[1], PARTITIONS))
         return fast_otherwise(self, given, count, names);
-    PyObject *found = PyBytes_FromStringAndSize(NULL, PARTITIONS);
+    char found[PARTITIONS];
     const uint8_t *some = get_octets(given[0]), *others = get_octets(given[1]);
-    for (size_t at = 0; found && at < PARTITIONS; at++)
-        get_octets(found)[at] = some[at] & (others[at] ^ flip);
-    return found;
+    for (size_t at = 0; at < PARTITIONS; at++)
+        found[at] = (char)(some[at] & (others[at] ^ flip));
+    return PyBytes_FromStringAndSize(found, PARTITIONS);
 }
 
 /* (set, set) -> set */
@@ -68,6 +68,21 @@ fast_without(PyObject *self, PyObject *const *given, size_t count, PyObject *nam
     return intersect_sets(self, given, count, names, UINT8_MAX);
 }
 
+/* A loop for each size, which the compiler can vectorize. */
+#define MARK_EQUAL(type)                                                                   \
+    if (size == sizeof(type) && wanted == (type)wanted)                                    \
+        for (size_t at = 0; at < PARTITIONS; at++)                                         \
+            found[at] |= GET(type, words + sizeof(type) * at) == (type)wanted
+
+static void
+mark_equal(uint8_t *restrict found, const char *words, size_t size, uint64_t wanted)
+{
+    MARK_EQUAL(uint8_t);
+    MARK_EQUAL(uint16_t);
+    MARK_EQUAL(uint32_t);
+    MARK_EQUAL(uint64_t);
+}
+
 /* (words, tuple of wanted words) -> set */
 static PyObject *
 fast_find_words(PyObject *self, PyObject *const *given, size_t count, PyObject *names)
@@ -75,16 +90,14 @@ fast_find_words(PyObject *self, PyObject *const *given, size_t count, PyObject *
     size_t size = PyVectorcall_NARGS(count) == 2 && !names ? measure_words(given[0]) : 0;
     if (!size || !PyTuple_CheckExact(given[1]))
         return fast_otherwise(self, given, count, names);
-    const uint8_t *words = get_octets(given[0]);
-    char found[PARTITIONS] = {0};
+    uint8_t found[PARTITIONS] = {0};
     for (Py_ssize_t each = 0; each < PyTuple_GET_SIZE(given[1]); each++) {
         uint64_t wanted = PyLong_AsUnsignedLongLong(PyTuple_GET_ITEM(given[1], each));
         if (PyErr_Occurred())
             return NULL;
-        for (size_t at = 0; at < PARTITIONS; at++)
-            found[at] = (char)(found[at] | (read_word(words, size, at) == wanted));
+        mark_equal(found, PyBytes_AS_STRING(given[0]), size, wanted);
     }
-    return PyBytes_FromStringAndSize(found, PARTITIONS);
+    return PyBytes_FromStringAndSize((char *)found, PARTITIONS);
 }
 
 /* (words, words) -> set */
@@ -98,6 +111,21 @@ fast_find_changed(PyObject *self, PyObject *const *given, size_t count, PyObject
     char found[PARTITIONS];
     for (size_t at = 0; at < PARTITIONS; at++)
         found[at] = (char)(read_word(old, size, at) != read_word(latest, size, at));
+    return PyBytes_FromStringAndSize(found, PARTITIONS);
+}
+
+/* (the partitions' words) -> the highest byte of each, with its lowest bit as the last */
+static PyObject *
+fast_read_flags(PyObject *self, PyObject *const *given, size_t count, PyObject *names)
+{
+    if (PyVectorcall_NARGS(count) != 1 || names || measure_words(given[0]) != 8)
+        return fast_otherwise(self, given, count, names);
+    const uint8_t *words = get_octets(given[0]);
+    char found[PARTITIONS];
+    for (size_t at = 0; at < PARTITIONS; at++) {
+        uint64_t word = read_word(words, 8, at);
+        found[at] = (char)(word >> (64 - CHAR_BIT + 1) << 1 | (word & 1));
+    }
     return PyBytes_FromStringAndSize(found, PARTITIONS);
 }
 
@@ -129,9 +157,10 @@ fast_expand_bits(PyObject *self, PyObject *const *given, size_t count, PyObject 
     if (PyVectorcall_NARGS(count) != 1 || names || !has_size(given[0], PARTITIONS / 8))
         return fast_otherwise(self, given, count, names);
     const uint8_t *bits = get_octets(given[0]);
-    char found[PARTITIONS];
-    for (size_t at = 0; at < PARTITIONS; at++)
-        found[at] = (char)(bits[at / 8] >> at % 8 & 1);
+    char found[PARTITIONS] = {0};
+    for (size_t at = 0; at < PARTITIONS / 8; at++)
+        for (unsigned left = bits[at]; left; left &= left - 1)
+            found[8 * at + (size_t)__builtin_ctz(left)] = 1;
     return PyBytes_FromStringAndSize(found, PARTITIONS);
 }
 

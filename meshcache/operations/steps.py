@@ -23,6 +23,7 @@ from meshcache.engine.ops import Awaited
 from meshcache.errors import ConfigError, LoadTimeout
 from meshcache.operations.timing import CallTimer, Subject
 from meshcache.redaction import describe_callable
+from meshcache.runtime.batches import TagBatch
 from meshcache.runtime.loading.chain import loading
 from meshcache.runtime.loading.context import CallerState
 from meshcache.runtime.loading.loops import Overruns
@@ -79,6 +80,13 @@ class WaitForTurn(NamedTuple):
     timeout: float
 
 
+class WaitForBatch(NamedTuple):
+    """Wait for another caller's tag invalidation to end, or *until* that time."""
+
+    batch: TagBatch
+    until: float
+
+
 @dataclass(slots=True)
 class SendRequests:
     """Send requests to other hosts concurrently.
@@ -113,6 +121,7 @@ Step: TypeAlias = (
     | SendRequests
     | CallLoader
     | Refresh
+    | WaitForBatch
     | WaitForLease
     | WaitForTurn
     | Subject
@@ -194,7 +203,7 @@ def run_together(first: Steps[None], second: Steps[None]) -> Steps[None]:
         }
 
 
-def _run_step(runtime: Runtime | None, step: Step) -> Any:
+def _run_step(runtime: Runtime | None, step: Step) -> Any:  # noqa: PLR0911
     if isinstance(step, SendRequests):
         assert runtime is not None
         return runtime.connections.exchange(step.parts, step.until)
@@ -210,6 +219,8 @@ def _run_step(runtime: Runtime | None, step: Step) -> Any:
     if isinstance(step, WaitForLease):
         runtime.handle.sleep(step.lease, step.hashed, step.seconds)
         return 0
+    if isinstance(step, WaitForBatch):
+        return step.batch.wait(step.until)
     return runtime.call(step)
 
 
@@ -307,6 +318,8 @@ def _arun_step(  # noqa: PLR0911 - one for each kind of step
         return runtime.waiters.wait(runtime.store, *step)
     if isinstance(step, WaitForTurn):
         return runtime.retries.wait_for_turn(*step)
+    if isinstance(step, WaitForBatch):
+        return step.batch.await_end(step.until)
     return runtime.acall(step)
 
 

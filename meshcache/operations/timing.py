@@ -205,7 +205,7 @@ class CallTimer:
             return "owner" if step.timeout is None else role, host_id
         if isinstance(step, ops.FindKeys):
             return "owner", step.host_id
-        if isinstance(step, ops.Broadcast):
+        if isinstance(step, ops.Broadcast) or hasattr(step, "batch"):
             return self._last or ("owner", None)
         silent_backup = step.silent if isinstance(step, ops.SkipBackup) else 0
         causes = {

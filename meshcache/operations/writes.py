@@ -42,7 +42,7 @@ from meshcache.operations.outbox import (
     record_failures,
 )
 from meshcache.operations.region import Region
-from meshcache.operations.remote.backups import update_backups
+from meshcache.operations.remote.backups import leave_to_stream, update_backups
 from meshcache.operations.remote.copies import drop_copies, list_outdated
 from meshcache.operations.remote.retry import (
     SLICE_KEYS,
@@ -262,7 +262,7 @@ def _finish(  # noqa: PLR0917
     started: float,
 ) -> Steps[Sequence[WriteResult | Unreached]]:
     """Tell the readers and the backups, and repeat the writes that are in doubt."""
-    log.executed = _select_backed_up(region, verb, items, log.executed)
+    log.executed = _select_backed_up(region, runtime, verb, items, log.executed)
     log.is_conditional = not all(is_unconditional(verb, item) for item in items)
     try:
         doubtful = yield from tell_holders(region, runtime, log)
@@ -280,12 +280,17 @@ def _finish(  # noqa: PLR0917
 
 
 def _select_backed_up(
-    region: Region, verb: Verb, items: Sequence[Item], executed: list[ExecutedWrite]
+    region: Region,
+    runtime: Runtime,
+    verb: Verb,
+    items: Sequence[Item],
+    executed: list[ExecutedWrite],
 ) -> list[ExecutedWrite]:
-    """Return the writes that have changed something, and must wait for backups."""
+    """Return the writes that must wait for backups; leave the rest to the stream."""
     changes = [each for each in executed if each.version or not each.owner]
     if region.waits_for_backup or (verb is Verb.SET and items[0].when == When.NOTHING):
         return changes
+    leave_to_stream(runtime, [c for c in changes if c.value is not None or c.must_read])
     return [each for each in changes if each.value is None and not each.must_read]
 
 
@@ -318,7 +323,7 @@ def _repeat(
             again, log = [items[index] for index in left], WriteLog(since=started)
             keys = [(item.key, key_hash(item.key)) for item in again]
             repeated = yield from _execute(region, runtime, verb, again, keys, log)
-            log.executed = _select_backed_up(region, verb, again, log.executed)
+            log.executed = _select_backed_up(region, runtime, verb, again, log.executed)
             doubtful = yield from tell_holders(region, runtime, log)
             for index, result in zip(left, repeated, strict=True):
                 if isinstance(result, WriteResult) and items[index].key not in doubtful:

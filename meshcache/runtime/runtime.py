@@ -41,6 +41,7 @@ from meshcache.host.memory import identify_kernel
 from meshcache.host.stores import StoreHandle
 from meshcache.model import Member, State, host_id_of, make_location, make_node_id
 from meshcache.placement.table import Table
+from meshcache.runtime.batches import TagBatches
 from meshcache.runtime.client import Client, create_client
 from meshcache.runtime.detached import DetachedWrites
 from meshcache.runtime.driver import EventCallback, Post
@@ -166,6 +167,7 @@ class Runtime:
         self.loops = Loops()
         self.background = Background(config, self.loops)
         self.detached: Final = DetachedWrites()
+        self.tag_batches: Final = TagBatches()
         self.waiters = Waiters()
         self.changes = ChangeNotifier()
         self.router: Final = engine.router
@@ -409,7 +411,7 @@ class Runtime:
                 < Code.VERSION
             ):
                 return False
-        store.notify_watchers()
+        store.request_push(hashed)
         if self._coherence[Header.ROWS]:
             return store.readers.find_holders(hashed, now) or True
         return True

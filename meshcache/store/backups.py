@@ -6,7 +6,7 @@ The table is part of the coherence file, so all processes of a host share it.
 its write to them, so a host is listed before its backup starts, and until it has
 confirmed that it has dropped it. A host that has missed a write is *behind*.
 
-**As a backup host**, it records the `Grade` of each backup, and the owner's *term*. An
+**As a backup host**, it records each backup's `BackupState` and the owner's *term*. An
 owner starts a new term, and tells every host, before it lets a write skip a backup. A
 backup is therefore current only if it was confirmed in the latest term that is known.
 
@@ -24,7 +24,7 @@ from enum import IntEnum, IntFlag
 from typing import Final, TypeAlias, final
 
 from meshcache.hashing import PARTITIONS
-from meshcache.sets import group_by_word, members
+from meshcache.sets import find_words, group_by_word, members
 from meshcache.store.layout import SharedWord
 
 MAX_ROWS: Final = 1023
@@ -45,7 +45,7 @@ _UNCHECKED_AT: Final = _GRADES_AT + PARTITIONS
 BACKUP_TABLE_BYTES: Final = _UNCHECKED_AT + PARTITIONS
 
 
-class Grade(IntEnum):
+class BackupState(IntEnum):
     """How much of its partition a backup has."""
 
     FILLING = 0
@@ -56,7 +56,7 @@ class Grade(IntEnum):
     """It has every write that has returned."""
 
 
-Listing: TypeAlias = dict[tuple[int, Grade], set[int]]
+Listing: TypeAlias = dict[tuple[int, BackupState], set[int]]
 
 
 class Lag(IntEnum):
@@ -69,7 +69,7 @@ class Lag(IntEnum):
     """Writers wait for it again, and the stream brings what it has missed."""
 
 
-class Ailment(IntEnum):
+class WithdrawReason(IntEnum):
     """Why a host has withdrawn from placement."""
 
     NONE = 0
@@ -78,12 +78,12 @@ class Ailment(IntEnum):
     PORT_CLOSED = 3
 
 
-class Reunion(IntFlag):
+class Rejoin(IntFlag):
     """The death and the return of a host; see `engine.replication.returns`."""
 
     AT_FAULT = 1
     """It has failed, and not this host: it has restarted, or a third one was heard."""
-    UNTOLD = 2
+    NOT_FENCED = 2
     """It has not confirmed that it knows, and may still serve its old entries."""
 
 
@@ -114,8 +114,8 @@ class HostRow:
     """The `digest_hosts` of the list for which its backups here are complete, or 0."""
     lost_version = SharedWord[int](8)
     """The version at the last contact before it was declared dead."""
-    reunion = SharedWord[int](10)
-    """The `Reunion` flags of its last death."""
+    rejoin = SharedWord[int](10)
+    """The `Rejoin` flags of its last death."""
     failed_at_ms = SharedWord[int](11)
     failed_before_ms = SharedWord[int](12)
     """When it became silent the last time, and the time before; 0 for never."""
@@ -158,7 +158,7 @@ class BackupTable:
         tokens: for each partition, a digest of the token that its backups have.
         since: for a backup, its owner's version when that last served the partition.
             For any other partition, the version at which this host has received it.
-        grades: the `Grade` of each backup that this host keeps.
+        grades: the `BackupState` of each backup that this host keeps.
         unchecked: the partitions that a dead host has left here, until they have been
             compared with the other hosts' backups.
     """
@@ -178,7 +178,7 @@ class BackupTable:
     """This host's version when a backup that was not empty last joined the log."""
 
     ailment = SharedWord[int](5)
-    """This host's own `Ailment`."""
+    """This host's own `WithdrawReason`."""
     out_until_ms = SharedWord[int](6)
     absence_seconds = SharedWord[int](7)
     """When its latest withdrawal ends or has ended, and how long that had to last."""
@@ -207,11 +207,12 @@ class BackupTable:
         self.grades: Final = memory[_GRADES_AT:_UNCHECKED_AT]
         self.unchecked: Final = memory[_UNCHECKED_AT:][:PARTITIONS]
         self._rows: dict[int, HostRow] = {}
+        self._columns: tuple[bytes, dict[int, bytes]] = b"", {}
 
     @property
     def is_unreachable(self) -> bool:
         """Whether this host has left its partitions to its backups, as if dead."""
-        return self.ailment == Ailment.UNREACHABLE
+        return self.ailment == WithdrawReason.UNREACHABLE
 
     # --- other hosts -------------------------------------------------------------
 
@@ -227,7 +228,7 @@ class BackupTable:
         return [store for store, is_dead in pairs if not is_dead]
 
     def list_withdrawn(self, now: float) -> dict[int, int]:
-        """Return the `Ailment` of each other host that has withdrawn, by store id."""
+        """Return the `WithdrawReason` of each host that has withdrawn, by store id."""
         return {row.store: row.absence & ~_EMPTY_BIT for row in self._list_absent(now)}
 
     def list_emptied(self, now: float) -> set[int]:
@@ -259,7 +260,7 @@ class BackupTable:
         for store in listed:
             row = self.add_row(store, listed)
             row.dead_version = 0
-            row.set_absence(Ailment.NONE, 0, is_empty=False)
+            row.set_absence(WithdrawReason.NONE, 0, is_empty=False)
 
     def add_row(self, store: int, listed: Collection[int]) -> HostRow:
         """Return a host's row, which may be new. Requires the same lock.
@@ -291,7 +292,19 @@ class BackupTable:
         return self._read_column(0)
 
     def _read_column(self, index: int) -> bytes:
-        return array("H", self._slots.tobytes())[index::SLOTS].tobytes()
+        slots, (known, columns) = self._slots.tobytes(), self._columns
+        if slots != known:
+            self._columns = slots, (columns := {})
+        if index not in columns:
+            columns[index] = array("H", slots)[index::SLOTS].tobytes()
+        return columns[index]
+
+    def list_with_entries(self, row: HostRow) -> set[int]:
+        """Return the backups listed for a host that need not start empty."""
+        grades = BackupState.INHERITED, BackupState.COMPLETE
+        slots = tuple(grade << _ROW_BITS | row.number for grade in grades)
+        columns = map(self._read_column, range(1, SLOTS))
+        return {p for column in columns for p in members(find_words(column, slots))}
 
     def list_backups(self, *, inherited: bool = False) -> Listing:
         """Return the partitions of each backup host, by its store id and their grade.
@@ -302,7 +315,7 @@ class BackupTable:
         for index in (0,) if inherited else range(1, SLOTS):
             for slot, partitions in group_by_word(self._read_column(index)).items():
                 store = self.words[(slot & _ROW_MASK) * ROW_WORDS]
-                name = store, Grade(slot >> _ROW_BITS)
+                name = store, BackupState(slot >> _ROW_BITS)
                 found.setdefault(name, set()).update(members(partitions))
         return found
 
@@ -321,13 +334,13 @@ class BackupTable:
         """Return whether a host other than *but* has a complete backup."""
         slots = self._slots[SLOTS * partition : SLOTS * (partition + 1)]
         return any(
-            slot >> _ROW_BITS == Grade.COMPLETE
+            slot >> _ROW_BITS == BackupState.COMPLETE
             and (at := (slot & _ROW_MASK) * ROW_WORDS) != but.number * ROW_WORDS
             and self.words[at + 1] == Lag.NONE
             for slot in slots
         )
 
-    def set_backup(self, partition: int, row: HostRow, grade: Grade) -> bool:
+    def set_backup(self, partition: int, row: HostRow, grade: BackupState) -> bool:
         """List a backup host, or change its grade; return False if no slot is free."""
         slots, free = self._slots, 0
         for at in range(SLOTS * (partition + 1) - 1, SLOTS * partition, -1):
@@ -348,7 +361,7 @@ class BackupTable:
                 if slots[at] & _ROW_MASK == number:
                     slots[at] = 0
 
-    def inherit(self, partition: int, row: HostRow, grade: Grade) -> None:
+    def inherit(self, partition: int, row: HostRow, grade: BackupState) -> None:
         """List the host that a partition has come from as a backup host."""
         self._slots[SLOTS * partition] = grade << _ROW_BITS | row.number
         if grade and row.lag == Lag.SKIPPED:  # It has just answered.

@@ -83,6 +83,8 @@ HOSTS: Final = 512
 """Other hosts that a store can track."""
 
 WATCHERS: Final = 64
+UNSENT_COUNTS: Final = 256
+MAX_UNSENT: Final = 255
 """Nodes of a host that can send invalidations to readers on other hosts."""
 
 CLOSED: Final = 2**64 - 1
@@ -141,6 +143,7 @@ class SharedHeader:
     RESTARTING: Final = 27
     FOLLOWED_AT: Final = 28  # The monotonic second when a handover last read the log.
     SERVER: Final = 29  # The process that starts the workers; see host/lingering.py.
+    UNSENT: Final = 32  # `UNSENT_COUNTS` bytes; see `Store.request_push`.
     SEGMENTS: Final = 112
     TAG_ROWS: Final = 113  # Rows in each half of the table of recent tags.
     SURVEYED: Final = 114  # The monotonic second of the last background survey.
@@ -218,6 +221,9 @@ class Words:
     SCRUB_EPOCH: Final = 39  # The tag epoch of the current scrub, and its position.
     SCRUB_SLOT: Final = 40
     MAIN_LOGGED: Final = 41  # The main ring's head after its last write; see stream.py.
+    PUSH_AT: Final = (
+        42  # The `measure_log` from which writers wake the backups' sender.
+    )
     BONUS: Final = 44  # See policy.py.
     EVICTED: Final = 45  # Two counts each: of rank 0, and of the other ranks.
     RETURNED: Final = 47
@@ -405,3 +411,8 @@ class SharedWord(Generic[Number]):
 
     def __set__(self, instance: Any, value: Number) -> None:
         getattr(instance, self._view)[self._number] = value
+
+
+def measure_log(header: memoryview[int]) -> int:
+    """Return how far a segment's rings have advanced, in bytes of the small one."""
+    return header[SMALL + Ring.HEAD] + header[MAIN + Ring.HEAD] // 8

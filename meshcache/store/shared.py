@@ -76,6 +76,7 @@ class Shared:
         "processes",
         "removed",
         "tags",
+        "unsent",
         "watchers",
         "words",
         "written",
@@ -106,6 +107,7 @@ class Shared:
         self.processes: Final = words(at.PROCESSES_AT, 4 * at.PROCESSES)
         self.hosts: Final = words(at.HOSTS_AT, 2 * at.HOSTS)
         self.watchers: Final = words(at.WATCHERS_AT, at.WATCHERS)
+        self.unsent: Final = whole[8 * SharedHeader.UNSENT :][: at.UNSENT_COUNTS]
         self.generations: Final = words(at.GENERATIONS_AT, PARTITIONS)
         self.floors: Final = words(at.FLOORS_AT, PARTITIONS)
         self.removed: Final = words(at.REMOVED_AT, PARTITIONS)

@@ -44,6 +44,7 @@ from meshcache.store.layout import (
     INCOMPLETE,
     LEAVING_BIT,
     MAIN,
+    MAX_UNSENT,
     ROW_WORDS,
     SMALL,
     Layout,
@@ -51,6 +52,7 @@ from meshcache.store.layout import (
     Row,
     SharedHeader,
     Words,
+    measure_log,
 )
 from meshcache.store.partitions import split_by_segment, with_floor
 from meshcache.store.record import Carried, Entry
@@ -297,7 +299,7 @@ class Store:
         """
         arguments = key, hashed, value, expires, now, wall_ns, expected, deadline
         code: int = yield from self.call(hashed >> self.shift, "write", arguments)
-        self.notify_watchers()
+        self.check_log(hashed >> self.shift)
         return code
 
     def write_many(  # noqa: PLR0917 - likewise
@@ -330,7 +332,7 @@ class Store:
         except LockUnavailable:
             pass
         finally:  # Also if the caller gives up half-way.
-            self.notify_watchers()
+            self.request_push()
         return outcomes
 
     def acquire_lease(
@@ -351,8 +353,6 @@ class Store:
         Raises:
             LockUnavailable: the lock's holder is paused. The lease then times out.
         """
-        partition = hashed >> PARTITION_SHIFT
-        generation = self.shared.generations[partition]
         covers = self.shared.closures.covers_load
         if end[0] is not None and covers(key, end[0], lease.version, end[2], end[3]):
             end = None, 0.0, *end[2:4], None  # A waiter loads next.
@@ -363,10 +363,7 @@ class Store:
             # There is no memory for the value. Release the waiters all the same.
             bare = lease, key, hashed, None, 0.0, *end[2:4], None
             yield from self.call(hashed >> self.shift, "finish", bare)
-        # A new key is in no near cache, but its backup needs it.
-        moved = self.shared.generations[partition] != generation
-        if moved or self.shared.words[SharedHeader.COPIER]:
-            self.notify_watchers()
+        self.request_push(hashed)
         return code
 
     # --- between hosts -----------------------------------------------------------
@@ -604,6 +601,7 @@ class Store:
             version = self.new_version(time_ns())
             self.shared.invalidate_all(version, self._number())
             self.stamps.reset_all()
+            self.request_push()
             if not self._is_mark_blocked:
                 _log.warning(
                     "This host's store was emptied: a paused process held the lock "
@@ -612,7 +610,6 @@ class Store:
             self._is_mark_blocked = True
         else:
             self._is_mark_blocked = False
-        self.notify_watchers()
 
     # --- other callers' loads --- ------------------------------------------------
 
@@ -653,16 +650,41 @@ class Store:
         for partition in dropped:
             floors[partition] = with_floor(floors[partition], version)
         self.invalidate_near(dropped)
-        self.notify_watchers()
+        self.request_push()
 
-    # --- nodes that have readers on other hosts ------------------------------------
+    # --- waking the node that sends the backups ----------------------------------
 
     def watch(self, slot: int, port: int) -> None:
-        """Register a node's port to be notified of the next write."""
+        """Register a node's port to be notified when the next push is due."""
         self.shared.watchers[slot] = port
         self.shared.words[SharedHeader.WATCHED] = 1
 
-    def notify_watchers(self) -> None:
+    def request_push(self, hashed: int | None = None) -> None:
+        """Have the stream send a change that no writer sends; by default all changes.
+
+        Each backup host has a count of those, which its store id selects.
+        """
+        if not self.shared.words[SharedHeader.COPIER]:
+            return
+        unsent = self.shared.unsent
+        if hashed is None:
+            unsent[:] = bytes([MAX_UNSENT]) * len(unsent)
+        else:
+            for store in self.backups.list_awaited(hashed >> PARTITION_SHIFT):
+                at = store % len(unsent)
+                unsent[at] = min(unsent[at] + 1, MAX_UNSENT)
+        self._notify_watchers()
+
+    def check_log(self, number: int) -> None:
+        """Have the stream read a segment's log, before writers overwrite it."""
+        header, is_watched = (
+            self.headers[number],
+            self.shared.words[SharedHeader.WATCHED],
+        )
+        if is_watched and measure_log(header) >= header[Words.PUSH_AT]:
+            self._notify_watchers()
+
+    def _notify_watchers(self) -> None:
         """Notify each registered node once."""
         shared = self.shared
         if not shared.words[SharedHeader.WATCHED]:

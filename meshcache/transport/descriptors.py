@@ -30,8 +30,8 @@ MIN_LIMIT: Final = 128
 DESCRIPTOR_DIRECTORY: Final = "/dev/fd"
 """Where Linux, macOS and the BSDs list a process's descriptors."""
 
-DESCRIPTORS_PER_MEMBER: Final = 16
-"""The most that one member needs: eleven for its links, and some for requests."""
+DESCRIPTORS_PER_HOST: Final = 16
+"""What one other host needs: five for the links, and some for requests."""
 
 _log = logging.getLogger("meshcache.transport")
 
@@ -71,10 +71,10 @@ class Descriptors:
             _log.warning(
                 "this process has a limit of %d open files and is using %d, so each "
                 "new connection to a member now closes another, which is slow and may "
-                "fail; raise the limit (ulimit -n) by %d for each member of the "
+                "fail; raise the limit (ulimit -n) by %d for each host of the "
                 "cluster",
                 limit,
                 used,
-                DESCRIPTORS_PER_MEMBER,
+                DESCRIPTORS_PER_HOST,
             )
         return short

@@ -11,7 +11,7 @@ directly from and to the store.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from struct import Struct
 from typing import Final, NamedTuple
 
@@ -67,3 +67,40 @@ def decode_block(block: bytes, position: int = 0) -> Iterator[BlockRecord]:
             raise ValueError("malformed replication block")
         key, value = block[key_at:value_at], block[value_at:position]
         yield BlockRecord(key, value, version, ttl, flags, rank)
+
+
+def _locate_records(block: bytes) -> Iterator[tuple[int, int, int, bool]]:
+    """Yield the start, the value's start, the end and the liveness of each record."""
+    start = 0
+    while start < len(block):
+        _, _, key_size, size, _, ttl = _HEADER.unpack_from(block, start)
+        value_at = start + HEADER_BYTES + key_size
+        yield start, value_at, value_at + size, ttl > 0
+        start = value_at + size
+
+
+def strip_values(blocks: Iterable[bytes]) -> tuple[tuple[bytes, ...], bytes]:
+    """Return the tombstones of each block, and one of the rest without values."""
+    tombstones, outline = list[bytes](), list[bytes]()
+    for block in blocks:
+        dead = []
+        for at, value_at, end, is_live in _locate_records(block):
+            if is_live:
+                outline += block[at : at + 4], b"\0\0\0\0", block[at + 8 : value_at]
+            else:
+                dead.append(block[at:end])
+        tombstones.append(b"".join(dead))
+    return tuple(tombstones), b"".join(outline)
+
+
+def select_values(blocks: Iterable[bytes], wanted: bytes) -> tuple[bytes, ...]:
+    """Return the live records of each block, except those whose *wanted* byte is 0."""
+    flags = iter(wanted)
+    return tuple(
+        b"".join(
+            block[start:end]
+            for start, _, end, is_live in _locate_records(block)
+            if is_live and next(flags, 1)
+        )
+        for block in blocks
+    )

@@ -159,7 +159,7 @@ def pace(
 
 @contextmanager
 def start_hosts(
-    hosts: int, workers: int, redis_port: int | None = None
+    hosts: int, workers: int, redis_port: int | None = None, script: str = __file__
 ) -> Iterator[list[Worker]]:
     """Yield the workers of a cluster, host by host."""
     with socket.create_server(("127.0.0.1", 0)) as probe:
@@ -174,7 +174,7 @@ def start_hosts(
                     "MESHCACHE_RUNTIME_DIR": home,
                     "MESHCACHE_BIND": "127.0.0.1:0" if started else seed,
                 }
-                started.append(Worker(__file__, common | own))
+                started.append(Worker(script, common | own))
                 stack.callback(started[-1].close)
                 stack.callback(started[-1].kill)  # Nothing needs to be handed over.
             ask_all(started[-workers:], do="join", peers=0, redis_port=None)

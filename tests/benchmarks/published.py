@@ -3,7 +3,7 @@
     python tests/benchmarks/published.py [--traces DIR] [NAME...]
 
 Run it as root on a quiet machine. It prints each table under its command, and redraws
-the plot in `docs/explanation/`. Without `--traces`, the recorded traces are left out.
+the plots in `docs/explanation/`. Without `--traces`, the recorded traces are left out.
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ COMMANDS = {
     "operations": "bench_operations.py",
     "reads": "bench_reads.py",
     "remote": "bench_remote.py --lab",
-    "backups": "bench_remote.py --lab --backups",
+    "backups": "bench_backups.py",
+    "busiest_hour": "bench_busiest_hour.py --plot docs/explanation/busiest-hour.svg",
     "values": "bench_values.py",
     "handover": "bench_replication.py sync --entries 1000000 --size 100",
     "failing_host": "bench_failing_host.py",

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 KEYS = range(40)
 OLD = dict.fromkeys(KEYS, "old")
 
@@ -25,3 +27,9 @@ def call(mesh, host, method, *args, **keywords):
 
 def settle(mesh):
     mesh.simulator.advance_until(mesh.settled, within=60.0, every=0.2)
+
+
+def count_messages(mesh):
+    """Return how many messages of each type the engines have sent."""
+    traffic = mesh.simulator.network.traffic.values()
+    return sum((each.messages for each in traffic), Counter())

@@ -5,7 +5,7 @@ import pytest
 from meshcache.engine.replication.backup_host import BackupHost
 from meshcache.engine.replication.backup_sender import BackupSender
 from meshcache.engine.roles import TERM_SECONDS, HeldRole
-from meshcache.store.backups import Grade
+from meshcache.store.backups import BackupState
 from meshcache.store.shared import Role
 from meshcache.wire.replication import AssignBackups
 
@@ -144,7 +144,9 @@ def test_a_backup_that_a_replaced_sender_unlists_is_listed_again(
         if backup.table is table:
             monkeypatch.undo()
             hand_to_sibling(mesh, "host-0")
-            table.remove_backups(listing[backup.store, Grade.COMPLETE], backup.row)
+            table.remove_backups(
+                listing[backup.store, BackupState.COMPLETE], backup.row
+            )
 
     monkeypatch.setattr(BackupHost, step, stall_once)
     for backup in former.machine._replication.backups._backups.values():

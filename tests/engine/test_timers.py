@@ -13,7 +13,7 @@ from meshcache.clock import time_of
 from meshcache.config import Config, timers
 from meshcache.config.membership import Membership
 from meshcache.config.setting import Setting
-from meshcache.engine.cluster.hosts import MAX_DETECTION_TIME, WITNESS_SECONDS
+from meshcache.engine.cluster.hosts import CONTACT_SECONDS, MAX_DETECTION_TIME
 from meshcache.engine.context import HEARTBEAT_INTERVAL
 from meshcache.hashing import PARTITIONS
 from meshcache.membership.settings import Settings
@@ -48,7 +48,7 @@ def draw_settings(draw):
 def test_the_inequalities_hold_for_all_settings(settings, members):
     earliest = min(*settings.suspicion_bounds(members), settings.unlinked_timeout)
 
-    assert earliest > max(timers.TRUST_SECONDS, COPY_LEASE_SECONDS, WITNESS_SECONDS)
+    assert earliest > max(timers.TRUST_SECONDS, COPY_LEASE_SECONDS, CONTACT_SECONDS)
     assert earliest >= MIN_DETECTION_TIME
     assert settings.refutation_time >= timers.CONFIRMATION_SECONDS
     assert settings.detection_time > settings.suspicion_bounds(10)[1]
@@ -58,7 +58,7 @@ def test_the_constant_timers_are_in_order():
     longest_write = LIFETIME * RANGES["request_timeout"].high
 
     assert HEARTBEAT_INTERVAL < timers.TRUST_SECONDS <= timers.EARLIEST_VERDICT
-    assert max(COPY_LEASE_SECONDS, WITNESS_SECONDS) < timers.EARLIEST_VERDICT
+    assert max(COPY_LEASE_SECONDS, CONTACT_SECONDS) < timers.EARLIEST_VERDICT
     assert max(longest_write, MAX_DETECTION_TIME) <= round(time_of(GAP_MARGIN) / 1e9)
 
 

@@ -39,6 +39,7 @@ from meshcache.operations.remote.reads import read_one
 from meshcache.operations.steps import (
     CallLoader,
     SendRequests,
+    WaitForBatch,
     WaitForLease,
     WaitForTurn,
 )
@@ -496,6 +497,11 @@ class World:
                 finish(None, step)
             case WaitForTurn():
                 finish(None, step.delay)
+            case WaitForBatch(batch, end) if batch.has_ended or self._now(seat) >= end:
+                finish(None)
+            case WaitForBatch():
+                again = partial(self._start_step, seat, step, resume, context)
+                self._later(seat, 0.002, again)
             case WaitForLease():
                 finish(0, min(step.seconds, 0.01))
             case CallLoader():
@@ -663,6 +669,7 @@ class World:
             self._apply(seat, engine.serve(decode_request(frame), route, now))
         else:
             simulator.network.send_direct(seat.name, route.owner, reply, simulator.now)
+            self._wake_watchers(seat.host)
 
     def _apply(self, seat: Seat, effects: Any) -> None:
         Simulator._apply(self.simulator, seat, effects)

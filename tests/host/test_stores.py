@@ -337,6 +337,7 @@ def test_batch_write_stops_at_a_segment_that_stays_locked(path):
 
 def test_abandoned_batch_write_notifies_watchers_of_finished_writes(path):
     place = opened(open_store(path, SIZE))
+    place.store.shared.keep_logging(monotonic(), 1)
     steps = write_many(place)
     with closing(Port()) as port, held(place.store.segments[2]):
         place.store.watch(0, port.number)
@@ -348,10 +349,12 @@ def test_abandoned_batch_write_notifies_watchers_of_finished_writes(path):
     assert told
 
 
-@pytest.mark.parametrize(("before", "told"), [(None, False), (b"old", True)])
-def test_load_notifies_watchers_only_if_it_replaces_a_value(before, told):
+@pytest.mark.parametrize("told", [False, True])
+def test_load_notifies_watchers_only_if_the_log_is_followed(told):
     place, key, hashed = opened(open_private_store(SIZE)), b"c\0k", key_hash(b"c\0k")
-    version = 0 if before is None else write(place, key, before)
+    version = write(place, key, b"old")
+    if told:
+        place.store.shared.keep_logging(monotonic(), 1)
     with closing(Port()) as port:
         place.store.watch(0, port.number)
         now, wall = monotonic(), time_ns()

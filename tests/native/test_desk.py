@@ -248,7 +248,8 @@ def test_the_fill_of_a_load_that_began_in_a_closure_falls_back_to_python(
     assert began_in_closure == (bring(office, lease) is None)
 
 
-def test_a_write_reports_that_watchers_must_be_notified(office, store):
+def test_a_write_that_no_writer_backs_up_wakes_the_sender(office, store):
+    store.shared.keep_logging(monotonic(), 1)
     with expect_wakeup(store):
         assert put(office)
 

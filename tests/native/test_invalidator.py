@@ -20,7 +20,7 @@ from meshcache.store.recovery.state import RecoveryState
 from meshcache.store.tags import TagWord
 from meshcache.wire import requests
 from meshcache.wire.recovery import Invalidation, Scope
-from tests.native.office import Office, expect_wakeup
+from tests.native.office import Office
 
 EPOCH, NOW, WALL_NS = 8, 100.0, 1_700_000_000 * 10**9
 TAG = Invalidation(5, Scope.TAGS, numbers=(7,))
@@ -193,9 +193,11 @@ def test_the_server_logs_the_first_round_and_applies_both(host, ask, record):
     assert logged.at == pytest.approx(monotonic(), abs=30)
 
 
-def test_the_server_reports_an_invalidation_to_watchers(host, ask):
-    with expect_wakeup(host.store):
-        assert 2 == len(ask(requests.encode_invalidations(0, [TAG, CLEAR])))
+def test_an_invalidation_wakes_no_engine(host, ask):
+    host.store.watch(3, 9)
+
+    assert 2 == len(ask(requests.encode_invalidations(0, [TAG, CLEAR])))
+    assert 9 == host.store.shared.watchers[3]
 
 
 def test_the_server_leaves_a_request_with_an_unusual_record_to_python(host, ask):

@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshcache import sets
+from meshcache.engine.partitions.sets import read_flags
 from meshcache.hashing import PARTITIONS
 from meshcache.placement.choices import contest
 from meshcache.sets import differing, held_by, members, tally
@@ -105,6 +106,7 @@ def test_compiled_set_operations_match_python(compiled, kind):
         (sets.find_words, old, (1, top)),
         (sets.find_words, old, ()),
         (sets.find_changed, old, new),
+        (read_flags, old),
         (sets.both, some, others),
         (sets.without, some, others),
         (pack, members(some)),

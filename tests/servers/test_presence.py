@@ -20,9 +20,9 @@ SECRET = "a secret of these tests only"
 LATE = "joined the cluster only when"
 ABRUPT = "handed this host's entries over"
 
-GUNICORN = (
-    "gunicorn --workers 2 --bind 127.0.0.1:{port} --keep-alive 75 --graceful-timeout 7 "
-)
+SYNC_GUNICORN = "gunicorn --workers 2 --bind 127.0.0.1:{port} "
+GUNICORN = SYNC_GUNICORN + "--keep-alive 75 --graceful-timeout 15 "
+"""An idle connection keeps these workers running until gunicorn kills them."""
 UVICORN = "uvicorn --port {port} --timeout-worker-healthcheck 60 quiet_app:asgi "
 HYPERCORN = "hypercorn --workers 2 --bind 127.0.0.1:{port} quiet_app:asgi"
 GRANIAN = "granian --workers 2 --port {port} "
@@ -38,8 +38,8 @@ RQ = "-c quiet_app --url redis://127.0.0.1:{port}"
 
 SERVERS = {
     # The command, its nodes, and the application's style and SIGTERM handler.
-    "gunicorn": (GUNICORN + "quiet_app:wsgi", 2, "django", "chain"),
-    "gunicorn-preload": (GUNICORN + "--preload quiet_app:wsgi", 2, "flask", ""),
+    "gunicorn": (SYNC_GUNICORN + "quiet_app:wsgi", 2, "django", "chain"),
+    "gunicorn-preload": (SYNC_GUNICORN + "--preload quiet_app:wsgi", 2, "flask", ""),
     "gunicorn-gevent": (GUNICORN + "-k gevent quiet_app:wsgi", 2, "flask", ""),
     "gunicorn-preload-gevent": (
         GUNICORN + "--preload -k gevent quiet_app:wsgi",

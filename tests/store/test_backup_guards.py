@@ -7,7 +7,7 @@ import pytest
 from meshcache.hashing import key_hash, partition_of
 from meshcache.host.recovery import map_recovery
 from meshcache.host.stores import open_private_store
-from meshcache.store.backups import SLOTS, Grade, Lag
+from meshcache.store.backups import SLOTS, BackupState, Lag
 from meshcache.store.changes import Clock
 from meshcache.store.recovery.purge import accept_changes
 from meshcache.store.recovery.restart import prepare_restart
@@ -41,7 +41,9 @@ def test_removing_a_backup_leaves_those_of_other_partitions(store, removed):
     table = store.backups
     for partition in 4, 5, 6:
         for host in HOSTS[: SLOTS - 1]:
-            assert table.set_backup(partition, table.find_row(host), Grade.COMPLETE)
+            assert table.set_backup(
+                partition, table.find_row(host), BackupState.COMPLETE
+            )
 
     table.remove_backups([5], table.find_row(removed))
 
@@ -53,7 +55,7 @@ def test_removing_a_backup_leaves_those_of_other_partitions(store, removed):
 def test_a_backup_that_has_missed_writes_does_not_count_as_complete(store, lag):
     table = store.backups
     backup, other = map(table.find_row, HOSTS[:2])
-    table.set_backup(5, backup, Grade.COMPLETE)
+    table.set_backup(5, backup, BackupState.COMPLETE)
     backup.lag = lag
 
     assert (lag is Lag.NONE) == table.has_complete_backup(5, but=other)

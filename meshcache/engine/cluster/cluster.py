@@ -83,7 +83,7 @@ class Cluster:
         self.doubted: Final = Signal[[bool]]()
         self.is_checking_health = False
         self._doubts = 0, 0
-        self.peers: Final = Peers()
+        self.peers: Final = Peers(context.me.node_id)
         peers = self.peers
         self.swim: Final = Swim(context.me, Settings.of(context.config), context.rng)
         self.liveness: Final = Liveness(context, peers, self.swim)

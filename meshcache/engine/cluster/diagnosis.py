@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from meshcache.store.backups import Ailment
+from meshcache.store.backups import WithdrawReason
 
 CONFIRMING_TIMEOUTS: Final = 2
 CAUTIOUS_TIMEOUTS: Final = 5
@@ -37,7 +37,7 @@ class Evidence(NamedTuple):
     have_open_port: int = 0
     regard_as_alive: int = 0
     regard_as_dead: int = 0
-    ailment: int = Ailment.NONE
+    ailment: int = WithdrawReason.NONE
     has_stalled: bool = False
     has_backups: bool = False
 
@@ -49,12 +49,12 @@ class Evidence(NamedTuple):
 class Diagnosis(NamedTuple):
     """A reason to withdraw, and the request timeouts for which it must persist."""
 
-    ailment: Ailment
+    ailment: WithdrawReason
     timeouts: int = 0
 
 
 def diagnose(evidence: Evidence) -> Diagnosis:
-    """Return why a host must withdraw, or `Ailment.NONE`.
+    """Return why a host must withdraw, or `WithdrawReason.NONE`.
 
     Room matters only if the host still answers. Otherwise nobody can use its entries
     where they are.
@@ -63,14 +63,14 @@ def diagnose(evidence: Evidence) -> Diagnosis:
         # Without backups its keys become misses. After a split, connections take time.
         is_safe = evidence.has_backups and not evidence.regard_as_dead
         timeouts = CONFIRMING_TIMEOUTS if is_safe else CAUTIOUS_TIMEOUTS
-        return Diagnosis(Ailment.UNREACHABLE, timeouts)
+        return Diagnosis(WithdrawReason.UNREACHABLE, timeouts)
     if evidence.ailment:
-        return Diagnosis(Ailment.NONE)
+        return Diagnosis(WithdrawReason.NONE)
     if has_closed_port(evidence):
-        return Diagnosis(Ailment.PORT_CLOSED, CONFIRMING_TIMEOUTS)
+        return Diagnosis(WithdrawReason.PORT_CLOSED, CONFIRMING_TIMEOUTS)
     if _keeps_failing(evidence) and evidence.have_room == evidence.asked:
-        return Diagnosis(Ailment.FAILING)
-    return Diagnosis(Ailment.NONE)
+        return Diagnosis(WithdrawReason.FAILING)
+    return Diagnosis(WithdrawReason.NONE)
 
 
 def has_closed_port(evidence: Evidence) -> bool:
@@ -82,7 +82,7 @@ def has_closed_port(evidence: Evidence) -> bool:
 def _is_unreachable(evidence: Evidence) -> bool:
     if not evidence.is_majority(evidence.cannot_reach):
         return False
-    if evidence.ailment == Ailment.UNREACHABLE:
+    if evidence.ailment == WithdrawReason.UNREACHABLE:
         return evidence.regard_as_alive > 0  # It must report its death again.
     return bool(evidence.ailment) or evidence.is_majority(evidence.can_spare)
 

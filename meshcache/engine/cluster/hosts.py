@@ -32,7 +32,7 @@ UNSEEN_HOST_TIMEOUT: Final = 10.0
 SIBLING_LAG: Final = 2.0
 """Seconds by which a node may learn later than its siblings that a host has left."""
 
-WITNESS_SECONDS: Final = 2.0
+CONTACT_SECONDS: Final = 2.0
 """Less than any suspicion lasts. Hosts gossip about it during that time."""
 
 MAX_DETECTION_TIME: Final = 30.0
@@ -191,7 +191,7 @@ class Hosts:
                     store,
                     self.find_last_version(store),
                     self._context.wall_ns,
-                    has_witness=self._has_witness(store),
+                    has_heard_others=self._has_heard_others(store),
                 )
 
         def track(present: Collection[int]) -> None:
@@ -205,9 +205,9 @@ class Hosts:
         if lost:
             yield from self._manager.restart_histories(self._context.wall_ns)
 
-    def _has_witness(self, lost: int) -> bool:
+    def _has_heard_others(self, lost: int) -> bool:
         """Return whether a third host was heard from while one was suspected."""
-        since = self._context.now - WITNESS_SECONDS
+        since = self._context.now - CONTACT_SECONDS
         heard = {store for store, at in self._peers.contacts.items() if at > since}
         return bool(heard - {lost, self._store.shared.host})
 

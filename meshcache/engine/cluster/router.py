@@ -15,10 +15,11 @@ from meshcache.engine.effects import TableChanged
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.hashing import partition_of
 from meshcache.membership.machine import Swim
-from meshcache.model import host_id_of
+from meshcache.model import Member, host_id_of
 from meshcache.placement.placement import Placement
 from meshcache.placement.table import NO_HOST, Table
 from meshcache.sets import both, differing, held_by, members, without
+from meshcache.store.layout import HOSTS
 from meshcache.store.partitions import State
 from meshcache.store.store import StoreSteps
 
@@ -27,6 +28,13 @@ STEP_PAUSE: Final = 0.002, 0.012
 
 A step blocks its process for a millisecond, and siblings must not all block at once.
 """
+
+
+def _limit_owners(members: Iterable[Member]) -> list[Member]:
+    """Return those of the hosts that a store can list. The others work as clients."""
+    owners = [member for member in members if member.routable]
+    stores = {*sorted({member.store for member in owners})[:HOSTS]}
+    return [member for member in owners if member.store in stores]
 
 
 @final
@@ -163,7 +171,7 @@ class Router:
         placement = self._placement
         while self._stale:
             yield 0.0  # Recompute once for all messages of this turn.
-            while not placement.ready(members := self._swim.owners()):
+            while not placement.ready(members := _limit_owners(self._swim.owners())):
                 yield STEP_PAUSE[0]
             self._stale = False
             old, table = self.table, placement.update(members)

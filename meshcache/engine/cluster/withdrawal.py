@@ -25,7 +25,7 @@ from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.tasks import Gather
 from meshcache.model import State, host_id_of
 from meshcache.placement.forecast import forecast_shares
-from meshcache.store.backups import Ailment
+from meshcache.store.backups import WithdrawReason
 from meshcache.store.headroom import estimate_max_share
 from meshcache.wire.outgoing import Route
 from meshcache.wire.recovery import LACKS_ROOM, PORT_CLOSED, CheckHealth, Health
@@ -53,9 +53,9 @@ MIN_TIMEOUT: Final = 1.0
 """A shorter `request_timeout` does not make a host count as unreachable sooner."""
 
 _REASONS: Final[dict[int, str]] = {
-    Ailment.FAILING: "it has stopped answering twice within a minute",
-    Ailment.UNREACHABLE: "the other hosts cannot connect to it",
-    Ailment.PORT_CLOSED: "the other hosts cannot connect to its data port",
+    WithdrawReason.FAILING: "it has stopped answering twice within a minute",
+    WithdrawReason.UNREACHABLE: "the other hosts cannot connect to it",
+    WithdrawReason.PORT_CLOSED: "the other hosts cannot connect to its data port",
 }
 
 
@@ -83,7 +83,7 @@ class Withdrawal:
         self._is_due = False
         self._stalled_at = self._doubted_at = self._complaint_at = -NEVER
         self._timeout = max(context.config.request_timeout, MIN_TIMEOUT)
-        self._suspected, self._suspected_since = Ailment.NONE, NEVER
+        self._suspected, self._suspected_since = WithdrawReason.NONE, NEVER
         self._was_empty = False
         self._max_share, self._measured_at = 0.0, -NEVER
         self.withdrawn: dict[int, str] = {}
@@ -246,7 +246,7 @@ class Withdrawal:
         else:
             self._withdraw(ailment)
 
-    def _withdraw(self, ailment: Ailment) -> None:
+    def _withdraw(self, ailment: WithdrawReason) -> None:
         context, table = self._context, self._store.backups
         if not table.ailment:
             is_relapse = context.now < table.out_until_ms / 1000 + LONGEST_ABSENCE
@@ -256,11 +256,11 @@ class Withdrawal:
             )
             context.counters.withdrawals += 1
         table.ailment = ailment
-        self._suspected = Ailment.NONE
+        self._suspected = WithdrawReason.NONE
         self._extend_absence()
         self._cluster.probation.begin()
         self._check_soon(0.0)
-        if ailment is Ailment.UNREACHABLE:
+        if ailment is WithdrawReason.UNREACHABLE:
             steps = self._manager.make_dormant(MAX_VERSION)
             context.run(steps, lambda _dormant: self._cluster.resign())
 
@@ -278,7 +278,7 @@ class Withdrawal:
             return
         if evidence.asked:
             # A host that writers cannot connect to is no use as a backup either.
-            least = 1 if table.ailment == Ailment.PORT_CLOSED else MIN_OWNERS
+            least = 1 if table.ailment == WithdrawReason.PORT_CLOSED else MIN_OWNERS
             is_needed = bool(replies) and all(r.owner_count < least for r in replies)
         else:  # If the other owners are dead, this host may be the one that is cut off.
             has_dead = any(m.state is State.DEAD and m.weight for m in members)
@@ -287,7 +287,7 @@ class Withdrawal:
                 end_ms = int((self._context.now + timeout) * 1000)
                 table.out_until_ms = min(table.out_until_ms, end_ms)
         if is_needed or self._context.now >= table.out_until_ms / 1000:
-            table.ailment = Ailment.NONE
+            table.ailment = WithdrawReason.NONE
             table.out_until_ms = int(self._context.now * 1000)
             self._cluster.probation.end()
 

@@ -84,10 +84,10 @@ class Backlogs:
         for cursor in cursors:
             peers = self._peers.list_usable(host_id_of(cursor.store))
             # Once it is told that it was replaced, it serves nothing.
-            is_due = peers and not self._upstreams.is_untold(peers[0].member)
+            is_due = peers and not self._upstreams.is_unfenced(peers[0].member)
             if is_due and cursor.store not in self._sending:
                 self._sending.add(cursor.store)
-                self._send_next(cursor, self._context.rng.choice(peers))
+                self._send_next(cursor, peers[0])
 
     def _send_next(self, cursor: Cursor, peer: Peer) -> None:
         context = self._context

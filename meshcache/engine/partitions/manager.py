@@ -26,7 +26,7 @@ from meshcache.hashing import PARTITIONS
 from meshcache.model import host_id_of
 from meshcache.placement.placement import Placement
 from meshcache.sets import both, members
-from meshcache.store.backups import Grade, HostRow, Reunion
+from meshcache.store.backups import BackupState, HostRow, Rejoin
 from meshcache.store.changes import Clock
 from meshcache.store.layout import (
     ARRIVING_BIT,
@@ -58,7 +58,7 @@ GAP_LIFETIME: Final = version_at(3600 * 10**9)
 
 _LEFTOVERS: Final = frozenset({State.LEAVING, State.PRECOPY})
 
-Keeper = tuple[HostRow, Grade]
+Keeper = tuple[HostRow, BackupState]
 """The host that keeps a partition which it has released, and that backup's grade."""
 
 Change = Callable[[int, int], int]
@@ -159,16 +159,16 @@ class PartitionManager:
         yield from self._transition(moving, change)
 
     def orphan_backups(
-        self, dead: int, version: int, wall_ns: int, *, has_witness: bool
+        self, dead: int, version: int, wall_ns: int, *, has_heard_others: bool
     ) -> StoreSteps[None]:
         """Record a death, and mark what it has left here, before the list changes.
 
-        *version* is that of the last contact with the host. This one *has_witness* if
-        it has just heard from a third.
+        *version* is that of the last contact with the host. This one *has_heard_others*
+        if it has just heard from a third.
         """
         if (row := self.store.backups.find_row(dead)) is not None:
             row.lost_version = version
-            row.reunion = Reunion.AT_FAULT if has_witness else 0
+            row.rejoin = Rejoin.AT_FAULT if has_heard_others else 0
             row.dead_version = self.store.new_version(wall_ns)
         yield from self._mark_orphans(dead, lambda: True)
 
@@ -182,7 +182,7 @@ class PartitionManager:
         backups = members(self.ownership.find_backups_of([restarted]))
         row = self.store.backups.find_row(restarted)
         if backups and row is not None and is_allowed():
-            row.reunion |= Reunion.AT_FAULT
+            row.rejoin |= Rejoin.AT_FAULT
             self._lineage.clear_gaps(backups)
         return self._mark_orphans(restarted, is_allowed)
 
@@ -277,7 +277,7 @@ class PartitionManager:
                 return word
             self._ledger.clear_marks(partition)
             self._ledger.record_sender(partition, sender)
-            table.grades[partition] = Grade.INHERITED
+            table.grades[partition] = BackupState.INHERITED
             return apply_event(word, PartitionEvent.COPY)
 
         released = [] if row is None else table.list_released_to(row, leaving)
@@ -509,7 +509,7 @@ class PartitionManager:
         is_served = self.store.shared.is_served(partition)
         if earlier is not None and earlier.store != row.store and not earlier.is_dead:
             # It would keep the entries that this second merge discards.
-            table.inherit(partition, earlier, Grade.FILLING)
+            table.inherit(partition, earlier, BackupState.FILLING)
         elif not is_served or not table.has_complete_backup(partition, but=row):
             table.inherit(partition, row, grade)
 

@@ -2,7 +2,7 @@
 
 It keeps them if it can learn everything that was invalidated while it was stopped:
 
-- from a *witness*, a host that it knew then, and that has been running since; or
+- from one host that it knew then, and that has been running since; or
 - from all hosts together, if none that may have run since then is missing.
 
 Either way it first gets the other hosts' backlogs. If it discards, it joins like a new

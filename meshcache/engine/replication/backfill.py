@@ -24,7 +24,7 @@ from meshcache.engine.replication.follower import (
 from meshcache.engine.replication.merging import Merge, ReleasedPartitions
 from meshcache.engine.roles import HeldRole
 from meshcache.hashing import key_hash
-from meshcache.store.backups import Grade
+from meshcache.store.backups import BackupState
 from meshcache.store.layout import SEGMENTS
 from meshcache.store.partitions import State, split_by_segment
 from meshcache.store.record import MAX_KEY_BYTES
@@ -86,7 +86,7 @@ class Backfill(Follower):
             if not released.isdisjoint(other.merge.partitions):
                 self._is_contested = other._is_contested = True  # noqa: SLF001
         keeper = yield from self.find_keeper(
-            Grade.INHERITED if self._is_contested else Grade.COMPLETE
+            BackupState.INHERITED if self._is_contested else BackupState.COMPLETE
         )
         return (yield from self.merge.receive(release, orphans, keeper))
 
@@ -130,7 +130,7 @@ class Backfill(Follower):
             elif now < until:
                 context.timers.at(now + RETRY_DELAY, check)
 
-        self._store.notify_watchers()
+        self._store.request_push()
         check(context.now)
 
     def store(self, blocks: Sequence[bytes]) -> StoreSteps[None]:

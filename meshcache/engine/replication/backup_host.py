@@ -10,7 +10,7 @@ from typing import Final, NamedTuple, TypeAlias, final
 
 from meshcache.clock import NEVER
 from meshcache.engine.replication.follower import FlowControl
-from meshcache.store.backups import BackupTable, Grade, HostRow
+from meshcache.store.backups import BackupState, BackupTable, HostRow
 from meshcache.store.partitions import pack, split_by_segment
 from meshcache.store.stream import StreamBatch
 from meshcache.wire.replication import SNAPSHOT_DONE, StreamCursor
@@ -38,7 +38,7 @@ class BackupHost:
         targets: those of them for which it is the final backup host.
         offered: those that it has from before, and can keep without starting over.
         kept: those that it has agreed to keep, and that follow the log.
-        complete, inherited: the offered or kept ones with that `Grade`.
+        complete, inherited: the offered or kept ones with that `BackupState`.
         unsent: those of them whose snapshot has not been sent.
         incomplete: those of the unsent ones that are targets, and so get it now.
         invalid: those that were forgotten since the last assignment was sent.
@@ -54,10 +54,12 @@ class BackupHost:
         has_progressed: whether the ledger lacks the start or the end of a snapshot.
         announced: the last term that it has confirmed, and whether it was current.
         description, described: what it should be told, and has confirmed in which term.
-        is_checked: whether it has answered a batch since its last assignment.
+        is_checked: whether it has answered a batch since it last needed a check.
+        checked_at: when it last had its turn at one.
         max_bytes, max_value: the host's limits; 0 until it has reported them.
         busy: whether a request or a timer is pending.
-        idle: whether the last check, too, found nothing to send.
+        is_push_due: whether its log must be read now, and not at the next check.
+        unsent_changes: about how many changes in that log no writer has sent.
         doubted_at: when the host may have restarted, which drops its backups.
         behind_since: when it was first found to be behind.
     """
@@ -90,12 +92,14 @@ class BackupHost:
     has_progressed: bool = False
     announced: tuple[int, bool] = 0, False
     description: Description = 0, frozenset(), frozenset()
-    described: object = None
+    described: tuple[int, Description] | None = None
     is_checked: bool = False
+    checked_at: float = -NEVER
     max_bytes: int = 0
     max_value: int = 0
     busy: bool = False
-    idle: bool = False
+    is_push_due: bool = True
+    unsent_changes: int = 0
     assigned_at: float = -NEVER
     replied_at: float = -NEVER
     doubted_at: float = -NEVER
@@ -111,18 +115,35 @@ class BackupHost:
         """Whether the host has replied since it started, and has missed no write."""
         return self.replied_at != -NEVER and not self.row.lag
 
+    @property
+    def is_steady(self) -> bool:
+        """Whether it has all its backups, and writers send it their changes."""
+        return self.agreed and not self.incomplete and not self.row.lag
+
+    def needs_description(self, term: int) -> bool:
+        """Return whether it has yet to hear of something that it has gained."""
+        if self.described is None or self.described[0] != term:
+            return True
+        if self.described[1] is self.description:
+            return False
+        (among, served, complete), told = self.description, self.described[1]
+        if among != told[0] or not (served <= told[1] and complete <= told[2]):
+            return True
+        self.described = term, self.description
+        return False
+
     def count_finished(self) -> int:
         """Return how many targets have had their snapshot; 0 until it has agreed."""
         if self.description[0]:  # A repeated snapshot does not count.
             return len(self.targets)
         return len(self.targets) - len(self.incomplete) if self.agreed else 0
 
-    def offer(self, partitions: Iterable[int], grade: Grade) -> None:
+    def offer(self, partitions: Iterable[int], grade: BackupState) -> None:
         """Record that the host has backups of this *grade*, and is listed for them."""
         self.listed.update(partitions := {*partitions})
-        if grade is not Grade.FILLING:
+        if grade is not BackupState.FILLING:
             self.offered |= partitions
-            (self.complete if grade is Grade.COMPLETE else self.inherited).update(
+            (self.complete if grade is BackupState.COMPLETE else self.inherited).update(
                 partitions
             )
         self.agreed, self.changed = False, True
@@ -132,7 +153,7 @@ class BackupHost:
         self.invalid |= partitions
         if known := partitions & self.listed:
             for partition in known:
-                self.table.set_backup(partition, self.row, Grade.FILLING)
+                self.table.set_backup(partition, self.row, BackupState.FILLING)
             self.offered -= known
             self._set_kept(self.kept - known)
             self.agreed = False
@@ -161,7 +182,7 @@ class BackupHost:
         valid = (present & self.wanted) - self.invalid
         started = assignment.offered & self.offered & valid
         for partition in assignment.empty & valid:
-            if self.table.set_backup(partition, self.row, Grade.FILLING):
+            if self.table.set_backup(partition, self.row, BackupState.FILLING):
                 started.add(partition)
         self.offered -= (assignment.offered - renewed) | gone
         self.listed |= started
@@ -215,7 +236,7 @@ class BackupHost:
                     *split_by_segment(self.incomplete, self.segments).get(segment, ())
                 }
                 for partition in done - self.complete:
-                    self.table.set_backup(partition, self.row, Grade.COMPLETE)
+                    self.table.set_backup(partition, self.row, BackupState.COMPLETE)
                     self.changed = True
                 self.complete |= done
                 self.inherited -= done

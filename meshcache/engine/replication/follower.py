@@ -21,7 +21,7 @@ from meshcache.engine.cluster.peers import Peer
 from meshcache.engine.context import Context
 from meshcache.engine.partitions.manager import Keeper, PartitionManager
 from meshcache.engine.roles import HeldRole
-from meshcache.store.backups import Grade
+from meshcache.store.backups import BackupState
 from meshcache.store.displaced import count_evictions, record_displaced
 from meshcache.store.partitions import State, encode_words, pack, split_by_segment
 from meshcache.store.store import LockUnavailable, StoreSteps
@@ -131,7 +131,9 @@ class Follower(ABC):
         """Return whether this node still moves partitions; a sibling may take over."""
         return self._role.is_held and self._role.term == self._term
 
-    def find_keeper(self, grade: Grade = Grade.COMPLETE) -> StoreSteps[Keeper | None]:
+    def find_keeper(
+        self, grade: BackupState = BackupState.COMPLETE
+    ) -> StoreSteps[Keeper | None]:
         """Return the source, if it can keep what it releases as a backup."""
         peers, store = self._peers.list_on_host(self.host_id), self._store
         if not (self._context.config.replicas and peers):
@@ -278,7 +280,7 @@ def confirm_taken(
 ) -> None:
     """Let a host drop partitions that it has handed over, unless they are inherited."""
     store = manager.store
-    store.notify_watchers()  # The backups must follow.
+    store.request_push()  # The backups must follow.
     if source is not None:
         row = store.backups.find_row(source.member.store)
         is_kept = store.backups.has_entries_at

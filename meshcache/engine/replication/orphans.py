@@ -25,9 +25,15 @@ from meshcache.engine.cluster.liveness import extend_if_busy
 from meshcache.engine.context import Context
 from meshcache.engine.dispatch import Dispatch
 from meshcache.engine.partitions.manager import PartitionManager
+from meshcache.engine.replication.decisions import (
+    BackupRank,
+    Holding,
+    Verdict,
+    judge_orphan,
+)
 from meshcache.engine.roles import HeldRole
 from meshcache.model import host_id_of
-from meshcache.store.backups import Grade, HostRow
+from meshcache.store.backups import BackupState, HostRow
 from meshcache.store.partitions import (
     State,
     decode_words,
@@ -137,7 +143,7 @@ class Orphans:
     def _get_grade(self, partition: int) -> int:
         """Return a backup's grade. A released partition is merged, so it wins."""
         if self._store.shared.get_state(partition) is State.LEAVING:
-            return max(Grade) + 1
+            return max(BackupState) + 1
         return self._store.backups.grades[partition]
 
     def _record(self, check: _Check, store: int) -> None:
@@ -164,7 +170,8 @@ class Orphans:
 
     def _compare(self, route: Route, request: CompareBackups) -> None:
         table, shared = self._store.backups, self._store.shared
-        row, obsolete, unmerged = table.find_row(request.owner), [], list[int]()
+        row = table.find_row(request.owner)
+        found = {verdict: list[int]() for verdict in Verdict}
         term = 0 if row is None else row.current_term
         theirs = decode_words(request.partitions, request.since)
         same_owner = self._ledger.find_sent_by([request.owner])
@@ -172,22 +179,17 @@ class Orphans:
         for (partition, since), grade in zip(
             theirs.items(), request.grades, strict=False
         ):
-            state = shared.get_state(partition)
-            is_later = table.since[partition] > since
-            if state is State.BACKUP and same_owner[partition]:
-                ours = table.grades[partition], term, shared.host
-                if ours > (grade, request.term, request.store):
-                    obsolete.append(partition)
-            elif state is State.BACKUP:
-                if is_later and self._ledger.is_orphaned(partition):
-                    obsolete.append(partition)
-            elif state in {State.HELD, State.LEAVING} and is_later:
-                obsolete.append(partition)
-            elif state is State.HELD or (
-                state is State.LEAVING
-                and not (grade == Grade.FILLING and partition in released)
-            ):
-                unmerged.append(partition)
+            rank = BackupRank(table.grades[partition], term, shared.host)
+            here = Holding(
+                shared.get_state(partition),
+                rank if same_owner[partition] else None,
+                is_later=table.since[partition] > since,
+                is_orphaned=self._ledger.is_orphaned(partition),
+                was_released=partition in released,
+            )
+            orphan = BackupRank(grade, request.term, request.store)
+            found[judge_orphan(orphan, here)].append(partition)
+        obsolete, unmerged = found[Verdict.OBSOLETE], found[Verdict.UNMERGED]
         failed_term = 0 if row is None else row.failed_term
         reply = BackupsCompared(
             request.rid, pack(obsolete), pack(unmerged), failed_term

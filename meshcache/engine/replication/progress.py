@@ -60,10 +60,13 @@ def update_progress(context: Context, manager: PartitionManager) -> None:
     counters.partitions_unprotected = unprotected if context.config.replicas else 0
     if context.config.replicas and shared.host_count > 1:
         held = States(store.shared.read_floors()).held.count(1)
-        finished = min(shared.backed_up, ledger.count_backups())
+        finished = min(shared.backed_up, ledger.count_resumable())
         incomplete = max(held - finished, 0) // len(store.segments)
+        is_due = any(shared.unsent) or manager.stream.is_push_due()
+        is_behind = is_due or ledger.behind_since
         for segment, cursor in enumerate(ledger.read_cursors()):
-            lag_bytes += manager.stream.measure_lag(segment, cursor)
+            if is_behind:  # Otherwise writers have sent what the log has.
+                lag_bytes += manager.stream.measure_lag(segment, cursor)
             if incomplete:
                 lag_bytes += estimate_snapshot(store, segment, incomplete)[1]
         if since := ledger.behind_since:

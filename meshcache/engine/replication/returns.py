@@ -19,7 +19,7 @@ from meshcache.engine.dispatch import Dispatch
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.replication.merging import REUNION_TIMEOUT
 from meshcache.model import host_id_of
-from meshcache.store.backups import Reunion
+from meshcache.store.backups import Rejoin
 from meshcache.wire.handover import HostReplaced
 from meshcache.wire.messages import Reason, Refused
 from meshcache.wire.outgoing import Route
@@ -64,10 +64,10 @@ class Returns:
         if row is not None and manager.ownership.replication_enabled:
             # A host that was cut off still lists those that it had not given up yet.
             is_confirmed = not manager.store.backups.unconfirmed_loss
-            has_others = is_confirmed and row.reunion & Reunion.AT_FAULT
+            has_others = is_confirmed and row.rejoin & Rejoin.AT_FAULT
             side = self._list_side() if has_others else {me}
-            fault = Reunion.AT_FAULT if len(side) > 1 else 0
-            row.reunion = Reunion.UNTOLD | fault
+            fault = Rejoin.AT_FAULT if len(side) > 1 else 0
+            row.rejoin = Rejoin.NOT_FENCED | fault
             request = partial(
                 HostReplaced, store=me, version=row.dead_version, side=(*sorted(side),)
             )
@@ -87,7 +87,7 @@ class Returns:
                 retry = partial(self._tell, store, request, until)
                 context.timers.at(context.now + RETRY_DELAY, retry)
             elif row := self._manager.store.backups.find_row(store):
-                row.reunion &= ~Reunion.UNTOLD
+                row.rejoin &= ~Rejoin.NOT_FENCED
 
         if peer is None:
             on_answer(Loss.GONE)
@@ -112,7 +112,10 @@ class Returns:
             if dormant:
                 self._cluster.hosts.reconcile()
 
-        # Or the sender could take a partition that it released for that backup.
+        # 1. The sender replaced this host, and promoted its backups.
+        # 2. This host returns, and still lists those backups.
+        # 3. The partitions that the sender releases would pass for them.
+        # So they are forgotten first.
         manager.forget_backups_on(message.store, message.version)
         others = self._list_side() - {context.me.store, *message.side}
         others -= self._cluster.upstreams.list_new_hosts()  # They took no side.

@@ -31,6 +31,7 @@ from meshcache.engine.cluster.peers import PATIENCE_SHARE, Peer
 from meshcache.engine.context import Context
 from meshcache.engine.dispatch import Dispatch, Signal
 from meshcache.engine.partitions.manager import PartitionManager
+from meshcache.engine.replication.decisions import SkipEvidence, may_skip_backup
 from meshcache.engine.roles import HeldRole
 from meshcache.engine.tasks import Gather
 from meshcache.hashing import key_hash, partition_of
@@ -177,12 +178,9 @@ class Terms:
             elif is_done:
                 row.lag = Lag.REPAIRING
                 self.skipped.emit(store)
-            is_for_all = is_sure or has_failed or not (needs_witness or is_heard)
+            evidence = SkipEvidence(is_sure or has_failed, is_heard, needs_witness)
             for done, writer in waiting:
-                has_witness = is_heard and Writer.RETRIED in writer
-                is_risky = Writer.CONDITIONAL in writer and needs_witness
-                must_retry = Writer.REMOTE in writer or (is_risky and not has_witness)
-                done(is_done and (is_for_all or not must_retry))
+                done(is_done and may_skip_backup(evidence, writer))
 
         def on_recorded(replies: dict[Peer, bool]) -> None:
             finish(is_heard=bool(replies), has_failed=bool(replies))

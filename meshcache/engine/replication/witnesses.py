@@ -184,8 +184,8 @@ class Witnesses:
         row = self._store.backups.find_row(request.store)
         nodes = self._cluster.peers.list_on_host(host_id_of(request.store))
         is_alive = any(node.member.state is State.ALIVE for node in nodes)
-        is_untold = any(self._cluster.upstreams.is_untold(n.member) for n in nodes)
-        is_replaced = is_untold or (row is not None and row.is_dead)
+        is_unfenced = any(self._cluster.upstreams.is_unfenced(n.member) for n in nodes)
+        is_replaced = is_unfenced or (row is not None and row.is_dead)
         agrees = request.hosts in {0, digest_stores(self._ownership.hosts())}
         if is_alive and agrees and not is_replaced:
             self._context.reply(route, Acknowledged(request.rid))

@@ -20,7 +20,7 @@ from meshcache.engine.context import Context
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.errors import SerializationError
 from meshcache.hashing import PARTITION_SHIFT, key_hash
-from meshcache.store.backups import Grade
+from meshcache.store.backups import BackupState
 from meshcache.store.changes import (
     NOT_OURS,
     TOO_LARGE,
@@ -205,7 +205,10 @@ def read_current(
     assigned = int.from_bytes(manager.ownership.known_host_ids[partition][:8])
     if assigned not in {owner, store.shared.host}:
         return False
-    if state_of(word) is not State.BACKUP or table.grades[partition] != Grade.COMPLETE:
+    if (
+        state_of(word) is not State.BACKUP
+        or table.grades[partition] != BackupState.COMPLETE
+    ):
         return False
     entry = store.get_any_state(key, now)
     segment = store.segments[hashed >> store.shift]
@@ -458,6 +461,8 @@ class RequestHandler:
                 yield redirect(self._context, self._manager, self._cluster, hashed)
             else:
                 store = self._store
+                if not (has_notes or bulk):
+                    store.request_push(hashed)
                 note = (
                     note_backups(store, item, result, hashed, now) if has_notes else b""
                 )

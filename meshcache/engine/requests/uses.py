@@ -57,7 +57,5 @@ class UseReports:
             by_host.setdefault(host_id, []).append(hashed)
         self._store.count_reads(by_host.pop(me, ()))
         for host_id, hashes in by_host.items():
-            peers = self._cluster.peers.list_usable(host_id)
-            if peers:
-                peer = self._context.rng.choice(peers)
+            if peer := self._cluster.peers.find_usable(host_id):
                 self._context.send(peer.member, KeysRead(tuple(hashes)))

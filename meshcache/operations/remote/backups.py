@@ -1,7 +1,7 @@
 """The caller's requests to backups: send them its writes, and read from them.
 
 The owner of a key names its backup hosts in the reply to a write, and the write returns
-once they have it. The owner's stream brings the same change a little later. Both carry
+once they have it. The owner's stream brings what writers have not sent. Both carry
 the version that the owner has assigned, so their order does not matter. A value has a
 deadline, because a backup does not keep the removals that have followed it for ever.
 
@@ -105,6 +105,20 @@ def update_backups(
         for host in each.hosts or ():
             groups.setdefault((each.owner, host), []).append(each)
     yield from _send_or_skip(runtime, groups, doubtful, are_conditional=are_conditional)
+    if unread or doubtful:
+        leave_to_stream(
+            runtime, [w for w in writes if w.must_read or w.key in doubtful]
+        )
+
+
+def leave_to_stream(runtime: Runtime, writes: Sequence[ExecutedWrite]) -> None:
+    """Have their owners send *writes* to the backups now, not at the next check."""
+    mine = runtime.store.shared.host
+    for each in writes:
+        if each.owner == mine:
+            runtime.store.request_push(each.hashed)
+    for owner in {each.owner for each in writes} - {0, mine}:
+        runtime.notify(ops.RequestPush(owner))
 
 
 def _send_or_skip(
@@ -256,6 +270,7 @@ def _renew_deadlines(runtime: Runtime, writes: list[ExecutedWrite]) -> Steps[Non
     for each, found in zip(values, current, strict=True):
         if found.version == each.version:
             each.written_at = now
+    leave_to_stream(runtime, values)  # In case a new deadline does not help.
 
 
 def _send_batches(
@@ -283,9 +298,9 @@ def _send_batches(
         if not reply:
             statuses[index] = _GONE if upstream.gone else _UNANSWERED
             continue
-        statuses[index] = reply[0][0]
-        if reply[0][0] == LATE:
-            record_time(upstream.peer, reply[0][4], monotonic())
+        statuses[index], _, _, _, their_time = reply[0]
+        if statuses[index] == LATE:
+            record_time(upstream.peer, their_time, monotonic())
     return statuses
 
 

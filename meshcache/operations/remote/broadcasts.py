@@ -5,15 +5,21 @@ which need no other host's engine or GIL. If any host cannot be asked that way, 
 not confirm in time, or names a host that was not asked, the engine runs the rounds
 again, with its retries and relays. Applying a record twice costs a miss at most. The
 outbox has the record throughout.
+
+While a process invalidates tags, its further calls collect theirs in a batch, which is
+sent next. A call never relies on rounds that began before it did.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from meshcache.clock import monotonic, time_ns
+from meshcache.engine.cluster.peers import PATIENCE_SHARE
+from meshcache.engine.cluster.upstreams import Upstream
 from meshcache.engine.ops import (
     Broadcast,
     Closed,
@@ -23,16 +29,17 @@ from meshcache.engine.ops import (
 from meshcache.engine.partitions.sets import States
 from meshcache.operations.outages import OutageWait
 from meshcache.operations.outbox import change_or_defer
-from meshcache.operations.steps import Replies, SendRequests, Steps
+from meshcache.operations.steps import Replies, SendRequests, Steps, WaitForBatch
 from meshcache.results import Unreached
+from meshcache.runtime.batches import TagBatch
 from meshcache.runtime.runtime import Runtime
 from meshcache.sets import members
 from meshcache.store.closures import CLOSURE_SECONDS
 from meshcache.store.recovery.invalidator import LogEntry
 from meshcache.store.recovery.log import Progress
-from meshcache.store.store import LockUnavailable
+from meshcache.store.store import TAG_BATCH, LockUnavailable
 from meshcache.transport.streams import PeerRequest
-from meshcache.wire.recovery import NO_TAGS, Invalidation, read_pattern
+from meshcache.wire.recovery import NO_TAGS, Invalidation, Scope, read_pattern
 from meshcache.wire.requests import HIT, INVALIDATE, decode_hosts, encode_invalidations
 
 MAX_BROADCAST_RECORDS: Final = 32
@@ -59,11 +66,63 @@ def broadcast(
     Raises:
         LockUnavailable: this process has left the store.
     """
+    wait, record = OutageWait(runtime, monotonic(), outage_timeout), records[0]
+    send = partial(_send, runtime, wait, patient=patient)
+    is_small = len(records) == 1 and 0 < len(record.numbers) < TAG_BATCH
+    if is_small and record.scope is Scope.TAGS and not _is_only_host(runtime):
+        return _share_rounds(runtime, record, (patient, outage_timeout), send)
+    return send(records)
+
+
+def _share_rounds(
+    runtime: Runtime,
+    record: Invalidation,
+    options: Hashable,
+    send: Callable[[Sequence[Invalidation]], Steps[list[Unreached]]],
+) -> Steps[list[Unreached]]:
+    """Send the tags of *record* together with those of other calls with its *options*.
+
+    The caller that sends them may stall or fail. The others then send their own.
+    """
+    batches, timeout = runtime.tag_batches, runtime.config.request_timeout
+    earlier = batches.get_newest(options)
+    if earlier is not None and earlier.add(record.numbers):
+        yield from _await_batch(runtime, record, earlier, DIRECT_TIMEOUTS * timeout)
+        return (yield from send([record])) if earlier.missed is None else earlier.missed
+    batch = batches.begin(options, record.numbers, monotonic())
+    try:
+        if earlier is not None:
+            yield from _await_batch(runtime, record, earlier, PATIENCE_SHARE * timeout)
+        merged = [Invalidation(0, Scope.TAGS, b"", t) for t in batch.close(monotonic())]
+        batch.missed = missed = yield from send(merged)
+    finally:
+        batches.end(options, batch)
+    return missed
+
+
+def _await_batch(
+    runtime: Runtime, record: Invalidation, batch: TagBatch, seconds: float
+) -> Steps[None]:
+    try:
+        if monotonic() < (until := batch.started_at + seconds):
+            yield WaitForBatch(batch, until)
+    except BaseException:
+        abandon_broadcast(runtime, [record])
+        raise
+
+
+def _send(
+    runtime: Runtime,
+    wait: OutageWait,
+    records: Sequence[Invalidation],
+    *,
+    patient: bool,
+) -> Steps[list[Unreached]]:
     entries: list[LogEntry | None] = []
     try:
         return (
             yield from _apply_everywhere(
-                runtime, records, entries, outage_timeout, patient=patient
+                runtime, records, entries, wait, patient=patient
             )
         )
     except LockUnavailable:
@@ -95,7 +154,7 @@ def _apply_everywhere(
     runtime: Runtime,
     records: Sequence[Invalidation],
     entries: list[LogEntry | None],
-    outage_timeout: float | None,
+    wait: OutageWait,
     *,
     patient: bool,
 ) -> Steps[list[Unreached]]:
@@ -111,8 +170,7 @@ def _apply_everywhere(
         record if entry is None else Invalidation(entry[0], *record[1:])
         for record, entry in zip(records, entries, strict=True)
     )
-    missed, wait = [], OutageWait(runtime, monotonic(), outage_timeout)
-    asked = set[str]()
+    missed, asked = [], list[Upstream]()
     if not (yield from _send_directly(runtime, numbered, records, started, asked)):
         while not runtime.upstreams.has_cluster and (yield from wait.pause()):
             pass
@@ -130,7 +188,8 @@ def _apply_everywhere(
         with suppress(LockUnavailable):
             for record in records:  # For what was read from those hosts meanwhile.
                 yield from recovery.invalidator.mark(record, 0, time_ns())
-    return [m._replace(unknown=True) if m.address in asked else m for m in missed]
+    addresses = {each.peer.member.data_address for each in asked} if missed else ()
+    return [m._replace(unknown=True) if m.address in addresses else m for m in missed]
 
 
 def _is_only_host(runtime: Runtime) -> bool:
@@ -143,57 +202,58 @@ def _send_directly(
     first: Sequence[Invalidation],
     second: Sequence[Invalidation],
     started: float,
-    asked: set[str],
+    asked: list[Upstream],
 ) -> Steps[bool]:
     """Run the rounds; return whether every host has confirmed them.
 
     The records of the *second* have no ids, so that they are logged once. *asked* gets
-    the addresses of the nodes that may have applied them.
+    the nodes that may have applied them.
     """
     if read_pattern(first[0]) is not None:
         return False  # It does not fit a direct request.
-    asked.update(
-        each.peer.member.data_address for each in runtime.upstreams.find_all() or ()
-    )
-    version = yield from _run_round(
-        runtime, first, runtime.store.new_version(time_ns())
-    )
+    run_round = partial(_run_round, runtime, asked)
+    version = yield from run_round(first, runtime.store.new_version(time_ns()))
     if version is None:
         return False
     apply = runtime.recovery.invalidator.apply
     for record in second:
         yield from apply(record, None, version, monotonic(), time_ns())
     newest = runtime.store.new_version(time_ns())
-    version = yield from _run_round(runtime, second, version)
+    version = yield from run_round(second, version)
     if version is None or monotonic() >= started + CLOSURE_SECONDS:
         return False
     if not runtime.ownership.awaits_backups:
         return True
     version = max(version, newest)
     yield from apply(NO_TAGS, None, version, monotonic(), time_ns())
-    return (yield from _run_round(runtime, [NO_TAGS], version)) is not None
+    return (yield from run_round([NO_TAGS], version)) is not None
 
 
 def _run_round(
-    runtime: Runtime, records: Sequence[Invalidation], version: int
+    runtime: Runtime,
+    asked: list[Upstream],
+    records: Sequence[Invalidation],
+    version: int,
 ) -> Steps[int | None]:
     """Return the greatest version of any host; None unless all have confirmed."""
     upstreams = None if runtime.closed else runtime.upstreams.find_all()
     if not upstreams:
         return None if upstreams is None else version
+    asked += upstreams
     strings = encode_invalidations(version, records)
     parts = [PeerRequest(upstream, INVALIDATE, strings) for upstream in upstreams]
     timeout = DIRECT_TIMEOUTS * runtime.config.request_timeout
     replies: Replies = yield SendRequests(parts, monotonic() + timeout)
-    is_confirmed = True
-    asked = {runtime.me.store, *(each.peer.member.store for each in upstreams)}
+    is_confirmed, listings = True, set[bytes]()
+    stores = {runtime.me.store, *(each.peer.member.store for each in upstreams)}
     for items in replies:
         # A reply ends before the first record that was not applied.
         if items and len(items) == len(records) and (last := items[-1])[0] == HIT:
             version = max(version, last[2])
-            is_confirmed &= asked.issuperset(decode_hosts(last[1]))
+            listings.add(last[1])
         else:
             is_confirmed = False
+    is_confirmed &= all(stores.issuperset(decode_hosts(each)) for each in listings)
     return version if is_confirmed else None
 
 

@@ -107,7 +107,7 @@ class CallLog:
         is_due = now >= self._warned_at + WARNING_INTERVAL
         if is_due and call.seconds >= DELAY_SECONDS and cause in _HOST_CAUSES:
             self._warned_at = now
-            host = f"host {call.host!r}" if call.host else "which is not a member now"
+            host = f"host {call.host!r}" if call.host else "whose host is not known"
             _log.warning(
                 "A call (%s in %r) waited %.1f s for its key's %s, %s. This is "
                 "logged at most once a minute; `meshcache status --slow` lists others, "

@@ -11,6 +11,9 @@ from meshcache.engine.effects import Changed
 from meshcache.host.cpu import Shortage
 from meshcache.model import Member, NodeId, State
 from meshcache.runtime.metrics.shortages import CPU_REMEDY, describe_throttling
+from meshcache.store.coherence.readers import HOST_BITS
+from meshcache.store.coherence.tables import MAX_ROWS
+from meshcache.store.layout import HOSTS
 from meshcache.transport.probes import find_open_port
 from meshcache.transport.threads import start_thread
 
@@ -41,6 +44,12 @@ _DISCARDS: Final = {
     ),
 }
 
+_SIZE_LIMITS: Final = {
+    HOST_BITS + 1: "a write also tells some hosts that have no copy of its key",
+    MAX_ROWS + 1: "some hosts get no copies, and ask the owner at every read",
+    HOSTS: "the further hosts own no keys, so their memory is unused",
+}
+
 _log = logging.getLogger("meshcache.cluster")
 
 
@@ -55,12 +64,14 @@ class IncidentLog:
         self._broken: set[bytes] = set()
         self._withdrawn: set[int] = set()
         self._has_warned_of_seeds = False
+        self._most_hosts = 0
         self._is_cut_off = self._serves_alone = False
 
     def check_member(self, member: Member, own_host_id: bytes | None) -> None:
         """Warn if *member* was the last process of another host, and did not leave."""
         if member.routable:
             self._owners[member.node_id] = member.host_id
+            self._check_size(len({*self._owners.values()}))
             return
         host_id = self._owners.pop(member.node_id, None)
         if member.state is State.DEAD and host_id not in {
@@ -75,6 +86,18 @@ class IncidentLog:
                 member.host,
                 member.address,
             )
+
+    def _check_size(self, hosts: int) -> None:
+        for limit, effect in _SIZE_LIMITS.items():
+            if self._most_hosts <= limit < hosts:
+                _log.log(
+                    logging.WARNING if limit > MAX_ROWS else logging.INFO,
+                    "the cluster has more than %d hosts, so %s. Answers stay correct; "
+                    "fewer and larger hosts would cost less",
+                    limit,
+                    effect,
+                )
+        self._most_hosts = max(self._most_hosts, hosts)
 
     def check_links(
         self, broken: Mapping[bytes, str], list_members: Callable[[], Iterable[Member]]

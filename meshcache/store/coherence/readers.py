@@ -36,8 +36,8 @@ from meshcache.store.interface import Lock
 
 BAR_SECONDS: Final = 30.0
 
-_HOST_BITS: Final = 48
-_HOSTS: Final = (1 << _HOST_BITS) - 1
+HOST_BITS: Final = 48
+_HOSTS: Final = (1 << HOST_BITS) - 1
 _U32: Final = 0xFFFF_FFFF
 _U64: Final = 2**64 - 1
 
@@ -83,11 +83,11 @@ class Renewal(NamedTuple):
 
 
 def _host_bit(row: int) -> int:
-    return 1 << row // ROW_WORDS % _HOST_BITS
+    return 1 << row // ROW_WORDS % HOST_BITS
 
 
 def _key_bit(hashed: int) -> int:
-    return 1 << _HOST_BITS + (hashed & 15)
+    return 1 << HOST_BITS + (hashed & 15)
 
 
 @final

@@ -74,7 +74,6 @@ class Invalidator:
                 store.segments, record, progress, version, now, wall_ns
             )
             if entry is not None:
-                store.notify_watchers()
                 return None if progress is None else entry
         if progress is None:
             yield from self.mark(record, version, wall_ns)

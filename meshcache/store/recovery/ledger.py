@@ -48,7 +48,15 @@ class _Word:
 class ReplicationState:
     """One node's view of the ledger. Only the backup sender records backups."""
 
-    __slots__ = ("_backups", "_requests", "_senders", "_shared", "_tenures", "words")
+    __slots__ = (
+        "_backups",
+        "_requests",
+        "_senders",
+        "_shared",
+        "_tenures",
+        "_views",
+        "words",
+    )
 
     # Times are monotonic milliseconds.
     behind_since = SharedWord[int](1)
@@ -68,6 +76,7 @@ class ReplicationState:
 
     def __init__(self, shared: Shared, memory: memoryview) -> None:
         self._shared = shared
+        self._views: dict[bytes, tuple[bytes, bytes]] = {}
         self.words: Final = memory[:PAGE].cast("Q")
         self._backups = memory[PAGE:_TENURES_AT].cast("I")
         self._tenures = memory[_TENURES_AT:_SENDERS_AT]
@@ -77,6 +86,13 @@ class ReplicationState:
     def record_progress(self, now: float) -> None:
         """Note that a handover is advancing."""
         self.sent_at = max(int(now * 1000), 0)
+
+    def _translate(self, table: bytes) -> bytes:
+        """Return a byte of *table* for each partition's marks, which rarely change."""
+        marks, known = self._tenures.tobytes(), self._views.get(table)
+        if known is None or known[0] != marks:
+            self._views[table] = known = marks, marks.translate(table)
+        return known[1]
 
     def mark_switching(self, partition: int) -> None:
         """Note that the owner of a replica is being asked to release its partition."""
@@ -88,7 +104,7 @@ class ReplicationState:
 
     def find_switching(self) -> bytes:
         """Return the set of the partitions that are marked as switching."""
-        return self._tenures.tobytes().translate(_IS_SWITCHING)
+        return self._translate(_IS_SWITCHING)
 
     def mark_stranded(self, partition: int) -> None:
         """Note that a partition was reassigned while it was changing owners."""
@@ -100,7 +116,7 @@ class ReplicationState:
 
     def find_stranded(self) -> bytes:
         """Return the set of the partitions that are marked as stranded."""
-        return self._tenures.tobytes().translate(_IS_STRANDED)
+        return self._translate(_IS_STRANDED)
 
     def record_request(self, store: int, sent_at: int) -> Callable[[], bool]:
         """Note the time of a host's request about its backups. Requires the lock.
@@ -163,7 +179,7 @@ class ReplicationState:
 
     def find_orphaned(self) -> bytes:
         """Return the set of the partitions that are marked as orphaned."""
-        return self._tenures.tobytes().translate(_IS_ORPHANED)
+        return self._translate(_IS_ORPHANED)
 
     def mark_dormant(self, partition: int) -> None:
         """Note that a leaving partition has no receiver, as after a `restart`."""
@@ -184,7 +200,7 @@ class ReplicationState:
 
     def backup_tenures(self) -> bytes:
         """Return a byte for each partition that `begin_tenure` changes."""
-        return self._tenures.tobytes().translate(_ONLY_TENURE)
+        return self._translate(_ONLY_TENURE)
 
     def read_token(self, partition: int) -> int:
         """Return a number that changes when the partition's replicas become invalid.
@@ -198,7 +214,7 @@ class ReplicationState:
         """Return `read_token` in 32 bits."""
         return _digest(self.read_token(partition), 0)
 
-    def record_backups(
+    def record_resumable(
         self,
         partitions: Iterable[int],
         backups: Iterable[tuple[int, int, int]],
@@ -219,7 +235,7 @@ class ReplicationState:
         self.record_cursors(cursors)
         self.words[_Word.SEQUENCE] = sequence + 1
 
-    def count_backups(self) -> int:
+    def count_resumable(self) -> int:
         """Return how many partitions have a backup that needs nothing but the log."""
         return find_words(self._backups.tobytes(), (0,)).count(0)
 
@@ -238,7 +254,7 @@ class ReplicationState:
             for log_id, small, main in zip(words, words, words, strict=False)
         ]
 
-    def find_backups(
+    def find_resumable(
         self, store: int, tokens: Mapping[int, int]
     ) -> tuple[set[int], list[StreamCursor]]:
         """Return the partitions with a complete backup at *store*, and the cursors."""

@@ -70,7 +70,7 @@ def purge(
         if not cursor:
             break
         yield LocalDelay(STEP_PAUSE)
-    store.notify_watchers()
+    store.request_push()
     return changed
 
 
@@ -165,6 +165,7 @@ def update_backup(store: Store, change: Item, clock: Clock) -> StoreSteps[bool]:
     if version >= Code.VERSION and state in {State.BACKUP, State.LEAVING}:
         expires = expiry_of(ttl_ms, clock.now) if ttl_ms else 0.0
         code = yield from store.merge((key, value, version, expires), *clock)
+        store.check_log(key_hash(key) >> store.shift)
         if code == Code.TOO_LARGE:  # The older value must go all the same.
             yield from _retire(store, [key])
         return code != Code.LATE
@@ -223,6 +224,7 @@ def remove_keys(store: Store, keys: Iterable[bytes], clock: Clock) -> StoreSteps
             yield from remove_replica(store, key, clock)
         if store.accepts_writes(hashed):
             yield from store.write(key, hashed, None, 0.0, *clock)
+            store.request_push(hashed)
 
 
 def remove_queued(

@@ -21,7 +21,7 @@ from meshcache.host.recovery import map_recovery
 from meshcache.host.stores import open_private_store
 from meshcache.model import host_id_of
 from meshcache.placement.placement import Placement
-from meshcache.store.backups import Grade, Reunion
+from meshcache.store.backups import BackupState, Rejoin
 from meshcache.store.changes import Clock
 from meshcache.store.partitions import State, pack
 from meshcache.store.recovery import purge
@@ -103,7 +103,7 @@ def test_a_dormant_partition_wakes_without_what_another_host_has_written(
 def test_a_merge_discards_at_once_unless_the_sender_was_outnumbered(
     manager, merge, is_minority, kept
 ):
-    manager.store.backups.find_row(OTHER_HOST).reunion = Reunion.AT_FAULT * is_minority
+    manager.store.backups.find_row(OTHER_HOST).rejoin = Rejoin.AT_FAULT * is_minority
 
     finish(merge.receive(release_rewritten(manager)))
     assert kept == read(manager)
@@ -222,7 +222,7 @@ def test_a_backup_that_a_sibling_has_released_is_not_orphaned_again(
         return transition(partitions, change)
 
     monkeypatch.setattr(manager, "_transition", release_first)
-    finish(manager.orphan_backups(OTHER_HOST, 1, CLOCK.wall_ns, has_witness=True))
+    finish(manager.orphan_backups(OTHER_HOST, 1, CLOCK.wall_ns, has_heard_others=True))
 
     assert State.LEAVING is manager.store.shared.get_state(theirs)
     assert [] == manager.ownership.review().unchecked
@@ -249,7 +249,7 @@ def test_an_abandoned_switch_drops_a_precopy(manager):
 def test_a_dormant_partition_that_no_host_has_taken_keeps_its_backup(manager):
     table, ledger = manager.store.backups, manager.recovery.ledger
     manager.ownership.replication_enabled = True
-    table.set_backup(PARTITION, table.find_row(OTHER_HOST), Grade.COMPLETE)
+    table.set_backup(PARTITION, table.find_row(OTHER_HOST), BackupState.COMPLETE)
     token = ledger.read_token(PARTITION)
     finish(manager.make_dormant(0))
 
@@ -420,7 +420,7 @@ def test_a_side_without_writes_leaves_no_unfinished_merge(manager, merge):
 
 
 def test_a_deferred_merge_keeps_an_entry_that_the_sender_has_too(manager, merge):
-    manager.store.backups.find_row(OTHER_HOST).reunion = Reunion.AT_FAULT
+    manager.store.backups.find_row(OTHER_HOST).rejoin = Rejoin.AT_FAULT
     finish(merge.receive(release_rewritten(manager)))
 
     merge.record_entry(HASHED, manager.store.read_version(KEY, HASHED))
@@ -534,11 +534,11 @@ def test_a_backup_that_is_no_longer_listed_is_not_resumed_after_a_dormancy(manag
     manager.ownership.replication_enabled = True
     cursors = [StreamCursor(1, 0, 0, SNAPSHOT_DONE)] * len(manager.store.segments)
     backup = PARTITION, ledger.read_token(PARTITION), OTHER_HOST
-    ledger.record_backups([PARTITION], [backup], cursors)
+    ledger.record_resumable([PARTITION], [backup], cursors)
 
     def find_resumable():
         tokens = {PARTITION: ledger.read_token(PARTITION)}
-        return ledger.find_backups(OTHER_HOST, tokens)[0]
+        return ledger.find_resumable(OTHER_HOST, tokens)[0]
 
     assert {PARTITION} == find_resumable()
 

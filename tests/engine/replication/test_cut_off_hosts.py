@@ -15,7 +15,7 @@ from meshcache.engine.replication.backup_receiver import BackupReceiver
 from meshcache.errors import PeerTimeout, PeerUnavailable
 from meshcache.hashing import PARTITIONS
 from meshcache.operations import writes
-from meshcache.store.backups import Ailment
+from meshcache.store.backups import WithdrawReason
 from meshcache.store.partitions import State
 from meshcache.store.recovery import purge
 from meshcache.store.store import LockUnavailable
@@ -293,7 +293,8 @@ def test_partitions_that_a_withdrawn_host_never_got_are_soon_served_again(
     on_released = Arrivals._on_released
 
     def lose_partitions(arrivals, peer, answer, done):
-        if not any(answer.given):  # An early claim is refused, and must be repeated.
+        # An early claim is refused, and must be repeated.
+        if peer.member.host == "host-2" or not any(answer.given):
             on_released(arrivals, peer, answer, done)
 
     with monkeypatch.context() as patch:
@@ -304,7 +305,7 @@ def test_partitions_that_a_withdrawn_host_never_got_are_soon_served_again(
             lambda: mesh.states("host-0")[State.LEAVING], within=9.0, every=0.05
         )
         mesh.simulator.advance(0.1)
-    mesh.simulator.seats[2].machine.withdrawal._withdraw(Ailment.FAILING)
+    mesh.simulator.seats[2].machine.withdrawal._withdraw(WithdrawReason.FAILING)
 
     is_touched, seconds = time_call(mesh, "host-0", "atouch", key, 60)
 

@@ -23,7 +23,7 @@ from meshcache.errors import PeerTimeout, PeerUnavailable
 from meshcache.hashing import PARTITIONS, key_hash, partition_of
 from meshcache.operations.remote.backups import update_backups
 from meshcache.results import ExecutedWrite
-from meshcache.store.backups import Grade, Reunion
+from meshcache.store.backups import BackupState, Rejoin
 from meshcache.store.partitions import State, encode_words, pack, unpack
 from meshcache.store.recovery.cursors import Cursor
 from meshcache.store.shared import Role
@@ -91,7 +91,7 @@ def test_a_discarded_entry_leaves_the_backup_too(mesh, key, monkeypatch):
 def test_the_stream_sends_a_change_once(mesh, key):
     sent = read_stat(mesh, "host-1", "entries_backed_up")
     call(mesh, "host-1", "aset", key, "new")
-    mesh.simulator.advance(1.0)
+    mesh.simulator.advance(12.0)
 
     assert sent + 1 == read_stat(mesh, "host-1", "entries_backed_up")
 
@@ -171,7 +171,7 @@ def test_a_backup_is_obsolete_if_a_later_owner_has_left_another(mesh, is_later):
     store.backups.since[partition] = 3 if is_later else 1
     context = SimpleNamespace(reply=lambda _route, reply: replies.append(reply))
     orphans = SimpleNamespace(_store=store, _ledger=ledger, _context=context)
-    theirs = pack([partition]), bytes([Grade.COMPLETE]), encode_words([2])
+    theirs = pack([partition]), bytes([BackupState.COMPLETE]), encode_words([2])
 
     Orphans._compare(orphans, None, CompareBackups(1, 0, 7, 8, 1, *theirs))
 
@@ -288,7 +288,7 @@ def test_a_large_store_gets_time_to_make_room_for_backups(world, monkeypatch):
     assert PARTITIONS == sum(table.protected for table in tables)
 
 
-@pytest.mark.parametrize("grade", [Grade.FILLING, Grade.COMPLETE])
+@pytest.mark.parametrize("grade", [BackupState.FILLING, BackupState.COMPLETE])
 def test_a_previous_owner_keeps_all_entries_only_beside_an_unfinished_backup(
     mesh, grade
 ):
@@ -302,7 +302,7 @@ def test_a_previous_owner_keeps_all_entries_only_beside_an_unfinished_backup(
     orphans._compare(None, CompareBackups(1, 0, 7, dead, 1, *theirs))
 
     _, reply = context.reply.call_args.args
-    assert released * (grade is Grade.COMPLETE) == unpack(reply.unmerged)
+    assert released * (grade is BackupState.COMPLETE) == unpack(reply.unmerged)
 
 
 def test_a_check_asks_a_host_again_that_has_not_answered(mesh, monkeypatch):
@@ -325,12 +325,12 @@ def test_a_dead_hosts_backups_are_kept_only_while_its_death_is_in_doubt(mesh):
 
     def is_kept(seconds, reunion):
         row.dead_version = version_at(engine._context.wall_ns - seconds * 10**9)
-        row.reunion = reunion
+        row.rejoin = reunion
         return engine._replication.backups._may_live(row)
 
     assert is_kept(1, 0)
     assert not is_kept(60, 0)
-    assert not is_kept(1, Reunion.AT_FAULT)
+    assert not is_kept(1, Rejoin.AT_FAULT)
 
 
 def test_backups_do_not_count_until_a_host_with_a_new_node_confirms_them(mesh):
@@ -382,7 +382,7 @@ def test_no_witness_confirms_a_host_that_has_yet_to_learn_of_its_replacement(mes
     cursors.write(cursors.read()[row.store]._replace(met_at=engine._context.now))
     witnesses._context = context = Mock()
 
-    for row.reunion, kind in (Reunion.UNTOLD, Refused), (0, Acknowledged):
+    for row.rejoin, kind in (Rejoin.NOT_FENCED, Refused), (0, Acknowledged):
         witnesses._serve(None, AskWitness(1, 0, row.store, 0))
         assert kind is type(context.reply.call_args.args[1])
 
@@ -499,7 +499,7 @@ def test_an_entry_that_has_waited_for_its_backup_expires_there_on_time(
 def test_void_backups_do_not_count_while_their_host_is_silent(mesh):
     engine, table = get_engine(mesh, "host-0"), mesh.places["host-0"].store.backups
     silent = get_store_id(mesh, "host-2")
-    void = table.list_backups()[silent, Grade.COMPLETE]
+    void = table.list_backups()[silent, BackupState.COMPLETE]
     version = engine._manager.store.new_version(engine._context.wall_ns)
     mesh.simulator.pause(mesh.node_on("host-2"), 2.0)
 
@@ -566,13 +566,13 @@ def test_a_backup_that_followed_an_earlier_log_cannot_resume(mesh):
     sender, ledger = engine._replication.backups, engine.recovery.ledger
     backup = sender._backups[host.host_id]
     tokens = {partition: ledger.read_token(partition) for partition in backup.kept}
-    assert backup.kept == ledger.find_backups(host.store, tokens)[0]
+    assert backup.kept == ledger.find_resumable(host.store, tokens)[0]
 
     for segment, cursor in backup.cursors.items():
         backup.cursors[segment] = cursor._replace(log_id=cursor.log_id + 1)
     sender._record_progress()
 
-    assert set() == ledger.find_backups(host.store, tokens)[0]
+    assert set() == ledger.find_resumable(host.store, tokens)[0]
 
 
 @pytest.mark.parametrize("is_later", [False, True])
@@ -586,7 +586,7 @@ def test_a_backup_is_obsolete_if_another_host_has_received_its_partition_since(
     finish(manager.release(partitions * is_leaving, 7, 0))
     manager.store.backups.since[partitions[0]] = 3 if is_later else 1
     orphans = Orphans(context, manager, engine._cluster, Mock(), None)
-    theirs = pack(partitions), bytes([Grade.COMPLETE]), encode_words([2])
+    theirs = pack(partitions), bytes([BackupState.COMPLETE]), encode_words([2])
 
     orphans._compare(None, CompareBackups(1, 0, 7, dead, 1, *theirs))
 

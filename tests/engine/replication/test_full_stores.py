@@ -178,9 +178,9 @@ def test_a_lost_log_costs_a_complete_backup_nothing_but_a_snapshot(world, monkey
     engine._replication.backups._count_protected()  # As after any other change.
     assert engine.complete
     assert count_lag(engine)
-    assert ledger.find_backups(other, tokens)[0] < tokens.keys()
+    assert ledger.find_resumable(other, tokens)[0] < tokens.keys()
     mesh.simulator.advance_until(lambda: not count_lag(engine), within=5.0)
-    assert ledger.find_backups(other, tokens)[0] == tokens.keys()
+    assert ledger.find_resumable(other, tokens)[0] == tokens.keys()
 
 
 def test_a_host_that_keeps_losing_its_log_is_settled_and_can_die(world):

@@ -15,7 +15,7 @@ from meshcache.engine.replication.source import STALL_TIMEOUT, Departures, Strea
 from meshcache.hashing import PARTITIONS, partition_of
 from meshcache.operations.remote.backups import read_backups
 from meshcache.runtime.runtime import Outage
-from meshcache.store.backups import Grade
+from meshcache.store.backups import BackupState
 from meshcache.store.partitions import State, pack, unpack
 from meshcache.store.recovery.cursors import Cursor
 from meshcache.store.recovery.outbox import Outbox
@@ -119,7 +119,7 @@ def test_the_refusal_of_a_backup_is_not_taken_for_a_value(world):
 
     assert b"value" == mesh.do(0, read_backup)[0].value
 
-    backup.backups.grades[partition_of(mesh.hash(key))] = Grade.FILLING
+    backup.backups.grades[partition_of(mesh.hash(key))] = BackupState.FILLING
     mesh.stop_host("host-1")  # Or the owner would answer.
     assert {} == mesh.do(0, read_backup)
 

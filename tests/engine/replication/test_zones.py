@@ -135,6 +135,7 @@ def test_backups_move_when_a_second_zone_appears(world):
     mesh.find_each_other()
     mesh.simulator.advance(2.0)
     settle(mesh)
+    mesh.simulator.advance(0.2)  # The old backups are dropped last.
 
     assert find_pairs(mesh) == {(0, 3), (1, 3), (3, 0), (3, 1)}
 

@@ -58,7 +58,7 @@ def test_a_large_write_has_more_time_to_arrive_than_a_small_one(world):
     upstream = find_upstream(runtime, mesh.hash(key))
     size = int(MIN_BYTES_PER_SECOND)
 
-    part = writes._build_request(runtime, upstream, WRITE, Verb.SET, [bytes(size)], 0.5)
+    part = writes._build_request(upstream, WRITE, Verb.SET, [bytes(size)], 0.5)
 
     assert pytest.approx(1.5) == part.expires - part.sent_at
 

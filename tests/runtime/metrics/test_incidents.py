@@ -62,3 +62,15 @@ def test_backups_that_never_catch_up_are_reported_once(caplog):
         engine = {"backups_restarted": second, "backup_lag_ms": 1000 * second}
         incidents.check_counters({"engine": engine}, second)
         assert (second > 30) == caplog.text.count("backups keep starting again")
+
+
+def test_each_limit_on_the_number_of_hosts_is_logged_once(caplog):
+    caplog.set_level("INFO")
+    log = IncidentLog()
+
+    for n in range(2, 1200):
+        worker = Member(n.to_bytes(16), 1, 0, State.ALIVE, "a:1", "a:2", "h", 1, n // 2)
+        log.check_member(worker, None)
+
+    logged = [(record.levelname, record.args[0]) for record in caplog.records]
+    assert [("INFO", 49), ("WARNING", 257), ("WARNING", 512)] == logged
