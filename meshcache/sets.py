@@ -16,6 +16,7 @@ from collections.abc import Set as AbstractSet
 from itertools import compress
 from operator import ne
 from typing import Final
+from zlib import adler32
 
 from meshcache import native
 from meshcache.hashing import PARTITIONS
@@ -49,6 +50,11 @@ def tally(host_ids: Sequence[bytes]) -> dict[bytes, int]:
 def members(partitions: bytes) -> list[int]:
     """Return the partitions that are in a set, in order."""
     return [] if partitions == NONE else list(compress(EVERY, partitions))
+
+
+def count_members(partitions: bytes) -> int:
+    """Return the size of a set. Adler-32 sums bytes faster than they can be counted."""
+    return adler32(partitions, 0) & 0xFFFF
 
 
 @native.both

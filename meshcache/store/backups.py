@@ -342,12 +342,12 @@ class BackupTable:
 
     def set_backup(self, partition: int, row: HostRow, grade: BackupState) -> bool:
         """List a backup host, or change its grade; return False if no slot is free."""
-        slots, free = self._slots, 0
-        for at in range(SLOTS * (partition + 1) - 1, SLOTS * partition, -1):
-            if slots[at] & _ROW_MASK == row.number:
+        slots, first, free = self._slots, SLOTS * partition, 0
+        for at in (first + 3, first + 2, first + 1):
+            if (slot := slots[at]) & _ROW_MASK == row.number:
                 free = at
                 break
-            if not slots[at]:
+            if not slot:
                 free = at
         if free:
             slots[free] = grade << _ROW_BITS | row.number

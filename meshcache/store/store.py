@@ -483,7 +483,7 @@ class Store:
             for partition in group:
                 word = floors[partition]
                 if (new := change(partition, word)) != word:
-                    if min(word, new) < LEAVING_BIT and not has_new_epoch:
+                    if not has_new_epoch and (word < LEAVING_BIT or new < LEAVING_BIT):
                         # First, in case this process is killed in between.
                         self.readers.start_epoch()
                         has_new_epoch = True

@@ -14,7 +14,8 @@ must be exact.
 Only five things are excused, and none allows an old value after recovery:
 
 - A key may be lost if its only two holders have failed together: before its cluster had
-  reported that it had recovered from the first failure.
+  reported that it had recovered from the first failure. If one was only paused, and a
+  new host has its partition by then, that includes values that are set before it wakes.
 - What a host has confirmed by itself while it was cut off may be lost or undone if that
   host, or the one that it was merging with, fails before they have merged.
 - If a host fails while another is still cut off, that is a split with no majority. Its
@@ -44,7 +45,7 @@ from meshcache.codec.keys import full_key
 from meshcache.config.timers import EARLIEST_VERDICT
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.errors import PeerUnavailable
-from meshcache.hashing import PARTITIONS
+from meshcache.hashing import PARTITIONS, key_hash, partition_of
 from meshcache.testing.invariants import InvariantBroken
 from meshcache.testing.network import Conditions
 from tests.engine.world import World, simulated_runtime
@@ -129,6 +130,7 @@ class Scene:
         self.uncounted: set[str] = set()
         self.cut_off_at: dict[str, float] = {}
         self.has_split = False
+        self.replaced_store: int | None = None
         self.stamp = 0
         self.reads: list[list[None]] = []
         self.idle: set[str] = set()
@@ -298,6 +300,7 @@ class Scene:
         return is_done
 
     def start_empty_restart(self):
+        self.replaced_store = self.mesh.places["host-1"].store.shared.host
         self.fail_first("host-1")
         self.work(0.3, CALM_RATE)
         self.mesh.restart_empty("host-1")
@@ -409,8 +412,23 @@ class Scene:
         self.work(FAULT_SECONDS - 1, CALM_RATE)
         for node in self.nodes(others - self.idle)[:1]:
             self.mesh.do(node, self.renew)
+        if self.first_failure and fault == "pause":
+            self.excuse_orphans(victim)
         self.work(1.0, CALM_RATE)
         self.recover()
+
+    def excuse_orphans(self, paused: str) -> None:
+        """Allow misses where a paused host still has the backups of a dead store.
+
+        It cannot tell until when that owner wrote, nor can the host that replaced it.
+        """
+        if self.replaced_store is None:
+            return
+        engine = self.simulator.seats[self.nodes([paused])[0]].machine
+        orphans = engine.ownership.find_backups_of([self.replaced_store])
+        for key in self.tagged:
+            hashed = key_hash(full_key(b"sweep\0", key.name)[0])
+            key.may_be_lost |= bool(orphans[partition_of(hashed)])
 
     def inflict(self, victim: str, fault: str) -> None:
         nodes = self.nodes([victim])

@@ -375,7 +375,7 @@ class World:
                     ledger.sent_at,
                     self.simulator.now + STALL_TIMEOUT,
                 )
-            remaining = seats[0].machine.remaining + seats[0].machine.backups_left
+            remaining = seats[0].machine.remaining or seats[0].machine.backups_left
             had_owner_at = self.simulator.now if remaining else had_owner_at
             is_early = self.simulator.now < had_owner_at + OWNER_TIMEOUT
             is_busy = remaining or (self.held(host) and is_early)

@@ -313,7 +313,8 @@ class PartitionManager:
                 return word
             return apply_event(word, PartitionEvent.FORGET)
 
-        known = [p for p in partitions if get_state(p) in _LEFTOVERS]
+        dormant = ledger.find_dormant()
+        known = [p for p in partitions if not dormant[p] and get_state(p) in _LEFTOVERS]
         return self._transition(known, change)
 
     def drop_unpromoted(self, partitions: Iterable[int]) -> StoreSteps[list[int]]:
@@ -355,7 +356,7 @@ class PartitionManager:
             new = change(partition, word)
             if new != word:
                 self._swept.discard(partition)
-            if new >= LEAVING_BIT and CLOSED not in {word, new}:
+            if new >= LEAVING_BIT and word != CLOSED != new:
                 return new
             if new < LEAVING_BIT <= word and (
                 new & ARRIVING_BIT or not self.is_unreplaced(partition)
@@ -373,8 +374,8 @@ class PartitionManager:
 
         One that a sibling closes meanwhile may keep entries, which would come back.
         """
-        get_state = self.store.shared.get_state
-        closed = {p for p in partitions if get_state(p) is State.AWAY}
+        floors = self.store.shared.floors
+        closed = {p for p in partitions if floors[p] == CLOSED}
         if closed and self.store.has_entries:
             yield from self.store.sweep()
         self._swept |= closed
@@ -457,7 +458,8 @@ class PartitionManager:
 
     def list_dormant(self, partitions: Iterable[int]) -> list[int]:
         """Return those of *partitions* that are leaving, but have no receiver."""
-        return [*filter(self._ledger.is_dormant, partitions)]
+        dormant = self._ledger.find_dormant()
+        return [p for p in partitions if dormant[p]] if 1 in dormant else []
 
     def drop_dormant(self, clock: Clock) -> StoreSteps[list[int]]:
         """Drop the dormant partitions, and return them."""
@@ -683,7 +685,9 @@ class PartitionManager:
         self, partitions: Collection[int], sender: int, is_allowed: Callable[[], bool]
     ) -> StoreSteps[None]:
         """Start empty backups, except of partitions that are served here or leaving."""
-        yield from self.drop_backups(partitions, is_allowed)
+        floors = self.store.shared.floors
+        used = [p for p in partitions if floors[p] != CLOSED]
+        yield from self.drop_backups(used, is_allowed)
         # A mover can start one just after a sibling has listed the new owner.
         yield from self.drop(partitions, State.PRECOPY)
         swept = yield from self.sweep(partitions)
@@ -736,8 +740,8 @@ class PartitionManager:
 
     def drop(self, partitions: Iterable[int], *states: State) -> StoreSteps[list[int]]:
         """Drop those of *partitions* that are in *states*; by default, leaving."""
-        ended, get_state = states or (State.LEAVING,), self.store.shared.get_state
-        known = [p for p in partitions if get_state(p) is not State.AWAY]
+        ended, floors = states or (State.LEAVING,), self.store.shared.floors
+        known = [p for p in partitions if floors[p] != CLOSED]
 
         def change(_partition: int, word: int) -> int:
             return (

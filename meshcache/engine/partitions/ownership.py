@@ -18,7 +18,7 @@ from meshcache.model import NodeId, host_id_of
 from meshcache.placement.choices import find_domain
 from meshcache.placement.placement import Placement
 from meshcache.placement.table import NO_HOST
-from meshcache.sets import ALL, NONE, both, held_by, members, without
+from meshcache.sets import ALL, NONE, both, count_members, held_by, members, without
 from meshcache.store.recovery.ledger import ReplicationState, digest_hosts
 from meshcache.store.recovery.outbox import Outbox
 from meshcache.store.store import Store
@@ -110,7 +110,8 @@ class Ownership:
         shared = self._store.shared
         if not self.hosts().keys() - {shared.host}:
             return 0
-        here = States(shared.read_floors()).here + self._ledger.find_orphaned().count(1)
+        here = States(shared.read_floors()).here
+        here += count_members(self._ledger.find_orphaned())
         # A partition may be on its way here, which this host has to pass on.
         return here or int(shared.is_handing_over)
 
@@ -120,7 +121,7 @@ class Ownership:
         others = self.hosts().keys() - {self._store.shared.host}
         if not self.replication_enabled or len(others) <= 1:
             return 0
-        return States(self._store.shared.read_floors()).backups.count(1)
+        return count_members(States(self._store.shared.read_floors()).backups)
 
     @property
     def needs_witness(self) -> bool:
@@ -163,7 +164,7 @@ class Ownership:
             for row in rows
         ):
             return False
-        return shared.backed_up == States(shared.read_floors()).held.count(1)
+        return shared.backed_up == count_members(States(shared.read_floors()).held)
 
     def hosts(self) -> dict[int, int]:
         """Return the weights of all hosts that share the partitions, by store."""

@@ -31,6 +31,7 @@ _STRANDED: Final = 0x80
 _ONLY_TENURE: Final = bytes(byte & _TENURE for byte in range(256))
 _IS_SWITCHING: Final = bytes(bool(byte & _SWITCHING) for byte in range(256))
 _IS_STRANDED: Final = bytes(byte >= _STRANDED for byte in range(256))
+_IS_DORMANT: Final = bytes(bool(byte & _DORMANT) for byte in range(256))
 _IS_ORPHANED: Final = bytes(bool(byte & _ORPHANED) for byte in range(256))
 
 _CURSOR_WORDS: Final = 3
@@ -188,6 +189,10 @@ class ReplicationState:
     def is_dormant(self, partition: int) -> bool:
         """Return whether a partition is marked as dormant."""
         return bool(self._tenures[partition] & _DORMANT)
+
+    def find_dormant(self) -> bytes:
+        """Return the set of the partitions that are marked as dormant."""
+        return self._translate(_IS_DORMANT)
 
     def clear_marks(self, partition: int) -> None:
         """Remove all marks of a partition."""
