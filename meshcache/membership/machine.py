@@ -39,7 +39,10 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterable
+from heapq import nsmallest
 from typing import Final, final
+
+from xxhash import xxh3_64_intdigest
 
 from meshcache.clock import NEVER
 from meshcache.membership.admission import AddressCheck, Admission, strip_updates
@@ -67,6 +70,9 @@ from meshcache.wire.messages import (
     PushPull,
 )
 from meshcache.wire.outgoing import Reply, Route, Send
+
+GOSSIP_PARTNERS: Final = 12
+"""Among over twice as many members, a node gossips only to these, to keep few links."""
 
 LEAVE_ROUNDS: Final = 3
 """Rounds of leave announcements; each reaches `gossip_fanout` members."""
@@ -520,6 +526,11 @@ class Swim:
         core.gossiped_at = core.now
         linked = core.roster.linked()
         well = [member for member in linked if member.state is State.ALIVE]
+        partners, me = max(GOSSIP_PARTNERS, settings.gossip_fanout), self.me.node_id
+        if len(well) > 2 * partners:
+            well = nsmallest(
+                partners, well, lambda m: xxh3_64_intdigest(me + m.node_id)
+            )
         for member in core.rng.sample(well, min(settings.gossip_fanout, len(well))):
             if core.broadcasts:
                 self._send_gossip(member)

@@ -31,11 +31,13 @@ class SharedConnection:
 
     Attributes:
         is_retired: whether it takes no more requests.
+        used_at: when it took its latest.
     """
 
     def __init__(self, socket: TcpSocket, close: Callable[[TcpSocket], None]) -> None:
         self.socket: Final = socket
         self.is_retired = False
+        self.used_at = monotonic()
         self._close = close
         self._lock = RLock()  # A signal handler or a finalizer may use the cache.
         self._watcher: Slot | None = None
@@ -50,6 +52,7 @@ class SharedConnection:
             if self.is_retired or self.socket.channel.unsent:
                 return None
             self._slots[number] = slot = Slot(self, number)
+            self.used_at = monotonic()
             return slot
 
     def close_slot(self, slot: Slot) -> None:

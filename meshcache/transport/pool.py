@@ -23,6 +23,11 @@ from meshcache.transport.tcp import TcpSocket, connect_with_keyring
 from meshcache.transport.threads import start_detached
 
 MAX_BORROWED: Final = 4
+TOTAL_BORROWED: Final = 64
+"""Those of all nodes together, although each node gets at least one."""
+
+SHARED_IDLE_SECONDS: Final = 30.0
+"""If that total limits the nodes, a shared connection is closed after this long."""
 
 RECONNECT_DELAY: Final = 0.02
 """Seconds between a failed attempt to connect and the next."""
@@ -129,7 +134,10 @@ class Pool:
 
     def is_full(self, address: str) -> bool:
         """Return whether a node has all the connections that can be borrowed."""
-        return len(self._get_node(address).list_open()) >= MAX_BORROWED
+        return len(self._get_node(address).list_open()) >= self._count_allowed()
+
+    def _count_allowed(self) -> int:
+        return min(TOTAL_BORROWED // (len(self._nodes) or 1), MAX_BORROWED) or 1
 
     def grow(self, address: str, lane: Lane | None = None) -> Dial | None:
         """Begin to open a connection to borrow, or that of a *lane*, if it is lacking.
@@ -222,6 +230,12 @@ class Pool:
                 self._close_when_delivered(*self._delivering.popleft())
         for address in {*self.idle, *self._nodes}.difference(keep):
             self.disconnect(address)
+        if self._count_allowed() < MAX_BORROWED:
+            oldest = monotonic() - SHARED_IDLE_SECONDS
+            for node in [*self._nodes.values()]:
+                for shared in [*node.shared.values()]:
+                    if shared.used_at < oldest:
+                        shared.retire()
 
 
 def _run_in_background(connect: Callable[[], None]) -> None:

@@ -8,9 +8,11 @@ import pytest
 
 from meshcache.engine.cluster import router
 from meshcache.engine.partitions import manager
+from meshcache.membership.machine import GOSSIP_PARTNERS
 from meshcache.store.coherence import readers, tables
 from meshcache.store.store import Store
 from meshcache.testing.network import LINK_IDLE
+from meshcache.testing.simulator import Simulator
 from meshcache.wire.messages import CONTROL
 from tests.engine.calls import KEYS, OLD, bind, call, count_messages, settle, start
 
@@ -161,3 +163,22 @@ def test_past_a_limit_all_hosts_still_agree(world, monkeypatch, limits, replicas
         check(expected)
     call(mesh, "host-4", "ainvalidate_tags", "red")
     check({})
+
+
+@pytest.mark.parametrize("members", [30, 60])
+def test_gossip_about_many_changes_uses_a_fixed_number_of_links(members):
+    simulator = Simulator(1)
+    simulator.start(members)
+    simulator.advance_until(simulator.agreed, within=60, every=1)
+    simulator.advance(5.0)
+    began = simulator.now
+
+    for seat in simulator.seats[:15]:
+        me, now = seat.machine.me._replace(weight=2), simulator.now + seat.clock
+        simulator._apply(seat, seat.machine.announce(me, now))
+        simulator.advance(1.0)
+    simulator.advance(2.0)
+
+    links = [link for link, at in simulator.network._used.items() if at > began]
+    assert 1 == len({seat.machine.checksum for seat in simulator.seats})
+    assert max(Counter(caller for caller, _ in links).values()) <= GOSSIP_PARTNERS + 6

@@ -331,6 +331,20 @@ def test_any_number_of_threads_and_loops_use_a_few_connections(node, read):
     assert len(owner.routes) <= MAX_BORROWED + 2
 
 
+def test_among_many_nodes_each_keeps_one_connection(node, read, until, monkeypatch):
+    monkeypatch.setattr("meshcache.transport.pool.TOTAL_BORROWED", 1)
+    mine, owner = connections_of(node()), node()
+    owner.before = lambda: threading.Event().wait(0.01)
+
+    with ThreadPoolExecutor(8) as pool:
+        replies = pool.map(lambda _: values(read(mine, owner.part(b"k"))), range(24))
+        assert [[[b"k"]]] * 24 == [*replies]
+    assert len(owner.routes) <= 2
+
+    monkeypatch.setattr("meshcache.transport.pool.SHARED_IDLE_SECONDS", 0.0)
+    until(lambda: mine.sweep([owner.upstream.address]) or owner.callers == 1)
+
+
 @pytest.mark.parametrize("kind", [READ, LOAD])
 def test_unanswered_requests_block_no_other_call(node, read, until, kind):
     mine, owner = connections_of(node()), node()

@@ -140,6 +140,11 @@ class Cluster:
         staying = sorted(siblings, key=lambda member: -member.weight)
         gossip = Gossip(self.swim.me, tuple(staying[:MAX_TOLD_SIBLINGS]))
         others = [p.member for p in self.peers if p.member not in siblings]
+        # Each costs a new link, and so descriptors, beside those of every host.
+        hosts = self.peers.host_ids.keys() - {self._context.me.host_id}
+        if len(others) > (limit := max(MAX_TOLD - 2 * len(hosts), len(hosts))):
+            first = [self.peers.list_on_host(host)[0].member for host in sorted(hosts)]
+            others = [*dict.fromkeys(first + others)][:limit]
         if self._store.backups.ailment:
             others[:0] = siblings  # They follow as soon as they hear of it.
         self._context.out += [Send(m.address, gossip) for m in others[:MAX_TOLD]]
