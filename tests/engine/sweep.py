@@ -44,8 +44,10 @@ from meshcache.clock import NEVER
 from meshcache.codec.keys import full_key
 from meshcache.config.timers import EARLIEST_VERDICT
 from meshcache.engine.partitions.manager import PartitionManager
+from meshcache.engine.partitions.sets import States
 from meshcache.errors import PeerUnavailable
 from meshcache.hashing import PARTITIONS, key_hash, partition_of
+from meshcache.sets import both
 from meshcache.testing.invariants import InvariantBroken
 from meshcache.testing.network import Conditions
 from tests.engine.world import World, simulated_runtime
@@ -420,12 +422,14 @@ class Scene:
     def excuse_orphans(self, paused: str) -> None:
         """Allow misses where a paused host still has the backups of a dead store.
 
-        It cannot tell until when that owner wrote, nor can the host that replaced it.
+        A new host never knew that owner, so it cannot tell until when that wrote.
         """
         if self.replaced_store is None:
             return
         engine = self.simulator.seats[self.nodes([paused])[0]].machine
-        orphans = engine.ownership.find_backups_of([self.replaced_store])
+        states = States(self.mesh.places[paused].store.shared.read_floors())
+        sent = engine.recovery.ledger.find_sent_by([self.replaced_store])
+        orphans = both(states.backups, sent)
         for key in self.tagged:
             hashed = key_hash(full_key(b"sweep\0", key.name)[0])
             key.may_be_lost |= bool(orphans[partition_of(hashed)])
