@@ -51,11 +51,14 @@ class TagBatch:
 
     def add(self, tags: tuple[int, ...]) -> bool:
         """Add *tags*; return whether they are sure to be sent."""
-        if self._is_closed or len(self._tags) + len(tags) > TAG_BATCH:
+        if not self._has_room(len(tags)):
             return False
         self._tags.extend(tags)
         self._calls += 1
-        return not self._is_closed and len(self._tags) <= TAG_BATCH
+        return self._has_room(0)
+
+    def _has_room(self, tags: int) -> bool:
+        return not self._is_closed and len(self._tags) + tags <= TAG_BATCH
 
     def close(self, now: float) -> list[tuple[int, ...]]:
         """Return the tags of each record. No later call may rely on them."""

@@ -11,6 +11,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -209,14 +210,15 @@ def test_idle_handshakes_do_not_lock_out_members(guarded, monkeypatch):
 def test_new_connections_are_refused_when_descriptors_are_scarce(guarded):
     member = guarded.caller()
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    highest = max(int(path.name) for path in Path("/dev/fd").iterdir())
     with ExitStack() as stack:
-        free = [stack.enter_context(socket.socket()).fileno() for _ in range(4)]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (free[-1] + 1, limits[1]))
-    try:
+        while (last := stack.enter_context(socket.socket()).fileno()) < highest:
+            pass
+        # Fewer than the reserve of 16 are left, but enough for other threads too.
+        resource.setrlimit(resource.RLIMIT_NOFILE, (last + 14, limits[1]))
+        stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
         with pytest.raises(PermissionError):
             guarded.caller()
-    finally:
-        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
     assert b"hello" == asked(member, b"hello")
 

@@ -192,6 +192,7 @@ def test_the_later_set_wins_and_a_load_replaces_nothing(mesh):
     expected |= dict.fromkeys(later[:30], "last")
     for host in HOSTS:
         assert expected == call(mesh, host, "aget_many", names)
+    mesh.simulator.advance(0.2)  # The old backups are dropped last.
     for key in expected:
         one, other = read_stores(mesh, full_key(b"c\0", key)[0]).values()
         assert one == other

@@ -348,7 +348,7 @@ def test_backups_do_not_count_until_a_host_with_a_new_node_confirms_them(mesh):
 def test_batches_shrink_when_a_backup_is_slow_to_take_them(mesh, key):
     sender = get_engine(mesh, "host-1")._replication.backups
     backup = sender._backups[get_engine(mesh, "host-2").me.host_id]
-    mesh.simulator.pause(mesh.node_on("host-2"), 0.9)
+    mesh.simulator.pause(mesh.node_on("host-2"), 0.85)
 
     cache = mesh.cache(mesh.simulator.seats[1], "c", wait_for_backup=False)
     mesh.do(1, lambda _seat: cache.aset(key, "new"))
