@@ -21,6 +21,9 @@ from meshcache.transport.streams import PeerRequest
 from meshcache.wire.messages import Item, Verb, When
 from meshcache.wire.recovery import Invalidation, Scope
 
+LARGE_BATCH_PART: Final = 256
+RECENT_SECONDS: Final = 60.0
+
 HEAD_START: Final = 0.1
 """Seconds for a write that has waited to make the outbox's delete unnecessary."""
 
@@ -99,13 +102,23 @@ def record_failures(
     if failed:
         yield from outbox.queue_keys(failed, Clock(monotonic(), time_ns()))
         runtime.notify(DeliverOutbox())
-    if sum(map(record_size, stalled)) > outbox.broadcasts.capacity // 4:
+    if _would_crowd_log(runtime, stalled):
         # If they overran the log, their owner would discard the entries of all caches.
         stalled = [Invalidation(0, Scope.CACHE, list_caches(failed[0])[0])]
     if stalled:
         yield from outbox.log(stalled, monotonic(), Progress.CONFIRMED)
     with suppress(LockUnavailable):  # They may have moved here meanwhile.
         yield from remove_keys(runtime.store, failed, Clock(monotonic(), time_ns()))
+
+
+def _would_crowd_log(runtime: Runtime, records: list[Invalidation]) -> bool:
+    """Return whether the recent sets in doubt would take over a quarter of the log."""
+    log, size = runtime.recovery.outbox.broadcasts, sum(map(record_size, records))
+    if size > log.capacity // LARGE_BATCH_PART:  # Reading the log is slow.
+        since = monotonic() - RECENT_SECONDS
+        recent = (e for e in log.read() if e.at > since and e.record.scope is Scope.KEY)
+        size += sum(each.end - each.position for each in recent)
+    return size > log.capacity // 4
 
 
 def find_queued(

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import pytest
 
+from meshcache.errors import PeerUnavailable
 from meshcache.operations.steps import SendRequests
 from tests.engine.invalidation.test_outbox import call
 
@@ -53,3 +56,25 @@ def test_a_large_batch_names_exactly_the_keys_that_failed(mesh):
 
     assert failed
     assert {*failed} == VALUES.keys() - call(mesh, 0, "aget_many", VALUES).keys()
+
+
+def test_many_batches_in_doubt_leave_other_caches_alone(world):
+    mesh = world(outage_timeout=0)
+    mesh.start(3, hosts=3)
+    sessions = dict.fromkeys(range(90), "logged in")
+    mesh.do(0, lambda seat: mesh.cache(seat, "sessions").aset_many(sessions))
+    mesh.simulator.advance(2.5)
+    mesh.simulator.pause(2, 9.0)
+
+    async def warm(seat, batch):
+        prices = {f"{batch}:{n:0200}": n for n in range(200)}
+        with suppress(PeerUnavailable):
+            await mesh.cache(seat, "prices").aset_many(prices)
+
+    for batch in range(12):
+        mesh.begin(0, warm, batch)
+    mesh.simulator.advance(12.0)
+    mesh.simulator.advance_until(mesh.settled, within=30.0, every=0.5)
+
+    found = mesh.do(1, lambda seat: mesh.cache(seat, "sessions").aget_many(sessions))
+    assert sessions == found
