@@ -431,8 +431,12 @@ class Scene:
         sent = engine.recovery.ledger.find_sent_by([self.replaced_store])
         orphans = both(states.backups, sent)
         for key in self.tagged:
-            hashed = key_hash(full_key(b"sweep\0", key.name)[0])
-            key.may_be_lost |= bool(orphans[partition_of(hashed)])
+            partition = partition_of(key_hash(full_key(b"sweep\0", key.name)[0]))
+            gaps = engine.recovery.lineage.list_gaps([partition], lambda *_: True)
+            is_passed_on = states.leaving[partition] and any(
+                gap.store == self.replaced_store for gap in gaps
+            )
+            key.may_be_lost |= bool(orphans[partition] or is_passed_on)
 
     def inflict(self, victim: str, fault: str) -> None:
         nodes = self.nodes([victim])
