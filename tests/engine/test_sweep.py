@@ -42,6 +42,11 @@ def test_a_returning_host_is_not_read_from_before_it_knows_that_it_was_replaced(
     perform(world, Run("return", 2, "host-0", "kill"))
 
 
+@pytest.mark.parametrize("step", [7, 10])
+def test_a_new_host_gets_both_sides_of_the_merge_that_it_interrupts(world, step):
+    perform(world, Run("return", step, "host-2", "restart_empty"))
+
+
 def test_an_unfinished_backup_does_not_overrule_the_host_that_has_handed_over(world):
     perform(world, Run("shutdown", 13, "host-3", "kill"))
 

@@ -577,6 +577,31 @@ class PartitionManager:
 
         return self._transition(histories, change)
 
+    def suspend_arrival(self, partitions: Collection[int]) -> StoreSteps[list[int]]:
+        """Stop serving partitions that were reassigned after their source had died.
+
+        1. The source releases a partition to this host, and dies before it has arrived.
+        2. A new host joins, and the partition is placed there.
+        3. The source's backup has the rest, but releases it only to that new host.
+
+        This host can thus never complete it, so the new one must merge both parts.
+        """
+        table, owners = self.store.backups, self.ownership.host_ids()
+
+        def change(partition: int, word: int) -> int:
+            row = table.find_row(int.from_bytes(owners[partition][:8]))
+            if row is None or state_of(word) is not State.ARRIVING:
+                return word
+            self._lineage.end_merge(partition)
+            self._lineage.clear_gaps(
+                [partition]
+            )  # That backup has the source's writes.
+            self._ledger.mark_dormant(partition)
+            table.record_receiver(partition, row)
+            return apply_event(word, PartitionEvent.GIVE)
+
+        return self._transition(partitions, change)
+
     def _record_arrival(self, partition: int, version: int) -> None:
         if version and self.store.coherence.is_active:
             since = self.store.backups.since
