@@ -213,6 +213,7 @@ class PartitionManager:
                 ledger.mark_orphaned(partition)
             elif state is State.LEAVING and is_awaited(partition):
                 table.unchecked[partition] = True
+                table.grades[partition] = BackupState.INHERITED  # It was the backup.
                 ledger.record_sender(partition, host)
             return word
 

@@ -15,6 +15,7 @@ without knowing it. So this host asks all others, which compare recorded facts:
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, final
@@ -168,6 +169,14 @@ class Orphans:
         )
         self._context.run(steps, finish, finish)
 
+    def _list_released_to(self, owner: HostRow, asked: Collection[int]) -> set[int]:
+        """Return what was handed to a dead owner, even if a successor has it by now."""
+        table, lineage = self._store.backups, self._manager.recovery.lineage
+        inherited = [p for p in asked if table.grades[p] == BackupState.INHERITED]
+        gaps = lineage.list_gaps(inherited, lambda *_: True)
+        passed_on = (unpack(gap.partitions) for gap in gaps if gap.store == owner.store)
+        return {*table.list_released_to(owner, asked)}.union(*passed_on)
+
     def _compare(self, route: Route, request: CompareBackups) -> None:
         table, shared = self._store.backups, self._store.shared
         row = table.find_row(request.owner)
@@ -175,7 +184,7 @@ class Orphans:
         term = 0 if row is None else row.current_term
         theirs = decode_words(request.partitions, request.since)
         same_owner = self._ledger.find_sent_by([request.owner])
-        released = {*table.list_released_to(row, theirs)} if row is not None else ()
+        released = self._list_released_to(row, theirs) if row is not None else ()
         for (partition, since), grade in zip(
             theirs.items(), request.grades, strict=False
         ):
