@@ -165,6 +165,11 @@ def host_id_of(store: int) -> bytes:
     return store.to_bytes(8, "big")
 
 
+def store_of(host_id: bytes) -> int:
+    """Return the store id for a host id."""
+    return int.from_bytes(host_id[:8])
+
+
 class Missing(Enum):
     """The type of `MISSING`, a falsy marker for a cache miss."""
 

@@ -197,6 +197,11 @@ class Context:
         """
         return self.now < self.overloaded_until
 
+    @property
+    def woke_at(self) -> float:
+        """When the latest pause of this process ended."""
+        return self.pauses[-1][1] if self.pauses else -NEVER
+
     def count_waited(self, since: float) -> float:
         """Return the seconds after *since* in which this node ran.
 

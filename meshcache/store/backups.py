@@ -40,8 +40,8 @@ _HOSTS_AT: Final = 8 * ROW_WORDS * (MAX_ROWS + 1)
 _TOKENS_AT: Final = _HOSTS_AT + 2 * SLOTS * PARTITIONS
 _SINCE_AT: Final = _TOKENS_AT + 4 * PARTITIONS
 _RECEIVERS_AT: Final = _SINCE_AT + 8 * PARTITIONS
-_GRADES_AT: Final = _RECEIVERS_AT + 2 * PARTITIONS
-_UNCHECKED_AT: Final = _GRADES_AT + PARTITIONS
+_STATES_AT: Final = _RECEIVERS_AT + 2 * PARTITIONS
+_UNCHECKED_AT: Final = _STATES_AT + PARTITIONS
 BACKUP_TABLE_BYTES: Final = _UNCHECKED_AT + PARTITIONS
 
 
@@ -142,9 +142,9 @@ class HostRow:
         """Return whether it has become silent twice after a time."""
         return self.failed_before_ms > max(time_ms, 0)
 
-    def set_absence(self, ailment: int, until_ms: int, *, is_empty: bool) -> None:
+    def set_absence(self, reason: int, until_ms: int, *, is_empty: bool) -> None:
         """Record that it has withdrawn, and whether it has handed everything over."""
-        self.absence = ailment | (_EMPTY_BIT if is_empty else 0)
+        self.absence = reason | (_EMPTY_BIT if is_empty else 0)
         self.out_until_ms = until_ms
         if until_ms:  # It starts afresh when it returns.
             self.failed_at_ms = self.failed_before_ms = 0
@@ -158,7 +158,7 @@ class BackupTable:
         tokens: for each partition, a digest of the token that its backups have.
         since: for a backup, its owner's version when that last served the partition.
             For any other partition, the version at which this host has received it.
-        grades: the `BackupState` of each backup that this host keeps.
+        states: the `BackupState` of each backup that this host keeps.
         unchecked: the partitions that a dead host has left here, until they have been
             compared with the other hosts' backups.
     """
@@ -177,7 +177,7 @@ class BackupTable:
     adopted_version = SharedWord[int](9)
     """This host's version when a backup that was not empty last joined the log."""
 
-    ailment = SharedWord[int](5)
+    withdraw_reason = SharedWord[int](5)
     """This host's own `WithdrawReason`."""
     out_until_ms = SharedWord[int](6)
     absence_seconds = SharedWord[int](7)
@@ -203,8 +203,8 @@ class BackupTable:
         self._slots = memory[_HOSTS_AT:_TOKENS_AT].cast("H")
         self.tokens: Final = memory[_TOKENS_AT:_SINCE_AT].cast("I")
         self.since: Final = memory[_SINCE_AT:_RECEIVERS_AT].cast("Q")
-        self._receivers = memory[_RECEIVERS_AT:_GRADES_AT].cast("H")
-        self.grades: Final = memory[_GRADES_AT:_UNCHECKED_AT]
+        self._receivers = memory[_RECEIVERS_AT:_STATES_AT].cast("H")
+        self.states: Final = memory[_STATES_AT:_UNCHECKED_AT]
         self.unchecked: Final = memory[_UNCHECKED_AT:][:PARTITIONS]
         self._rows: dict[int, HostRow] = {}
         self._columns: tuple[bytes, dict[int, bytes]] = b"", {}
@@ -212,7 +212,7 @@ class BackupTable:
     @property
     def is_unreachable(self) -> bool:
         """Whether this host has left its partitions to its backups, as if dead."""
-        return self.ailment == WithdrawReason.UNREACHABLE
+        return self.withdraw_reason == WithdrawReason.UNREACHABLE
 
     # --- other hosts -------------------------------------------------------------
 
@@ -301,13 +301,13 @@ class BackupTable:
 
     def list_with_entries(self, row: HostRow) -> set[int]:
         """Return the backups listed for a host that need not start empty."""
-        grades = BackupState.INHERITED, BackupState.COMPLETE
-        slots = tuple(grade << _ROW_BITS | row.number for grade in grades)
+        states = BackupState.INHERITED, BackupState.COMPLETE
+        slots = tuple(state << _ROW_BITS | row.number for state in states)
         columns = map(self._read_column, range(1, SLOTS))
         return {p for column in columns for p in members(find_words(column, slots))}
 
     def list_backups(self, *, inherited: bool = False) -> Listing:
-        """Return the partitions of each backup host, by its store id and their grade.
+        """Return the partitions of each backup host, by its store id and their state.
 
         *inherited* selects those that the sender has yet to adopt, instead of its own.
         """
@@ -340,8 +340,8 @@ class BackupTable:
             for slot in slots
         )
 
-    def set_backup(self, partition: int, row: HostRow, grade: BackupState) -> bool:
-        """List a backup host, or change its grade; return False if no slot is free."""
+    def set_backup(self, partition: int, row: HostRow, state: BackupState) -> bool:
+        """List a backup host, or change its state; return False if no slot is free."""
         slots, first, free = self._slots, SLOTS * partition, 0
         for at in (first + 3, first + 2, first + 1):
             if (slot := slots[at]) & _ROW_MASK == row.number:
@@ -350,7 +350,7 @@ class BackupTable:
             if not slot:
                 free = at
         if free:
-            slots[free] = grade << _ROW_BITS | row.number
+            slots[free] = state << _ROW_BITS | row.number
         return bool(free)
 
     def remove_backups(self, partitions: Iterable[int], row: HostRow) -> None:
@@ -361,10 +361,10 @@ class BackupTable:
                 if slots[at] & _ROW_MASK == number:
                     slots[at] = 0
 
-    def inherit(self, partition: int, row: HostRow, grade: BackupState) -> None:
+    def inherit(self, partition: int, row: HostRow, state: BackupState) -> None:
         """List the host that a partition has come from as a backup host."""
-        self._slots[SLOTS * partition] = grade << _ROW_BITS | row.number
-        if grade and row.lag == Lag.SKIPPED:  # It has just answered.
+        self._slots[SLOTS * partition] = state << _ROW_BITS | row.number
+        if state and row.lag == Lag.SKIPPED:  # It has just answered.
             row.lag = Lag.REPAIRING
 
     def find_inherited(self, partition: int) -> int:
@@ -380,9 +380,8 @@ class BackupTable:
 
     def reset(self, partition: int, *, is_empty: bool) -> None:
         """Forget what is known about a partition's backup here, or its release."""
-        self.grades[partition] = self.unchecked[partition] = self._receivers[
-            partition
-        ] = 0
+        self.states[partition] = BackupState.FILLING
+        self.unchecked[partition] = self._receivers[partition] = 0
         if is_empty:
             self.since[partition] = 0
 

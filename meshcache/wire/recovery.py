@@ -226,8 +226,8 @@ class Standing(NamedTuple):
 class CheckHealth(NamedTuple):
     """Asks how the host `store` has been doing, and says whether it has withdrawn.
 
-    `ailment` is 0 if it has not, 1 if it kept failing, 2 if it was unreachable, and 3
-    if its data ports were closed. `is_empty` is true once it has handed over all
+    `withdraw_reason` is 0 if it has not, 1 if it kept failing, 2 if it was unreachable,
+    and 3 if its data ports were closed. `is_empty` is true once it has handed over all
     partitions and backups. If `store` is the receiver's own, the sender cannot connect
     to its data ports, and the receiver asks the other hosts.
     """
@@ -235,7 +235,7 @@ class CheckHealth(NamedTuple):
     rid: U64
     epoch: U64
     store: U64
-    ailment: Annotated[int, Bound(0, 255)]
+    withdraw_reason: Annotated[int, Bound(0, 255)]
     is_empty: bool
 
 

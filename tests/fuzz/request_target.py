@@ -150,7 +150,10 @@ def run(data: bytes) -> None:
 def seeds() -> list[bytes]:
     """Return valid inputs of each kind."""
     key, cold, lease = b"c\0key", b"c\0cold", m.LoadLease(0, 1, 2**57)
-    terms, item = r.encode_terms(b"caller", 0.05, (5,)), m.Item(key, b"\x7f", 9000, 1)
+    terms, item = (
+        r.encode_lease_request(b"caller", 0.05, (5,)),
+        m.Item(key, b"\x7f", 9000, 1),
+    )
     changes = [r.encode_change(item), r.encode_change(item._replace(when=m.When.SAME))]
     failure = Failure("KeyError", "message", "traceback", b"")
     wrapped = Envelope(b"\1", keep_ms=5, tags=(5,), flags=1).wrap()

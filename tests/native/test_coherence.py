@@ -109,7 +109,7 @@ def test_random_reads_and_writes_get_the_same_replies(ask):
         else:
             wants = (r.encode_want(key, 0) for key in keys)
             *items, lease = ask(
-                r.TAKE_COPY, r.encode_terms(bytes(16), 1, ()), *wants, last
+                r.TAKE_COPY, r.encode_lease_request(bytes(16), 1, ()), *wants, last
             )
         assert sum(item[3] for item in items) == len(keys) * (reader != UNKNOWN)
         records += len(lease[1]) - lease[2]

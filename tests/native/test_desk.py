@@ -40,8 +40,8 @@ from meshcache.wire.requests import (
     decode_reply,
     encode_change,
     encode_fill,
+    encode_lease_request,
     encode_request,
-    encode_terms,
     encode_verb,
     encode_want,
 )
@@ -168,7 +168,7 @@ def test_a_resized_segment_answers_no_request(office, store):
 # --- writes and leases ---------------------------------------------------------------
 
 STORED, MISSING, OTHER = KEYS[2], KEYS[1], KEYS[3]
-TERMS = encode_terms(b"a" * 16, 60.0, (3, 4))
+TERMS = encode_lease_request(b"a" * 16, 60.0, (3, 4))
 
 
 def take(office, *keys, newer_than=0, how=TERMS):
@@ -324,8 +324,8 @@ def test_a_malformed_request_falls_back_to_python(office, store):
             TERMS[:16],
             TERMS + b"1",
             TERMS + bytes(8 * 15),
-            encode_terms(b"a" * 16, -1.0, ()),
-            encode_terms(b"a" * 16, float("nan"), ()),
+            encode_lease_request(b"a" * 16, -1.0, ()),
+            encode_lease_request(b"a" * 16, float("nan"), ()),
         )
     ]
     refused += [

@@ -21,8 +21,8 @@ from meshcache.wire.requests import (
     READ,
     TAKE,
     decode_reply,
+    encode_lease_request,
     encode_request,
-    encode_terms,
     encode_want,
 )
 
@@ -85,7 +85,7 @@ def test_compiled_replies_match_python(store, keys, most, noise):
     st.binary(max_size=20),
 )
 def test_compiled_replies_without_a_lease_match_python(store, wants, most, noise):
-    first = encode_terms(b"caller", 9.0, (1, 2))
+    first = encode_lease_request(b"caller", 9.0, (1, 2))
     asked = encode_request(TAKE, 7, 8, [first, *(encode_want(*each) for each in wants)])
     for frame in (
         asked,
@@ -100,7 +100,10 @@ def test_compiled_replies_without_a_lease_match_python(store, wants, most, noise
 
 def test_a_value_that_is_stored_takes_no_lease(store):
     def answered(newer_than):
-        asked = [encode_terms(b"caller", 9.0, ()), encode_want(KEYS[6], newer_than)]
+        asked = [
+            encode_lease_request(b"caller", 9.0, ()),
+            encode_want(KEYS[6], newer_than),
+        ]
         frame = encode_request(TAKE, 7, 8, asked)
         return serve_read(store.segments, store.shared, frame, 8, NOW, 10**6)
 

@@ -44,7 +44,7 @@ LEASE = (7, 2**40, 2**63)
 REQUESTS = [
     *(("encode_request", (kind, 5, 2**60, (b"ab", b""))) for kind in range(1, 16)),
     ("encode_reply", (5, 2**60, ((1, b"value", 2**50, 9, 1.5), (0, b"", 0, 0, 0.0)))),
-    ("encode_terms", (b"c" * 16, 2.5, (1, 2**64 - 1))),
+    ("encode_lease_request", (b"c" * 16, 2.5, (1, 2**64 - 1))),
     ("encode_want", (b"key", 2**50)),
     ("encode_lease", (LEASE,)),
     ("encode_fill", (LEASE, 2.5)),

@@ -34,6 +34,7 @@ RETIRED = {
     *("DeleteReplicas", "PushBackup"),
 }
 """The messages that only releases 0.1 to 0.4 need."""
+RENAMED = {"encode_terms": "encode_lease_request"}
 
 
 def select_frames(wanted):
@@ -66,7 +67,9 @@ def test_the_numbers_of_retired_messages_are_not_reused():
     ("name", "arguments", "result"), select_frames(lambda name: name[0].islower())
 )
 def test_a_recorded_request_is_encoded_identically(name, arguments, result):
-    assert result == formats.render(getattr(requests, name)(*literal_eval(arguments)))
+    encode = getattr(requests, RENAMED.get(name, name))
+
+    assert result == formats.render(encode(*literal_eval(arguments)))
 
 
 @pytest.mark.parametrize(

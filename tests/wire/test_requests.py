@@ -22,15 +22,15 @@ from meshcache.wire.requests import (
     U32_MAX,
     decode_fill,
     decode_lease,
+    decode_lease_request,
     decode_reply,
     decode_request,
-    decode_terms,
     decode_want,
     encode_fill,
     encode_lease,
+    encode_lease_request,
     encode_reply,
     encode_request,
-    encode_terms,
     encode_want,
     is_keepalive,
 )
@@ -125,8 +125,8 @@ def test_encoding_matches_the_recorded_bytes():
 
 @given(st.binary(min_size=16, max_size=16), st.floats(0, 86_400), st.lists(words))
 def test_terms_round_trip_with_the_first_16_tags(caller, seconds, tags):
-    assert (caller, seconds, tuple(tags[:16])) == decode_terms(
-        encode_terms(caller, seconds, tags)
+    assert (caller, seconds, tuple(tags[:16])) == decode_lease_request(
+        encode_lease_request(caller, seconds, tags)
     )
 
 
@@ -147,7 +147,7 @@ def test_a_fill_round_trips(lease, seconds):
 @pytest.mark.parametrize("seconds", [math.nan, -1.0, math.inf])
 def test_an_out_of_range_lease_duration_is_refused(seconds):
     with pytest.raises(ValueError, match="to one day"):
-        decode_terms(encode_terms(bytes(16), seconds, ()))
+        decode_lease_request(encode_lease_request(bytes(16), seconds, ()))
 
 
 @pytest.mark.parametrize("seconds", [math.nan, -1.0])

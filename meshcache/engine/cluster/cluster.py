@@ -132,8 +132,9 @@ class Cluster:
         self.apply(self.swim.announce(me, self._context.now))
         siblings = [peer.member for peer in self.peers.list_on_host(me.host_id)]
         if not weight:
-            # Either the host drains, and its handover may finish before gossip does.
-            # Or it stays, and a node that lacks its other nodes would drop it.
+            # Gossip is too slow for this news. A host that drains can finish its
+            # handover first. A host that stays would be dropped by any node that has
+            # not met its other workers.
             self._tell_other_hosts(siblings)
 
     def _tell_other_hosts(self, siblings: list[Member]) -> None:
@@ -145,7 +146,7 @@ class Cluster:
         if len(others) > (limit := max(MAX_TOLD - 2 * len(hosts), len(hosts))):
             first = [self.peers.list_on_host(host)[0].member for host in sorted(hosts)]
             others = [*dict.fromkeys(first + others)][:limit]
-        if self._store.backups.ailment:
+        if self._store.backups.withdraw_reason:
             others[:0] = siblings  # They follow as soon as they hear of it.
         self._context.out += [Send(m.address, gossip) for m in others[:MAX_TOLD]]
 

@@ -23,7 +23,7 @@ class Evidence(NamedTuple):
         have_open_port: of the latter, have a data port that it can connect to.
         regard_as_alive: list it as a member.
         regard_as_dead: have replied, and do not.
-        ailment: why it has withdrawn already.
+        withdraw_reason: why it has withdrawn already.
         has_stalled: whether it has just noticed a stall of its own.
         has_backups: whether its partitions have backups.
     """
@@ -37,7 +37,7 @@ class Evidence(NamedTuple):
     have_open_port: int = 0
     regard_as_alive: int = 0
     regard_as_dead: int = 0
-    ailment: int = WithdrawReason.NONE
+    withdraw_reason: int = WithdrawReason.NONE
     has_stalled: bool = False
     has_backups: bool = False
 
@@ -49,7 +49,7 @@ class Evidence(NamedTuple):
 class Diagnosis(NamedTuple):
     """A reason to withdraw, and the request timeouts for which it must persist."""
 
-    ailment: WithdrawReason
+    reason: WithdrawReason
     timeouts: int = 0
 
 
@@ -64,7 +64,7 @@ def diagnose(evidence: Evidence) -> Diagnosis:
         is_safe = evidence.has_backups and not evidence.regard_as_dead
         timeouts = CONFIRMING_TIMEOUTS if is_safe else CAUTIOUS_TIMEOUTS
         return Diagnosis(WithdrawReason.UNREACHABLE, timeouts)
-    if evidence.ailment:
+    if evidence.withdraw_reason:
         return Diagnosis(WithdrawReason.NONE)
     if has_closed_port(evidence):
         return Diagnosis(WithdrawReason.PORT_CLOSED, CONFIRMING_TIMEOUTS)
@@ -82,9 +82,9 @@ def has_closed_port(evidence: Evidence) -> bool:
 def _is_unreachable(evidence: Evidence) -> bool:
     if not evidence.is_majority(evidence.cannot_reach):
         return False
-    if evidence.ailment == WithdrawReason.UNREACHABLE:
+    if evidence.withdraw_reason == WithdrawReason.UNREACHABLE:
         return evidence.regard_as_alive > 0  # It must report its death again.
-    return bool(evidence.ailment) or evidence.is_majority(evidence.can_spare)
+    return bool(evidence.withdraw_reason) or evidence.is_majority(evidence.can_spare)
 
 
 def _keeps_failing(evidence: Evidence) -> bool:

@@ -20,7 +20,7 @@ from meshcache.engine.dispatch import Signal
 from meshcache.engine.effects import TableChanged
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.membership.settings import Settings
-from meshcache.model import State, host_id_of
+from meshcache.model import State, host_id_of, store_of
 from meshcache.store.store import StoreSteps
 
 DISCOVERY_POLL_INTERVAL: Final = 0.02
@@ -83,14 +83,14 @@ class Hosts:
         """Return the weights of the hosts that hold partitions, by store id."""
         hosts: dict[int, int] = {}
         for member in self._router.table.members:
-            store = int.from_bytes(member.host_id[:8], "big")
+            store = store_of(member.host_id)
             hosts[store] = max(hosts.get(store, 0), member.weight)
         return hosts
 
     def _locate(self) -> dict[int, int]:
         """Return the location of each host: that of its newest node."""
         members = sorted(self._router.table.members, key=lambda member: member.epoch)
-        return {int.from_bytes(m.host_id[:8]): m.location for m in members}
+        return {store_of(m.host_id): m.location for m in members}
 
     def has_suspect(self) -> bool:
         """Return whether some listed host has no node that is known to be alive."""
@@ -123,7 +123,8 @@ class Hosts:
                 if s not in cursors
                 or context.count_waited(cursors[s].met_at) > UNSEEN_HOST_TIMEOUT
             }
-        # Listing a host again that a sibling has dropped would abort its handover.
+        # 1. A sibling hears that a host drains, drops it, and starts the handover.
+        # 2. This node has not heard yet. Listing the host again would abort that.
         dropped = (self._seen & hosts.keys()) - known.keys()
         self._dropped = {
             store: self._dropped.get(store, context.now) for store in dropped

@@ -185,13 +185,13 @@ class Probation:
 
     def begin(self) -> None:
         """Withhold this node's weight, because its host has withdrawn."""
-        if self._context.me.weight and self._store.backups.ailment:
+        if self._context.me.weight and self._store.backups.withdraw_reason:
             self.weight = self._context.me.weight
             self._announce(0)
 
     def end(self) -> None:
         """Announce the withheld weight, so that this host gets its partitions."""
-        if self.weight and not self._store.backups.ailment:
+        if self.weight and not self._store.backups.withdraw_reason:
             weight, self.weight = self.weight, 0
             self._announce(weight)
 

@@ -69,6 +69,8 @@ class DataPorts:
         for host_id, peer in found.items():
             if self.is_closed(host_id):
                 store = peer.member.store
-                request = partial(CheckHealth, store=store, ailment=0, is_empty=False)
+                request = partial(
+                    CheckHealth, store=store, withdraw_reason=0, is_empty=False
+                )
                 self._calls.request(peer, request, lambda _: None, may_be_slow=True)
             self.test(host_id)

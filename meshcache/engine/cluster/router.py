@@ -15,7 +15,7 @@ from meshcache.engine.effects import TableChanged
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.hashing import partition_of
 from meshcache.membership.machine import Swim
-from meshcache.model import Member, host_id_of
+from meshcache.model import Member, host_id_of, store_of
 from meshcache.placement.placement import Placement
 from meshcache.placement.table import NO_HOST, Table
 from meshcache.sets import both, differing, held_by, members, without
@@ -125,7 +125,7 @@ class Router:
         senders = (
             host_id
             for host_id in (routes.reachable if is_backup else ())
-            if ledger.is_sender(partition, int.from_bytes(host_id[:8]))
+            if ledger.is_sender(partition, store_of(host_id))
         )
         routes.follow_redirect(partition, mine, next(senders, NO_HOST))
         return routes.host_ids[partition]

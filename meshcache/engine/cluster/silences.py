@@ -26,7 +26,7 @@ from meshcache.engine.cluster.peers import Peer, Peers
 from meshcache.engine.context import HEARTBEAT_INTERVAL, Context
 from meshcache.engine.ops import ProbeHost, Ticket
 from meshcache.membership.machine import Swim
-from meshcache.model import host_id_of
+from meshcache.model import host_id_of, store_of
 from meshcache.store.store import Store
 from meshcache.wire.messages import GetTableDigest
 
@@ -89,7 +89,7 @@ class Silences:
         peers = self._peers.list_on_host(op.host_id)
         for peer in sorted(peers, key=lambda each: each.avoided)[:MAX_PROBED_NODES]:
             self._probe_node(peer)
-        store, now = int.from_bytes(op.host_id[:8]), self._context.now
+        store, now = store_of(op.host_id), self._context.now
         if self._context.config.replicas and store not in self._slow_since:
             self._slow_since[store] = now
             self._context.timers.at(

@@ -95,20 +95,20 @@ class Withdrawal:
 
     def _read_table(self) -> None:
         table, context = self._store.backups, self._context
-        ailments = table.list_withdrawn(context.now)
-        stores = table.list_emptied(context.now) if ailments else ()
+        reasons = table.list_withdrawn(context.now)
+        stores = table.list_emptied(context.now) if reasons else ()
         emptied, router = frozenset(map(host_id_of, stores)), self._cluster.router
         for host_id in emptied - self._peers.emptied:  # Callers still ask old owners.
             router.invalidate_near(router.routes.reroute_from(host_id))
         self._peers.emptied = emptied
-        if table.ailment:
-            ailments[context.me.store] = table.ailment
-        members = self._cluster.swim.members() if ailments else ()
+        if table.withdraw_reason:
+            reasons[context.me.store] = table.withdraw_reason
+        members = self._cluster.swim.members() if reasons else ()
         self.withdrawn = {
             member.store: f"host {member.host!r} at {member.address} has given up its "
-            f"partitions, because {_REASONS.get(ailments[member.store], 'it is sick')}"
+            f"partitions, because {_REASONS.get(reasons[member.store], 'it is sick')}"
             for member in members
-            if member.store in ailments and member.state is not State.LEFT
+            if member.store in reasons and member.state is not State.LEFT
         }
 
     # --- the host in question ----------------------------------------------------
@@ -118,9 +118,9 @@ class Withdrawal:
         self._doubted_at = context.now
         if has_stalled:
             self._stalled_at = context.now
-        was_paused = bool(context.pauses) and context.pauses[-1][1] == context.now
+        was_paused = context.woke_at == context.now
         is_serious = was_paused or not has_stalled
-        if table.ailment and is_serious:
+        if table.withdraw_reason and is_serious:
             self._extend_absence()
         if is_serious or not context.is_overloaded:  # Otherwise it would ask all day.
             self._check_soon(0.0)
@@ -137,7 +137,10 @@ class Withdrawal:
 
     def _run_heartbeat(self) -> None:
         table, now_ms = self._store.backups, int(self._context.now * 1000)
-        if table.ailment and now_ms >= table.checked_at_ms + 900 * HEARTBEAT_INTERVAL:
+        if (
+            table.withdraw_reason
+            and now_ms >= table.checked_at_ms + 900 * HEARTBEAT_INTERVAL
+        ):
             table.checked_at_ms = now_ms  # One node of the host is enough.
             self._check_soon(0.0)
 
@@ -160,12 +163,12 @@ class Withdrawal:
         return sorted(peers, key=lambda peer: peer.member.store ^ me.store)
 
     def _check(self, now: float) -> None:
-        context, ailment = self._context, self._store.backups.ailment
+        context, reason = self._context, self._store.backups.withdraw_reason
         asked = self._list_hosts(are_owners=True)
-        if ailment and len(asked) < MIN_OWNERS:
+        if reason and len(asked) < MIN_OWNERS:
             # The last owner may be dead, while another host has entries to hand over.
             asked += self._list_hosts(are_owners=False)[:MAX_ASKED]
-        elif not ailment:
+        elif not reason:
             has_complaint = now < self._complaint_at + MEETING_TIME
             is_owner = context.me.weight and (len(asked) >= MIN_OWNERS or has_complaint)
             asked = asked[:MAX_ASKED] if is_owner else []
@@ -179,21 +182,21 @@ class Withdrawal:
                 is_unanswered and now < self._doubted_at + MEETING_TIME
             ):
                 self._check_soon()
-            if self._store.backups.ailment:
+            if self._store.backups.withdraw_reason:
                 evidence = self._collect_evidence(replies, len(asked), now)
                 self._consider_return(evidence, [*replies.values()])
             evidence = self._collect_evidence(replies, len(asked), now)
             self._consider_withdrawal(evidence, now)
 
         gather = Gather[Answer | Loss | None](len(asked) + 1, None, finish)
-        is_empty = self._was_empty = bool(ailment) and self._is_empty()
+        is_empty = self._was_empty = bool(reason) and self._is_empty()
         for index, peer in enumerate(asked, 1):
             self._cluster.calls.request(
                 peer,
                 partial(
                     CheckHealth,
                     store=context.me.store,
-                    ailment=ailment,
+                    withdraw_reason=reason,
                     is_empty=is_empty,
                 ),
                 partial(gather.put, index),
@@ -229,38 +232,38 @@ class Withdrawal:
             have_open_port=sum(map(ports.is_open, successors)),
             regard_as_alive=sum(reply.is_member for reply in replies),
             regard_as_dead=sum(not reply.is_member for reply in replies),
-            ailment=self._store.backups.ailment,
+            withdraw_reason=self._store.backups.withdraw_reason,
             has_stalled=asked_at < self._stalled_at + self._timeout,
             has_backups=self._manager.ownership.replication_enabled,
         )
 
     def _consider_withdrawal(self, evidence: Evidence, asked_at: float) -> None:
-        ailment, timeouts = diagnose(evidence)
-        if ailment is not self._suspected:
-            self._suspected, self._suspected_since = ailment, asked_at
-        if not ailment:
+        reason, timeouts = diagnose(evidence)
+        if reason is not self._suspected:
+            self._suspected, self._suspected_since = reason, asked_at
+        if not reason:
             return
         waited = self._context.count_waited(self._suspected_since)
         if timeouts and waited < timeouts * self._timeout:
             self._check_soon()
         else:
-            self._withdraw(ailment)
+            self._withdraw(reason)
 
-    def _withdraw(self, ailment: WithdrawReason) -> None:
+    def _withdraw(self, reason: WithdrawReason) -> None:
         context, table = self._context, self._store.backups
-        if not table.ailment:
+        if not table.withdraw_reason:
             is_relapse = context.now < table.out_until_ms / 1000 + LONGEST_ABSENCE
             longer = 2 * table.absence_seconds if is_relapse else 0
             table.absence_seconds = int(
                 min(max(longer, FIRST_ABSENCE), LONGEST_ABSENCE)
             )
             context.counters.withdrawals += 1
-        table.ailment = ailment
+        table.withdraw_reason = reason
         self._suspected = WithdrawReason.NONE
         self._extend_absence()
         self._cluster.probation.begin()
         self._check_soon(0.0)
-        if ailment is WithdrawReason.UNREACHABLE:
+        if reason is WithdrawReason.UNREACHABLE:
             steps = self._manager.make_dormant(MAX_VERSION)
             context.run(steps, lambda _dormant: self._cluster.resign())
 
@@ -278,7 +281,9 @@ class Withdrawal:
             return
         if evidence.asked:
             # A host that writers cannot connect to is no use as a backup either.
-            least = 1 if table.ailment == WithdrawReason.PORT_CLOSED else MIN_OWNERS
+            least = (
+                1 if table.withdraw_reason == WithdrawReason.PORT_CLOSED else MIN_OWNERS
+            )
             is_needed = bool(replies) and all(r.owner_count < least for r in replies)
         else:  # If the other owners are dead, this host may be the one that is cut off.
             has_dead = any(m.state is State.DEAD and m.weight for m in members)
@@ -287,19 +292,23 @@ class Withdrawal:
                 end_ms = int((self._context.now + timeout) * 1000)
                 table.out_until_ms = min(table.out_until_ms, end_ms)
         if is_needed or self._context.now >= table.out_until_ms / 1000:
-            table.ailment = WithdrawReason.NONE
+            table.withdraw_reason = WithdrawReason.NONE
             table.out_until_ms = int(self._context.now * 1000)
             self._cluster.probation.end()
 
     def _follow_siblings(self) -> None:
         """Give up this node's weight if another node has made the host withdraw."""
         context = self._context
-        if self._store.backups.ailment and context.me.weight:
+        if self._store.backups.withdraw_reason and context.me.weight:
             context.timers.at(context.now, lambda _now: self._cluster.probation.begin())
-        elif self._store.backups.ailment and not self._was_empty and self._is_empty():
+        elif (
+            self._store.backups.withdraw_reason
+            and not self._was_empty
+            and self._is_empty()
+        ):
             self._check_soon(0.0)
 
-    # --- any other host-----------------------------------------------------------
+    # --- any other host ----------------------------------------------------------
 
     def _has_room_without(self, store: int) -> bool:
         """Return whether this host could take its part of another's entries."""
@@ -320,8 +329,12 @@ class Withdrawal:
         row, now_ms = table.find_row(request.store), int(context.now * 1000)
         recently = now_ms - int(FAILURE_WINDOW * 1000)
         if row is not None:
-            until_ms = now_ms + int(FAILURE_WINDOW * 1000) if request.ailment else 0
-            row.set_absence(request.ailment, until_ms, is_empty=request.is_empty)
+            until_ms = (
+                now_ms + int(FAILURE_WINDOW * 1000) if request.withdraw_reason else 0
+            )
+            row.set_absence(
+                request.withdraw_reason, until_ms, is_empty=request.is_empty
+            )
             self._read_table()
         others = {peer.member.store for peer in self._peers if peer.member.weight}
         others -= {request.store, context.me.store}
@@ -335,7 +348,9 @@ class Withdrawal:
         has_stalled = context.now <= context.stalled_at + FAILURE_WINDOW
         ports, host_id = self._cluster.ports, host_id_of(request.store)
         ports.test(host_id)
-        lacks_room = not (request.ailment or self._has_room_without(request.store))
+        lacks_room = not (
+            request.withdraw_reason or self._has_room_without(request.store)
+        )
 
         def reply(is_silent: bool) -> None:  # noqa: FBT001
             has_recovered = row is not None and row.answered_at_ms > now_ms

@@ -31,7 +31,7 @@ from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.partitions.ownership import list_leavers
 from meshcache.engine.tasks import Gather
 from meshcache.hashing import PARTITIONS
-from meshcache.model import host_id_of
+from meshcache.model import host_id_of, store_of
 from meshcache.results import Unreached
 from meshcache.store.changes import DONE
 from meshcache.store.closures import CLOSURE_SECONDS
@@ -150,7 +150,7 @@ class BroadcastCall:
 
     def _can_serve(self, host_id: bytes) -> bool:
         """Return whether a host must confirm. One that has gone gets a backlog."""
-        if int.from_bytes(host_id[:8]) in self._ownership.hosts():
+        if store_of(host_id) in self._ownership.hosts():
             return True
         if any(host_id in listed for listed in self._listed_by.values()):
             return True
@@ -278,7 +278,7 @@ def serve_invalidations(
             _acknowledge(context, manager, route, message.rid, message.store)
             return
         leavers = list_leavers(manager.outbox, peers.list_holders())
-        draining = tuple(int.from_bytes(host_id[:8]) for host_id in leavers)
+        draining = tuple(store_of(host_id) for host_id in leavers)
         version = manager.store.new_version(context.wall_ns)
         listed = manager.ownership.hosts()
         context.reply(

@@ -59,7 +59,7 @@ GAP_LIFETIME: Final = version_at(3600 * 10**9)
 _LEFTOVERS: Final = frozenset({State.LEAVING, State.PRECOPY})
 
 Keeper = tuple[HostRow, BackupState]
-"""The host that keeps a partition which it has released, and that backup's grade."""
+"""The host that keeps a partition which it has released, and that backup's state."""
 
 Change = Callable[[int, int], int]
 """Takes a partition and its word, and returns its next one."""
@@ -213,7 +213,7 @@ class PartitionManager:
                 ledger.mark_orphaned(partition)
             elif state is State.LEAVING and is_awaited(partition):
                 table.unchecked[partition] = True
-                table.grades[partition] = BackupState.INHERITED  # It was the backup.
+                table.states[partition] = BackupState.INHERITED  # It was the backup.
                 ledger.record_sender(partition, host)
             return word
 
@@ -278,7 +278,7 @@ class PartitionManager:
                 return word
             self._ledger.clear_marks(partition)
             self._ledger.record_sender(partition, sender)
-            table.grades[partition] = BackupState.INHERITED
+            table.states[partition] = BackupState.INHERITED
             return apply_event(word, PartitionEvent.COPY)
 
         released = [] if row is None else table.list_released_to(row, leaving)
@@ -507,14 +507,14 @@ class PartitionManager:
         """
         if keeper is None:
             return
-        table, (row, grade) = self.store.backups, keeper
+        table, (row, state) = self.store.backups, keeper
         earlier = table.find_row(table.find_inherited(partition))
         is_served = self.store.shared.is_served(partition)
         if earlier is not None and earlier.store != row.store and not earlier.is_dead:
             # It would keep the entries that this second merge discards.
             table.inherit(partition, earlier, BackupState.FILLING)
         elif not is_served or not table.has_complete_backup(partition, but=row):
-            table.inherit(partition, row, grade)
+            table.inherit(partition, row, state)
 
     def receive(
         self, given: Collection[int], version: int, keeper: Keeper | None = None

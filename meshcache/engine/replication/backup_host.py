@@ -6,17 +6,24 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple, TypeAlias, final
+from typing import Final, NamedTuple, final
 
 from meshcache.clock import NEVER
 from meshcache.engine.replication.follower import FlowControl
+from meshcache.engine.replication.terms import Announcement
+from meshcache.model import store_of
 from meshcache.store.backups import BackupState, BackupTable, HostRow
 from meshcache.store.partitions import pack, split_by_segment
 from meshcache.store.stream import StreamBatch
 from meshcache.wire.replication import SNAPSHOT_DONE, StreamCursor
 
-Description: TypeAlias = tuple[int, AbstractSet[int], AbstractSet[int]]
-"""The last three fields of a `DescribeBackups`."""
+
+class Description(NamedTuple):
+    """What a `DescribeBackups` tells a host."""
+
+    among: int = 0
+    served: AbstractSet[int] = frozenset()
+    complete: AbstractSet[int] = frozenset()
 
 
 class Assignment(NamedTuple):
@@ -30,7 +37,10 @@ class Assignment(NamedTuple):
 @final
 @dataclass(slots=True, eq=False)
 class BackupHost:
-    """The backups on one host. It keeps `store.backups` in step with `kept`.
+    """The backups on one host.
+
+    The shared `table` is the record of which are complete. `complete` and `inherited`
+    only index it for set operations: a partition enters them after the table has it.
 
     Attributes:
         segments: the number of segments in the owner's store.
@@ -53,7 +63,8 @@ class BackupHost:
         changed: whether the complete partitions differ from those in the ledger.
         has_progressed: whether the ledger lacks the start or the end of a snapshot.
         announced: the last term that it has confirmed, and whether it was current.
-        description, described: what it should be told, and has confirmed in which term.
+        description: what it should be told.
+        described, described_term: what it has confirmed, and in which term.
         is_checked: whether it has answered a batch since it last needed a check.
         checked_at: when it last had its turn at one.
         max_bytes, max_value: the host's limits; 0 until it has reported them.
@@ -90,9 +101,10 @@ class BackupHost:
     digest: int = 0
     changed: bool = False
     has_progressed: bool = False
-    announced: tuple[int, bool] = 0, False
-    description: Description = 0, frozenset(), frozenset()
-    described: tuple[int, Description] | None = None
+    announced: Announcement = field(default_factory=Announcement)
+    description: Description = field(default_factory=Description)
+    described: Description | None = None
+    described_term: int = 0
     is_checked: bool = False
     checked_at: float = -NEVER
     max_bytes: int = 0
@@ -108,7 +120,7 @@ class BackupHost:
     @property
     def store(self) -> int:
         """The id of the host's store."""
-        return int.from_bytes(self.host_id[:8])
+        return store_of(self.host_id)
 
     @property
     def is_current(self) -> bool:
@@ -122,38 +134,49 @@ class BackupHost:
 
     def needs_description(self, term: int) -> bool:
         """Return whether it has yet to hear of something that it has gained."""
-        if self.described is None or self.described[0] != term:
+        new, told = self.description, self.described
+        if told is None or self.described_term != term or new.among != told.among:
             return True
-        if self.described[1] is self.description:
+        if new is told:
             return False
-        (among, served, complete), told = self.description, self.described[1]
-        if among != told[0] or not (served <= told[1] and complete <= told[2]):
+        if not (new.served <= told.served and new.complete <= told.complete):
             return True
-        self.described = term, self.description
+        self.described = new
         return False
 
     def count_finished(self) -> int:
         """Return how many targets have had their snapshot; 0 until it has agreed."""
-        if self.description[0]:  # A repeated snapshot does not count.
+        if self.description.among:  # A repeated snapshot does not count.
             return len(self.targets)
         return len(self.targets) - len(self.incomplete) if self.agreed else 0
 
-    def offer(self, partitions: Iterable[int], grade: BackupState) -> None:
-        """Record that the host has backups of this *grade*, and is listed for them."""
-        self.listed.update(partitions := {*partitions})
-        if grade is not BackupState.FILLING:
-            self.offered |= partitions
-            (self.complete if grade is BackupState.COMPLETE else self.inherited).update(
-                partitions
-            )
+    def set_state(self, partitions: Iterable[int], state: BackupState) -> set[int]:
+        """List backups in the table; return those for which it had a free slot."""
+        listed = {p for p in partitions if self.table.set_backup(p, self.row, state)}
+        self._index(listed, state)
+        return listed
+
+    def _index(self, listed: set[int], state: BackupState) -> None:
+        self.listed |= listed
+        self.complete -= listed
+        self.inherited -= listed
+        if state is BackupState.COMPLETE:
+            self.complete |= listed
+        elif state is BackupState.INHERITED:
+            self.inherited |= listed
+
+    def offer(self, partitions: Iterable[int], state: BackupState) -> None:
+        """Let the host keep backups that the table lists in this *state*."""
+        self._index(listed := {*partitions}, state)
+        if state is not BackupState.FILLING:
+            self.offered |= listed
         self.agreed, self.changed = False, True
 
     def forget(self, partitions: set[int]) -> None:
         """Record that the host must start these backups again, if they are wanted."""
         self.invalid |= partitions
         if known := partitions & self.listed:
-            for partition in known:
-                self.table.set_backup(partition, self.row, BackupState.FILLING)
+            self.set_state(known, BackupState.FILLING)
             self.offered -= known
             self._set_kept(self.kept - known)
             self.agreed = False
@@ -173,7 +196,8 @@ class BackupHost:
         read_head: Callable[[int], StreamCursor],
     ) -> None:
         """Record that the host has the backups *present* after an *assignment*."""
-        # These were inherited meanwhile, so the reply says nothing about them.
+        # 1. The assignment is sent. 2. The host hands a partition over, and stays its
+        # backup. 3. The reply arrives, and lacks that backup. So it does not count.
         renewed = (self.offered & self.invalid) - present
         gone = assignment.listed - present - renewed
         self.table.remove_backups(gone, self.row)
@@ -181,9 +205,7 @@ class BackupHost:
         self.forget((assignment.empty - renewed) & self.offered)
         valid = (present & self.wanted) - self.invalid
         started = assignment.offered & self.offered & valid
-        for partition in assignment.empty & valid:
-            if self.table.set_backup(partition, self.row, BackupState.FILLING):
-                started.add(partition)
+        started |= self.set_state(assignment.empty & valid, BackupState.FILLING)
         self.offered -= (assignment.offered - renewed) | gone
         self.listed |= started
         self.unsent |= started
@@ -235,11 +257,8 @@ class BackupHost:
                 done = {
                     *split_by_segment(self.incomplete, self.segments).get(segment, ())
                 }
-                for partition in done - self.complete:
-                    self.table.set_backup(partition, self.row, BackupState.COMPLETE)
+                if self.set_state(done - self.complete, BackupState.COMPLETE):
                     self.changed = True
-                self.complete |= done
-                self.inherited -= done
                 self.unsent -= done
                 self._set_incomplete(self.incomplete - done)
             self.cursors[segment] = cursors[segment]
@@ -265,7 +284,7 @@ class BackupHost:
         self.incomplete, self.incomplete_bits = partitions, pack(partitions)
         self.has_progressed = True
         # After a lost log, a review of all backups could outlast the next one.
-        self.changed |= not (self.description[0] and partitions <= self.complete)
+        self.changed |= not (self.description.among and partitions <= self.complete)
 
 
 # --- Keep the log for a backup in memory while that host has not replied yet --------
@@ -334,6 +353,6 @@ class ReadAhead:
     def _follow(self, segment: int, cursor: StreamCursor) -> deque[_Chunk]:
         """Return the chunks that follow *cursor*, and drop any others."""
         chunks = self._chunks.get(segment, deque())
-        if chunks and chunks[0].start[:3] != cursor[:3]:
+        if chunks and chunks[0].start.log_position != cursor.log_position:
             chunks.clear()
         return chunks

@@ -132,7 +132,7 @@ class Follower(ABC):
         return self._role.is_held and self._role.term == self._term
 
     def find_keeper(
-        self, grade: BackupState = BackupState.COMPLETE
+        self, state: BackupState = BackupState.COMPLETE
     ) -> StoreSteps[Keeper | None]:
         """Return the source, if it can keep what it releases as a backup."""
         peers, store = self._peers.list_on_host(self.host_id), self._store
@@ -147,7 +147,7 @@ class Follower(ABC):
             # It was already shutting down when this host started.
             yield from store.with_shared_lock(add_row)
         row = store.backups.find_row(source.store)
-        return (row, grade) if row else None
+        return (row, state) if row else None
 
     def confirm_taken(self, partitions: Iterable[int]) -> None:
         """Let the source drop partitions, unless it is to keep them as backups."""

@@ -136,16 +136,16 @@ class Orphans:
             owner=check.owner.store,
             term=check.owner.current_term,
             partitions=pack(check.partitions),
-            grades=bytes(map(self._get_grade, check.partitions)),
+            states=bytes(map(self._get_backup_state, check.partitions)),
             since=encode_words([table.since[p] for p in check.partitions]),
         )
         self._cluster.calls.request(peer, request, on_answer, avoided_too=True)
 
-    def _get_grade(self, partition: int) -> int:
-        """Return a backup's grade. A released partition is merged, so it wins."""
+    def _get_backup_state(self, partition: int) -> int:
+        """Return a backup's state. A released partition is merged, so it wins."""
         if self._store.shared.get_state(partition) is State.LEAVING:
             return max(BackupState) + 1
-        return self._store.backups.grades[partition]
+        return self._store.backups.states[partition]
 
     def _record(self, check: _Check, store: int) -> None:
         """Record that a host has answered, and finish the check after the last."""
@@ -172,7 +172,7 @@ class Orphans:
     def _list_released_to(self, owner: HostRow, asked: Collection[int]) -> set[int]:
         """Return what was handed to a dead owner, even if a successor has it by now."""
         table, lineage = self._store.backups, self._manager.recovery.lineage
-        inherited = [p for p in asked if table.grades[p] == BackupState.INHERITED]
+        inherited = [p for p in asked if table.states[p] == BackupState.INHERITED]
         gaps = lineage.list_gaps(inherited, lambda *_: True)
         passed_on = (unpack(gap.partitions) for gap in gaps if gap.store == owner.store)
         return {*table.list_released_to(owner, asked)}.union(*passed_on)
@@ -185,10 +185,10 @@ class Orphans:
         theirs = decode_words(request.partitions, request.since)
         same_owner = self._ledger.find_sent_by([request.owner])
         released = self._list_released_to(row, theirs) if row is not None else ()
-        for (partition, since), grade in zip(
-            theirs.items(), request.grades, strict=False
+        for (partition, since), state in zip(
+            theirs.items(), request.states, strict=False
         ):
-            rank = BackupRank(table.grades[partition], term, shared.host)
+            rank = BackupRank(table.states[partition], term, shared.host)
             here = Holding(
                 shared.get_state(partition),
                 rank if same_owner[partition] else None,
@@ -196,7 +196,7 @@ class Orphans:
                 is_orphaned=self._ledger.is_orphaned(partition),
                 was_released=partition in released,
             )
-            orphan = BackupRank(grade, request.term, request.store)
+            orphan = BackupRank(state, request.term, request.store)
             found[judge_orphan(orphan, here)].append(partition)
         obsolete, unmerged = found[Verdict.OBSOLETE], found[Verdict.UNMERGED]
         failed_term = 0 if row is None else row.failed_term

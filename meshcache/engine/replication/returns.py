@@ -122,7 +122,8 @@ class Returns:
         own_side = 1 + sum(bool(peers.list_usable(host_id_of(s))) for s in others)
         was_paused = context.now >= manager.store.shared.trusted_until
         if message.store not in manager.ownership.hosts():
-            # It would claim its partitions from nobody, and serve them again.
+            # This host has not listed the sender yet. It would claim its dormant
+            # partitions from nobody, and serve them again.
             context.reply(route, refusal)
         elif was_paused or len(message.side) > own_side:
             alone_since = self._find_separation(message)

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from typing import Final, TypeAlias, final
+from typing import Final, NamedTuple, TypeAlias, final
 
 from meshcache.engine import ops
 from meshcache.engine.cluster.calls import Answer, Loss
@@ -57,6 +57,13 @@ MESSAGE_BYTES: Final = 64_000
 RETRY_DELAY: Final = 0.02
 
 Done: TypeAlias = Callable[[bool], object]
+
+
+class Announcement(NamedTuple):
+    """An owner's term, and whether a backup host is current in it."""
+
+    term: int = 0
+    is_current: bool = False
 
 
 @final
@@ -96,12 +103,12 @@ class Terms:
 
     # --- the owner ---------------------------------------------------------------
 
-    def get_standing(self, store: int) -> tuple[int, bool]:
-        """Return this host's term, and whether a backup host is current in it."""
+    def make_announcement(self, store: int) -> Announcement:
+        """Return what a backup host must know about this host's term."""
         table = self._store.backups
         row = table.find_row(store)
         is_behind = row is None or bool(row.lag) or store in self._waiting
-        return table.term or self._begin_term(), not is_behind
+        return Announcement(table.term or self._begin_term(), not is_behind)
 
     def is_due(self, row: HostRow) -> bool:
         """Return whether a host is skipped, and should be repaired if it answers."""
@@ -242,7 +249,7 @@ class Terms:
                 AnnounceTerm,
                 store=self._store.shared.host,
                 term=term,
-                is_current=self.get_standing(peer.member.store)[1],
+                is_current=self.make_announcement(peer.member.store).is_current,
                 silent=0 if has_failed else silent,
                 has_failed=has_failed,
                 first_term=self._store.backups.first_term,
@@ -386,9 +393,8 @@ class Terms:
             row.term = max(row.term, message.term)
             if message.is_current and not has_unchecked:
                 row.current_term = max(row.current_term, message.term)
-            was_paused = bool(context.pauses) and (
-                context.pauses[-1][1] > context.now - context.config.request_timeout
-            )
+            timeout = context.config.request_timeout
+            was_paused = context.woke_at > context.now - timeout
             if message.has_failed or (
                 message.silent == store.shared.host and was_paused
             ):

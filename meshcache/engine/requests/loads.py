@@ -133,7 +133,7 @@ class LoadServer:
             context.counters.overloaded += 1
             context.respond(route, number, [status_item(MISS)])
             return
-        deadline = context.now + spec.terms.seconds
+        deadline = context.now + spec.lease.seconds
         request = _Request(route, number, spec, key_hash(spec.key), deadline)
         self._open[route, number] = request
         self._fetch([spec.key], lambda _failed: self._acquire(request))
@@ -166,8 +166,8 @@ class LoadServer:
     def _acquire(self, request: _Request) -> None:
         context = self._context
         spec = request.spec
-        holder = context.now + spec.terms.seconds, self._store.me
-        wanted = spec.newer_than, spec.terms.tags, self.port
+        holder = context.now + spec.lease.seconds, self._store.me
+        wanted = spec.newer_than, spec.lease.tags, self.port
         context.run(
             self._store.acquire_lease(
                 spec.key, request.hashed, *context.clock, *holder, *wanted
@@ -208,7 +208,7 @@ class LoadServer:
         context.counters.served_misses += 1
         context.counters.leases += 1
         record_holder(
-            self._store, request.hashed, lease, request.spec.terms.caller, *source
+            self._store, request.hashed, lease, request.spec.lease.caller, *source
         )
         self._reply(request, (LEASED, encode_lease(lease), context.me.store, 0, 0.0))
 

@@ -20,6 +20,7 @@ from meshcache.engine.context import Context
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.errors import SerializationError
 from meshcache.hashing import PARTITION_SHIFT, key_hash
+from meshcache.model import store_of
 from meshcache.store.backups import BackupState
 from meshcache.store.changes import (
     NOT_OURS,
@@ -70,17 +71,17 @@ from meshcache.wire.requests import (
     add_holders,
     asks_for_notes,
     check_key,
+    decode_backup_terms,
     decode_deadline,
     decode_fill,
     decode_head,
     decode_invalidations,
+    decode_lease_request,
     decode_leased_key,
-    decode_owner_terms,
     decode_reader,
     decode_replicate,
     decode_reply,
     decode_request,
-    decode_terms,
     decode_want,
     decode_write,
     encode_lease,
@@ -202,12 +203,12 @@ def read_current(
     if row is None or row.current_term < max(row.term, terms[owner]):
         return False
     # A partition that is moving may have taken writes at its new owner.
-    assigned = int.from_bytes(manager.ownership.known_host_ids[partition][:8])
+    assigned = store_of(manager.ownership.known_host_ids[partition])
     if assigned not in {owner, store.shared.host}:
         return False
     if (
         state_of(word) is not State.BACKUP
-        or table.grades[partition] != BackupState.COMPLETE
+        or table.states[partition] != BackupState.COMPLETE
     ):
         return False
     entry = store.get_any_state(key, now)
@@ -325,7 +326,7 @@ class RequestHandler:
 
     def _read_current(self, _: Route, request: Request, now: float) -> Iterator[Item]:
         header, *keys = request.strings
-        terms = decode_owner_terms(header)
+        terms = decode_backup_terms(header)
         found = (self.read_current(check_key(key), terms, now) for key in keys)
         items = (
             status_item(AWAY) if e is False else encode_entry(e, now) for e in found
@@ -385,14 +386,14 @@ class RequestHandler:
         context = self._context
         store = self._store
         (header, *wants) = request.strings
-        caller, seconds, tags = decode_terms(header)
+        caller, seconds, tags = decode_lease_request(header)
         for newer_than, key in map(decode_want, wants):
             hashed = key_hash(check_key(key))
             generation = store.shared.get_generation(hashed)
             if store.holds(hashed):
-                terms = now + seconds, store.me, newer_than, tags
+                wanted = now + seconds, store.me, newer_than, tags
                 found = _try_now(
-                    store.acquire_lease(key, hashed, *self._clock(now), *terms)
+                    store.acquire_lease(key, hashed, *self._clock(now), *wanted)
                 )
             else:
                 found = store.get(key, hashed, now)  # It may have arrived already.

@@ -411,7 +411,7 @@ def _read_elsewhere(
 ) -> Steps[dict[int, ReadResult | None]]:
     """Ask each host for its keys, for as long as its replies make progress."""
     found = dict[int, ReadResult | None]()
-    kind, header = requests.READ_CURRENT, requests.encode_owner_terms(terms)
+    kind, header = requests.READ_CURRENT, requests.encode_backup_terms(terms)
     while by_host:
         until = monotonic() + timeout_share * runtime.config.request_timeout
         yield from _reach(runtime, by_host, until)

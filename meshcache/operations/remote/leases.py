@@ -63,8 +63,8 @@ from meshcache.wire.requests import (
     decode_lease,
     encode_fill,
     encode_lease,
+    encode_lease_request,
     encode_loader,
-    encode_terms,
     encode_want,
 )
 
@@ -101,9 +101,9 @@ def _ask_for_lease(
 ) -> Steps[tuple[Attempt | None, ReadResult | None]]:
     """Do `ask_once` for a `TAKE`, unless the first attempt needs more than that."""
     key, client = (op.key, op.hashed), runtime.client
-    terms = encode_terms(runtime.me.node_id, op.timeout, op.tags)
+    header = encode_lease_request(runtime.me.node_id, op.timeout, op.tags)
     want = encode_want(op.key, op.newer_than)
-    if client and (call := client.acquire((key,), copy, terms, want)):
+    if client and (call := client.acquire((key,), copy, header, want)):
         deadline = call.started + runtime.config.request_timeout
         until = find_turn(runtime, call.parts, call.started)
         (items,) = replies = [*(yield SendRequests(call.parts, until))]
@@ -113,7 +113,7 @@ def _ask_for_lease(
     upstream = find_upstream(runtime, op.hashed)
     if upstream is None or runtime.recovery.pending:
         return None, None
-    part = PeerRequest(upstream, TAKE, (terms, want))
+    part = PeerRequest(upstream, TAKE, (header, want))
     return (yield from ask_once(runtime, part, key, copy=copy))
 
 
@@ -130,7 +130,7 @@ def try_acquire_remote(
     call = _TryLeases(
         runtime,
         keys,
-        encode_terms(runtime.me.node_id, seconds, tags),
+        encode_lease_request(runtime.me.node_id, seconds, tags),
         newer_than,
         copy=copy,
     )
@@ -324,7 +324,9 @@ class _Load(_LeaseCall[LoadFailed | TimedOut | OwnerChanged]):
             return PeerRequest(upstream, READ, [op.key])
         if self.kind == TAKE:
             return PeerRequest(
-                upstream, TAKE, [encode_terms(caller, op.timeout, op.tags), *strings]
+                upstream,
+                TAKE,
+                [encode_lease_request(caller, op.timeout, op.tags), *strings],
             )
         runner, host_id = self._runner, upstream.peer.member.host_id
         if (
@@ -333,7 +335,9 @@ class _Load(_LeaseCall[LoadFailed | TimedOut | OwnerChanged]):
             and runner.peer.member.host_id == host_id
         ):
             upstream, runner.used = runner, True
-        header = encode_terms(caller, max(0.001, self._until - self._sent_at), op.tags)
+        header = encode_lease_request(
+            caller, max(0.001, self._until - self._sent_at), op.tags
+        )
         loader = encode_loader(op.loader, op.loader_version)
         return PeerRequest(
             upstream, LOAD, [header, *strings, loader, op.args], self._reply_by

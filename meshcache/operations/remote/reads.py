@@ -18,6 +18,7 @@ from typing import TypeAlias, TypeVar, cast, final
 from meshcache.clock import monotonic
 from meshcache.engine.cluster.upstreams import Upstream
 from meshcache.hashing import PARTITION_SHIFT
+from meshcache.model import store_of
 from meshcache.operations.lookups import Keys
 from meshcache.operations.outages import report_unanswered
 from meshcache.operations.outbox import is_invalidated, watch_outbox
@@ -208,7 +209,7 @@ class Lookup(RemoteCall[ReadResult | Other]):
 
     def _find_owner(self, index: int) -> int:
         host_id = self.runtime.routes[self.keys[index][1] >> PARTITION_SHIFT]
-        return int.from_bytes(host_id[:8])
+        return store_of(host_id)
 
     def send(self, indexes: list[int]) -> Steps[None]:
         """Make one attempt, after asking the backups of slow owners."""

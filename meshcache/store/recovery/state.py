@@ -9,6 +9,7 @@ from typing import Final, TypeAlias, final
 
 from meshcache.codec.envelope import tags_of
 from meshcache.hashing import key_hash, list_caches, partition_of, strip_variant
+from meshcache.model import store_of
 from meshcache.native import view_shared
 from meshcache.store.recovery.invalidator import Invalidator
 from meshcache.store.recovery.ledger import LEDGER_BYTES, ReplicationState
@@ -106,7 +107,7 @@ class PendingIndex:
         """Return whether the host *host_id* has yet to invalidate this value."""
         if any(True for _ in self.find_key(key)):
             return True
-        cursor = self._outbox.cursors.read().get(int.from_bytes(host_id[:8]))
+        cursor = self._outbox.cursors.read().get(store_of(host_id))
         if cursor is None or not cursor.behind or not self._words[Word.PENDING_TO]:
             return False
         log, start = self._outbox.broadcasts, self._words[Word.PENDING_FROM]

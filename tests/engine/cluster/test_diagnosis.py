@@ -20,7 +20,7 @@ STAYS = WithdrawReason.NONE, 0
         ({"saw_failures": 2, "has_stalled": True}, (WithdrawReason.FAILING, 0)),
         ({"saw_failures": 4, "have_room": 3}, STAYS),
         ({"saw_failures": 4, "can_spare": 2}, STAYS),
-        ({"saw_failures": 4, "ailment": WithdrawReason.FAILING}, STAYS),
+        ({"saw_failures": 4, "withdraw_reason": WithdrawReason.FAILING}, STAYS),
         ({"cannot_reach": 2}, STAYS),
         ({"cannot_reach": 3, "have_room": 0}, (WithdrawReason.UNREACHABLE, 2)),
         ({"cannot_reach": 3, "has_backups": False}, (WithdrawReason.UNREACHABLE, 5)),

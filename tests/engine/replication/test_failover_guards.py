@@ -288,21 +288,21 @@ def test_a_large_store_gets_time_to_make_room_for_backups(world, monkeypatch):
     assert PARTITIONS == sum(table.protected for table in tables)
 
 
-@pytest.mark.parametrize("grade", [BackupState.FILLING, BackupState.COMPLETE])
+@pytest.mark.parametrize("state", [BackupState.FILLING, BackupState.COMPLETE])
 def test_a_previous_owner_keeps_all_entries_only_beside_an_unfinished_backup(
-    mesh, grade
+    mesh, state
 ):
     engine, dead = get_engine(mesh, "host-0"), get_store_id(mesh, "host-1")
     manager, context = engine._manager, Mock()
     released = finish(manager.release(manager.ownership.list_assigned()[:1], dead, 0))
     orphans = Orphans(context, manager, engine._cluster, Mock(), None)
     since = encode_words([manager.store.new_version(engine._context.wall_ns)])
-    theirs = pack(released), bytes([grade]), since
+    theirs = pack(released), bytes([state]), since
 
     orphans._compare(None, CompareBackups(1, 0, 7, dead, 1, *theirs))
 
     _, reply = context.reply.call_args.args
-    assert released * (grade is BackupState.COMPLETE) == unpack(reply.unmerged)
+    assert released * (state is BackupState.COMPLETE) == unpack(reply.unmerged)
 
 
 def test_a_check_asks_a_host_again_that_has_not_answered(mesh, monkeypatch):
@@ -323,9 +323,9 @@ def test_a_check_asks_a_host_again_that_has_not_answered(mesh, monkeypatch):
 def test_a_dead_hosts_backups_are_kept_only_while_its_death_is_in_doubt(mesh):
     engine, row = get_engine(mesh, "host-0"), find_row(mesh, "host-0", "host-1")
 
-    def is_kept(seconds, reunion):
+    def is_kept(seconds, rejoin):
         row.dead_version = version_at(engine._context.wall_ns - seconds * 10**9)
-        row.rejoin = reunion
+        row.rejoin = rejoin
         return engine._replication.backups._may_live(row)
 
     assert is_kept(1, 0)

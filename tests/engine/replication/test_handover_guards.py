@@ -119,7 +119,7 @@ def test_the_refusal_of_a_backup_is_not_taken_for_a_value(world):
 
     assert b"value" == mesh.do(0, read_backup)[0].value
 
-    backup.backups.grades[partition_of(mesh.hash(key))] = BackupState.FILLING
+    backup.backups.states[partition_of(mesh.hash(key))] = BackupState.FILLING
     mesh.stop_host("host-1")  # Or the owner would answer.
     assert {} == mesh.do(0, read_backup)
 

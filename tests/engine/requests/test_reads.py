@@ -26,8 +26,8 @@ from meshcache.wire.requests import (
     decode_reply,
     encode_change,
     encode_fill,
+    encode_lease_request,
     encode_request,
-    encode_terms,
     encode_verb,
     encode_want,
 )
@@ -61,7 +61,7 @@ class Host:
         return found.items
 
     def take(self, caller=CALLER, key=KEY, newer_than=0, **how):
-        asked = encode_terms(caller, 60.0, ()), encode_want(key, newer_than)
+        asked = encode_lease_request(caller, 60.0, ()), encode_want(key, newer_than)
         (item,) = self.ask(TAKE, *asked, **how)
         return item[0], item[1]
 
