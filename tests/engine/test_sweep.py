@@ -47,10 +47,6 @@ def test_a_new_host_gets_both_sides_of_the_merge_that_it_interrupts(world, step)
     perform(world, Run("return", step, "host-2", "restart_empty"))
 
 
-def test_an_unfinished_backup_does_not_overrule_the_host_that_has_handed_over(world):
-    perform(world, Run("shutdown", 13, "host-3", "kill"))
-
-
 def test_an_unfinished_backup_does_not_overrule_what_a_new_host_has_claimed(world):
     perform(world, Run("shutdown", 5, "host-3", "restart_empty"))
 

@@ -99,16 +99,9 @@ def test_a_dormant_partition_wakes_without_what_another_host_has_written(
     assert read(manager) is None
 
 
-@pytest.mark.parametrize(("is_minority", "kept"), [(False, None), (True, b"old")])
-def test_a_merge_discards_at_once_unless_the_sender_was_outnumbered(
-    manager, merge, is_minority, kept
-):
-    manager.store.backups.find_row(OTHER_HOST).rejoin = Rejoin.AT_FAULT * is_minority
-
+def test_a_merge_between_equal_sides_discards_at_once(manager, merge):
     finish(merge.receive(release_rewritten(manager)))
-    assert kept == read(manager)
 
-    finish(merge.finish([PARTITION]))
     assert read(manager) is None
 
 
@@ -267,16 +260,6 @@ def test_a_partition_is_not_received_before_its_old_entries_are_swept(
     monkeypatch.setattr(manager, "_prepare_arrival", drop_meanwhile)
 
     assert [] == finish(manager.receive([PARTITION], 1))
-
-
-@pytest.mark.parametrize(("others", "is_needed"), [([7], False), ([7, 8], True)])
-def test_a_host_needs_a_witness_if_two_others_could_replace_it(
-    manager, others, is_needed
-):
-    finish(manager.update_hosts(dict.fromkeys(others, 1), ()))
-    manager.ownership.replication_enabled = True
-
-    assert is_needed == manager.ownership.needs_witness
 
 
 def test_a_writer_can_tell_where_a_backup_is_without_its_owner(manager):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+
 import pytest
 
 from meshcache import model
@@ -382,3 +384,16 @@ def test_a_witness_confirms_only_a_live_host_with_the_same_list(mesh, doubt):
     witness._replication.witnesses._serve(b"", AskWitness(1, 0, me.store, digest))
 
     assert (doubt is None) == (witness._context.out.pop().message == Acknowledged(1))
+
+
+@pytest.mark.parametrize("hosts", [2, 3])
+def test_a_host_alone_counts_only_if_no_two_others_could_replace_it(world, hosts):
+    mesh = world(replicas=1, outage_timeout=0)
+    mesh.start(hosts, hosts=hosts)
+    key = find_keys(mesh, "host-0", "host-1")[0]
+    call(mesh, "host-0", "aset", key, 100)
+    mesh.simulator.partition([0], range(1, hosts))
+    mesh.simulator.advance(1.5)
+
+    with pytest.raises(PeerUnavailable) if hosts == 3 else nullcontext():
+        assert 101 == call(mesh, "host-0", "aincr", key)

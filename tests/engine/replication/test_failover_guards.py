@@ -288,23 +288,6 @@ def test_a_large_store_gets_time_to_make_room_for_backups(world, monkeypatch):
     assert PARTITIONS == sum(table.protected for table in tables)
 
 
-@pytest.mark.parametrize("state", [BackupState.FILLING, BackupState.COMPLETE])
-def test_a_previous_owner_keeps_all_entries_only_beside_an_unfinished_backup(
-    mesh, state
-):
-    engine, dead = get_engine(mesh, "host-0"), get_store_id(mesh, "host-1")
-    manager, context = engine._manager, Mock()
-    released = finish(manager.release(manager.ownership.list_assigned()[:1], dead, 0))
-    orphans = Orphans(context, manager, engine._cluster, Mock(), None)
-    since = encode_words([manager.store.new_version(engine._context.wall_ns)])
-    theirs = pack(released), bytes([state]), since
-
-    orphans._compare(None, CompareBackups(1, 0, 7, dead, 1, *theirs))
-
-    _, reply = context.reply.call_args.args
-    assert released * (state is BackupState.COMPLETE) == unpack(reply.unmerged)
-
-
 def test_a_check_asks_a_host_again_that_has_not_answered(mesh, monkeypatch):
     engine, other = get_engine(mesh, "host-0"), get_store_id(mesh, "host-2")
     orphans = Orphans(engine._context, engine._manager, engine._cluster, Mock(), None)

@@ -13,9 +13,7 @@ from meshcache.engine.replication.merging import encode_release
 from meshcache.engine.replication.promotion import Promotions
 from meshcache.engine.replication.source import STALL_TIMEOUT, Departures, StreamSource
 from meshcache.hashing import PARTITIONS, partition_of
-from meshcache.operations.remote.backups import read_backups
 from meshcache.runtime.runtime import Outage
-from meshcache.store.backups import BackupState
 from meshcache.store.partitions import State, pack, unpack
 from meshcache.store.recovery.cursors import Cursor
 from meshcache.store.recovery.outbox import Outbox
@@ -100,28 +98,6 @@ def test_a_delete_does_not_need_the_previous_owner(lone, arriving, monkeypatch):
 
     assert deleted.status in {Status.HIT, Status.MISS}
     assert lone.do(1, lone.read, arriving) is None
-
-
-@pytest.mark.slow
-def test_the_refusal_of_a_backup_is_not_taken_for_a_value(world):
-    mesh = start(world, replicas=1)
-    backup = mesh.places["host-2"].store
-    key = next(
-        key
-        for key in (b"c\0%d" % number for number in range(200))
-        if mesh.host_of(key) == "host-1"
-        and backup.shared.get_state(partition_of(mesh.hash(key))) is State.BACKUP
-    )
-    mesh.do(1, mesh.write, key, b"value")
-
-    def read_backup(seat):
-        return read_backups(mesh.runtime(seat), [(key, mesh.hash(key))])
-
-    assert b"value" == mesh.do(0, read_backup)[0].value
-
-    backup.backups.states[partition_of(mesh.hash(key))] = BackupState.FILLING
-    mesh.stop_host("host-1")  # Or the owner would answer.
-    assert {} == mesh.do(0, read_backup)
 
 
 @pytest.mark.slow

@@ -11,6 +11,8 @@ from meshcache.engine.replication.source import Departures
 from meshcache.hashing import PARTITIONS
 from meshcache.store.partitions import State
 from meshcache.store.recovery.lineage import Lineage
+from meshcache.store.stream import StreamReader
+from tests.engine.calls import settle
 from tests.engine.invalidation.test_outbox import KEYS, call, count_old, fill, recover
 
 pytestmark = pytest.mark.slow
@@ -159,3 +161,23 @@ def test_a_claim_that_crosses_the_end_of_a_handover_costs_no_data(
     recover(mesh)
 
     assert (count_old(mesh, 1) == len(KEYS)) == guarded
+
+
+def test_a_host_that_returns_and_dies_in_the_merge_takes_no_key_with_it(
+    world, monkeypatch
+):
+    mesh = isolate_host_2(world, replicas=1)
+    call(mesh, 2, "aset_many", dict.fromkeys(KEYS, "new"))
+    with monkeypatch.context() as patch:
+        patch.setattr(
+            StreamReader, "read_snapshot", lambda _s, _b, _n, at, *_, **__: at
+        )
+        mesh.simulator.heal()
+        mesh.find_each_other()
+        mesh.simulator.advance_until(
+            lambda: State.ARRIVING in mesh.states("host-0"), within=30.0
+        )
+        mesh.stop_host("host-2")
+    settle(mesh)
+
+    assert {*KEYS} == call(mesh, 0, "aget_many", KEYS).keys()
