@@ -22,6 +22,7 @@ from meshcache.operations.freshness import EARLIEST_DRAW, Age
 from meshcache.operations.lookups import (
     Keys,
     Stamped,
+    are_plain,
     decode_plain_items,
     find_many,
     find_near,
@@ -138,7 +139,7 @@ def _read_copy(
     got = None if region.near_ttl == 0 else read_copy(runtime, full, hashed)
     if got is None:
         return MISSING
-    if (value := _decode_plain(region, got)) is not MISSING:
+    if (value := _decode_plain(region, got, monotonic())) is not MISSING:
         return value
     cached = _classify(region, runtime, near_key, got, EARLIEST_DRAW, hashed, True)
     return (
@@ -146,9 +147,9 @@ def _read_copy(
     )
 
 
-def _decode_plain(region: Region, got: ReadResult) -> Any:
+def _decode_plain(region: Region, got: ReadResult, now: float) -> Any:
     """Return the value if `classify` would only decode it; otherwise MISSING."""
-    if got.stamp is not None or got.value[:1] == MARK or got.expires <= monotonic():
+    if got.stamp is not None or got.value[:1] == MARK or got.expires <= now:
         return MISSING
     try:
         return region.codec.unpack(got.value, 0, True)
@@ -346,7 +347,8 @@ def read_now(region: Region, runtime: Runtime | None, key: object, default: Any)
             found = run(
                 runtime, _finish_read(region, runtime, keys, call, replies), timer
             )
-    if (got := found[0]) and (value := _decode_plain(region, got)) is not MISSING:
+    got = found[0]
+    if got and (value := _decode_plain(region, got, monotonic())) is not MISSING:
         if got.tier is Tier.PEER:
             region.counters.peer()
         else:
@@ -545,17 +547,18 @@ def _read_remote_values(
             outage_timeout=region.outage_timeout,
         )
     unanswered, count_peer, count_host = 0, region.counters.peer, region.counters.host
+    now, peer = monotonic(), Tier.PEER
     for key, (_, hashed), got in zip(names, located, found, strict=True):
         if not got:
             unanswered += got is UNANSWERED
             continue
-        if (value := _decode_plain(region, got)) is MISSING:
+        if (value := _decode_plain(region, got, now)) is MISSING:
             cached = classify(region, runtime, region.near_key(key), got, hashed=hashed)
             if cached is None or not cached.fresh:
                 continue
             value = cached.value
         values[key] = value
-        if got.tier is Tier.PEER:
+        if got.tier is peer:
             count_peer()
         else:
             count_host()
@@ -577,7 +580,7 @@ def _consume_plain(
 
 def check_distinct(region: Region, keys: Sequence[object]) -> None:
     """Refuse keys such as `1` and `True`, which would collide in the result."""
-    if set(map(type, keys)) == {str}:
+    if are_plain(map(type, keys)):
         return
     known: dict[Any, tuple[object, object]] = {}
     for key in keys:
