@@ -5,6 +5,7 @@ is a constant, and the settings only move the timers above it:
 
     HEARTBEAT_INTERVAL < TRUST_SECONDS <= EARLIEST_VERDICT < MIN_SUSPICION_SECONDS
     CONFIRMATION_SECONDS <= MIN_REFUTATION_SECONDS < EARLIEST_VERDICT
+    MAX_BACKUP_DELAY < EARLIEST_VERDICT
 
 A timer that must outlast a verdict grows with the settings (`Settings.detection_time`).
 docs/explanation/protocol.md says what each inequality prevents.
@@ -28,6 +29,9 @@ CONFIRMATION_SECONDS: Final = EARLIEST_VERDICT / 3
 
 MIN_REFUTATION_SECONDS: Final = CONFIRMATION_SECONDS
 """The least time to refute a verdict that another node reports without warning."""
+
+MAX_BACKUP_DELAY: Final = 2 * EARLIEST_VERDICT / 3
+"""The age after which a write is late at its backup, which may have taken over."""
 
 MIN_DETECTION_ALLOWANCE: Final = 30.0
 """The least seconds that are allowed for membership to notice a death or a return."""

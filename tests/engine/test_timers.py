@@ -59,6 +59,7 @@ def test_the_constant_timers_are_in_order():
 
     assert HEARTBEAT_INTERVAL < timers.TRUST_SECONDS <= timers.EARLIEST_VERDICT
     assert max(COPY_LEASE_SECONDS, CONTACT_SECONDS) < timers.EARLIEST_VERDICT
+    assert timers.MAX_BACKUP_DELAY < timers.EARLIEST_VERDICT
     assert max(longest_write, MAX_DETECTION_TIME) <= round(time_of(GAP_MARGIN) / 1e9)
 
 

@@ -16,6 +16,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final, TypeAlias, cast
 
 from meshcache.clock import NEVER, monotonic, time_ns
+from meshcache.config.timers import MAX_BACKUP_DELAY
 from meshcache.engine import ops
 from meshcache.engine.cluster.peers import PATIENCE_SHARE, record_time, translate_time
 from meshcache.engine.cluster.upstreams import Upstream
@@ -307,7 +308,7 @@ def _send_batches(
 def _find_deadline(runtime: Runtime, writes: Sequence[ExecutedWrite]) -> float:
     """Return the time after which backups must refuse the values of *writes*."""
     oldest = min((w.written_at for w in writes if w.value is not None), default=NEVER)
-    return oldest + 2 * runtime.config.request_timeout
+    return oldest + min(2 * runtime.config.request_timeout, MAX_BACKUP_DELAY)
 
 
 def _accept_here(

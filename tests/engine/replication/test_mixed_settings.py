@@ -1,15 +1,18 @@
-"""A process that lacks `replicas=1` writes as the owners of its keys require."""
+"""Whatever its own settings, a process writes as the owners of its keys require."""
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 
 import pytest
 
 from meshcache.engine.replication.backup_sender import BackupSender
 from meshcache.errors import PeerUnavailable
+from meshcache.operations import writes
 from meshcache.wire.requests import INVALIDATE
 from tests.engine.invalidation.test_outbox import KEYS, call, fill, key_on
+from tests.engine.replication.test_two_holders import find_keys, stop_stream
 
 pytestmark = pytest.mark.slow
 
@@ -50,3 +53,50 @@ def test_a_job_on_a_host_that_is_cut_off_makes_no_conditional_write(world):
 
     with pytest.raises(PeerUnavailable, match="was not done"):
         call(mesh, job, "atouch", key, 60, mode="raise")
+
+
+def stall_writers(patch, seconds):
+    """Stop each caller between its write and the request to the backup."""
+    update_backups = writes.update_backups
+
+    def stall(*arguments, **options):
+        yield seconds
+        return (yield from update_backups(*arguments, **options))
+
+    patch.setattr(writes, "update_backups", stall)
+
+
+def test_a_long_request_timeout_does_not_confirm_a_count_twice(world, monkeypatch):
+    mesh = world(replicas=1, request_timeout=10)
+    mesh.start(3, hosts=3)
+    key, *_ = find_keys(mesh, "host-1", "host-0")
+    call(mesh, 1, "aset", key, 0)
+
+    async def count(seat):
+        with suppress(PeerUnavailable):
+            return await mesh.cache(seat, "c").aincr(key)
+
+    with monkeypatch.context() as patch:
+        stop_stream(patch)
+        stall_writers(patch, 10.0)  # The engine wakes before the caller does.
+        counted = mesh.begin(1, count)
+        mesh.simulator.advance(0.1)
+        mesh.simulator.pause(1, 9.0)
+        mesh.simulator.advance(8.0)
+    assert 1 == call(mesh, 0, "aincr", key)
+    mesh.simulator.advance(5.0)
+
+    assert [None] == counted
+
+
+def test_a_long_request_timeout_still_lets_a_slow_writer_count(world, monkeypatch):
+    mesh = world(replicas=1, request_timeout=10)
+    mesh.start(3, hosts=3)
+    key, *_ = find_keys(mesh, "host-1", "host-0")
+    call(mesh, 1, "aset", key, 0)
+    stop_stream(monkeypatch)
+    stall_writers(monkeypatch, 5.0)
+
+    assert 1 == call(mesh, 2, "aincr", key)
+    mesh.stop_host("host-1")
+    assert 1 == call(mesh, 2, "aget", key)
