@@ -178,8 +178,8 @@ def test_load_timeout_defaults_to_the_node_setting():
     with isolated(load_timeout=7):
         region = meshcache.Cache("c").region
 
-        assert pytest.approx(TIMEOUT, abs=1) == go_on(loading(region)).terms.seconds
-        default = go_on(loading(region, timeout=0)).terms.seconds
+        assert pytest.approx(TIMEOUT, abs=1) == go_on(loading(region)).lease.seconds
+        default = go_on(loading(region, timeout=0)).lease.seconds
         assert pytest.approx(7, abs=1) == default
         assert NO_NODE_TIMEOUT == next(loading(region, timeout=0, node=False)).timeout
 
