@@ -50,6 +50,10 @@ class ImportTimes:
         self._earlier_modules = loaded | self._earlier_modules
         self._checkpoint = _read_uptime()
 
+    def find_earliest_start(self) -> float:
+        """Return a Unix time up to which `is_after_start` is false."""
+        return self._started + min(self._booted_at, read_wall_time() - _read_uptime())
+
     def is_after_start(self, changed: float) -> bool:
         """Return whether this process, or an ancestor by fork, ran at a Unix time."""
         return self._is_since(changed, self._started)

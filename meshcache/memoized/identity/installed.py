@@ -179,8 +179,10 @@ def describe_installation(find_folder: FindFolder) -> str:
         ValueError: one was replaced after this process may have imported it.
     """
     found = _list_distributions(map(str, sys.path)).values()
+    started = import_times.find_earliest_start()
     for each in found:
-        each.check_unchanged()
+        if each.changed > started:
+            each.check_unchanged()
 
     def compute() -> list[str]:
         return [xxh3_128_hexdigest(ascii(sorted(d.digest for d in found)).encode())]
