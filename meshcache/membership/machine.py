@@ -527,7 +527,10 @@ class Swim:
         linked = core.roster.linked()
         well = [member for member in linked if member.state is State.ALIVE]
         partners, me = max(GOSSIP_PARTNERS, settings.gossip_fanout), self.me.node_id
-        if len(well) > 2 * partners:
+        # On the small side of a split, all of its partners may be on the other side.
+        lost = len(core.roster.live()) - len(well)
+        is_cut_off = lost >= partners and not core.awareness.is_healthy
+        if len(well) > 2 * partners and not is_cut_off:
             well = nsmallest(
                 partners, well, lambda m: xxh3_64_intdigest(me + m.node_id)
             )
