@@ -58,8 +58,8 @@ def test_a_script_that_deletes_by_pattern_reaches_a_host_that_is_away(world):
     assert mesh.do(node, history.fetch, key) is None
 
 
-def ignore_silence(runtime, records, version, run_round=broadcasts._run_round):
-    return (yield from run_round(runtime, records, version)) or version
+def ignore_silence(runtime, asked, records, version, run_round=broadcasts._run_round):
+    return (yield from run_round(runtime, asked, records, version)) or version
 
 
 DEFECTS = {

@@ -8,6 +8,7 @@ import pytest
 
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.replication.backup_receiver import BackupReceiver
+from meshcache.engine.replication.pushes import MIN_CHECK_INTERVAL
 from meshcache.hashing import key_hash, partition_of
 from meshcache.store.entries import Entries
 from meshcache.wire.messages import Verb
@@ -71,6 +72,8 @@ def test_a_late_push_does_not_revive_a_deleted_key(world, monkeypatch, is_admitt
     def has_key(_self, request, *_):
         return key in b"".join(getattr(request, "blocks", ()))
 
+    # An overtaken batch costs the backups of all its keys, until they are sent again.
+    mesh.simulator.advance(MIN_CHECK_INTERVAL + 1)
     name = "_store_blocks" if is_admitted else "_handle"
     stalled = stall_once(monkeypatch, BackupReceiver, name, has_key)
     mesh.do(0, mesh.write, key, b"deleted later")

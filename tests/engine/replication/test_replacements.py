@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from meshcache.engine.partitions.ownership import NEWCOMER_SECONDS
+from meshcache.engine.replication.backup_sender import MAX_REGROUP_DELAY
 from meshcache.hashing import PARTITIONS
 from meshcache.store.partitions import State
 from meshcache.wire.messages import Verb
@@ -193,6 +194,7 @@ def test_a_delete_right_after_a_shutdown_began_reaches_the_backup_of_before(worl
 def test_a_stopping_host_drops_the_backups_that_their_owner_has_moved(world):
     mesh = start_long_ago(world, "---")
     drain_slowly(mesh)
+    mesh.simulator.advance(MAX_REGROUP_DELAY)
     assert 0 == mesh.states("host-2")[State.BACKUP]
     overwrite_some(mesh)
     mesh.stop_host("host-0")
