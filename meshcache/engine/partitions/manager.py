@@ -23,7 +23,7 @@ from meshcache.clock import version_at
 from meshcache.engine.partitions.ownership import Ownership
 from meshcache.engine.partitions.sets import States
 from meshcache.hashing import PARTITIONS
-from meshcache.model import host_id_of
+from meshcache.model import host_id_of, store_of
 from meshcache.placement.placement import Placement
 from meshcache.sets import both, members
 from meshcache.store.backups import BackupState, HostRow, Rejoin
@@ -590,13 +590,12 @@ class PartitionManager:
         table, owners = self.store.backups, self.ownership.host_ids()
 
         def change(partition: int, word: int) -> int:
-            row = table.find_row(int.from_bytes(owners[partition][:8]))
+            row = table.find_row(store_of(owners[partition]))
             if row is None or state_of(word) is not State.ARRIVING:
                 return word
             self._lineage.end_merge(partition)
-            self._lineage.clear_gaps(
-                [partition]
-            )  # That backup has the source's writes.
+            # That backup has the source's writes.
+            self._lineage.clear_gaps([partition])
             self._ledger.mark_dormant(partition)
             table.record_receiver(partition, row)
             return apply_event(word, PartitionEvent.GIVE)
