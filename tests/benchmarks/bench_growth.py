@@ -1,7 +1,7 @@
 """Whether workers leak: the slope of their memory, descriptors and threads.
 
     python tests/benchmarks/bench_growth.py [--quick] [--json] [--minutes 60]
-        [--rate 200] [--leak BYTES]
+        [--rate 200] [--leak BYTES] [--samples FILE]
 
 Two hosts of two workers run on loopback with `replicas=1`. Each worker makes every kind
 of call from threads and from tasks, on keys and tags that keep changing, while a third
@@ -10,6 +10,7 @@ the bounded tables. A line is fitted to the samples of the second half, and the 
 status is 1 if it rises by more than `ALLOWED`. So a longer run finds a slower leak.
 
 `--leak` makes each call keep so many bytes, to show what the run can find.
+`--samples` writes a line of JSON for each round, which tells a leak from a single step.
 """
 
 from __future__ import annotations
@@ -161,6 +162,8 @@ def collect_samples(folder: Path, options: argparse.Namespace) -> list[list[dict
             visitor.stop(kill=len(rounds) % 3 == 2 and not options.quick)
         time.sleep(stay)
         rounds.append([worker.sample() for worker in workers])
+        if options.samples:
+            options.samples.write_text("".join(f"{json.dumps(r)}\n" for r in rounds))
     for worker in workers:
         worker.stop(kill=True)
     return [list(samples) for samples in zip(*rounds, strict=True)]
@@ -189,6 +192,7 @@ def main() -> None:
     add("--minutes", type=float, default=60.0)
     add("--rate", type=float, default=200.0, help="calls a second of a worker, at most")
     add("--leak", type=int, default=0, metavar="BYTES")
+    add("--samples", type=Path, metavar="FILE")
     options = parser.parse_args()
     if not (options.minutes > 0 and options.rate > 0 and options.leak >= 0):
         parser.error("--minutes and --rate must be positive, and --leak not negative")
