@@ -397,3 +397,16 @@ def test_a_host_alone_counts_only_if_no_two_others_could_replace_it(world, hosts
 
     with pytest.raises(PeerUnavailable) if hosts == 3 else nullcontext():
         assert 101 == call(mesh, "host-0", "aincr", key)
+
+
+def test_an_owner_that_dies_as_a_split_heals_loses_no_key_and_revives_none(mesh):
+    call(mesh, "host-0", "aset_many", dict.fromkeys(range(60), "old"))
+    cut_off(mesh)
+    await_takeover(mesh, "host-0", "host-1")
+    mesh.simulator.advance(5.0)
+    call(mesh, "host-0", "adelete_many", range(30, 60))
+    mesh.stop_host("host-1", silent=True)
+    heal(mesh)
+
+    found = call(mesh, "host-0", "aget_many", range(60))
+    assert dict.fromkeys(range(30), "old") == found

@@ -178,13 +178,8 @@ def test_a_backup_is_obsolete_if_a_later_owner_has_left_another(mesh, is_later):
     assert [partition] * is_later == unpack(replies[0].obsolete)
 
 
-@pytest.mark.parametrize(
-    ("has_backups", "is_draining", "emptied"),
-    [(True, False, []), (False, False, [5]), (False, True, [])],
-)
-def test_a_loss_before_a_merge_empties_only_what_no_host_can_check(
-    has_backups, is_draining, emptied
-):
+@pytest.mark.parametrize(("is_draining", "emptied"), [(False, [5]), (True, [])])
+def test_a_host_that_drains_before_a_merge_is_not_taken_for_lost(is_draining, emptied):
     lost, returned = 7, 8
     cursors = {
         lost: Cursor(lost, met_at=1.0, absent=False),
@@ -193,7 +188,7 @@ def test_a_loss_before_a_merge_empties_only_what_no_host_can_check(
     nodes = [SimpleNamespace(store=lost)]
     manager = SimpleNamespace(
         ownership=SimpleNamespace(
-            replication_enabled=has_backups, list_owned=lambda *_, **__: [5]
+            replication_enabled=False, list_owned=lambda *_, **__: [5]
         ),
         outbox=SimpleNamespace(cursors=SimpleNamespace(read=lambda: cursors)),
     )
