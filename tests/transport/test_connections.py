@@ -214,8 +214,11 @@ def test_an_abandoned_lease_request_is_cancelled_on_the_same_connection(
 ):
     caller, owner = node(), node()
     owner.silent = True
-    part = PeerRequest(owner.upstream, TAKE, (b"terms", b"want"))
-    assert [None] == read(connections_of(caller), part, seconds=0.05)
+    for seconds in 0.05, 0.5, 5.0:  # Nothing is sent if the handshake takes longer.
+        part = PeerRequest(owner.upstream, TAKE, (b"terms", b"want"))
+        assert [None] == read(connections_of(caller), part, seconds=seconds)
+        if not part.is_idle:
+            break
     until(lambda: len(owner.handed_on) >= 2)
     asked, cancelled = owner.handed_on[:2]
 
