@@ -19,12 +19,14 @@ import threading
 import time
 from collections import Counter
 from contextlib import nullcontext, suppress
+from contextvars import ContextVar
 from pathlib import Path
 from time import monotonic
 
 import meshcache
 from meshcache.codec.keys import full_key
 from meshcache.model import State
+from meshcache.runtime.detached import DetachedWrites
 from meshcache.store.partitions import state_of
 from tests.fleet.calls import UNTOUCHED_KEYS, Client, choose_burst, make_value
 from tests.fleet.defects import DEFECTS
@@ -38,6 +40,20 @@ CANCELLED_SHARE = 0.05
 
 ENDINGS = {signal.SIGTERM, signal.SIGUSR1}
 PR_SET_PDEATHSIG = 1
+
+detached_writes = ContextVar("detached_writes")
+"""What the current call has left to the background."""
+
+
+def track_detached_writes():
+    add = DetachedWrites.add
+
+    def add_and_track(self, write, **options):
+        if is_added := add(self, write, **options):
+            detached_writes.get([]).append(write)
+        return is_added
+
+    DetachedWrites.add = add_and_track
 
 
 def time_until_tick():
@@ -60,6 +76,7 @@ def run_worker(run, folder, name, settings, pipe):
     faulthandler.register(signal.SIGUSR2)
     for defect in run.defects:
         DEFECTS[defect]()
+    track_detached_writes()
     worker = Worker(run, folder, name, settings)
     threading.Thread(target=worker.answer, args=[pipe], daemon=True).start()
     worker.work()
@@ -150,6 +167,7 @@ class Worker:
         owners = self._find_owners(client.hash_keys(cache, keys)) if is_write else []
         fields = name, self._name, kind, cache, keys, monotonic()
         self._journal.write("begin", *fields)
+        detached_writes.set(writes := [])
         try:
             async with limit or nullcontext():
                 outcome, result = "ok", await client.perform(Call(*fields))
@@ -159,7 +177,6 @@ class Worker:
             if not (limit and limit.expired()):
                 raise
             self._journal.write("left", name, monotonic())
-            writes = self._runtime.detached._writes.copy()
             self._tasks.create_task(self._end_cancelled(writes, name, kind, owners))
             return
         self._end_call(name, kind, owners, outcome, result)
