@@ -8,6 +8,7 @@ of call from threads and from tasks, on keys and tags that keep changing, while 
 host joins, and leaves or is killed, again and again. The first half of the run fills
 the bounded tables. A line is fitted to the samples of the second half, and the exit
 status is 1 if it rises by more than `ALLOWED`. So a longer run finds a slower leak.
+`private_kb` includes the free memory that `malloc` keeps, and `heap_kb` does not.
 
 `--leak` makes each call keep so many bytes, to show what the run can find.
 `--samples` writes a line of JSON for each round, which tells a leak from a single step.
@@ -17,6 +18,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import ctypes
 import gc
 import json
 import multiprocessing
@@ -36,7 +38,13 @@ from rivals import shared_memory
 import meshcache
 from meshcache.integrations.keys import delete_keys
 
-ALLOWED = {"private_kb": 2000, "python_blocks": 3000, "descriptors": 20, "threads": 4}
+ALLOWED = {
+    "private_kb": 2000,
+    "heap_kb": 2000,
+    "python_blocks": 3000,
+    "descriptors": 20,
+    "threads": 4,
+}
 MIN_ROUNDS = 4
 LIVE_KEYS = 2000
 VISIT_SECONDS = 15.0
@@ -68,6 +76,7 @@ CALLS = {
 """The weight of each kind of call, and its arguments."""
 
 processes = multiprocessing.get_context("spawn")
+libc = ctypes.CDLL(None)
 
 
 async def call(cache: meshcache.Cache, number: int, rng: Random) -> None:
@@ -87,12 +96,34 @@ async def call(cache: meshcache.Cache, number: int, rng: Random) -> None:
         getattr(cache, name)(*arguments, **options)
 
 
+class HeapUsage(ctypes.Structure):
+    """The result of mallinfo2(3), with names for the two sizes that are in use."""
+
+    _fields_ = (
+        ("before", ctypes.c_size_t * 4),
+        ("mapped", ctypes.c_size_t),
+        ("between", ctypes.c_size_t * 2),
+        ("allocated", ctypes.c_size_t),
+        ("after", ctypes.c_size_t * 2),
+    )
+
+
+def read_used_heap() -> int:
+    """Return the kB that `malloc` has handed out; 0 without glibc 2.33 or later."""
+    if (read := getattr(libc, "mallinfo2", None)) is None:
+        return 0
+    read.restype = HeapUsage
+    usage = read()
+    return (usage.mapped + usage.allocated) >> 10
+
+
 def take_sample(calls: int) -> dict[str, float]:
     gc.collect()
     return {
         "hours": time.monotonic() / 3600,
         "calls": calls,
         "private_kb": read_private_memory(),
+        "heap_kb": read_used_heap(),
         "python_blocks": sys.getallocatedblocks(),
         "descriptors": len([*Path("/proc/self/fd").iterdir()]),
         "threads": len([*Path("/proc/self/task").iterdir()]),
