@@ -6,7 +6,7 @@
 Two hosts of two workers run on loopback with `replicas=1`. Each worker makes every kind
 of call from threads and from tasks, on keys and tags that keep changing, while a third
 host joins, and leaves or is killed, again and again. The first half of the run fills
-the bounded tables. A line is fitted to the samples of the second half, and the exit
+most bounded tables. A line is fitted to the samples of the second half, and the exit
 status is 1 if it rises by more than `ALLOWED`. So a longer run finds a slower leak.
 `private_kb` includes the free memory that `malloc` keeps, and `heap_kb` does not.
 
