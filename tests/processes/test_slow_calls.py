@@ -51,6 +51,9 @@ def hosts(standing, until):
         cluster=standing.cluster, runtime_dir=folder, host_lane=False, **settings
     ) as node:
         until(lambda: node.wait_ready(peers=2).settled, 30)
+        # For one lease after a move, a write waits for every host as a possible reader.
+        readers = node.cache("agents").region.bind().store.readers
+        until(lambda: readers.find_holders(0, time.monotonic()) is None)
         by_id = {agent.ask("about")["node_id"]: agent for agent in agents}
         others = [m for m in node.members() if m.node_id != node.me.node_id]
         with _standing_nodes():
