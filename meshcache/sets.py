@@ -25,7 +25,7 @@ NONE: Final = bytes(PARTITIONS)
 ALL: Final = b"\1" * PARTITIONS
 
 EVERY: Final = tuple(range(PARTITIONS))
-"""All partition numbers, cached: creating them costs as much as the loop."""
+"""All partition numbers, which lists share. A new one costs time and 32 bytes."""
 
 
 @native.held_by
@@ -47,9 +47,13 @@ def tally(host_ids: Sequence[bytes]) -> dict[bytes, int]:
 
 
 @native.members
+def _select_numbers(partitions: bytes, numbers: tuple[int, ...]) -> list[int]:
+    return [] if partitions == NONE else list(compress(numbers, partitions))
+
+
 def members(partitions: bytes) -> list[int]:
     """Return the partitions that are in a set, in order."""
-    return [] if partitions == NONE else list(compress(EVERY, partitions))
+    return _select_numbers(partitions, EVERY)
 
 
 def count_members(partitions: bytes) -> int:

@@ -75,11 +75,20 @@ def test_compiled_partition_sets_match_python(compiled, hosts, size, seed):
         (differing, tuple(old), new),
         (differing, old, new[1:]),
         (tally, old),
-        (members, differing(old, new)),
     ):
         made = getattr(compiled, plain(function).__name__)(plain(function))
 
         assert plain(function)(*arguments) == made(*arguments)
+    assert [p for p in range(size) if old[p] != new[p]] == members(differing(old, new))
+
+
+def test_members_ignores_bytes_beyond_the_last_partition():
+    assert [*range(PARTITIONS)] == members(sets.ALL + b"\1")
+
+
+def test_lists_of_members_share_their_numbers():
+    """The sender of backups keeps several sets, with about 40,000 numbers in all."""
+    assert members(sets.ALL)[-1] is members(sets.ALL)[-1]
 
 
 @pytest.mark.slow
@@ -91,7 +100,7 @@ def test_partition_sets_do_not_leak(compiled, check_leaks):
         differing(host_ids, host_ids)
         tally(host_ids)
 
-    check_leaks(work, host_ids, host_ids[0])
+    check_leaks(work, host_ids, host_ids[0], sets.EVERY[300])
 
 
 @pytest.mark.parametrize("kind", "BHIQ")
