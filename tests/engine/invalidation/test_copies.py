@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from meshcache.engine.cluster.upstreams import VERIFY_INTERVAL
 from meshcache.engine.recovery.pauses import PauseRecovery
 from meshcache.errors import PeerUnavailable
 from meshcache.hashing import partition_of
@@ -99,6 +100,20 @@ def test_a_write_tells_only_the_hosts_that_have_a_copy(hosts):
         hosts.call(WRITER, "aset", hosts.key, value)
     assert hosts.mesh.requests[DROP] == 1
     assert hosts.call(READER, "aget", hosts.key) == 4
+
+
+def test_a_writer_does_not_keep_its_records_of_dropped_copies(hosts):
+    hosts.copy()
+    hosts.call(WRITER, "aset", hosts.key, 2)
+    cache = hosts.mesh.cache(hosts.simulator.seats[WRITER], "c")
+    dropped = cache.region.bind().upstreams.dropped
+    assert dropped
+
+    hosts.simulator.advance(VERIFY_INTERVAL)
+    assert not dropped
+    hosts.call(WRITER, "aset", hosts.key, 3)
+    assert hosts.mesh.requests[DROP] == 1
+    assert hosts.call(READER, "aget", hosts.key) == 3
 
 
 def test_the_workers_of_a_host_share_one_copy(world):
