@@ -11,20 +11,17 @@ NodeId = NewType("NodeId", bytes)
 
 REVISION: Final = 5
 """The additions to wire protocol 2 that this release understands, from 0 to 15."""
-OLDEST_REVISION: Final = 4
-"""The revision of release 0.5. Members that announce an earlier one are refused.
+OLDEST_REVISION: Final = 5
+"""The revision of release 0.6. Members that announce an earlier one are refused.
 
 It never stands for a feature. Each feature has a named check with its own number.
 """
-
-_CHECKS_REVISION: Final = 5
 
 _UUID_VERSION_BYTE: Final = 6
 _CUSTOM_UUID: Final = 0x80
 
 _UUID_VARIANT_BYTE: Final = 8
 _REPLICAS_BIT: Final = 0x40
-"""It is 0 in a random UUID, and so in the ids of release 0.5."""
 
 _LOCATION_BYTES: Final = slice(12, 16)
 
@@ -60,11 +57,6 @@ def make_node_id(
     if location:
         node_id[_LOCATION_BYTES] = location.to_bytes(4)
     return NodeId(bytes(node_id))
-
-
-def checks_backups(member: Member) -> bool:
-    """Return whether a member knows the messages `CheckBackups` and `RequestPush`."""
-    return member.revision >= _CHECKS_REVISION
 
 
 def announces_replicas(node_id: NodeId) -> bool:

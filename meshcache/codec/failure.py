@@ -25,10 +25,7 @@ UNSHARED_FAILURE: Final = Failure(
     "",
     b"",
 )
-"""Tells each waiter to run the loader itself.
-
-It travels as an exception of no known class, so that release 0.5 does the same.
-"""
+"""Tells each waiter to run the loader itself."""
 
 ABSENT_FAILURE: Final = Failure(
     "meshcache:Absent", "another caller's batch loader has omitted the key", "", b""

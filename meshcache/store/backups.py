@@ -166,7 +166,7 @@ class BackupTable:
     _added = SharedWord[int](0)
     any_slow_until_ms = SharedWord[int](1)
     """The latest `slow_until_ms` of any host, or 0 once that has passed."""
-    # Word 2 is reserved: release 0.5, which shares this table, reads it.
+    # Word 2 is unused. It may be set in a store that release 0.5 has left.
 
     term = SharedWord[int](3)
     first_term = SharedWord[int](14)

@@ -241,7 +241,7 @@ class CheckHealth(NamedTuple):
 
 LACKS_ROOM: Final = 1 << 32
 PORT_CLOSED: Final = 1 << 33
-"""Flags in `Health.owners`. To release 0.5 they only say that it is not needed."""
+"""Flags in `Health.owners`."""
 
 
 class Health(NamedTuple):

@@ -15,7 +15,8 @@ import pytest
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 CHECKOUT = Path(__file__).parents[2]
-PREVIOUS = "0a93e55"
+PREVIOUS = "c42d1e7"
+RELEASE_0_5 = "0a93e55"
 RELEASE_0_4 = "a5599d5"
 RELEASE_0_3 = "f58f664"
 RELEASE_0_2 = "8fd291d"
@@ -57,7 +58,7 @@ def previous(pytestconfig):
 
 @pytest.fixture(
     scope="module",
-    params=[RELEASE_0_1, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, PREVIOUS],
+    params=[RELEASE_0_1, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, RELEASE_0_5, PREVIOUS],
 )
 def earlier(request, pytestconfig):
     """Each release whose stores the checkout can open."""
@@ -275,7 +276,7 @@ def test_a_peer_that_is_too_old_is_named_in_the_log(
 @pytest.mark.parametrize("own_host", [False, True])
 @pytest.mark.parametrize(
     ("commit", "advice"),
-    [(RELEASE_0_1, "runs meshcache 0.1,"), (RELEASE_0_4, "runs meshcache 0.4,")],
+    [(RELEASE_0_1, "runs meshcache 0.1,"), (RELEASE_0_5, "runs meshcache 0.5,")],
 )
 def test_an_outdated_member_is_refused_with_advice(  # noqa: PLR0917
     start, pytestconfig, until, own_host, commit, advice

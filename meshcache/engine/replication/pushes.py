@@ -18,7 +18,7 @@ from meshcache.engine import ops
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.context import HEARTBEAT_INTERVAL, Context
 from meshcache.engine.dispatch import Dispatch
-from meshcache.model import Member, State, checks_backups, host_id_of
+from meshcache.model import Member, State, host_id_of
 from meshcache.store.layout import MAX_UNSENT
 from meshcache.store.store import Store
 from meshcache.wire.replication import RequestPush
@@ -78,5 +78,5 @@ class PushRequests:
     def _ask(self, _now: float) -> None:
         owners, self._owners = self._owners, set()
         for peer in map(self._peers.choose, map(host_id_of, sorted(owners))):
-            if peer is not None and checks_backups(peer.member):
+            if peer is not None:
                 self._context.send(peer.member, RequestPush(self._store.shared.host))

@@ -18,7 +18,7 @@ CPU_REMEDY: Final = (
 
 
 def read_shortages(report: Mapping[str, Any]) -> list[Shortage]:
-    """Return the shortages in a member's report. Release 0.5 reports none."""
+    """Return the shortages in a member's report, which may be empty."""
     return [*map(Shortage._make, report.get("environment", {}).get("shortages", ()))]
 
 

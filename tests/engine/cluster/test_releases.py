@@ -1,4 +1,4 @@
-"""Nodes of releases 0.1 to 0.3 are refused, and the log says how to upgrade."""
+"""Nodes of releases 0.1 to 0.5 are refused, and the log says how to upgrade."""
 
 import pytest
 
@@ -9,7 +9,7 @@ from meshcache.wire.messages import Gossip, PushPull
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("revision", [0, 3])
+@pytest.mark.parametrize("revision", [0, 4])
 def test_an_outdated_node_is_refused_and_reported_once(world, revision):
     mesh, reports = world(), []
     mesh.start(1, hosts=1)
@@ -24,7 +24,7 @@ def test_an_outdated_node_is_refused_and_reported_once(world, revision):
     assert refused == [Outdated(old.address, revision)]
 
 
-@pytest.mark.parametrize("revision", [0, 3])
+@pytest.mark.parametrize("revision", [0, 4])
 def test_an_outdated_node_is_not_learned_through_gossip(world, revision):
     mesh = world()
     mesh.start(2, hosts=2)

@@ -118,22 +118,6 @@ def test_the_changes_of_a_killed_writer_follow_the_news_of_its_death(mesh, monke
     assert [] == list_unprotected(mesh)
 
 
-@pytest.mark.slow
-def test_beside_the_previous_release_every_change_is_pushed_whole(world, monkeypatch):
-    mesh = world(replicas=1)
-    mesh.revisions["host-2"] = 4
-    mesh.start(3, hosts=3)
-    mesh.simulator.advance(2.5)
-    keys = [k for k in KEYS if mesh.host_of(full_key(b"c\0", k)[0]) != "host-2"]
-
-    write_to_owners_only(mesh, monkeypatch)
-    mesh.simulator.advance(0.3)
-
-    assert [] == list_unprotected(mesh, keys)
-    for seat in mesh.simulator.seats[:2]:
-        assert "CheckBackups" not in mesh.simulator.network.traffic[seat.name].messages
-
-
 def test_a_check_has_the_tombstones_and_is_followed_by_the_missing_values():
     first, second = BlockRecord(b"a", PAGE, 9, 5.0), BlockRecord(b"b", b"", 10, 5.0)
     dead = BlockRecord(b"c", b"", 11, 0.0)

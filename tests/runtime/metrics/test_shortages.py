@@ -107,7 +107,7 @@ def test_doctor_names_a_throttled_host_once_unless_it_is_an_observer(kernel, wei
     from meshcache.cli.checks import check_speed
 
     report = {"environment": {"shortages": kernel.run(20, throttled=1)}}
-    reports = {b"first": report, b"second": report, b"of 0.5": {}}
+    reports = {b"first": report, b"second": report, b"silent": {}}
     workers = [MEMBER._replace(node_id=each, weight=weight) for each in reports]
 
     assert ["cpu"] * weight == [each.check for each in check_speed(workers, reports)]
