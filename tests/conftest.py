@@ -19,6 +19,7 @@ import pytest
 from hypothesis import settings
 
 import meshcache
+from meshcache.logs import flush_logs
 from meshcache.transport.threads import STACK_NAME
 from tests.selection import mark_release_tests
 
@@ -109,6 +110,20 @@ def _no_thread_is_left() -> Iterator[None]:
         time.sleep(0.001)
     names = sorted(t.name for t in left & _our_threads())
     assert not names, f"threads are left: {names}"
+
+
+class _FlushedCapture(pytest.LogCaptureFixture):
+    @property
+    def handler(self) -> Any:
+        flush_logs(PATIENCE)
+        return super().handler
+
+
+@pytest.fixture
+def caplog(caplog: pytest.LogCaptureFixture) -> pytest.LogCaptureFixture:
+    """pytest's fixture, which first waits for the records that are queued."""
+    caplog.__class__ = _FlushedCapture
+    return caplog
 
 
 def wait_until(holds: Callable[[], object], patience: float = PATIENCE) -> None:

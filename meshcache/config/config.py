@@ -10,6 +10,7 @@ from __future__ import annotations
 import operator
 import os
 from collections.abc import Iterable, Mapping
+from copy import copy
 from dataclasses import dataclass, fields
 from pathlib import Path
 from types import MappingProxyType
@@ -45,6 +46,7 @@ __all__ = [
     "PRESETS",
     "Config",
     "Order",
+    "copy_config",
     "default",
     "disabled",
     "preset_values",
@@ -421,6 +423,14 @@ class Config(Deprecated):
             value = known.show(getattr(self, spec.name)).replace("|", r"\|")
             rows.append(f"| `{spec.name}` | {value} | {default(spec.name)} |")
         return "\n".join(rows)
+
+
+def copy_config(config: Config, **values: object) -> Config:
+    """Return a copy with other *values*, without checks or calls of warnings hooks."""
+    changed = copy(config)
+    for name, value in values.items():
+        object.__setattr__(changed, name, value)
+    return changed
 
 
 def default(name: str) -> str:

@@ -6,13 +6,13 @@ file left in a value are errors: either guess could put a node into another clus
 
 from __future__ import annotations
 
-import logging
 import re
 from collections.abc import Collection, Iterable, Mapping
 from functools import lru_cache
 from typing import Final
 
 from meshcache.errors import ConfigError
+from meshcache.logs import Logger
 
 PREFIX: Final = "MESHCACHE_"
 
@@ -32,7 +32,7 @@ _LEFTOVERS: Final = {
 _CERTAIN_NOTE: Final = re.compile(r"\s#\s")
 _POSSIBLE_NOTE: Final = re.compile(r"\s#|^#")
 
-_log = logging.getLogger("meshcache.config")
+_log = Logger("meshcache.config", defer=True)
 
 
 def read_variable(environ: Mapping[str, str], setting: str) -> str | None:

@@ -8,7 +8,6 @@ have not passed a proxy.
 from __future__ import annotations
 
 import json
-import logging
 import re
 from base64 import b64encode
 from collections.abc import Callable, Mapping
@@ -24,6 +23,7 @@ from meshcache.clock import monotonic, time_ns
 from meshcache.config.address import parse
 from meshcache.dashboard.history import RETENTION, MetricHistory
 from meshcache.errors import NodeClosed
+from meshcache.logs import Logger
 from meshcache.nodes import Node, NodeState
 from meshcache.transport.threads import start_thread
 
@@ -157,7 +157,7 @@ def _hash_inline(page: bytes, tag: bytes) -> str:
 
 POLL_INTERVAL: Final = 1.0
 
-_log = logging.getLogger("meshcache.dashboard")
+_log = Logger("meshcache.dashboard")
 
 
 @final

@@ -8,7 +8,6 @@ received is executed, even if the client has disconnected in the meantime.
 from __future__ import annotations
 
 import asyncio
-import logging
 import ssl
 from abc import abstractmethod
 from collections import deque
@@ -23,6 +22,7 @@ from meshcache.errors import ConfigError, MeshCacheError
 from meshcache.forks import delay_forks
 from meshcache.gateways.keyspace import Keyspace
 from meshcache.gateways.parsing import Parser, ProtocolError, Request
+from meshcache.logs import Logger
 from meshcache.operations.steps import Step, Steps, arun
 from meshcache.runtime.gateways import ClientCounters
 
@@ -46,7 +46,7 @@ Response: TypeAlias = "bytes | Steps[bytes]"
 
 _Suspended: TypeAlias = "tuple[Steps[bytes], Step]"
 
-_log = logging.getLogger("meshcache.gateways")
+_log = Logger("meshcache.gateways")
 
 
 @final

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -16,6 +15,7 @@ from meshcache.config.runtime_dir import list_directories
 from meshcache.errors import ConfigError
 from meshcache.gateways.connection import Clients, Connection, create_context
 from meshcache.gateways.port import BACKLOG, Port
+from meshcache.logs import Logger, defer_logs
 from meshcache.nodes import Node
 from meshcache.runtime.gateways import ClientCounters
 from meshcache.runtime.sockets import close_inherited
@@ -26,7 +26,7 @@ _START_TIMEOUT: Final = 10.0
 _TAKEOVER_INTERVAL: Final = 0.1
 """Seconds between attempts to acquire a port that another process holds."""
 
-_log = logging.getLogger("meshcache.gateways")
+_log = Logger("meshcache.gateways")
 
 Listen: TypeAlias = Callable[
     [Callable[[], Connection], socket], Awaitable[asyncio.Server]
@@ -77,7 +77,8 @@ class Server:
         # program. Wait to find out, so that `start` can report the conflict.
         while (listener := self._acquire_port()) is None and self._port.locked:
             sleep(_TAKEOVER_INTERVAL)
-        self._join = start_thread(setting, lambda: asyncio.run(self._serve(listener)))
+        serve = defer_logs()(lambda: asyncio.run(self._serve(listener)))
+        self._join = start_thread(setting, serve)
         if not self._started.acquire(timeout=_START_TIMEOUT):
             raise ConfigError(
                 f"the {setting} gateway did not start within {_START_TIMEOUT:g} s; "
@@ -114,6 +115,7 @@ class Server:
 
     async def _serve(self, listener: socket | None) -> None:
         self._loop = asyncio.get_running_loop()
+        self._loop.set_exception_handler(_log_loop_error)
         self._started.release()
         listener = listener or await self._wait_for_port()
         if listener is None:
@@ -171,3 +173,9 @@ class Server:
 
 
 _inherited: Final[list[Server]] = []
+
+
+def _log_loop_error(_: object, context: dict[str, object]) -> None:
+    """Replace asyncio's own logging, which would run handlers on the gateway's loop."""
+    error = context.get("exception")
+    _log.exception("a gateway has failed: %s: %r", context["message"], error)

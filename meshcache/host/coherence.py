@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import Callable
 from contextlib import suppress
@@ -13,6 +12,7 @@ from typing import Final
 
 from meshcache.host.files import create, map_existing
 from meshcache.host.memory import allocate_private, make_reserver, read_free_memory
+from meshcache.logs import Logger
 from meshcache.store.coherence.copies import SCORES_BYTES, CopyScores, CopySpace
 from meshcache.store.coherence.tables import COPIES_AT, CoherenceTables
 from meshcache.store.layout import PAGE
@@ -24,7 +24,7 @@ MIN_SHARED_BYTES: Final = 1 << 20
 """With less shared memory than this to spare, each process keeps its own copies."""
 MAX_PRIVATE_BYTES: Final = 16_000_000
 
-_log = logging.getLogger("meshcache.store")
+_log = Logger("meshcache.store", defer=True)
 
 
 def _read_free_bytes(directory: Path) -> int:

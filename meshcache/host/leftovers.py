@@ -8,7 +8,6 @@ merges them into the running store, by the same rules as after a network split.
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -26,6 +25,7 @@ from meshcache.host.migration import (
     supersede,
 )
 from meshcache.host.recovery import map_recovery
+from meshcache.logs import Logger
 from meshcache.store.changes import Clock
 from meshcache.store.layout import INCOMPLETE, LEAVING_BIT
 from meshcache.store.partitions import pack
@@ -41,7 +41,7 @@ MERGE_SECONDS: Final = 20.0
 """Entries that are not copied within this time are lost."""
 STEP_BYTES: Final = 64_000
 
-_log = logging.getLogger("meshcache.store")
+_log = Logger("meshcache.store", defer=True)
 
 
 def absorb_leftovers(store: Store, path: Path, open_store: OpenStore) -> None:

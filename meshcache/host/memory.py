@@ -8,7 +8,6 @@ limit, at which the kernel would kill a process.
 from __future__ import annotations
 
 import errno
-import logging
 import mmap
 import os
 import sys
@@ -21,6 +20,7 @@ from typing import Final
 from xxhash import xxh3_64_intdigest
 
 from meshcache.host import cgroups
+from meshcache.logs import Logger
 
 _KEPT_FREE: Final = 10
 """The store leaves this fraction, 1/N, of a container's memory to the application."""
@@ -35,7 +35,7 @@ _UNLIMITED: Final = 1 << 60
 _POPULATE: Final = 23
 """MADV_POPULATE_WRITE of Linux 5.14, which Python has no name for."""
 
-_log = logging.getLogger("meshcache.store")
+_log = Logger("meshcache.store", defer=True)
 
 
 def read_boot_id() -> int:

@@ -16,7 +16,6 @@ after the last. A process that is killed in between leaves an empty cache.
 
 from __future__ import annotations
 
-import logging
 import os
 import sys
 from array import array
@@ -39,6 +38,7 @@ from meshcache.host.files import (
 )
 from meshcache.host.locks import SEGMENTS_AT
 from meshcache.host.memory import is_this_boot, make_reserver, read_boot_id
+from meshcache.logs import Logger
 from meshcache.store import layout as at
 from meshcache.store.accounts import Accounts
 from meshcache.store.index import Index
@@ -171,7 +171,7 @@ _OUTBOX_WORDS_9: Final = {
     Word.LAST_ID: range(12, 13),
 }
 
-_log = logging.getLogger("meshcache.store")
+_log = Logger("meshcache.store", defer=True)
 
 
 def list_earlier_stores(path: Path) -> list[Path]:

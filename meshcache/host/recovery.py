@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import logging
 from mmap import mmap
 from pathlib import Path
 
 from meshcache.host.files import create_once, map_existing
 from meshcache.host.memory import allocate_private
+from meshcache.logs import Logger
 from meshcache.store.layout import SharedHeader
 from meshcache.store.recovery.state import recovery_bytes
 from meshcache.store.store import Store
 
-_log = logging.getLogger("meshcache.store")
+_log = Logger("meshcache.store", defer=True)
 
 
 def map_recovery(store: Store, directory: Path | None) -> mmap:

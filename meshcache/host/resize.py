@@ -7,7 +7,6 @@ Other processes see that the old one has moved, and open the new one (`follow_re
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -22,6 +21,7 @@ from meshcache.host.files import acquire_gate, create
 from meshcache.host.locks import GATE, PROCESSES_AT, SEGMENTS_AT
 from meshcache.host.memory import make_reserver
 from meshcache.host.stores import StoreHandle
+from meshcache.logs import Logger
 from meshcache.native import view_shared
 from meshcache.store.accounts import PINNED
 from meshcache.store.counters import Counted
@@ -62,7 +62,7 @@ _SEGMENT_BYTES_MIN: Final = 400_000
 _CLOCK_INTERVAL: Final = 256
 """Entries between two checks of the clock."""
 
-_log = logging.getLogger("meshcache.store")
+_log = Logger("meshcache.store", defer=True)
 
 
 def resize_if_needed(handle: StoreHandle) -> None:

@@ -17,7 +17,6 @@ host. All nodes of a cluster in one process share one `StoreHandle`.
 from __future__ import annotations
 
 import errno
-import logging
 import os
 import random
 import time
@@ -61,6 +60,7 @@ from meshcache.host.memory import allocate_private, make_reserver, read_boot_id
 from meshcache.host.migration import migrate
 from meshcache.host.recovery import map_recovery
 from meshcache.host.wakeups import Sleepers, Waker
+from meshcache.logs import Logger
 from meshcache.store.changes import Clock
 from meshcache.store.coherence.readers import Readers
 from meshcache.store.coherence.tables import draw_number
@@ -102,7 +102,7 @@ _CHANGE_TIMEOUT: Final = 1.0
 
 _NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.ENOMEM})
 
-_log = logging.getLogger("meshcache.store")
+_log = Logger("meshcache.store", defer=True)
 _handles: dict[Path, StoreHandle] = {}
 _guard = RLock()
 

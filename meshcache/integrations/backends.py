@@ -6,7 +6,6 @@ and that TTLs are exact. A failed write is logged and does not fail the request.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping, Sequence
 from pickle import PicklingError
 from types import TracebackType
@@ -19,6 +18,7 @@ from meshcache.errors import (
     SerializationError,
     ValueTooLarge,
 )
+from meshcache.logs import Logger
 
 __all__ = [
     "SuppressWriteErrors",
@@ -30,7 +30,7 @@ __all__ = [
     "suppress_write_errors",
 ]
 
-_log = logging.getLogger("meshcache.integrations")
+_log = Logger("meshcache.integrations")
 
 _FRAMEWORK_DEFAULTS: Final[Mapping[str, Any]] = {
     "codec": "pickle",

@@ -11,7 +11,6 @@ commit sends them together, so their number does not add round trips.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -23,6 +22,7 @@ from weakref import ref
 from meshcache.codec.keys import encode_key
 from meshcache.errors import ConfigError, KeyRefused
 from meshcache.integrations.backends import suppress_write_errors
+from meshcache.logs import Logger
 from meshcache.memoized.invalidations import InvalidationBatch
 from meshcache.memoized.methods import Method, wrap_if_method
 from meshcache.redaction import describe_callable
@@ -46,7 +46,7 @@ __all__ = [
 
 T = TypeVar("T")
 
-_log = logging.getLogger("meshcache.integrations")
+_log = Logger("meshcache.integrations")
 
 MAX_ROW_READS: Final = 200
 """Row reads per function and transaction. Beyond it, all results are invalidated."""

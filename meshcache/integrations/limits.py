@@ -9,7 +9,6 @@ Redis storage of `limits`. Times are the callers' wall clocks.
 
 from __future__ import annotations
 
-import logging
 import random
 from bisect import bisect_left
 from collections.abc import Callable
@@ -24,6 +23,7 @@ from meshcache.cache import Cache
 from meshcache.clock import ChosenDelay, application_time_ns, monotonic
 from meshcache.errors import MeshCacheError, PeerUnavailable
 from meshcache.integrations.keys import prepare_delete, shorten_key
+from meshcache.logs import Logger
 from meshcache.model import State
 from meshcache.operations.entry import CacheEntry, read_entry
 from meshcache.operations.region import NodeSource
@@ -50,7 +50,7 @@ _MOVING: Final = "moving/"
 _SLIDING: Final = "sliding/"
 """Prefixes that keep the strategies apart while an application changes between them."""
 
-_log = logging.getLogger("meshcache.integrations")
+_log = Logger("meshcache.integrations")
 
 
 class _Decision(NamedTuple):

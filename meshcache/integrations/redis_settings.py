@@ -6,13 +6,13 @@ they become a part of the cache's name; everything else is ignored with a warnin
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from functools import lru_cache
 from typing import Any, Final
 from urllib.parse import parse_qs, urlsplit
 
 from meshcache.config.config import PREFIX, Config
+from meshcache.logs import Logger
 
 __all__ = [
     "advise_variable",
@@ -44,7 +44,7 @@ _ADVICE: Final = {
 }
 """How the options of redis-py, django-redis and cachelib start, and what to do."""
 
-_log = logging.getLogger("meshcache.integrations")
+_log = Logger("meshcache.integrations")
 
 
 def find_advice(option: str) -> str | None:

@@ -16,7 +16,6 @@ process invalidates all results of the function.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -31,6 +30,7 @@ from meshcache.codec.forms import Form, TooManyKeys, split_key
 from meshcache.codec.values import BytesCodec
 from meshcache.errors import PeerUnavailable
 from meshcache.hashing import VARIANT_BYTES, strip_variant
+from meshcache.logs import Logger
 from meshcache.memoized.arguments import Binder, Signature
 from meshcache.memoized.usage import Usage, decode_usage, get_place
 from meshcache.operations.invalidations import clear
@@ -52,7 +52,7 @@ MAX_ATTEMPTS: Final = 8
 """Attempts to change the record while other processes do."""
 MAX_RECORD_BYTES: Final = 512 * 1024
 
-_log: Final = logging.getLogger("meshcache.values")
+_log: Final = Logger("meshcache.values")
 
 
 @dataclass(slots=True)

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable
 from functools import partial
 from typing import Final, final
 
 from meshcache.clock import monotonic
+from meshcache.logs import Logger
 from meshcache.memoized.aliases import Aliases, list_aliases
 from meshcache.memoized.identity.splits import SplitMonitor
 from meshcache.operations.steps import run
@@ -21,7 +21,7 @@ MAX_CHECK_INTERVAL: Final = 300.0
 """Seconds between checks of the records of `aliases`. They start short when a host has
 come or gone, since a record may be lost then, or in the merge that follows."""
 
-_log: Final = logging.getLogger("meshcache.values")
+_log: Final = Logger("meshcache.values")
 
 
 @final

@@ -8,13 +8,13 @@ host that stays away therefore costs that time once, and not for every call.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Hashable, Iterable
 from typing import Final, final
 
 from meshcache.clock import NEVER, LocalDelay, monotonic
 from meshcache.engine.cluster.joining import FOUNDING_TIMEOUT
 from meshcache.hashing import PARTITION_SHIFT
+from meshcache.logs import Logger
 from meshcache.operations.region import Region
 from meshcache.operations.steps import Steps, WaitForTurn
 from meshcache.operations.timing import Subject
@@ -30,7 +30,7 @@ time is up wakes the others, a few at a time."""
 MAX_OUTAGES: Final = 64
 LOG_INTERVAL: Final = 60.0
 
-_log = logging.getLogger("meshcache.cache")
+_log = Logger("meshcache.cache")
 
 
 @final

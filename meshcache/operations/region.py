@@ -6,7 +6,6 @@ and an operation must finish with the runtime that it started with.
 
 from __future__ import annotations
 
-import logging
 import random
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from itertools import count
@@ -36,6 +35,7 @@ from meshcache.errors import (
 from meshcache.hashing import (
     key_hash,
 )
+from meshcache.logs import Logger
 from meshcache.model import UNSET
 from meshcache.operations.bypass import is_bypassed, must_unbind
 from meshcache.operations.freshness import PLAIN, Freshness, StorePolicy, limit_tags
@@ -67,7 +67,7 @@ MAX_NAME: Final = 1000
 _PLAIN: Final = frozenset({str, int})
 
 _ids: Final = count(1)
-_log: Final = logging.getLogger("meshcache.values")
+_log: Final = Logger("meshcache.values")
 
 
 class Prepared(Protocol):

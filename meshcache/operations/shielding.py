@@ -14,7 +14,6 @@ closed, and that leaves it to the outbox.
 from __future__ import annotations
 
 import _thread
-import logging
 from collections.abc import Iterable, Sequence
 from contextlib import closing
 from types import GeneratorType
@@ -23,6 +22,7 @@ from typing import Any, Final, TypeVar
 from meshcache.clock import monotonic
 from meshcache.errors import MeshCacheError
 from meshcache.hashing import key_hash
+from meshcache.logs import Logger
 from meshcache.operations.outages import get_outage_timeout
 from meshcache.operations.region import Region
 from meshcache.operations.steps import SendRequests, Step, Steps, arun, run
@@ -37,7 +37,7 @@ Result = TypeVar("Result")
 MIN_POLL_DELAY: Final = 0.0005
 MAX_POLL_DELAY: Final = 0.25
 
-_log = logging.getLogger("meshcache.cache")
+_log = Logger("meshcache.cache", defer=True)
 
 
 def shield(

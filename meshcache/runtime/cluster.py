@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import random
 from collections.abc import Callable, Iterable
@@ -22,6 +21,7 @@ from meshcache.errors import ConfigError
 from meshcache.host.lingering import list_workers
 from meshcache.host.recovery import map_recovery
 from meshcache.host.resize import has_cap, resize_if_needed
+from meshcache.logs import Logger, defer_logs
 from meshcache.model import Member, PortState, State
 from meshcache.redaction import use_cluster_key
 from meshcache.runtime.discovery import DiscoveryThread
@@ -54,7 +54,7 @@ UNREACHABLE_TIMEOUT: Final = 15.0
 A handshake can take several seconds on a busy machine.
 """
 
-_log = logging.getLogger("meshcache.members")
+_log = Logger("meshcache.members")
 
 
 class StoreChanged(NamedTuple):
@@ -130,6 +130,7 @@ class ClusterRunner:
             lambda: runtime.settled or runtime.searching or runtime.closed, timeout
         )
 
+    @defer_logs()
     def _run_io_thread(self) -> None:
         """Run the I/O thread. ZeroMQ sockets must be created on it."""
         try:

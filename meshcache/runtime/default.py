@@ -7,7 +7,6 @@ application first asks for the default node.
 
 from __future__ import annotations
 
-import logging
 import os
 import sys
 import time
@@ -22,6 +21,7 @@ from meshcache.config.setting import Setting
 from meshcache.errors import ConfigError
 from meshcache.forks import watch_forks
 from meshcache.host.lingering import read_store_size
+from meshcache.logs import Logger
 from meshcache.runtime.attached import Attached
 from meshcache.runtime.lifecycle import STOP_TIMEOUT
 from meshcache.runtime.lifecycle import Lifecycle as Node
@@ -45,7 +45,7 @@ LONE_START_DELAY: Final = 2.0
 WATCH_TIMEOUT: Final = 600.0
 """Seconds after which a process that has not begun to serve is taken for a script."""
 
-_log = logging.getLogger("meshcache.node")
+_log = Logger("meshcache.node")
 
 
 @final

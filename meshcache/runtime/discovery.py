@@ -1,7 +1,8 @@
 """The discovery thread, which does the blocking lookups for the I/O thread.
 
 It scans the same-host directory often, and resolves the seeds every `seed_interval`. A
-failing seed is logged once, counted, and retried forever.
+failing seed is logged once, counted, and retried forever. If a seed is a function of
+the application, which may never return, the seeds get a thread of their own.
 
 Each round checks the siblings' locks and the directory's time of change. A *thorough*
 round also lists the directory and maintains the store. Every round after a change is
@@ -14,7 +15,6 @@ itself, the answer is *in doubt*: lookups are frequent, and the host is not read
 
 from __future__ import annotations
 
-import logging
 import os
 import socket
 from collections.abc import Callable, Iterable
@@ -27,6 +27,7 @@ from meshcache.config.seed import DNS
 from meshcache.discovery.directory import Directories, NodeRecord
 from meshcache.discovery.seeds import addresses_of
 from meshcache.errors import ConfigError
+from meshcache.logs import Logger, defer_logs
 from meshcache.model import Member
 from meshcache.transport.threads import allocate_lock, start_thread
 
@@ -42,7 +43,7 @@ QUIET_SHARE: Final = 0.5
 
 _NO_SUCH_NAME: Final = {socket.EAI_NONAME, getattr(socket, "EAI_NODATA", None)}
 
-_log = logging.getLogger("meshcache.discovery")
+_log = Logger("meshcache.discovery", defer=True)
 
 
 def _is_numeric(seed: Seed) -> bool:
@@ -85,8 +86,10 @@ class DiscoveryThread:
         self._seeds = config.seeds
         self._port = config.bind_address.port
         self._has_names = not all(map(_is_numeric, config.seeds))
+        self._has_function = any(map(callable, config.seeds))
         self._lists_only_me = False
         self.has_met_host = False
+        self._answers: dict[int, list[str]] = {}
         self._known: dict[int, list[str]] = {}
         self.siblings: frozenset[str] | None = None
         self._sharing: set[str] = set()
@@ -99,6 +102,9 @@ class DiscoveryThread:
         self._stopped = False
         self._stop = allocate_lock()  # Released to end the thread's sleep.
         self._stop.acquire()
+        self._stop_seeds, self._first_lookup = allocate_lock(), allocate_lock()
+        self._stop_seeds.acquire()
+        self._first_lookup.acquire()
         self.failures = 0
         self._join: Callable[[float], bool] | None = None
 
@@ -127,6 +133,8 @@ class DiscoveryThread:
             self._on_found((), ())
         else:
             self._join = start_thread("discovery", self._run)
+            if self._has_function:
+                start_thread("seeds", self._run_seed_thread)
 
     def stop(self, timeout: float) -> bool:
         """Stop the thread and unregister; return False on timeout.
@@ -136,6 +144,7 @@ class DiscoveryThread:
         if not self._stopped:
             self._stopped = True
             self._stop.release()
+            self._stop_seeds.release()
         if self._join is not None and not self._join(timeout):
             return False
         self._unregister()
@@ -169,6 +178,13 @@ class DiscoveryThread:
                 error,
             )
 
+    def _run_seed_thread(self) -> None:
+        self._resolve_seeds()
+        self._first_lookup.release()
+        while not self._stop_seeds.acquire(timeout=self._interval):
+            self._resolve_seeds()
+
+    @defer_logs()
     def _run(self) -> None:
         known, changed_at, due = None, 0.0, 0.0
         while not self._stopped:
@@ -187,7 +203,12 @@ class DiscoveryThread:
     def _report_addresses(self, siblings: set[str]) -> None:
         if siblings and self._seeds and self._last is None:
             self._on_found(sorted(siblings), self._sharing)  # A lookup may be slow.
-        addresses = siblings | self._resolve_seeds()
+        if not self._has_function:
+            self._resolve_seeds()
+        elif not self._last and not self._first_lookup.acquire(timeout=self._interval):
+            return
+        self._known = self._answers.copy()
+        addresses = siblings | self._list_seed_addresses()
         if (addresses, self.resolved) != self._last:
             self._last = addresses, self.resolved
             self._on_found(sorted(addresses), self._sharing)
@@ -221,8 +242,8 @@ class DiscoveryThread:
                 pids,
             )
 
-    def _resolve_seeds(self) -> set[str]:
-        """Return the addresses of all seeds, resolving them again if that is due."""
+    def _resolve_seeds(self) -> None:
+        """Resolve the seeds again, if that is due."""
         now = monotonic()
         is_early = now < self._began + STALE_ANSWER_TIMEOUT
         is_urgent = self.is_in_doubt or (is_early and not self.resolved)
@@ -231,6 +252,8 @@ class DiscoveryThread:
             for number, seed in enumerate(self._seeds):
                 self._resolve_seed(number, seed)
             self._looked_up_at = now
+
+    def _list_seed_addresses(self) -> set[str]:
         found = {address for known in self._known.values() for address in known}
         mine = "" if self._me is None else self._me.address
         own = {mine, f"{mine.rpartition(':')[0]}:{self._port}"}
@@ -239,12 +262,12 @@ class DiscoveryThread:
 
     def _resolve_seed(self, number: int, seed: Seed) -> None:
         try:
-            self._known[number] = addresses_of(seed)
+            self._answers[number] = addresses_of(seed)
         except (OSError, ConfigError) as error:
             # Keep the earlier addresses: the name server may be down.
             self._record_failure(number, error)
             if isinstance(error, socket.gaierror) and error.errno in _NO_SUCH_NAME:
-                self._known.setdefault(number, [])
+                self._answers.setdefault(number, [])
         else:
             self._failing.discard(number)
 

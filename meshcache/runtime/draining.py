@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import logging
 from typing import Final, final
 
 from meshcache.clock import monotonic
 from meshcache.engine.replication.progress import count_owned_entries
+from meshcache.logs import Logger
 from meshcache.store.recovery.ledger import ReplicationState
 from meshcache.store.store import Store
 
@@ -23,7 +23,7 @@ SWEEP_BYTES_PER_SECOND: Final = 100e6
 SWITCH_SECONDS: Final = 3.0
 """The time kept for switching owners, or half of the timeout if that is less."""
 
-_log = logging.getLogger("meshcache.node")
+_log = Logger("meshcache.node")
 
 
 def warn_of_stranded_entries(store: Store, linger: float) -> None:

@@ -7,7 +7,6 @@ A full queue drops its oldest change and counts that; the subscriber should then
 
 from __future__ import annotations
 
-import logging
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -15,6 +14,7 @@ from typing import Final, TypeAlias, final
 
 from meshcache.clock import monotonic
 from meshcache.counters import Counters, counter, gauge
+from meshcache.logs import Logger
 from meshcache.membership.core import Changed
 from meshcache.transport.threads import allocate_lock, start_thread
 
@@ -23,7 +23,7 @@ MAX_QUEUED: Final = 1024
 
 Callback: TypeAlias = Callable[[Changed], object]
 
-_log = logging.getLogger("meshcache.events")
+_log = Logger("meshcache.events")
 
 
 @dataclass(slots=True)

@@ -6,12 +6,10 @@ Caches depend only on this class. `Node` adds the methods for inspecting the clu
 from __future__ import annotations
 
 import atexit
-import logging
 import os
 import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from dataclasses import replace
 from enum import Enum
 from functools import cache
 from pathlib import Path
@@ -21,12 +19,14 @@ from weakref import WeakSet
 from meshcache import native
 from meshcache.clock import NEVER, monotonic
 from meshcache.config import Config, Keywords, disabled
+from meshcache.config.config import copy_config
 from meshcache.engine.effects import Changed, MakeReport
 from meshcache.engine.ops import ReportMade
 from meshcache.errors import ConfigError
 from meshcache.forks import delay_forks, watch_forks
 from meshcache.host.cpu import CpuMonitor
 from meshcache.host.locks import SUPPORTED
+from meshcache.logs import Logger, defer_logs, finish_logs, flush_logs
 from meshcache.runtime.attached import Attached, Monitor
 from meshcache.runtime.cluster import ClusterRunner, StoreChanged
 from meshcache.runtime.driver import EventCallback
@@ -111,7 +111,7 @@ def _warn_once(message: str) -> None:
 
 # --- Start, stop and fork a node, and keep its caches bound to it -------------------
 
-_log = logging.getLogger("meshcache.node")
+_log = Logger("meshcache.node")
 STOP_TIMEOUT: Final = 25.0
 """Seconds for a shutdown; gunicorn and Kubernetes allow 30. Only a handover that makes
 progress can use that long."""
@@ -128,6 +128,8 @@ EXIT_DELAY: Final = 1.0
 LEAVE_TIMEOUT: Final = 1.0
 """Seconds of a shutdown that are reserved for announcing the leave."""
 
+LOG_TIMEOUT: Final = 1.0
+"""Seconds that `stop` waits for log handlers, before and after its work."""
 
 JOB_LEAVE_TIMEOUT: Final = 0.02
 """Seconds that the process of a single job takes to announce its leave."""
@@ -248,6 +250,7 @@ class Lifecycle:
             with self._lock:
                 if self._runtime is None and not self._disabled and not self._stopped:
                     self._launch(lazy=lazy)
+                    flush_logs()
                 runtime = self._runtime
         if runtime is not None and not lazy:
             runtime.end_probation()
@@ -258,12 +261,15 @@ class Lifecycle:
         is_apart = isinstance(runner, ClusterRunner) and runner.may_be_apart
         return self._readiness.check(runtime, may_be_apart=is_apart)
 
+    @defer_logs()
     @delay_forks()  # A child could not close the sockets of a node that is half built.
     def _launch(self, *, lazy: bool) -> None:
         if self._forked:
             self._forked = False
             _log.info("started again in process %d, after a fork", os.getpid())
-        config = replace(self.config, host_lane=False) if self._alone else self.config
+        config = self.config
+        if self._alone:
+            config = copy_config(config, host_lane=False)
         self._incidents, self._early_drain = IncidentLog(), _EarlyDrain()
         self._cpu = CpuMonitor()
         self._is_leaving = False
@@ -333,6 +339,7 @@ class Lifecycle:
             self._alone = event.alone
             start_thread("move", self._restart)
 
+    @defer_logs()
     def _restart(self) -> None:
         """Restart as a new member, possibly in another store."""
         with self._lock:
@@ -402,6 +409,7 @@ class Lifecycle:
         }
         return Sample(add_deprecated_stats(stats) if parts else stats, counts)
 
+    @defer_logs()
     def _report(self) -> None:
         """Build the report that a peer has requested, and pass it to the engine."""
         with delay_forks():
@@ -438,6 +446,7 @@ class Lifecycle:
         """
         return self._drain(timeout, stopping=False)
 
+    @defer_logs()
     def _drain(self, timeout: float, *, stopping: bool) -> int:
         runner = self._runner
         if runner is None:
@@ -454,6 +463,7 @@ class Lifecycle:
             runner.await_successor(min(SUCCESSOR_TIMEOUT, timeout / 4))
             self._drain(max(EXIT_DELAY, end - monotonic()), stopping=True)
 
+    @defer_logs()
     def stop(self, timeout: float = STOP_TIMEOUT) -> int:
         """Shut down gracefully within *timeout* seconds.
 
@@ -462,6 +472,7 @@ class Lifecycle:
         writes raise `NodeClosed`, until `start` rejoins as a new member.
         """
         end = monotonic() + timeout
+        flush_logs(min(LOG_TIMEOUT, timeout / 10))  # A handler may need the cache.
         drained_by = end - min(LEAVE_TIMEOUT, timeout / 2)
         self._early_drain.finish(drained_by - monotonic())
         left = self._drain(max(0.0, drained_by - monotonic()), stopping=True)
@@ -485,6 +496,7 @@ class Lifecycle:
                 timeout,
             )
         self._events.wait_delivered(until=end)
+        flush_logs(min(LOG_TIMEOUT, end - monotonic()))
         return left
 
     def await_successor(self) -> float:
@@ -585,6 +597,7 @@ def _stop_all() -> None:
     for node in list(_running):
         with hold_off_sigterm():
             node.stop_at_exit()
+    finish_logs()
 
 
 def _stop_after_job() -> None:

@@ -7,7 +7,6 @@ the engine themselves, under a lock.
 
 from __future__ import annotations
 
-import logging
 import random
 from collections.abc import Callable
 from functools import partial
@@ -28,6 +27,7 @@ from meshcache.engine.engine import Engine
 from meshcache.engine.ops import Operation
 from meshcache.host.recovery import map_recovery
 from meshcache.host.stores import open_private_store
+from meshcache.logs import Logger
 from meshcache.runtime.driver import EventCallback, Post
 from meshcache.runtime.loading.loops import CHECK_INTERVAL, Loops
 from meshcache.runtime.runtime import Runtime, member_of
@@ -38,7 +38,7 @@ from meshcache.transport.traffic import InvalidFrames, Traffic
 _ADDRESS: Final = "127.0.0.1:0"
 _IDLE_INTERVAL: Final = 1.0
 
-_log = logging.getLogger("meshcache.driver")
+_log = Logger("meshcache.driver", defer=True)
 
 
 @final

@@ -20,7 +20,6 @@ would cut that short:
 
 from __future__ import annotations
 
-import logging
 import os
 import signal
 import sys
@@ -34,6 +33,7 @@ from types import FrameType, ModuleType
 from typing import Any, Final, NoReturn, TypeAlias, final
 
 from meshcache.forks import notice_fork
+from meshcache.logs import Logger
 from meshcache.runtime.sockets import is_listening
 
 
@@ -78,7 +78,7 @@ _NETWORK_VARIABLES: Final = {"MESHCACHE_SEEDS", "MESHCACHE_BIND", "MESHCACHE_PRE
 _KILL_MARGIN: Final = 2.0
 """Seconds by which a handover must end before gunicorn's graceful timeout."""
 
-_log = logging.getLogger("meshcache.node")
+_log = Logger("meshcache.node")
 
 IsServing: TypeAlias = Callable[[], bool]
 _Stack: TypeAlias = list[tuple[str, FrameType]]

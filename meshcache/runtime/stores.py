@@ -23,13 +23,14 @@ from meshcache.host.stores import (
     open_store,
     remove_idle_stores,
 )
+from meshcache.logs import Logger
 from meshcache.store.layout import PAGE, SharedHeader, count_segments
 from meshcache.transport.keys import derive_key
 from meshcache.transport.threads import is_patched
 
 _SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - its permissions are checked
 
-_log = logging.getLogger("meshcache.store")
+_log = Logger("meshcache.store")
 _logged_reasons: set[str] = set()
 
 

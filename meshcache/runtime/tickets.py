@@ -6,7 +6,6 @@ of one loop that complete in one turn share a single `call_soon_threadsafe`.
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable
 from threading import Condition
@@ -14,13 +13,14 @@ from typing import TYPE_CHECKING, Final, TypeAlias, final
 
 from meshcache.clock import monotonic
 from meshcache.engine.ops import Closed, Outcome
+from meshcache.logs import Logger
 from meshcache.transport.threads import allocate_lock, await_lock, is_patched
 
 if TYPE_CHECKING:
     import asyncio
 
 
-_log = logging.getLogger("meshcache.runtime")
+_log = Logger("meshcache.runtime", defer=True)
 
 
 @final

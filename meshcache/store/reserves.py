@@ -8,11 +8,11 @@ renews ends, so removing the option takes effect without a new store.
 
 from __future__ import annotations
 
-import logging
 from contextlib import suppress
 from functools import lru_cache
 from typing import Final
 
+from meshcache.logs import Logger
 from meshcache.store.accounts import hash_cache
 from meshcache.store.layout import RESERVATIONS, SharedHeader
 from meshcache.store.store import LockUnavailable, Store
@@ -23,7 +23,7 @@ SUPERSEDED_SECONDS: Final = 60
 EXPIRY_SECONDS: Final = 3600
 
 _declared: Final[dict[int, int]] = {}
-_log = logging.getLogger("meshcache.store")
+_log = Logger("meshcache.store", defer=True)
 
 
 def declare_reservation(cache: str, size: int) -> None:

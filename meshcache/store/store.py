@@ -7,7 +7,6 @@ with the rest of its partition (`Store.invalidate_partitions`).
 
 from __future__ import annotations
 
-import logging
 from _thread import allocate_lock, get_ident
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -18,6 +17,7 @@ from typing import Any, Final, cast, final
 
 from meshcache.clock import NEVER, LocalDelay, monotonic, time_ns
 from meshcache.hashing import PARTITION_SHIFT, PARTITIONS, key_hash
+from meshcache.logs import Logger
 from meshcache.store.access import (
     PAUSED_HOLDER_TIMEOUT,
     RETRY_PAUSES,
@@ -82,7 +82,7 @@ _SWEEP_PAUSE: Final = 0.0001
 _DONE: Final = frozenset(
     {Code.NOTHING, Code.AWAY, Code.CHANGED, Code.TOO_LARGE, Code.LATE}
 )
-_log = logging.getLogger("meshcache.store")
+_log = Logger("meshcache.store", defer=True)
 
 _U31: Final = 0x7FFF_FFFF
 _POSITION_BITS: Final = 40

@@ -7,7 +7,6 @@ used where available, with the same OpenSSL as Python's `ssl`.
 from __future__ import annotations
 
 import errno
-import logging
 import socket as network
 from _socket import socket as Socket  # noqa: N812 - not patched by gevent
 from contextlib import suppress
@@ -16,6 +15,7 @@ from struct import Struct
 from typing import TYPE_CHECKING, Final, final
 
 from meshcache import native
+from meshcache.logs import Logger
 from meshcache.transport.identity import (
     create_compiled_context,
     create_contexts,
@@ -240,7 +240,7 @@ def report_handshake_failure(address: str, error: Exception) -> None:
 
 @lru_cache(maxsize=1024)
 def _warn_once(host: str, reason: str) -> None:
-    logging.getLogger("meshcache.transport").warning(
+    Logger("meshcache.transport", defer=True).warning(
         "the TLS handshake with %s failed: %s. Its keys cannot be read or written; "
         "allow TLS 1.3 with Ed25519 in the OpenSSL policy of both hosts",
         host,

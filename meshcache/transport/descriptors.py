@@ -8,10 +8,11 @@ or accepted.
 from __future__ import annotations
 
 import errno
-import logging
 import os
 import sys
 from typing import Final, final
+
+from meshcache.logs import Logger
 
 try:
     import resource
@@ -33,7 +34,7 @@ DESCRIPTOR_DIRECTORY: Final = "/dev/fd"
 DESCRIPTORS_PER_HOST: Final = 16
 """What one other host needs: five for the links, and some for requests."""
 
-_log = logging.getLogger("meshcache.transport")
+_log = Logger("meshcache.transport", defer=True)
 
 
 def _count_open() -> int:

@@ -6,7 +6,6 @@ to or from another host. Callers delay forks meanwhile.
 
 from __future__ import annotations
 
-import logging
 import os
 import sys
 from base64 import b64encode
@@ -14,6 +13,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
 from meshcache import native
+from meshcache.logs import Logger
 
 if TYPE_CHECKING:
     import ssl
@@ -51,7 +51,7 @@ def create_compiled_context(key: bytes) -> object | None:
         if (context := native.tls(library, *load_identity(key))) is not None:
             return context
     if native.built:
-        logging.getLogger("meshcache.transport").warning(
+        Logger("meshcache.transport", defer=True).warning(
             "this process %s. %s", OPENSSL_PROBLEM, OPENSSL_REMEDY
         )
     return None

@@ -7,7 +7,6 @@ only after the handshake, because the kernel also accepts for a paused process.
 
 from __future__ import annotations
 
-import logging
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -17,6 +16,7 @@ from typing import Final, final
 import zmq
 
 from meshcache.clock import monotonic
+from meshcache.logs import Logger
 from meshcache.transport import monitors
 from meshcache.transport.binding import is_greeted
 from meshcache.transport.sockets import FRAMES_PER_TURN, Plane, Socket, Sockets
@@ -39,7 +39,7 @@ _REFUSALS_BEFORE_WARNING: Final = (
 _IN: Final = int(zmq.POLLIN)
 _OUT: Final = int(zmq.POLLOUT)
 
-_log = logging.getLogger("meshcache.transport")
+_log = Logger("meshcache.transport", defer=True)
 
 
 @final

@@ -9,7 +9,6 @@ keeps its address, so a takeover changes nothing in membership.
 
 from __future__ import annotations
 
-import logging
 from contextlib import suppress
 from typing import Final, final
 
@@ -19,6 +18,7 @@ from meshcache.clock import NEVER
 from meshcache.config import Address, Config
 from meshcache.config.address import parse
 from meshcache.errors import ConfigError
+from meshcache.logs import Logger
 from meshcache.transport.binding import (
     bind,
     choose_wildcard,
@@ -45,7 +45,7 @@ FOREIGN_HOLDER_DELAY: Final = 5.0
 
 _PORT_COUNT: Final = 65_536
 
-_log = logging.getLogger("meshcache.transport")
+_log = Logger("meshcache.transport", defer=True)
 
 
 def worker_ports(fixed_port: int) -> range:

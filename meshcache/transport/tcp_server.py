@@ -14,7 +14,6 @@ so the total size of partial frames is limited, as in `inflow`.
 
 from __future__ import annotations
 
-import logging
 import os
 from _socket import socket as Socket  # noqa: N812 - not patched by gevent
 from collections import deque
@@ -25,6 +24,7 @@ from typing import Any, Final, NamedTuple, TypeAlias, final
 
 from meshcache import native
 from meshcache.forks import delay_forks, watch_forks
+from meshcache.logs import Logger
 from meshcache.transport.descriptors import HARD_RESERVE_DIVISOR, Descriptors
 from meshcache.transport.identity import create_compiled_context
 from meshcache.transport.inflow import MAX_PARTIAL_MESSAGES
@@ -49,7 +49,7 @@ ACCEPT_RETRY_DELAY: Final = 0.02
 _READABLE: Final = 1
 _WRITABLE: Final = 4
 
-_log = logging.getLogger("meshcache.transport")
+_log = Logger("meshcache.transport", defer=True)
 
 
 class _LateReply(NamedTuple):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import re
 from collections import deque
 from contextlib import suppress
@@ -15,6 +14,7 @@ from meshcache.engine.ops import GetTables, TableDigests
 from meshcache.errors import ValueTooLarge
 from meshcache.gateways.connection import MAX_OUTPUT_BYTES
 from meshcache.gateways.keyspace import Keyspace
+from meshcache.logs import Logger
 from meshcache.model import NodeId, State
 from meshcache.operations.steps import Steps, arun
 from meshcache.patterns import compile_glob
@@ -134,7 +134,7 @@ _ACK_TIMEOUT: Final = 4.0
 _POLL_INTERVAL: Final = 0.002
 _RETRY_INTERVAL: Final = 0.05
 
-_log = logging.getLogger("meshcache.gateways")
+_log = Logger("meshcache.gateways")
 
 
 @final

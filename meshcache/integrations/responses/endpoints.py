@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import logging
 import sys
 from collections.abc import Callable
 from functools import wraps
@@ -22,6 +21,7 @@ from meshcache.integrations.responses.exchange import (
 )
 from meshcache.integrations.responses.routes import WRAPPER_ATTRIBUTE
 from meshcache.integrations.responses.rules import Headers
+from meshcache.logs import Logger
 from meshcache.operations.freshness import checked_seconds
 from meshcache.redaction import describe_callable
 from meshcache.runtime.default import start_with_worker
@@ -29,7 +29,7 @@ from meshcache.runtime.default import start_with_worker
 P = ParamSpec("P")
 R = TypeVar("R")
 
-_log = logging.getLogger("meshcache.integrations")
+_log = Logger("meshcache.integrations")
 
 _MAX_WAITING_THREADS: Final = 256
 _waiting_threads: Final = BoundedSemaphore(_MAX_WAITING_THREADS)

@@ -13,7 +13,6 @@ client.
 from __future__ import annotations
 
 import asyncio
-import logging
 from contextvars import ContextVar
 from copy import copy
 from dataclasses import dataclass, field
@@ -44,6 +43,7 @@ from meshcache.integrations.responses.rules import (
     list_values,
     normalize_headers,
 )
+from meshcache.logs import Logger
 from meshcache.runtime.loading.chain import (
     current_chain,
     inherit_tags,
@@ -51,7 +51,7 @@ from meshcache.runtime.loading.chain import (
     must_skip_store,
 )
 
-_log = logging.getLogger("meshcache.integrations")
+_log = Logger("meshcache.integrations")
 
 MAX_BODY: Final = 1 << 20
 """The largest body that is stored, in bytes. A longer one passes through."""

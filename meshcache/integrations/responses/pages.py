@@ -11,7 +11,6 @@ compared with a snapshot from the start of the request, too.
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
@@ -21,11 +20,12 @@ from meshcache.cache import Cache, Options
 from meshcache.clock import application_time_ns, monotonic
 from meshcache.errors import ConfigError, MeshCacheError
 from meshcache.integrations.responses.rules import Page
+from meshcache.logs import Logger
 from meshcache.operations.reads import read_local
 from meshcache.operations.ttl import MAX_TTL
 from meshcache.store.shared import Shared
 
-_log = logging.getLogger("meshcache.integrations")
+_log = Logger("meshcache.integrations")
 
 _WRITE_MARKER_TTL: Final = 60.0
 """Seconds for which an unsafe request is remembered, for renderings in progress."""

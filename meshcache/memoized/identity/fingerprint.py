@@ -7,7 +7,6 @@ loses an invalidation, which removes a key's results for all fingerprints.
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import Callable, Collection, Iterable
 from functools import cached_property
@@ -20,6 +19,7 @@ from xxhash import xxh3_64_digest, xxh3_128_digest
 from meshcache.clock import monotonic
 from meshcache.codec.retry import is_reproducible
 from meshcache.hashing import VARIANT
+from meshcache.logs import Logger
 from meshcache.memoized.arguments import RECEIVER_NAMES
 from meshcache.memoized.identity.bytecode import summarize_code
 from meshcache.memoized.identity.dependencies import Dependencies, Walk
@@ -46,7 +46,7 @@ from meshcache.runtime.lifecycle import Lifecycle as Node
 INSTALLATION: Final = "site-packages"
 """The name under which all installed packages count, whenever the release does."""
 
-_log: Final = logging.getLogger("meshcache.fingerprint")
+_log: Final = Logger("meshcache.fingerprint")
 
 
 class _IdentityFields(NamedTuple):

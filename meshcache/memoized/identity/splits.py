@@ -9,7 +9,6 @@ This runs on a background thread, and only if there is another worker.
 from __future__ import annotations
 
 import json
-import logging
 import sys
 from collections.abc import Iterable
 from functools import cached_property, partial
@@ -18,6 +17,7 @@ from weakref import WeakKeyDictionary
 
 from meshcache.clock import monotonic
 from meshcache.codec.values import BytesCodec
+from meshcache.logs import Logger
 from meshcache.memoized.identity.fingerprint import Fingerprint, FunctionIdentity
 from meshcache.model import State
 from meshcache.operations.reads import read
@@ -41,7 +41,7 @@ MAX_SPLITS: Final = 50
 """Names in a warning, and functions in a report."""
 MAX_LABEL_LENGTH: Final = 100
 
-_log: Final = logging.getLogger("meshcache.fingerprint")
+_log: Final = Logger("meshcache.fingerprint")
 
 
 class _Check(NamedTuple):

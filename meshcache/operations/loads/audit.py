@@ -9,7 +9,6 @@ audits of a process: a sample whose slot is busy is dropped.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterator
 from functools import partial
 from inspect import iscoroutinefunction
@@ -17,6 +16,7 @@ from typing import Any, Final
 
 from meshcache.clock import ChosenDelay, monotonic, time_ns, time_of
 from meshcache.codec.envelope import Kind, unwrap
+from meshcache.logs import Logger
 from meshcache.operations.loads.hooks import wrap_in_hooks
 from meshcache.operations.loads.lease import Absent
 from meshcache.operations.loads.single import LoadRequest
@@ -40,7 +40,7 @@ POLL_INTERVAL: Final = 0.05
 MAX_AUDITS: Final = 4
 """Concurrent audits in a process. They also leave half of `loader_threads` free."""
 
-_log = logging.getLogger("meshcache.audit")
+_log = Logger("meshcache.audit")
 
 
 def add_audit(

@@ -11,7 +11,6 @@ the key backs off, so that a failing loader is not called on every read.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
@@ -23,6 +22,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias, final
 from meshcache.clock import monotonic
 from meshcache.config import Config
 from meshcache.counters import Counters, counter, gauge
+from meshcache.logs import Logger
 from meshcache.redaction import redact_key
 from meshcache.runtime.loading.context import CallerState
 from meshcache.runtime.loading.loops import Loops, Work, silence_destroy_warning
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from queue import SimpleQueue
 
 
-_log = logging.getLogger("meshcache.refresh")
+_log = Logger("meshcache.refresh")
 
 Job: TypeAlias = Callable[[], object]
 Task: TypeAlias = Callable[[], Coroutine[Any, Any, object]]

@@ -7,7 +7,6 @@ loads instead. The engine starts at most `loader_threads` runs, so none is queue
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, final
@@ -15,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, final
 from meshcache.config import Config
 from meshcache.engine.effects import RunLoader
 from meshcache.engine.ops import Register, RunEnded
+from meshcache.logs import Logger
 from meshcache.runtime.loading.chain import loading
 from meshcache.runtime.loading.failures import failure_of
 from meshcache.runtime.loading.loops import Loops, Work, silence_destroy_warning
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from queue import SimpleQueue
 
 
-_log = logging.getLogger("meshcache.loaders")
+_log = Logger("meshcache.loaders")
 
 
 class CannotRun(Exception):

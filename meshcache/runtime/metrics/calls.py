@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import logging
 from bisect import bisect_left
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping
@@ -15,6 +14,7 @@ from typing import Any, ClassVar, Final, NamedTuple, final
 from meshcache.clock import NEVER, monotonic
 from meshcache.counters import Counters, counter
 from meshcache.host.cpu import Shortage
+from meshcache.logs import Logger
 from meshcache.runtime.metrics.shortages import explain_wait, read_shortages
 
 OPERATIONS: Final = "read", "write", "load", "invalidate"
@@ -42,7 +42,7 @@ DELAY_WINDOW: Final = 300.0
 WARNING_INTERVAL: Final = 60.0
 _HOST_CAUSES: Final = frozenset({"owner", "reader", "backup"})
 
-_log = logging.getLogger("meshcache.slow")
+_log = Logger("meshcache.slow")
 
 
 @dataclass(slots=True)

@@ -9,6 +9,7 @@ from typing import Any, Final, final
 
 from meshcache.engine.effects import Changed
 from meshcache.host.cpu import Shortage
+from meshcache.logs import Logger
 from meshcache.model import Member, NodeId, State
 from meshcache.runtime.metrics.shortages import CPU_REMEDY, describe_throttling
 from meshcache.store.coherence.readers import HOST_BITS
@@ -50,7 +51,7 @@ _SIZE_LIMITS: Final = {
     HOSTS: "the further hosts own no keys, so their memory is unused",
 }
 
-_log = logging.getLogger("meshcache.cluster")
+_log = Logger("meshcache.cluster")
 
 
 @final
@@ -211,7 +212,7 @@ def _explain_link(target: str, members: list[Member]) -> None:
 
 # --- The log of membership changes --------------------------------------------------
 
-_member_log = logging.getLogger("meshcache.members")
+_member_log = Logger("meshcache.members")
 
 
 def log_change(me: Member, change: Changed) -> None:

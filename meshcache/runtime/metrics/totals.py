@@ -7,7 +7,6 @@ file alone, so they never fall, whichever process reads them.
 
 from __future__ import annotations
 
-import logging
 from _thread import RLock
 from collections import Counter, deque
 from collections.abc import Callable, Mapping
@@ -22,6 +21,7 @@ from meshcache.forks import call_after_fork
 from meshcache.host.counters import LOCK_BYTE, MAX_NAMES, CounterFile
 from meshcache.host.locks import SUPPORTED, ByteLock
 from meshcache.host.stores import StoreHandle
+from meshcache.logs import Logger
 from meshcache.runtime.metrics.counters import ReadCounters
 from meshcache.runtime.metrics.figures import (
     COLUMNS,
@@ -49,7 +49,7 @@ MAX_CPU_SHARE: Final = 0.01
 CLOSE_ATTEMPTS: Final = 100
 RETRY_DELAY: Final = 0.005
 
-_log = logging.getLogger("meshcache.store")
+_log = Logger("meshcache.store")
 
 # The nodes of a process share its file locks, so they need a thread lock in common.
 _guard = RLock()
