@@ -38,6 +38,7 @@ from meshcache.operations.entry import find_stored
 from meshcache.operations.region import Region
 from meshcache.operations.steps import run
 from meshcache.placement.table import Table
+from meshcache.redaction import hide_locals
 from meshcache.results import ReadResult, Tier
 from meshcache.runtime import default
 from meshcache.runtime.attached import Attached
@@ -340,6 +341,7 @@ def _explain(
     )
 
 
+@hide_locals
 def start(**settings: Unpack[Keywords]) -> Node:
     """Start this process's default node, unless it is running, and return it.
 

@@ -1,4 +1,4 @@
-"""Text that stands for a key in logs, error messages and traces.
+"""Keep keys and secrets out of logs, error messages, traces and tracebacks.
 
 Keys, tags and arguments can be credentials, such as session ids and API tokens. They
 are shown as a keyed hash: an unkeyed one would let a reader of the log test guesses.
@@ -9,8 +9,13 @@ agree on it.
 from __future__ import annotations
 
 import os
-from functools import partial
-from typing import Final
+import sys
+from collections.abc import Callable
+from functools import partial, wraps
+from traceback import clear_frames
+from typing import Any, Final, TypeVar, cast, final
+
+Function = TypeVar("Function", bound=Callable[..., Any])
 
 _MAX_SHOWN_CHARS: Final = 200
 _DIGEST_BYTES: Final = 8
@@ -79,3 +84,43 @@ def _format_key(key: object) -> str:
         return repr(key)
     except Exception:  # noqa: BLE001 - a broken repr must not hide the real error
         return f"<{type(key).__qualname__}>"
+
+
+# --- Keep secrets out of local variables, which error trackers send as their repr ---
+
+
+@final
+class SecretBytes(bytes):
+    """Key material whose repr shows nothing."""
+
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        return "<secret>"
+
+
+def hide_locals(function: Function) -> Function:
+    """Decorate a function that handles secrets or the environment.
+
+    Its exceptions keep their tracebacks, without local variables from this call down.
+    """
+
+    @wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        outer = sys.exception()
+        try:
+            return function(*args, **kwargs)
+        except BaseException as error:
+            del args, kwargs
+            _clear_locals(error, {id(outer)})
+            raise
+
+    return cast("Function", call)
+
+
+def _clear_locals(error: BaseException | None, skipped: set[int]) -> None:
+    if error is not None and id(error) not in skipped:
+        skipped.add(id(error))
+        clear_frames(error.__traceback__)
+        _clear_locals(error.__cause__, skipped)
+        _clear_locals(error.__context__, skipped)

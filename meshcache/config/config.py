@@ -39,6 +39,7 @@ from meshcache.config.setting import (
     size,
 )
 from meshcache.errors import ConfigError
+from meshcache.redaction import hide_locals
 
 __all__ = [
     "ORDERS",
@@ -375,6 +376,7 @@ class Config(Deprecated):
         warn_about_deprecated(self)
 
     @classmethod
+    @hide_locals
     def load(cls, environ: Mapping[str, str], **overrides: Any) -> Config:
         """Build the settings from *overrides*, *environ*, the preset and defaults.
 
@@ -425,6 +427,9 @@ class Config(Deprecated):
         return "\n".join(rows)
 
 
+Config.__init__ = hide_locals(Config.__init__)  # type: ignore[method-assign]
+
+
 def copy_config(config: Config, **values: object) -> Config:
     """Return a copy with other *values*, without checks or calls of warnings hooks."""
     changed = copy(config)
@@ -440,6 +445,7 @@ def default(name: str) -> str:
     return known.none or known.show(known.read(name, spec.default))
 
 
+@hide_locals
 def disabled(environ: Mapping[str, str]) -> bool:
     """Return whether MESHCACHE_DISABLE turns meshcache off."""
     return _read_switch(environ, "disable")

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from meshcache.errors import ConfigError
+from meshcache.redaction import hide_locals
 
 _SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - see _check_private
 _TMP: Final = "/tmp"  # noqa: S108 - likewise
@@ -21,6 +22,7 @@ _SAFE_BYTES: Final = frozenset(b"abcdefghijklmnopqrstuvwxyz0123456789_-")
 _SHARED_MODE_BITS: Final = stat.S_IRWXG | stat.S_IRWXO
 
 
+@hide_locals
 def list_directories(
     cluster: str, runtime_dir: str | None, environ: Mapping[str, str]
 ) -> list[Path]:
@@ -38,6 +40,7 @@ def list_directories(
     return [directory_path(cluster, base, environ) for base in distinct]
 
 
+@hide_locals
 def directory_path(
     cluster: str, runtime_dir: str | None, environ: Mapping[str, str]
 ) -> Path:

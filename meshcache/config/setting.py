@@ -123,6 +123,8 @@ class Setting:
         return "..." if self.hidden else self.unit.show(value)
 
     def _refusal(self, name: str, value: object, problem: str) -> ConfigError:
+        if self.none_word and self.none_word not in problem:
+            problem += f", or `{self.none_word}` for {self.none}"
         return make_error(name, "..." if self.hidden else value, problem)
 
 

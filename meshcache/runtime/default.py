@@ -22,6 +22,7 @@ from meshcache.errors import ConfigError
 from meshcache.forks import watch_forks
 from meshcache.host.lingering import read_store_size
 from meshcache.logs import Logger
+from meshcache.redaction import hide_locals
 from meshcache.runtime.attached import Attached
 from meshcache.runtime.lifecycle import STOP_TIMEOUT
 from meshcache.runtime.lifecycle import Lifecycle as Node
@@ -100,6 +101,7 @@ def set_node_class(kind: type[Node]) -> None:
     _default.make = kind
 
 
+@hide_locals
 def start(**settings: Unpack[Keywords]) -> Node:
     """Start the default node unless it is running; see `meshcache.start`."""
     return _default.ensure(settings).start()

@@ -27,6 +27,7 @@ from meshcache.forks import delay_forks, watch_forks
 from meshcache.host.cpu import CpuMonitor
 from meshcache.host.locks import SUPPORTED
 from meshcache.logs import Logger, defer_logs, finish_logs, flush_logs
+from meshcache.redaction import hide_locals
 from meshcache.runtime.attached import Attached, Monitor
 from meshcache.runtime.cluster import ClusterRunner, StoreChanged
 from meshcache.runtime.driver import EventCallback
@@ -185,6 +186,7 @@ class Lifecycle:
     starts_with_worker: ClassVar[bool] = False
     """Whether this process is a server's worker that starts its node unasked."""
 
+    @hide_locals
     def __init__(self, **settings: Unpack[Keywords]) -> None:
         self.config: Final = Config.load(os.environ, **settings)
         self._disabled = disabled(os.environ)

@@ -24,6 +24,7 @@ from meshcache.host.stores import (
     remove_idle_stores,
 )
 from meshcache.logs import Logger
+from meshcache.redaction import hide_locals
 from meshcache.store.layout import PAGE, SharedHeader, count_segments
 from meshcache.transport.keys import derive_key
 from meshcache.transport.threads import is_patched
@@ -52,6 +53,7 @@ def store_path(config: Config) -> Path:
     return find_store(path.parent, _list_store_names(config))
 
 
+@hide_locals
 def _list_store_names(config: Config) -> list[str]:
     secrets = filter(None, (config.secret, *config.accepted_secrets))
     return [_name_store(config, secret) for secret in secrets]

@@ -24,6 +24,8 @@ from cryptography.hazmat.primitives.serialization import (
     PublicFormat,
 )
 
+from meshcache.redaction import SecretBytes, hide_locals
+
 _AUTHORITY_HEADER: Final = bytes.fromhex("308200d2")
 _AUTHORITY_FIELDS: Final = bytes.fromhex(
     "30820084 020101 300506032b6570"  # serial number 1, Ed25519
@@ -44,6 +46,7 @@ class TlsIdentity(NamedTuple):
     authority: bytes
 
 
+@hide_locals
 def derive_identity(cluster_key: bytes) -> TlsIdentity:
     """Return the identity that all members with *cluster_key* share."""
     # CURVE uses the cluster key directly, so TLS gets keys of its own.
@@ -60,8 +63,9 @@ def derive_identity(cluster_key: bytes) -> TlsIdentity:
     ).sign(authority, None)
     public = authority.public_key().public_bytes(Encoding.Raw, PublicFormat.Raw)
     fields = _AUTHORITY_FIELDS + public
+    private = member.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption())
     return TlsIdentity(
         certificate.public_bytes(Encoding.DER),
-        member.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption()),
+        SecretBytes(private),
         _AUTHORITY_HEADER + fields + _SIGNATURE_HEADER + authority.sign(fields),
     )
