@@ -21,8 +21,9 @@ from zoneinfo import ZoneInfo
 from meshcache.codec.blocks import BLOCK_CODE, unpack_block
 from meshcache.codec.converters import Converter
 from meshcache.codec.diagnostics import UnsupportedValue, explain_unsupported
+from meshcache.codec.drivers import BYTEA, is_bytea
 from meshcache.codec.retry import is_reproducible
-from meshcache.codec.scalars import SCALARS, find_real_date, pack_zone
+from meshcache.codec.scalars import SCALARS, find_standard_class, pack_zone
 from meshcache.codec.types import (
     MAX_NAME,
     ReturnTypes,
@@ -98,12 +99,12 @@ class Extensions:
         Raises:
             UnsupportedValue: decoding would not give an equal value.
         """
-        cls = find_real_date(type(value))
+        cls = find_standard_class(type(value))
         if cls is int:
             return _pack_big_int(value), ()
         if cls in _SCALARS_BY_CLASS:
             return _convert(_pack_scalar, value), ()
-        converter = self.find_by_class(cls)
+        converter = self.find_by_class(cls) or (BYTEA if is_bytea(value) else None)
         if converter is None:
             raise UnsupportedValue(value, *explain_unsupported(cls))
         payload = _convert(converter.to_payload, value)
@@ -144,7 +145,7 @@ def _pack_big_int(value: int) -> bytes:
 
 
 def _pack_scalar(value: Any) -> bytes:
-    scalar = _SCALARS_BY_CLASS[find_real_date(type(value))]
+    scalar = _SCALARS_BY_CLASS[find_standard_class(type(value))]
     data = scalar.pack(value)
     _check_zone(getattr(value, "tzinfo", value))
     return _pack_extension(scalar.code, data)

@@ -14,7 +14,8 @@ it can be decoded, so that an owner can run a loader from the key alone.
     set        <  elements, sorted            frozenset  |  elements, sorted
     Enum       E  class, member               dataclass  @  class, names and values
     a class    Y  its name, as a str's content
-    named tuple, frozen pydantic model, path, numpy scalar, a library's time zone
+    named tuple, frozen pydantic model, path, numpy scalar, a library's time zone,
+    a database driver's class
                V  class, the payload that it has as a value
     any class  K  class, the result of its `__cache_key__`; cannot be decoded
     a subclass of str, bytes, int or float, only in `encode_argument`
@@ -24,7 +25,8 @@ it can be decoded, so that an owner can run a loader from the key alone.
 
 Keys compare by representation, not by `==`: 0.0 and -0.0 differ, and so do
 `Decimal("1.0")` and `Decimal("1.00")`. Separating equal arguments costs a load, while
-merging different ones would give a wrong answer. Dicts and sets ignore order.
+merging different ones would give a wrong answer. Dicts and sets ignore order. asyncpg's
+UUID and psycopg2's `bytea` have the keys of a standard UUID and of bytes.
 
 Other types raise `KeyRefused`. The format is fixed by tests/codec/vectors/keys.txt:
 changing it would make a running cluster's entries unreachable.
@@ -36,7 +38,7 @@ from contextvars import ContextVar
 from enum import Enum
 from functools import lru_cache
 from struct import Struct
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, final
 
 from meshcache import native
 from meshcache.codec.converters import (
@@ -50,9 +52,10 @@ from meshcache.codec.converters import (
     make_subclass_converter,
 )
 from meshcache.codec.diagnostics import format_class, format_error, format_value
+from meshcache.codec.drivers import find_driver_converter, is_bytea
 from meshcache.codec.library import find_library_converter, is_immutable
 from meshcache.codec.retry import is_reproducible
-from meshcache.codec.scalars import SCALARS, Scalar, find_real_date
+from meshcache.codec.scalars import SCALARS, Scalar, find_standard_class
 from meshcache.codec.types import find_converter_by_name, key_name
 from meshcache.errors import KeyRefused, ValueTooLarge
 from meshcache.hashing import key_hash
@@ -117,6 +120,26 @@ def encode_argument(value: Any, *, name: str = "key") -> bytes:
         return encode_key(value, name=name)
     finally:
         _is_argument.reset(token)
+
+
+@final
+class ArgumentKey:
+    """A key that has the encoding of *value* as an argument, and is equal to it."""
+
+    __slots__ = ("encoded", "value")
+
+    def __init__(self, value: object) -> None:
+        self.value: Final = value
+        self.encoded: Final = encode_argument(value)
+
+    def __eq__(self, other: object) -> bool:
+        return self.value == (other.value if type(other) is ArgumentKey else other)
+
+    def __hash__(self) -> int:
+        return hash(self.value)
+
+    def __repr__(self) -> str:
+        return repr(self.value)
 
 
 def _full_key(prefix: bytes, key: object) -> tuple[bytes, int]:
@@ -265,6 +288,7 @@ _ENCODERS: Final[dict[type[Any], Callable[[Any, int], bytes]]] = {
     tuple: lambda value, depth: _encode_elements(b"(", value, depth, _index),
     list: lambda value, depth: _encode_elements(b"[", value, depth, _index),
     dict: _encode_dict,
+    ArgumentKey: lambda key, _depth: key.encoded,
     set: lambda value, depth: _encode_set(b"<", value, depth),
     frozenset: lambda value, depth: _encode_set(b"|", value, depth),
     **{
@@ -277,7 +301,7 @@ def _encode_object(cls: type[Any], value: Any, depth: int) -> bytes:
     """Encode an instance of a class that is not built in."""
     if hasattr(cls, "__cache_key__"):
         return _encode_opaque(cls, value.__cache_key__, depth)
-    if (real := find_real_date(cls)) is not cls:
+    if (real := find_standard_class(cls)) is not cls:
         return _ENCODERS[real](value, depth)
     if issubclass(cls, type):
         return b"Y" + _get_key_name(value).encode("utf-8", "surrogatepass")
@@ -299,7 +323,9 @@ def _find_immutable_converter(cls: type[Any]) -> Converter | None:
     if is_frozen_model(cls):
         return make_record_converter(cls, _get_key_name(cls), as_key=True)
     converter = find_library_converter(cls)
-    return converter if converter is not None and is_immutable(converter.name) else None
+    if converter is None:
+        return find_driver_converter(cls)
+    return converter if is_immutable(converter.name) else None
 
 
 @lru_cache(maxsize=256)
@@ -309,6 +335,8 @@ def _find_scalar_converter(cls: type[Any]) -> Converter | None:
 
 
 def _encode_payload(cls: Any, value: Any, depth: int) -> bytes:
+    if cls is memoryview and is_bytea(value):
+        return b"b" + bytes(value)
     tag, converter = b"V", _find_immutable_converter(cls)
     if converter is None and _is_argument.get():
         tag, converter = b"S", _find_scalar_converter(cls)

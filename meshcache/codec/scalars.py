@@ -218,8 +218,10 @@ SCALARS: Final = (
 )
 
 
-def find_real_date(cls: type[Any]) -> type[Any]:
-    """Return the class that one of freezegun's stands for, or else *cls* itself."""
+def find_standard_class(cls: type[Any]) -> type[Any]:
+    """Return the class that asyncpg's UUID or a freezegun date stands for, or *cls*."""
+    if cls.__module__ == "asyncpg.pgproto.pgproto" and issubclass(cls, UUID):
+        return UUID
     if cls.__module__ != "freezegun.api":
         return cls
     return next((base for base in cls.__mro__ if base in REAL_DATES), cls)

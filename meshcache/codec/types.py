@@ -30,6 +30,7 @@ from meshcache.codec.converters import (
     make_record_converter,
     make_subclass_converter,
 )
+from meshcache.codec.drivers import BYTEA, find_driver_converter
 from meshcache.codec.library import (
     find_library_converter,
     find_library_converter_by_name,
@@ -64,7 +65,7 @@ SENTINEL_TYPES: Final = frozenset({Missing, Unset})
 """The types of `MISSING` and `UNSET`, which cannot be stored."""
 
 _by_class: dict[type[Any], Converter] = {}
-_by_name: dict[str, Converter] = {}
+_by_name: dict[str, Converter] = {BYTEA.name: BYTEA}
 _implicit: dict[type[Any], Converter] = {}
 """Converters for the classes seen so far that need no registration."""
 
@@ -155,7 +156,7 @@ def find_converter_by_name(name: str) -> Converter | None:
 
 def _find_implicit(cls: type[Any]) -> Converter | None:
     """Find and cache the converter for a class that needs no registration."""
-    converter = find_library_converter(cls)
+    converter = find_library_converter(cls) or find_driver_converter(cls)
     if converter is None and is_resolvable(cls):
         converter = make_implicit_converter(cls)
     if converter is not None:
