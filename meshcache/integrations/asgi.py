@@ -121,6 +121,8 @@ class ResponseCache:
             request = Request(scope, self._ignored)
             if scope["method"] not in _SAFE_METHODS:
                 return await self._write_through(request, scope, receive, send)
+            if request.has_credentials:
+                site.misses.record_credentials(request)
             if (
                 scope["method"] == "GET"
                 and not request.needs_origin()

@@ -217,3 +217,33 @@ def test_unstorable_messages_pass_through(solo, name, runner, start, rest):
 def test_invalid_options_are_refused(build):
     with pytest.raises(meshcache.ConfigError):
         build()
+
+
+@pytest.mark.parametrize(
+    ("header", "ttl"), [("forwarded", None), ("forwarded", 60), ("x-edge-token", 60)]
+)
+def test_a_header_that_prevents_all_hits_is_named_once(
+    origin, runner, caplog, header, ttl
+):
+    def count_renderings(**options):
+        site = origin(FRESH, ttl=ttl, **options)
+        for number in range(45):
+            runner.run(site.get({header: f"for=_client{number}", "accept": "*/*"}))
+        return site.renderings
+
+    assert (45, 1) == (count_renderings(), count_renderings(ignore_headers=[header]))
+    (warning,) = caplog.messages
+    assert f"ignore_headers=['{header}']" in warning
+    assert "_client" not in warning
+
+
+@pytest.mark.parametrize("ttl", [None, 60])
+@pytest.mark.parametrize("header", ["x-tenant", "cookie"])
+def test_logins_and_headers_with_hits_get_no_warning(
+    origin, runner, caplog, header, ttl
+):
+    site = origin(FRESH, ttl=ttl)
+    for number in range(50):
+        runner.run(site.get({header: str(number // 2)}))
+
+    assert [] == caplog.messages

@@ -21,6 +21,7 @@ from http import HTTPStatus
 from typing import Final, NamedTuple, final
 
 from meshcache.clock import application_time_ns
+from meshcache.integrations.responses.misses import MissMonitor
 from meshcache.integrations.responses.pages import (
     Index,
     PageStore,
@@ -87,6 +88,7 @@ class Site:
     routes: Routes
     pages: PageStore
     lifespan_state: set[str] = field(default_factory=set)
+    misses: MissMonitor = field(default_factory=MissMonitor)
 
 
 @final
@@ -112,6 +114,7 @@ class Exchange:
         self._load = loading(current_chain(), cache=site.pages.name)
         self._permit: Permit | None = None
         self._is_replay = False
+        self._is_new_url = snapshot.record is None or not snapshot.record.in_use
         self._session_was_read = False
         self._lookup: asyncio.Task[Page | None] | None = None
         self._hit: Page | None = None
@@ -339,6 +342,8 @@ class Exchange:
         leased = self._snapshot.record if self._lookup or self._is_replay else None
         record = await self._update_index(vary, self._lifetime)
         self._page = None if record is None or must_skip_store() else page
+        if not self._is_replay:
+            self._site.misses.record_miss(self.request, is_new_url=self._is_new_url)
         await self._end_rendering()
         if record is not None and record != leased:
             # Only the response has revealed the key.
@@ -370,6 +375,8 @@ class Exchange:
 
     async def _reply(self, page: Page) -> None:
         """Send *page* as the only response to this request."""
+        if self._hit is not None:
+            self._site.misses.record_hit(self.request)
         send, self._send, self._hit = self._send, _discard, None
         if page.reads_session and hasattr(self.scope.get("session"), "mark_accessed"):
             self.scope["session"].mark_accessed()  # Its middleware then adds `Vary`.

@@ -128,6 +128,18 @@ class Request:
             name in self._ignored or is_incidental(name) or _is_credential(name)
         )
 
+    def list_keyed_headers(self) -> dict[bytes, bytes]:
+        """Return the headers for which `is_always_keyed` holds."""
+        return {n: self._get(n) for n in self._headers if self.is_always_keyed(n)}
+
+    def list_credential_headers(self) -> set[bytes]:
+        """Return the names of the headers that count as credentials."""
+        return set(filter(_is_credential, self._headers)).difference(self._ignored)
+
+    def has_header(self, name: bytes) -> bool:
+        """Whether the request has this header."""
+        return name in self._headers
+
     def digest_variant(self, vary: Collection[bytes], user: bytes) -> bytes:
         """Return a hash of the headers and user that select a variant (4.1)."""
         headers = sorted(
