@@ -11,19 +11,22 @@ commit sends them together, so their number does not add round trips.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator
+import asyncio
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
-from functools import update_wrapper
+from functools import partial, update_wrapper
 from inspect import iscoroutinefunction, isfunction
 from typing import Any, Final, Generic, NamedTuple, Protocol, TypeAlias, TypeVar, final
 from weakref import ref
 
+from meshcache.codec.forms import TooManyKeys
 from meshcache.codec.keys import encode_key
 from meshcache.errors import ConfigError, KeyRefused
 from meshcache.integrations.backends import suppress_write_errors
 from meshcache.logs import Logger
-from meshcache.memoized.invalidations import InvalidationBatch
+from meshcache.memoized.invalidations import InvalidationBatch, Write, prepare_function
 from meshcache.memoized.methods import Method, wrap_if_method
 from meshcache.redaction import describe_callable
 from meshcache.runtime.loading.chain import skip_store, skip_store_unless
@@ -165,14 +168,20 @@ class Dependency:
 
     def warn_once(self, error: Exception) -> None:
         """Log that `arguments` failed. The error's text could quote a key."""
-        if not self.has_warned:
-            self.has_warned = True
-            _log.warning(
-                "arguments= of %s failed with %s, so all its results are invalidated; "
-                "it must return the tuple of a call's arguments",
-                describe_callable(self.function),
-                type(error).__name__,
-            )
+        if self.has_warned:
+            return
+        self.has_warned = True
+        problem = f"failed with {type(error).__name__}"
+        remedy = "it must return the tuple of a call's arguments"
+        if isinstance(error, TooManyKeys):
+            problem = "returned too many ids to invalidate each as text too"
+            remedy = "a call can have up to six numbers or three UUIDs"
+        _log.warning(
+            "arguments= of %s %s, so all its results are invalidated; %s",
+            describe_callable(self.function),
+            problem,
+            remedy,
+        )
 
     def wrap_function(self) -> Any:
         """Wrap the function to bypass the cache while its models have changes."""
@@ -216,6 +225,11 @@ class Transaction:
         # None stands for all calls.
         self._calls: dict[Dependency, dict[object, Invalidation] | None] = {}
         self._row_reads: dict[Dependency, int] = {}
+
+    @property
+    def has_invalidations(self) -> bool:
+        """Whether `apply` has anything to send."""
+        return bool(self._calls)
 
     def affects(self, dependency: Dependency) -> bool:
         """Whether the function depends on uncommitted changes of this transaction."""
@@ -270,25 +284,54 @@ class Transaction:
 
     def apply(self, *, committed: bool) -> None:
         """Apply the pending invalidations. *committed* is False unless confirmed."""
+        for write in self._take_writes(committed=committed):
+            with suppress_write_errors:
+                write()
+
+    async def aapply(self, *, committed: bool) -> None:
+        """Do `apply` without blocking the event loop. It needs a task of its own.
+
+        A closing loop cancels every task. The write in progress then continues in the
+        background, and this task goes on to the others.
+        """
+        for dependency, calls in self._calls.items():
+            with suppress(asyncio.CancelledError):
+                await prepare_function(
+                    dependency.function, _list_arguments(calls or {})
+                )
+        for write in self._take_writes(committed=committed):
+            with suppress(asyncio.CancelledError), suppress_write_errors:
+                if isinstance(write, Write):
+                    await write.arun()
+                else:
+                    await asyncio.to_thread(write)
+
+    def _take_writes(self, *, committed: bool) -> Iterator[Write | Callable[[], None]]:
+        """End the transaction, and yield the writes that apply its invalidations."""
         pending, self._calls, self._committed = self._calls, {}, committed
         batch = InvalidationBatch()
         for dependency, calls in pending.items():
             try:
                 if calls is not None:
-                    _add_calls(batch, dependency.function, calls.values())
+                    if not batch.add(dependency.function, _list_arguments(calls)):
+                        yield partial(_invalidate_each, dependency, calls.values())
                     continue
             except Exception as error:  # noqa: BLE001 - the commit has succeeded
                 dependency.warn_once(error)
             if not batch.add(dependency.function, None):
-                Invalidation(dependency.function, None)()
-        for write in batch.list_writes():
-            with suppress_write_errors:
-                write()
+                yield dependency.function.invalidate_all
+        yield from batch.list_writes()
 
 
-def _add_calls(
-    batch: InvalidationBatch, function: Any, calls: Collection[Invalidation]
-) -> None:
-    if not batch.add(function, (tuple(call.arguments or ()) for call in calls)):
+def _list_arguments(calls: dict[object, Invalidation]) -> list[tuple[Any, ...]]:
+    return [tuple(call.arguments or ()) for call in calls.values()]
+
+
+def _invalidate_each(dependency: Dependency, calls: Iterable[Invalidation]) -> None:
+    """Invalidate the calls of a function that has its own `invalidate` method."""
+    try:
         for invalidate in calls:
             invalidate()
+    except Exception as error:  # noqa: BLE001 - the commit has succeeded
+        dependency.warn_once(error)
+        Invalidation(dependency.function, None)()

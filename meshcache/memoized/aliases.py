@@ -16,7 +16,7 @@ process invalidates all results of the function.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -131,9 +131,17 @@ class Aliases:
         return register_and_run()
 
     def delete_after(
-        self, runtime: Runtime | None, keys: Sequence[bytes], steps: Steps[Result]
+        self,
+        runtime: Runtime | None,
+        keys: Sequence[bytes],
+        steps: Steps[Result],
+        *,
+        restore: Callable[[], Steps[Any]] | None = None,
     ) -> Steps[Result]:
-        """Run *steps*, which write these full keys, and then delete their aliases."""
+        """Run *steps*, which write these full keys, and then delete their aliases.
+
+        If that removes all results of the function, *restore* writes the keys again.
+        """
         try:
             result = yield from steps
         except BaseException as error:
@@ -141,17 +149,37 @@ class Aliases:
             if isinstance(error, PeerUnavailable) or not isinstance(error, Exception):
                 self._abandon(runtime, keys)
             raise
-        yield from self.delete(runtime, keys)
+        if (yield from self.delete(runtime, keys)) and restore is not None:
+            yield from restore()
         return result
 
-    def delete(self, runtime: Runtime | None, keys: Sequence[bytes]) -> Steps[None]:
-        """Delete the aliases of these full keys.
+    def delete_around_load(
+        self, runtime: Runtime | None, key: bytes, steps: Steps[Result]
+    ) -> Steps[Result]:
+        """Run *steps*, which load this full key, and delete its aliases.
+
+        If all results must be removed for that, they are removed first. Restoring the
+        result afterwards could undo an invalidation that came during the load.
+        """
+        if runtime is not None:
+            yield from self.synchronize(runtime)
+            try:
+                self._list_aliases(runtime, [key], self._recall(runtime).known)
+            except TooManyKeys:
+                self._warn_of_clearing()
+            else:
+                return (yield from self.delete_after(runtime, [key], steps))
+            yield from clear(self._region, runtime)
+        return (yield from steps)
+
+    def delete(self, runtime: Runtime | None, keys: Sequence[bytes]) -> Steps[bool]:
+        """Delete the aliases of these full keys; return whether all results went too.
 
         Raises:
             PeerUnavailable: as any delete, or this node has never got the record.
         """
         if runtime is None or not keys:
-            return
+            return False
         region, memory = self._region, self._recall(runtime)
         try:
             known = yield from self.synchronize(runtime, is_invalidation=True)
@@ -165,7 +193,7 @@ class Aliases:
         except TooManyKeys:
             self._warn_of_clearing()
             yield from clear(region, runtime)
-            return
+            return True
         if aliases:
             yield from delete_many(region, runtime, aliases)
         if memory.stored is None:
@@ -174,6 +202,7 @@ class Aliases:
                 "results for equal arguments may remain; calling again is safe"
             )
             region.report_failed_write(PeerUnavailable(error))
+        return False
 
     def _abandon(self, runtime: Runtime | None, keys: Sequence[bytes]) -> None:
         """Leave the aliases to the outbox, and any unknown ones to `synchronize`."""

@@ -12,21 +12,22 @@ function omits is also omitted from the result, and is not cached.
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable, Mapping
-from functools import update_wrapper
+from contextlib import suppress
+from functools import update_wrapper, wraps
 from inspect import Parameter, iscoroutinefunction
 from typing import Any, Generic, TypeVar, cast, final
 
-from meshcache.codec.keys import encode_key
-from meshcache.errors import ConfigError
+from meshcache.codec.keys import ArgumentKey, encode_key
+from meshcache.errors import ConfigError, KeyRefused
 from meshcache.memoized.aliases import Aliases
 from meshcache.memoized.arguments import POSITIONAL, Bound, signature_of
+from meshcache.memoized.calls import has_object_arguments
 from meshcache.memoized.function import RegionHandles, RegionRecipe
 from meshcache.memoized.identity.dependencies import VERSION_ATTRIBUTE
 from meshcache.memoized.identity.fingerprint import FunctionIdentity
 from meshcache.memoized.names import loader_name
 from meshcache.operations.bypass import is_bypassed
 from meshcache.operations.loads.batch import Batch, load_many
-from meshcache.operations.loads.objects import contains_objects
 from meshcache.operations.lookups import PLAIN_TYPES
 from meshcache.operations.options import Settings
 from meshcache.operations.region import Region
@@ -69,7 +70,7 @@ class _BatchFunction(RegionHandles, Generic[K]):
 
     def _choose_region(self, keys: list[K]) -> Region:
         """Return the region whose fingerprint covers the classes of *keys*."""
-        return self._object_region if contains_objects(keys) else self._region
+        return self._object_region if has_object_arguments(keys) else self._region
 
     async def _prepare_region(self, keys: list[K]) -> Region:
         region = self._choose_region(keys)
@@ -81,7 +82,8 @@ class _BatchFunction(RegionHandles, Generic[K]):
         self, region: Region, keys: list[K]
     ) -> tuple[Runtime | None, Steps[dict[K, Any]]]:
         runtime = region.runtime or region.bind()
-        return runtime, load_many(region, runtime, self._batch._replace(keys=keys))
+        load = load_many if region is self._region else _load_objects
+        return runtime, load(region, runtime, self._batch._replace(keys=keys))
 
     def _register(
         self, runtime: Runtime, keys: list[K], steps: Steps[None]
@@ -93,13 +95,16 @@ class _BatchFunction(RegionHandles, Generic[K]):
         self, region: Region, keys: Iterable[K]
     ) -> tuple[Runtime | None, Steps[int]]:
         runtime = region.attached()
-        full = region.encode_keys(runtime, keys)
+        full = region.encode_keys(runtime, map(_wrap_key, keys))
         return runtime, self._aliases.delete_after(
             runtime, full, delete_many(region, runtime, full)
         )
 
-    def _encode_call(self, runtime: Runtime | None, args: Bound) -> list[bytes]:
-        return self._region.encode_keys(runtime, args)
+    def _split_call(self, args: Bound) -> list[Bound]:
+        return [(key,) for key in args]
+
+    def _encode_call(self, runtime: Runtime | None, args: Bound) -> bytes:
+        return self._region.locate_key(runtime, _wrap_key(args[0]))[0]
 
     def invalidate(self, *keys: K) -> int:
         """Invalidate the results for *keys*; return how many were cached."""
@@ -170,3 +175,44 @@ def _check_one_list(function: Callable[..., Any]) -> None:
             f"{function!r} must take one list of keys as its only required "
             "argument; memoize_many passes the missing keys and expects a dict"
         )
+
+
+# --- Keys that a cache refuses but `memoize` accepts, such as Django's `SafeString` ---
+
+
+def _load_objects(
+    region: Region, runtime: Runtime | None, batch: Batch
+) -> Steps[dict[Any, Any]]:
+    """Do `load_many`, which checks all keys first; if it refuses any, wrap them."""
+    try:
+        return (yield from load_many(region, runtime, batch))
+    except KeyRefused:
+        keys = [_wrap_key(key) for key in batch.keys]
+        if ArgumentKey not in map(type, keys):
+            raise
+    function, tags_of = batch.loader, batch.tags_of
+
+    def load(missing: list[Any]) -> Any:
+        return function([_unwrap_key(key) for key in missing])
+
+    async def aload(missing: list[Any]) -> Any:
+        return await load(missing)
+
+    batch = batch._replace(
+        keys=keys,
+        loader=wraps(function)(aload if iscoroutinefunction(function) else load),
+        tags_of=None if tags_of is None else lambda key: tags_of(_unwrap_key(key)),
+    )
+    found = yield from load_many(region, runtime, batch)
+    return {_unwrap_key(key): value for key, value in found.items()}
+
+
+def _wrap_key(key: object) -> object:
+    with suppress(KeyRefused):
+        encode_key(key)
+        return key
+    return ArgumentKey(key)
+
+
+def _unwrap_key(key: object) -> object:
+    return key.value if type(key) is ArgumentKey else key

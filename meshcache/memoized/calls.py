@@ -10,7 +10,7 @@ Equal arguments with different encodings, such as enums, are left to `aliases`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass
@@ -19,12 +19,15 @@ from inspect import unwrap
 from itertools import count
 from types import FunctionType, MethodType
 from typing import Any, Final, TypeAlias, final
+from uuid import UUID
 from weakref import WeakKeyDictionary
 
 from xxhash import xxh3_64_digest
 
 from meshcache.codec.converters import list_dataclass_fields
 from meshcache.codec.keys import MAX_KEY_DEPTH, encode_argument, encode_key
+from meshcache.codec.scalars import find_standard_class
+from meshcache.codec.types import CONTAINER_TYPES, NATIVE_TYPES
 from meshcache.errors import KeyRefused, ValueTooLarge
 from meshcache.hashing import VARIANT, strip_variant
 from meshcache.memoized.arguments import RECEIVER_NAMES, Binder, Bound
@@ -38,6 +41,7 @@ NO_KEY_METHOD: Final = (AttributeError, TypeError)
 """The errors from calling a `__cache_key__` that is missing or is not a method."""
 
 _DICT_MARK: Final = encode_key({})[0]
+_DATA_TYPES: Final = NATIVE_TYPES | {range, bytearray, memoryview}
 
 _wrapper_counts: Final[WeakKeyDictionary[object, Iterator[int]]] = WeakKeyDictionary()
 _wrapper_numbers: Final[WeakKeyDictionary[object, int]] = WeakKeyDictionary()
@@ -65,7 +69,7 @@ class Call:
     @property
     def has_objects(self) -> bool:
         """Whether an argument in the key is more than built-in data."""
-        return type(self.canonical) is bytes and contains_objects(self.bound)
+        return type(self.canonical) is bytes and has_object_arguments(self.bound)
 
     def copy_arguments(self) -> tuple[Bound, dict[str, Any]]:
         """Return a snapshot of the arguments. Ignored ones are not copied."""
@@ -190,6 +194,17 @@ class CallKeys:
             return self.identify(args, kwargs).near_key == call.near_key
         except Exception:  # noqa: BLE001 - the mutated arguments have no key
             return False
+
+
+def has_object_arguments(arguments: Sequence[object]) -> bool:
+    """Whether an argument is more than built-in data, or a driver's form of it."""
+    types = set(map(type, arguments))
+    for cls in types:
+        if cls not in _DATA_TYPES and find_standard_class(cls) is not UUID:
+            return True
+    return not types.isdisjoint(CONTAINER_TYPES) and contains_objects(
+        [each for each in arguments if type(each) in CONTAINER_TYPES]
+    )
 
 
 def _has_own_signature(function: Any) -> bool:

@@ -89,8 +89,12 @@ class RegionHandles:
         self.invalidate_all()
         self._region.counters.reset()
 
-    def _encode_call(self, runtime: Runtime | None, args: Bound) -> list[bytes]:
-        """Return the full keys that `invalidate` deletes for *args*."""
+    def _split_call(self, args: Bound) -> list[Bound]:
+        """Return the arguments of each result that `invalidate(*args)` deletes."""
+        return [args]
+
+    def _encode_call(self, runtime: Runtime | None, args: Bound) -> bytes:
+        """Return the full key of one result."""
         raise NotImplementedError
 
 
@@ -183,8 +187,8 @@ class _CallHandles(RegionHandles):
         runtime = self._region.attached()
         return await arun(runtime, operation(runtime, call))
 
-    def _encode_call(self, runtime: Runtime | None, args: Bound) -> list[bytes]:
-        return [self._memo.locate(runtime, self._memo.keys.identify(args, {}))[0]]
+    def _encode_call(self, runtime: Runtime | None, args: Bound) -> bytes:
+        return self._memo.locate(runtime, self._memo.keys.identify(args, {}))[0]
 
     def invalidate(self, /, *args: Any, **kwargs: Any) -> Any:
         return run(*self._plan(self._memo.delete, args, kwargs))

@@ -1,17 +1,21 @@
 """Collect the invalidations of several memoized functions, and send them together."""
 
+# ruff: noqa: SLF001 - a public method of the handles would become a helper of the function
+
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from functools import partial
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from typing import Any, NamedTuple, final
 
 from meshcache.memoized.aliases import Aliases
+from meshcache.memoized.calls import has_object_arguments
 from meshcache.memoized.function import RegionHandles
+from meshcache.memoized.ids import list_id_spellings
 from meshcache.operations.invalidations import clear
 from meshcache.operations.region import Region
 from meshcache.operations.remote.broadcasts import MAX_BROADCAST_RECORDS
-from meshcache.operations.steps import run
+from meshcache.operations.steps import Steps, arun, run
 from meshcache.operations.writes import delete_many
 from meshcache.runtime.runtime import Runtime
 
@@ -25,6 +29,21 @@ class _Group(NamedTuple):
     cleared: list[Region]
 
 
+class Write(NamedTuple):
+    """One write of a batch, which can run once."""
+
+    runtime: Runtime | None
+    steps: Steps[Any]
+
+    def __call__(self) -> None:
+        """Run it on this thread."""
+        run(self.runtime, self.steps)
+
+    async def arun(self) -> None:
+        """Run it on the event loop."""
+        await arun(self.runtime, self.steps)
+
+
 @final
 class InvalidationBatch:
     """Invalidations that share their round trips. Confined to one thread."""
@@ -35,32 +54,58 @@ class InvalidationBatch:
     def add(self, function: Any, calls: Iterable[tuple[Any, ...]] | None) -> bool:
         """Add some *calls* of a function, or all for None.
 
+        A call includes the other spellings of its ids (`ids`).
+
         Returns:
             False if *function* has invalidation methods of its own, which the caller
                 must use instead.
+
+        Raises:
+            TooManyKeys: a call has too many of those.
         """
         method = function.invalidate_all if calls is None else function.invalidate
         handles = getattr(method, "__self__", None)
         if not isinstance(handles, RegionHandles):
             return False
-        region, encode = handles._region, handles._encode_call  # noqa: SLF001
+        region = handles._region
         runtime = region.attached()
         empty = _Group(region, runtime, {}, [])
         group = self._groups.setdefault((runtime, region.lenient), empty)
         if calls is None:
             group.cleared.append(region)
         else:
-            keys = group.keys.setdefault(handles._aliases, [])  # noqa: SLF001
-            keys.extend(key for args in calls for key in encode(runtime, args))
+            keys = dict.fromkeys(_encode_calls(handles, runtime, calls))
+            group.keys.setdefault(handles._aliases, []).extend(keys)
         return True
 
-    def list_writes(self) -> Iterator[Callable[[], object]]:
+    def list_writes(self) -> Iterator[Write]:
         """Yield the writes to call. Each one may fail without affecting the others."""
         for region, runtime, keys, cleared in self._groups.values():
             if all_keys := [key for own in keys.values() for key in own]:
-                yield partial(run, runtime, delete_many(region, runtime, all_keys))
+                yield Write(runtime, delete_many(region, runtime, all_keys))
             for aliases, own in keys.items():
-                yield partial(run, runtime, aliases.delete(runtime, own))
+                yield Write(runtime, aliases.delete(runtime, own))
             for at in range(0, len(cleared), MAX_BROADCAST_RECORDS):
                 first, *others = cleared[at : at + MAX_BROADCAST_RECORDS]
-                yield partial(run, runtime, clear(first, runtime, *others))
+                yield Write(runtime, clear(first, runtime, *others))
+
+
+async def prepare_function(function: Any, calls: Iterable[tuple[Any, ...]]) -> None:
+    """Compute the identity that `InvalidationBatch.add` needs, off the event loop."""
+    handles = getattr(function.invalidate_all, "__self__", None)
+    if isinstance(handles, RegionHandles):
+        await handles._region.prepare()
+        if any(map(has_object_arguments, calls)):
+            await handles._identity.prepare(has_objects=True)
+
+
+def _encode_calls(
+    handles: RegionHandles, runtime: Runtime | None, calls: Iterable[tuple[Any, ...]]
+) -> Iterator[bytes]:
+    for call in calls:
+        for args in handles._split_call(call):
+            yield handles._encode_call(runtime, args)
+            for spelling in list_id_spellings(args)[1:]:
+                # If `key=` refuses a spelling, that call has no result to invalidate.
+                with suppress(Exception):
+                    yield handles._encode_call(runtime, spelling)

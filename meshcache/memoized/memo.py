@@ -16,14 +16,13 @@ from meshcache.errors import SerializationError, ValueTooLarge
 from meshcache.hashing import key_hash, strip_variant
 from meshcache.memoized.aliases import Aliases
 from meshcache.memoized.arguments import Bound
-from meshcache.memoized.calls import Call, CallKeys, is_mutable
+from meshcache.memoized.calls import Call, CallKeys, has_object_arguments, is_mutable
 from meshcache.memoized.identity.fingerprint import FunctionIdentity
 from meshcache.memoized.names import get_call_target
 from meshcache.model import MISSING
 from meshcache.operations.bypass import is_bypassed
 from meshcache.operations.freshness import StorePolicy
 from meshcache.operations.loads.hooks import wrap_in_hooks
-from meshcache.operations.loads.objects import contains_objects
 from meshcache.operations.loads.single import (
     NO_NODE_TIMEOUT,
     LoadRequest,
@@ -129,7 +128,7 @@ class Memo:
             return value
         if spelling := self.keys.spell(bound, key, values[-1]):
             return near_value(region, (key, spelling))
-        full, has_objects = b"", contains_objects(bound)
+        full, has_objects = b"", has_object_arguments(bound)
         if not self._has_seen(bound) or (
             has_objects and True not in self.identity.fingerprints
         ):
@@ -334,17 +333,17 @@ class Memo:
         full, _ = self.locate(runtime, call)
         stored, ttl_ms = region.encode_loaded(value, self._policy_for(call), 0)
         region.check_size(runtime, full, stored)
-        steps = write_one(region, runtime, Verb.SET, Item(full, stored, ttl_ms))
-        steps = self._register_before(runtime, call, steps)
-        yield from self.aliases.delete_after(runtime, [full], steps)
+        item = Item(full, stored, ttl_ms)
+        write = partial(write_one, region, runtime, Verb.SET, item)
+        steps = self._register_before(runtime, call, write())
+        yield from self.aliases.delete_after(runtime, [full], steps, restore=write)
 
     def refresh(self, runtime: Runtime | None, call: Call) -> Steps[Any]:
         """Run the function now, and store and return its result."""
         request = self._build_request(runtime, call)
-        steps = self._register_before(
-            runtime, call, refresh(self.region, runtime, request)
-        )
-        return self.aliases.delete_after(runtime, [request.op.key], steps)
+        steps = refresh(self.region, runtime, request)
+        steps = self.aliases.delete_around_load(runtime, request.op.key, steps)
+        return self._register_before(runtime, call, steps)
 
     def key_for(self, /, *args: Any, **kwargs: Any) -> bytes:
         """Return the key of this call in the cluster."""

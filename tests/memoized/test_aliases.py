@@ -8,12 +8,14 @@ from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, IntEnum, IntFlag, StrEnum
 from itertools import count, permutations
+from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import pytest
 
 import meshcache
 from meshcache.codec.keys import encode_key
+from meshcache.integrations.changes import Dependency, Invalidation, Transaction
 from meshcache.memoized import aliases, usage
 from meshcache.memoized.invalidations import InvalidationBatch
 from meshcache.results import UNANSWERED
@@ -320,3 +322,121 @@ def test_a_silent_host_of_the_record_only_delays_the_invalidation(
         until(lambda: old != reader(Status.OPEN))  # noqa: B023
 
     assert 1 == len(outcomes)
+
+
+# --- writes of a function that has too many forms ------------------------------------
+
+
+@pytest.mark.parametrize("limit", ["forms", "keys"])
+def test_refresh_and_set_keep_their_result_among_too_many_forms(
+    cache, monkeypatch, limit
+):
+    monkeypatch.setattr(usage, "MAX_FORMS", 2)
+    function, values = define(cache), EQUALS["text"]
+    if limit == "keys":
+        values = [["open"] * 20, ["open", Status.OPEN] * 10]
+
+    old = {*map(function, values)}
+    assert define(cache).refresh(values[0]) == function.peek(values[0])
+    assert old.isdisjoint(map(function, values))
+
+    old = {*map(function, values)}
+    define(cache).set("new", values[0])
+    assert "new" == function.peek(values[0])
+    assert old.isdisjoint(map(function, values))
+
+
+def test_an_invalidation_overrides_a_refresh_among_too_many_forms(cache, monkeypatch):
+    monkeypatch.setattr(usage, "MAX_FORMS", 0)
+
+    @cache.memoize(name="f", identity="code")
+    def function(value):
+        function.invalidate("open")
+
+    function.refresh(Status.OPEN)
+
+    assert meshcache.MISSING is function.peek(Status.OPEN)
+
+
+# --- ids -----------------------------------------------------------------------------
+
+ID = UUID("a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11")
+
+
+def save_row(function, *arguments):
+    transaction = Transaction()
+    transaction.add(Dependency(function, (), None), [Invalidation(function, arguments)])
+    transaction.apply(committed=True)
+
+
+@pytest.mark.parametrize(
+    "spellings",
+    [
+        (7, "7", Text("7")),
+        ("-7", -7),
+        (Size.LARGE, 3, "3"),
+        (Decimal("1.50"), "1.50"),
+        (ID, str(ID), str(ID).upper(), ID.hex),
+        (str(ID), ID),
+        ((1, ID), ("1", ID), (1, str(ID)), ("1", str(ID))),
+    ],
+)
+def test_a_saved_row_invalidates_each_spelling_of_its_id(cache, spellings):
+    function = define(cache)
+    old, other = {*map(function, spellings)}, function("8")
+
+    save_row(function, spellings[0])
+
+    assert len(spellings) == len(old)
+    assert old.isdisjoint(map(function, spellings))
+    assert other == function("8")
+
+
+@pytest.mark.parametrize(("ids", "keeps_others"), [(6, True), (7, False)])
+def test_too_many_ids_invalidate_all_results(cache, caplog, ids, keeps_others):
+    function = define(cache, "*ids")
+    old, other = function("0", *range(1, ids)), function()
+
+    save_row(function, *range(ids))
+
+    assert old != function("0", *range(1, ids))
+    assert keeps_others == (other == function()) == ("too many ids" not in caplog.text)
+
+
+def test_a_key_function_may_refuse_an_id_as_text(cache):
+    function = define(cache, key=lambda value: value + 1)
+    old, other = function(1), function(2)
+
+    save_row(function, 1)
+
+    assert (False, True) == (old == function(1), other == function(2))
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_batch_accepts_the_keys_that_a_function_accepts(cache, runner, is_async):
+    def load(keys):
+        return {key: (type(key).__name__, next(_loads)) for key in keys}
+
+    async def aload(keys):
+        return load(keys)
+
+    memoize = cache.memoize_many(name="f", identity="code", tags=lambda key: [key[0]])
+    function, keys = (
+        memoize(aload if is_async else load),
+        [Text("7"), (Text("a"),), "b"],
+    )
+
+    def call():
+        return runner.run(function(keys)) if is_async else function(keys)
+
+    assert [Text, tuple, str] == [*map(type, call())]
+    assert ["Text", "tuple", "str"] == [name for name, _ in call().values()]
+    for invalidate in (
+        lambda: function.invalidate("7"),
+        lambda: function.invalidate(Text("7")),
+        lambda: cache.invalidate_tags("7"),
+        lambda: save_row(function, *range(20)),
+    ):
+        old = call()
+        invalidate()
+        assert ["7"] == [key for key, value in call().items() if value != old[key]]
