@@ -4,9 +4,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
-from functools import cache, partial
+from functools import cache, partial, wraps
 from typing import Any, Final, NamedTuple, TypeVar, cast, final
 
 from django.apps import apps
@@ -15,8 +15,10 @@ from django.core.signals import request_started
 from django.db import DEFAULT_DB_ALIAS, close_old_connections, connections
 from django.db.backends.signals import connection_created
 from django.db.models import Model
-from django.db.models.signals import class_prepared, post_save, pre_delete, pre_save
+from django.db.models.deletion import Collector
+from django.db.models.signals import class_prepared, post_save, pre_save
 from django.db.models.utils import make_model_tuple
+from django.db.transaction import atomic
 
 from meshcache.errors import ConfigError
 from meshcache.integrations.changes import (
@@ -33,6 +35,7 @@ from meshcache.integrations.statements import (
     list_callers,
     normalize_table,
     parse_write,
+    render_sql,
 )
 from meshcache.operations.loads.hooks import around_loads
 
@@ -41,6 +44,8 @@ __all__ = ["depends_on"]
 F = TypeVar("F", bound=Invalidatable)
 
 _MAX_OPEN_SAVES: Final = 256
+_MAX_DELETED_ROWS: Final = 100
+"""The most rows of one delete that are read. Django deletes as many per statement."""
 _dependencies: Final[list[Dependency]] = []
 
 
@@ -91,6 +96,7 @@ def _install_hooks() -> None:
     class_prepared.connect(_on_new_model)
     connection_created.connect(_track_connection)
     request_started.connect(_track_open_connections)
+    _wrap_deletes()
     pre_save.connect(_before_save)
     post_save.connect(_after_save)
     with post_save.lock:
@@ -115,18 +121,10 @@ class _Tables(NamedTuple):
 def _watch_model(dependency: Dependency, model: Any) -> None:
     dependency.models += (model,)
     _index_tables.reset()
-    if dependency.arguments is not None:
-        # A receiver for all senders would disable Django's fast deletes everywhere.
-        for relative in (*model._meta.get_parent_list(), *iter_subclasses(model)):
-            pre_delete.connect(_before_delete, sender=relative)
 
 
-def _on_new_model(sender: Any, **_: Any) -> None:
+def _on_new_model(**_: Any) -> None:
     _index_tables.reset()
-    if any(
-        each.arguments and issubclass(sender, each.models) for each in _dependencies
-    ):
-        pre_delete.connect(_before_delete, sender=sender)
 
 
 def _list_lineage(model: Any) -> list[Any]:
@@ -208,7 +206,7 @@ class _Tracker:
 
     Attributes:
         old_calls: for each save in progress, the invalidations for the old row.
-        deleting: the tables for which `pre_delete` has reported rows.
+        deleting: the tables whose next delete has had its rows recorded.
     """
 
     def __init__(self, connection: Any) -> None:
@@ -224,7 +222,11 @@ class _Tracker:
         connection.set_autocommit = partial(self._switch, connection.set_autocommit)
 
     def __call__(self, execute: Callable[..., Any], sql: Any, *rest: Any) -> Any:
-        write = parse_write(sql) if isinstance(sql, str) else None
+        if isinstance(sql, str):
+            write = parse_write(sql)
+        else:
+            with self._connection.wrap_database_errors:
+                write = parse_write(render_sql(sql, rest[-1]["cursor"].cursor))
         if not self._connection.autocommit:
             self.transaction.record_statement(is_write=write is not None)
         if write is None:
@@ -243,14 +245,14 @@ class _Tracker:
             if write.verb not in {"insert", "update"}:
                 for dependency in index.on_delete.get(table, ()):
                     self.transaction.add(dependency)
-            if table in index.rows and not self._has_row_signals(table):
+            if table in index.rows and not self._has_recorded_rows(table):
                 for dependency in index.rows[table]:
                     self.transaction.add(dependency)
 
-    def _has_row_signals(self, table: str) -> bool:
+    def _has_recorded_rows(self, table: str) -> bool:
         callers = list_callers("django.db.models.")
-        if "delete_batch" in callers and table in self.deleting:
-            self.deleting.remove(table)  # The next delete may send no signal.
+        if table in self.deleting and {"delete_batch", "raw_delete"} & {*callers}:
+            self.deleting.remove(table)  # The next delete may have other rows.
             return True
         executes = callers[:1] in (["execute_sql"], ["execute_returning_sql"])
         return executes and "save_table" in callers
@@ -365,13 +367,61 @@ def _after_save(
     tracker.apply_if_committed()
 
 
-def _before_delete(sender: Any, instance: Any, using: Any = None, **_: Any) -> None:
+def _wrap_deletes() -> None:
+    """Record rows before Django deletes them.
+
+    A receiver of `pre_delete` would make Django load every row, however many there are.
+    """
+    delete = Collector.delete
+
+    @wraps(delete)
+    def record_and_delete(collector: Any) -> Any:
+        using, queries = collector.using, collector.fast_deletes
+        models = {*collector.data, *(query.model for query in queries)}
+        if not (watched := set(filter(_needs_rows, models))):
+            return delete(collector)
+        tracker = _track_alias(using)
+        outer, tracker.deleting = tracker.deleting, set()  # A receiver may delete too.
+        try:
+            with atomic(using, savepoint=False):
+                for model in watched.intersection(collector.data):
+                    _record_deleted(model, collector.data[model], using)
+                collector.fast_deletes = [
+                    _record_query(query, using) if query.model in watched else query
+                    for query in queries
+                ]
+                return delete(collector)
+        finally:
+            tracker.deleting = outer
+
+    Collector.delete = record_and_delete
+
+
+def _needs_rows(model: Any) -> bool:
+    return any(each.arguments is not None for each in _find_dependencies(model))
+
+
+def _record_query(query: Any, using: str) -> Any:
+    """Record the rows that a query set deletes, and return the one to run."""
+    rows = list(query.using(using)[: _MAX_DELETED_ROWS + 1])
+    _record_deleted(query.model, rows, using)
+    if len(rows) > _MAX_DELETED_ROWS:
+        return query
+    # Another transaction may add a matching row, which must not be deleted unrecorded.
+    return query.filter(pk__in=[row.pk for row in rows])
+
+
+def _record_deleted(model: Any, rows: Collection[Any], using: str) -> None:
     tracker = _track_alias(using)
-    tracker.deleting.add(normalize_table(sender._meta.db_table))
-    for dependency in _find_dependencies(sender):
-        tracker.transaction.add(
-            dependency, _find_calls(dependency, instance, using) or None
-        )
+    if rows:
+        tracker.deleting.add(normalize_table(model._meta.db_table))
+    for dependency in _find_dependencies(model):
+        if len(rows) > _MAX_DELETED_ROWS:
+            tracker.transaction.add(dependency)
+            continue
+        for row in rows:
+            calls = _find_calls(dependency, row, using)
+            tracker.transaction.add(dependency, calls or None)
 
 
 @around_loads

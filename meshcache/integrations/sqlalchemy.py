@@ -6,12 +6,15 @@ a connection can commit long before the database does.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import cache, partial
 from typing import Any, Final, NamedTuple, TypeVar, cast, final
 from weakref import WeakKeyDictionary, WeakSet, ref
 
-from sqlalchemy import Connection, Engine, Table, event, inspect
+from sqlalchemy import Connection, Engine, Table, event, inspect, util
+from sqlalchemy.exc import MissingGreenlet
 from sqlalchemy.orm import Mapper, Session
 from sqlalchemy.sql.util import find_tables
 
@@ -44,14 +47,21 @@ _ROW_WRITERS: Final = (
     ["emit_delete_statements", "delete_obj"],
 )
 """The callers of a statement for whose rows the mapper sends events."""
+_ENDINGS: Final = "commit", "commit_twophase", "rollback", "rollback_twophase"
 _CASCADING: Final = frozenset({"CASCADE", "SET NULL", "SET DEFAULT"})
+_CANCEL_GRACE: Final = 2.0
+"""Seconds for which a cancelled commit still waits for the database's answer."""
 
 _dependencies: Final[list[Dependency]] = []
 _transactions: Final[WeakKeyDictionary[Connection, Transaction]] = WeakKeyDictionary()
-_committing: Final[WeakKeyDictionary[Any, Transaction]] = WeakKeyDictionary()
-"""Transactions by the connection object that the dialect is about to commit."""
+_ending: Final[WeakKeyDictionary[Any, Transaction]] = WeakKeyDictionary()
+"""Transactions by the connection object that the dialect is about to end."""
 _sessions: Final[WeakKeyDictionary[Session, _SessionState]] = WeakKeyDictionary()
 _wrapped_dialects: Final[WeakSet[Any]] = WeakSet()
+_tasks: Final[set[asyncio.Task[None]]] = set()
+"""The invalidations in progress, since an event loop holds its tasks only weakly."""
+
+_await: Final = getattr(util, "await_", None) or util.await_only  # Renamed in 2.1.
 
 
 def depends_on(
@@ -97,10 +107,9 @@ def depends_on(
 def _install_hooks() -> None:
     event.listen(Engine, "before_cursor_execute", _before_statement)
     event.listen(Engine, "after_cursor_execute", _after_statement)
-    event.listen(Engine, "commit", _before_commit)
-    event.listen(Engine, "commit_twophase", _before_commit)
-    event.listen(Engine, "rollback", _before_rollback)
-    event.listen(Engine, "rollback_twophase", _before_rollback)
+    # A rollback invalidates too, since the driver may be in autocommit mode.
+    for name in _ENDINGS:
+        event.listen(Engine, name, _before_end)
     for name in ("after_mapper_constructed", "mapper_configured"):
         event.listen(Mapper, name, lambda *_: _index_tables.reset())
     event.listen(Mapper, "before_update", _record_old_row)
@@ -225,39 +234,89 @@ def _after_statement(connection: Connection, _cursor: Any, sql: str, *_: Any) ->
         statement = Transaction()
         for dependency in _iter_affected(write, use_row_events=False):
             statement.add(dependency)
-        statement.apply(committed=True)
+        _finish(connection.dialect, statement, lambda: None, commits=True)
 
 
-def _before_commit(connection: Connection, *two_phase: Any) -> None:
-    """Hook the dialect's commit, since SQLAlchemy has no after-commit event."""
-    transaction = _transactions.pop(connection, None)
-    if transaction is None or connection.invalidated:
+def _before_end(connection: Connection, *two_phase: Any) -> None:
+    """Hook the dialect's commit and rollback, after which SQLAlchemy has no event."""
+    transaction, dialect = _transactions.pop(connection, None), connection.dialect
+    if transaction is None:
         return
-    _committing[connection if two_phase else connection.connection] = transaction
-    dialect: Any = connection.dialect
+    if connection.invalidated or connection.closed:  # The dialect will not be called.
+        _finish(dialect, transaction, lambda: None, commits=False)
+        return
+    _ending[connection if two_phase else connection.connection] = transaction
     if dialect not in _wrapped_dialects:
-        dialect.do_commit = partial(_commit, dialect.do_commit)
-        dialect.do_commit_twophase = partial(_commit, dialect.do_commit_twophase)
+        for name in _ENDINGS:
+            _wrap_ending(dialect, f"do_{name}")
         _wrapped_dialects.add(dialect)
 
 
-def _commit(
-    commit: Callable[..., None], connection: Any, *args: Any, **kwargs: Any
+def _wrap_ending(dialect: Any, name: str) -> None:
+    original = getattr(dialect, name)
+
+    def end_transaction(connection: Any, *args: Any, **kwargs: Any) -> None:
+        end = partial(original, connection, *args, **kwargs)
+        if connection in _ending:
+            _finish(dialect, _ending.pop(connection), end, commits="commit" in name)
+        else:
+            end()
+
+    setattr(dialect, name, end_transaction)
+
+
+def _finish(
+    dialect: Any, transaction: Transaction, end: Callable[[], None], *, commits: bool
 ) -> None:
-    transaction = _committing.pop(connection) if connection in _committing else None
+    """Call *end*, and then invalidate even if it failed, as its outcome is unknown."""
+    if dialect.is_async and transaction.has_invalidations:
+        with suppress(MissingGreenlet):  # Sync code is closing an async connection.
+            _await(_afinish(transaction, end, commits=commits))
+            return
     committed = False
     try:
-        commit(connection, *args, **kwargs)
-        committed = True
+        end()
+        committed = commits
     finally:
-        if transaction is not None:
-            transaction.apply(committed=committed)
+        transaction.apply(committed=committed)
 
 
-def _before_rollback(connection: Connection, *_: Any) -> None:
-    """Invalidate on rollback too, since the driver may be in autocommit mode."""
-    if (transaction := _transactions.pop(connection, None)) is not None:
-        transaction.apply(committed=False)
+async def _afinish(
+    transaction: Transaction, end: Callable[[], None], *, commits: bool
+) -> None:
+    """Do `_finish` in a task that outlives a cancelled caller.
+
+    The database may complete a commit that the driver has abandoned. An invalidation
+    at the moment of the cancellation could precede that, and a load in between would
+    store the old row. So a cancelled caller waits for the database's answer, which
+    keeps SQLAlchemy from closing the connection. It does not wait for the cache.
+    """
+    loop = asyncio.get_running_loop()
+    answered = loop.create_future()
+
+    async def end_and_invalidate() -> None:
+        committed = False
+        try:
+            await util.greenlet_spawn(end)
+            committed = commits
+        finally:
+            answered.set_result(None)
+            await transaction.aapply(committed=committed)
+
+    task = loop.create_task(end_and_invalidate())
+    _tasks.add(task)
+    task.add_done_callback(_tasks.discard)
+    try:
+        await asyncio.shield(task)
+    except asyncio.CancelledError:
+        until = loop.time() + _CANCEL_GRACE
+        while not (answered.done() or task.done()) and loop.time() < until:
+            with suppress(asyncio.CancelledError):  # anyio cancels at every await.
+                await asyncio.wait([answered], timeout=until - loop.time())
+        if not answered.done():
+            task.cancel()
+            await asyncio.wait([answered], timeout=_CANCEL_GRACE)
+        raise
 
 
 # --- rows ----------------------------------------------------------------------------

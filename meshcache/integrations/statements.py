@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import inspect
 import re
+import sys
 from itertools import dropwhile, takewhile
 from traceback import walk_stack
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-__all__ = ["Write", "list_callers", "normalize_table", "parse_write"]
+__all__ = ["Write", "list_callers", "normalize_table", "parse_write", "render_sql"]
 
-_NAME: Final = r'"[^"]+"|`[^`]+`|\[[^\]]+\]|[\w$]+'
-_START: Final = re.compile(r"(?:\s|--[^\n]*|/\*.*?\*/)*+(\w+)", re.DOTALL)
+_NAME: Final = r'"[^"]+"|`[^`]+`|\[[^\[\]]+\]|[\w$]+'
+_START: Final = re.compile(r"(?:\s|--[^\n]*\n|/\*.*?\*/)*+(\w+|--|/\*|\*/)", re.DOTALL)
+"""Finds the first keyword, or else a comment that is nested or does not end."""
 _VERBS: Final = frozenset(
     {"insert", "update", "delete", "replace", "merge", "truncate"}
 )
@@ -19,34 +21,70 @@ _ONE_TABLE: Final = re.compile(
     rf"(?:insert\s+into|update|delete\s+from)\s+(?:(?:{_NAME})\.)*({_NAME})"
     r"\s*(?:\(|$|\b(?:set|where|values|default)\b)"
 )
-_NESTED_WRITE: Final = re.compile(r"[()]\s*(?:insert|update|delete|merge)\b")
+_NESTED_WRITE: Final = re.compile(
+    r"(?:[()\n]|\*/)[ \t]*(?:insert|update|delete|merge)\b", re.IGNORECASE
+)
+_ANY_WRITE: Final = re.compile(rf"\b(?:{'|'.join(sorted(_VERBS))})\s", re.IGNORECASE)
+_INNER_WRITES: Final = {
+    "with": _NESTED_WRITE,
+    **dict.fromkeys(("do", "explain", "--", "/*", "*/"), _ANY_WRITE),
+}
+"""How to find a write within a statement that begins in another way."""
 
 
 class Write(NamedTuple):
-    """A statement's first keyword and the tables it may write, in lower case."""
+    """What some SQL may write, in lower case.
+
+    Attributes:
+        verb: the first keyword of its writes; empty if they differ.
+        tables: the tables.
+    """
 
     verb: str
     tables: frozenset[str]
 
 
 def parse_write(sql: str) -> Write | None:
-    """Return what *sql* writes, or None if it is not a write.
+    """Return what the statements in *sql* write, or None if none is a write.
 
-    Unless the statement plainly has one target, every name in it counts as a table.
+    Databases differ in how they quote text, so any semicolon may begin a statement.
+    Unless each write plainly has one target, every name in *sql* counts as a table.
     """
-    start = _START.match(sql)
-    verb = start[1].lower() if start else ""
-    if start is None or (verb not in _VERBS and verb != "with"):
+    verbs, tables, searched = set(), set(), set()
+    is_plain = True
+    for statement in f"{sql}\n".split(";"):
+        if (start := _START.match(statement)) is None:
+            continue
+        verb = start[1].lower()
+        if verb in _VERBS:
+            verbs.add(verb)
+            if target := _ONE_TABLE.match(statement[start.start(1) :].lower()):
+                tables.add(target[1])
+            else:
+                is_plain = False
+        elif verb in _INNER_WRITES and verb not in searched:
+            searched.add(verb)
+            if _INNER_WRITES[verb].search(sql):
+                verbs.add(verb)
+                is_plain = False
+    if not verbs:
         return None
-    text = sql[start.start(1) :].lower().rstrip("; \n")
-    if verb == "with" and not _NESTED_WRITE.search(text):
-        return None
-    target = None if ";" in text else _ONE_TABLE.match(text)
-    if target:
-        return Write(verb, frozenset({normalize_table(target[1])}))
-    # A quotation mark inside a string literal must not hide the names after it.
-    names = {*re.findall(_NAME, text), *re.findall(r"[\w$]+", text)}
-    return Write(verb, frozenset(map(normalize_table, names)))
+    if not is_plain:
+        # A quotation mark inside a string literal must not hide the names after it.
+        tables.update(re.findall(_NAME, sql), re.findall(r"[\w$]+", sql))
+    verb = verbs.pop() if len(verbs) == 1 else ""
+    return Write(verb, frozenset(map(normalize_table, tables)))
+
+
+def render_sql(sql: Any, cursor: Any) -> str:
+    """Return the text of a query in any form that the driver's *cursor* accepts."""
+    if isinstance(sql, bytes | bytearray):  # From `execute_values` or `mogrify`.
+        return sql.decode(errors="replace")
+    if hasattr(sql, "as_string"):  # From `psycopg.sql` or `psycopg2.sql`.
+        return str(sql.as_string(cursor))
+    render = getattr(sys.modules.get("psycopg.sql"), "as_string", None)
+    is_template = hasattr(sql, "interpolations")  # A t-string of Python 3.14.
+    return str(render(sql, cursor) if render and is_template else sql)
 
 
 def normalize_table(name: str) -> str:

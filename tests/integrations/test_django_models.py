@@ -275,6 +275,35 @@ def test_a_delete_keeps_the_results_of_other_rows():
     assert (MISSING, 3.0) == (price.peek("green"), price.peek("black"))
 
 
+def test_a_large_delete_takes_one_read_and_one_write():
+    Tea.objects.bulk_create(Tea(name=f"tea {n}", price=9) for n in range(500))
+    assert 9 == price("tea 499")
+
+    with CaptureQueriesContext(connection) as queries:
+        assert (500, {"shop.Tea": 500}) == Tea.objects.filter(price=9).delete()
+
+    verbs = [query["sql"].split()[0] for query in queries]
+    assert ["BEGIN", "SELECT", "DELETE", "COMMIT"] == verbs
+    assert (MISSING, 2) == (price.peek("tea 499"), Tea.objects.count())
+
+
+def test_a_delete_of_no_rows_keeps_all_results():
+    assert (0, {}) == Tea.objects.filter(price=9).delete()
+    assert 2.0 == price.peek("green")
+
+
+def test_a_delete_removes_only_the_rows_that_it_has_read():
+    def change_first(execute, sql, *rest):
+        if sql.startswith("DELETE"):  # As another transaction could.
+            connection.connection.execute("update shop_tea set price = 2")
+        return execute(sql, *rest)
+
+    with connection.execute_wrapper(change_first):
+        Tea.objects.filter(price=2).delete()
+
+    assert "black" == Tea.objects.get().name
+
+
 def test_no_load_stores_uncommitted_data():
     cache = meshcache.Cache("teas")
     with rolled_back():

@@ -13,6 +13,8 @@ from meshcache.integrations.statements import parse_write
         'UPDATE "Tea" SET a = (SELECT 1 FROM other)',
         "/* a */ -- b\n insert into shop.`tea`(a) values (1);",
         "DELETE FROM [dbo].[tea]",
+        "SET LOCAL lock_timeout = '1s'; UPDATE tea SET a = 1",
+        "BEGIN; DELETE FROM tea; INSERT INTO tea VALUES ('a;b', 'other'); COMMIT",
     ],
 )
 def test_a_plain_write_has_one_table(sql):
@@ -30,6 +32,11 @@ def test_a_plain_write_has_one_table(sql):
         "WITH gone AS (DELETE FROM tea RETURNING *) SELECT * FROM gone",
         "WITH a AS (SELECT 1)\n UPDATE tea SET a = 1",
         "TRUNCATE other, tea",
+        "SELECT 1; /* a; b */ UPDATE tea SET a = 1",
+        "-- a; b\nUPDATE tea SET a = 1",
+        "/* a /* b */ */ UPDATE tea SET a = 1",
+        "WITH a AS (SELECT ';') -- b\n UPDATE tea SET a = 1",
+        "DO $$ BEGIN UPDATE tea SET a = 1; END $$",
     ],
 )
 def test_other_writes_include_their_table(sql):
@@ -37,7 +44,19 @@ def test_other_writes_include_their_table(sql):
 
 
 @pytest.mark.parametrize(
-    "sql", ["", "-- update", "SELECT 1 FOR UPDATE", "WITH a AS (SELECT 1) SELECT 2"]
+    "sql",
+    [
+        "",
+        "SET a = 1; SELECT 1 FOR UPDATE; -- b",
+        "EXPLAIN SELECT 1",
+        "-- update",
+        "SELECT 1 FOR UPDATE",
+        "WITH a AS (SELECT 1) SELECT 2",
+    ],
 )
 def test_a_read_is_not_a_write(sql):
     assert parse_write(sql) is None
+
+
+def test_a_delete_after_an_insert_does_not_count_as_an_insert():
+    assert ("", {"a", "b"}) == parse_write("INSERT INTO a VALUES (1); DELETE FROM b")

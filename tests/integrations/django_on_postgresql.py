@@ -1,0 +1,115 @@
+"""Writes through Django and one driver, and compares the cache with the database.
+
+Django chooses its driver once per process, so test_postgresql.py runs this as a script.
+"""
+
+# ruff: noqa: DJ008, E402 - Django must be configured first
+
+import sys
+import uuid
+from contextlib import nullcontext
+from importlib import import_module
+
+import django
+from django.conf import settings
+
+import meshcache
+from meshcache.testing import isolated
+
+DRIVER, HOST = sys.argv[1:]
+if DRIVER == "psycopg2":
+    sys.modules["psycopg"] = None
+DATABASE = {"HOST": HOST, "PORT": 5432, "NAME": "postgres", "USER": "postgres"}
+settings.configure(
+    DATABASES={"default": {"ENGINE": "django.db.backends.postgresql", **DATABASE}}
+)
+django.setup()
+
+from django.db import connection, models, transaction
+from django.test.utils import CaptureQueriesContext
+
+from meshcache.integrations.django import depends_on
+
+sql = import_module(f"{DRIVER}.sql")
+
+
+class Pot(models.Model):
+    id = models.UUIDField(primary_key=True, default=uuid.uuid4)
+    size = models.IntegerField(default=1)
+    photo = models.BinaryField(default=b"\0\xff")
+
+    class Meta:
+        app_label, db_table = "shop", "pot"
+
+
+@depends_on(Pot, arguments=lambda pot: (pot.pk,))
+@meshcache.memoize(identity="code")
+def describe(pk):
+    return Pot.objects.filter(pk=pk).values("size", "photo").first()
+
+
+def save(_cursor):
+    for pot in Pot.objects.all():
+        pot.size += 1
+        pot.save()
+
+
+GROW = "UPDATE pot SET size = size + 1"
+COMPOSED = sql.SQL("UPDATE {} SET size = size + %s").format(
+    sql.Identifier("public", "pot")
+)
+WRITES = {
+    "save": save,
+    "delete": lambda _: Pot.objects.all().delete(),
+    "SQL": lambda cursor: cursor.execute(sql.SQL(GROW)),
+    "composed": lambda cursor: cursor.execute(COMPOSED, [1]),
+    "executemany": lambda cursor: cursor.executemany(COMPOSED, [[1], [2]]),
+    "bytes": lambda cursor: cursor.execute(GROW.encode()),
+    "set local": lambda cursor: cursor.execute(f"SET LOCAL lock_timeout = 900; {GROW}"),
+    "after a read": lambda cursor: cursor.execute(f"SELECT ';'; -- a; b\n{GROW}"),
+    "do": lambda cursor: cursor.execute(f"DO $$ BEGIN {GROW}; END $$"),
+    "explain": lambda cursor: cursor.execute(f"EXPLAIN ANALYZE {GROW}"),
+}
+if DRIVER == "psycopg2":
+    from psycopg2.extras import execute_batch, execute_values
+
+    WRITES["execute_batch"] = lambda cursor: execute_batch(cursor, COMPOSED, [[1], [2]])
+    WRITES["execute_values"] = lambda cursor: execute_values(
+        cursor, f"{GROW} FROM (VALUES %s) AS data (n)", [(1,), (2,)]
+    )
+elif sys.version_info >= (3, 14):
+    from string.templatelib import Template
+
+    WRITES["t-string"] = lambda cursor: cursor.execute(Template(GROW))
+
+
+def check_write(name, mode):
+    pk = str(Pot.objects.create().pk)
+    before = describe(pk)
+    with mode(), connection.cursor() as cursor:
+        cursor.execute(sql.SQL("SET LOCAL lock_timeout = 900; SELECT * FROM pot"))
+        assert before == describe.peek(pk), name
+        WRITES[name](cursor)
+        assert before != describe.uncached(pk) == describe(pk), name
+    assert describe.uncached(pk) == describe(pk), name
+
+
+def check_large_delete():
+    pk = Pot.objects.bulk_create(Pot() for _ in range(1000))[-1].pk
+    assert describe(pk)
+    with CaptureQueriesContext(connection) as queries:
+        Pot.objects.all().delete()
+    verbs = [query["sql"].split()[0] for query in queries]
+    assert ["BEGIN", "SELECT", "DELETE", "COMMIT"] == verbs
+    assert describe(pk) is None
+
+
+assert DRIVER == connection.Database.__name__
+with isolated():
+    with connection.schema_editor() as editor:
+        editor.execute("DROP TABLE IF EXISTS pot")
+        editor.create_model(Pot)
+    for write in WRITES:
+        check_write(write, nullcontext)
+        check_write(write, transaction.atomic)
+    check_large_delete()
