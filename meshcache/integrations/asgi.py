@@ -35,6 +35,7 @@ from meshcache.integrations.responses.rules import (
     Send,
 )
 from meshcache.nodes import start
+from meshcache.redaction import hide_locals
 from meshcache.runtime.default import stop_with_worker
 
 __all__ = ["MAX_BODY", "ResponseCache", "cached", "lifespan"]
@@ -50,10 +51,11 @@ def lifespan(
     Args:
         **settings: see docs/reference/configuration.md.
     """
+    begin = hide_locals(lambda: start(**settings))
 
     @asynccontextmanager
     async def run(_: Any) -> AsyncIterator[None]:
-        await asyncio.to_thread(lambda: start(**settings))
+        await asyncio.to_thread(begin)
         try:
             yield
         finally:

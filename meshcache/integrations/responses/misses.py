@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import logging
 from typing import Final, final
 
 from meshcache.integrations.responses.rules import Request
+from meshcache.logs import Logger
 
-_log = logging.getLogger("meshcache.integrations")
+_log = Logger("meshcache.integrations")
 
 _MISSES_TO_WARN: Final = 20
 """The number of requests in a row that a header must have kept from a hit."""
