@@ -10,7 +10,10 @@ from django.apps import AppConfig
 from django.conf import settings
 from django.core import checks
 
-from meshcache.integrations.django_checks import check_session_backups
+from meshcache.integrations.django_checks import (
+    check_migrating_aliases,
+    check_session_backups,
+)
 from meshcache.integrations.django_options import open_reserving_caches
 from meshcache.runtime.default import start_with_worker
 
@@ -21,7 +24,8 @@ class MeshCacheConfig(AppConfig):
     name = "meshcache"
 
     def ready(self) -> None:
-        """Declare the caches to the host, and register the system check."""
+        """Declare the caches to the host, and register the system checks."""
         checks.register(check_session_backups, checks.Tags.caches)
+        checks.register(check_migrating_aliases, checks.Tags.caches)
         open_reserving_caches(settings.CACHES)
         start_with_worker()

@@ -31,7 +31,12 @@ from opentelemetry.trace import (
 )
 
 from meshcache.clock import monotonic
-from meshcache.exporters.series import CALLS_MEANING, Series, list_series
+from meshcache.exporters.series import (
+    CALLS_MEANING,
+    Series,
+    list_migration_series,
+    list_series,
+)
 from meshcache.nodes import Node, node
 from meshcache.redaction import are_keys_shown
 from meshcache.runtime.metrics.calls import BOUNDS, OPERATIONS, CallLog
@@ -61,7 +66,7 @@ def observe(
     """
     meter = (provider or get_meter_provider()).get_meter("meshcache")
     snapshot = _Snapshot(lambda: of().stats() if per_process else of().host_stats())
-    for series in list_series():
+    for series in (*list_series(), *list_migration_series(per_process=per_process)):
         name, metric = series.format_name("."), series.metric
         callbacks = [partial(snapshot.observe, series)]
         unit = {"bytes": "By", "seconds": "s"}.get(metric.unit, "")

@@ -20,7 +20,7 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
-from meshcache.exporters.series import CALLS_MEANING, list_series
+from meshcache.exporters.series import CALLS_MEANING, list_migration_series, list_series
 from meshcache.nodes import Node, node
 from meshcache.runtime.metrics.calls import BUCKETS, HISTOGRAM_KEYS
 
@@ -57,7 +57,8 @@ class MeshCacheCollector(Collector):
         """Yield the metrics that have a value."""
         source = self._node()
         stats = source.stats() if self._per_process else source.host_stats()
-        for series in list_series():
+        migrations = list_migration_series(per_process=self._per_process)
+        for series in (*list_series(), *migrations):
             _, kind, unit, meaning = series.metric
             create = CounterMetricFamily if kind == "counter" else GaugeMetricFamily
             name = series.format_name("_")

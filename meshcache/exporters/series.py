@@ -20,6 +20,20 @@ CALLS_MEANING: Final = "time that a call waited for other hosts, or for another'
 _HITS: Final = {"near_hits": "near", "host_hits": "host", "peer_hits": "peer"}
 _CACHE_LABELS: Final = "cache", "function"
 
+MIGRATIONS: Final[dict[str, Callable[[str, bool], Points]]] = {}
+"""For each cache that is leaving Redis, what reads a metric for a process or a host."""
+
+_MIGRATION_METRICS: Final = {
+    "hits": ("keys that a read found", "backend"),
+    "misses": ("keys that a read did not find", "backend"),
+    "calls": ("calls that took at most `le` seconds", "backend", "operation", "le"),
+    "failures": ("calls that failed", "backend"),
+    "partial_writes": ("writes that reached only this backend", "backend"),
+    "refused": ("values that were too large or not serializable", "backend"),
+    "unsupported": ("calls that meshcache lacks", "call"),
+    "dropped": ("calls that the background thread did not repeat", "stage"),
+}
+
 
 class Series(NamedTuple):
     """An exported metric. `read` yields its label values and numbers."""
@@ -50,6 +64,19 @@ def list_series() -> Iterator[Series]:
         if metric.name not in _HITS:
             read = partial(_read_caches, metric.name)
             yield Series("cache", metric, _CACHE_LABELS, read)
+
+
+def list_migration_series(*, per_process: bool) -> Iterator[Series]:
+    """Yield the metrics of `MigratingCache`, which do not come from a node's stats."""
+
+    def read(metric: str, _: Stats) -> Points:
+        for cache, list_points in [*MIGRATIONS.items()]:
+            for labels, value in list_points(metric, per_process):
+                yield (cache, *labels), value
+
+    for name, (meaning, *labels) in _MIGRATION_METRICS.items():
+        metric = Metric(name, "counter", "", meaning)
+        yield Series("migration", metric, ("cache", *labels), partial(read, name))
 
 
 def _read_one(section: str, key: str, stats: Stats) -> Points:

@@ -7,6 +7,7 @@ and that TTLs are exact. A failed write is logged and does not fail the request.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextvars import ContextVar
 from pickle import PicklingError
 from types import TracebackType
 from typing import Any, Final, final
@@ -31,6 +32,9 @@ __all__ = [
 ]
 
 _log = Logger("meshcache.integrations")
+
+ignored_failures: Final = ContextVar("ignored_failures", default=0)
+"""How many writes of this thread or task got no answer, without raising."""
 
 _FRAMEWORK_DEFAULTS: Final[Mapping[str, Any]] = {
     "codec": "pickle",
@@ -61,6 +65,8 @@ class SuppressWriteErrors:
             raise PicklingError(str(error)) from error
         if isinstance(error, PeerUnavailable | NodeClosed | ValueTooLarge):
             _log.warning("a cache write failed and was ignored: %s", error)
+            if not isinstance(error, ValueTooLarge):
+                ignored_failures.set(ignored_failures.get() + 1)
             return True
         return False
 

@@ -3,6 +3,8 @@
 It implements Django's cache API and the common extensions of django-redis. When a host
 does not answer within `outage_timeout`, reads miss, and writes are logged and report
 that they were not done.
+
+`MigratingCache` moves an alias here from Redis, or back, by rolling deploys.
 """
 
 from __future__ import annotations
@@ -491,6 +493,13 @@ class MeshCache(BaseCache):
         prefix = self.key_prefix if prefix is None else prefix
         version = self.version if version is None else version
         return str(self.key_func(pattern, escape_glob(prefix), version))
+
+
+def __getattr__(name: str) -> Any:
+    """Import `MigratingCache` only for a site that uses it: it needs redis-py."""
+    if name != "MigratingCache":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return import_string(f"meshcache.integrations.migration.django_backend.{name}")
 
 
 def _is_session(key: object) -> bool:

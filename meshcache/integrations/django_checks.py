@@ -6,9 +6,10 @@ from django.conf import settings
 from django.core import checks
 
 from meshcache.errors import ConfigError
+from meshcache.integrations.django_options import list_unrepeated
 from meshcache.runtime.default import find_config
 
-__all__ = ["check_session_backups"]
+__all__ = ["check_migrating_aliases", "check_session_backups"]
 
 _CACHE_SESSIONS = "django.contrib.sessions.backends.cache"
 
@@ -34,3 +35,19 @@ def check_session_backups(**_: object) -> list[checks.CheckMessage]:
         id="meshcache.W001",
     )
     return [warning]
+
+
+def check_migrating_aliases(**_: object) -> list[checks.CheckMessage]:
+    """Warn if an alias would get other keys or TTLs in the last step from Redis."""
+    return [
+        checks.Warning(
+            f"The cache {label!r} has {', '.join(names)} only in REDIS, which "
+            "MeshCache does not read. Its keys or TTLs change when it leaves Redis.",
+            hint='Repeat the same values beside "BACKEND", and keep them there.',
+            id="meshcache.W002",
+        )
+        for label, alias in settings.CACHES.items()
+        if alias.get("BACKEND", "").startswith("meshcache.")
+        and isinstance(alias.get("REDIS"), dict)
+        and (names := list_unrepeated(alias))
+    ]

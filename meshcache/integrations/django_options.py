@@ -36,6 +36,15 @@ _BESIDE_BACKEND: Final = {
 }
 _SIMILARITY: Final = 0.85
 
+KEY_SETTINGS: Final = {
+    "KEY_PREFIX": "",
+    "VERSION": 1,
+    "KEY_FUNCTION": None,
+    "REVERSE_KEY_FUNCTION": None,
+    "TIMEOUT": 300,
+}
+"""The settings that a migrating alias takes from `REDIS`, with their defaults."""
+
 _NEXT_URL: Final = re.compile(r"[,;]\s*(?=\w+://)")
 
 
@@ -100,6 +109,16 @@ def open_reserving_caches(aliases: Mapping[str, Mapping[str, Any]]) -> None:
         options = params.get("OPTIONS") or {}
         if "reserve" in options:
             open_caches(params.get("LOCATION", ""), options)
+
+
+def list_unrepeated(alias: Mapping[str, Any]) -> list[str]:
+    """Return the settings that an alias would lose together with its `REDIS`."""
+    old = alias.get("REDIS") or {}
+    return [
+        name
+        for name, default in KEY_SETTINGS.items()
+        if name not in alias and old.get(name, default) != default
+    ]
 
 
 def _choose_name(location: object, options: Mapping[str, Any]) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from hashlib import sha256
 from typing import Final
 
@@ -36,6 +36,17 @@ def shorten_key(cache: Cache, key: str) -> str:
         return key
     head = encoded[: max(0, limit - _DIGEST_BYTES)].decode(errors="ignore")
     return head + _DIGEST_MARK + sha256(encoded).hexdigest()
+
+
+def is_shortened(key: str) -> bool:
+    """Return whether `shorten_key` has replaced the end of *key*."""
+    return key.startswith(_DIGEST_MARK, -_DIGEST_BYTES)
+
+
+def match_glob(pattern: str) -> Callable[[str], bool]:
+    """Return a test of whether a key matches a Redis glob pattern."""
+    compiled = compile_glob(pattern.encode())
+    return lambda key: bool(compiled.fullmatch(key.encode(errors="surrogatepass")))
 
 
 def escape_glob(text: object) -> str:

@@ -1,0 +1,240 @@
+"""Compare all keys of both caches under traffic, and make them equal if asked to.
+
+One pass over the second cache finds the keys that the first lacks, and one over the
+first finds the rest. A batch is changed, or counted as different, only under its
+mutexes. Keys that are written meanwhile reach both caches anyway.
+"""
+
+from __future__ import annotations
+
+import io
+import pickle
+import random
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from enum import Enum, auto
+from functools import partial
+from typing import Any, Final, NamedTuple, final
+
+from meshcache.clock import monotonic
+from meshcache.integrations.keys import is_shortened
+from meshcache.integrations.migration.mirror import Mirror
+from meshcache.integrations.migration.sides import (
+    UNREADABLE,
+    Entry,
+    MeshSide,
+    Side,
+    split_to_fit,
+    store_entries,
+)
+from meshcache.integrations.migration.stages import Refused
+from meshcache.operations.ttl import MAX_TTL
+from meshcache.runtime.readiness import is_settled
+
+TTL_TOLERANCE: Final = 2.0
+"""Seconds by which two expiries may differ, as one write reaches the caches in turn."""
+
+SETTLE_TIMEOUT: Final = 60.0
+_MAX_SCANS: Final = 3
+_MAX_SAMPLE: Final = 1000
+
+
+class Scope(NamedTuple):
+    """Which keys are a cache's.
+
+    Attributes:
+        pattern: a glob that matches at least its keys.
+        is_mine: whether a key is the cache's.
+        is_neighbour: whether a key belongs to another alias of the same `LOCATION`.
+    """
+
+    pattern: str
+    is_mine: Callable[[str], bool]
+    is_neighbour: Callable[[str], bool] = lambda _: False
+
+
+class Outcome(Enum):
+    """What was found for a key."""
+
+    EQUAL = auto()
+    MISSING = auto()
+    """Only the first cache has it."""
+    DIFFERENT = auto()
+    LEFTOVER = auto()
+    """Only the second cache has it."""
+    FOREIGN = auto()
+    """Redis has something there that is not a cached value."""
+    REFUSED = auto()
+    """The second cache cannot store it."""
+    UNEXPECTED = auto()
+    """The application has written it, but it is outside the scope."""
+
+
+UNEQUAL: Final = Outcome.MISSING, Outcome.DIFFERENT, Outcome.LEFTOVER
+
+
+def wait_until_settled(mesh: MeshSide) -> set[bytes]:
+    """Wait until no keys move to or from this host; return the hosts that own keys."""
+    runtime, end = mesh.attach(), monotonic() + SETTLE_TIMEOUT
+    while not (is_settled(runtime) and runtime.table.members):
+        if monotonic() > end:
+            raise Refused(
+                f"the cluster has not settled in {SETTLE_TIMEOUT:g} s. Let the deploy "
+                "end, or run `meshcache doctor`"
+            )
+        time.sleep(0.05)
+    return {member.host_id for member in runtime.table.members}
+
+
+@final
+class Comparison:
+    """One run over a cache. *show_progress* gets the size of each finished batch."""
+
+    def __init__(
+        self,
+        mirror: Mirror,
+        scope: Scope,
+        show_progress: Callable[[int], None],
+        *,
+        repairs: bool,
+    ) -> None:
+        self._mirror, self._scope, self._repairs = mirror, scope, repairs
+        self._show_progress = show_progress
+        self._counts: Counter[Outcome] = Counter()
+        self._sample: list[str] = []
+
+    def run(self) -> Counter[Outcome]:
+        """Return how many keys had each outcome."""
+        for keys in self._scan(self._mirror.second):
+            split_to_fit(self._find_leftovers, keys)
+        for keys in self._scan(self._mirror.first):
+            split_to_fit(self._compare, keys)
+            self._sample += keys[::20]
+            if len(self._sample) > _MAX_SAMPLE:  # The oldest are evicted first.
+                self._sample[100:] = random.sample(self._sample[100:], _MAX_SAMPLE // 2)
+        return self._counts
+
+    def has_lost_keys(self) -> bool:
+        """Return whether the second cache lacks any of a sample of the keys."""
+        again = Comparison(self._mirror, self._scope, lambda _: None, repairs=False)
+        split_to_fit(again._compare, self._sample)
+        return again._counts[Outcome.MISSING] > 0
+
+    def _scan(self, side: Side) -> Iterator[list[str]]:
+        if not isinstance(side, MeshSide):
+            for page in side.scan(self._scope.pattern):
+                yield [*filter(self._scope.is_mine, page)]
+                self._show_progress(len(page))
+            return
+        before = self._counts.copy()
+        for _ in range(_MAX_SCANS):  # A scan can miss keys that move between hosts.
+            hosts, self._counts = wait_until_settled(side), before.copy()
+            for page in side.scan("*"):
+                yield self._select_mesh_keys(page)
+                self._show_progress(len(page))
+            if hosts == wait_until_settled(side):
+                return
+        raise Refused("hosts keep joining or leaving. Try again after the deploy")
+
+    def _select_mesh_keys(self, page: list[str]) -> list[str]:
+        mirror, scope, keys, shortened = self._mirror, self._scope, [], []
+        for key in page:
+            if not (is_mine := scope.is_mine(key)) and scope.is_neighbour(key):
+                continue
+            if is_shortened(key):
+                shortened.append(key)
+            elif is_mine or mirror.second is mirror.mesh:
+                keys.append(key)
+            else:
+                self._counts[Outcome.UNEXPECTED] += 1
+        # Their names in Redis are unknown, so only the pass over Redis can copy them.
+        if self._repairs and mirror.second is mirror.mesh:
+            mirror.mesh.delete(shortened)
+        return keys
+
+    def _find_leftovers(self, keys: Sequence[str]) -> None:
+        mirror = self._mirror
+        present = mirror.first.read(keys)
+        self._counts[Outcome.UNEXPECTED] += sum(
+            not self._scope.is_mine(key) for key in present
+        )
+        if mirror.first is mirror.mesh:  # The pass over it will skip shortened keys.
+            present = {k: e for k, e in present.items() if mirror.mesh.keeps_name(k)}
+        split_to_fit(self._compare, [key for key in keys if key not in present])
+
+    def _compare(self, keys: Sequence[str]) -> None:
+        mirror, outcomes = self._mirror, {}
+        if not self._repairs:  # Most keys are equal, and need no mutex to show it.
+            outcomes = self._judge(keys)
+            keys = [key for key, found in outcomes.items() if found in UNEQUAL]
+        for _ in range(_MAX_SCANS):
+            if not keys or mirror.run_locked(
+                keys, lambda keys: outcomes.update(self._judge(keys))
+            ):
+                self._counts.update(filter(None, outcomes.values()))
+                return
+        raise Refused(
+            "a batch of keys keeps taking longer than its mutexes last. Try again when "
+            "all hosts answer and have CPU to spare"
+        )
+
+    def _judge(self, keys: Sequence[str]) -> dict[str, Outcome | None]:
+        """Return the outcome of each key, after repairing it if that is wanted."""
+        mirror = self._mirror
+        ours, theirs = mirror.first.read(keys), mirror.second.read(keys)
+        judge = partial(self._judge_key, monotonic())
+        outcomes = {key: judge(ours.get(key), theirs.get(key)) for key in keys}
+        if self._repairs:
+            unequal = [key for key, found in outcomes.items() if found in UNEQUAL]
+            for key in store_entries(mirror.second, unequal, ours):
+                outcomes[key] = Outcome.REFUSED
+        return outcomes
+
+    def _judge_key(  # noqa: PLR0911 - one for each case
+        self, now: float, first: Entry | None, second: Entry | None
+    ) -> Outcome | None:
+        mirror = self._mirror
+        if second is None:
+            if first is UNREADABLE:
+                return Outcome.FOREIGN
+            if first is None or self._repairs:
+                return first and Outcome.MISSING
+            if first[1] < now + TTL_TOLERANCE:
+                return None
+            can_store = mirror.second.can_store(first[0])
+            return Outcome.MISSING if can_store else Outcome.REFUSED
+        if second is UNREADABLE and mirror.second is mirror.redis:
+            return Outcome.FOREIGN
+        if first is None or first is UNREADABLE:
+            is_expiring = second[1] < now + TTL_TOLERANCE and not self._repairs
+            return None if is_expiring else Outcome.LEFTOVER
+        far = now + MAX_TTL / 2  # meshcache shortens TTLs of decades.
+        is_equal = abs(
+            min(first[1], far) - min(second[1], far)
+        ) <= TTL_TOLERANCE and self._are_equal(first[0], second[0])
+        return Outcome.EQUAL if is_equal else Outcome.DIFFERENT
+
+    def _are_equal(self, first: Any, second: Any) -> bool:
+        """Compare by content. `==` compares models by id, and responses by identity."""
+        try:
+            return pickle.dumps(first) == pickle.dumps(second) or _dump_canonical(
+                self._mirror.normalize(first)
+            ) == _dump_canonical(second)
+        except Exception:  # noqa: BLE001 - a class may raise anything
+            return False
+
+
+class _CanonicalPickler(pickle.Pickler):
+    """Ignores the order of sets, and whether equal strings are one object."""
+
+    def persistent_id(self, obj: Any) -> str | None:
+        if type(obj) in {set, frozenset}:
+            return f"{type(obj)}{sorted(map(_dump_canonical, obj))}"
+        return repr(obj) if type(obj) in {str, bytes} else None
+
+
+def _dump_canonical(value: Any) -> bytes:
+    file = io.BytesIO()
+    _CanonicalPickler(file).dump(value)
+    return file.getvalue()

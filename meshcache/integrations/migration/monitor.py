@@ -1,0 +1,229 @@
+"""The background work of a process for one cache.
+
+One thread reports to the ledger and logs mistakes. Another runs the jobs that may wait
+for meshcache, so that a silent host does not make this process look dead. Under gevent
+both are greenlets, as the Redis client needs.
+"""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+import socket
+import sys
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, final
+from weakref import WeakKeyDictionary
+
+from meshcache.cache import Cache
+from meshcache.clock import monotonic
+from meshcache.exporters.series import MIGRATIONS
+from meshcache.forks import watch_forks
+from meshcache.integrations.migration.figures import Counts, Figures, list_points
+from meshcache.integrations.migration.ledger import Ledger, Process, Reply
+from meshcache.integrations.migration.sides import MeshSide
+from meshcache.integrations.migration.stages import (
+    MESH,
+    Stage,
+    State,
+    advance_state,
+    find_mistake,
+)
+from meshcache.runtime.runtime import Runtime
+from meshcache.transport.threads import CooperativeLock
+
+REPORT_INTERVAL: Final = 2.0
+JOB_INTERVAL: Final = 0.25
+MAX_QUEUED_KEYS: Final = 20_000
+_LOG_INTERVAL: Final = 60.0
+_STOP_TIMEOUT: Final = 1.0
+
+_log = logging.getLogger("meshcache.migration")
+_running: Final[set[Monitor]] = set()
+
+
+@final
+class Monitor:
+    """The figures, the threads and the log of one cache in one stage. Thread-safe."""
+
+    def __init__(self, name: str, stage: Stage, ledger: Ledger, mesh: MeshSide) -> None:
+        self.name, self.stage, self.ledger = name, stage, ledger
+        self._marks = mesh.open_sibling("migration", codec="msgpack")
+        self._unanswered: WeakKeyDictionary[Cache, int] = WeakKeyDictionary()
+        self.after_fork_in_child()
+        watch_forks(self)
+
+    def after_fork_in_child(self) -> None:
+        """Begin with no threads, jobs or figures."""
+        self.figures, self.is_running = Figures(), False
+        self._lock, self._report_lock = CooperativeLock(), CooperativeLock()
+        self._stopping = threading.Event()
+        self._threads: list[threading.Thread] = []
+        self._jobs: deque[tuple[Callable[[], bool | None], int]] = deque()
+        self._queued_keys = 0
+        self._published: Counts = {}
+        self._process: Process | None = None
+        self._reply: Reply | None = None
+        self._runtime: Runtime | None = None
+        self._quiet_until: dict[str, float] = {}
+
+    def start(self) -> None:
+        """Start the threads, unless they are running."""
+        with self._lock:
+            if self.is_running:
+                return
+            self.is_running, self._stopping = True, threading.Event()
+            _running.add(self)
+            MIGRATIONS[self.name] = self.list_points
+            for name, run in ("jobs", self._run_jobs), ("stage", self._run_reports):
+                thread = threading.Thread(
+                    None, run, f"meshcache-{name}", [self._stopping], daemon=True
+                )
+                with suppress(RuntimeError):  # The interpreter is shutting down.
+                    thread.start()
+                    self._threads.append(thread)
+
+    def stop(self) -> None:
+        """Report for the last time and end the threads. The next use starts them."""
+        with self._lock:
+            self._stopping.set()
+            threads, self._threads, self.is_running = self._threads, [], False
+            _running.discard(self)
+            MIGRATIONS.pop(self.name, None)
+        for thread in threads:
+            thread.join(_STOP_TIMEOUT)
+
+    def log(self, level: int, message: str, *arguments: object) -> None:
+        """Log a message, unless it was logged in the last minute."""
+        if (now := monotonic()) >= self._quiet_until.get(message, 0):
+            self._quiet_until[message] = now + _LOG_INTERVAL
+            text = message % arguments
+            _log.log(level, "cache %r in %s: %s", self.name, self.stage, text)
+
+    def record_unsupported(self, call: str) -> None:
+        """Count a call that only Redis can answer."""
+        self.start()
+        self.figures.count("unsupported", call)
+
+    def watch(self, cache: Cache) -> None:
+        """Count the unanswered reads of *cache* as failures. They look like misses."""
+        if cache not in self._unanswered:
+            with self._lock:
+                self._unanswered[cache] = _read_unanswered(cache)
+
+    def _count_unanswered(self) -> None:
+        with self._lock:
+            for cache, before in [*self._unanswered.items()]:
+                self._unanswered[cache] = count = _read_unanswered(cache)
+                self.figures.count("failures", MESH, by=count - before)
+
+    def list_points(
+        self,
+        metric: str,
+        per_process: bool,  # noqa: FBT001 - called through a `Callable`
+    ) -> Iterator[tuple[tuple[str, ...], int]]:
+        """Yield the values of a metric, for this process or its host."""
+        if per_process:
+            yield from list_points(self.figures.counts.copy(), metric)
+        elif self._reply is not None:
+            yield from list_points(self._reply.parse_host_counts(), metric)
+
+    # --- jobs --------------------------------------------------------------------
+
+    def submit(self, job: Callable[[], bool | None], keys: int) -> None:
+        """Queue a job for some keys, or drop it. It runs again if it returns False."""
+        with self._lock:
+            if self._queued_keys + keys > MAX_QUEUED_KEYS:
+                self.figures.count("dropped", self.stage)
+                return
+            self._queued_keys += keys
+            self._jobs.append((job, keys))
+
+    def _run_jobs(self, stopping: threading.Event) -> None:
+        while not stopping.wait(JOB_INTERVAL):
+            if self._runtime is None or self._runtime.closed:
+                self._attempt(self._attach)
+            while self._jobs and not stopping.is_set():
+                job, keys = self._jobs.popleft()
+                if self._attempt(job) is False:
+                    self._jobs.append((job, keys))
+                    break
+                with self._lock:
+                    self._queued_keys -= keys
+
+    def _attach(self) -> None:
+        """Start the node, and keep trying only while there is work for it."""
+        if self._runtime is None or self._jobs:
+            self._runtime = self._marks.attach()
+
+    def _attempt(self, job: Callable[[], bool | None]) -> bool | None:
+        try:
+            return job()
+        except Exception as error:  # noqa: BLE001 - the thread must go on
+            self.figures.count("failures", MESH)
+            self.log(logging.WARNING, "meshcache failed in the background: %r", error)
+            return None
+
+    # --- reports -----------------------------------------------------------------
+
+    def _run_reports(self, stopping: threading.Event) -> None:
+        while True:
+            is_last = stopping.is_set()
+            try:
+                self.report(is_last=is_last)
+            except Exception as error:  # noqa: BLE001 - the thread must go on
+                self.log(logging.WARNING, "could not report to Redis: %r", error)
+            if is_last:
+                return
+            stopping.wait(REPORT_INTERVAL)
+
+    def report(self, *, is_last: bool = False) -> None:
+        """Publish this process's stage and figures, and log a mistake of the site."""
+        with self._report_lock:
+            self._count_unanswered()
+            counts, old = self.figures.counts.copy(), self._published
+            new = {k: n - old.get(k, 0) for k, n in counts.items() if n != old.get(k)}
+            process = None if is_last else self._describe_process()
+            reply = self.ledger.report(self.stage, self._process, process, new)
+            self._published, self._process, self._reply = counts, process, reply
+        state = reply.state if is_last else self.recover_state(reply.state)
+        if mistake := find_mistake(state, self.stage, reply.running):
+            self.log(logging.ERROR, mistake)
+        state = advance_state(state, self.stage, reply.running, reply.gap)
+        if state is not reply.state:
+            self.ledger.replace_state(reply.state, state)
+
+    def _describe_process(self) -> Process:
+        host_id = self._runtime.me.host_id.hex() if self._runtime else ""
+        path = Path(sys.argv[0] if sys.argv else "python")
+        program = path.parent.name if path.stem == "__main__" else path.name
+        return Process(socket.gethostname(), os.getpid(), program, host_id)
+
+    def recover_state(self, state: State) -> State:
+        """Return *state*, or what meshcache knows if Redis has lost it."""
+        is_lost = state is State.UNKNOWN and self.stage is Stage.MESH_FIRST
+        return State.MESH_ONLY if is_lost and self.is_mesh_marked() else state
+
+    def mark_mesh(self) -> None:
+        """Record in meshcache that it has had all of the site's entries."""
+        self._marks.cache.set(self.ledger.make_key(), True, None)
+
+    def is_mesh_marked(self) -> bool:
+        """Return whether this cluster has the record of `mark_mesh`."""
+        return self.ledger.make_key() in self._marks.cache
+
+
+def _read_unanswered(cache: Cache) -> int:
+    return cache.region.counters.reader()()["unanswered"]
+
+
+@atexit.register
+def stop_monitors() -> None:
+    """Take this process off the ledgers, so that a sync need not wait for it."""
+    for monitor in [*_running]:
+        monitor.stop()

@@ -1,0 +1,1 @@
+"""The commands for a move between Redis and meshcache."""

@@ -1,0 +1,611 @@
+"""`MigratingCache` and its commands in Django, against a real Redis."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import os
+import random
+import re
+import subprocess
+import sys
+import threading
+from hashlib import md5
+
+import pytest
+
+pytest.importorskip("django_redis")
+
+import redis
+from django.conf import UserSettingsHolder, global_settings, settings
+from django.core.cache import CacheHandler
+from django.core.management import CommandError, call_command, load_command_class
+from django.http import HttpResponse
+
+import meshcache
+from meshcache.exporters.prometheus import MeshCacheCollector
+from meshcache.integrations.django_checks import check_migrating_aliases
+from meshcache.integrations.migration import django_backend, monitor, sides
+from meshcache.integrations.migration.mirror import Mirror
+from meshcache.integrations.migration.sides import MeshSide
+from tests.integrations.test_differential import make_django_operation, run_operation
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore:Cache key (will cause|contains)"),
+]
+
+BUILTIN = {"BACKEND": "django.core.cache.backends.redis.RedisCache"}
+JSON = {
+    "OPTIONS": {
+        "SERIALIZER": "django_redis.serializers.json.JSONSerializer",
+        "COMPRESSOR": "django_redis.compressors.zlib.ZlibCompressor",
+    }
+}
+SESSION = "django.contrib.sessions.cacheabc"
+FIRST_STAGES = ["redis-first", "mesh-first"]
+
+
+class Site:
+    """Settings for any stage. `old` and `more` change the Redis alias and ours."""
+
+    def __init__(self, url, node, name, monkeypatch):
+        self.old = {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": url}
+        self.more = {"LOCATION": name, "OPTIONS": {"node": node}, "SAMPLE": 1}
+        self._monkeypatch = monkeypatch
+
+    def describe(self, stage, **more):
+        if stage == "redis":
+            return self.old | more
+        kind = "MeshCache" if stage == "meshcache" else "MigratingCache"
+        backend = {"BACKEND": f"meshcache.integrations.django.{kind}"}
+        stages = {} if stage == "meshcache" else {"STAGE": stage, "REDIS": {**self.old}}
+        return self.old | self.more | backend | stages | more
+
+    def open(self, stage, **more):
+        """Return the backend of one more process."""
+        return CacheHandler({"default": self.describe(stage, **more)})["default"]
+
+    def deploy(self, stage, **others):
+        """End all processes, and return the backend of a new one."""
+        monitor.stop_monitors()
+        settings.CACHES = {"default": self.describe(stage), **others}
+        self.caches = CacheHandler(settings.CACHES)
+        self._monkeypatch.setattr(django_backend, "caches", self.caches)
+        return self.caches["default"]
+
+
+@pytest.fixture
+def site(server, solo, raw, name, monkeypatch):
+    monkeypatch.setitem(vars(settings), "_wrapped", UserSettingsHolder(global_settings))
+    settings.SESSION_CACHE_ALIAS = "default"
+    yield Site(server.url, solo, name, monkeypatch)
+    for cached in ("CACHES", "SESSION_CACHE_ALIAS"):
+        vars(settings).pop(cached, None)
+
+
+def manage(command, *arguments, fails=False):
+    """Run a command, and return its output on one line."""
+    output, error = io.StringIO(), None
+    try:
+        found = load_command_class("meshcache", f"meshcache_{command}")
+        call_command(found, *arguments, stdout=output)
+    except CommandError as raised:
+        error = raised
+    text = f"{output.getvalue()} {error or ''}"
+    assert fails == (error is not None), text
+    return " ".join(text.split())
+
+
+def fail(*_):
+    raise meshcache.PeerUnavailable("a host is down")
+
+
+def hash_key(key, prefix, version):
+    return md5(f"{version}{key}".encode()).hexdigest()
+
+
+# --- Answers ---------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("old", [BUILTIN, {}], ids=["Django", "django-redis"])
+@pytest.mark.parametrize(
+    "stages",
+    [["redis", "shadow", "redis-first"], FIRST_STAGES, ["mesh-first", "meshcache"]],
+    ids="+".join,
+)
+def test_neighbouring_stages_answer_as_redis_alone(site, server, old, stages):
+    site.old |= old | {"KEY_PREFIX": "sh[op", "TIMEOUT": 700}
+    site.deploy("redis-first")
+    oracle = site.open("redis", LOCATION=f"{server.url}/1")
+    backends, rng = [*map(site.open, stages)], random.Random(2)
+
+    for step in range(500):
+        name, operation = make_django_operation(rng, is_builtin=bool(old))
+        found = run_operation(operation, rng.choice(backends))
+        assert run_operation(operation, oracle) == found, (step, name)
+        if stages == FIRST_STAGES and step % 50 == 0:
+            manage("sync", "--check")
+
+
+@pytest.mark.parametrize("stage", FIRST_STAGES)
+def test_extensions_and_async_methods_change_both_caches(site, server, stage):
+    cache, oracle = site.deploy(stage), site.open("redis", LOCATION=f"{server.url}/1")
+    calls = [
+        lambda c: c.set("a", 1, 500, xx=True),
+        lambda c: c.set("a", 2, 500, nx=True),
+        lambda c: c.set("a", 3, 600, nx=True),
+        lambda c: c.set("a", 4, 700, xx=True),
+        lambda c: c.expire("a", 800),
+        lambda c: c.pexpire("a", timeout=900_000),
+        lambda c: c.persist("a", 1),
+        lambda c: c.expire_at("a", 1),
+        lambda c: c.incr("b", 5, ignore_key_check=True),
+        lambda c: asyncio.run(c.aset_many({"a": 1, "b": 2})) or None,
+        lambda c: asyncio.run(c.adecr("a")),
+        lambda c: asyncio.run(c.atouch("a", 200)),
+        lambda c: asyncio.run(c.aincr_version("b")),
+        lambda c: c.expire("b", 100, 2),
+        lambda c: asyncio.run(c.aget_or_set("b", 7)),
+        lambda c: sorted(c.keys("*")),
+        lambda c: c.delete_pattern("a*"),
+        lambda c: asyncio.run(c.adelete_many(["b"])) and None,
+        lambda c: asyncio.run(c.aclear()) and None,
+    ]
+
+    def dump(c):
+        keys = ("a", 1), ("b", 1), ("b", 2)
+        return [(c.get(k, None, v), round(c.ttl(k, v) or 0, -2)) for k, v in keys]
+
+    for step, call in enumerate(calls):
+        assert call(oracle) == call(cache), step
+        assert dump(oracle) == dump(site.open("redis")), step
+        assert dump(oracle) == dump(site.open("meshcache")), step
+
+
+@pytest.mark.parametrize("stage", FIRST_STAGES)
+def test_batches_take_few_round_trips(site, raw, stage):
+    cache, values = site.deploy(stage), {f"k{n}": n for n in range(2500)}
+    before = raw.info("stats")["total_reads_processed"]
+
+    assert [] == asyncio.run(cache.aset_many(values))
+    assert values == asyncio.run(cache.aget_many(values))
+    assert values == site.open("meshcache").get_many(values)
+    assert values == site.open("redis").get_many(values)
+    asyncio.run(cache.adelete_many(values))
+
+    assert raw.info("stats")["total_reads_processed"] - before < 500
+    assert "0 equal" in manage("sync", "--check")
+
+
+@pytest.mark.parametrize("stage", FIRST_STAGES)
+def test_both_caches_return_what_the_old_serializer_would(site, stage):
+    site.old |= JSON
+    cache = site.deploy(stage)
+    cache.set("a", {1: ("x" * 99,)})
+    with pytest.raises(TypeError):
+        cache.set("a", {1j})
+
+    assert {"1": ["x" * 99]} == site.open("redis").get("a")
+    assert {"1": ["x" * 99]} == site.open("meshcache").get("a")
+
+
+def test_a_miss_does_not_fall_back_to_the_other_cache(site):
+    for stage, alone in ("redis-first", "redis"), ("mesh-first", "meshcache"):
+        site.open(stage).set("a", 1)
+        site.open(alone).delete("a")
+
+        assert site.open(stage).get("a") is None
+
+
+@pytest.mark.parametrize("stage", FIRST_STAGES)
+def test_a_value_that_is_too_large_leaves_no_old_one(site, stage):
+    cache = site.deploy(stage)
+    cache.set("a", "old")
+
+    assert (stage == "redis-first") == cache.set("a", bytes(9_000_000))
+    assert site.open("meshcache").get("a") is None
+    assert site.open("redis").get("a") != "old"
+
+
+@pytest.mark.parametrize("other", ["redis-first", "mesh-first", "meshcache"])
+def test_a_lock_of_mesh_first_excludes_its_neighbours(site, other):
+    ours, theirs = (site.open(s).lock("job", timeout=60) for s in ("mesh-first", other))
+
+    with ours:
+        assert not theirs.acquire(blocking=False)
+        assert (True, True, True) == (ours.extend(5), ours.reacquire(), ours.owned())
+    assert theirs.acquire(blocking=False, token="t")
+    assert (False, True) == (ours.acquire(blocking=False), ours.locked())
+    ours.do_release("t")
+    assert not ours.locked()
+    with pytest.raises(redis.exceptions.LockNotOwnedError):
+        ours.do_release("t")
+
+
+def test_extensions_exist_only_if_the_old_backend_has_them(site):
+    site.old |= BUILTIN
+
+    assert not hasattr(site.open("mesh-first"), "delete_pattern")
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ({"STAGE": "mesh"}, "STAGE must be"),
+        ({"REDIS": "redis://"}, "the alias as it was"),
+        ({"REDIS": global_settings.CACHES["default"]}, "not LocMemCache"),
+        ({"LOCATION": "redis://cache"}, "must be a name"),
+        ({"SAMPLE": 10}, "SAMPLE must be"),
+        ({"KEY_PREFIX": "new"}, "KEY_PREFIX beside"),
+    ],
+)
+def test_invalid_settings_are_refused(site, change, message):
+    with pytest.raises(meshcache.ConfigError, match=message):
+        site.open("shadow", **change)
+
+
+def test_the_plain_backends_import_nothing_of_the_migration():
+    code = (
+        "import sys, meshcache.apps, meshcache.integrations.django, "
+        "meshcache.integrations.cachelib; "
+        "sys.exit(bool({'redis', 'meshcache.integrations.migration'} & {*sys.modules}))"
+    )
+
+    assert 0 == subprocess.call([sys.executable, "-c", code])
+
+
+# --- Failures --------------------------------------------------------------------
+
+
+def test_a_write_that_reached_one_cache_is_reported_and_repaired(site, caplog, until):
+    cache = site.deploy("redis-first")
+    cache.set("a", "old")
+    manage("sync")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(MeshSide, "write", fail)
+
+        assert cache.set("a", "new")
+        report = manage("report", fails=True)
+
+    assert "a write reached only Redis, because meshcache failed" in caplog.text
+    assert "1 write reached only Redis" in report
+    until(lambda: site.open("meshcache").get("a") == "new")
+
+
+def test_a_failure_that_the_plain_backend_ignores_is_counted(site, monkeypatch):
+    cache = site.deploy("mesh-first")
+    cache.set("a", "old")
+    monkeypatch.setattr(meshcache.Cache, "set", fail)
+
+    assert not cache.set("a", "new")
+    assert "failures 0 1" in manage("report", fails=True)
+
+
+def test_mesh_first_serves_while_redis_restarts(site, server, until, caplog):
+    site.deploy("redis-first").set("kept", 1)
+    manage("sync")
+    cache = site.deploy("mesh-first")
+    server.kill()
+    try:
+        assert cache.set("a", 1)
+        assert (2, 1) == (cache.incr("a"), cache.get("kept"))
+        with pytest.raises(redis.ConnectionError):
+            site.open("redis").get("a")
+    finally:
+        server.start()
+
+    until(lambda: site.open("redis").get("a") == 2)
+    assert "reached only meshcache" in caplog.text
+    assert "NOT SAFE" in manage("report", "--back", fails=True)
+    assert "1 only in meshcache: copied" in manage("sync")
+
+
+def test_a_full_redis_still_deletes_from_both_caches(site, raw):
+    cache = site.deploy("redis-first")
+    cache.set("a", 1)
+    raw.config_set("maxmemory", 1)
+    try:
+        assert cache.delete("a")
+    finally:
+        raw.config_set("maxmemory", 0)
+
+    assert site.open("meshcache").get("a") is None
+
+
+def test_a_stalled_writer_does_not_undo_a_later_logout(site, monkeypatch, until):
+    cache, repeat = site.deploy("redis-first"), Mirror._repeat
+    manage("sync")
+
+    def stall(*arguments):
+        monkeypatch.setattr(Mirror, "_repeat", repeat)
+        until(arguments[0].mutexes.count_expired)
+        assert "1 write may have reached only one" in manage("report", fails=True)
+        site.open("mesh-first").delete(SESSION)
+        return repeat(*arguments)
+
+    monkeypatch.setattr(Mirror, "_repeat", stall)
+    cache.set(SESSION, "Ada")
+
+    assert site.open("meshcache").get(SESSION) is None
+
+
+# --- The shadow ------------------------------------------------------------------
+
+
+def test_the_report_and_the_metrics_compare_both_caches(site, solo, name, until):
+    site.open("redis").set("warm", 1)
+    cache = site.deploy("shadow")
+    cache.set("a", 1)
+    assert [1, 1, 1, None] == [cache.get(key) for key in ("a", "warm", "warm", "b")]
+
+    until(lambda: "hit ratio 75.0 % 50.0 % reads 4 4" in manage("report"))
+
+    assert re.search(r"read p99 [\d.]+ ms [\d.]+ ms.*is safe", manage("report"))
+    assert site.open("mesh-first").keys("*") == []
+    for per_process in (False, True):
+        collector = MeshCacheCollector(lambda: solo, per_process=per_process)
+        samples = {
+            (sample.name.removeprefix("meshcache_"), *sample.labels.values()): sample[2]
+            for family in collector.collect()
+            for sample in family.samples
+        }
+        assert 3 == samples["migration_hits_total", name, "redis"]
+        assert 4 == samples["migration_calls_total", name, "meshcache", "read", "+Inf"]
+
+
+def test_no_request_waits_for_a_shadow_that_hangs(site, monkeypatch):
+    cache, resumed = site.deploy("shadow"), threading.Event()
+    monkeypatch.setattr(MeshSide, "write", lambda *_: resumed.wait(600) and [])
+    monkeypatch.setattr(monitor, "MAX_QUEUED_KEYS", 10)
+    try:
+        assert all(cache.set("a", n) and cache.get("a") == n for n in range(20))
+    finally:
+        resumed.set()
+
+    assert "dropped 30 calls" in manage("report")
+
+
+def test_no_request_fails_because_the_shadow_does(site, caplog, until):
+    site.more["OPTIONS"] = {"compress": "nonsense"}
+    cache = site.deploy("shadow")
+
+    assert (True, 1) == (cache.set("a", 1), cache.get("a"))
+    until(lambda: "nonsense" in caplog.text)
+    assert "nonsense" in manage("report", fails=True)
+
+
+def test_reads_that_a_host_does_not_answer_are_failures(site, monkeypatch, until):
+    def give_up(cache, key, default):
+        cache.region.counters.unanswered()
+        answered.set()
+        return default
+
+    answered = threading.Event()
+    monkeypatch.setattr(meshcache.Cache, "get", give_up)
+    site.deploy("shadow").get("a")
+    until(answered.is_set)
+
+    assert "meshcache failed 1 time" in manage("report", fails=True)
+
+
+def test_the_report_names_large_values_missing_calls_and_the_size(site):
+    site.old |= JSON  # Redis has each value in a few kilobytes.
+    site.open("redis").set_many(dict.fromkeys(["chart", SESSION], "x" * 9_000_000))
+    cache = site.deploy("shadow")
+    assert 1 == cache.sadd("tags", "a")
+    assert cache.client.get_client().ping()
+
+    report = manage("report", fails=True)
+
+    assert "':1:chart' (9,000,0" in report
+    assert SESSION not in report
+    assert "get_redis_connection (1), sadd (1)" in report
+    assert "MESHCACHE_MAX_BYTES=73MB" in report
+    cache.delete_many(["chart", SESSION])
+    manage("report", "--reset")
+    assert "is safe" in manage("report")
+
+
+# --- Sync ------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("old", [BUILTIN, JSON], ids=["Django", "JSON"])
+@pytest.mark.parametrize("stage", FIRST_STAGES)
+def test_sync_copies_values_and_ttls_and_removes_leftovers(site, raw, old, stage, pair):
+    site.old |= old
+    site.more["OPTIONS"] = {"node": pair[0]}
+    site.deploy(stage)
+    alone = [site.open("redis"), site.open("meshcache")]
+    source, target = alone if stage == "redis-first" else alone[::-1]
+    values = {f"é{n}": ["x" * n] for n in range(1200)} | {
+        "none": None,
+        "long" * 3000: 1,
+    }
+    source.set_many(values, 5000)
+    source.set("n", 7, None, version=3)
+    target.set_many({"é1": "old", "é2": ["xx"], "left": 1, "long" * 3000: 2}, 100)
+    target.set("gone" * 3000, 1)
+
+    assert "3 with another value or TTL" in manage("sync", "--check", fails=True)
+    assert "old" == target.get("é1")
+    manage("sync", "--force")
+
+    assert values == target.get_many([*values, "left", "gone" * 3000])
+    assert "1,203 equal" in manage("sync", "--check")
+    assert 8 == target.incr("n", version=3)
+    assert 4900 < min(raw.ttl(":1:é2"), alone[1].ttl("é2")) <= 5000
+    assert (-1, None) == (raw.ttl(":3:n"), alone[1].ttl("n", 3))
+
+
+@pytest.mark.parametrize("stage", FIRST_STAGES)
+def test_an_interrupted_sync_can_be_repeated(site, stage, monkeypatch, pair):
+    site.more["OPTIONS"] = {"node": pair[0]}
+    cache, values = site.deploy(stage), {str(n): bytes(400) for n in range(50)}
+    site.open("redis" if stage == "redis-first" else "meshcache").set_many(values)
+    monkeypatch.setattr(sides, "BATCH_BYTES", 2000)
+    with pytest.MonkeyPatch.context() as patch:
+        writes = iter([cache._pair.second.write, fail])
+        patch.setattr(cache._pair.second, "write", lambda part: next(writes)(part))  # noqa: PLW0108
+        assert "Run it again" in manage("sync", "--force", fails=True)
+
+    assert re.search(r" [1-4] equal 4[6-9] only", manage("sync", "--force"))
+    assert "50 equal" in manage("sync", "--check")
+
+
+class Row:
+    def __init__(self, price):
+        self.price = price
+
+    def __eq__(self, other):
+        return True
+
+    __hash__ = object.__hash__
+
+
+def test_values_are_compared_by_content(site):
+    cache = site.deploy("redis-first")
+    cache.set_many({"page": HttpResponse("a"), "set": {*map(Row, range(50))}})
+    cache.set("row", Row(1))
+    site.open("redis").set("row", Row(2))
+
+    assert "2 equal 1 with another" in manage("sync", "--check", fails=True)
+
+
+@pytest.mark.parametrize("stage", FIRST_STAGES)
+def test_sync_leaves_other_keys_of_redis_alone(site, raw, stage):
+    site.old["KEY_PREFIX"] = "shop"
+    cache = site.deploy(stage, other=site.describe("redis", KEY_PREFIX="shop:1"))
+    site.caches["other"].set("a", 1)
+    raw.rpush("celery", "task")
+    raw.mset({"shop:queue:length": 1, ":1:a": 1, b"shop:1:\xff": 1})
+    cache.sadd("tags", "a")
+    assert site.open("redis").lock("job").acquire()
+    before = {key: raw.dump(key) for key in raw.scan_iter("[^m]*")}
+
+    assert "2 not cached values" in manage("sync", "--force")
+
+    assert before == {key: raw.dump(key) for key in raw.scan_iter("[^m]*")}
+    assert [] == site.open("meshcache").keys("*")
+
+
+def test_sessions_in_the_same_database_are_kept_apart(site, raw, name):
+    settings.SESSION_CACHE_ALIAS = "sessions"
+    site.open("redis").set_many({SESSION: "Ada", "page": 1})
+    raw.rpush("celery", "task")
+    for stage in FIRST_STAGES:
+        cache = site.deploy(stage, sessions=site.describe(stage, LOCATION=f"{name}s"))
+        manage("sync")
+
+    assert (["page"], [SESSION]) == (cache.keys("*"), site.caches["sessions"].keys("*"))
+    assert cache.clear()
+    assert ([SESSION], 1) == (site.open("redis").keys("*"), raw.llen("celery"))
+
+
+def test_sync_refuses_aliases_that_it_cannot_tell_apart(site, server):
+    url = f"redis://localhost:{server.port}"
+    site.deploy("mesh-first", other=site.describe("redis", LOCATION=f"{url}/0"))
+    assert "'other' has the same Redis" in manage("sync", "--force", fails=True)
+
+    elsewhere = site.describe("redis", LOCATION=f"{url}/1")
+    site.deploy("redis-first", other=site.describe("redis-first", REDIS=elsewhere))
+    assert "its own LOCATION" in manage("sync", fails=True)
+
+    site.deploy("redis-first", other=elsewhere)
+    manage("sync")
+    assert "not a migrating alias" in manage("sync", "other", fails=True)
+
+
+def test_hashed_keys_need_a_pattern(site):
+    site.old["KEY_FUNCTION"] = hash_key
+    cache = site.deploy("redis-first")
+    cache.set("cleared", 1)
+    assert cache.clear()
+    assert site.open("meshcache").get("cleared") is None
+    site.open("redis").set("a", 1)
+    assert "REDIS_KEYS" in manage("sync", fails=True)
+
+    site.more["REDIS_KEYS"] = "*"
+    site.deploy("redis-first")
+    manage("sync")
+
+    assert 1 == site.open("meshcache").get("a")
+
+
+@pytest.mark.parametrize("stage", FIRST_STAGES)
+def test_sync_notices_keys_that_depend_on_the_tenant(site, stage):
+    tenant = ["shop"]
+    site.old["KEY_FUNCTION"] = lambda key, _, version: f"{tenant[0]}:{version}:{key}"
+    site.deploy(stage).set("a", 1)
+    tenant[0] = "public"
+
+    assert "1 key of another form" in manage("sync", "--force", fails=True)
+
+
+def test_sync_fails_if_the_entries_do_not_fit(site, make_node):
+    site.more["OPTIONS"] = {"node": make_node(max_bytes="4MB")}
+    site.deploy("redis-first")
+    site.open("redis").set_many({n: os.urandom(8000) for n in range(1000)})
+
+    assert "probably too small" in manage("sync", fails=True)
+    assert "Set MESHCACHE_MAX_BYTES=15MB" in manage("report", fails=True)
+
+
+# --- Mistakes --------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("before", "message"),
+    [
+        ("redis", "it has skipped a stage"),
+        ("shadow", "meshcache_sync has not run"),
+        ("redis-first", "meshcache_sync has not run"),
+    ],
+)
+def test_a_skipped_step_is_reported_and_costs_redis_nothing(
+    site, caplog, until, before, message
+):
+    site.open("redis").set(SESSION, "Ada")
+    site.deploy(before).get(SESSION)
+    site.deploy("mesh-first").get(SESSION)
+
+    until(lambda: message in caplog.text)
+    assert message in manage("report", fails=True)
+    assert message in manage("sync", fails=True)
+    assert "Ada" == site.deploy("redis-first").get(SESSION)
+    manage("sync")
+
+
+def test_a_skipped_sync_on_the_way_back_costs_meshcache_nothing(site, caplog, until):
+    site.deploy("redis-first")
+    manage("sync")
+    site.deploy("mesh-first").get(SESSION)
+    site.deploy("meshcache").set(SESSION, "Ada")
+    site.deploy("redis-first").get(SESSION)
+
+    until(lambda: "Redis may have old values" in caplog.text)
+    assert "Deploy mesh-first" in manage("sync", fails=True)
+    assert "Ada" == site.open("meshcache").get(SESSION)
+
+
+def test_processes_in_earlier_stages_are_found(site, raw, until):
+    site.deploy("redis-first").set(SESSION, "Ada")
+    assert "has not run" in manage("report", fails=True)
+    manage("sync")
+    assert "the step to mesh-first is safe" in manage("report")
+
+    site.open("redis").delete(SESSION)
+    assert "a process still uses Redis alone" in manage("report", fails=True)
+
+    site.open("shadow").get("a")
+    until(lambda: raw.keys("*processes:shadow"))
+    assert f"pid {os.getpid()}" in manage("sync", fails=True)
+
+
+def test_a_prefix_that_the_last_step_would_lose_is_reported(site):
+    site.more["REDIS"] = site.old | {"KEY_PREFIX": "shop"}
+    settings.CACHES = {"default": site.describe("shadow", **site.more)}
+    assert ["meshcache.W002"] == [each.id for each in check_migrating_aliases()]
+
+    settings.CACHES["default"]["KEY_PREFIX"] = "shop"
+    assert [] == check_migrating_aliases()

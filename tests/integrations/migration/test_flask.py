@@ -1,0 +1,128 @@
+"""`MigratingCache` and its commands in Flask-Caching, against a real Redis."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+pytest.importorskip("flask_caching")
+
+import flask_caching
+from cachelib.serializers import JSONSerializer
+
+from meshcache import ConfigError
+from meshcache.integrations.migration.monitor import stop_monitors
+from tests.integrations.test_differential import (
+    TENANTS,
+    Site,
+    make_flask_operation,
+    run_operation,
+)
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:Call to deprecated")]
+
+
+@pytest.fixture
+def describe(server, solo, raw, name):
+    def make(stage, database=0):
+        url = f"{server.url}/{database}"
+        redis = {"CACHE_TYPE": "RedisCache", "CACHE_REDIS_URL": url}
+        mesh = {
+            "CACHE_TYPE": "meshcache.integrations.cachelib.MeshCache",
+            "CACHE_OPTIONS": {"node": solo, "name": name},
+        }
+        both = mesh | {
+            "CACHE_TYPE": "meshcache.integrations.flask.MigratingCache",
+            "CACHE_STAGE": stage,
+            "CACHE_REDIS": redis,
+        }
+        return {"redis": redis, "meshcache": mesh}.get(stage, both)
+
+    return make
+
+
+def run(site, command, *arguments, fails=False):
+    runner = site.app.test_cli_runner()
+    result = runner.invoke(
+        args=[f"meshcache_{command}", *arguments], catch_exceptions=False
+    )
+    assert fails == result.exit_code, result.output
+    return result.output
+
+
+@pytest.mark.parametrize(
+    "stages",
+    [
+        ["redis", "shadow", "redis-first"],
+        ["redis-first", "mesh-first"],
+        ["mesh-first", "meshcache"],
+    ],
+    ids="+".join,
+)
+def test_neighbouring_stages_answer_as_redis_alone(describe, stages):
+    rng, tenant = random.Random(1), [TENANTS[0]]
+    prefix = {"CACHE_KEY_PREFIX": lambda: tenant[0]}
+    oracle = Site(describe("redis", 1) | prefix)
+    sites = [Site(describe(stage) | prefix) for stage in stages]
+
+    for step in range(500):
+        name, operation = make_flask_operation(rng, tenant)
+        found = run_operation(operation, rng.choice(sites))
+        assert run_operation(operation, oracle) == found, (step, name)
+    if stages[0] == "redis-first":
+        assert "--prefix" in run(sites[0], "sync", "--check", fails=True)
+        run(sites[0], "sync", "--check", *(f"--prefix={each}" for each in TENANTS))
+
+
+@pytest.mark.parametrize(
+    "more", [{}, {"CACHE_KEY_PREFIX": "s*_", "CACHE_SERIALIZER": JSONSerializer}]
+)
+@pytest.mark.filterwarnings("ignore:CACHE_SERIALIZER is set but MeshCache")
+def test_an_application_goes_in_and_back(describe, raw, more):
+    stages = ["redis", "shadow", "redis-first", "mesh-first", "meshcache"]
+    raw.set(foreign := more.get("CACHE_KEY_PREFIX", "flask_cache_") + "lock", "token")
+    raw.set("sx_count", 1)
+
+    for step, stage in enumerate(stages + stages[-2::-1]):
+        stop_monitors()
+        site = Site(describe(stage) | more)
+        assert [[n] for n in range(step)] == [site.cache.get(n) for n in range(step)]
+        assert step + 1 == site.backend.inc("steps")
+        site.cache.set(step, [step])
+        if step in {2, 5}:
+            run(site, "sync")
+        if stage not in {"redis", "meshcache"}:
+            assert "is safe" in run(site, "report", *["--back"] * (step > 4))
+
+    assert [b"token", b"1"] == raw.mget(foreign, "sx_count")
+
+
+def test_sync_leaves_a_longer_prefix_alone_and_refuses_unclear_ones(describe):
+    site = Site(describe("mesh-first"))
+    config = describe("redis") | {"CACHE_KEY_PREFIX": "flask_cache_charts_"}
+    charts = flask_caching.Cache(site.app, config=config)
+    charts.set("a", 1)
+
+    run(site, "sync", "--force")
+    assert 1 == charts.get("a")
+
+    flask_caching.Cache(site.app, config=describe("redis"))
+    assert "move together" in run(site, "sync", "--force", fails=True)
+    bare = Site(describe("mesh-first") | {"CACHE_KEY_PREFIX": ""})
+    assert "CACHE_KEYS" in run(bare, "sync", "--force", fails=True)
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ({"CACHE_STAGE": None}, "CACHE_STAGE must be"),
+        ({"CACHE_REDIS": None}, "needs CACHE_REDIS"),
+        ({"CACHE_REDIS": {"CACHE_TYPE": "SimpleCache"}}, "not a SimpleCache"),
+        ({"CACHE_REDIS": {"CACHE_KEY_PREFIX": "a"}}, "move CACHE_KEY_PREFIX out"),
+        ({"CACHE_OPTIONS": {}, "CACHE_REDIS_DB": 1}, "move CACHE_REDIS_DB into"),
+    ],
+)
+def test_invalid_settings_are_refused(describe, change, message):
+    with pytest.raises(ConfigError, match=message):
+        Site(describe("shadow") | change)

@@ -1,0 +1,143 @@
+"""Three hosts leave a real Redis and go back, while visitors check every answer."""
+
+from __future__ import annotations
+
+import signal
+from contextlib import ExitStack
+
+import pytest
+
+pytest.importorskip("django_redis")
+
+from tests.integrations.migration.fleet import ROOT, Fleet, connect
+
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(400)]
+
+FORWARD = ["shadow", "redis-first", "mesh-first", "meshcache"]
+BACK = ["mesh-first", "redis-first", "redis"]
+
+
+@pytest.fixture
+def fleet():
+    with ExitStack() as stack:
+        made = Fleet(stack)
+        yield made
+        print(made.log.read_text())
+
+
+def manage(worker, *arguments):
+    is_done, output = worker("manage", *arguments)
+    assert is_done, output
+    return output
+
+
+def start_site(fleet, stage):
+    workers = [fleet.start(host) for host in range(3)]
+    if stage != "redis":
+        connect(workers)
+    for worker in workers:
+        worker("enter", stage)
+    workers[0]("fill")
+    return workers
+
+
+@pytest.mark.parametrize(
+    "restarts", [False, pytest.param(True, marks=pytest.mark.release)]
+)
+def test_a_busy_site_goes_in_and_back_without_a_wrong_answer(fleet, restarts):
+    workers, stage = start_site(fleet, "redis"), "redis"
+    if not restarts:
+        connect(workers)
+    for worker in workers:
+        worker("start_visitors")
+
+    for step, following in enumerate(FORWARD + BACK):
+        if is_middle := {stage, following} == {"redis-first", "mesh-first"}:
+            manage(workers[0], "meshcache_sync")
+        if stage not in {"redis", "meshcache"}:
+            manage(workers[1], "meshcache_report", *["--back"] * (step > 3))
+        for host in range(3):
+            if restarts:  # The new process serves without waiting for its node.
+                workers[host].stop()
+                workers[host] = fleet.start(host)
+            workers[host]("enter", following)
+            workers[host]("start_visitors")
+            fleet.wait_for_orders(150 if is_middle else 30)
+        stage = following
+    for worker in workers:
+        worker("stop_visitors")
+
+    counts, prizes = fleet.read_notes("count"), fleet.read_notes("prize")
+    assert [] == fleet.read_notes("wrong") + fleet.read_notes("error")
+    assert [*range(1, len(counts) + 1)] == sorted(counts)
+    assert [*range(len(counts) // 4 + 1)] == sorted(prizes)
+    assert 0 == workers[0]("count_logouts")
+    assert "meshcache_sync" not in fleet.log.read_text()  # No mistake was reported.
+
+
+@pytest.mark.release
+def test_the_visitors_notice_if_the_mutex_is_removed(fleet, until):
+    workers = start_site(fleet, "redis-first")
+    workers[0]("enter", "mesh-first")
+    for worker in workers:
+        worker("remove_mutex")
+        worker("start_visitors")
+
+    until(lambda: len(counts := fleet.read_notes("count")) > len({*counts}), 60)
+
+
+@pytest.mark.release
+def test_sync_waits_out_a_killed_process_and_refuses_another_cluster(fleet):
+    workers = start_site(fleet, "redis-first")
+    old = fleet.start(0)
+    old("enter", "shadow")
+    manage(old, "meshcache_report", "--reset")
+    old("count_logouts")
+    assert "shadow is the stage of" in workers[0]("manage", "meshcache_sync")[1]
+    old.kill()
+    assert "300 equal" in manage(workers[0], "meshcache_sync")
+
+    apart = fleet.start(0, cluster="other", seeds="", bind="127.0.0.1:0")
+    apart("enter", "mesh-first")
+    is_done, output = apart("manage", "meshcache_sync", "--force")
+
+    assert not is_done
+    assert "not in one cluster" in output
+    assert 0 == workers[0]("count_logouts")
+
+
+@pytest.mark.release
+def test_sync_does_not_take_a_silent_host_for_missing_keys(fleet):
+    workers = [fleet.start(host, replicas=0, outage_timeout=0) for host in range(3)]
+    connect(workers)
+    workers[0]("enter", "mesh-first")
+    workers[0]("fill")
+    workers[1].send_signal(signal.SIGSTOP)
+
+    is_done, output = workers[0]("manage", "meshcache_sync", "--force")
+
+    assert not is_done
+    assert "PeerUnavailable" in output
+    workers[0]("enter", "redis")
+    assert 0 == workers[0]("count_logouts")
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(("hosts", "clears"), [(1, False), (1, True), (3, True)])
+def test_the_plain_way_back_leaves_nothing_for_a_second_attempt(fleet, hosts, clears):
+    def start():
+        workers = [fleet.start(host) for host in range(hosts)]
+        connect(workers, hosts)
+        workers[0]("enter", "meshcache")
+        return workers
+
+    workers = start()
+    workers[0]("fill")
+    if clears:
+        command = "meshcache clear --all"
+        assert f"`{command}`" in (ROOT / "docs/how-to/replace-redis.md").read_text()
+        assert 0 == fleet.start(0, command).wait(60)
+    for worker in workers:
+        worker.stop()
+
+    assert 300 * clears == start()[0]("count_logouts")
