@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from time import sleep
 from typing import Any, Final
@@ -14,13 +15,14 @@ import click
 
 from meshcache.clock import monotonic
 from meshcache.config import Config
+from meshcache.config.capacity import DefaultSize
 from meshcache.config.runtime_dir import is_secure, list_directories
 from meshcache.discovery.directory import Directory
 from meshcache.errors import ConfigError
 from meshcache.host.lingering import find_lingering
 from meshcache.nodes import Node, NodeState
+from meshcache.runtime.lifecycle import create_runner
 from meshcache.runtime.stores import store_path
-from meshcache.store.layout import count_segments
 
 _POLL_INTERVAL: Final = 0.02
 _MAX_NAMED_CLUSTERS: Final = 10
@@ -45,6 +47,7 @@ def create_node(settings: dict[str, Any], **overrides: Any) -> Node:
     ports = {"bind": str(bind), "data_port": 0, "redis": None, "memcached": None}
     merged: Any = settings | ports | overrides
     node = Node(**merged, near_entries=0)
+    node.make_runtime = partial(create_runner, is_passive=True)
     if node.state is NodeState.DISABLED:
         raise click.ClickException(
             "MESHCACHE_DISABLE is set, so this command cannot join a cluster; unset it"
@@ -140,11 +143,8 @@ def open_data(
     click.echo(
         "No running node was found; using this host's lingering store.", err=True
     )
-    # A node with other sizes than the application's would replace the store.
     limit = min(config.max_value_bytes, store.max_bytes)
-    while limit > 1 and count_segments(store.max_bytes, limit) < store.segments:
-        limit //= 2
-    sizes = {"max_bytes": store.max_bytes, "max_value_bytes": limit}
+    sizes = {"max_bytes": DefaultSize(store.max_bytes), "max_value_bytes": limit}
     alone = {"seeds": (), "directory": True, "host_lane": True, "observer": False}
     with create_node(settings | sizes | alone, linger=store.seconds_left) as node:
         yield node.wait_ready()

@@ -11,6 +11,12 @@ from meshcache.config.setting import SECONDS, count, seconds, setting, size
 MAX_OUTAGE_TIMEOUT: Final = 600
 
 
+class DefaultSize(int):
+    """The `max_bytes` of a process that has not set it, and so resizes no store."""
+
+    __slots__ = ()
+
+
 # A base class of `Config`; see `membership`.
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Capacity(Membership):
@@ -21,10 +27,11 @@ class Capacity(Membership):
     """
 
     max_bytes: int = size(
-        "64MB",
+        DefaultSize(64_000_000),
         "256KiB",
         "32GiB",
-        "The size of the store that all processes of this host share.",
+        "The size of the store that all processes of this host share. A process "
+        "that does not set it leaves the size of an existing store alone.",
         "The cluster's capacity is the sum over all hosts. Memory is used on demand. "
         "A number without a unit means bytes. Less than 2MB is rounded up to 2MB.",
     )

@@ -6,6 +6,7 @@ inject peers or values, so it is used only if it is private to this user.
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
 from collections.abc import Mapping
@@ -119,6 +120,15 @@ def _make_directory(path: Path, setting: str) -> None:
         raise ConfigError(
             f"{setting}={str(path.parent)!r}: there is no such directory; make it, "
             f"or set {setting}= to one that exists"
+        ) from None
+    except OSError as error:
+        if error.errno not in {errno.EACCES, errno.EPERM, errno.EROFS}:
+            raise
+        raise ConfigError(
+            f"user {os.geteuid()} cannot write to {path.parent} ({error.strerror}); "
+            f"make it writable, as with `chown {os.geteuid()} {path.parent}`, or set "
+            f"{setting}= to another directory. A new Docker volume gets the owner that "
+            "this directory has in the image"
         ) from None
 
 

@@ -168,7 +168,7 @@ def seconds(default: float, low: float, high: float, meaning: str, choose: str) 
 
 
 def size(
-    default: str | None,
+    default: str | int | None,
     low: str,
     high: str,
     meaning: str,

@@ -12,6 +12,7 @@ from typing import Final
 
 from meshcache.host.files import create, map_existing
 from meshcache.host.memory import allocate_private, make_reserver, read_free_memory
+from meshcache.host.seals import COHERENCE_FILE
 from meshcache.logs import Logger
 from meshcache.store.coherence.copies import SCORES_BYTES, CopyScores, CopySpace
 from meshcache.store.coherence.tables import COPIES_AT, CoherenceTables
@@ -19,7 +20,6 @@ from meshcache.store.layout import PAGE
 
 COPY_BYTES: Final = 32_000_000
 """The default of the setting `copy_bytes`."""
-FILE_NAME: Final = "coherence"
 MIN_SHARED_BYTES: Final = 1 << 20
 """With less shared memory than this to spare, each process keeps its own copies."""
 MAX_PRIVATE_BYTES: Final = 16_000_000
@@ -27,17 +27,18 @@ MAX_PRIVATE_BYTES: Final = 16_000_000
 _log = Logger("meshcache.store", defer=True)
 
 
-def _read_free_bytes(directory: Path) -> int:
+def read_free_bytes(directory: Path) -> int:
+    """Return what both the file system and the container can still give a store."""
     usage = os.statvfs(directory)
     return min(usage.f_bavail * usage.f_frsize, read_free_memory(directory))
 
 
 def create_coherence(directory: Path, copy_bytes: int, store_bytes: int) -> None:
     """Create an empty file, with as much for copies as a full store leaves free."""
-    path = directory / FILE_NAME
+    path = directory / COHERENCE_FILE
     path.unlink(missing_ok=True)
     used = sum(512 * file.stat().st_blocks for file in directory.iterdir())
-    spare = _read_free_bytes(directory) - max(store_bytes - used, 0) - COPIES_AT
+    spare = read_free_bytes(directory) - max(store_bytes - used, 0) - COPIES_AT
     size = min(copy_bytes, spare)
     if size < min(copy_bytes, MIN_SHARED_BYTES):
         size = 0
@@ -57,7 +58,7 @@ def open_coherence(
     if directory is None:
         tables = CoherenceTables(allocate_private(COPIES_AT), segments)
         return tables, _allocate_private_space(copy_bytes)
-    path = directory / FILE_NAME
+    path = directory / COHERENCE_FILE
     memory = map_existing(path)
     if len(memory) < COPIES_AT:
         raise ValueError("the store is damaged; stop its processes to replace it")
@@ -77,7 +78,7 @@ def open_coherence(
 
     def reserve_spare(start: int, end: int) -> bool:
         try:
-            spare = _read_free_bytes(directory) - count_unreserved()
+            spare = read_free_bytes(directory) - count_unreserved()
         except OSError:
             return False
         return end - start <= spare and reserve(start, end)

@@ -14,17 +14,19 @@ from mmap import mmap
 from pathlib import Path
 from typing import Final
 
-from meshcache.clock import monotonic
+from meshcache.clock import NEVER, monotonic
 from meshcache.config.runtime_dir import is_secure
+from meshcache.host import discards
 from meshcache.host.lingering import find_expiry
 from meshcache.host.locks import GATE, Locks
 from meshcache.host.memory import is_this_boot, map_file, read_free_memory, reserve
+from meshcache.host.seals import has_seal
 from meshcache.store.layout import PAGE, RELEASED_LAYOUTS, SharedHeader
 
 GATE_TIMEOUT: Final = 5.0
 """Seconds to wait while other processes enter or leave a store."""
 BUSY_GATE_TIMEOUT: Final = 120.0
-"""The same limit at startup, while a running process may be migrating a large store."""
+"""The same limit at startup, while a process may be copying or flushing a store."""
 
 _MODE: Final = stat.S_IRUSR | stat.S_IWUSR
 _OPEN: Final = os.O_RDWR | getattr(os, "O_NOFOLLOW", 0)
@@ -82,6 +84,7 @@ def acquire_gate(locks: Locks, busy_timeout: float = 0.0) -> bool:
     """Acquire the lock for entering and leaving a store; False on timeout.
 
     While the holder is running rather than paused, wait up to *busy_timeout* seconds.
+    One that waits for a disk, or is in another container, gets the time of a rebuild.
     """
     start = active = monotonic()
     while not locks.try_lock(GATE):
@@ -89,7 +92,10 @@ def acquire_gate(locks: Locks, busy_timeout: float = 0.0) -> bool:
         if now > active + GATE_TIMEOUT:
             return False
         is_late = active + GATE_TIMEOUT / 2 < now < start + busy_timeout
-        if is_late and locks.is_slow(GATE):
+        may_rebuild = is_late and now < start + 3 * GATE_TIMEOUT
+        if (is_late and locks.is_slow(GATE)) or (
+            may_rebuild and not locks.is_stopped(GATE)
+        ):
             active = now
         time.sleep(0.001)
     return True
@@ -126,12 +132,18 @@ def remove_if_unused(path: Path, now: float) -> bool:
             return False
         if not is_same_file(path / "locks", locks.fd):
             return False  # Already removed, and another process is creating the next.
+        reason = discards.DAMAGED
         with suppress(OSError, ValueError, TypeError, IndexError):
             words = memoryview(map_existing(path / "shared"))[:PAGE].cast("Q")
-            if is_this_boot(words[SharedHeader.BOOT]) and now <= find_expiry(
-                words, now
-            ):
+            is_whole = is_this_boot(words[SharedHeader.BOOT]) or has_seal(path)
+            if is_whole and now <= find_expiry(words, now):
                 return False
+            reason = discards.EXPIRED if is_whole else discards.UNSEALED
+        entries = discards.count_entries(path)
+        if now == NEVER:
+            discards.warn_of_discard(path, entries, "it is of another release")
+        elif not discards.leave_note(path, entries, reason):
+            discards.warn_of_discard(path, entries, reason)
         remove_store(path)
         return True
     finally:
@@ -151,4 +163,4 @@ def remove_other_layouts(path: Path) -> None:
             if other.stem == path.stem and is_other:
                 with suppress(OSError):
                     if is_secure(other):
-                        remove_if_unused(other, float("inf"))
+                        remove_if_unused(other, NEVER)

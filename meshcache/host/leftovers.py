@@ -15,6 +15,7 @@ from typing import Final
 
 from meshcache.clock import monotonic, time_ns, version_at
 from meshcache.hashing import PARTITIONS, key_hash, partition_of
+from meshcache.host.discards import count_entries, warn_of_discard
 from meshcache.host.files import remove_store
 from meshcache.host.migration import (
     DAMAGED,
@@ -64,6 +65,7 @@ def _absorb(store: Store, path: Path, folder: Path, open_store: OpenStore) -> No
     is_alone = ours.outbox.cursors.read().keys() <= {supersede(folder)}
     if is_alone and any(floor & INCOMPLETE for floor in store.shared.floors):
         return  # This host has yet to notice that the other has gone.
+    entries = count_entries(folder)
     try:
         if (old := convert(folder, open_store)) is None:
             return
@@ -72,6 +74,8 @@ def _absorb(store: Store, path: Path, folder: Path, open_store: OpenStore) -> No
         remove_store(folder)  # The mapped memory outlives the files.
     others = theirs.outbox.cursors.read().items()
     is_alone &= all(each.absent or host == store.shared.host for host, each in others)
+    if not is_alone:
+        warn_of_discard(folder, entries, "other hosts may have changed them since")
     for pause in _Merge(store, ours, old, theirs).run(entries=is_alone):
         time.sleep(pause)
 

@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 from meshcache.clock import read_wall_time
 from meshcache.config.runtime_dir import is_secure
 from meshcache.host.memory import is_this_boot
+from meshcache.host.seals import has_seal
 from meshcache.store.layout import LAYOUT, MAGIC, PAGE, RELEASED_LAYOUTS, SharedHeader
 
 _STATE, _PARENT, _FLAGS, _STARTED = 0, 1, 6, 19
@@ -29,7 +30,6 @@ class LingeringStore(NamedTuple):
     """The size of a store, and how much longer it is kept."""
 
     max_bytes: int
-    segments: int
     seconds_left: int
 
 
@@ -43,16 +43,8 @@ def find_lingering(path: Path) -> LingeringStore | None:
         left = int(find_expiry(words, now)) - int(now)
         was_alone = words[SharedHeader.OPENED] and words[SharedHeader.HOSTS] <= 1
         if left > 0 and was_alone:
-            segments = words[SharedHeader.SEGMENTS]  # 0 in layout 7.
-            return LingeringStore(words[SharedHeader.BYTES], segments, left)
+            return LingeringStore(words[SharedHeader.BYTES], left)
     return None
-
-
-def read_store_size(path: Path) -> int | None:
-    """Return the `max_bytes` of the store at *path*, unless it has expired."""
-    now = read_wall_time()
-    kept = (words for words in _read_headers(path) if find_expiry(words, now) > now)
-    return next((words[SharedHeader.BYTES] for words in kept), None)
 
 
 def _read_headers(path: Path) -> Iterator[memoryview[int]]:
@@ -64,7 +56,8 @@ def _read_headers(path: Path) -> Iterator[memoryview[int]]:
                 continue
             with (folder / "shared").open("rb") as file:
                 words = memoryview(file.read(PAGE)).cast("Q")
-            if words.nbytes == PAGE and is_this_boot(words[SharedHeader.BOOT]):
+            is_whole = is_this_boot(words[SharedHeader.BOOT]) or has_seal(folder)
+            if words.nbytes == PAGE and is_whole:
                 yield words
 
 
@@ -72,7 +65,8 @@ def find_expiry(words: memoryview[int], now: float) -> float:
     """Return the wall time until which the store with this shared header is kept."""
     used_at, linger = float(words[SharedHeader.LIVED]), words[SharedHeader.LINGER]
     server = words[SharedHeader.SERVER] if words[SharedHeader.MAGIC] == MAGIC else 0
-    if linger and server and server == _identify(server % 2**_PID_BITS):
+    is_watched = linger and server and is_this_boot(words[SharedHeader.BOOT])
+    if is_watched and server == _identify(server % 2**_PID_BITS):
         used_at = now
     return used_at + linger
 

@@ -28,6 +28,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from meshcache.clock import read_time_asleep
 from meshcache.config.runtime_dir import is_secure
+from meshcache.host.discards import count_entries, warn_of_discard
 from meshcache.host.files import (
     acquire_gate,
     create,
@@ -38,7 +39,6 @@ from meshcache.host.files import (
 )
 from meshcache.host.locks import SEGMENTS_AT
 from meshcache.host.memory import is_this_boot, make_reserver, read_boot_id
-from meshcache.logs import Logger
 from meshcache.store import layout as at
 from meshcache.store.accounts import Accounts
 from meshcache.store.index import Index
@@ -171,8 +171,6 @@ _OUTBOX_WORDS_9: Final = {
     Word.LAST_ID: range(12, 13),
 }
 
-_log = Logger("meshcache.store", defer=True)
-
 
 def list_earlier_stores(path: Path) -> list[Path]:
     """Return the stores that earlier releases have for the same cluster as *path*."""
@@ -204,14 +202,15 @@ def migrate(path: Path, open_store: OpenStore) -> bool:
     if (path / "shared").exists():
         return False
     for old in list_earlier_stores(path):
+        entries = count_entries(old)
         try:
             with lock_if_unused(old) as unused:
                 if unused and _move_store(old, path, open_store):
                     return True
+                if unused:
+                    warn_of_discard(old, entries, "they may have changed since")
         except DAMAGED as error:
-            _log.warning(
-                "could not migrate %s; starting with an empty store: %s", old, error
-            )
+            warn_of_discard(old, entries, f"it could not be migrated ({error})")
     return False
 
 

@@ -68,6 +68,7 @@ _log = Logger("meshcache.store", defer=True)
 def resize_if_needed(handle: StoreHandle) -> None:
     """Resize the store if its processes ask for another size."""
     manage_memory(handle)
+    handle.adopt_size()
     shared = handle.store.shared
     wanted = max(handle.processes(), default=0)
     if wanted in {0, shared.max_bytes} or not handle.path or not handle.locks:

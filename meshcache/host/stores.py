@@ -19,25 +19,27 @@ from __future__ import annotations
 import errno
 import os
 import random
+import sys
 import time
 from array import array
 from contextlib import suppress
+from enum import Flag, auto
 from mmap import mmap
 from pathlib import Path
 from threading import RLock
-from typing import Final, final
+from typing import Final, NamedTuple, final
 
 from meshcache import native
 from meshcache.clock import monotonic, read_wall_time, time_ns
 from meshcache.config.runtime_dir import ensure_private_path, is_secure
 from meshcache.errors import ConfigError
 from meshcache.forks import call_after_fork
+from meshcache.host import discards
 from meshcache.host.coherence import COPY_BYTES, create_coherence, open_coherence
 from meshcache.host.files import (
     BUSY_GATE_TIMEOUT,
     GATE_TIMEOUT,
     acquire_gate,
-    create,
     is_same_file,
     map_existing,
     open_locks,
@@ -45,36 +47,40 @@ from meshcache.host.files import (
     remove_other_layouts,
     remove_store,
 )
+from meshcache.host.founding import (
+    Size,
+    create_files,
+    discard_files,
+    draw_store_id,
+    reuse_files,
+)
 from meshcache.host.leftovers import absorb_leftovers
-from meshcache.host.lingering import find_expiry, identify_server
+from meshcache.host.lingering import identify_server
 from meshcache.host.locks import (
     GATE,
     PROCESSES_AT,
-    SEGMENTS_AT,
     SHARED,
     SUPPORTED,
     ByteLock,
     Locks,
 )
 from meshcache.host.memory import allocate_private, make_reserver, read_boot_id
-from meshcache.host.migration import migrate
+from meshcache.host.migration import list_earlier_stores, migrate
 from meshcache.host.recovery import map_recovery
+from meshcache.host.seals import write_seal
 from meshcache.host.wakeups import Sleepers, Waker
 from meshcache.logs import Logger
 from meshcache.store.changes import Clock
 from meshcache.store.coherence.readers import Readers
 from meshcache.store.coherence.tables import draw_number
+from meshcache.store.counters import Counted
 from meshcache.store.layout import (
     LAYOUT,
-    MAIN,
     PAGE,
     PROCESSES,
     ROW_WORDS,
     ROWS_AT,
     SEGMENTS,
-    SEGMENTS_MAX,
-    SMALL,
-    WATCHERS,
     Layout,
     Row,
     SharedHeader,
@@ -83,9 +89,12 @@ from meshcache.store.layout import (
 )
 from meshcache.store.maintenance import retire_dead
 from meshcache.store.record import Entry
-from meshcache.store.recovery.restart import can_restart, prepare_restart
+from meshcache.store.recovery.restart import (
+    can_outlast_reboot,
+    prepare_restart,
+    remove_queued_keys,
+)
 from meshcache.store.recovery.state import RecoveryState
-from meshcache.store.reservation import grow
 from meshcache.store.segment import Segment, format_segment
 from meshcache.store.shared import Shared
 from meshcache.store.store import Parts, Reserve, Store
@@ -123,6 +132,22 @@ class StoreUnavailable(Exception):
     """A shared store cannot be used. The message gives the reason and the remedy."""
 
 
+class Access(Flag):
+    """The states of a store in which a process opens it: in use, unused, or absent."""
+
+    JOIN = auto()
+    REUSE = auto()
+    CREATE = auto()
+    ANY = JOIN | REUSE | CREATE
+
+
+class _Request(NamedTuple):
+    access: Access
+    size: Size
+    greenlets: bool
+    copy_bytes: int
+
+
 @final
 class StoreHandle:
     """This process's handle on a store. Thread-safe.
@@ -132,6 +157,9 @@ class StoreHandle:
         founder: whether no other process used the store when this one opened it.
         path: the store's directory; None for a private store.
         locks: its lock file.
+        requires_size: whether this process asks for a size of its own.
+        min_linger: the application's `linger`, which an observer does not shorten.
+        may_be_on_disk: whether the last process seals the store for a reboot.
     """
 
     def __init__(
@@ -147,7 +175,9 @@ class StoreHandle:
     ) -> None:
         self.path: Final = path
         self.founder = True
-        self.users = 0
+        self.requires_size = True
+        self.may_be_on_disk = False
+        self.users = self.min_linger = 0
         self.locks = locks
         self._me = me
         self._waker = Waker()
@@ -172,6 +202,11 @@ class StoreHandle:
             coherence=self._coherence,
             copy_space=copy_space,
         )
+        self.entries_at_start: Final = self.count_entries()
+
+    def count_entries(self) -> int:
+        """Return how many entries the store has, with dead ones and backups."""
+        return sum(h[Words.COUNTERS + Counted.ENTRIES] for h in self.store.headers)
 
     def _count_unreserved(self) -> int:
         return self.store.count_unreserved()
@@ -264,6 +299,12 @@ class StoreHandle:
         pairs = zip(rows[::4], rows[1::4], strict=True)
         return [size for holder, size in pairs if holder and self._alive(holder)]
 
+    def adopt_size(self) -> None:
+        """Ask for the store's present size, if this process has none of its own."""
+        shared, at = self.store.shared, 4 * (self._me & 0xFFFF) + 1
+        if not self.requires_size and shared.processes[at]:
+            shared.processes[at] = shared.max_bytes
+
     def retire(self, epoch: int) -> bool:
         """Mark this process's node as shutting down; return whether it is the last."""
         if self.locks is None or self.store.closed:
@@ -293,7 +334,7 @@ class StoreHandle:
         """Record that this store is in use, and supersedes those of other layouts."""
         words = self.store.shared.words
         words[SharedHeader.LIVED] = int(read_wall_time())
-        words[SharedHeader.LINGER] = int(linger)
+        words[SharedHeader.LINGER] = max(int(linger), self.min_linger)
         retire_dead(self.store, monotonic())
         if self.path is not None:
             with _guard:
@@ -325,11 +366,32 @@ class StoreHandle:
             locks.free(PROCESSES_AT + slot)
             words = self.store.shared.words
             words[SharedHeader.LIVED] = int(read_wall_time())
-            last = gated and not words[SharedHeader.LINGER] and not locks.has_users()
+            last = gated and not locks.has_users()
             if last and is_same_file(path / "locks", locks.fd):
-                remove_store(path)
+                if not words[SharedHeader.LINGER]:
+                    remove_store(path)
+                elif self.may_be_on_disk:
+                    self._seal(path)
         finally:
             self.close()
+
+    def _seal(self, path: Path) -> None:
+        store = self.store
+        if store.is_locked_by_another_thread() or not discards.count_entries(path):
+            return
+        recovery = RecoveryState(store, map_recovery(store, path), monotonic())
+        if can_outlast_reboot(recovery):
+            try:
+                if sys.platform != "linux":  # There, fsync covers mapped pages.
+                    for memory in (self._shared, *self._memories):
+                        memory.flush()
+                write_seal(path)
+            except OSError as error:
+                _log.warning(
+                    "cannot flush the store %s, so a reboot would empty it: %s",
+                    path,
+                    error,
+                )
 
     def _await_changes(self) -> None:
         """Let changes in progress end, because closing the file unlocks them."""
@@ -380,7 +442,7 @@ def open_private_store(
     """
     layout = Layout.for_bytes(max_bytes)
     shared = allocate_private(shared_bytes(max_bytes))
-    Shared.format(shared, host=host or _new_id(), boot=1, max_bytes=max_bytes)
+    Shared.format(shared, host=host or draw_store_id(), boot=1, max_bytes=max_bytes)
     memories = [allocate_private(layout.total) for _ in range(SEGMENTS)]
     for memory in memories:
         format_segment(memory, layout, reserved=True)
@@ -395,7 +457,8 @@ def open_store(
     *,
     linger: float = 0.0,
     greenlets: bool = False,
-    make: bool = True,
+    access: Access = Access.ANY,
+    resize: bool = True,
     segments: int = SEGMENTS,
     copy_bytes: int = COPY_BYTES,
 ) -> StoreHandle:
@@ -406,7 +469,8 @@ def open_store(
         max_bytes: the size of a new store.
         linger: seconds to keep the store after its last process exits.
         greenlets: whether gevent has patched threading.
-        make: if False, fail unless another process is using the store.
+        access: in which states of the store this process opens it.
+        resize: whether an existing store gets that size too.
         segments: the number of segments of a new store.
         copy_bytes: the memory for copies of other hosts' entries.
 
@@ -415,6 +479,34 @@ def open_store(
     """
     path = path.with_name(f"{path.name}.{LAYOUT}")
     Layout.for_bytes(max_bytes, segments)  # Raises ConfigError for an impossible size.
+    _check_platform()
+    if Access.CREATE not in access and not (
+        is_secure(path) or list_earlier_stores(path)
+    ):
+        raise StoreUnavailable("no process is using this store")
+    with _guard:
+        handle = _handles.get(path)
+        if handle is not None and Access.JOIN not in access:
+            raise StoreUnavailable("another node is using this store")
+        if handle is None or not handle.is_current:
+            try:
+                size = Size(max_bytes, segments, resize)
+                handle = _enter(path, _Request(access, size, greenlets, copy_bytes))
+            except ConfigError as error:
+                raise StoreUnavailable(str(error)) from error
+            except (OSError, ValueError, OverflowError) as error:
+                raise StoreUnavailable(f"{path}: {_describe_error(error)}") from error
+            _handles[path] = handle
+            if Access.CREATE not in access:
+                handle.min_linger = handle.store.shared.words[SharedHeader.LINGER]
+            handle.record_heartbeat(linger)
+            if server := identify_server():
+                handle.store.shared.words[SharedHeader.SERVER] = server
+        handle.users += 1
+        return handle
+
+
+def _check_platform() -> None:
     if not SUPPORTED:
         raise StoreUnavailable("this system does not support fcntl record locks")
     if not native.can_share_memory():
@@ -426,37 +518,9 @@ def open_store(
         raise StoreUnavailable(
             "this system provides no boot id, which expiry times need"
         )
-    with _guard:
-        handle = _handles.get(path)
-        if handle is None or not handle.is_current:
-            try:
-                handle = _enter(
-                    path,
-                    segments if make else None,
-                    max_bytes,
-                    greenlets=greenlets,
-                    copy_bytes=copy_bytes,
-                )
-            except ConfigError as error:
-                raise StoreUnavailable(str(error)) from error
-            except (OSError, ValueError, OverflowError) as error:
-                raise StoreUnavailable(f"{path}: {_describe_error(error)}") from error
-            _handles[path] = handle
-            handle.record_heartbeat(linger)
-            if server := identify_server():
-                handle.store.shared.words[SharedHeader.SERVER] = server
-        handle.users += 1
-        return handle
 
 
-def _enter(
-    path: Path,
-    segments: int | None,
-    max_bytes: int,
-    *,
-    greenlets: bool,
-    copy_bytes: int,
-) -> StoreHandle:
+def _enter(path: Path, request: _Request) -> StoreHandle:
     end = monotonic() + GATE_TIMEOUT
     while monotonic() < end:
         try:
@@ -467,14 +531,9 @@ def _enter(
         try:
             gated = acquire_gate(locks, BUSY_GATE_TIMEOUT)
             if gated and is_same_file(path / "locks", locks.fd):
-                return _enter_gated(
-                    path,
-                    locks,
-                    segments,
-                    max_bytes,
-                    greenlets=greenlets,
-                    copy_bytes=copy_bytes,
-                )
+                handle = _enter_gated(path, locks, request)
+                locks.free(GATE)
+                return handle
         except BaseException:
             locks.close()
             raise
@@ -486,32 +545,56 @@ def _enter(
     )
 
 
-def _enter_gated(
-    path: Path,
-    locks: Locks,
-    segments: int | None,
-    max_bytes: int,
-    *,
-    greenlets: bool,
-    copy_bytes: int,
-) -> StoreHandle:
-    founder, is_reused = not locks.has_users(), False
-    if founder and segments is None:
+def _enter_gated(path: Path, locks: Locks, request: _Request) -> StoreHandle:
+    if locks.has_users():
+        if Access.JOIN not in request.access:
+            raise ValueError("other processes are using this store")
+        return _open_files(path, locks, request, founder=False)
+    if Access.REUSE not in request.access:
         raise ValueError("no process is using this store")
-    if founder and segments is not None:
-        migrated = migrate(path, _open_unshared)
-        is_reused = _revive(path, None if migrated else max_bytes, segments)
-        if not is_reused:
-            _create_files(path, segments, max_bytes)
-        create_coherence(path, copy_bytes, max_bytes)
+    try:
+        if (handle := _reuse(path, locks, request)) is not None:
+            return handle
+    finally:
+        discards.log_note(path)
+    if Access.CREATE not in request.access:
+        raise ValueError("this host has no store")
+    create_files(path, request.size)
+    return _open_files(path, locks, request, founder=True)
+
+
+def _reuse(path: Path, locks: Locks, request: _Request) -> StoreHandle | None:
+    """Open an unused store, or discard it: it would miss this process's deletes."""
+    migrate(path, _open_unshared)
+    if not reuse_files(path, request.size, _open_unshared):
+        return None
+    try:
+        handle = _open_files(path, locks, request, founder=True)
+    except (OSError, ValueError) as error:
+        discard_files(path, discards.count_entries(path), _describe_error(error))
+        return None
+    store, clock = handle.store, Clock(monotonic(), time_ns())
+    recovery = RecoveryState(store, map_recovery(store, path), clock.now)
+    remove_queued_keys(store, recovery)
+    prepare_restart(store.shared, recovery, clock)
+    return handle
+
+
+def _open_files(
+    path: Path, locks: Locks, request: _Request, *, founder: bool
+) -> StoreHandle:
     shared = map_existing(path / "shared")
     if not Shared.is_valid(shared, read_boot_id()):
         raise ValueError("the store is damaged; stop its processes to replace it")
     numbers = range(Shared(shared).words[SharedHeader.SEGMENTS])
     memories = [map_existing(path / str(number)) for number in numbers]
+    size, max_bytes = request.size, Shared(shared).max_bytes
+    if founder:
+        create_coherence(path, request.copy_bytes, max_bytes)
     slot = _claim_slot(locks)
     me = random.SystemRandom().getrandbits(47) + 1 << 16 | slot
-    row = array("Q", [me, max_bytes if segments else 0, 0, 0])
+    wanted = size.max_bytes if size.is_required else max_bytes
+    row = array("Q", [me, wanted if Access.CREATE in request.access else 0, 0, 0])
     Shared(shared).processes[4 * slot : 4 * slot + 4] = row
     handle = StoreHandle(
         shared,
@@ -519,15 +602,10 @@ def _enter_gated(
         path=path,
         locks=locks,
         me=me,
-        greenlets=greenlets,
-        copy_bytes=copy_bytes,
+        greenlets=request.greenlets,
+        copy_bytes=request.copy_bytes,
     )
-    handle.founder = founder
-    if is_reused:
-        store, clock = handle.store, Clock(monotonic(), time_ns())
-        recovery = RecoveryState(store, map_recovery(store, path), clock.now)
-        prepare_restart(store.shared, recovery, clock)
-    locks.free(GATE)
+    handle.founder, handle.requires_size = founder, size.is_required
     return handle
 
 
@@ -541,59 +619,11 @@ def _claim_slot(locks: Locks) -> int:
     )
 
 
-def _open_unshared(shared: mmap, memories: list[mmap]) -> Store:
+def _open_unshared(
+    shared: mmap, memories: list[mmap], path: Path | None = None
+) -> Store:
     """Open a store that no other process can reach."""
-    return StoreHandle(shared, memories).store
-
-
-def _revive(path: Path, max_bytes: int | None, segments: int) -> bool:
-    """Remove the processes from a lingering store; return False if it is unusable."""
-    try:
-        memory = map_existing(path / "shared")
-    except (OSError, ValueError):
-        return False
-    if not Shared.is_valid(memory, read_boot_id()):
-        return False
-    shared = Shared(memory)
-    words = shared.words
-    files = (path / str(number) for number in range(words[SharedHeader.SEGMENTS]))
-    fits = max_bytes in {None, shared.max_bytes} and all(map(Path.exists, files))
-    # More segments than wanted would be too small for the largest value.
-    fits &= words[SharedHeader.SEGMENTS] <= segments
-    now = read_wall_time()
-    if not fits or now > find_expiry(words, now) or not can_restart(shared):
-        return False
-    shared.processes[:] = array("Q", bytes(32 * PROCESSES))
-    shared.watchers[:] = array("Q", bytes(8 * WATCHERS))
-    words[SharedHeader.WATCHED] = 0
-    return True
-
-
-def _create_files(path: Path, segments: int, max_bytes: int) -> None:
-    """Create the files of an empty store, and reserve memory for their tables."""
-    for name in ("shared", *map(str, range(SEGMENTS_MAX))):
-        (path / name).unlink(missing_ok=True)
-    layout = Layout.for_bytes(max_bytes, segments)
-    for number in range(segments):
-        memory = create(path / str(number), layout.total, layout.tables_end)
-        format_segment(memory, layout, reserved=False, lock=SEGMENTS_AT + number)
-        words = memoryview(memory)[:PAGE].cast("Q")
-        take = make_reserver(memory, path / str(number))
-        if any(grow(words, ring, take) for ring in (SMALL, MAIN)):
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-    size = shared_bytes(max_bytes)
-    memory = create(path / "shared", size, size)
-    Shared.format(
-        memory,
-        host=_new_id(),
-        boot=read_boot_id(),
-        max_bytes=max_bytes,
-        segments=segments,
-    )
-
-
-def _new_id() -> int:
-    return random.SystemRandom().getrandbits(63) + 1
+    return StoreHandle(shared, memories, path=path).store
 
 
 def remove_idle_stores(user: Path, *, now: float | None = None) -> list[Path]:
@@ -606,6 +636,7 @@ def remove_idle_stores(user: Path, *, now: float | None = None) -> list[Path]:
     removed: list[Path] = []
     if not SUPPORTED or not user.is_dir():
         return removed
+    discards.remove_old_notes(user, read_wall_time())
     for path in sorted(user.iterdir()):
         with _guard:
             # Opening and closing our own lock file would release our locks.
@@ -623,7 +654,7 @@ def _describe_error(error: Exception) -> str:
     text = getattr(error, "strerror", None) or str(error)
     if number in _NO_SPACE:
         return (
-            f"not enough shared memory ({text}); add more, as with "
+            f"not enough shared memory or disk space ({text}); add more, as with "
             "`docker run --shm-size`, lower max_bytes, or set arena_dir="
         )
     return text

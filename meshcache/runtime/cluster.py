@@ -6,10 +6,11 @@ import os
 import random
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, Final, NamedTuple, final
+from typing import Any, Final, NamedTuple, Self, final
 
 from meshcache.clock import NEVER, monotonic
 from meshcache.config import Config
+from meshcache.config.config import copy_config
 from meshcache.config.runtime_dir import list_directories
 from meshcache.discovery.directory import Directories, NodeRecord
 from meshcache.engine.cluster.peers import Peer
@@ -48,10 +49,14 @@ LOADING_TIMEOUT: Final = 15.0
 
 WORKER_POLL_INTERVAL: Final = 0.1
 
+SIBLING_TIMEOUT: Final = 3.0
+"""Seconds that a lone host's readiness waits for a process that is out of reach."""
+
 UNREACHABLE_TIMEOUT: Final = 15.0
 """Seconds after which a process leaves a store whose other processes are unreachable.
 
-A handshake can take several seconds on a busy machine.
+That applies only beside other hosts. A handshake can take several seconds on a busy
+machine.
 """
 
 _log = Logger("meshcache.members")
@@ -65,11 +70,7 @@ class StoreChanged(NamedTuple):
 
 @final
 class ClusterRunner:
-    """The `Runner` of a cluster member, which constructing it starts. Thread-safe.
-
-    Raises:
-        ConfigError: the node could not listen or register. Nothing is left running.
-    """
+    """The `Runner` of a cluster member. Thread-safe."""
 
     # The I/O thread creates these.
     runtime: Runtime
@@ -96,23 +97,49 @@ class ClusterRunner:
         self._relieved = False
         self._siblings_seen_at = self._started_at = monotonic()
         self._clock = WallClock()
-        self._handle = open_host_store(config)
+        self._silent_since: dict[str, float] = {}
+        self._silent: frozenset[str] = frozenset()
+        self._has_met_member = False
+
+    # --- starting ----------------------------------------------------------------
+
+    def start(self, *, is_passive: bool = False) -> Self:
+        """Open the store and start the threads. An exception leaves nothing running.
+
+        Raises:
+            ConfigError: the node could not listen or register.
+        """
+        self._handle = handle = open_host_store(self._config, is_passive=is_passive)
         try:
-            self._clock.update(self._handle.store)
+            if (
+                self._config.observer
+                and handle.path
+                and handle.founder
+                and handle.users == 1
+            ):
+                # The application is stopped, so no other process can serve its keys.
+                self._config = copy_config(self._config, observer=False)
+            self._clock.update(handle.store)
+            self._first_write = self._find_last_write()
             self._discovery = DiscoveryThread(
-                config,
-                _directory(config),
+                self._config,
+                _directory(self._config),
                 self._report_addresses,
                 self._report_death,
                 self._maintain_store,
             )
             self._join = start_thread("io", self._run_io_thread)
             self._await_start()
-        except BaseException:
-            self._handle.leave()
+        except BaseException as error:
+            self._startup = error  # An I/O thread that is still starting sees this.
+            if hasattr(self, "_driver"):
+                self._driver.stop(CLOSE_TIMEOUT)
+            if hasattr(self, "_join"):
+                self._discovery.stop(CLOSE_TIMEOUT)
+                self._join(2 * CLOSE_TIMEOUT)
+            handle.leave()
             raise
-
-    # --- starting ----------------------------------------------------------------
+        return self
 
     def _await_start(self) -> None:
         if not self._starting.wait_for(lambda: self._started, START_TIMEOUT):
@@ -177,7 +204,7 @@ class ClusterRunner:
             self._engine,
             self._make_driver,
             connections=self._transport.connections,
-            find_siblings=lambda: self._discovery.siblings,
+            find_siblings=self._find_siblings,
             is_looking_up=lambda: self._discovery.is_looking_up,
         )
         self._transport.find_control_address = self._engine.find_control_address
@@ -257,21 +284,51 @@ class ClusterRunner:
         """Restart the node if it can no longer use its store."""
         handle, runtime = self._handle, self.runtime
         siblings = [m for m in runtime.members() if m.host_id == runtime.me.host_id]
-        if handle.founder or len(siblings) > 1 or len(handle.processes()) == 1:
+        is_lone = self._is_lone_host()
+        self._silent = self._find_silent() if is_lone else frozenset()
+        if (
+            is_lone
+            or handle.founder
+            or len(siblings) > 1
+            or len(handle.processes()) == 1
+        ):
             self._siblings_seen_at = monotonic()
         if monotonic() > self._siblings_seen_at + UNREACHABLE_TIMEOUT:
-            why = "the other processes that share the store of this host do not answer"
             self._request_restart(
-                f"{why}; restarting with a store of its own", alone=True
+                "the other processes that share the store of this host do not answer; "
+                "restarting with a store of its own. In a cluster of several hosts, "
+                "all processes need the same preset, seeds and network",
+                alone=True,
             )
         elif not handle.is_current:
             self._request_restart(
-                f"{handle.path} was removed; restarting with a new store"
+                f"{handle.path} was removed, with about {handle.count_entries()} "
+                "entries; restarting with a new store"
             )
         elif is_thorough and not self._transport.key.is_current():
             self._request_restart(
                 "the host's key has changed; restarting with the new key"
             )
+
+    def _is_lone_host(self) -> bool:
+        """Return whether the store has had no other host while this node was running.
+
+        Its processes then need no messages: all that they share is in the store.
+        """
+        since = self._started_at - UNREACHABLE_TIMEOUT
+        cursors = self.runtime.recovery.outbox.cursors.read().values()
+        return all(c.absent and (not c.met_at or c.lost_at < since) for c in cursors)
+
+    def _find_silent(self) -> frozenset[str]:
+        """Return the nodes on this store that stay out of reach, as in a container."""
+        now, known = monotonic(), self._silent_since
+        unmet = self._discovery.sharing - {m.address for m in self.runtime.members()}
+        self._silent_since = {address: known.get(address, now) for address in unmet}
+        return frozenset(a for a in unmet if now > known.get(a, now) + SIBLING_TIMEOUT)
+
+    def _find_siblings(self) -> frozenset[str] | None:
+        siblings = self._discovery.siblings
+        return siblings and siblings - self._silent
 
     def _request_restart(self, why: str, *, alone: bool = False) -> None:
         """Request a restart of the node, at most once."""
@@ -282,6 +339,7 @@ class ClusterRunner:
 
     def _handle_event(self, event: EventCallback) -> None:
         self.runtime.record_event(event)
+        self._has_met_member = self._has_met_member or len(self.runtime.members()) > 1
         if not self._discovery.has_met_host and not self.runtime.alone:
             self._discovery.has_met_host = True
             self._transport.expect_clients()
@@ -425,6 +483,8 @@ class ClusterRunner:
         end = monotonic() + timeout + CLOSE_TIMEOUT
         if self.runtime.recovery.outbox.has_undelivered and self._retire():
             self._hand_over_outbox(timeout)
+        else:
+            self._warn_of_unreached_seeds()
         left = max(0.0, end - CLOSE_TIMEOUT - monotonic())
         self._driver.stop(min(left, self.leave_timeout))
         self.runtime.close()
@@ -432,6 +492,25 @@ class ClusterRunner:
         ended = self._join(max(0.0, end - monotonic()))
         self._handle.leave()
         return ended and looking
+
+    def _find_last_write(self) -> int:
+        """Return the version of the store's latest write or invalidation."""
+        shared = self._handle.store.shared
+        return max(*shared.removed, shared.tag_version, shared.clear_version)
+
+    def _warn_of_unreached_seeds(self) -> None:
+        if (
+            not self._config.seeds
+            or self._has_met_member
+            or self._discovery.lists_only_me
+        ):
+            return
+        if self._find_last_write() > self._first_write:
+            _log.warning(
+                "This process has reached none of its seeds, so other hosts lack "
+                "its writes and invalidations. If they restart with their stores, they "
+                "can serve the old values: repeat the invalidations once they run."
+            )
 
     def _hand_over_outbox(self, timeout: float) -> None:
         ticket = SyncTicket(green=is_patched("threading"))

@@ -20,7 +20,6 @@ from meshcache.config.config import disabled, preset_values
 from meshcache.config.setting import Setting
 from meshcache.errors import ConfigError
 from meshcache.forks import watch_forks
-from meshcache.host.lingering import read_store_size
 from meshcache.logs import Logger
 from meshcache.redaction import hide_locals
 from meshcache.runtime.attached import Attached
@@ -33,7 +32,6 @@ from meshcache.runtime.servers import (
     warn_of_abrupt_stop,
     watch_server,
 )
-from meshcache.runtime.stores import store_path
 from meshcache.transport.threads import CooperativeLock, start_greenlet
 from meshcache.wire.messages import LoaderName
 
@@ -81,7 +79,7 @@ class _Default:
             if self.node is None:
                 made = self.create(settings)
                 early, self.provisional = self.provisional, None
-                if early is not None and early.config == made.config:
+                if early is not None and _is_same(early.config, made.config):
                     made = early
                 elif early is not None:
                     early.stop()
@@ -94,6 +92,11 @@ class _Default:
 
 
 _default: Final = _Default()
+
+
+def _is_same(first: Config, second: Config) -> bool:
+    """Compare settings. A size that is set differs from the same one by default."""
+    return first == second and type(first.max_bytes) is type(second.max_bytes)
 
 
 def set_node_class(kind: type[Node]) -> None:
@@ -149,10 +152,6 @@ def _start_unasked() -> None:
         found = _default.node
         if not _default.was_created:
             found = _default.create({})
-            # Another size would discard a store whose size the application will give.
-            size = read_store_size(store_path(found.config))
-            if size not in {None, found.config.max_bytes}:
-                return
             _default.provisional = found
             for loader in _default.loaders.values():
                 found.register(loader)

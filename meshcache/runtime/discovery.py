@@ -67,6 +67,8 @@ class DiscoveryThread:
         has_met_host: whether the node has ever known another host. Its owner sets it.
         siblings: the control addresses of this machine's other live nodes; None before
             the first scan. Any thread may read it.
+        sharing: those of them that use this node's store.
+        lists_only_me: whether the seeds name no other host.
     """
 
     def __init__(
@@ -87,12 +89,12 @@ class DiscoveryThread:
         self._port = config.bind_address.port
         self._has_names = not all(map(_is_numeric, config.seeds))
         self._has_function = any(map(callable, config.seeds))
-        self._lists_only_me = False
+        self.lists_only_me = False
         self.has_met_host = False
         self._answers: dict[int, list[str]] = {}
         self._known: dict[int, list[str]] = {}
         self.siblings: frozenset[str] | None = None
-        self._sharing: set[str] = set()
+        self.sharing: set[str] = set()
         self._me: Member | None = None
         self._registered = False
         self._looked_up_at = -NEVER
@@ -116,7 +118,7 @@ class DiscoveryThread:
     @property
     def is_in_doubt(self) -> bool:
         """Whether the seeds may soon name hosts that this one does not know of."""
-        is_sure = self.has_met_host or self._lists_only_me or not self._has_names
+        is_sure = self.has_met_host or self.lists_only_me or not self._has_names
         return not is_sure and monotonic() < self._began + STALE_ANSWER_TIMEOUT
 
     @property
@@ -202,7 +204,7 @@ class DiscoveryThread:
 
     def _report_addresses(self, siblings: set[str]) -> None:
         if siblings and self._seeds and self._last is None:
-            self._on_found(sorted(siblings), self._sharing)  # A lookup may be slow.
+            self._on_found(sorted(siblings), self.sharing)  # A lookup may be slow.
         if not self._has_function:
             self._resolve_seeds()
         elif not self._last and not self._first_lookup.acquire(timeout=self._interval):
@@ -211,7 +213,7 @@ class DiscoveryThread:
         addresses = siblings | self._list_seed_addresses()
         if (addresses, self.resolved) != self._last:
             self._last = addresses, self.resolved
-            self._on_found(sorted(addresses), self._sharing)
+            self._on_found(sorted(addresses), self.sharing)
 
     def _scan_directory(self) -> set[str]:
         if self._directory is None:
@@ -228,7 +230,7 @@ class DiscoveryThread:
             self._on_death(record)
         self._warn_of_protocol_1(scan.alive)
         store = 0 if self._me is None else self._me.store
-        self._sharing = {r.address for r in scan.alive if r.store == store}
+        self.sharing = {r.address for r in scan.alive if r.store == store}
         return {record.address for record in scan.alive}
 
     def _warn_of_protocol_1(self, records: Iterable[NodeRecord]) -> None:
@@ -257,7 +259,7 @@ class DiscoveryThread:
         found = {address for known in self._known.values() for address in known}
         mine = "" if self._me is None else self._me.address
         own = {mine, f"{mine.rpartition(':')[0]}:{self._port}"}
-        self._lists_only_me = self.resolved and bool(found) and found <= own
+        self.lists_only_me = self.resolved and bool(found) and found <= own
         return found
 
     def _resolve_seed(self, number: int, seed: Seed) -> None:

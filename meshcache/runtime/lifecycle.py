@@ -22,7 +22,6 @@ from meshcache.config import Config, Keywords, disabled
 from meshcache.config.config import copy_config
 from meshcache.engine.effects import Changed, MakeReport
 from meshcache.engine.ops import ReportMade
-from meshcache.errors import ConfigError
 from meshcache.forks import delay_forks, watch_forks
 from meshcache.host.cpu import CpuMonitor
 from meshcache.host.locks import SUPPORTED
@@ -83,6 +82,7 @@ def create_runner(
     on_event: Callable[[EventCallback | StoreChanged], None],
     *,
     lazy: bool = False,
+    is_passive: bool = False,
 ) -> Runner:
     """Start a cluster member, or a process-local node where there can be none."""
     if not SUPPORTED:
@@ -91,7 +91,7 @@ def create_runner(
     if describe_extension() == _EXTENSION_MISSING:
         _warn_once(_EXTENSION_MISSING)
     native.adopt_forks()
-    return ClusterRunner(config, on_event, lazy=lazy)
+    return ClusterRunner(config, on_event, lazy=lazy).start(is_passive=is_passive)
 
 
 def describe_extension() -> str | None:
@@ -277,24 +277,32 @@ class Lifecycle:
         self._is_leaving = False
         runner = self.make_runtime(config, self._handle_event, lazy=lazy)
         runtime = runner.runtime
+        try:
+            self._adopt_runner(runner)
+        except BaseException:  # A port is taken, or the caller was interrupted.
+            _running.discard(self)
+            self._gateways.stop(0.0)
+            self._detach_runner()
+            self._rebind()
+            runner.stop(LEAVE_TIMEOUT)
+            raise
+        is_late = lazy and not self.starts_with_worker and runtime.handle.founder
+        if is_late and config.seeds:
+            warn_of_late_start()
+
+    def _adopt_runner(self, runner: Runner) -> None:
+        runtime = runner.runtime
+        self._incidents.entries_at_start = runtime.handle.entries_at_start
         for loader in self._loaders.values():
             runtime.register(loader)
         self._publisher = TotalsPublisher(runtime.handle, self._take_sample)
         self._monitor = self.make_monitor(self, runtime) if self.make_monitor else None
         runner.on_housekeeping = self._do_housekeeping
         self._runner = runner
-        try:
-            if isinstance(runner, ClusterRunner):
-                self._gateways.open(self, self.config)
-        except ConfigError:
-            self._detach_runner()
-            runner.stop(0.0)
-            raise
+        if isinstance(runner, ClusterRunner):
+            self._gateways.open(self, self.config)
         _running.add(self)
         _stop_before_exit()
-        is_late = lazy and not self.starts_with_worker and runtime.handle.founder
-        if is_late and config.seeds:
-            warn_of_late_start()
 
     def _do_housekeeping(self) -> None:
         stop_with_uvicorn(

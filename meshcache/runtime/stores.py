@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import stat
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
@@ -14,9 +15,11 @@ from xxhash import xxh3_64_hexdigest
 
 from meshcache.clock import read_wall_time
 from meshcache.config import Config
+from meshcache.config.capacity import DefaultSize
 from meshcache.config.runtime_dir import directory_path, is_secure
 from meshcache.host.files import map_existing
 from meshcache.host.stores import (
+    Access,
     StoreHandle,
     StoreUnavailable,
     open_private_store,
@@ -78,13 +81,45 @@ def _shared_memory() -> str | None:
     return None
 
 
-def open_host_store(config: Config) -> StoreHandle:
-    """Attach to the host store, or fall back to a private one."""
+def _choose_access(config: Config, *, is_passive: bool) -> Access:
+    """Return when a node opens the host's store.
+
+    Any node opens an unused one, because that would otherwise miss its deletes.
+    """
+    if not (config.directory or config.seeds):
+        return Access(0)  # Nodes that can never meet must not share a store either.
+    if config.host_lane and not config.observer:
+        return Access.ANY
+    access = Access.JOIN if config.host_lane else Access(0)
+    return access if is_passive else access | Access.REUSE
+
+
+def _warn_of_other_users(folder: Path) -> None:
+    """Warn if a directory that is meant for one application has two users' stores."""
+    base = folder.parents[1]
+    with suppress(OSError):
+        others = {*base.glob("meshcache-[0-9]*")} - {folder.parent}
+        if others and not base.stat().st_mode & stat.S_ISVTX:
+            _log.warning(
+                "This process runs as user %d, so it does not share the cache in %s. "
+                "Run all processes and containers as one user, and remove the "
+                "directory of the other.",
+                os.geteuid(),
+                min(others),
+            )
+
+
+def open_host_store(config: Config, *, is_passive: bool = False) -> StoreHandle:
+    """Attach to the host store, or fall back to a private one.
+
+    An observer that *is_passive* leaves an unused store alone.
+    """
     greenlets = is_patched("time")
-    # Nodes that can never meet must not share a store either.
-    meets = config.directory or bool(config.seeds)
-    if config.host_lane and meets:
+    access = _choose_access(config, is_passive=is_passive)
+    is_guest = Access.CREATE not in access
+    if access:
         path = store_path(config)
+        _warn_of_other_users(path)
         for left in remove_idle_stores(path.parent, now=read_wall_time()):
             _log.info("removed an unused store: %s", left)
         try:
@@ -93,12 +128,13 @@ def open_host_store(config: Config) -> StoreHandle:
                 config.max_bytes,
                 linger=config.linger,
                 greenlets=greenlets,
-                make=not config.observer,
+                access=access,
+                resize=not is_guest and not isinstance(config.max_bytes, DefaultSize),
                 segments=count_segments(config.max_bytes, config.max_value_bytes),
                 copy_bytes=config.copy_bytes,
             )
         except StoreUnavailable as error:
-            if str(error) not in _logged_reasons and not config.observer:
+            if str(error) not in _logged_reasons and not is_guest:
                 _logged_reasons.add(str(error))
                 _log.warning(
                     "Shared memory is unavailable, so this process uses a private "
@@ -109,6 +145,7 @@ def open_host_store(config: Config) -> StoreHandle:
             if config.cluster == "default" and handle.path is not None:
                 register_project(handle.path, handle.store.shared.host)
             _record_secret(config, handle)
+            handle.may_be_on_disk = bool(config.arena_dir or config.runtime_dir)
             return handle
     return open_private_store(
         config.max_bytes, greenlets=greenlets, copy_bytes=config.copy_bytes

@@ -18,6 +18,7 @@ from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.host import files, memory
 from meshcache.host.stores import (
+    Access,
     StoreUnavailable,
     open_private_store,
     open_store,
@@ -262,9 +263,9 @@ def test_removed_store_is_replaced_by_a_new_one(path):
 @pytest.mark.slow
 def test_observer_opens_only_a_store_that_is_in_use(path):
     with pytest.raises(StoreUnavailable, match="no process is using"):
-        open_store(path, SIZE, make=False)
+        open_store(path, SIZE, access=Access.JOIN)
     with another(path):
-        open_store(path, SIZE, make=False).leave()
+        open_store(path, SIZE, access=Access.JOIN).leave()
 
 
 def test_full_file_system_raises_and_a_later_open_succeeds(path, monkeypatch):
@@ -439,7 +440,7 @@ def test_startup_waits_for_a_slow_migration_but_not_for_a_paused_process(
     print("ready", flush=True)
     end = time.monotonic() + 2
     while time.monotonic() < end:
-        {"pass" if is_running else "time.sleep(2)"}
+        {"pass" if is_running else "time.sleep(3)"}
     place.locks.free(GATE)
     """
     with another(path, body):

@@ -46,7 +46,7 @@ def io_threads():
 
 
 def test_the_first_node_creates_the_store_and_the_last_removes_it(config, tmp_path):
-    first, second = (ClusterRunner(config, lambda _: None) for _ in "ab")
+    first, second = (ClusterRunner(config, lambda _: None).start() for _ in "ab")
     assert 1 == len(stores(tmp_path))
 
     assert first.stop(1.0)
@@ -65,7 +65,7 @@ def test_a_failure_to_create_the_engine_leaks_nothing(config, tmp_path, monkeypa
 
     monkeypatch.setattr(runners, "Engine", broken)
     with pytest.raises(ZeroDivisionError):
-        ClusterRunner(config, lambda _: None)
+        ClusterRunner(config, lambda _: None).start()
 
     assert [1] == [len(files) for files in found]
     assert [] == stores(tmp_path)
@@ -84,7 +84,7 @@ def test_a_start_that_times_out_is_rolled_back(config, tmp_path, monkeypatch, un
     monkeypatch.setattr(runners, "Engine", slow)
     monkeypatch.setattr(runners, "START_TIMEOUT", 0.01)
     with pytest.raises(ConfigError, match="in time"):
-        ClusterRunner(config, lambda _: None)
+        ClusterRunner(config, lambda _: None).start()
     goes_on.set()
 
     until(lambda: not io_threads())

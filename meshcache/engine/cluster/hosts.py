@@ -113,6 +113,10 @@ class Hosts:
         if busy or not self._joining.is_finished() or self._probation.end_if_due():
             return
         hosts, known = self.weights(), self._ownership.hosts()
+        if context.config.observer and not hosts and self._store.shared.is_only_host:
+            # The workers have stopped, or are out of reach in another container.
+            self.current.emit()
+            return
         gone = {store for store in self._seen if store not in hosts}
         if context.count_waited(context.started_at) > UNSEEN_HOST_TIMEOUT:
             # A sibling may have listed a host that this node is about to meet.

@@ -34,7 +34,8 @@ _DISCARDS: Final = {
         "`meshcache doctor`"
     ),
     ("engine", "restarts_discarded"): (
-        "it restarted, and a host that may have invalidated them meanwhile is gone"
+        "it restarted with about {entries}, and a host that may have invalidated them "
+        "meanwhile is gone"
     ),
     ("engine", "backups_discarded"): (
         "their owner has died while this host's backups of them were behind"
@@ -59,6 +60,7 @@ class IncidentLog:
     """Watches the membership changes and counters of one node."""
 
     def __init__(self) -> None:
+        self.entries_at_start = 0
         self._owners: dict[NodeId, bytes] = {}
         self._counts: dict[str, int] = {}
         self._quiet_until: dict[str, float] = {}
@@ -160,7 +162,8 @@ class IncidentLog:
             self._counts[name] = count
             if count > previous:
                 if now >= self._quiet_until.get(name, now):
-                    _log.warning("this host discarded cached entries: %s", reason)
+                    why = reason.format(entries=self.entries_at_start)
+                    _log.warning("this host discarded cached entries: %s", why)
                 self._quiet_until[name] = now + _QUIET_SECONDS
 
     def _check_alone(self, engine: Mapping[str, int]) -> None:

@@ -10,15 +10,19 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from math import ceil
-from typing import Final
+from mmap import mmap
+from typing import Final, cast
 
 from meshcache.clock import NEVER, version_at
-from meshcache.hashing import PARTITIONS
+from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.store.changes import Clock
+from meshcache.store.entries import Entries
 from meshcache.store.layout import CLOSED, COPY, LEAVING_BIT, SharedHeader
 from meshcache.store.partitions import State, floor_of
+from meshcache.store.recovery.log import Progress
 from meshcache.store.recovery.state import RecoveryState
 from meshcache.store.shared import Role, Shared
+from meshcache.store.store import Store
 
 _UNKNOWN_STORE: Final = 2**64 - 1
 """The lost owner of a gap that no returning host can fill."""
@@ -34,6 +38,27 @@ def can_restart(shared: Shared) -> bool:
     if not shared.running_at_ms and not (shared.is_opened and shared.host_count <= 1):
         return False
     return shared.owns_partitions or min(shared.floors) < COPY
+
+
+def can_outlast_reboot(recovery: RecoveryState) -> bool:
+    """Return whether a store's entries are valid without its outbox and its history."""
+    outbox = recovery.outbox
+    has_met_host = any(each.met_at for each in outbox.cursors.read().values())
+    return not (has_met_host or outbox.has_pending or outbox.must_discard)
+
+
+def remove_queued_keys(store: Store, recovery: RecoveryState) -> None:
+    """Remove the keys of unconfirmed writes from a store that no other process uses.
+
+    The outbox deletes them too, but only after this host has begun to serve them.
+    """
+    memories = (header.obj for header in store.headers)
+    segments = [Entries(store.shared, cast("mmap", memory)) for memory in memories]
+    for logged in recovery.outbox.keys.read():
+        if logged.progress is Progress.PENDING:
+            hashed = key_hash(key := logged.record.name)
+            segments[hashed >> store.shift].remove(key, hashed)
+            segments[hashed >> store.shift].remove_variants(key, hashed)
 
 
 def prepare_restart(shared: Shared, recovery: RecoveryState, clock: Clock) -> None:

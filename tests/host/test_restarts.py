@@ -1,0 +1,408 @@
+"""A stopped host keeps the right entries, or says why it has none."""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from contextlib import suppress
+from itertools import count
+from uuid import uuid4
+
+import pytest
+
+from meshcache import Node, PeerUnavailable
+from meshcache.host import founding, memory, seals
+from meshcache.host.stores import remove_idle_stores
+from meshcache.runtime.stores import open_host_store
+
+pytestmark = pytest.mark.slow
+
+SESSIONS = {key: f"user {key}" for key in range(300)}
+PRICES = ["deleted", "tagged", "replaced"]
+
+
+class Machine:
+    """A directory on disk, and a boot id that the test can change."""
+
+    def __init__(self, folder, caplog):
+        self.disk, self.boot_id, self.caplog = folder / "disk", folder / "boot", caplog
+        self.disk.mkdir()
+        self.reboot()
+
+    def reboot(self):
+        self.boot_id.write_text(uuid4().hex)
+
+    def node(self, **settings):
+        return Node(**{"cluster": "shop", "runtime_dir": self.disk} | settings)
+
+    @property
+    def folder(self):
+        return next(self.disk.glob("*/shop*.11"))
+
+    def populate(self, **settings):
+        with self.node(**{"max_bytes": "8MB"} | settings) as node:
+            node.cache("sessions").set_many(SESSIONS, ttl=1000, tags=["all"])
+            prices = node.cache("prices")
+            for key in PRICES:
+                prices.set(key, "old", tags=[key])
+            node.cache("pages").set("cleared", "old")
+            prices.delete("deleted")
+            prices.invalidate_tags("tagged")
+            prices.set("replaced", "new", ttl=None)
+            node.cache("pages").clear()
+
+    def read(self, **settings):
+        """Start the application, and return its sessions. No old value may be back."""
+        with self.node(**settings) as node:
+            assert "old" not in node.cache("prices").get_many(PRICES).values()
+            assert "cleared" not in node.cache("pages")
+            self.size = node.stats()["store"]["max_bytes"]
+            return node.cache("sessions").get_many(SESSIONS)
+
+    def take_warnings(self):
+        found = [text for text in self.caplog.messages if text.startswith("Discarded")]
+        self.caplog.clear()
+        return found
+
+    def expect_discard(self, reason):
+        assert {} == self.read()
+        (warning,) = self.take_warnings()
+        assert "about 30" in warning
+        assert reason in warning
+
+
+@pytest.fixture
+def machine(tmp_path, monkeypatch, caplog):
+    monkeypatch.setenv("MESHCACHE_LINGER", "600")
+    made = Machine(tmp_path, caplog)
+    monkeypatch.setattr(memory, "identify_kernel", made.boot_id.read_bytes)
+    return made
+
+
+@pytest.fixture(params=["resize", "reboot"])
+def change(request, machine):
+    """Return a function that brings a rebuild about, with the next start's settings."""
+    if request.param == "reboot":
+        return lambda: machine.reboot() or {}
+    return lambda: {"max_bytes": "12MB"}
+
+
+def move_clock(monkeypatch, seconds):
+    monkeypatch.setattr(founding, "read_wall_time", lambda: time.time() + seconds)
+
+
+def test_each_size_keeps_the_entries_and_no_size_changes_nothing(machine):
+    machine.populate()
+    for size in (300_000_000, 64_000_000, 2_000_000):
+        assert machine.read(max_bytes=size, max_value_bytes="1MB") == SESSIONS
+        assert (SESSIONS, size) == (machine.read(), machine.size)
+    assert [] == machine.take_warnings()
+
+
+def test_tags_counters_and_locks_work_after_a_rebuild(machine, change):
+    machine.populate()
+    with machine.node() as node:
+        node.cache("c").incr("visits", 41)
+        assert (lock := node.cache("c").lock("job", ttl=500)).acquire()
+
+    with machine.node(**change()) as node:
+        cache, sessions = node.cache("c"), node.cache("sessions")
+        assert 42 == cache.incr("visits")
+        assert not cache.lock("job").acquire(blocking=False)
+        with cache.lock("next") as later:
+            assert lock.token < later.token
+        for number in range(3000):
+            cache.invalidate_tags(f"other {number}")
+        assert sessions.get_many(SESSIONS) == SESSIONS
+        sessions.invalidate_tags("all")
+        assert {} == sessions.get_many(SESSIONS)
+
+
+def test_a_full_store_loses_at_most_a_tenth_that_is_not_read(machine, change):
+    with machine.node(max_bytes="8MB", near_entries=0) as node:
+        node.cache("sessions").set_many(SESSIONS)
+        for first in range(0, 12_000, 500):
+            node.cache("c").set_many(
+                dict.fromkeys(range(first, first + 500), bytes(900))
+            )
+            assert node.cache("sessions").get_many(SESSIONS) == SESSIONS
+        stored = node.stats()["caches"]["c"]["entries"]
+
+    with machine.node(**change()) as node:
+        assert node.cache("sessions").get_many(SESSIONS) == SESSIONS
+        assert 0.9 * stored <= len(node.cache("c").get_many(range(12_000))) <= stored
+
+
+def test_a_smaller_store_keeps_reserved_entries_and_counts_the_rest(
+    machine, monkeypatch
+):
+    monkeypatch.setattr("meshcache.store.reserves._declared", {})
+    with machine.node(max_bytes="16MB") as node:
+        node.cache("sessions", reserve="1MB").set_many(SESSIONS)
+        node.cache("c").set_many(dict.fromkeys(range(9000), bytes(900)))
+
+    with machine.node(max_bytes="4MB") as node:
+        assert node.cache("sessions").get_many(SESSIONS) == SESSIONS
+        kept = len(node.cache("c").get_many(range(9000)))
+
+    assert 2000 < kept
+    (warning,) = machine.take_warnings()
+    assert f"about {9000 - kept} entries" in warning
+
+
+def test_a_crashed_member_of_a_cluster_restarts_with_another_size(
+    machine, tmp_path, until
+):
+    secret = {"secret": "s" * 20, "max_bytes": "16MB"}
+    with machine.node(runtime_dir=tmp_path, **secret) as other:
+        settings = secret | {"seeds": other.me.address}
+        first = machine.node(**settings).wait_ready(1, 30)
+        until(lambda: first.settled)
+        other.cache("sessions").set_many(SESSIONS)
+        first._detach_runner().stop(1)  # It leaves without a handover.
+        first.stop()
+        other.cache("sessions").delete_many(range(100))
+
+        found = machine.read(**settings | {"max_bytes": "48MB"})
+
+    assert {key: SESSIONS[key] for key in range(100, 300)} == found
+
+
+def test_ttls_count_the_time_of_a_reboot(machine, monkeypatch):
+    machine.populate()
+    with machine.node() as node:
+        node.cache("c").set("short", 1, ttl=200)
+        ttl = node.cache("sessions").get_entry(1).ttl
+    machine.reboot()
+    move_clock(monkeypatch, 300)
+
+    with machine.node() as node:
+        assert "short" not in node.cache("c")
+        assert 300 < ttl - node.cache("sessions").get_entry(1).ttl < 330
+        assert node.cache("prices").get_entry("replaced").ttl is None
+    machine.reboot()
+    assert machine.read() == SESSIONS
+    assert [] == machine.take_warnings()
+
+
+@pytest.mark.parametrize(("seconds", "reason"), [(700, "linger"), (-60, "gone back")])
+def test_a_reboot_that_is_long_or_sets_the_clock_back_discards(
+    machine, monkeypatch, seconds, reason
+):
+    machine.populate()
+    machine.reboot()
+    move_clock(monkeypatch, seconds)
+
+    machine.expect_discard(reason)
+
+
+def test_a_power_cut_discards_a_store_that_was_sealed_earlier(machine):
+    machine.populate()
+    pages = {p: p.read_bytes() for p in machine.folder.glob("[0-9s]*")}
+    with machine.node() as node:
+        node.cache("sessions").delete(1)
+        node._runtime.handle.may_be_on_disk = False
+    for path, data in pages.items():  # No changed page has reached the disk.
+        path.write_bytes(data)
+    machine.reboot()
+
+    machine.expect_discard("rebooted")
+
+
+def test_a_seal_does_not_cover_later_changes(machine):
+    machine.populate()
+    seal = (machine.folder / seals.COHERENCE_FILE).read_bytes()
+    with machine.node() as node:
+        node.cache("sessions").delete(1)
+    (machine.folder / seals.COHERENCE_FILE).write_bytes(seal)
+    machine.reboot()
+
+    machine.expect_discard("have changed")
+
+
+def test_a_host_that_has_met_another_starts_empty_after_a_reboot(machine):
+    machine.populate()
+    with machine.node() as node, machine.node(host_lane=False) as other:
+        other.wait_ready(1, 30), node.wait_ready(1, 30)
+    machine.reboot()
+
+    assert {} == machine.read()
+
+
+@pytest.mark.parametrize("name", ["shared", "2"])
+def test_a_truncated_store_is_discarded(machine, name):
+    machine.populate()
+    os.truncate(machine.folder / name, 8192)
+
+    machine.expect_discard("damaged")
+
+
+def test_a_store_that_another_cluster_has_removed_is_reported_to_its_own(machine):
+    machine.populate()
+    assert remove_idle_stores(machine.folder.parent, now=time.time() + 700)
+    assert [] == machine.take_warnings()
+
+    machine.expect_discard("linger")
+
+
+def test_a_rebuild_ends_on_time(machine, monkeypatch):
+    machine.populate()
+    machine.reboot()
+    monkeypatch.setattr(founding, "REBUILD_SECONDS", 0)
+
+    machine.expect_discard("delayed the start")
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"observer": True, "max_bytes": "2MB", "linger": 0},
+        {"host_lane": False},
+        {"replicas": 1, "max_bytes": "20MB"},
+        {"observer": True, "seeds": "127.0.0.1:1", "request_timeout": 0.1},
+        {
+            "observer": True,
+            "seeds": [lambda: 1 / 0],
+            "request_timeout": 0.1,
+            "outage_timeout": 0,
+        },
+    ],
+    ids=["observer", "private", "replicas", "refusing seed", "failing seed"],
+)
+def test_a_job_between_stop_and_start_deletes_for_good(machine, settings):
+    machine.populate()
+    with machine.node() as node:
+        for key in PRICES:
+            node.cache("prices").set(key, "old", tags=[key])
+        node.cache("pages").set("cleared", "old")
+
+    job = machine.node(**settings)
+    prices = job.cache("prices")
+    for write in (
+        lambda: prices.delete("deleted"),
+        lambda: prices.invalidate_tags("tagged"),
+        lambda: prices.set("replaced", "new"),
+        job.cache("pages").clear,
+    ):
+        with suppress(PeerUnavailable):
+            write()
+    job.stop(1)
+
+    assert machine.read() == SESSIONS
+
+
+def test_an_observer_that_outlives_the_workers_deletes_for_good(machine):
+    machine.populate()
+    with machine.node() as worker, machine.node(observer=True) as job:
+        job.wait_ready(1)
+        worker.cache("prices").set("deleted", "old")
+        worker.stop()
+        assert job.cache("prices").delete("deleted")
+
+    assert machine.read() == SESSIONS
+
+
+@pytest.mark.parametrize("method", ["get", "delete", "invalidate_tags"])
+def test_a_job_warns_if_its_invalidations_have_reached_no_seed(machine, caplog, method):
+    with machine.node(seeds="127.0.0.1:1", request_timeout=0.2) as job:
+        getattr(job.wait_ready().cache("prices"), method)("tea")
+
+    assert (method != "get") == ("none of its seeds" in caplog.text)
+
+
+def run_until_line(call, number):
+    """Fork, and kill the child at its nth new line; return whether it got that far."""
+    files, seen = {founding.__file__, seals.__file__}, set()
+
+    def trace(frame, _event, _argument):
+        if frame.f_code.co_filename not in files:
+            return None
+        seen.add((frame.f_code, frame.f_lineno))
+        if len(seen) == number:
+            os.kill(os.getpid(), signal.SIGKILL)
+        return trace
+
+    if not (pid := os.fork()):
+        try:
+            sys.settrace(trace)
+            call()
+            os._exit(0)
+        finally:
+            os._exit(1)
+    code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+    assert code in {0, -signal.SIGKILL}
+    return bool(code)
+
+
+@pytest.mark.processes
+@pytest.mark.timeout(900)
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+@pytest.mark.parametrize("stride", [29, pytest.param(1, marks=pytest.mark.release)])
+def test_a_kill_at_each_step_leaves_all_entries_or_none(machine, change, stride):
+    machine.populate()
+    saved = shutil.copytree(machine.disk, machine.disk.with_name("saved"))
+    outcomes = set()
+    for number in count(1, stride):
+        shutil.rmtree(machine.disk)
+        shutil.copytree(saved, machine.disk)
+        config = machine.node(**change()).config
+        was_killed = run_until_line(lambda c=config: open_host_store(c).leave(), number)
+
+        found = machine.read(**change())
+
+        assert (found, len(machine.take_warnings())) in ((SESSIONS, 0), ({}, 1)), number
+        outcomes.add(bool(found))
+        if not was_killed:
+            break
+    assert found
+    assert {True, False} == outcomes
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    "free",
+    [0, *(pytest.param(n << 18, marks=pytest.mark.release) for n in (1, 4, 8, 16))],
+)
+def test_a_full_disk_revives_nothing(machine, change, free):
+    mount = ["mount", "-t", "tmpfs", "-o", "size=20m", "tmpfs", machine.disk]
+    if subprocess.run(mount, capture_output=True, check=False).returncode:
+        pytest.skip("needs the right to mount a file system")
+    try:
+        machine.populate()
+        filler = machine.disk / "filler"
+        filler.write_bytes(bytes(shutil.disk_usage(machine.disk).free - free))
+        with machine.node(**change()) as node:
+            node.cache("sessions").delete(0)
+        filler.unlink()
+
+        found = machine.read()
+
+        assert 0 not in found
+        assert found.items() <= SESSIONS.items()
+        assert len(found) == len(SESSIONS) - 1 or machine.take_warnings()
+    finally:
+        subprocess.run(["umount", "--lazy", machine.disk], check=True)
+
+
+def test_a_volume_that_cannot_be_written_is_named_with_the_remedy(
+    machine, monkeypatch, caplog
+):
+    def refuse(*_):
+        raise PermissionError(errno.EACCES, "Permission denied")
+
+    monkeypatch.setattr(os, "mkdir", refuse)
+    machine.read()
+
+    assert f"`chown {os.geteuid()} {machine.disk}`" in caplog.text
+
+
+def test_a_second_user_of_a_volume_is_warned(machine, caplog):
+    (machine.disk / f"meshcache-{os.geteuid() + 1}").mkdir()
+    machine.read()
+
+    assert "does not share the cache" in caplog.text
