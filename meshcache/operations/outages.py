@@ -18,6 +18,7 @@ from meshcache.logs import Logger
 from meshcache.operations.region import Region
 from meshcache.operations.steps import Steps, WaitForTurn
 from meshcache.operations.timing import Subject
+from meshcache.runtime.detached import record_silence
 from meshcache.runtime.retries import RetryQueue
 from meshcache.runtime.runtime import Outage, Runtime
 
@@ -119,7 +120,12 @@ class OutageWait:
             yield from self._turns.wait((hosts, self._timeout), RETRY_DELAY, end)
         else:
             self._turns.leave()
+        record_silence()
         return self._has_waited
+
+    def leave(self) -> None:
+        """Stop waiting, without having had an answer."""
+        self._turns.leave()
 
     def record_success(self) -> None:
         """End the outage, if the call has had its answer after a `pause`."""
@@ -156,6 +162,7 @@ def wait_until_caught_up(
             yield from turns.wait(("catching up", timeout), LocalDelay(delay), end)
     finally:
         turns.leave()
+        record_silence()
     return True
 
 
@@ -185,8 +192,8 @@ def await_cluster(region: Region, runtime: Runtime) -> Steps[None]:
     """
     if region.lenient or not runtime.awaits_seeds:
         return
-    now, grace = monotonic(), 2 * runtime.config.request_timeout
-    end, limit = now + grace, now + FOUNDING_TIMEOUT + grace
+    started, grace = monotonic(), 2 * runtime.config.request_timeout
+    end, limit = started + grace, started + FOUNDING_TIMEOUT + grace
     turns = Turns()
     while not runtime.settled and not runtime.closed:
         now = monotonic()
@@ -196,3 +203,5 @@ def await_cluster(region: Region, runtime: Runtime) -> Steps[None]:
             break
         yield from turns.wait("joining", CLUSTER_DELAY, end)
     turns.leave()
+    if monotonic() > started + runtime.config.request_timeout:
+        record_silence()

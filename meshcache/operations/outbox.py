@@ -12,6 +12,7 @@ from meshcache.hashing import key_hash, list_caches, partition_of
 from meshcache.model import host_id_of
 from meshcache.operations.steps import Steps
 from meshcache.results import ReadResult, Unreached
+from meshcache.runtime.detached import is_dropping
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.changes import DONE, Clock, WriteResult
 from meshcache.store.recovery.log import Progress, record_size
@@ -62,9 +63,15 @@ def watch_outbox(
     return find_doubtful
 
 
+def is_dropped(verb: Verb, item: Item) -> bool:
+    """Return whether an item must be neither sent nor queued; see `shielding`."""
+    return is_dropping() and not _removes(verb, item)
+
+
 def _supersedes(verb: Verb, item: Item) -> bool:
     """Return whether a write makes the old value stale, whatever that value is."""
-    return item.when == When.ANYTHING and (verb is Verb.SET or _removes(verb, item))
+    is_set = verb is Verb.SET and not is_dropping()
+    return item.when == When.ANYTHING and (is_set or _removes(verb, item))
 
 
 def _removes(verb: Verb, item: Item) -> bool:

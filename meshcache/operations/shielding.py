@@ -6,6 +6,13 @@ the write: a thread, or a greenlet under gevent, goes on from the same step. It 
 the replies to the requests that were sent, so nothing is executed twice. Any other step
 is simply repeated.
 
+Once a detached write has met a silent owner, it drops the items that store or extend a
+value (`outbox.is_dropped`), and goes on with its removals. Otherwise:
+
+    1. A request saves a session, and times out while the owner stalls.
+    2. The visitor logs out on another host, and that delete waits for the owner too.
+    3. The owner returns, confirms the delete, and then gets the save.
+
 The process's next write of the same key waits for a detached one, because the two can
 take different ways to the owner. If a write cannot be detached, its generator is
 closed, and that leaves it to the outbox.
@@ -27,7 +34,7 @@ from meshcache.operations.outages import get_outage_timeout
 from meshcache.operations.region import Region
 from meshcache.operations.steps import SendRequests, Step, Steps, arun, run
 from meshcache.operations.timing import Subject
-from meshcache.runtime.detached import DetachedWrite
+from meshcache.runtime.detached import DetachedWrite, record_silence
 from meshcache.runtime.runtime import Runtime
 from meshcache.transport.threads import is_patched
 from meshcache.wire.messages import Verb
@@ -135,9 +142,7 @@ def _finish(runtime: Runtime, write: DetachedWrite) -> Steps[None]:
     try:
         answer = yield Subject("write", write.cache)
         while True:
-            with write.lock:
-                step = write.steps.send(answer)
-            answer = yield step
+            answer = yield write.advance(answer)
     except (StopIteration, MeshCacheError):
         pass  # The outbox has whatever was not confirmed.
     except Exception:  # noqa: BLE001 - there is no caller to raise it to
@@ -169,9 +174,12 @@ def _await_writes(writes: list[DetachedWrite], timeout: float) -> Steps[None]:
     started = monotonic()
     while writes and (waited := monotonic() - started) < timeout:
         if writes[-1].is_done:
-            writes.pop()
+            if writes.pop().has_met_silence:
+                record_silence()
         else:
             yield min(max(waited / 2, MIN_POLL_DELAY), MAX_POLL_DELAY)
+    if writes:
+        record_silence()
 
 
 def _get_cache(region: Region) -> str:

@@ -38,6 +38,7 @@ from meshcache.operations.outbox import (
     abandon_writes,
     cancel_queued,
     find_queued,
+    is_dropped,
     list_failed,
     record_failures,
 )
@@ -64,6 +65,7 @@ from meshcache.operations.timing import Subject, time_call
 from meshcache.redaction import redact_key
 from meshcache.results import ExecutedWrite, Unreached
 from meshcache.runtime.client import Call
+from meshcache.runtime.detached import is_dropping, record_silence
 from meshcache.runtime.lifecycle import NodeState
 from meshcache.runtime.metrics.calls import SLOW_SECONDS
 from meshcache.runtime.runtime import Runtime
@@ -87,6 +89,7 @@ IndexedResult: TypeAlias = tuple[int, Item, WriteResult | Unreached]
 """A write's position in its batch, the write, and its result."""
 
 IN_DOUBT: Final = Unreached("", unknown=True)
+DROPPED: Final = Unreached("", unknown=False)
 
 
 def write(
@@ -215,6 +218,8 @@ def _write_here(
     region: Region, runtime: Runtime, verb: Verb, item: Item, hashed: int
 ) -> Steps[WriteResult | Unreached]:
     """Execute an item in this host's store; `NOT_OURS` if it must be tried again."""
+    if is_dropped(verb, item):
+        return DROPPED
     needs_witness = runtime.ownership.awaits_backups and not is_unconditional(
         verb, item
     )
@@ -229,6 +234,7 @@ def _write_here(
         clock = Clock(monotonic(), time_ns())
         return (yield from apply_write(runtime.store, verb, item, hashed, clock))
     except LockUnavailable:
+        record_silence()
         if runtime.store.closed:
             report_stopped(region, verb.name.lower())
         elif runtime.store.keeps_entries and not region.lenient:
@@ -333,6 +339,7 @@ def _repeat(
         abandon_writes(runtime, verb, [items[index] for index in left])
         raise
     wait.record_success()
+    record_silence()
     yield from record_failures(runtime, verb, items, results)
     return results
 
@@ -536,8 +543,9 @@ def _write_slice(  # noqa: PLR0917
                     Subject("write", region.name, verb=verb),
                     region.outage_timeout,
                 )
-            columns = keys, values, expires, now, time_ns()
-            outcomes = yield from runtime.store.write_many(*columns)
+            if not is_dropping():
+                columns = keys, values, expires, now, time_ns()
+                outcomes = yield from runtime.store.write_many(*columns)
         except BaseException:
             abandon_writes(runtime, Verb.DELETE, [Item(key, b"", 0) for key in keys])
             raise

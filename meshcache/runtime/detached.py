@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Coroutine, Generator, Iterable
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, final
 
@@ -36,6 +37,7 @@ class DetachedWrite:
         hashes: those of the keys whose next writes must wait for it.
         size: the bytes of its keys and values.
         is_increment: whether other increments may overtake it.
+        has_met_silence: whether it has waited in vain for an owner.
         lock: held while `steps` execute.
     """
 
@@ -45,7 +47,34 @@ class DetachedWrite:
     size: int
     is_increment: bool
     is_done: bool = False
+    has_met_silence: bool = False
     lock: CooperativeLock = field(default_factory=CooperativeLock)
+
+    def advance(self, answer: object) -> Any:
+        """Send `steps` the *answer* to their last step, and return the next."""
+        with self.lock:
+            token = _current.set(self)
+            try:
+                return self.steps.send(answer)
+            finally:
+                _current.reset(token)
+
+
+_current: Final[ContextVar[DetachedWrite | None]] = ContextVar(
+    "meshcache_detached", default=None
+)
+
+
+def record_silence() -> None:
+    """Record that the running call has waited in vain, if it is a detached one."""
+    if (write := _current.get()) is not None:
+        write.has_met_silence = True
+
+
+def is_dropping() -> bool:
+    """Return whether the running call is detached, and must store nothing more."""
+    write = _current.get()
+    return write is not None and write.has_met_silence
 
 
 @final
