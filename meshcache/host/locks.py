@@ -70,22 +70,26 @@ class Locks:
 
     def is_taken(self, byte: int) -> bool:
         """Return whether another process has locked *byte*."""
-        if self.try_lock(byte):
+        try:
+            if is_free := self.try_lock(byte):
+                self.free(byte)
+        except BaseException:
             self.free(byte)
-            return False
-        return True
+            raise
+        return not is_free
 
     def is_slow(self, byte: int) -> bool:
         """Return whether the holder of *byte* is runnable, rather than paused.
 
         If no other process holds it, a thread of this one does, such as the compiled
-        request server. Only Linux provides this information.
+        request server. One that waits for a disk counts too, and so does one in another
+        container, whose state is hidden. Only Linux provides this information.
         """
-        pid = self.find_holder(byte)
+        if not (pid := self.find_holder(byte)):
+            return sys.platform.startswith("linux") and self.fd >= 0
         with suppress(OSError):
-            return pid is None or b"R" in map(
-                _read_state, Path(f"/proc/{pid}/task").iterdir()
-            )
+            threads = Path(f"/proc/{pid}/task").iterdir()
+            return not {b"R", b"D"}.isdisjoint(map(_read_state, threads))
         return False
 
     def is_stopped(self, byte: int) -> bool:
@@ -144,30 +148,38 @@ class ByteLock:
         mutex: excludes the threads of this process.
     """
 
-    __slots__ = ("_byte", "_locks", "holder", "mutex")
+    __slots__ = ("_byte", "_locks", "_owner", "holder", "mutex")
 
     def __init__(self, locks: Locks | None, byte: int) -> None:
         self._locks = locks
         self._byte = byte
         self.mutex = native.mutex()
-        self.holder = 0
+        self.holder = self._owner = 0
 
     def try_lock(self) -> bool:
-        """Acquire the lock if it is free."""
-        if not self.mutex.acquire(blocking=False):
+        """Acquire the lock if it is free; see `interrupts.call_locked`."""
+        me = get_ident()
+        (is_mine,) = map(self.mutex.acquire, (False,))
+        if not is_mine:
             return False
-        if self._locks is None or self._locks.try_lock(self._byte):
-            self.holder = get_ident()
-            return True
-        self.mutex.release()
+        self._owner = me
+        try:
+            if self._locks is None or self._locks.try_lock(self._byte):
+                self.holder = me
+                return True
+            self._owner = 0
+            self.mutex.release()
+        except BaseException:
+            self.free()
+            raise
         return False
 
     def free(self) -> None:
-        """Release the lock. Harmless if it is not held."""
-        if self.mutex.locked():
-            self.holder = 0
+        """Release the lock. Harmless if this thread does not hold it."""
+        if self._owner == get_ident():
             if self._locks is not None:
                 self._locks.free(self._byte)
+            self.holder = self._owner = 0
             self.mutex.release()
 
     def is_slow(self) -> bool:

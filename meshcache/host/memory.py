@@ -15,15 +15,20 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
-from typing import Final
+from typing import Final, final
 
 from xxhash import xxh3_64_intdigest
 
 from meshcache.host import cgroups
 from meshcache.logs import Logger
+from meshcache.store.store import Store
 
 _KEPT_FREE: Final = 10
 """The store leaves this fraction, 1/N, of a container's memory to the application."""
+
+_TIGHT_INTERVAL: Final = 1.0
+_AMPLE_INTERVAL: Final = 5.0
+"""Seconds between measurements of the free memory, by whether a full store fits."""
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 _PROCESS: Final = Path("/proc/self")
@@ -221,6 +226,33 @@ def read_free_memory(store: Path) -> int:
                 taken += max(0, _measure_store(store) - sizes["shmem"])
             least = min(least, limit - limit // _KEPT_FREE - max(0, taken))
     return max(0, least)
+
+
+@final
+class GrowthAllowance:
+    """Tells the compiled server how far it may grow the store in *folder* by itself.
+
+    That server cannot work out the container's limit, and Python may be stuck when it
+    needs memory. It gets half of what is free, since the application may grow too.
+    """
+
+    def __init__(self, store: Store, folder: Path | None) -> None:
+        self._store = store
+        self._folder = folder
+        self._segments = store.segments
+        self._due_at = 0.0
+
+    def renew(self, now: float) -> None:
+        """Measure the free memory again if that is due, or if the store was resized."""
+        store = self._store
+        if not self._folder or (
+            now < self._due_at and self._segments is store.segments
+        ):
+            return
+        self._segments, allowed = store.segments, read_free_memory(self._folder) // 2
+        store.allow_growth(allowed)
+        is_tight = allowed < store.count_unreserved()
+        self._due_at = now + (_TIGHT_INTERVAL if is_tight else _AMPLE_INTERVAL)
 
 
 def _measure_store(store: Path) -> int:

@@ -12,6 +12,7 @@ SOURCE: Final[str]
 class Segment:
     torn: int
     moved: bool
+    max_reserved: int
     def __new__(
         cls,
         shared: WriteableBuffer,
@@ -142,6 +143,7 @@ class Desk:
 
 def decoder(otherwise: _Function, support: tuple[object, ...], /) -> _Function: ...
 def packer(otherwise: _Function, support: tuple[object, ...], /) -> _Function: ...
+def cleanup(method: _Function, support: tuple[object, ...], /) -> _Function: ...
 def exchange(otherwise: _Function, support: tuple[object, ...], /) -> _Function: ...
 def near(
     otherwise: _Function, support: tuple[object, ...], takes_arguments: bool, /

@@ -1,6 +1,6 @@
 /* Set, touch, delete and incr with their conditions, as store/changes.py has them, under
  * one lock and without the GIL. Anything unusual is left to Python, unexecuted: programs,
- * compressed or malformed values, numbers beyond 64 bits, and keys with waiters. */
+ * compressed or malformed values, and numbers beyond 64 bits. */
 #ifndef MESHCACHE_CHANGES_H
 #define MESHCACHE_CHANGES_H
 
@@ -214,15 +214,15 @@ change_apply(change *self, segment *in)
     enum plan plan =
         is_blind || old_value_read(&old, in, of) ? change_plan(self, &old) : PLAN_PYTHON;
     if (plan == PLAN_WRITE) {
-        int64_t row = leases_find(&in->leases, of->hashed);
-        if ((row >= 0 && is_waited_for(row_at(&in->leases, row))) ||
-            (self->version = segment_change(
-                 in, of, self->deadline != 0 ? self->deadline : INFINITY)) < VERSION)
+        do
+            self->version = segment_change(in, of, self->deadline != 0 ? self->deadline : INFINITY);
+        while (segment_grow(in, self->version));
+        if (self->version < VERSION)
             plan = PLAN_PYTHON;
         else if (!is_blind && of->value)
             entries_set_rank(&in->entries, of, RANKS - 1);
     }
-    segment_unlock(in);
+    quiet_leave(in);
     self->has_stored = plan == PLAN_WRITE && of->value;
     if (!self->has_stored || self->verb == VERB_SET || of->valued > STORED_BYTES)
         self->stored = NULL;

@@ -104,19 +104,12 @@ shelf_notify_watchers(const shelf *from)
 {
     const entries *in = &segment_at(from->segments, 0)->entries;
     uint64_t *ports = in->generations - WATCHERS;
-    int sender = socket(AF_INET, SOCK_DGRAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0);
-    if (sender < 0)
-        return;
     __atomic_store_n(in->shared + SHARED_WATCHED, 0, __ATOMIC_SEQ_CST);
     for (int each = 0; each < WATCHERS; each++) {
         uint16_t port = (uint16_t)__atomic_exchange_n(ports + each, 0, __ATOMIC_SEQ_CST);
-        struct sockaddr_in to = {.sin_family = AF_INET,
-                                 .sin_port = htons(port),
-                                 .sin_addr = {htonl(INADDR_LOOPBACK)}};
         if (port)
-            sendto(sender, "", 0, 0, (const struct sockaddr *)&to, sizeof to);
+            wake_port(port);
     }
-    close(sender);
 }
 
 /* Queue a frame for Python, and wake it; 0 without memory. */

@@ -170,11 +170,12 @@ leg_parse(const leg *self, PyObject *parse)
 
 /* Consume the reply, and return the connection to the pool; 0 on an error. */
 static int
-leg_finish(const leg *self, const module_state *state)
+leg_finish(const leg *self, const module_state *state, PyObject *found)
 {
     queue_take(&((channel *)self->channel)->came, FRAME_HEAD + self->size);
     return !PyObject_SetAttr(self->part, NAME(state, in_flight), Py_None) &&
            !PyObject_SetAttr(self->part, NAME(state, is_idle), Py_True) &&
+           !PyObject_SetAttr(self->part, NAME(state, reply), found) &&
            !PyObject_SetAttr(self->part, NAME(state, is_answered), Py_True) &&
            !PyList_Append(self->idle, self->socket);
 }
@@ -193,7 +194,7 @@ legs_collect(const leg *legs, Py_ssize_t count, const module_state *state,
             Py_CLEAR(replies);
     }
     for (Py_ssize_t each = 0; replies && each < count; each++)
-        if (!leg_finish(legs + each, state))
+        if (!leg_finish(legs + each, state, PyTuple_GET_ITEM(replies, each)))
             Py_CLEAR(replies);
     return replies;
 }

@@ -1,11 +1,16 @@
-/* Changes of a segment that wake nobody: they need no GIL. For a key that somebody waits
- * for, or whose partition is not wholly here, nothing is done, and Python is to do it. */
+/* Changes of a segment that need no GIL. For a key whose partition is not wholly here,
+ * nothing is done, and Python is to do it. */
 #ifndef MESHCACHE_QUIET_H
 #define MESHCACHE_QUIET_H
 
+#include <sched.h>
 #include <time.h>
 
+#include "reservation.h"
 #include "segment.h"
+#include "wakeups.h"
+
+enum { QUIET_LOCK_TRIES = 20 };
 
 /* A lease as its row has it, and who of another host is to have it. */
 typedef struct {
@@ -26,10 +31,35 @@ wall_time(void)
     return (uint64_t)now.tv_sec * 1000000000 + (uint64_t)now.tv_nsec;
 }
 
+/* Take the lock, waiting for about as long as a sibling's write takes. */
+static int
+quiet_lock(segment *self)
+{
+    for (int tried = 1; !segment_enter(self); tried++) {
+        if (tried == QUIET_LOCK_TRIES)
+            return 0;
+        sched_yield();
+    }
+    return 1;
+}
+
+/* Free the lock, and wake the waiters of the one lease that a change can end. */
+static void
+quiet_leave(segment *self)
+{
+    woken ended = self->leases.ended ? self->leases.woken[0] : (woken){0};
+    self->leases.ended = 0;
+    segment_unlock(self);
+    if (ended.threads)
+        wake_threads(row_at(&self->leases, ended.row));
+    for (int each = 0; each < ended.ports; each++)
+        wake_port(ended.port[each]);
+}
+
 static int
 quiet_enter(segment *self, request *of)
 {
-    if (!segment_enter(self))
+    if (!quiet_lock(self))
         return 0;
     of->wall = wall_time();
     if (!(self->entries.floors[of->hashed >> PARTITION_SHIFT] & (LEAVING | ARRIVING)))
@@ -69,10 +99,13 @@ quiet_store(segment *self, request *of, const lease *by)
     const uint64_t *words = row_at(&self->leases, by->row);
     int stands = words[ROW_TOKEN] == by->token && words[ROW_BORN] == by->born &&
                  words[ROW_KEY] == (of->hashed ? of->hashed : 1);
-    uint64_t code = stands && !is_waited_for(words) ? segment_fill(self, of, by->born) : NOTHING;
+    uint64_t code;
+    do
+        code = stands ? segment_fill(self, of, by->born) : NOTHING;
+    while (segment_grow(self, code));
     if (code >= VERSION)
         leases_end(&self->leases, by->row);
-    segment_unlock(self);
+    quiet_leave(self);
     return code >= VERSION;
 }
 

@@ -501,12 +501,15 @@ reply_replica(const shelf *from, change *one)
                   : one->ttl_ms   ? of->now + (double)one->ttl_ms / 1000
                                   : 0.0;
     segment *in = segment_of(from->segments, of->hashed);
-    if (one->when < VERSION || (long long)of->valued > from->most_value || !segment_enter(in))
+    if (one->when < VERSION || (long long)of->valued > from->most_value || !quiet_lock(in))
         return 0;
     uint64_t floor = load(in->entries.floors + (of->hashed >> PARTITION_SHIFT));
-    uint64_t code = (floor & FLAGS) == (LEAVING | BACKUP)
-                        ? segment_merged(in, of, one->when, FROM_PEER, 0)
-                        : AWAY;
+    uint64_t code;
+    do
+        code = (floor & FLAGS) == (LEAVING | BACKUP)
+                   ? segment_merged(in, of, one->when, FROM_PEER, 0)
+                   : AWAY;
+    while (segment_grow(in, code));
     segment_unlock(in);
     return code == NOTHING || code >= VERSION;
 }

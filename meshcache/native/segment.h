@@ -33,6 +33,8 @@ typedef struct {
     int number;  /* Of the byte that is locked. */
     int busy;    /* Whether a thread of this process is in here. */
     int abandoned;
+    unsigned long holder;  /* The thread that has the lock from `enter`, or 0. */
+    uint64_t max_reserved; /* See reservation.h. */
 } segment;
 
 static inline uint64_t
@@ -861,12 +863,18 @@ segment_scrub(PyObject *object, PyObject *ignored)
 static PyObject *
 segment_take_lock(PyObject *self, PyObject *ignored)
 {
-    return PyBool_FromLong(segment_enter((segment *)self));
+    if (!segment_enter((segment *)self))
+        Py_RETURN_FALSE;
+    ((segment *)self)->holder = PyThread_get_thread_ident();
+    Py_RETURN_TRUE;
 }
 
 static PyObject *
 segment_free_lock(PyObject *self, PyObject *ignored)
 {
+    if (((segment *)self)->holder != PyThread_get_thread_ident())
+        Py_RETURN_NONE;
+    ((segment *)self)->holder = 0;
     if (segment_leave((segment *)self) < 0)
         return NULL;
     Py_RETURN_NONE;
@@ -1038,6 +1046,7 @@ static PyMethodDef segment_methods[] = {
 
 static PyMemberDef segment_members[] = {
     {"torn", T_PYSSIZET, offsetof(segment, torn), READONLY, NULL},
+    {"max_reserved", T_ULONGLONG, offsetof(segment, max_reserved), 0, NULL},
     {NULL, 0, 0, 0, NULL},
 };
 

@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from contextlib import nullcontext, suppress
 from typing import Final, NamedTuple, Self, final
 
+from meshcache import native
 from meshcache.clock import NEVER, ChosenDelay, monotonic, time_ns, version_at
 from meshcache.codec.values import codec
 from meshcache.errors import (
@@ -46,6 +47,9 @@ MAX_RETRY_DELAY: Final = 0.1
 class _Grant(NamedTuple):
     holder: bytes
     token: int
+    call: object = None
+    """Identifies the call that has acquired the lock, which ran on `thread`."""
+    thread: int = 0
 
 
 def make_lock_region(cache: Region, timeout: float | None = None) -> Region:
@@ -111,18 +115,28 @@ class Lock:
             blocking: whether to wait for the current holder.
             timeout: seconds to wait, or None for no limit. Defaults to the lock's.
         """
-        for delay in self._retry_delays(timeout if blocking else 0):
-            runtime = self._region.attached()
-            if run(runtime, self._try_acquire(runtime, delay)):
-                return True
+        call, delays = object(), self._retry_delays(timeout if blocking else 0)
+        try:
+            for delay in delays:
+                runtime = self._region.attached()
+                if run(runtime, self._try_acquire(runtime, delay, call)):
+                    return True
+        except BaseException:
+            self._undo_call(call)
+            raise
         return False
 
     async def aacquire(self, *, blocking: bool = True, timeout: Ttl = UNSET) -> bool:  # noqa: ASYNC109
         """Async version of `acquire`. A cancelled call leaves the lock free."""
-        for delay in self._retry_delays(timeout if blocking else 0):
-            runtime = self._region.attached()
-            if await arun(runtime, self._try_acquire(runtime, delay)):
-                return True
+        call, delays = object(), self._retry_delays(timeout if blocking else 0)
+        try:
+            for delay in delays:
+                runtime = self._region.attached()
+                if await arun(runtime, self._try_acquire(runtime, delay, call)):
+                    return True
+        except BaseException:
+            self._undo_call(call)
+            raise
         return False
 
     def extend(self, ttl: Ttl = UNSET) -> None:
@@ -147,13 +161,25 @@ class Lock:
         Raises:
             LockNotHeld: the lock was not acquired, has expired or was lost.
         """
-        runtime = self._region.attached()
-        run(runtime, self._release(runtime, force=force))
+        grant = self._grant
+        try:
+            runtime = self._region.attached()
+            run(runtime, self._release(runtime, force=force))
+        except BaseException as error:
+            if grant and not isinstance(error, MeshCacheError | GeneratorExit):
+                self._give_up(grant)
+            raise
 
     async def arelease(self, *, force: bool = False) -> None:
         """Async version of `release`."""
-        runtime = self._region.attached()
-        await arun(runtime, self._release(runtime, force=force))
+        grant = self._grant
+        try:
+            runtime = self._region.attached()
+            await arun(runtime, self._release(runtime, force=force))
+        except BaseException as error:
+            if grant and not isinstance(error, MeshCacheError | GeneratorExit):
+                self._give_up(grant)
+            raise
 
     def locked(self) -> bool:
         """Return whether any caller holds the lock; False if its host is down."""
@@ -185,14 +211,37 @@ class Lock:
             raise self._timeout_error()
         return self
 
+    def _undo_block(self) -> None:
+        if (grant := self._grant) and grant.thread == threading.get_ident():
+            self._give_up(grant)
+
+    @native.cleanup(_undo_block)
     def __exit__(self, kind: object, *_: object) -> None:
         # A failed release must not replace the exception that the body raised.
         with suppress(MeshCacheError) if kind else nullcontext():
             self.release()
 
     async def __aexit__(self, kind: object, *_: object) -> None:
-        with suppress(MeshCacheError) if kind else nullcontext():
-            await self.arelease()
+        grant = self._grant
+        try:
+            with suppress(MeshCacheError) if kind else nullcontext():
+                await self.arelease()
+        finally:
+            if grant and grant is self._grant:  # An interrupt came before the release.
+                self._give_up(grant)
+
+    def _undo_call(self, call: object) -> None:
+        if (grant := self._grant) and grant.call is call:
+            self._give_up(grant)
+
+    def _give_up(self, grant: _Grant) -> None:
+        """Release the lock in the background, for a caller that was interrupted."""
+        if self._grant is grant:
+            self._grant = None
+            self._in_use.release()
+        if runtime := self._region.attached():
+            item = self._make_item(runtime, When.SAME, grant.holder, 0)
+            undo_later(self._region, runtime, item)
 
     def _timeout_error(self) -> LockTimeout:
         return LockTimeout(
@@ -216,15 +265,18 @@ class Lock:
             yield min(left, random.uniform(delay / 2, delay))
             delay = min(2 * delay, MAX_RETRY_DELAY)
 
-    def _try_acquire(self, runtime: Runtime | None, delay: float) -> Steps[bool]:
+    def _try_acquire(
+        self, runtime: Runtime | None, delay: float, call: object
+    ) -> Steps[bool]:
         if delay:
             yield ChosenDelay(delay)
-        if not self._in_use.acquire(blocking=False):
-            return False
         holder, grant = os.urandom(16) if self._holder is None else self._holder, None
         started = monotonic()
+        (is_admitted,) = map(self._in_use.acquire, (False,))  # See `interrupts`.
+        if not is_admitted:
+            return False
         try:
-            self._grant = grant = yield from self._request_grant(runtime, holder)
+            self._grant = grant = yield from self._request_grant(runtime, holder, call)
         except PeerTimeout:  # The entry may have been written.
             assert runtime is not None
             with suppress(MeshCacheError):
@@ -248,14 +300,14 @@ class Lock:
         yield from write_one(region, runtime, Verb.DELETE, item)
 
     def _request_grant(
-        self, runtime: Runtime | None, holder: bytes
+        self, runtime: Runtime | None, holder: bytes, call: object
     ) -> Steps[_Grant | None]:
         add = self._write(runtime, Verb.SET, When.NOTHING, holder, self._ttl)
         if (result := (yield from add)).status is not Status.HIT:
             return None
-        if runtime is None:  # MESHCACHE_DISABLE is set.
-            return _Grant(holder, version_at(time_ns()))
-        return _Grant(holder, result.version)
+        # Without a runtime, MESHCACHE_DISABLE is set.
+        token = version_at(time_ns()) if runtime is None else result.version
+        return _Grant(holder, token, call, threading.get_ident())
 
     def _extend(self, runtime: Runtime | None, ttl: Ttl) -> Steps[None]:
         seconds = self._ttl if isinstance(ttl, Unset) else _check_ttl(ttl)

@@ -59,27 +59,29 @@ def shield(
     Each of the *items* starts with a full key and its value. Later writes of those keys
     wait for *steps*, which therefore must not begin such a write themselves.
     """
-    answer = None
-    while True:
-        try:
+    answer = step = None
+    try:
+        while True:
+            step = None
             step = steps.send(answer)
-        except StopIteration as done:
-            result: Result = done.value
-            return result
-        try:
             if type(step) is SendRequests:
                 for part in step.parts:
                     part.is_resumable = True
             answer = yield step
             if type(answer) is GeneratorType:  # A thread waits while it iterates.
                 answer = [*answer]
-        except GeneratorExit:
+    except StopIteration as done:
+        result: Result = done.value
+        return result
+    except BaseException as error:
+        if step is None:  # They have raised, or an interrupt has lost their next step.
+            steps.close()
+        elif isinstance(error, GeneratorExit):
             # The garbage collector may come so late that the value is outdated.
             resume(runtime, steps, step).close()
-            raise
-        except BaseException:
+        else:
             detach(region, runtime, resume(runtime, steps, step), verb, items)
-            raise
+        raise
 
 
 def resume(runtime: Runtime, steps: Steps[object], step: Step) -> Steps[None]:

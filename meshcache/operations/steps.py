@@ -144,6 +144,7 @@ def run(
         TypeError: a loader turned out to be asynchronous.
     """
     raised: BaseException | None = None
+    step = None
     try:
         step = next(steps)
         while True:
@@ -168,15 +169,34 @@ def run(
     except StopIteration as done:
         result: Result = done.value
         return result
-    except RuntimeError as error:
+    except BaseException as error:
+        _interrupt(steps, error)
+        _stop_reading(runtime, step)
         # A generator turns a loader's StopIteration into RuntimeError (PEP 479).
-        stop = error.__cause__
+        stop = error.__cause__ if isinstance(error, RuntimeError) else None
         if isinstance(stop, StopIteration) and error is not raised:
             raise stop from None
         raise
     finally:
         if timer is not None:
             timer.finish()
+
+
+def _interrupt(steps: Steps[object], error: BaseException) -> None:
+    """Let *steps* clean up now, if *error* was raised between two of them.
+
+    Its traceback would keep them suspended, with their leases.
+    """
+    if getattr(steps, "gi_suspended", False):
+        with suppress(type(error), StopIteration):
+            steps.throw(error)
+        steps.close()
+
+
+def _stop_reading(runtime: Runtime | None, step: Step | None) -> None:
+    """Give back the connections of the replies that a thread has yet to read."""
+    if type(step) is SendRequests and runtime is not None:
+        runtime.connections.stop_waiting(step.parts)
 
 
 def run_together(first: Steps[None], second: Steps[None]) -> Steps[None]:
@@ -225,8 +245,12 @@ def _run_step(runtime: Runtime | None, step: Step) -> Any:  # noqa: PLR0911
 
 
 def _call_loader(step: CallLoader) -> Any:
-    with step.scope:
-        value = step.loader()
+    try:
+        with step.scope:
+            value = step.loader()
+    except BaseException:
+        step.scope.abandon()
+        raise
     if hasattr(value, "__await__"):
         if iscoroutine(value):
             value.close()
@@ -292,6 +316,9 @@ async def arun(
     except StopIteration as done:
         result: Result = done.value
         return result
+    except BaseException as error:
+        _interrupt(steps, error)
+        raise
     finally:
         if timer is not None:
             timer.finish()
@@ -366,6 +393,7 @@ async def _acall_with_timeout(runtime: Runtime | None, step: CallLoader) -> Any:
             "needs more time",
         ) from None
     finally:
+        step.scope.abandon()
         if runtime is not None and work is not None:
             runtime.loops.end(work)
     if factor > 1 and monotonic() - started < step.timeout:

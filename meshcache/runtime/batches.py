@@ -70,9 +70,9 @@ class TagBatch:
     def end(self) -> None:
         """Wake the callers that wait."""
         self._is_closed = self.has_ended = True
-        while self._wakers:
-            with suppress(RuntimeError):  # Its event loop is closed.
-                self._wakers.pop()()
+        for wake in self._wakers:
+            with suppress(RuntimeError):  # It is awake, or its event loop is closed.
+                wake()
 
     def wait(self, until: float) -> None:
         """Block until the batch has ended, or until that time."""

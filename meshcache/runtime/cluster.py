@@ -20,6 +20,7 @@ from meshcache.engine.engine import Engine
 from meshcache.engine.ops import Closed, HandOverOutbox
 from meshcache.errors import ConfigError
 from meshcache.host.lingering import list_workers
+from meshcache.host.memory import GrowthAllowance
 from meshcache.host.recovery import map_recovery
 from meshcache.host.resize import has_cap, resize_if_needed
 from meshcache.logs import Logger, defer_logs
@@ -120,6 +121,8 @@ class ClusterRunner:
                 # The application is stopped, so no other process can serve its keys.
                 self._config = copy_config(self._config, observer=False)
             self._clock.update(handle.store)
+            self._allowance = GrowthAllowance(handle.store, handle.path)
+            self._allowance.renew(monotonic())
             self._first_write = self._find_last_write()
             self._discovery = DiscoveryThread(
                 self._config,
@@ -269,6 +272,7 @@ class ClusterRunner:
             handle.record_heartbeat(self._config.linger)
             resize_if_needed(handle)
         runtime.store.follow_resizes()
+        self._allowance.renew(monotonic())
         if self._clock.update(runtime.store):
             offset_ns = self._clock.offset_ns
             self._driver.post(lambda engine, _now: engine.set_wall_offset(offset_ns))

@@ -8,13 +8,17 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from threading import Condition
 from typing import TYPE_CHECKING, Final, TypeAlias, final
 
 from meshcache.clock import monotonic
 from meshcache.engine.ops import Closed, Outcome
 from meshcache.logs import Logger
-from meshcache.transport.threads import allocate_lock, await_lock, is_patched
+from meshcache.transport.threads import (
+    SafeCondition,
+    allocate_lock,
+    await_lock,
+    is_patched,
+)
 
 if TYPE_CHECKING:
     import asyncio
@@ -122,7 +126,7 @@ class ChangeNotifier:
     __slots__ = ("_changed",)
 
     def __init__(self) -> None:
-        self._changed = None if is_patched("threading") else Condition()
+        self._changed = None if is_patched("threading") else SafeCondition()
 
     def notify_all(self) -> None:
         """Wake all waiters."""

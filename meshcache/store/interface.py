@@ -62,7 +62,7 @@ class Lock(Protocol):
         """Acquire the lock if it is free."""
 
     def free(self) -> None:
-        """Release the lock. Harmless if it is not held."""
+        """Release the lock. Harmless if this thread does not hold it."""
 
     def is_slow(self) -> bool:
         """Return whether the holder is runnable, rather than paused."""

@@ -1,4 +1,4 @@
-"""Leases held by callers on other hosts.
+"""Find leases by their holders, which are mostly callers on other hosts.
 
 Each lease's row names its caller, so any process of this host can find and end the
 leases of a member that has left.
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterator
 from typing import Final
 
-from meshcache.store.layout import ROW_WORDS, Row
+from meshcache.store.layout import LEASE_WAYS, ROW_WORDS, Row
 from meshcache.store.store import Store
 from meshcache.wire.messages import LoadLease
 
@@ -53,6 +53,21 @@ def list_request_leases(
     for lease, hashed, holder in _find(store, Row.REQUEST, _request(route, number)):
         if holder == store.me:
             yield lease, hashed
+
+
+def list_own_leases(store: Store, hashed: int, until: float) -> Iterator[LoadLease]:
+    """Yield the lease of a key that a caller in this process has taken *until* then."""
+    rows, end = store.rows[hashed >> store.shift], int(until * 1e9)
+    first = hashed % (len(rows) // ROW_WORDS // LEASE_WAYS) * LEASE_WAYS
+    for row in range(first, first + LEASE_WAYS):
+        if token := rows[(at := row * ROW_WORDS) + Row.TOKEN]:
+            is_own = rows[at + Row.HOLDER] == store.me and not rows[at + Row.CALLER]
+            if (
+                is_own
+                and rows[at + Row.UNTIL] == end
+                and rows[at + Row.KEY] in {hashed, 0}
+            ):
+                yield LoadLease(row, token, rows[at + Row.BORN])
 
 
 def _find(store: Store, word: int, value: int) -> Iterator[tuple[LoadLease, int, int]]:

@@ -10,14 +10,16 @@ a key takes its lease under the same lock, or waits for the process that has it.
 
 from __future__ import annotations
 
-from _thread import allocate_lock
+from _thread import allocate_lock, get_ident
 from collections.abc import Callable, Sequence
+from functools import partial
 from mmap import mmap
 from typing import Any, Final, Literal, TypeVar, cast, final
 
 from meshcache.clock import MAX_VERSION, NEVER, monotonic, version_at
 from meshcache.codec.envelope import MARK, is_error
 from meshcache.hashing import PARTITION_SHIFT, key_hash
+from meshcache.interrupts import call_locked
 from meshcache.store.blocks import BlockRead, read_log, read_snapshot
 from meshcache.store.coherence.readers import Readers
 from meshcache.store.entries import Entries
@@ -67,6 +69,7 @@ __all__ = [
     "look_in_segment",
 ]
 
+Result = TypeVar("Result")
 Change = TypeVar("Change", bound=Callable[..., Any])
 
 _PARCEL_SECONDS: Final = 1.0
@@ -82,12 +85,7 @@ def _under_lock(change: Change) -> Change:
     """Run a method under the segment's lock; return `BUSY` if that is taken."""
 
     def changed(self: Segment, *arguments: Any) -> Any:
-        if not self.enter():
-            return Code.BUSY
-        try:
-            return change(self, *arguments)
-        finally:
-            self.leave()
+        return self._call_locked(partial(change, self, *arguments), Code.BUSY)
 
     return cast("Change", changed)
 
@@ -107,12 +105,14 @@ class Segment:
     Attributes:
         get, get_left: those of `Entries`.
         words: the words of the header.
+        max_reserved: the bytes up to which the compiled server may grow its rings.
     """
 
     __slots__ = (
         "_abandoned",
         "_allocator",
         "_entries",
+        "_holder",
         "_inner",
         "_leases",
         "_lock",
@@ -122,6 +122,7 @@ class Segment:
         "get",
         "get_left",
         "layout",
+        "max_reserved",
         "words",
     )
 
@@ -143,6 +144,7 @@ class Segment:
         self._lock = lock
         self._inner = allocate_lock()
         self._abandoned = False
+        self._holder = self.max_reserved = 0
         self._wake = wake
         self.get: Final = entries.get
         self.get_left: Final = entries.get_left
@@ -163,34 +165,36 @@ class Segment:
 
     def enter(self) -> bool:
         """Acquire the lock; return False if it is held, even by this thread."""
-        if not self._inner.acquire(blocking=False):
+        me = get_ident()
+        (is_mine,) = map(self._inner.acquire, (False,))  # See `interrupts.call_locked`.
+        if not is_mine:
             return False
-        # An exception of a signal handler comes right after a call. So the lock is
-        # taken inside `try`.
-        taken = False
+        self._holder = me
         try:
-            taken = self._lock.try_lock() and not (
-                self._abandoned or self.words[Words.MOVED]
-            )
-            if taken:
-                self.words[Words.TURNS] = self.words[Words.TURNS] + 1 & _U64
-                if self.words[Words.USED_SETS] & MOVING:
-                    self._entries.index.finish_move()
-        finally:
-            if not taken:
-                self._lock.free()
-                self._inner.release()
-        return taken
+            if not self._lock.try_lock() or self._abandoned or self.words[Words.MOVED]:
+                self.leave()
+                return False
+            self.words[Words.TURNS] = self.words[Words.TURNS] + 1 & _U64
+            if self.words[Words.USED_SETS] & MOVING:
+                self._entries.index.finish_move()
+        except BaseException:
+            self.leave()
+            raise
+        return True
 
     def leave(self) -> None:
-        """Release the lock, and wake the waiters of the leases that ended."""
+        """Release this thread's lock, and wake the waiters of the leases that ended."""
+        if self._holder != get_ident():
+            return
+        self._lock.free()
         woken, self._leases.woken = self._leases.woken, []
-        try:
-            self._lock.free()
-        finally:
-            self._inner.release()
+        self._holder = 0
+        self._inner.release()
         for row in woken:
             self._wake(*row)
+
+    def _call_locked(self, change: Callable[[], Result], busy: Result) -> Result:
+        return call_locked(self.enter, self.leave, change, busy)
 
     def abandon(self) -> None:
         """Refuse the lock from now on, because this process has left the store."""
@@ -273,9 +277,8 @@ class Segment:
         ]
         if not mine:
             return len(keys)
-        if not self.enter():
-            return first
-        try:
+
+        def write_all() -> int:
             self._allocator.worked = 0
             for done, index in enumerate(mine):
                 spent = done == LOCKED_WRITES or self._allocator.worked > BUDGET_MIN
@@ -284,8 +287,8 @@ class Segment:
                 write = keys[index], hashes[index], values[index], expires[index]
                 outcomes[index] = self._write_item(*write, now, wall_ns, deadline)
             return len(keys)
-        finally:
-            self.leave()
+
+        return self._call_locked(write_all, first)
 
     def _write_item(  # noqa: PLR0917
         self,
@@ -400,12 +403,8 @@ class Segment:
 
     def apply_block(self, block: bytes, position: int, *arguments: Any) -> BlockResult:
         """Store records from another host; see `Merger.apply_block`."""
-        if not self.enter():
-            return Code.BUSY, position, 0, 0, 0
-        try:
-            return self._make_merger().apply_block(block, position, *arguments)
-        finally:
-            self.leave()
+        apply = partial(self._make_merger().apply_block, block, position, *arguments)
+        return self._call_locked(apply, (Code.BUSY, position, 0, 0, 0))
 
     def _make_merger(self) -> Merger:
         def invalidate(hashed: int, wall_ns: int) -> None:
@@ -425,25 +424,17 @@ class Segment:
 
     def sweep(self, slot: int) -> int:
         """Run a step of `scans.sweep`; return *slot* if the lock is taken."""
-        return self._scan(lambda: sweep(self._entries, slot), busy=slot)
+        return self._call_locked(lambda: sweep(self._entries, slot), busy=slot)
 
     def survey(self, now: float) -> int:
         """Run `scans.survey`; return 0 if the lock is taken."""
-        return self._scan(lambda: survey(self._entries, now), busy=0)
+        return self._call_locked(lambda: survey(self._entries, now), busy=0)
 
     @_under_lock
     def scrub(self) -> int:
         """Run a step of `scans.scrub`; return `NOTHING` or `BUSY`."""
         scrub(self._entries)
         return Code.NOTHING
-
-    def _scan(self, step: Callable[[], int], busy: int) -> int:
-        if not self.enter():
-            return busy
-        try:
-            return step()
-        finally:
-            self.leave()
 
     # --- loading -----------------------------------------------------------------
 

@@ -17,6 +17,7 @@ from typing import Any, Final, cast, final
 
 from meshcache.clock import NEVER, LocalDelay, monotonic, time_ns
 from meshcache.hashing import PARTITION_SHIFT, PARTITIONS, key_hash
+from meshcache.interrupts import call_locked
 from meshcache.logs import Logger
 from meshcache.store.access import (
     PAUSED_HOLDER_TIMEOUT,
@@ -455,6 +456,13 @@ class Store:
         rings = ((words, ring) for words in self.headers for ring in (SMALL, MAIN))
         return sum(w[ring + Ring.SIZE] - w[ring + Ring.ROOM] for w, ring in rings)
 
+    def allow_growth(self, free: int) -> None:
+        """Let the compiled server reserve so many more bytes by itself."""
+        share = free // len(self.segments)
+        for segment, words in zip(self.segments, self.headers, strict=True):
+            reserved = words[SMALL + Ring.ROOM] + words[MAIN + Ring.ROOM]
+            segment.max_reserved = min(reserved + share, ANY)
+
     def is_half_full(self) -> bool:
         """Return whether a segment uses half of its room, so that it may soon evict."""
         return any(
@@ -781,16 +789,17 @@ class Store:
     def _enter(self, number: int, change: Callable[[], int | None]) -> int | None:
         """Change a segment in Python, under its lock; `BUSY` if that is taken."""
         segment, lock = self.segments[number], self._locks[number]
-        if not segment.enter():
-            return Code.BUSY
-        try:
-            # The threads that wait for it see that one of them has it.
-            lock.holder = get_ident()
-            # A process that left before the line above did not wait for this thread.
-            return Code.BUSY if self.closed else change()
-        finally:
-            lock.holder = 0
-            segment.leave()
+
+        def apply() -> int | None:
+            try:
+                # The threads that wait for it see that one of them has it.
+                lock.holder = get_ident()
+                # A process that left before the line above did not wait for this one.
+                return Code.BUSY if self.closed else change()
+            finally:
+                lock.holder = 0
+
+        return call_locked(segment.enter, segment.leave, apply, Code.BUSY)
 
     def wait(self, number: int, pauses: Iterator[float]) -> StoreSteps[None]:
         """Wait for a segment's lock, or switch to the segment's replacement."""
@@ -837,9 +846,16 @@ class Store:
         Raises:
             LockUnavailable: it was not called.
         """
+
+        def apply() -> bool:
+            if self.closed:
+                raise LockUnavailable
+            change()
+            return True
+
         since = monotonic()
         until = since + SLOW_HOLDER_TIMEOUT
-        while not self._guard.try_lock():
+        while not call_locked(self._guard.try_lock, self._guard.free, apply, False):
             if self.closed:
                 raise LockUnavailable
             if (now := monotonic()) > since + PAUSED_HOLDER_TIMEOUT:
@@ -847,12 +863,6 @@ class Store:
                     raise LockUnavailable
                 since = now
             yield LocalDelay(RETRY_PAUSES[1])
-        try:
-            if self.closed:
-                raise LockUnavailable
-            change()
-        finally:
-            self._guard.free()
 
     def with_segment_lock(
         self, number: int, change: Callable[[], None]

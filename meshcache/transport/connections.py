@@ -137,11 +137,11 @@ class Connections:
                 if pool.closed:  # It may have missed the borrowed connections.
                     pool.sweep(())
                 return replies
+            waiting = self._exchange_slowly(parts, deadline)
+            return (*waiting,) if len(parts) == 1 else waiting
         except BaseException:
-            self._abandon_all(parts)
+            self.stop_waiting(parts)
             raise
-        waiting = self._exchange_slowly(parts, deadline)
-        return (*waiting,) if len(parts) == 1 else waiting
 
     def _exchange_slowly(
         self, parts: Sequence[PeerRequest], deadline: float
@@ -149,13 +149,10 @@ class Connections:
         try:
             for index, part in enumerate(parts):
                 polls = self._poll(parts[index:], deadline, self._greenlets)
-                if part.is_resumable:
-                    part.reply = _finish(polls, time.sleep)
-                    yield part.reply
-                else:
-                    yield _finish(polls, time.sleep)
+                part.reply = _finish(polls, time.sleep)
+                yield part.reply
         finally:
-            self._abandon_all(parts)  # Any are left only if the caller was interrupted.
+            self.stop_waiting(parts)  # Any are left only if the caller was interrupted.
 
     def _poll(
         self, parts: Sequence[PeerRequest], deadline: float, flags: int
@@ -233,23 +230,26 @@ class Connections:
             if part.kind == LOAD and is_keepalive(frame):
                 part.keep_alive(items[0], monotonic())
             elif replied_to == number:
+                if epoch != part.upstream.epoch:  # Another process has the address now.
+                    part.upstream.gone, items = True, []
                 part.is_idle = part.is_answered = True
+                part.reply = items
                 self._end(part, is_usable=True)
-                if epoch == part.upstream.epoch:
-                    return items
-                part.upstream.gone = True  # Another process has this address now.
-                return []
+                return items
 
     def _end(self, part: PeerRequest, *, is_usable: bool) -> None:
         """Give a request's connection back to the pool."""
         assert part.in_flight is not None
-        (connection, _), part.reply, part.in_flight = part.in_flight, None, None
+        connection, _ = part.in_flight
+        if not part.is_answered:
+            part.reply = None
         if isinstance(connection, Branch):
             connection.close()
         elif is_usable and not part.is_torn:
-            self._pool.release(part.upstream.address, connection)
+            self._pool.release(part.upstream.address, connection, part)
         else:
             self._pool.discard(connection)
+        part.in_flight = None
 
     def _abandon(self, part: PeerRequest, *, is_usable: bool) -> None:
         """Stop waiting for a request that was sent."""
@@ -260,7 +260,7 @@ class Connections:
                 connection.send(self._encode_cancel(number), 1)
         self._end(part, is_usable=is_usable)
 
-    def _abandon_all(self, parts: Sequence[PeerRequest]) -> None:
+    def stop_waiting(self, parts: Sequence[PeerRequest]) -> None:
         """Clean up after an interrupt, which may have come in the middle of a frame."""
         for part in parts:
             if (in_flight := part.in_flight) is not None:
@@ -282,15 +282,15 @@ class Connections:
                 yield (delay := min(2 * delay, MAX_RESUMED_INTERVAL))
             return job.result()
         for part in parts:
-            if part.in_flight is not None:
+            if part.in_flight is not None and not part.is_answered:
                 polls = self._poll([part], deadline, 1)
                 try:
                     while next(polls):
                         yield (delay := min(2 * delay, MAX_RESUMED_INTERVAL))
                 except StopIteration as end:
                     part.reply = end.value
-            elif part.reply == ():  # A signal can lose what compiled code has returned.
-                part.reply = None if part.is_answered else []
+            elif part.reply == ():
+                part.reply = []
         return [part.reply for part in parts]
 
     def abandon(self, parts: Sequence[PeerRequest]) -> None:
@@ -409,7 +409,13 @@ class Connections:
         pool, address, delay = self._pool, part.upstream.address, MIN_POLL_INTERVAL
         while (stream := streams.get(address)) is None or stream.closed:
             if (socket := pool.borrow(address)) is not None:
-                streams[address] = self._open_stream(loop, socket, address)
+                try:
+                    streams[address] = self._open_stream(loop, socket, address)
+                except BaseException:
+                    with suppress(NotImplementedError):
+                        loop.remove_reader(socket.fileno())
+                    pool.release(address, socket)
+                    raise
             elif pool.is_full(address) and address not in pool.dials:
                 return await self._apoll(part, deadline)
             elif pool.closed or part.is_overdue(deadline, monotonic()):
@@ -434,11 +440,10 @@ class Connections:
             while True:  # noqa: ASYNC110 - no loop watches that connection
                 await asyncio.sleep(next(polls))
         except StopIteration as end:
-            if part.is_resumable:
-                part.reply = end.value
+            part.reply = end.value
             return None if end.value is None else (0, end.value)
         finally:
-            self._abandon_all([part])
+            self.stop_waiting([part])
 
     def _open_stream(
         self, loop: asyncio.AbstractEventLoop, socket: TcpSocket, address: str
@@ -449,11 +454,7 @@ class Connections:
             else:
                 self._pool.discard(socket)
 
-        try:
-            return Stream(loop, socket, self._numbers, self._encode_cancel, release)
-        except BaseException:
-            release(idle=True)
-            raise
+        return Stream(loop, socket, self._numbers, self._encode_cancel, release)
 
     # --- closing -----------------------------------------------------------------
 

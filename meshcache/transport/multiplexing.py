@@ -51,13 +51,15 @@ class SharedConnection:
                 self._read_frames()
             if self.is_retired or self.socket.channel.unsent:
                 return None
-            self._slots[number] = slot = Slot(self, number)
             self.used_at = monotonic()
+            self._slots[number] = slot = Slot(self, number)
             return slot
 
     def close_slot(self, slot: Slot) -> None:
         """End a request. A reply that still arrives is dropped."""
         with self._lock:
+            if slot is self._watcher or slot in self._sleeping:  # After an interrupt.
+                self._stop_waiting(slot)
             was_open = self._slots.pop(slot.number, None)
             if was_open and self.is_retired and not self._slots:
                 self._close(self.socket)

@@ -18,7 +18,7 @@ from weakref import ref
 from meshcache.clock import NEVER, monotonic
 from meshcache.transport.keys import Keyring
 from meshcache.transport.multiplexing import SharedConnection, Slot
-from meshcache.transport.streams import POLL_INTERVAL
+from meshcache.transport.streams import POLL_INTERVAL, PeerRequest
 from meshcache.transport.tcp import TcpSocket, connect_with_keyring
 from meshcache.transport.threads import start_detached
 
@@ -59,7 +59,7 @@ class Dial:
 
 @dataclass(slots=True)
 class _Node:
-    """The connections to one address. An interrupted caller can lose a borrowed one."""
+    """The connections to one address. An event loop can lose a borrowed one."""
 
     borrowable: list[ref[TcpSocket]] = field(default_factory=list)
     shared: dict[Lane, SharedConnection] = field(default_factory=dict)
@@ -99,23 +99,35 @@ class Pool:
     def borrow(self, address: str) -> TcpSocket | None:
         """Return an idle connection, if there is one."""
         try:
-            return self.idle[address].pop()
+            (socket,) = map(list.pop, (self.idle[address],))  # See `interrupts`.
         except (KeyError, IndexError):
             return None
+        return socket
 
     def open_slot(self, address: str, lane: Lane, number: int) -> Slot | None:
         """Return a slot on a shared connection, if that is open and has room."""
         shared = self._get_node(address).shared.get(lane)
         return shared and shared.open_slot(number)
 
-    def release(self, address: str, connection: TcpSocket | Slot) -> None:
-        """Take back a connection. Its next user skips any reply that is still due."""
+    def release(
+        self,
+        address: str,
+        connection: TcpSocket | Slot,
+        user: PeerRequest | None = None,
+    ) -> None:
+        """Take back a connection. Its next user skips any reply that is still due.
+
+        After an interrupt, either its last *user* has the connection or the pool has.
+        """
         if isinstance(connection, Slot):
             connection.connection.close_slot(connection)
         elif connection.channel.unsent:
             self.discard(connection)
         else:
-            self.idle.setdefault(address, []).append(connection)
+            idle = self.idle.setdefault(address, [])
+            if user is not None:
+                user.in_flight = None
+            idle.append(connection)
         if self.closed:  # Checked last, so that a concurrent `close` cannot miss it.
             self.sweep(())
 
@@ -146,10 +158,9 @@ class Pool:
             the attempt that is in progress, which may be for another connection.
         """
         node, new = self._get_node(address), Dial()
-        if (dial := self.dials.setdefault(address, new)) is not new:
-            return dial
-        is_started = False
         try:
+            if (dial := self.dials.setdefault(address, new)) is not new:
+                return dial
             if lane is None:
                 is_lacking = not self.is_full(address)
             else:
@@ -159,11 +170,13 @@ class Pool:
             )
             if is_lacking and is_due and not self.closed:
                 _run_in_background(lambda: self._connect(address, lane, dial))
-                is_started = True
-        finally:
-            if not is_started:
+                return dial
+            self.dials.pop(address, None)
+        except BaseException:
+            if self.dials.get(address) is new:
                 self.dials.pop(address, None)
-        return dial if is_started else None
+            raise
+        return None
 
     def _connect(self, address: str, lane: Lane | None, dial: Dial) -> None:
         def is_unwanted(silence: float) -> bool:

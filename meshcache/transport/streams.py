@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from itertools import takewhile
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias, final
 
+from meshcache import native
 from meshcache.clock import monotonic
 from meshcache.transport.interfaces import Upstream
 from meshcache.transport.splitting import Branch, Splitter
@@ -198,6 +199,13 @@ class Stream:
         """Whether no request is in progress. Any thread may read it."""
         return self.closed or not (self._in_flight or self._queued)
 
+    def _break(self) -> None:
+        """Close after an interrupt, which may have lost a frame or a timer."""
+        if not self.closed:
+            self._cancel_leases()
+            self._on_connection_lost()
+
+    @native.cleanup(_break)
     def submit(
         self, loop: asyncio.AbstractEventLoop, part: PeerRequest, deadline: float
     ) -> ReplyFuture:
@@ -219,10 +227,12 @@ class Stream:
             loop.call_later(POLL_INTERVAL, self._expire_requests, loop)
         return future
 
+    @native.cleanup(_break)
     def _flush_reads(self) -> None:
         while self._queued and not self.closed:
             if len(self._queued) == 1:
-                self._send(_InFlight({}, [self._queued.pop()]))
+                self._send(_InFlight({}, self._queued))
+                self._queued = []
                 return
             merged, others = _InFlight({}, []), []
             reader = [*_split_read(self._queued[0][0])[1]]
@@ -234,8 +244,8 @@ class Stream:
                 else:
                     merged.keys.update(dict.fromkeys(keys))
                     merged.waiters.append(waiter)
-            self._queued = others
             self._send(merged)
+            self._queued = others
 
     def _send(self, sent: _InFlight) -> None:
         number = next(self._numbers) & U32_MAX
@@ -243,20 +253,21 @@ class Stream:
         strings = [*sent.keys, *_split_read(part)[1]] if sent.keys else part.strings
         frame = encode_request(part.kind, number, part.upstream.epoch, strings)
         splitter = self._splitter
+        self._in_flight[number] = sent
+        if part.kind in LEASING_KINDS:
+            self._leasing[future] = number
         try:
             (splitter if splitter.branches else self._socket.channel).send(frame, 1)
         except OSError:  # The connection was already broken, so nothing was executed.
+            del self._in_flight[number]
             for unsent, _, future in sent.waiters:
                 unsent.is_idle, unsent.reply = True, ()
                 if not future.done():
                     future.set_result((number, []))
             self._receive()  # Replies and a goodbye may have arrived before.
             self._on_connection_lost()
-            return
-        self._in_flight[number] = sent
-        if part.kind in LEASING_KINDS:
-            self._leasing[future] = number
 
+    @native.cleanup(_break)
     def _receive(self) -> None:
         more, woken, splitter = True, 0, self._splitter
         source = splitter if splitter.branches or splitter.frames else self._socket
@@ -275,8 +286,9 @@ class Stream:
                 self._on_connection_lost(is_orderly=True)
             elif is_keepalive(frame):
                 self._extend_deadlines(items)
-            elif sent := self._in_flight.pop(number, None):
+            elif sent := self._in_flight.get(number):
                 self._deliver(sent, number, epoch, items)
+                del self._in_flight[number]
                 woken += len(sent.waiters)
                 self._is_batching = woken > 1
             more = bool(self._in_flight or splitter.frames)
@@ -299,7 +311,7 @@ class Stream:
             by_key.update(zip(sent.keys, found, strict=False))
         for part, _, future in sent.waiters:
             part.is_idle = part.is_answered = True
-            if part.is_resumable:
+            if part.is_resumable or part.kind in LEASING_KINDS:
                 is_its_own = part.upstream.epoch == epoch and not sent.keys
                 part.reply = items if is_its_own else []
             if future.done():
@@ -332,6 +344,7 @@ class Stream:
         sent = [waiter for each in self._in_flight.values() for waiter in each.waiters]
         return sent + self._queued
 
+    @native.cleanup(_break)
     def _expire_requests(self, loop: asyncio.AbstractEventLoop) -> None:
         """Abandon the requests that are late, or whose node is gone."""
         now = monotonic()
@@ -358,6 +371,10 @@ class Stream:
             future.set_result(None)
         if future in self._leasing:
             self._send_cancel(self._leasing.pop(future))
+
+    def _cancel_leases(self) -> None:
+        while self._leasing:
+            self._send_cancel(self._leasing.popitem()[1])
 
     def _send_cancel(self, number: int) -> None:
         with suppress(OSError):
@@ -398,8 +415,7 @@ class Stream:
         if self.closed:
             return
         self.closed = True
-        while self._leasing:
-            self._send_cancel(self._leasing.popitem()[1])
+        self._cancel_leases()
         if loop is not None:
             loop.remove_reader(self._descriptor)
             for _, _, future in self._list_waiters():

@@ -14,11 +14,13 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import Future
+from operator import attrgetter
 from queue import SimpleQueue
 from types import ModuleType
 from typing import Any, Final, final
 
-from meshcache.clock import NEVER, monotonic
+from meshcache.clock import monotonic
 
 STACK_NAME: Final = "meshcache"
 Lock = _thread.LockType
@@ -116,34 +118,42 @@ def await_lock(lock: Lock, timeout: float) -> bool:
 
 
 @final
-class CooperativeLock:
+class CooperativeLock(_thread.RLock):  # type: ignore[misc]
     """A reentrant lock for threads and greenlets, whenever gevent is applied.
 
-    Greenlets would all own an `RLock` that was made before the patching.
+    Greenlets would all own a plain `RLock`. Its compiled `__exit__` stays, because no
+    exception can keep that from running; see `meshcache.interrupts`.
     """
 
-    __slots__ = ("_depth", "_lock", "_owner")
+    __slots__ = ("_owner",)
 
-    def __init__(self) -> None:
-        self._lock = allocate_lock()
-        self._owner: int | None = None
-        self._depth = 0
+    _is_owned: Callable[[], bool]
+    _owner: int
 
-    def __enter__(self) -> None:
-        me = _thread.get_ident()
-        if self._owner != me:
-            if is_patched("threading"):
-                await_lock(self._lock, NEVER)
-            else:
-                self._lock.acquire()
-            self._owner = me
-        self._depth += 1
+    def __enter__(self) -> None:  # type: ignore[override]
+        me, may_block = _thread.get_ident(), not is_patched("threading")
+        while True:
+            if not self._is_owned() or self._owner == me:
+                (is_mine,) = map(self.acquire, (may_block,))
+                if is_mine:
+                    self._owner = me
+                    return
+            time.sleep(0.002)
 
-    def __exit__(self, *_: object) -> None:
-        self._depth -= 1
-        if not self._depth:
-            self._owner = None
-            self._lock.release()
+
+@final
+class SafeCondition(threading.Condition):
+    """A condition whose `with` block calls the lock's compiled methods directly."""
+
+    __enter__: Any = property(attrgetter("_lock.__enter__"))
+    __exit__: Any = property(attrgetter("_lock.__exit__"))
+
+
+def new_future() -> Future[Any]:
+    """Return a future that an interrupted waiter does not leave locked."""
+    future: Future[Any] = Future()
+    future._condition = SafeCondition()  # noqa: SLF001
+    return future
 
 
 def _join_thread(thread: threading.Thread, timeout: float) -> bool:

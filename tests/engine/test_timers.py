@@ -14,6 +14,7 @@ from meshcache.config import Config, timers
 from meshcache.config.membership import Membership
 from meshcache.config.setting import Setting
 from meshcache.engine.cluster.hosts import CONTACT_SECONDS, MAX_DETECTION_TIME
+from meshcache.engine.cluster.liveness import MAX_BUSY_SECONDS
 from meshcache.engine.context import HEARTBEAT_INTERVAL
 from meshcache.hashing import PARTITIONS
 from meshcache.membership.settings import Settings
@@ -61,6 +62,14 @@ def test_the_constant_timers_are_in_order():
     assert max(COPY_LEASE_SECONDS, CONTACT_SECONDS) < timers.EARLIEST_VERDICT
     assert timers.MAX_BACKUP_DELAY < timers.EARLIEST_VERDICT
     assert max(longest_write, MAX_DETECTION_TIME) <= round(time_of(GAP_MARGIN) / 1e9)
+
+
+def test_the_verdict_on_a_busy_host_comes_within_the_allowance_for_a_death():
+    """It comes after `outage_timeout`, so ordinary writes must not need its Python."""
+    verdict = Settings.of(Config()).suspicion_bounds(10)[0] + MAX_BUSY_SECONDS
+
+    assert Config().outage_timeout < verdict
+    assert verdict < min(MAX_DETECTION_TIME, timers.MIN_DETECTION_ALLOWANCE)
 
 
 @pytest.mark.slow

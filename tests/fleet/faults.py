@@ -11,6 +11,8 @@ SHORTEST_PAUSE, LONGEST_PAUSE = 0.3, 8.0
 """The longest pauses get a worker declared dead."""
 
 LONGEST_STALL = 30.0
+LONGEST_COMPUTATION = 13.0
+"""That is longer than `outage_timeout`, and ends before the verdict on a busy host."""
 
 
 def choose_worker(fleet, host):
@@ -82,6 +84,12 @@ def stall(fleet, hosts):
     workers = fleet.list_workers(hosts[0])[: fleet.rng.randint(1, 2)]
     longest = min(LONGEST_STALL, fleet.run.seconds / 2)
     fleet.pause(workers, fleet.rng.uniform(longest / 3, longest))
+
+
+def keep_gil(fleet, hosts):
+    """A worker or its host is stuck in C."""
+    workers = fleet.list_workers(hosts[0])[: fleet.rng.randint(1, 2)]
+    fleet.keep_gil(workers, min(LONGEST_COMPUTATION, fleet.run.seconds / 2))
 
 
 def stutter(fleet, hosts):
@@ -161,6 +169,7 @@ FAULTS = {
     "crashloop": crash_repeatedly,
     "join+crash": crash_during_join,
     "stutter": stutter,
+    "gil": keep_gil,
     "flap": flap,
     "only_send": only_send,
 }

@@ -13,6 +13,7 @@ import random
 import secrets
 import signal
 import time
+from concurrent.futures import ThreadPoolExecutor
 from time import monotonic
 
 from meshcache.hashing import PARTITIONS
@@ -136,6 +137,13 @@ class Fleet:
         for name in workers:
             self.journal.write("outage", *Outage("paused", name, start, monotonic()))
 
+    def keep_gil(self, workers, seconds):
+        start, self._has_failed = monotonic(), True
+        with ThreadPoolExecutor() as pool:
+            [*pool.map(lambda name: self.ask(name, "keep_gil", seconds), workers)]
+        for kind, name in itertools.product(("paused", "stuck"), workers):
+            self.journal.write("outage", *Outage(kind, name, start, monotonic()))
+
     def cut_off(self, host, seconds, *, can_send):
         start, address = monotonic(), self._make_address(host).partition(":")[0]
         self._has_failed = True
@@ -170,7 +178,7 @@ class Fleet:
 
     # --- questions ---------------------------------------------------------------
 
-    def ask(self, name, question):
+    def ask(self, name, *question):
         pipe = self._pipes[name]
         try:
             pipe.send(question)

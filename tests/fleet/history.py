@@ -73,7 +73,8 @@ class Outage(NamedTuple):
 
     It is "down" while all hosts are stopped, "cut" while its host's packets are
     dropped, and "closed" while only the connections to its host are. A cut has also
-    "halved" the cluster if that had only one other host with partitions.
+    "halved" the cluster if that had only one other host with partitions. One that keeps
+    the GIL is "stuck", and for its own calls also "paused".
     """
 
     kind: str

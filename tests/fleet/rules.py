@@ -25,6 +25,8 @@ OUTBOX_SECONDS = 3.0
 """How long a settled fleet may take to deliver an unconfirmed invalidation."""
 CALL_SECONDS = 12 * REQUEST_TIMEOUT
 """The default `outage_timeout`, and the two requests that may be under way by then."""
+CANCELLED_SECONDS = 2 * REQUEST_TIMEOUT
+"""How long a cancelled store can take effect: it follows redirects, then expires."""
 PATTERN_SECONDS = 60.0
 """A delete by pattern scans every store twice, and has that bound for each request."""
 MAX_GROWTH = {"threads": 6, "descriptors": 40, "kilobytes": 25_000}
@@ -150,6 +152,7 @@ def check_freshness(history: History) -> Violations:
     """Once a write has returned, no host reads a value that is older."""
     calls, writes = {call.id: call for call in history.calls}, index_writes(history)
     splits = find_splits(history)
+    calls |= {c.id: limit_cancelled(history, c) for c in history.calls if c.left}
     for read, value in list_reads(history):
         source = calls.get(value.set_by)
         for write in list_later_writes(writes, read, value, source):
@@ -165,10 +168,18 @@ def check_freshness(history: History) -> Violations:
                 break
 
 
+def limit_cancelled(history: History, call: Call) -> Call:
+    """End a cancelled store at the time by which it is done or dropped."""
+    pauses = (p for p in list_outages(history, "paused") if p.worker == call.worker)
+    since = max([call.left, *(pause.end for pause in pauses if overlaps(pause, call))])
+    return replace(call, end=min(call.end, since + CANCELLED_SECONDS))
+
+
 def index_writes(history: History) -> dict[tuple[str, object], list[Call]]:
     """Return the writes by cache and key or tag, in the order of their start.
 
-    One that was cancelled on a healthy cluster counts as confirmed.
+    One that was cancelled on a healthy cluster counts as confirmed. In an outage it
+    may be dropped, unless it is a removal.
     """
     writes, disorderly = defaultdict(list), list_disorderly(history)
     for call in history.calls:
@@ -179,6 +190,9 @@ def index_writes(history: History) -> dict[tuple[str, object], list[Call]]:
             is_done = call.outcome == "cancelled" and not any(
                 overlaps(call, fault) for fault in disorderly
             )
+            may_be_dropped = call.outcome == "cancelled" and not is_done
+            if may_be_dropped and write.effect is not Effect.REMOVES:
+                continue
             done = replace(call, outcome="ok") if is_done else call
             group = f"{call.cache}{call.keys[0] % TAGS}"
             scopes = {"cache": ["all"], "tag": [f"tag {group}"], "pattern": [group]}
@@ -399,8 +413,11 @@ def is_excused_by_absence(history: History, read: Call) -> bool:
 
 
 def check_saves(history: History) -> Violations:
-    """On a healthy cluster a save keeps its key, also if it is cancelled."""
+    """A cancelled save keeps its key: when healthy, and with backups in a pause."""
+    harmless = {"paused", "stuck"} if history.replicas else ()
+    outages = [outage for outage in history.outages if outage.kind not in harmless]
     saves, disorderly = defaultdict(list), list_disorderly(history)
+    losses = list_disorderly(replace(history, outages=outages))
     for call in history.calls:
         if call.kind == "save":
             saves[call.keys[0]].append(call)
@@ -409,10 +426,11 @@ def check_saves(history: History) -> Violations:
             continue
         own = saves[read.keys[0]]
         failed = [save for save in own if save.outcome not in {"ok", "cancelled"}]
-        ends = [fault.end for fault in disorderly if fault.start < read.end]
+        ends = [fault.end for fault in losses if fault.start < read.end]
         ends += (find_last_moment(history, c) for c in failed if c.start < read.end)
         healthy_since = max(ends, default=-math.inf) + OUTBOX_SECONDS
-        if any(healthy_since < save.start and save.end < read.start for save in own):
+        done = (s for s in own if not any(overlaps(s, fault) for fault in disorderly))
+        if any(healthy_since < save.start and save.end < read.start for save in done):
             yield "saved key lost", describe(read)
 
 
@@ -425,6 +443,23 @@ def check_failed_writes(history: History) -> Violations:
         )
         if has_failed and not any(overlaps(call, fault) for fault in disorderly):
             yield "write failed without an outage", f"{describe(call)}: {call.result}"
+
+
+def check_stuck_workers(history: History) -> Violations:
+    """A worker that keeps the GIL fails no other host's set or delete."""
+    for stuck in list_outages(history, "stuck"):
+        fault = next(each for each in history.faults if overlaps(each, stuck))
+        if stuck.start > fault.start + REQUEST_TIMEOUT or not fault.kind.startswith(
+            "gil"
+        ):
+            continue  # Handovers need Python.
+        for call in history.calls:
+            is_plain = (
+                call.kind in {"set", "save", "delete"} and call.host != stuck.host
+            )
+            has_failed = call.outcome in {"PeerUnavailable", "PeerTimeout"}
+            if is_plain and has_failed and stuck.start < call.end < stuck.end:
+                yield "write failed at a stuck worker", describe(call)
 
 
 def check_progress(history: History) -> Violations:
@@ -464,6 +499,7 @@ RULES = (
     check_misses,
     check_saves,
     check_failed_writes,
+    check_stuck_workers,
     check_progress,
     check_growth,
 )

@@ -142,6 +142,37 @@ def test_a_cancelled_save_may_lose_its_key_only_in_an_outage():
     assert set() == find(calls[1])
 
 
+def test_a_cancelled_store_must_not_undo_a_much_later_delete():
+    late = call("set", 11, outcome="cancelled", left=11.2, end=15.1)
+    calls = late, call("delete", 14, READER, end=15), read(30, OWNER, late)
+    faults = [Fault("freeze", 10, 20, [])]
+
+    assert find(*calls, faults=faults, **outage("paused"))
+    assert not find(*calls, faults=faults, **outage("paused", WRITER))
+
+
+def test_only_a_cancelled_store_may_be_dropped_in_an_outage():
+    fields = {"faults": [Fault("freeze", 10, 20, [])], **outage("paused")}
+
+    assert not find(call("set", 11, outcome="cancelled"), read(30), **fields)
+    assert find(call("delete", 11, outcome="cancelled"), read(30), **fields)
+
+
+def test_a_dropped_save_must_not_delete_its_key():
+    calls = call("save", 5), call("save", 11, outcome="cancelled")
+    fields = {"faults": [Fault("freeze", 10, 20, [])], **outage("paused")}
+    missed = call("find_saved", 21, result=False)
+
+    assert {"saved key lost"} == find(*calls, missed, replicas=1, **fields)
+
+
+def test_a_stuck_worker_must_fail_no_set_of_another_host():
+    fields = {"faults": [Fault("gil", 10, 20, [])], **outage("stuck")}
+
+    assert find(call("set", 11, outcome="PeerTimeout"), **fields)
+    assert not find(call("set", 11, OWNER, outcome="PeerTimeout"), **fields)
+
+
 def test_a_write_that_was_not_done_must_not_be_read():
     refused = call("set", 1, outcome="PeerUnavailable")
 

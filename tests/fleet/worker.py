@@ -217,7 +217,11 @@ class Worker:
     def answer(self, pipe):
         with suppress(EOFError):
             while True:
-                pipe.send(getattr(self, pipe.recv())())
+                method, *arguments = pipe.recv()
+                pipe.send(getattr(self, method)(*arguments))
+
+    def keep_gil(self, seconds):
+        ctypes.PyDLL(None).usleep(int(seconds * 1e6))
 
     def count_members(self):
         """Return the number of live members, or None unless this node is settled."""

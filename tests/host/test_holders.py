@@ -25,15 +25,18 @@ SEGMENT = key_hash(KEY) >> SEGMENT_SHIFT
 HOLDS = f"""
 import threading
 segment = place.store.segments[{SEGMENT}]
-assert segment.enter()
+is_held = threading.Event()
 
 def compute():
+    assert segment.enter()
+    is_held.set()
     end = time.monotonic() + {3 * PAUSED_HOLDER_TIMEOUT}
     while time.monotonic() < end:
         pass
     segment.leave()
 
 threading.Thread(target=compute).start()
+is_held.wait()
 """
 
 

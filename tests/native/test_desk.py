@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import select
 import time
 from array import array
-from contextlib import suppress
+from contextlib import closing, suppress
 
 import pytest
 
 from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.engine.requests.reads import serve_read
-from meshcache.hashing import PARTITION_SHIFT, PARTITIONS, key_hash
+from meshcache.hashing import PARTITION_SHIFT, PARTITIONS, key_hash, partition_of
 from meshcache.host.stores import open_private_store
+from meshcache.host.wakeups import Port
 from meshcache.store.closures import CLOSURE_SECONDS
 from meshcache.store.labels import make_label
 from meshcache.store.layout import (
@@ -272,14 +274,17 @@ def test_an_incomplete_partition_falls_back_to_python(office, store, bits):
     assert not store.has_load_ended(decode_lease(lent), key_hash(MISSING))
 
 
-@pytest.mark.parametrize("port", [0, 5])
-def test_a_load_with_waiters_falls_back_to_python(office, store, port):
-    ((_, lent),) = take(office, MISSING)
-    begin(store, port=port)
+@pytest.mark.parametrize("is_set", [False, True])
+def test_a_value_wakes_the_waiters_of_its_key(office, store, is_set):
+    lease = decode_lease(take(office, MISSING)[0][1])
+    with closing(Port()) as port:
+        begin(store, port=port.number)
 
-    assert bring(office, decode_lease(lent)) is put(office) is None
-    assert held(store) is None
-    assert not store.has_load_ended(decode_lease(lent), key_hash(MISSING))
+        assert put(office) if is_set else bring(office, lease)
+
+        assert select.select([port.socket], [], [], 10)[0]
+    assert held(store) is not None
+    assert store.has_load_ended(lease, key_hash(MISSING))
 
 
 def put_many(office, values):
@@ -298,8 +303,7 @@ def test_a_batch_of_sets_is_stored(office, store):
 
 
 def test_the_reply_to_a_batch_ends_before_a_set_that_needs_python(office, store):
-    begin(store, OTHER)
-    begin(store, OTHER)  # A waiter, which only Python can wake.
+    store.shared.floors[partition_of(key_hash(OTHER))] |= ARRIVING_BIT
     before = held(store, STORED)
 
     assert [HIT] == put_many(office, {MISSING: b"a", OTHER: b"b", STORED: b"c"})

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import ctypes
+import json
 import os
 import subprocess
 import sys
+from contextlib import nullcontext
 from uuid import uuid4
 
 import pytest
 
 import meshcache
 from meshcache import native
+from meshcache.clock import monotonic
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -87,6 +90,89 @@ def test_a_call_is_served_while_another_thread_holds_the_gil(tmp_path, call):
         reader.stdin.close()
 
     assert [b"y"] * 5 == answers
+
+
+STUCK = """
+import ctypes, json, sys, threading, time
+import meshcache
+
+with meshcache.Node(**json.loads(sys.argv[1])) as node:
+    cache, key = node.cache("c"), int(sys.stdin.readline())
+    for _ in range(2):  # A load, and its waiter.
+        load = lambda: cache.get_or_load(key, threading.Event().wait)
+        threading.Thread(target=load, daemon=True).start()
+    while not (node.stats()["waited"] and node.settled):
+        time.sleep(0.01)
+    time.sleep(0.2)
+    still = ctypes.PyDLL(None)
+    still.write(1, b"stuck\\n", 6), still.pause()
+"""
+
+
+@pytest.fixture
+def stuck(make_node, cluster, tmp_path, until):
+    """A cache, and keys of a host that keeps its GIL. The first key has a waiter."""
+    if native.desk() is None:
+        pytest.skip("Python answers, when it can")
+    settings = {"secret": "a secret for two hosts", "replicas": 1, "max_bytes": "16MB"}
+    node = make_node(**settings)
+    (place := tmp_path / "other").mkdir(mode=0o700)
+    settings |= {"cluster": cluster, "runtime_dir": str(place), "linger": 0}
+    command = (
+        sys.executable,
+        "-c",
+        STUCK,
+        json.dumps(settings | {"seeds": [node.me.address]}),
+    )
+    with subprocess.Popen(
+        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as other:
+        try:
+            until(lambda: node.wait_ready(peers=1, timeout=30).settled, 60)
+            keys = [
+                key for key in range(60) if node.owner("c", key).store != node.me.store
+            ]
+            node.cache("c").delete(keys[0])
+            os.write(other.stdin.fileno(), b"%d\n" % keys[0])
+            assert other.stdout.readline()
+            yield node.cache("c", near_ttl=0), keys
+        finally:
+            other.kill()
+            node.stop(0)
+
+
+def test_a_stuck_worker_takes_writes_while_its_store_grows_and_when_it_is_full(stuck):
+    cache, (awaited, *_) = stuck
+    cache.set(awaited, "written")
+    assert "written" == cache.get(awaited)
+
+    for key in range(100, 1100):
+        cache.set(key, value := os.urandom(25_000))
+        assert value == cache.get(key)
+
+    assert cache.node.stats()["store"]["evicted_unexpired"]
+    assert 2 == len(cache.node.table().members)
+
+
+@pytest.mark.parametrize("is_failing", [False, True])
+def test_a_finished_load_waits_once_for_a_stuck_owner(stuck, monkeypatch, is_failing):
+    cache, (_, *keys) = stuck
+    connections, waits = cache.node._runtime.connections, []
+    exchange = connections.exchange
+
+    def record_wait(parts, deadline):
+        waits.append(deadline - monotonic())
+        return exchange(parts, deadline)
+
+    def load(missing):
+        cache.delete_many(missing)  # Only Python ends a load that is not stored.
+        monkeypatch.setattr(connections, "exchange", record_wait)
+        return dict.fromkeys(missing, 1 / (not is_failing))
+
+    with pytest.raises(ZeroDivisionError) if is_failing else nullcontext():
+        assert dict.fromkeys(keys, 1) == cache.get_or_load_many(keys, load)
+
+    assert 0 < sum(waits) < 1.01 * cache.node.config.request_timeout
 
 
 TRACED = """

@@ -28,8 +28,10 @@ from xxhash import xxh3_128_digest
 from meshcache.clock import monotonic
 from meshcache.engine.ops import Outcome
 from meshcache.errors import RecursiveLoad
+from meshcache.interrupts import is_interrupt
 from meshcache.operations.freshness import Age, StorePolicy
 from meshcache.operations.loads.audit import MAX_AUDITS, start_audit
+from meshcache.operations.loads.claims import LeaseClaims
 from meshcache.operations.loads.hooks import wrap_in_hooks
 from meshcache.operations.loads.lease import (
     Absent,
@@ -58,7 +60,7 @@ from meshcache.operations.reads import (
     read_local_many,
 )
 from meshcache.operations.region import Region
-from meshcache.operations.remote.leases import release_leases, try_acquire_remote
+from meshcache.operations.remote.leases import try_acquire_remote
 from meshcache.operations.remote.retry import SLICE_KEYS
 from meshcache.operations.steps import PENDING, CallLoader, Refresh, Steps
 from meshcache.operations.timing import Subject
@@ -167,6 +169,7 @@ class _BatchLoad:
         self.chain = current_chain() if read else ()
         self._unstorable = 0
         self._may_wait = True
+        self._claims = LeaseClaims()
 
     def execute(self, runtime: Runtime | None) -> Steps[dict[Any, Any]]:
         """Find or load all keys, and count them."""
@@ -225,7 +228,11 @@ class _BatchLoad:
         others = yield from self.load_in_chunks(runtime, unknown)
         yield from _BatchRefresh(self, runtime, self.stale).execute(0.0)
         found_late, others = self._split_fallbacks(runtime, others)
-        yield from self._await_others(runtime, others, values)
+        try:
+            yield from self._await_others(runtime, others, values)
+        except BaseException:
+            self._claims.release(runtime)
+            raise
         for refresh in (late, found_late):
             max_wait = started + self.region.freshness.soft_timeout - monotonic()
             yield from refresh.execute(max_wait)
@@ -242,7 +249,7 @@ class _BatchLoad:
         pending, until = deque(keys), monotonic() + self.batch.wait_timeout
         while pending:
             request = self.single_request(pending[0])
-            request.on_acquired = self._on_acquired
+            request.on_acquired, request.claims = self._on_acquired, self._claims
             if self.batch.wait_timeout:
                 left = max(until - monotonic(), MIN_WAIT)
                 request.op = request.op._replace(wait_timeout=left)
@@ -305,10 +312,15 @@ class _BatchLoad:
         The first key's lease may be *held* already.
         """
         chunk_size, others = runtime.config.max_batch_keys, []
-        for start in range(0, len(keys), chunk_size):
-            others += yield from self._load_chunk(
-                runtime, keys[start : start + chunk_size], None if start else held
-            )
+        try:
+            for start in range(0, len(keys), chunk_size):
+                others += yield from self._load_chunk(
+                    runtime, keys[start : start + chunk_size], None if start else held
+                )
+                self._claims.clear()
+        except BaseException:
+            self._claims.release(runtime)
+            raise
         return others
 
     def _load_chunk(
@@ -316,7 +328,7 @@ class _BatchLoad:
     ) -> Steps[list[_Key]]:
         """Use stored values, load the keys with free leases, and return the rest."""
         region, policy = self.region, self.batch.policy
-        outcomes = yield from _acquire_all(region, runtime, self.batch, keys, held)
+        outcomes = yield from self._acquire_all(runtime, keys, held)
         if_busy = Busy() if self._may_wait else UNSHARED_LOAD
         outcomes = [if_busy if type(each) is Busy else each for each in outcomes]
         leased: list[_Key] = []
@@ -336,8 +348,8 @@ class _BatchLoad:
                     others.append(key)
                 case Granted():
                     leased.append(key)
-                    context = region, runtime, key.near_key, policy
-                    lease = leases[key.key] = PendingLoad(*context, outcome, key.op)
+                    context = region, runtime, key.near_key, policy, outcome, key.op
+                    lease = leases[key.key] = PendingLoad(*context, self._claims)
                     if key.old is not None and not self.read:
                         lease.replaces = key.old.got.version
         if leased:
@@ -345,6 +357,40 @@ class _BatchLoad:
         if undecodable:
             others += yield from self._load_chunk(runtime, undecodable)
         return others
+
+    def _acquire_all(
+        self, runtime: Runtime, keys: list[_Key], held: Granted | None
+    ) -> Steps[list[ReadResult | Granted | Busy]]:
+        """Return each key's value if that is a newer one, its lease, or `Busy`."""
+        region, batch = self.region, self.batch
+        outcomes: list[ReadResult | Granted | Busy] = [UNSHARED_LOAD] * len(keys)
+        remote: list[int] = []
+        versions = [key.old.got.version if key.old else 0 for key in keys]
+        located = [(key.op.key, key.op.hashed) for key in keys]
+        for index, key in enumerate(keys):
+            if held and index == 0:
+                outcomes[0] = held
+                continue
+            if runtime.store.holds(key.op.hashed):
+                op = key.op._replace(newer_than=versions[index])
+                found = yield from acquire_local(runtime, op, self._claims)
+                if not isinstance(found, OwnerChanged):
+                    outcomes[index] = Busy() if isinstance(found, StoreLease) else found
+                    continue
+            remote.append(index)
+        for at in range(0, len(remote), SLICE_KEYS):
+            indexes = remote[at : at + SLICE_KEYS]
+            requested = [located[index] for index in indexes]
+            newer = [versions[index] for index in indexes]
+            terms = batch.timeout, batch.policy.tags, newer
+            yield Subject("load", region.name, [hashed for _, hashed in requested])
+            steps = try_acquire_remote(
+                runtime, requested, *terms, copy=region.near_ttl != 0
+            )
+            replies = yield from self._claims.watch(steps)
+            for index, one in zip(indexes, replies, strict=True):
+                outcomes[index] = one
+        return outcomes
 
     def _load(self, keys: list[_Key], leases: dict[Any, PendingLoad]) -> Steps[None]:
         """Call the loader for *keys*, and complete their leases."""
@@ -384,7 +430,7 @@ class _BatchLoad:
                 self.found[key] = cached
         except BaseException as error:
             failed = error
-            if not isinstance(error, Exception) or not self._fall_back(keys):
+            if is_interrupt(error) or not self._fall_back(keys):
                 raise
         finally:
             yield from fail_loads([*leases.values()], failed, scope)
@@ -442,9 +488,9 @@ class _BatchRefresh:
         name = xxh3_128_digest(b"".join(names))
         try:
             loaded = yield Refresh(name, self._steps, max(max_wait, 0.0))
-        except RecursiveLoad:
-            raise
-        except Exception:  # noqa: BLE001 - the stale values are served instead
+        except Exception as error:  # The stale values are served instead.
+            if isinstance(error, RecursiveLoad) or is_interrupt(error):
+                raise
             self._loading.region.counters.raised()
         else:
             if loaded is not PENDING:
@@ -469,47 +515,6 @@ class _BatchRefresh:
         # The caller may only check after the refresh has finished.
         self.loaded, self._ended = newer.found, True
         return newer.found
-
-
-def _acquire_all(
-    region: Region,
-    runtime: Runtime,
-    batch: Batch,
-    keys: list[_Key],
-    held: Granted | None,
-) -> Steps[list[ReadResult | Granted | Busy]]:
-    """Return each key's value if it is newer than the old one, its lease, or `Busy`."""
-    outcomes: list[ReadResult | Granted | Busy] = [UNSHARED_LOAD] * len(keys)
-    remote: list[int] = []
-    versions = [key.old.got.version if key.old else 0 for key in keys]
-    located = [(key.op.key, key.op.hashed) for key in keys]
-    try:
-        for index, key in enumerate(keys):
-            if held and index == 0:
-                outcomes[0] = held
-                continue
-            if runtime.store.holds(key.op.hashed):
-                op = key.op._replace(newer_than=versions[index])
-                found = yield from acquire_local(runtime, op)
-                if not isinstance(found, OwnerChanged):
-                    outcomes[index] = Busy() if isinstance(found, StoreLease) else found
-                    continue
-            remote.append(index)
-        for at in range(0, len(remote), SLICE_KEYS):
-            indexes = remote[at : at + SLICE_KEYS]
-            requested = [located[index] for index in indexes]
-            newer = [versions[index] for index in indexes]
-            terms = batch.timeout, batch.policy.tags, newer
-            yield Subject("load", region.name, [hashed for _, hashed in requested])
-            replies = yield from try_acquire_remote(
-                runtime, requested, *terms, copy=region.near_ttl != 0
-            )
-            for index, one in zip(indexes, replies, strict=True):
-                outcomes[index] = one
-    except BaseException:
-        release_leases(runtime, located, outcomes)
-        raise
-    return outcomes
 
 
 def _adapt_loader(loader: Loader, key: Any) -> Callable[[], Any]:

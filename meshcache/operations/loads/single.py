@@ -18,7 +18,9 @@ from meshcache.codec.envelope import tags_of
 from meshcache.codec.failure import ABSENT_FAILURE, Failure
 from meshcache.engine.ops import EndLoad, Outcome
 from meshcache.errors import LoadError, LoadTimeout, MeshCacheError, RecursiveLoad
+from meshcache.interrupts import is_interrupt
 from meshcache.operations.freshness import Age, StorePolicy
+from meshcache.operations.loads.claims import LeaseClaims
 from meshcache.operations.loads.hooks import wrap_in_hooks
 from meshcache.operations.loads.lease import Absent, PendingLoad, acquire, fail_loads
 from meshcache.operations.loads.objects import contains_objects
@@ -89,6 +91,7 @@ class LoadRequest:
         in_background: this is a background refresh, with no request around it.
         strict: raise if the result cannot be stored.
         on_acquired: sees the outcome of a wait first, and may raise `Deferred`.
+        claims: those of the batch that would then have the lease.
     """
 
     near_key: object
@@ -102,6 +105,7 @@ class LoadRequest:
     in_background: bool = False
     strict: bool = False
     on_acquired: Callable[[Outcome], None] | None = None
+    claims: LeaseClaims | None = None
 
 
 def resolve_load_timeout(runtime: Runtime | None, timeout: float) -> float:
@@ -248,6 +252,7 @@ def load_newer(
         loader=wrap_in_hooks(request.loader),
         in_background=True,
         on_acquired=None,
+        claims=None,
     )
     found = yield from _fetch_or_load(region, runtime, request)
     if found.failure is not None:
@@ -288,10 +293,9 @@ def _load_or_serve_stale(
             )
         if newer is PENDING or newer.failure is None:
             return record_read(region, cached if newer is PENDING else newer)
-    except RecursiveLoad:
-        raise
-    except Exception:  # noqa: BLE001, S110 - counted below
-        pass
+    except Exception as error:
+        if isinstance(error, RecursiveLoad) or is_interrupt(error):
+            raise
     region.counters.raised()
     background.record_failure(key)
     return record_read(region, cached)
@@ -300,11 +304,13 @@ def _load_or_serve_stale(
 # --- the load itself -------------------------------------------------------------
 
 
-def _acquire(region: Region, runtime: Runtime, request: LoadRequest) -> Steps[Outcome]:
+def _acquire(
+    region: Region, runtime: Runtime, request: LoadRequest, claims: LeaseClaims
+) -> Steps[Outcome]:
     """Do `acquire`. If a batch has omitted the key, a single load tries once more."""
-    outcome = yield from acquire(region, runtime, request.op)
+    outcome = yield from acquire(region, runtime, request.op, claims)
     if outcome == _OMITTED and request.on_acquired is None:
-        outcome = yield from acquire(region, runtime, request.op)
+        outcome = yield from acquire(region, runtime, request.op, claims)
     if outcome == _OMITTED:
         outcome = UNSHARED_LOAD
     if request.on_acquired is not None:
@@ -316,10 +322,17 @@ def _fetch_or_load(
     region: Region, runtime: Runtime, request: LoadRequest
 ) -> Steps[CachedValue]:
     """Return the stored entry, another caller's outcome, or this caller's own."""
-    op = request.op
-    match (yield from _acquire(region, runtime, request)):
-        case Granted() as granted:
-            return (yield from load_with_lease(region, runtime, request, granted))
+    op, claims = request.op, request.claims or LeaseClaims()
+    try:
+        found = yield from _acquire(region, runtime, request, claims)
+        if isinstance(found, Granted):
+            return (yield from load_with_lease(region, runtime, request, found, claims))
+    except Deferred:
+        raise
+    except BaseException:
+        claims.release(runtime)
+        raise
+    match found:
         case ReadResult() as got:
             cached = classify(region, runtime, request.near_key, got)
             if cached is not None and (cached.age is not Age.GONE or not op.newer_than):
@@ -355,12 +368,16 @@ def _raise_or_load(
 
 
 def load_with_lease(
-    region: Region, runtime: Runtime, request: LoadRequest, granted: Granted
+    region: Region,
+    runtime: Runtime,
+    request: LoadRequest,
+    granted: Granted,
+    claims: LeaseClaims,
 ) -> Steps[CachedValue]:
     """Run the loader, and pass its outcome to the store and the waiters."""
     op = request.op
     pending = PendingLoad(
-        region, runtime, request.near_key, request.policy, granted, op
+        region, runtime, request.near_key, request.policy, granted, op, claims
     )
     pending.strict, pending.copy_result = request.strict, request.copy_result
     pending.replaces = op.newer_than if request.in_background else 0
@@ -434,11 +451,17 @@ def refresh(
         yield from delete_many(region, None, [op.key])  # Raises if the node stopped.
         return (yield from load_unshared(region, request)).value
     previous = yield from _override_earlier_loads(region, runtime, op)
-    found = yield from acquire(region, runtime, op._replace(newer_than=U64_MAX))
-    granted = found if isinstance(found, Granted) else UNSHARED_LOAD
-    loaded = yield from load_with_lease(region, runtime, request, granted)
-    outdated = None if previous == loaded.got.value else previous
-    if not (yield from _await_replacement(region, runtime, op, outdated)):
+    claims, newest = LeaseClaims(), op._replace(newer_than=U64_MAX)
+    try:
+        found = yield from acquire(region, runtime, newest, claims)
+        granted = found if isinstance(found, Granted) else UNSHARED_LOAD
+        loaded = yield from load_with_lease(region, runtime, request, granted, claims)
+        outdated = None if previous == loaded.got.value else previous
+        is_new = yield from _await_replacement(region, runtime, op, claims, outdated)
+    except BaseException:
+        claims.release(runtime)
+        raise
+    if not is_new:
         yield from delete_many(region, runtime, [op.key])
     elif runtime.store.coherence.is_active:
         # Hosts may have copied the previous value meanwhile. A write that changes
@@ -471,11 +494,15 @@ def _override_earlier_loads(
 
 
 def _await_replacement(
-    region: Region, runtime: Runtime, op: LoadKey, outdated: bytes | None
+    region: Region,
+    runtime: Runtime,
+    op: LoadKey,
+    claims: LeaseClaims,
+    outdated: bytes | None,
 ) -> Steps[bool]:
     """Return whether a new value is stored, by this refresh or one that overrode it."""
     for _ in range(MAX_ATTEMPTS):
-        found = yield from acquire(region, runtime, op)
+        found = yield from acquire(region, runtime, op, claims)
         if isinstance(found, Granted) and found.lease is not None:
             unused = EndLoad(found.store, found.lease, op.key, op.hashed)
             runtime.end_load(unused, None)

@@ -95,8 +95,10 @@ def _share_rounds(
             yield from _await_batch(runtime, record, earlier, PATIENCE_SHARE * timeout)
         merged = [Invalidation(0, Scope.TAGS, b"", t) for t in batch.close(monotonic())]
         batch.missed = missed = yield from send(merged)
-    finally:
         batches.end(options, batch)
+    except BaseException:
+        batches.end(options, batch)
+        raise
     return missed
 
 

@@ -12,7 +12,7 @@ from typing import Final, TypeAlias, TypeVar, final
 from meshcache.clock import NEVER, monotonic
 from meshcache.codec.failure import Failure, decode_failure, encode_failure
 from meshcache.engine.cluster.upstreams import Upstream
-from meshcache.engine.ops import EndLoad, Selected, SelectLoader
+from meshcache.engine.ops import Selected, SelectLoader
 from meshcache.errors import SerializationError
 from meshcache.model import host_id_of
 from meshcache.operations.lookups import Keys
@@ -23,6 +23,7 @@ from meshcache.operations.remote.reads import (
     decode_hit,
 )
 from meshcache.operations.remote.retry import (
+    MIN_BYTES_PER_SECOND,
     Attempt,
     IndexedItem,
     find_busy_deadline,
@@ -134,18 +135,7 @@ def try_acquire_remote(
         newer_than,
         copy=copy,
     )
-    try:
-        return (yield from call.look_up(call.read_copies()))
-    except BaseException:
-        release_leases(runtime, keys, call.results)
-        raise
-
-
-def release_leases(runtime: Runtime, keys: Keys, results: Sequence[object]) -> None:
-    """Release the leases among *results*, because this caller will not load."""
-    for key, result in zip(keys, results, strict=False):
-        if isinstance(result, Granted) and result.lease is not None:
-            runtime.end_load(EndLoad(result.store, result.lease, *key), None)
+    return (yield from call.look_up(call.read_copies()))
 
 
 def fill_remote(
@@ -161,7 +151,8 @@ def fill_remote(
     part = PeerRequest(
         upstream, FILL, (encode_fill(granted.lease, seconds), key, value)
     )
-    (items,) = yield SendRequests([part], find_busy_deadline(runtime))
+    timeout = runtime.config.request_timeout + len(value) / MIN_BYTES_PER_SECOND
+    (items,) = yield SendRequests([part], monotonic() + timeout)
     return bool(items)
 
 
@@ -180,7 +171,7 @@ def fail_remote(
         PeerRequest(upstream, FAIL, [encode_failure(failure), *strings.values()])
         for upstream, strings in by_upstream.items()
     ]
-    replies = yield SendRequests(parts, find_busy_deadline(runtime))
+    replies = yield SendRequests(parts, monotonic() + runtime.config.request_timeout)
     pairs = zip(by_upstream.values(), replies, strict=True)
     return {key for keys, items in pairs for key in [*keys][: len(items or ())]}
 

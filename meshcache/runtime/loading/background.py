@@ -28,6 +28,7 @@ from meshcache.runtime.loading.context import CallerState
 from meshcache.runtime.loading.loops import Loops, Work, silence_destroy_warning
 from meshcache.transport.threads import (
     is_patched,
+    new_future,
     new_queue,
     start_greenlet,
     start_thread,
@@ -121,16 +122,17 @@ class Background:
 
         Return None if *key* is backing off, or too many refreshes are running.
         """
-        ended, fresh = self._begin_refresh(key)
-        if ended is not None and fresh:
+
+        def launch(ended: Future[object]) -> None:
             state = CallerState(outlives_caller=True)
             self._submit(lambda: self._run(key, ended, partial(state.run, job)))
-        return ended
+
+        return self._begin_refresh(key, launch)
 
     def start_task(self, key: bytes, job: Task) -> Future[object] | None:
         """Run *job* as a task on the running loop; see `start`."""
-        ended, fresh = self._begin_refresh(key)
-        if ended is not None and fresh:
+
+        def launch(ended: Future[object]) -> None:
             import asyncio  # noqa: PLC0415 - only tasks need it
 
             refresh = _Refresh(key, ended, job)
@@ -139,7 +141,8 @@ class Background:
             self._tasks.add(task)
             work = self._loops.begin(loop, partial(self._leave_loop, loop, refresh))
             task.add_done_callback(partial(self._task_ended, refresh, work))
-        return ended
+
+        return self._begin_refresh(key, launch)
 
     def is_running(self, key: bytes) -> bool:
         """Whether a refresh of *key* is in progress."""
@@ -159,26 +162,33 @@ class Background:
         """Reject new refreshes, and let idle threads exit."""
         with self._lock:
             self._closed = True
-            running, apart = self._running, list(self._apart)
+            apart = list(self._apart)
         for loop, task in apart:
             with suppress(RuntimeError):  # The loop has just closed.
                 loop.call_soon_threadsafe(task.cancel)
-        for _ in range(running):
-            self._jobs.put(None)
+        self._jobs.put(None)
 
-    def _begin_refresh(self, key: bytes) -> tuple[Future[object] | None, bool]:
-        with self._lock:
-            ended = self._in_flight.get(key)
-            if ended is not None:
-                return ended, False
-            if self._closed or self._is_in_backoff(key):
-                return None, False
-            if len(self._in_flight) >= self._most:
-                self._counters.refused += 1
-                return None, False
-            self._counters.started += 1
-            ended = self._in_flight[key] = Future()
-            return ended, True
+    def _begin_refresh(
+        self, key: bytes, launch: Callable[[Future[object]], None]
+    ) -> Future[object] | None:
+        ended = None
+        try:
+            with self._lock:
+                if (running := self._in_flight.get(key)) is not None:
+                    return running
+                if self._closed or self._is_in_backoff(key):
+                    return None
+                if len(self._in_flight) >= self._most:
+                    self._counters.refused += 1
+                    return None
+                self._counters.started += 1
+                ended = self._in_flight[key] = new_future()
+            launch(ended)
+        except BaseException:
+            if ended is not None:  # Or the key would never be refreshed again.
+                self._end_refresh(key, None)
+            raise
+        return ended
 
     def _is_in_backoff(self, key: bytes) -> bool:
         until = self._backoffs.get(key)
@@ -222,8 +232,9 @@ class Background:
             if self._idle:
                 self._idle -= 1
             elif self._running < self._threads:
+                # Counted afterwards, or an interrupt could leave jobs unserved.
+                start_thread(f"loader-behind-{self._running + 1}", self._work)
                 self._running += 1
-                start_thread(f"loader-behind-{self._running}", self._work)
             self._jobs.put(work)
 
     def _work(self) -> None:
@@ -231,6 +242,7 @@ class Background:
             work()
             with self._lock:
                 self._idle += 1
+        self._jobs.put(None)  # For the next thread.
 
     def _run(self, key: bytes, ended: Future[object], job: Job) -> None:
         try:

@@ -168,6 +168,11 @@ class loading:  # noqa: N801 - used like a `contextlib` manager, but cheaper
         if self.tag_hashes:
             inherit_tags(self.tag_hashes)
 
+    def abandon(self) -> None:
+        """Leave the scope, if an interrupt has kept `__exit__` from doing so."""
+        if current_load.get() is self:
+            self.__exit__()
+
     @property
     def has_too_many_tags(self) -> bool:
         """Whether the result has more tags than one entry can have."""

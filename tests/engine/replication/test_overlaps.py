@@ -147,11 +147,11 @@ def test_a_batch_that_is_cancelled_between_two_leases_keeps_none(world, monkeypa
     cache, acquire = mesh.cache(mesh.simulator.seats[0], "c"), batch.acquire_local
     asked = []
 
-    def cancel_second(runtime, op):
+    def cancel_second(runtime, op, claims):
         asked.append(op)
         if len(asked) > 1:
             raise CancelledError
-        return acquire(runtime, op)
+        return acquire(runtime, op, claims)
 
     monkeypatch.setattr(batch, "acquire_local", cancel_second)
     with pytest.raises(CancelledError):

@@ -116,6 +116,44 @@ def test_a_cancelled_write_does_not_overtake_the_next(scene, earlier, later, lef
     assert [left] == scene.watch()
 
 
+def fail_owner(mesh, fault):
+    for worker in (0, 3):
+        mesh.simulator.pause(worker, fault) if fault else mesh.simulator.crash(worker)
+
+
+@pytest.mark.parametrize(
+    ("method", "fault"), [("aset", 2.5), ("aset", 0), ("aset_many", 4.0), ("aadd", 2.5)]
+)
+@pytest.mark.parametrize("logs_out", [False, True])
+def test_a_save_that_timed_out_changes_nothing_after_the_outage(
+    world, method, fault, logs_out
+):
+    scene = Scene(mesh := world(replicas=1))
+    call(mesh, CALLER, "aset", scene.key, "old")
+    fail_owner(mesh, fault)
+    late = [{scene.key: "late"}] if method == "aset_many" else [scene.key, "late"]
+    scene.cancel(method, *late)
+    mesh.simulator.advance(1.0)
+
+    if logs_out:
+        call(mesh, OTHER, "adelete", scene.key)
+    mesh.simulator.advance(12.0)
+
+    assert (None if logs_out else "old") == call(mesh, OTHER, "aget", scene.key)
+
+
+@pytest.mark.parametrize("fault", [2.5, 0])
+def test_a_cancelled_delete_outlasts_the_outage(world, fault):
+    scene = Scene(mesh := world(replicas=1))
+    call(mesh, CALLER, "aset", scene.key, "old")
+    fail_owner(mesh, fault)
+
+    scene.cancel("adelete", scene.key)
+    mesh.simulator.advance(12.0)
+
+    assert call(mesh, OTHER, "aget", scene.key) is None
+
+
 def test_an_abandoned_set_neither_overtakes_nor_deletes_the_next(scene):
     scene.pause_upstream()
     scene.interrupt(operation(scene.mesh, "aset", scene.key, "late"), GeneratorExit())

@@ -1,0 +1,60 @@
+/* Reserve more of a ring without the GIL, as store/reservation.py and host/memory.py do.
+ * Python tells each segment how much the container can spare. Beyond that, or if the system
+ * has no memory, the write is left to Python, which may cap the ring. */
+#ifndef MESHCACHE_RESERVATION_H
+#define MESHCACHE_RESERVATION_H
+
+#include <errno.h>
+#include <fcntl.h>
+#include <sys/mman.h>
+#include <unistd.h>
+
+#include "segment.h"
+
+enum { RING_STEPS = 16, RING_STEP_MIN = 65536, RING_STEP_MAX = 2 << 20 };
+enum { POPULATE_WRITE = 23 }; /* Of Linux 5.14, which older headers lack. */
+
+/* Have the kernel allocate unused memory; 0 where touching it would raise SIGBUS. */
+static int
+memory_populate(uint8_t *start, size_t size)
+{
+#ifdef __linux__
+    size_t before = (uintptr_t)start % (size_t)sysconf(_SC_PAGESIZE);
+    if (!madvise(start - before, before + size, POPULATE_WRITE))
+        return 1;
+    if (errno != EINVAL)
+        return 0;
+#endif
+    int zeros = open("/dev/zero", O_RDONLY | O_CLOEXEC);
+    if (zeros < 0)
+        return 0;
+    ssize_t filled = read(zeros, start, size);
+    close(zeros);
+    return filled == (ssize_t)size;
+}
+
+/* Grow the ring that the CODE of a write names, if any; return whether to repeat the write.
+ * Requires the segment's lock. */
+static int
+segment_grow(segment *self, uint64_t code)
+{
+    if (code != RESERVE + SMALL && code != RESERVE + MAIN)
+        return 0;
+    entries *in = &self->entries;
+    int number = (int)code - RESERVE;
+    uint64_t *ring = in->words + number, reserved = ring[ROOM];
+    uint64_t size = smaller(ring[SIZE], number == MAIN ? in->main_bytes : in->small_bytes);
+    if (reserved >= size)
+        return 0;
+    uint64_t step = smaller(size / RING_STEPS, RING_STEP_MAX) / UNIT * UNIT;
+    if (step < RING_STEP_MIN || reserved == (number == MAIN ? 0 : index_end(in->sets)))
+        step = RING_STEP_MIN;
+    step = smaller(step, size - reserved);
+    if (in->words[SMALL + ROOM] + in->words[MAIN + ROOM] + step > load(&self->max_reserved) ||
+        !memory_populate(in->units + UNIT * ring_first(in, number) + reserved, step))
+        return 0;
+    store(ring + ROOM, reserved + step);
+    return 1;
+}
+
+#endif

@@ -1,0 +1,264 @@
+"""An exception at any point of a call harms no other caller and no other cache.
+
+CI tries a seeded sample of the points of each call. `TESTS_LONG=1` tries all of them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import itertools
+import os
+import random
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from functools import partial
+
+import pytest
+
+import meshcache
+from meshcache import native
+from meshcache.runtime.loading.chain import current_chain
+from meshcache.store.layout import ROW_WORDS, Row
+from tests.conftest import (
+    PATIENCE,
+    _standing_nodes,
+    key_owned_by,
+    new_cluster,
+    wait_until,
+)
+from tests.interrupts import interrupt, trace_points
+
+IS_LONG = bool(os.environ.get("TESTS_LONG"))
+SAMPLE = 5
+SESSIONS = dict.fromkeys(range(8), "logged in")
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.timeout(900),
+    # The interpreter can raise between creating a coroutine and awaiting it.
+    pytest.mark.filterwarnings("ignore:coroutine .* was never awaited"),
+]
+
+
+class TimeIsUp(BaseException):
+    """As Dramatiq's time limit."""
+
+
+class SoftTimeLimitExceeded(Exception):
+    __module__ = "billiard.exceptions"
+
+
+@pytest.fixture(scope="module", params=[0, 1], ids=["plain", "backups"])
+def hosts(request, tmp_path_factory):
+    settings = {
+        "cluster": new_cluster(),
+        "secret": "a secret for two hosts",
+        "replicas": request.param,
+        "request_timeout": 5,
+        "load_timeout": 600,
+    }
+    with ExitStack() as stack:
+        nodes = []
+        for _ in range(2):
+            place, seeds = tmp_path_factory.mktemp("h"), [n.me.address for n in nodes]
+            node = meshcache.Node(runtime_dir=place, seeds=seeds, **settings)
+            nodes.append(stack.enter_context(node))
+        wait_until(lambda: all(n.wait_ready(peers=1).settled for n in nodes), 60)
+        nodes[0].cache("sessions", ttl=None).set_many(SESSIONS)
+        stack.enter_context(_standing_nodes())
+        yield nodes
+
+
+def load_all(keys):
+    return dict.fromkeys(keys, 1)
+
+
+def load_in_vain(cache, key):
+    with suppress(ZeroDivisionError):
+        cache.get_or_load(key, lambda: 1 / 0)
+
+
+def hold_lock(cache, key):
+    with cache.lock(key, ttl=None):
+        pass
+
+
+def double(number):
+    return 2 * number
+
+
+async def load_one():
+    return 1
+
+
+async def load_each(keys):
+    return load_all(keys)
+
+
+def list_batch(key):
+    return [key, *((key, number) for number in range(4))]
+
+
+LOADS = {
+    "get_or_load": lambda c, k: c.get_or_load(k, int, tags="red"),
+    "nested": lambda c, k: c.get_or_load(k, lambda: c.get_or_load((k, 0), int)),
+    "failing": load_in_vain,
+    "get_or_load_many": lambda c, k: c.get_or_load_many(list_batch(k), load_all),
+    "aget_or_load": lambda c, k: c.aget_or_load(k, load_one),
+    "aget_or_load_many": lambda c, k: c.aget_or_load_many(list_batch(k), load_each),
+    "add": lambda c, k: c.add(k, 1),
+}
+"""The calls whose key is missing."""
+MEMOIZED = {
+    "memoized": lambda function, k: function(k),
+    "refresh": lambda function, k: function.refresh(k),
+    "invalidate": lambda function, k: function.invalidate(k),
+}
+CALLS = {
+    **LOADS,
+    **MEMOIZED,
+    "stale": lambda c, k: c.get_or_load(k, int),
+    "get": lambda c, k: c.get(k),
+    "get_many": lambda c, k: c.get_many(list_batch(k)),
+    "set": lambda c, k: c.set(k, 2),
+    "large": lambda c, k: c.set(k, bytes(70_000), ttl=0.2),
+    "set_many": lambda c, k: c.set_many(load_all(list_batch(k))),
+    "delete": lambda c, k: c.delete(k),
+    "delete_many": lambda c, k: c.delete_many(list_batch(k)),
+    "touch": lambda c, k: c.touch(k, 60),
+    "incr": lambda c, k: c.incr(k),
+    "lock": hold_lock,
+    "invalidate_tags": lambda c, _: c.invalidate_tags("red"),
+    "clear": lambda c, _: c.clear(),
+    "aget": lambda c, k: c.aget(k),
+    "aset": lambda c, k: c.aset(k, 2),
+    "ainvalidate_tags": lambda c, _: c.ainvalidate_tags("red"),
+}
+
+
+def list_taken(node):
+    """Name the leases, locks and connections that some call still has."""
+    runtime = node._runtime
+    store, pool = runtime.store, runtime.connections._pool
+    runtime.connections._close_streams(None)
+    peers = pool._nodes.copy()
+    shared = [each for peer in peers.values() for each in peer.shared.values()]
+    taken = {
+        "a lease": any(any(rows[Row.TOKEN :: ROW_WORDS]) for rows in store.rows),
+        "the common lock": store._guard.mutex.locked(),
+        "a segment's lock": any(store._enter(n, int) for n in range(len(store.rows))),
+        "a connection": any(
+            {*peer.list_open()} - {*pool.idle.get(address, ())}
+            for address, peer in peers.items()
+        ),
+        "a shared connection": any(each._slots or each._watcher for each in shared),
+        "an attempt to connect": pool.dials,
+        "a refresh": runtime.background._in_flight,
+        "a detached write": runtime.detached._writes,
+        "a batch of tags": runtime.tag_batches._newest,
+        "a load's scope": current_chain(),
+    }
+    return [name for name, is_taken in taken.items() if is_taken]
+
+
+class Scene:
+    """The first host makes one kind of call, each time with a new key."""
+
+    def __init__(self, hosts, kind, name):
+        options = {"stale": 60} if kind == "stale" else {}
+        self.hosts, self.kind = hosts, kind
+        self.caches = [node.cache(name, **options) for node in hosts]
+        self.sessions = [node.cache("sessions", near_ttl=0) for node in hosts]
+        self.function = self.caches[0].memoize(double)
+        self.key = 0
+
+    def prepare_call(self, owner):
+        mine, theirs = self.caches
+        self.key = next(
+            key for key in itertools.count(self.key + 1) if self.is_owned(key, owner)
+        )
+        if self.kind == "stale":
+            mine.set(self.key, 1, ttl=0.001)
+            time.sleep(0.002)
+        elif self.kind not in LOADS:
+            mine.set(self.key, 1, tags="red")
+            theirs.get(self.key)
+        return self.call
+
+    def is_owned(self, key, owner):
+        runtime, name = owner._runtime, self.caches[0].name
+        if self.kind in MEMOIZED:
+            region = self.function.invalidate.__self__._region
+            return runtime.store.holds(region.locate_key(runtime, (key,))[1])
+        where = ("meshcache.locks", (name, key)) if self.kind == "lock" else (name, key)
+        return owner.owner(*where).node_id == owner.me.node_id
+
+    def call(self):
+        target = self.function if self.kind in MEMOIZED else self.caches[0]
+        if asyncio.iscoroutine(result := CALLS[self.kind](target, self.key)):
+            # A loop only logs what a callback raises, so the call must still end.
+            asyncio.run(asyncio.wait_for(result, 3 * PATIENCE))
+
+    def check(self, point):
+        end = time.monotonic() + PATIENCE
+        while taken := [name for node in self.hosts for name in list_taken(node)]:
+            assert time.monotonic() < end, f"{taken} after {point}"
+            time.sleep(0.001)
+        for cache, sessions in zip(self.caches, self.sessions, strict=True):
+            assert cache.get_or_load(self.key, int) is not None, point
+            assert SESSIONS == sessions.get_many(SESSIONS), point
+        if self.kind == "lock" and (native.built or point.code.co_name != "call"):
+            assert self.caches[1].lock(self.key, ttl=1).acquire(timeout=10), point
+        self.caches[0].invalidate_tags("unused")
+
+
+@pytest.fixture
+def _no_collector(monkeypatch):
+    """Leave cleaning up to the calls. Exceptions in finalizers go nowhere."""
+    monkeypatch.setattr("sys.unraisablehook", lambda _: None)
+    gc.disable()
+    yield
+    gc.enable()
+    gc.collect()
+
+
+@pytest.mark.usefixtures("_no_collector")
+@pytest.mark.parametrize("kind", CALLS)
+def test_an_exception_at_any_point_leaves_nothing_taken(hosts, kind, name):
+    scene, rng, count = Scene(hosts, kind, name), random.Random(kind), 0
+    for owner in hosts:
+        scene.prepare_call(owner)()
+        points = trace_points(scene.prepare_call(owner))
+        rng.shuffle(points)
+        for point in points if IS_LONG else points[:SAMPLE]:
+            error = rng.choice([TimeIsUp, SoftTimeLimitExceeded])
+            # A shell or an error tracker keeps the traceback, and all its variables.
+            kept = interrupt(scene.prepare_call(owner), point, error)
+            scene.check(point)
+            count += kept is not None
+
+    print(f"{kind}: {count} exceptions")
+    assert count
+
+
+@pytest.mark.parametrize("owner", [0, 1])
+def test_the_time_limit_of_a_loader_does_not_reach_its_waiters(hosts, owner, name):
+    mine, theirs = (node.cache(name, error_ttl=60) for node in hosts)
+    key, is_loading = key_owned_by(hosts[owner], name), threading.Event()
+    rows = hosts[owner]._runtime.store.rows
+
+    def exceed_limit():
+        is_loading.set()
+        words = Row.WAITED, Row.PORTS
+        wait_until(lambda: any(any(r[w::ROW_WORDS]) for r in rows for w in words))
+        raise SoftTimeLimitExceeded
+
+    with ThreadPoolExecutor() as pool:
+        first = pool.submit(partial(mine.get_or_load, key, exceed_limit))
+        assert is_loading.wait(10)
+
+        assert "loaded" == theirs.get_or_load(key, lambda: "loaded")
+        assert isinstance(first.exception(), SoftTimeLimitExceeded)
