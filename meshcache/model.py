@@ -22,6 +22,8 @@ _CUSTOM_UUID: Final = 0x80
 
 _UUID_VARIANT_BYTE: Final = 8
 _REPLICAS_BIT: Final = 0x40
+_SCRIPT_BIT: Final = 0x80
+"""It is 1 in a random UUID, so every node of release 0.6 counts as a script."""
 
 _LOCATION_BYTES: Final = slice(12, 16)
 
@@ -42,17 +44,24 @@ def split_location(location: int) -> tuple[int, int]:
 
 
 def make_node_id(
-    entropy: bytes, revision: int = REVISION, location: int = 0, replicas: int = 0
+    entropy: bytes,
+    revision: int = REVISION,
+    location: int = 0,
+    replicas: int = 0,
+    *,
+    serves: bool = False,
 ) -> NodeId:
     """Return a node id, made from 16 random bytes, that announces *revision*.
 
     An id has the UUID version 8, followed by the revision, so every node knows a peer's
     revision as soon as it knows the peer. Release 0.1 used version 4: revision 0.
-    One bit announces the setting *replicas*, and the id ends in the *location*.
+    One bit announces the setting *replicas*, and another whether the process *serves*.
+    The id ends in the *location*.
     """
     node_id = bytearray(entropy)
     node_id[_UUID_VERSION_BYTE] = _CUSTOM_UUID | revision
-    node_id[_UUID_VARIANT_BYTE] &= ~_REPLICAS_BIT
+    node_id[_UUID_VARIANT_BYTE] &= ~(_REPLICAS_BIT | _SCRIPT_BIT)
+    node_id[_UUID_VARIANT_BYTE] |= 0 if serves else _SCRIPT_BIT
     node_id[_UUID_VARIANT_BYTE] |= _REPLICAS_BIT if replicas else 0
     if location:
         node_id[_LOCATION_BYTES] = location.to_bytes(4)
@@ -62,6 +71,11 @@ def make_node_id(
 def announces_replicas(node_id: NodeId) -> bool:
     """Return whether a node says that it runs with `replicas=1`."""
     return bool(node_id[_UUID_VARIANT_BYTE] & _REPLICAS_BIT)
+
+
+def announces_serving(node_id: NodeId) -> bool:
+    """Return whether a node says that it is a worker, rather than a script."""
+    return not node_id[_UUID_VARIANT_BYTE] & _SCRIPT_BIT
 
 
 class PortState(Enum):

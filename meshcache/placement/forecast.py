@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from meshcache.model import Member
@@ -26,3 +26,14 @@ def forecast_shares(owners: Iterable[Member], *, has_backups: bool) -> dict[int,
         for store in keepers:
             shares[store] += weights[owner] / total * weights[store] / room
     return {store: min(IMBALANCE * share, 1.0) for store, share in shares.items()}
+
+
+def have_room(owners: Sequence[Member], share_per_weight: float, replicas: int) -> bool:
+    """Return whether *owners* can store all partitions.
+
+    *share_per_weight* is the share of them that fits into one unit of a host's weight.
+    """
+    shares = forecast_shares(owners, has_backups=bool(replicas))
+    # The margin is for rounding, where one host takes all of another's partitions.
+    fits = (shares[m.store] <= 1.000_001 * share_per_weight * m.weight for m in owners)
+    return bool(owners) and all(fits)

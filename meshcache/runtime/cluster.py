@@ -18,6 +18,7 @@ from meshcache.engine.cluster.upstreams import Upstream
 from meshcache.engine.effects import Outbid
 from meshcache.engine.engine import Engine
 from meshcache.engine.ops import Closed, HandOverOutbox
+from meshcache.engine.replication.progress import count_owned_entries
 from meshcache.errors import ConfigError
 from meshcache.host.lingering import list_workers
 from meshcache.host.memory import GrowthAllowance
@@ -25,15 +26,18 @@ from meshcache.host.recovery import map_recovery
 from meshcache.host.resize import has_cap, resize_if_needed
 from meshcache.logs import Logger, defer_logs
 from meshcache.model import Member, PortState, State
+from meshcache.placement.forecast import have_room
 from meshcache.redaction import use_cluster_key
 from meshcache.runtime.discovery import DiscoveryThread
 from meshcache.runtime.draining import STALL_TIMEOUT, Drain, warn_of_stranded_entries
 from meshcache.runtime.driver import Driver, EventCallback
 from meshcache.runtime.runtime import DEADLINE_GRACE, Runtime, member_of
+from meshcache.runtime.servers import is_loading_worker
 from meshcache.runtime.sockets import close_inherited
 from meshcache.runtime.stores import open_host_store
 from meshcache.runtime.tickets import ChangeNotifier, SyncTicket
 from meshcache.runtime.wallclock import WallClock
+from meshcache.store.headroom import estimate_max_share
 from meshcache.transport.tcp import drop_inherited
 from meshcache.transport.threads import is_patched, start_detached, start_thread
 from meshcache.transport.zeromq import ZmqTransport
@@ -90,6 +94,7 @@ class ClusterRunner:
         self.leave_timeout = NEVER
         self._config = config
         self._lazy = lazy
+        self._serves = not lazy or is_loading_worker()
         self._on_event = on_event
         self._starting = ChangeNotifier()
         self._startup: BaseException | None = None
@@ -182,14 +187,12 @@ class ClusterRunner:
 
     def _build(self) -> None:
         config, handle = self._config, self._handle
-        shared = handle.store.shared
-        is_new = not shared.owns_partitions and not shared.is_restarting
         self._transport = ZmqTransport(config)
         use_cluster_key(self._transport.key.redaction_key)
         address, data_address = self._transport.open()
         now = monotonic()
         self._engine = Engine(
-            member_of(config, handle, address, data_address),
+            member_of(config, handle, address, data_address, serves=self._serves),
             config,
             random.Random(),
             now,
@@ -197,7 +200,7 @@ class ClusterRunner:
             store=handle.store,
             recovery=map_recovery(handle.store, handle.path),
             founder=handle.founder,
-            probation=self._lazy and bool(config.seeds) and is_new,
+            probation=self._lazy and bool(config.seeds),
             expecting=config.directory or bool(config.seeds),
             is_real_time=True,
         )
@@ -391,6 +394,23 @@ class ClusterRunner:
             if self._relieved or not (is_expected or self._has_new_worker()):
                 return
             runtime.changes.wait(WORKER_POLL_INTERVAL)
+
+    def await_new_host(self, timeout: float) -> None:
+        """Let a host's last process wait until other hosts have room for its entries.
+
+        A health check can pass a moment before the new host's node has joined.
+        """
+        runtime, me = self.runtime, self.runtime.me
+        is_last = self._config.seeds and me.weight and self._retire()
+        if not is_last or self._relieved or not count_owned_entries(runtime.store):
+            return
+        fits = estimate_max_share(runtime.store, monotonic()) / me.weight
+
+        def is_replaced() -> bool:
+            others = [m for m in runtime.table.members if m.host_id != me.host_id]
+            return have_room(others, fits, self._config.replicas)
+
+        runtime.changes.wait_for(is_replaced, timeout)
 
     @property
     def has_successor(self) -> bool:

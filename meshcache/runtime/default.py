@@ -156,7 +156,7 @@ def _start_unasked() -> None:
             for loader in _default.loaders.values():
                 found.register(loader)
     if found is not None:
-        found.start_lazily()
+        found.start_lazily(serves=True)
 
 
 def node() -> Node:

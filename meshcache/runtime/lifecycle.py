@@ -55,6 +55,7 @@ from meshcache.runtime.servers import (
     hold_off_sigterm,
     is_server_stopping,
     is_uwsgi_master,
+    is_worker,
     stop_with_uvicorn,
     warn_of_late_start,
 )
@@ -121,7 +122,7 @@ CLOSE_TIMEOUT: Final = 5.0
 """The most that a shutdown takes after the handover."""
 
 SUCCESSOR_TIMEOUT: Final = 3.0
-"""Seconds that a host's last process waits at exit for a new worker to appear."""
+"""Seconds that a host's last process waits at exit for a new worker or host."""
 
 EXIT_DELAY: Final = 1.0
 """Seconds that a stopping server gets to exit before the handover begins without it."""
@@ -131,6 +132,9 @@ LEAVE_TIMEOUT: Final = 1.0
 
 LOG_TIMEOUT: Final = 1.0
 """Seconds that `stop` waits for log handlers, before and after its work."""
+
+WORKER_CHECK_SHARE: Final = 0.05
+"""The checks of whether a script serves are this part of its node's age apart."""
 
 JOB_LEAVE_TIMEOUT: Final = 0.02
 """Seconds that the process of a single job takes to announce its leave."""
@@ -194,7 +198,8 @@ class Lifecycle:
         self._runner: Runner | None = None
         self._stopped = False
         self._forked = False
-        self._alone = self._is_leaving = False
+        self._alone = self._is_leaving = self._serves = False
+        self._worker_check_at = 0.0
         self._loaders: dict[LoaderName, Loader] = {}
         self._attached: WeakSet[Attached] = WeakSet()
         self._totals = CacheTotals()
@@ -238,15 +243,17 @@ class Lifecycle:
             self._running()
         return self
 
-    def start_lazily(self) -> None:
-        """Start this node as the first use of a cache would."""
-        self._running(lazy=True)
+    def start_lazily(self, *, serves: bool = False) -> None:
+        """Start this node unless it was stopped, as a cache or a worker would."""
+        self._running(lazy=not serves)
 
     def _running(self, *, lazy: bool = False) -> Runtime | None:
         """Return the runtime, started if need be; None when disabled or stopped.
 
-        A *lazy* caller only wants to use a cache, and may be a short-lived job.
+        A *lazy* caller only wants to use a cache, and may be a shell or a job.
         """
+        if not lazy:
+            self._serves = True
         runtime = self._runtime
         if runtime is None:
             with self._lock:
@@ -275,7 +282,9 @@ class Lifecycle:
         self._incidents, self._early_drain = IncidentLog(), _EarlyDrain()
         self._cpu = CpuMonitor()
         self._is_leaving = False
-        runner = self.make_runtime(config, self._handle_event, lazy=lazy)
+        if not self._serves and (config.redis or config.memcached or is_worker()):
+            self._serves = True
+        runner = self.make_runtime(config, self._handle_event, lazy=not self._serves)
         runtime = runner.runtime
         try:
             self._adopt_runner(runner)
@@ -309,6 +318,7 @@ class Lifecycle:
             _stop_before_sigterm
         )  # The server may have started after this node.
         if (runtime := self._runtime) is not None:
+            self._notice_serving(runtime)
             upstreams = runtime.upstreams
             self._incidents.check_links(upstreams.reachability.broken, runtime.members)
             self._incidents.check_withdrawn(runtime.withdrawn)
@@ -328,6 +338,17 @@ class Lifecycle:
         if (monitor := self._monitor) is not None:
             with suppress(RuntimeError):  # A cache was attached just now.
                 monitor.poll(list(self._attached))
+
+    def _notice_serving(self, runtime: Runtime) -> None:
+        """Take keys if this process has begun to serve since its node started."""
+        now = monotonic()
+        if not self._serves and self.config.seeds and now >= self._worker_check_at:
+            self._worker_check_at = now + WORKER_CHECK_SHARE * (
+                now - runtime.started_at
+            )
+            if is_worker():
+                self._serves = True
+                runtime.end_probation()
 
     def find_store_folder(self) -> Path | None:
         """Start this node as a cache would; return the folder of its shared store."""
@@ -357,7 +378,7 @@ class Lifecycle:
             self._rebind()
         if runner is not None:
             runner.stop(CLOSE_TIMEOUT)
-            self._running()
+            self._running(lazy=True)
 
     def _detach_runner(self) -> Runner | None:
         """Publish the last counts, and return the runner for the caller to stop."""
@@ -515,6 +536,9 @@ class Lifecycle:
         has_waited = self._early_drain.finish(STOP_TIMEOUT)
         if runner is not None and not has_waited and not is_server_stopping():
             runner.await_successor(SUCCESSOR_TIMEOUT)
+        is_server = self._serves and self.starts_with_worker
+        if is_server and isinstance(runner, ClusterRunner):
+            runner.await_new_host(max(0.0, end - STOP_TIMEOUT - monotonic()))
         return max(CLOSE_TIMEOUT, min(STOP_TIMEOUT, end - monotonic()))
 
     def stop_at_exit(self) -> None:
@@ -538,7 +562,7 @@ class Lifecycle:
         runner, self._runner = self._runner, None
         self._lock = CooperativeLock()
         self._readiness, self._early_drain = Readiness(), _EarlyDrain()
-        self._publisher = None
+        self._publisher, self._serves, self._worker_check_at = None, False, 0.0
         self._totals.after_fork_in_child()
         self._events.after_fork_in_child()
         self._gateways.abandon_after_fork()

@@ -503,7 +503,7 @@ class Runtime:
 
     def end_probation(self) -> None:
         """Make a lazily started node take partitions; see `Probation`."""
-        if self._engine.probation.weight:
+        if self._engine.probation.weight or self._engine.probation.is_script:
             self._driver.post(Engine.end_probation)
             self._query_engine(lambda _engine: 0)
 
@@ -522,7 +522,12 @@ class Runtime:
 
 
 def member_of(
-    config: Config, handle: StoreHandle, address: str, data_address: str
+    config: Config,
+    handle: StoreHandle,
+    address: str,
+    data_address: str,
+    *,
+    serves: bool = True,
 ) -> Member:
     """Return the member record of a new node."""
     machine = identify_kernel() or host_id_of(handle.store.shared.host)
@@ -531,6 +536,7 @@ def member_of(
             uuid4().bytes,
             location=make_location(config.zone, machine),
             replicas=config.replicas,
+            serves=serves,
         ),
         time_ns(),
         0,

@@ -63,6 +63,9 @@ _PHASES: Final = {
 }
 """Prefixes of `module.function`. The innermost call that has one gives the phase."""
 
+_JOBS: Final = ("celery.app.task.apply", "ipykernel.")
+"""Prefixes of the calls that make a script look like a worker."""
+
 _SERVERS: Final = {
     "daphne",
     "granian",
@@ -161,6 +164,28 @@ def is_serving() -> bool:
     phase = _find_phase(_list_main_calls(), by_port=has_network_settings())
     # A master that is exiting has left its loop, but may still have its port.
     return phase is _Phase.SERVING and threading.main_thread().is_alive()
+
+
+def is_worker() -> bool:
+    """Return whether this process takes requests or tasks now, and outlives them."""
+    calls = _list_own_calls() + _list_main_calls()
+    if _is_in(calls, *_JOBS) or _is_work_horse(calls):
+        return False
+    is_booted = getattr(_Gunicorn.find_worker(calls), "booted", False)
+    serves = is_booted or _find_phase(calls, by_port=True) is _Phase.SERVING
+    return serves and threading.main_thread().is_alive()
+
+
+def is_loading_worker() -> bool:
+    """Return whether a known server is loading the application, to serve it here."""
+    calls = _list_own_calls() + _list_main_calls()
+    is_known = _Gunicorn.find_worker(calls) or _find_uwsgi_worker()
+    return bool(is_known) or _is_in(calls, *_PHASES[_Phase.LOADING])
+
+
+def _is_work_horse(calls: _Stack) -> bool:
+    """Return whether RQ has forked this process for one job."""
+    return any(n.startswith("rq.") and n.endswith("main_work_horse") for n, _ in calls)
 
 
 def watch_server(on_worker: Callable[[IsServing], None], *, is_forked: bool) -> None:
@@ -268,9 +293,7 @@ def follow_server(stop: Callable[[], None]) -> None:
     _Gunicorn.find_worker(calls)
     if _find_uwsgi_worker() == 0:
         _call_after_uwsgi_fork(None)
-    if any(
-        name.startswith("rq.") and name.endswith("main_work_horse") for name, _ in calls
-    ):
+    if _is_work_horse(calls):
         _stop_before_os_exit(stop)
 
 

@@ -240,7 +240,13 @@ class World:
         machine = self.machines.get(me.host, me.host).encode()
         location = make_location(self.zones.get(me.host), machine)
         revision = self.revisions.get(me.host, me.revision)
-        node_id = make_node_id(me.node_id, revision, location, self.config.replicas)
+        node_id = make_node_id(
+            me.node_id,
+            revision,
+            location,
+            self.config.replicas,
+            serves=me.host not in self.lazy_hosts,
+        )
         me = me._replace(
             node_id=node_id, weight=0 if self.config.observer else me.weight
         )

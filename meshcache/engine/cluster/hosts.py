@@ -110,7 +110,7 @@ class Hosts:
         context = self._context
         self.checking.emit()
         busy = self._changing or context.leaving or self._router.recomputing
-        if busy or not self._joining.is_finished() or self._probation.end_if_due():
+        if busy or not self._joining.is_finished() or self._probation.update():
             return
         hosts, known = self.weights(), self._ownership.hosts()
         if context.config.observer and not hosts and self._store.shared.is_only_host:

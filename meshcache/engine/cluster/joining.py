@@ -24,6 +24,9 @@ from meshcache.engine.context import Context
 from meshcache.engine.effects import TableChanged
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.membership.machine import Swim
+from meshcache.model import Member, announces_serving
+from meshcache.placement.forecast import have_room
+from meshcache.store.headroom import estimate_max_share
 from meshcache.store.store import Store
 
 FOUNDING_TIMEOUT: Final = 15.0
@@ -154,20 +157,26 @@ class Joining:
         return context.count_waited(self._met_at) >= timeout or age >= FOUNDING_TIMEOUT
 
 
-# --- Keep a short-lived job from taking partitions ----------------------------------
+# --- Keep a script from holding partitions that workers can hold --------------------
 #
-# A script that only uses a cache starts a node as a side effect, and usually exits
-# within seconds. Moving a share of the cluster's data there and back would put that
-# data at risk for nothing. Such a node therefore joins with weight 0, and announces its
-# real weight once it has lasted, or as soon as the cluster has no other owner. The
-# nodes of a host that has withdrawn withhold their weight in the same way.
+# A shell or a job starts a node as a side effect of using a cache, and may end without
+# a handover. Such a *script* joins with weight 0. It announces its real weight while
+# the hosts that serve are too few for the keys and their backups, and withholds it
+# again once they are enough and have room. Both wait for `PROBATION_SECONDS`, so that a
+# short job or a step of a deploy moves no data, unless the cluster has no other owner.
+#
+# The nodes of a host that has withdrawn withhold their weight in the same way.
 
 PROBATION_SECONDS: Final = 10.0
 
 
 @final
 class Probation:
-    """The `weight` that a node has yet to announce. Confined to the I/O thread."""
+    """The `weight` that a node has yet to announce. Confined to the I/O thread.
+
+    Attributes:
+        is_script: whether the process is not known to serve.
+    """
 
     def __init__(
         self,
@@ -181,13 +190,18 @@ class Probation:
         self._store = store
         self._router = router
         self._announce = announce
+        self._was_needed, self._since = True, context.started_at
         self.weight = weight
+        self.is_script = False
 
     def begin(self) -> None:
         """Withhold this node's weight, because its host has withdrawn."""
         if self._context.me.weight and self._store.backups.withdraw_reason:
-            self.weight = self._context.me.weight
-            self._announce(0)
+            self._withhold()
+
+    def _withhold(self) -> None:
+        self.weight = self._context.me.weight
+        self._announce(0)
 
     def end(self) -> None:
         """Announce the withheld weight, so that this host gets its partitions."""
@@ -195,13 +209,29 @@ class Probation:
             weight, self.weight = self.weight, 0
             self._announce(weight)
 
-    def end_if_due(self) -> bool:
-        """End the probation if it has expired or is needless; return whether done."""
-        if not self.weight:
+    def update(self) -> bool:
+        """Announce or withhold the weight if that is due; return whether it was."""
+        if not (self.weight or self.is_script):
             return False
-        context = self._context
+        context, before = self._context, self.weight
+        if (is_needed := self._is_needed()) != self._was_needed:
+            self._was_needed, self._since = is_needed, context.now
+        has_lasted = context.now >= self._since + PROBATION_SECONDS
         owners = {member.host_id for member in self._router.table.members}
-        lasted = context.now >= context.started_at + PROBATION_SECONDS
-        if lasted or not owners or context.me.host_id in owners:
+        if is_needed and (has_lasted or not owners or context.me.host_id in owners):
             self.end()
-        return not self.weight
+        elif has_lasted and context.me.weight:
+            self._since = context.now
+            fits = estimate_max_share(self._store, context.now) / context.me.weight
+            if have_room(self._list_serving(), fits, context.config.replicas):
+                self._withhold()
+        return self.weight != before
+
+    def _is_needed(self) -> bool:
+        """Return whether this host serves, or too few others do."""
+        serving = {member.host_id for member in self._list_serving()}
+        is_short = len(serving) <= self._context.config.replicas
+        return not self.is_script or is_short or self._context.me.host_id in serving
+
+    def _list_serving(self) -> list[Member]:
+        return [m for m in self._router.table.members if announces_serving(m.node_id)]

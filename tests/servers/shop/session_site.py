@@ -4,6 +4,7 @@ import ctypes
 import os
 
 from django.conf import settings
+from django.core.cache import cache
 from django.core.wsgi import get_wsgi_application
 from django.http import JsonResponse
 from django.urls import path
@@ -47,5 +48,26 @@ def ready(_request):
     return JsonResponse({}, status=200 if is_ready else 503)
 
 
-urlpatterns = [path(view.__name__, view) for view in (visit, look, keep_the_gil, ready)]
+def health(_request):
+    return JsonResponse({})
+
+
+def fill(request):
+    """Store as many sessions as the query says, of its size."""
+    size, keys = int(request.GET["size"]), list_keys(request)
+    return JsonResponse(
+        {"failed": cache.set_many(dict.fromkeys(keys, "x" * size), None)}
+    )
+
+
+def count(request):
+    return JsonResponse({"count": len(cache.get_many(list_keys(request)))})
+
+
+def list_keys(request):
+    return [f"session{number}" for number in range(int(request.GET["number"]))]
+
+
+VIEWS = visit, look, keep_the_gil, ready, health, fill, count
+urlpatterns = [path(view.__name__, view) for view in VIEWS]
 application = get_wsgi_application()
