@@ -1,19 +1,31 @@
-"""Invariants of the member list, checked on every node after every input.
+"""Invariants of the member list and of backups, checked on every node after its inputs.
 
-They follow from `meshcache.membership.view` under any network behaviour, so a
-violation is always a bug. `seen` counts the checked transitions, so that a test can
-confirm that it exercised them.
+They follow from `membership.view` and `replication.backup_host` under any network
+behaviour, so a violation is always a bug.
+
+`seen` counts the checked transitions, so that a test can confirm that it has
+exercised them.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from typing import Final, final
+from collections.abc import Iterable
+from operator import attrgetter
+from typing import TYPE_CHECKING, Final, final
 
 from meshcache.model import Member, NodeId, State
 
+if TYPE_CHECKING:
+    from meshcache.engine.replication.backup_host import BackupHost
+
 _UPDATES_PER_MEMBER: Final = 6
 """A member's record, and an accusation by each of the first few accusers."""
+
+_get_collections: Final = attrgetter(
+    *("wanted", "targets", "listed", "offered", "kept"),
+    *("complete", "inherited", "unsent", "incomplete", "cursors"),
+)
 
 
 class InvariantBroken(AssertionError):
@@ -22,13 +34,14 @@ class InvariantBroken(AssertionError):
 
 @final
 class Invariants:
-    """Checks the member lists of all nodes. Confined to the simulation's thread."""
+    """Checks the state of all nodes. Confined to the simulation's thread."""
 
     def __init__(self) -> None:
         self.seen: Counter[str] = Counter()
         self._announced: dict[tuple[bytes, int], int] = {}
         self._described: dict[tuple[bytes, int, int], tuple[object, ...]] = {}
         self._terminal: dict[tuple[str, bytes], Member] = {}
+        self._outlines: dict[tuple[str, bytes], tuple[object, ...]] = {}
 
     def check(
         self,
@@ -61,6 +74,25 @@ class Invariants:
             queued <= _UPDATES_PER_MEMBER * members,
             f"{observer} queues {queued} updates for only {members} members",
         )
+
+    def check_backups(self, observer: str, backups: Iterable[BackupHost]) -> None:
+        """Check an owner's records of its backup hosts.
+
+        Their sets are large, so a record is checked only if its outline has changed.
+        """
+        for backup in backups:
+            outline = (
+                backup.agreed,
+                backup.busy or not backup.sent,
+                backup.kept_bits,
+                backup.incomplete_bits,
+                *map(len, _get_collections(backup)),
+            )
+            if outline != self._outlines.get(key := (observer, backup.host_id)):
+                self._outlines[key] = outline
+                self.seen["backups"] += 1
+                broken = backup.list_violations()
+                self._require(not broken, f"{observer}'s backups violate {broken}")
 
     def _check_own_record(
         self, observer: str, me: Member, after: tuple[Member, ...]

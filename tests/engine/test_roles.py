@@ -145,12 +145,12 @@ def test_a_backup_that_a_replaced_sender_unlists_is_listed_again(
             monkeypatch.undo()
             hand_to_sibling(mesh, "host-0")
             table.remove_backups(
-                listing[backup.store, BackupState.COMPLETE], backup.row
+                listing[backup.store_id, BackupState.COMPLETE], backup.row
             )
 
     monkeypatch.setattr(BackupHost, step, stall_once)
     for backup in former.machine._replication.backups._backups.values():
-        backup.agreed = False
+        backup.require_assignment()
     mesh.simulator.advance(5.0)
 
     assert former is not find_sender(mesh, "host-0")

@@ -679,6 +679,8 @@ class World:
 
     def _apply(self, seat: Seat, effects: Any) -> None:
         Simulator._apply(self.simulator, seat, effects)
+        if backups := seat.machine._replication.backups.hosts:
+            self.simulator.invariants.check_backups(seat.name, backups)
         if seat.running:
             self._wake_watchers(seat.host)
 

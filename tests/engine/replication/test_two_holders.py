@@ -7,6 +7,7 @@ from contextlib import suppress
 import pytest
 
 from meshcache.codec.keys import full_key
+from meshcache.engine.replication.backup_host import BackupHost
 from meshcache.engine.replication.backup_sender import BackupSender
 from meshcache.engine.requests import reads
 from meshcache.errors import PeerUnavailable
@@ -235,7 +236,7 @@ def test_a_skipped_backup_is_repaired_and_then_takes_over(mesh):
 
 def test_a_shutdown_outlasts_the_wait_for_a_backup_that_stays_behind(mesh, monkeypatch):
     keys, simulator = find_keys(mesh, "host-1", "host-2"), mesh.simulator
-    monkeypatch.setattr(BackupSender, "_finish_repair", lambda *_: None)
+    monkeypatch.setattr(BackupHost, "finish_repair", lambda *_: None)
     simulator.pause(mesh.node_on("host-2"), 1.0)
     call(mesh, "host-0", "aset_many", dict.fromkeys(keys, "new"))
 
