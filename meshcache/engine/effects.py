@@ -17,6 +17,7 @@ __all__ = [
     "Changed",
     "Complete",
     "Effect",
+    "Incident",
     "MakeReport",
     "Outbid",
     "Outdated",
@@ -68,6 +69,13 @@ class Outdated(NamedTuple):
     revision: int
 
 
+class Incident(NamedTuple):
+    """A decision about a host, for the log. *level* is one of `logging`."""
+
+    level: int
+    text: str
+
+
 class MakeReport(NamedTuple):
     """A peer has requested this node's report; answer with `ReportMade`."""
 
@@ -80,6 +88,7 @@ Effect: TypeAlias = (
     | RunLoader
     | Changed
     | TableChanged
+    | Incident
     | MakeReport
     | Outbid
     | Outdated

@@ -34,12 +34,13 @@ class SelectUpstreams(NamedTuple):
     """Select an upstream on each of these hosts. The outcome is `Unresponsive`.
 
     It comes after `timeout` seconds at the latest, if that is given.
-    `is_for_readers` tells the slow log that the hosts have copies to drop.
+    The flags tell the slow log that the hosts are not awaited as owners.
     """
 
     hosts: tuple[bytes, ...]
     timeout: float | None = None
     is_for_readers: bool = False
+    is_for_backups: bool = False
 
 
 class ReplaceUpstream(NamedTuple):

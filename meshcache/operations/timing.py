@@ -194,6 +194,8 @@ class CallTimer:
 
     def _blame_step(self, step: object, outcome: object) -> Wait | None:  # noqa: PLR0911
         """Return what a step has waited for; None if the caller chose to wait."""
+        if getattr(step, "cause", None) == "joining":  # It may have joined by now.
+            return "joining", self._runtime.me.host_id
         if isinstance(delay := getattr(step, "delay", step), float):
             return self._blame_delay(delay)
         if isinstance(step, ops.FindWitness) and self._runtime.is_overloaded:
@@ -201,8 +203,8 @@ class CallTimer:
         if isinstance(step, ops.SelectUpstreams):
             silent = outcome.addresses if isinstance(outcome, ops.Unresponsive) else ()
             host_id = next(iter(silent or step.hosts))
-            role = "reader" if step.is_for_readers else "backup"
-            return "owner" if step.timeout is None else role, host_id
+            role = "backup" if step.is_for_backups else "owner"
+            return "reader" if step.is_for_readers else role, host_id
         if isinstance(step, ops.FindKeys):
             return "owner", step.host_id
         if isinstance(step, ops.Broadcast) or hasattr(step, "batch"):
@@ -221,6 +223,10 @@ class CallTimer:
     def _blame_delay(self, delay: float) -> Wait | None:
         if isinstance(delay, ChosenDelay):
             return None
+        if not self._runtime.settled and (
+            isinstance(delay, LocalDelay) or self._last is None
+        ):
+            return "joining", self._runtime.me.host_id
         if isinstance(delay, LocalDelay):
             return "local", self._runtime.me.host_id
         # A delay before a retry continues the wait. Without one, hosts did answer.

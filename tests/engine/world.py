@@ -25,7 +25,14 @@ from unittest.mock import patch
 
 from meshcache import Cache, clock
 from meshcache.config import Config
-from meshcache.engine.effects import Changed, Complete, Respond, RunLoader, TableChanged
+from meshcache.engine.effects import (
+    Changed,
+    Complete,
+    Incident,
+    Respond,
+    RunLoader,
+    TableChanged,
+)
 from meshcache.engine.engine import Engine
 from meshcache.hashing import PARTITIONS, key_hash
 from meshcache.host.recovery import map_recovery
@@ -185,6 +192,7 @@ class World:
         lazy_hosts: hosts whose nodes were started by the use of a cache.
         closed_ports: hosts whose data ports refuse connections.
         requests: how many direct requests of each kind were sent.
+        incidents: what the nodes of each host have logged.
     """
 
     def __init__(
@@ -205,6 +213,7 @@ class World:
         self.lazy_hosts: set[str] = set()
         self.closed_ports: set[str] = set()
         self.requests: Counter[int] = Counter()
+        self.incidents: dict[str, list[Incident]] = {}
         self._waiting: dict[object, Callable[[Any], None]] = {}
         self._recovery: dict[str, mmap] = {}
         self._lingering: dict[str, StoreHandle] = {}
@@ -656,6 +665,8 @@ class World:
             self._runtimes[seat].record_event(effect)
         elif isinstance(effect, Complete) and effect.ticket in self._waiting:
             self._waiting.pop(effect.ticket)(effect.outcome)
+        elif isinstance(effect, Incident):
+            self.incidents.setdefault(seat.host, []).append(effect)
         elif isinstance(effect, Respond):
             network = self.simulator.network
             network.send_direct(seat.name, effect.route.owner, effect.frame, now)

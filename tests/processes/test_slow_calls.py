@@ -190,6 +190,50 @@ def test_a_wait_until_this_host_has_caught_up_is_logged(make_node, name, do):
     assert_logged(cache, "key", "delete", "local", node.me)
 
 
+def test_a_wait_to_join_is_not_blamed_on_a_stall(make_node):
+    is_resolved = threading.Event()
+
+    def find_seeds():
+        is_resolved.wait(30)
+        return []
+
+    node = make_node(seeds=find_seeds, secret="s" * 32, bind="127.0.0.1:0")
+    cache = node.cache("users")
+    cache.get("key")
+    with undone_later(is_resolved.set, 1.0):
+        cache.set("key", 1)
+
+    assert {"joining"} == {cause for cause, n in node.stats()["slow"].items() if n}
+
+
+def test_a_silent_owner_is_not_called_a_backup(agents, make_node, until):
+    (agent,) = agents.start(1, suspicion_alpha=20)
+    settings = {"request_timeout": 0.3, "outage_timeout": 0.5, "suspicion_alpha": 20}
+    node = make_node(cluster=agents.cluster, host_lane=False, **settings)
+    until(lambda: node.wait_ready(peers=1).settled)
+    (owner,) = (m for m in node.members() if m.node_id != node.me.node_id)
+    cache = node.cache("users")
+    key = find_key(cache, owner)
+    with agent.stopped():
+        assert cache.get(key) is None
+        with pytest.raises(meshcache.PeerUnavailable):
+            cache.set(key, 1)
+
+    assert {"owner"} == {cause for cause, n in node.stats()["slow"].items() if n}
+
+
+def test_a_promotion_reaches_the_log(agents, make_node, until, caplog):
+    (agent,) = agents.start(1, replicas=1)
+    node = make_node(cluster=agents.cluster, host_lane=False, replicas=1)
+    node.wait_ready(peers=1)
+    until(lambda: node.cache("users").region.bind().complete, 30)
+    (owner,) = (m for m in node.members() if m.node_id != node.me.node_id)
+    agent.process.kill()
+
+    until(lambda: f"partitions of host {owner.host!r}" in caplog.text, 30)
+    assert 1 == caplog.text.count("promoted its backups")
+
+
 def test_a_cancelled_call_is_logged(hosts, name):
     node, others = hosts
     cache, (owner, _) = node.cache(name), others

@@ -18,6 +18,7 @@ from meshcache.clock import MAX_VERSION, NEVER
 from meshcache.engine.cluster.calls import Answer, Loss
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.cluster.diagnosis import Evidence, diagnose, has_closed_port
+from meshcache.engine.cluster.incidents import Incidents
 from meshcache.engine.cluster.peers import Peer
 from meshcache.engine.context import HEARTBEAT_INTERVAL, Context
 from meshcache.engine.dispatch import Dispatch
@@ -80,6 +81,7 @@ class Withdrawal:
         self._store = manager.store
         self._cluster = cluster
         self._peers = cluster.peers
+        self._incidents = Incidents(context, cluster)
         self._is_due = False
         self._stalled_at = self._doubted_at = self._complaint_at = -NEVER
         self._timeout = max(context.config.request_timeout, MIN_TIMEOUT)
@@ -187,6 +189,7 @@ class Withdrawal:
                 self._consider_return(evidence, [*replies.values()])
             evidence = self._collect_evidence(replies, len(asked), now)
             self._consider_withdrawal(evidence, now)
+            self._report_lack_of_room(evidence, replies)
 
         gather = Gather[Answer | Loss | None](len(asked) + 1, None, finish)
         is_empty = self._was_empty = bool(reason) and self._is_empty()
@@ -248,6 +251,21 @@ class Withdrawal:
             self._check_soon()
         else:
             self._withdraw(reason)
+
+    def _report_lack_of_room(
+        self, evidence: Evidence, replies: dict[Peer, Health]
+    ) -> None:
+        """Warn if this host would withdraw, if only the others had room."""
+        full = [p.member.store for p, r in replies.items() if r.owners & LACKS_ROOM]
+        reason = diagnose(evidence._replace(have_room=evidence.asked)).reason
+        if full and reason and not diagnose(evidence).reason:
+            name_host = self._incidents.name_host
+            self._incidents.report_once(
+                f"{name_host(self._context.me.store)} keeps its partitions although "
+                f"{_REASONS[reason]}, because there is no room for its entries on "
+                f"{' and '.join(map(name_host, full))}. Raise max_bytes, or add a host",
+                is_warning=True,
+            )
 
     def _withdraw(self, reason: WithdrawReason) -> None:
         context, table = self._context, self._store.backups

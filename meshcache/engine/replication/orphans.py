@@ -22,6 +22,7 @@ from typing import Final, final
 
 from meshcache.engine.cluster.calls import Answer, Loss
 from meshcache.engine.cluster.cluster import Cluster
+from meshcache.engine.cluster.incidents import Incidents
 from meshcache.engine.cluster.liveness import extend_if_busy
 from meshcache.engine.context import Context
 from meshcache.engine.dispatch import Dispatch
@@ -81,6 +82,7 @@ class Orphans:
         self._store = manager.store
         self._ledger = manager.recovery.ledger
         self._cluster = cluster
+        self._incidents = Incidents(context, cluster)
         self._role = role
         self._checking: set[int] = set()
         dispatch.on_request(CompareBackups, self._compare)
@@ -153,13 +155,18 @@ class Orphans:
         if check.unanswered:
             return
         owner, since = check.owner, self._store.backups.since
-        if check.failed_term > owner.current_term:
+        has_missed_writes = check.failed_term > owner.current_term
+        if has_missed_writes:
             check.obsolete.update(check.partitions)
             self._context.counters.backups_discarded += len(check.partitions)
         latest = max(map(since.__getitem__, check.unmerged), default=0)
         owner.lost_version = horizon = max(owner.lost_version, latest)
 
-        def finish(_dropped: object = None) -> None:
+        def report(dropped: list[int]) -> None:
+            self._report(check, dropped, has_missed_writes=has_missed_writes)
+            finish()
+
+        def finish() -> None:
             self._checking.discard(owner.store)
             hosts = self._cluster.hosts
             self._context.timers.at(self._context.now, lambda _now: hosts.reconcile())
@@ -167,7 +174,39 @@ class Orphans:
         steps = self._manager.finish_check(
             check.partitions, check.obsolete, check.unmerged, horizon
         )
-        self._context.run(steps, finish, finish)
+        self._context.run(steps, report, finish)
+
+    def _report(
+        self, check: _Check, dropped: Collection[int], *, has_missed_writes: bool
+    ) -> None:
+        incidents, store = self._incidents, check.owner.store
+        host, states = incidents.name_host(store), self._store.backups.states
+        has_retired = incidents.has_retired(store)
+        if dropped and has_missed_writes:
+            incidents.report(
+                "this host discarded cached entries: it dropped its backups of "
+                f"{len(dropped):,} partitions of {host}, because they had missed "
+                "writes when that host stopped",
+                is_warning=True,
+            )
+        elif dropped:
+            incidents.report(
+                f"this host dropped its backups of {len(dropped):,} partitions of "
+                f"{host}, because another host has newer or more complete ones",
+                is_warning=False,
+            )
+        if kept := {*check.partitions} - check.obsolete:
+            if host_id_of(store) in self._cluster.peers.host_ids:
+                reason = "has restarted or was unreachable"
+            else:
+                reason = "has left" if has_retired else "is dead or unreachable"
+            filling = bytes(map(states.__getitem__, kept)).count(BackupState.FILLING)
+            incidents.report(
+                f"this host promoted its backups of {len(kept):,} partitions of "
+                f"{host}, because that host {reason}"
+                + (f"; {filling:,} were still being filled" if filling else ""),
+                is_warning=not has_retired,
+            )
 
     def _list_released_to(self, owner: HostRow, asked: Collection[int]) -> set[int]:
         """Return what was handed to a dead owner, even if a successor has it by now."""

@@ -27,6 +27,7 @@ from typing import Final, NamedTuple, TypeAlias, final
 from meshcache.engine import ops
 from meshcache.engine.cluster.calls import Answer, Loss
 from meshcache.engine.cluster.cluster import Cluster
+from meshcache.engine.cluster.incidents import Incidents
 from meshcache.engine.cluster.peers import PATIENCE_SHARE, Peer
 from meshcache.engine.context import Context
 from meshcache.engine.dispatch import Dispatch, Signal
@@ -92,6 +93,7 @@ class Terms:
         self._calls = cluster.calls
         self._silences = cluster.silences
         self._upstreams = cluster.upstreams
+        self._incidents = Incidents(context, cluster)
         self._role = role
         self._patience = PATIENCE_SHARE * context.config.request_timeout
         self._waiting: dict[int, list[tuple[Done, Writer]]] = {}
@@ -186,6 +188,8 @@ class Terms:
                 row.lag = Lag.REPAIRING
                 self.skipped.emit(store)
             evidence = SkipEvidence(is_sure or has_failed, is_heard, needs_witness)
+            if is_done and any(may_skip_backup(evidence, w) for _, w in waiting):
+                self._report_skip(row, evidence, has_failed=has_failed)
             for done, writer in waiting:
                 done(is_done and may_skip_backup(evidence, writer))
 
@@ -225,6 +229,26 @@ class Terms:
         recent[store] = now + RELAPSE_SECONDS if store in recent else now
         self._context.counters.backups_skipped += 1
         self.skipped.emit(store)
+
+    def _report_skip(
+        self, row: HostRow, evidence: SkipEvidence, *, has_failed: bool
+    ) -> None:
+        incidents = self._incidents
+        is_gone = row.is_dead or host_id_of(row.store) not in self._peers.host_ids
+        if is_gone:
+            reason = "is no longer in the cluster"
+        elif has_failed:
+            reason = "did not answer, although other hosts do"
+        elif evidence.has_heard_others:
+            reason = "did not answer a writer, although other hosts reach it"
+        else:
+            reason = "did not answer, and neither did any other host"
+        incidents.report_once(
+            f"this host skipped its backups on {incidents.name_host(row.store)}, "
+            f"because that host {reason}; writes to those keys have no backup until "
+            "it has caught up or is replaced",
+            is_warning=not (is_gone or incidents.has_retired(row.store)),
+        )
 
     def _announce(
         self,

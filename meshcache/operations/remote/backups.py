@@ -73,7 +73,8 @@ def _reach(runtime: Runtime, host_ids: Iterable[bytes], until: float) -> Steps[N
     """Select an upstream on each of these hosts that has none, up to a time."""
     upstreams = runtime.upstreams.by_host
     if lacking := {h for h in host_ids if (up := upstreams.get(h)) is None or up.gone}:
-        yield ops.SelectUpstreams(tuple(sorted(lacking)), max(until - monotonic(), 0.0))
+        left = max(until - monotonic(), 0.0)
+        yield ops.SelectUpstreams(tuple(sorted(lacking)), left, is_for_backups=True)
 
 
 # --- Writing --------------------------------------------------------------------------

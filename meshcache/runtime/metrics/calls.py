@@ -57,6 +57,7 @@ class SlowCounters(Counters):
     local: int = counter(
         "slow calls that waited for their own process or host, which was stalled"
     )
+    joining: int = counter("slow calls that waited for their host to join the cluster")
 
 
 class SlowCall(NamedTuple):

@@ -37,9 +37,6 @@ _DISCARDS: Final = {
         "it restarted with about {entries}, and a host that may have invalidated them "
         "meanwhile is gone"
     ),
-    ("engine", "backups_discarded"): (
-        "their owner has died while this host's backups of them were behind"
-    ),
     ("store", "resets"): (
         "a segment of its store was corrupt; check that no other program writes to "
         "the store's files"

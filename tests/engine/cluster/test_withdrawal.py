@@ -85,6 +85,24 @@ def test_a_host_that_has_withdrawn_delays_no_call(world, replicas):
     assert {} == call(mesh, SICK, "aget_many", KEYS)
 
 
+def test_a_host_that_stays_for_lack_of_room_says_so_once(world, monkeypatch):
+    mesh = fill(start(world))
+    full = mesh.places["host-1"].store
+    monkeypatch.setattr(
+        "meshcache.engine.cluster.withdrawal.estimate_max_share",
+        lambda store, _now: 0.1 if store is full else 1.0,
+    )
+    stutter(mesh, 1)
+    assert {} == mesh.incidents
+
+    stutter(mesh, 3)
+
+    ((_, text),) = mesh.incidents[SICK]
+    assert mesh.held(SICK) > 0
+    assert text.startswith(f"host '{SICK}'")
+    assert "no room for its entries on host 'host-1' at sim://1/control." in text
+
+
 def test_a_redirect_to_a_host_that_has_handed_over_since_does_not_last(world):
     mesh = fill(start(world))
     stutter(mesh, 2)
