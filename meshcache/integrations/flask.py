@@ -25,6 +25,7 @@ from meshcache.integrations.cachelib import MeshCache
 from meshcache.integrations.keys import match_glob
 from meshcache.integrations.migration import report, sync
 from meshcache.integrations.migration.comparison import Scope
+from meshcache.integrations.migration.connections import copy_client
 from meshcache.integrations.migration.ledger import Ledger
 from meshcache.integrations.migration.mirror import (
     DELETED,
@@ -35,12 +36,7 @@ from meshcache.integrations.migration.mirror import (
 )
 from meshcache.integrations.migration.monitor import Monitor
 from meshcache.integrations.migration.shadow import Shadow, parse_sample
-from meshcache.integrations.migration.sides import (
-    MeshSide,
-    RedisSide,
-    copy_client,
-    split_keys,
-)
+from meshcache.integrations.migration.sides import MeshSide, RedisSide, split_keys
 from meshcache.integrations.migration.stages import Refused, Stage, parse_stage
 
 __all__ = ["MigratingCache"]

@@ -13,7 +13,7 @@ import random
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from enum import Enum, auto
+from enum import IntEnum, auto
 from functools import partial
 from typing import Any, Final, NamedTuple, final
 
@@ -25,6 +25,7 @@ from meshcache.integrations.migration.sides import (
     Entry,
     MeshSide,
     Side,
+    split_keys,
     split_to_fit,
     store_entries,
 )
@@ -46,7 +47,7 @@ class Scope(NamedTuple):
     Attributes:
         pattern: a glob that matches at least its keys.
         is_mine: whether a key is the cache's.
-        is_neighbour: whether a key belongs to another alias of the same `LOCATION`.
+        is_neighbour: whether a key in meshcache belongs to another alias or prefix.
     """
 
     pattern: str
@@ -54,7 +55,7 @@ class Scope(NamedTuple):
     is_neighbour: Callable[[str], bool] = lambda _: False
 
 
-class Outcome(Enum):
+class Outcome(IntEnum):
     """What was found for a key."""
 
     EQUAL = auto()
@@ -103,6 +104,9 @@ class Comparison:
         self._show_progress = show_progress
         self._counts: Counter[Outcome] = Counter()
         self._sample: list[str] = []
+        self._filler = mirror.second
+        if mirror.second is mirror.mesh:  # No backup has an old value of a new key.
+            self._filler = mirror.mesh.reopen(wait_for_backup=False)
 
     def run(self) -> Counter[Outcome]:
         """Return how many keys had each outcome."""
@@ -163,21 +167,24 @@ class Comparison:
             present = {k: e for k, e in present.items() if mirror.mesh.keeps_name(k)}
         split_to_fit(self._compare, [key for key in keys if key not in present])
 
-    def _compare(self, keys: Sequence[str]) -> None:
+    def _compare(self, keys: Sequence[str], retries: int = 3) -> None:
         mirror, outcomes = self._mirror, {}
         if not self._repairs:  # Most keys are equal, and need no mutex to show it.
             outcomes = self._judge(keys)
             keys = [key for key, found in outcomes.items() if found in UNEQUAL]
-        for _ in range(_MAX_SCANS):
-            if not keys or mirror.run_locked(
-                keys, lambda keys: outcomes.update(self._judge(keys))
-            ):
-                self._counts.update(filter(None, outcomes.values()))
-                return
-        raise Refused(
-            "a batch of keys keeps taking longer than its mutexes last. Try again when "
-            "all hosts answer and have CPU to spare"
-        )
+        if keys and not mirror.run_locked(
+            keys, lambda keys: outcomes.update(self._judge(keys))
+        ):
+            # A writer has overtaken this batch, so what was copied may be old.
+            if not retries:
+                raise Refused(
+                    "a batch of keys keeps taking longer than its mutexes last. Run "
+                    "it again when all hosts answer and have CPU to spare"
+                )
+            outcomes.update(dict.fromkeys(keys))
+            for part in split_keys(keys, len(keys) // 4 + 1):
+                split_to_fit(partial(self._compare, retries=retries - 1), part)
+        self._counts.update(filter(None, outcomes.values()))
 
     def _judge(self, keys: Sequence[str]) -> dict[str, Outcome | None]:
         """Return the outcome of each key, after repairing it if that is wanted."""
@@ -186,9 +193,11 @@ class Comparison:
         judge = partial(self._judge_key, monotonic())
         outcomes = {key: judge(ours.get(key), theirs.get(key)) for key in keys}
         if self._repairs:
-            unequal = [key for key, found in outcomes.items() if found in UNEQUAL]
-            for key in store_entries(mirror.second, unequal, ours):
-                outcomes[key] = Outcome.REFUSED
+            new = {k: ours[k] for k in keys if outcomes[k] is Outcome.MISSING}
+            old = [key for key in theirs if outcomes[key] in UNEQUAL]
+            refused = store_entries(mirror.second, old, ours)
+            refused += self._filler.write(new) if new else []
+            outcomes.update(dict.fromkeys(refused, Outcome.REFUSED))
         return outcomes
 
     def _judge_key(  # noqa: PLR0911 - one for each case

@@ -15,11 +15,12 @@ from meshcache.errors import ConfigError
 from meshcache.integrations.django_options import KEY_SETTINGS, open_caches
 from meshcache.integrations.keys import escape_glob, match_glob
 from meshcache.integrations.migration.comparison import Scope
+from meshcache.integrations.migration.connections import copy_client
 from meshcache.integrations.migration.ledger import Ledger
 from meshcache.integrations.migration.mirror import Mirror
 from meshcache.integrations.migration.monitor import Monitor
 from meshcache.integrations.migration.shadow import SESSION_MARK, Shadow, parse_sample
-from meshcache.integrations.migration.sides import MeshSide, RedisSide, copy_client
+from meshcache.integrations.migration.sides import MeshSide, RedisSide
 from meshcache.integrations.migration.stages import Refused, Stage, parse_stage
 
 Alias: TypeAlias = Mapping[str, Any]
@@ -138,7 +139,11 @@ def find_scope(alias: Alias, redis: RedisSide) -> Scope:
             'such as a queue. Set "REDIS_KEYS" beside "STAGE" to a glob pattern that '
             'matches only this cache\'s keys, or to "*" if it has its own database'
         )
-    excluded, neighbours = [], []
+    excluded = []
+    neighbours: list[Callable[[str], bool]] = []
+    if not alias["REDIS"].get("KEY_FUNCTION"):  # It never reads another prefix.
+        start = f"{alias['REDIS'].get('KEY_PREFIX', '')}:"
+        neighbours.append(lambda key: not key.startswith(start))
     for label, other in _list_other_aliases(alias):
         theirs = _derive_scope(other) or Scope("*", lambda _: True)
         overlaps = scope.is_mine(_make_example(other))

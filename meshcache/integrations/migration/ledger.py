@@ -10,6 +10,7 @@ import json
 import socket
 from typing import Any, Final, NamedTuple, final
 
+from meshcache.integrations.migration.connections import Script
 from meshcache.integrations.migration.figures import Counts
 from meshcache.integrations.migration.sides import RECORD_PREFIX
 from meshcache.integrations.migration.stages import Stage, State
@@ -78,8 +79,8 @@ class Ledger:
         self.client = client
         self._start = f"{RECORD_PREFIX}{identity}"
         self._state = self.make_key("state")
-        self._report = client.register_script(_REPORT)
-        self._replace_state = client.register_script(_REPLACE_STATE)
+        self._report = Script(client, _REPORT)
+        self._replace_state = Script(client, _REPLACE_STATE)
 
     def make_key(self, *parts: str) -> str:
         """Return the Redis key of a record."""

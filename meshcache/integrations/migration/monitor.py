@@ -22,6 +22,7 @@ from weakref import WeakKeyDictionary
 
 from meshcache.cache import Cache
 from meshcache.clock import monotonic
+from meshcache.errors import NodeClosed
 from meshcache.exporters.series import MIGRATIONS
 from meshcache.forks import watch_forks
 from meshcache.integrations.migration.figures import Counts, Figures, list_points
@@ -34,6 +35,7 @@ from meshcache.integrations.migration.stages import (
     advance_state,
     find_mistake,
 )
+from meshcache.logs import Logger
 from meshcache.runtime.runtime import Runtime
 from meshcache.transport.threads import CooperativeLock
 
@@ -43,7 +45,7 @@ MAX_QUEUED_KEYS: Final = 20_000
 _LOG_INTERVAL: Final = 60.0
 _STOP_TIMEOUT: Final = 1.0
 
-_log = logging.getLogger("meshcache.migration")
+_log = Logger("meshcache.migration")
 _running: Final[set[Monitor]] = set()
 
 
@@ -146,7 +148,7 @@ class Monitor:
 
     def _run_jobs(self, stopping: threading.Event) -> None:
         while not stopping.wait(JOB_INTERVAL):
-            if self._runtime is None or self._runtime.closed:
+            if self._runtime is None:
                 self._attempt(self._attach)
             while self._jobs and not stopping.is_set():
                 job, keys = self._jobs.popleft()
@@ -157,13 +159,14 @@ class Monitor:
                     self._queued_keys -= keys
 
     def _attach(self) -> None:
-        """Start the node, and keep trying only while there is work for it."""
-        if self._runtime is None or self._jobs:
-            self._runtime = self._marks.attach()
+        """Start the node, so that the reports can name its host."""
+        self._runtime = self._marks.attach()
 
     def _attempt(self, job: Callable[[], bool | None]) -> bool | None:
         try:
             return job()
+        except NodeClosed:  # The worker is exiting.
+            return None
         except Exception as error:  # noqa: BLE001 - the thread must go on
             self.figures.count("failures", MESH)
             self.log(logging.WARNING, "meshcache failed in the background: %r", error)
@@ -199,7 +202,8 @@ class Monitor:
             self.ledger.replace_state(reply.state, state)
 
     def _describe_process(self) -> Process:
-        host_id = self._runtime.me.host_id.hex() if self._runtime else ""
+        runtime = self._runtime
+        host_id = runtime.me.host_id.hex() if runtime and not runtime.closed else ""
         path = Path(sys.argv[0] if sys.argv else "python")
         program = path.parent.name if path.stem == "__main__" else path.name
         return Process(socket.gethostname(), os.getpid(), program, host_id)

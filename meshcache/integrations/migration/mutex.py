@@ -10,21 +10,25 @@ from __future__ import annotations
 
 import os
 import random
+import threading
 import time
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple, final
+from weakref import WeakValueDictionary
 
 import msgpack
 
 from meshcache.clock import monotonic
+from meshcache.integrations.migration.connections import Script
 
 LEASE_MS: Final = 1000
 """How long a killed or stalled writer delays the other writers of its key."""
 
 MAX_WAIT_SECONDS: Final = 10.0
-"""After this, a writer takes the mutex as if it had expired."""
+"""After polling for this long, a writer takes the mutex as if it had expired."""
 
-_MAX_POLL_SECONDS: Final = 0.004
+_FIRST_POLL_SECONDS: Final = 0.002
+_MAX_POLL_SECONDS: Final = 0.04
 
 # A deadline that is too far ahead comes from another clock, as after a failover.
 _PRELUDE: Final = f"""
@@ -87,21 +91,39 @@ class Mutexes:
 
     def __init__(self, client: Any, name: str) -> None:
         self._names = [name]
-        self._acquire = client.register_script(_ACQUIRE)
-        self._release = client.register_script(_RELEASE)
-        self._count_expired = client.register_script(_COUNT_EXPIRED)
+        self._turns: WeakValueDictionary[object, threading.Lock] = WeakValueDictionary()
+        self._acquire = Script(client, _ACQUIRE)
+        self._release = Script(client, _RELEASE)
+        self._count_expired = Script(client, _COUNT_EXPIRED)
 
     def acquire(self, keys: Sequence[str]) -> Hold:
         """Wait for the mutexes of a batch of keys."""
-        packed, token = msgpack.packb(sorted(keys)), os.urandom(8).hex()
-        end, had_expired = monotonic() + MAX_WAIT_SECONDS, False
-        while True:
-            arguments = packed, token, int(monotonic() > end)
-            count, expired = self._acquire(self._names, arguments)
-            had_expired |= bool(expired)
-            if count == len(keys):
-                return Hold(packed, token, had_expired)
-            time.sleep(random.random() * _MAX_POLL_SECONDS)
+        hold = Hold(msgpack.packb(sorted(keys)), os.urandom(8).hex(), had_expired=False)
+        count, hold = self._try(hold)
+        if count == len(keys):
+            return hold
+        # Waiters that all polled would leave the holder no CPU, so they take turns.
+        # One that has a part of its batch must go on: the others may wait for that.
+        name = os.getpid(), hold.token if count else min(keys)
+        turn = self._turns.setdefault(name, threading.Lock())
+        has_turn = turn.acquire(timeout=MAX_WAIT_SECONDS)
+        try:
+            began = monotonic()
+            while count < len(keys):
+                waited = monotonic() - began
+                pause = min(_FIRST_POLL_SECONDS + waited / 4, _MAX_POLL_SECONDS)
+                time.sleep(random.random() * (pause if has_turn else LEASE_MS / 1000))
+                count, hold = self._try(hold, force=waited > MAX_WAIT_SECONDS)
+            return hold
+        finally:
+            if has_turn:
+                turn.release()
+
+    def _try(self, hold: Hold, *, force: bool = False) -> tuple[int, Hold]:
+        """Take or renew the mutexes up to the first busy one; return how many."""
+        arguments = hold.packed_keys, hold.token, int(force)
+        count, expired = self._acquire(self._names, arguments)
+        return count, hold._replace(had_expired=True) if expired else hold
 
     def release(self, hold: Hold) -> bool:
         """Release mutexes; return False if another writer may have had one since."""

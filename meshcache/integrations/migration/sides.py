@@ -13,14 +13,11 @@ from itertools import chain, islice
 from math import ceil
 from typing import Any, Final, TypeAlias, final
 
-import redis
-
 from meshcache.cache import Cache
 from meshcache.clock import NEVER, monotonic
 from meshcache.codec.blocks import join_parts
 from meshcache.codec.envelope import read_metadata
 from meshcache.errors import (
-    ConfigError,
     KeyMissing,
     NodeClosed,
     NotANumber,
@@ -30,6 +27,7 @@ from meshcache.errors import (
 )
 from meshcache.integrations.backends import create_cache
 from meshcache.integrations.keys import escape_glob, find_keys, shorten_key
+from meshcache.integrations.migration.connections import Script
 from meshcache.integrations.migration.stages import MESH, REDIS
 from meshcache.operations.outages import wait_until_caught_up
 from meshcache.operations.reads import classify
@@ -81,6 +79,7 @@ if redis.call('EXISTS', KEYS[1]) == 0 then return false end
 local sum = redis.pcall('INCRBY', KEYS[1], ARGV[1])
 return type(sum) == 'number' and sum
 """
+_DELETE: Final = "return redis.call('DEL', unpack(KEYS))"
 _NO_KEY: Final = -2
 
 
@@ -106,20 +105,6 @@ def split_keys(
         yield batch
 
 
-def copy_client(client: Any) -> Any:
-    """Return a client that takes no connections from the application's limited pool."""
-    if not isinstance(client, redis.Redis):
-        raise ConfigError(
-            f"MigratingCache needs one Redis primary, not a {type(client).__name__}; "
-            "switch this cache without stages"
-        )
-    pool = client.connection_pool
-    if type(pool) not in {redis.ConnectionPool, redis.BlockingConnectionPool}:
-        return client  # Sentinel's pool follows the primary.
-    own = redis.ConnectionPool(pool.connection_class, 2**31, **pool.connection_kwargs)
-    return redis.Redis(connection_pool=own)
-
-
 @final
 class RedisSide:
     """The entries of a cache in Redis. Thread-safe.
@@ -142,9 +127,10 @@ class RedisSide:
     ) -> None:
         self.client, self.prefix = client, prefix
         self._encode, self._decode = encode, decode
-        self._read = client.register_script(_READ)
-        self._write = client.register_script(_WRITE)
-        self._increment = client.register_script(_INCREMENT)
+        self._read = Script(client, _READ)
+        self._write = Script(client, _WRITE)
+        self._delete = Script(client, _DELETE)
+        self._increment = Script(client, _INCREMENT)
         try:
             probe = {1: ()}
             self._is_exact = decode(encode(probe)) == probe
@@ -222,7 +208,7 @@ class RedisSide:
 
     def delete(self, keys: Sequence[str]) -> int:
         """Delete *keys*; return how many existed."""
-        return int(self.client.delete(*self.add_prefix(keys))) if keys else 0
+        return int(self._delete(self.add_prefix(keys))) if keys else 0
 
     def increment(self, key: str, delta: int) -> int | None:
         """Add to a counter and return the sum; None if there is no such counter."""
@@ -254,10 +240,14 @@ class MeshSide:
 
     def open_sibling(self, suffix: str, **overrides: Any) -> MeshSide:
         """Return a cache with the same options, which no backend ever reads."""
+        return self.reopen(f" ({suffix})", **overrides)
+
+    def reopen(self, suffix: str = "", **overrides: Any) -> MeshSide:
+        """Return this cache with other options."""
 
         def open_cache() -> Cache:
             options = self.cache._made_by.keywords | {"reserve": None} | overrides  # noqa: SLF001
-            return create_cache(f"{self.cache.name} ({suffix})", options)
+            return create_cache(self.cache.name + suffix, options)
 
         return MeshSide(open_cache)
 

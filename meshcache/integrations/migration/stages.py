@@ -84,8 +84,9 @@ def find_mistake(state: State, stage: Stage, running: Collection[Stage]) -> str 
     if stage is not Stage.MESH_FIRST and state is State.MESH_ONLY:
         return (
             "Redis answers, but meshcache_sync has not run since meshcache did, so "
-            "Redis may have old values. Deploy mesh-first and run meshcache_sync. To "
-            "keep what Redis has instead, run meshcache_sync --force in redis-first"
+            "Redis may have old values. If the site comes from meshcache, deploy "
+            "mesh-first and run meshcache_sync. If it has run on Redis alone since "
+            "then, run meshcache_sync --force in redis-first"
         )
     if stage is Stage.MESH_FIRST and state is State.REDIS_ONLY:
         return (

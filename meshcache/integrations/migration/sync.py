@@ -225,7 +225,8 @@ def check_scope(target: Target, counts: Counter[Outcome]) -> None:
         raise Refused(
             f"the cache has {count_things(count, 'key')} of another form than its "
             "settings give, so its keys in Redis cannot all be found. Set "
-            f"{target.keys_setting} to a glob pattern that matches them and no others"
+            f"{target.keys_setting} to a glob pattern that matches them and no others. "
+            "If they look like the keys of another alias, give both the same LOCATION"
         )
 
 

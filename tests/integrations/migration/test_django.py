@@ -190,6 +190,19 @@ def test_both_caches_return_what_the_old_serializer_would(site, stage):
     assert {"1": ["x" * 99]} == site.open("meshcache").get("a")
 
 
+def test_the_writers_of_a_hot_key_do_not_all_poll_redis(site, raw, together):
+    cache = site.deploy("redis-first")
+    cache.set("hits", 0)
+    raw.config_resetstat()
+    cache._pair.mutexes.acquire([":1:hits"])  # By a writer that is then killed.
+
+    counts = together(40, lambda _: cache.incr("hits"))
+
+    assert [*range(1, 41)] == sorted(counts)
+    assert 40 == site.open("meshcache").get("hits")
+    assert raw.info("commandstats")["cmdstat_evalsha"]["calls"] < 900
+
+
 def test_a_miss_does_not_fall_back_to_the_other_cache(site):
     for stage, alone in ("redis-first", "redis"), ("mesh-first", "meshcache"):
         site.open(stage).set("a", 1)
@@ -445,8 +458,9 @@ def test_an_interrupted_sync_can_be_repeated(site, stage, monkeypatch, pair):
     site.open("redis" if stage == "redis-first" else "meshcache").set_many(values)
     monkeypatch.setattr(sides, "BATCH_BYTES", 2000)
     with pytest.MonkeyPatch.context() as patch:
-        writes = iter([cache._pair.second.write, fail])
-        patch.setattr(cache._pair.second, "write", lambda part: next(writes)(part))  # noqa: PLW0108
+        side = type(cache._pair.second)
+        writes = iter([side.write, fail])
+        patch.setattr(side, "write", lambda *args: next(writes)(*args))  # noqa: PLW0108
         assert "Run it again" in manage("sync", "--force", fails=True)
 
     assert re.search(r" [1-4] equal 4[6-9] only", manage("sync", "--force"))
@@ -542,6 +556,30 @@ def test_sync_notices_keys_that_depend_on_the_tenant(site, stage):
     assert "1 key of another form" in manage("sync", "--force", fails=True)
 
 
+def test_entries_of_a_former_prefix_do_not_block_the_way_back(site, raw):
+    site.open("meshcache", KEY_PREFIX="former").set("a", 1)
+    site.deploy("mesh-first")
+
+    manage("sync", "--force")
+
+    assert [] == raw.keys("former*")
+
+
+def test_a_sync_that_is_overtaken_does_not_undo_a_logout(site, monkeypatch):
+    cache, write = site.deploy("redis-first"), MeshSide.write
+    site.open("redis").set_many({SESSION: "Ada", "page": 1})
+
+    def stall(*arguments):
+        monkeypatch.setattr(MeshSide, "write", write)
+        cache.delete(SESSION)
+        return write(*arguments)
+
+    monkeypatch.setattr(MeshSide, "write", stall)
+    manage("sync")
+
+    assert ["page"] == site.open("meshcache").keys("*")
+
+
 def test_sync_fails_if_the_entries_do_not_fit(site, make_node):
     site.more["OPTIONS"] = {"node": make_node(max_bytes="4MB")}
     site.deploy("redis-first")
@@ -584,7 +622,7 @@ def test_a_skipped_sync_on_the_way_back_costs_meshcache_nothing(site, caplog, un
     site.deploy("redis-first").get(SESSION)
 
     until(lambda: "Redis may have old values" in caplog.text)
-    assert "Deploy mesh-first" in manage("sync", fails=True)
+    assert "deploy mesh-first" in manage("sync", fails=True)
     assert "Ada" == site.open("meshcache").get(SESSION)
 
 
