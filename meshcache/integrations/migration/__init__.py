@@ -11,3 +11,5 @@ and describes its effect. `mirror` applies the effect to the other cache, and `s
 repeats the call in the background. `monitor` publishes each process's stage and figures
 in the `ledger`, from which `sync` and `report` learn about the whole site.
 """
+
+__all__: list[str] = []

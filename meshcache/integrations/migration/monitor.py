@@ -139,12 +139,12 @@ class Monitor:
 
     def submit(self, job: Callable[[], bool | None], keys: int) -> None:
         """Queue a job for some keys, or drop it. It runs again if it returns False."""
-        with self._lock:
-            if self._queued_keys + keys > MAX_QUEUED_KEYS:
-                self.figures.count("dropped", self.stage)
-                return
-            self._queued_keys += keys
-            self._jobs.append((job, keys))
+        if self._queued_keys + keys > MAX_QUEUED_KEYS:
+            self.figures.count("dropped", self.stage)
+            return
+        # The GIL is not released within an addition that calls nothing.
+        self._queued_keys += keys
+        self._jobs.append((job, keys))
 
     def _run_jobs(self, stopping: threading.Event) -> None:
         while not stopping.wait(JOB_INTERVAL):
@@ -155,8 +155,7 @@ class Monitor:
                 if self._attempt(job) is False:
                     self._jobs.append((job, keys))
                     break
-                with self._lock:
-                    self._queued_keys -= keys
+                self._queued_keys -= keys
 
     def _attach(self) -> None:
         """Start the node, so that the reports can name its host."""

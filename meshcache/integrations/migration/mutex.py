@@ -106,7 +106,8 @@ class Mutexes:
         # One that has a part of its batch must go on: the others may wait for that.
         name = os.getpid(), hold.token if count else min(keys)
         turn = self._turns.setdefault(name, threading.Lock())
-        has_turn = turn.acquire(timeout=MAX_WAIT_SECONDS)
+        # Unlike a call, unpacking loses no result to an interrupt.
+        (has_turn,) = map(turn.acquire, [True], [MAX_WAIT_SECONDS])
         try:
             began = monotonic()
             while count < len(keys):

@@ -29,6 +29,7 @@ from meshcache.integrations.backends import create_cache
 from meshcache.integrations.keys import escape_glob, find_keys, shorten_key
 from meshcache.integrations.migration.connections import Script
 from meshcache.integrations.migration.stages import MESH, REDIS
+from meshcache.interrupts import is_interrupt
 from meshcache.operations.outages import wait_until_caught_up
 from meshcache.operations.reads import classify
 from meshcache.operations.remote.reads import read_remote
@@ -134,7 +135,9 @@ class RedisSide:
         try:
             probe = {1: ()}
             self._is_exact = decode(encode(probe)) == probe
-        except Exception:  # noqa: BLE001 - a serializer may raise anything
+        except Exception as error:  # A serializer may raise anything.
+            if is_interrupt(error):
+                raise
             self._is_exact = False
 
     def normalize(self, value: Any) -> Any:
@@ -184,7 +187,9 @@ class RedisSide:
             if data is not None:
                 try:
                     entries[key] = decode(data), NEVER if left < 0 else now + left / 1e3
-                except Exception:  # noqa: BLE001 - a serializer may raise anything
+                except Exception as error:  # A serializer may raise anything.
+                    if is_interrupt(error):
+                        raise
                     entries[key] = UNREADABLE
             elif left != _NO_KEY:
                 entries[key] = UNREADABLE
@@ -199,7 +204,9 @@ class RedisSide:
             try:
                 arguments += self._encode(value), left
                 keys.append(key)
-            except Exception:  # noqa: BLE001 - a serializer may raise anything
+            except Exception as error:  # A serializer may raise anything.
+                if is_interrupt(error):
+                    raise
                 refused.append(key)
         if keys:
             self._write(self.add_prefix(keys), arguments)
