@@ -6,12 +6,13 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import lru_cache
 from types import SimpleNamespace
 from typing import Self, final
 
-from meshcache.errors import LockError, LockNotHeld, LockTimeout
+from meshcache import native
+from meshcache.errors import LockError, LockNotHeld, LockTimeout, MeshCacheError
 from meshcache.model import UNSET
 from meshcache.operations.lock import Lock, assign_holder
 
@@ -54,6 +55,7 @@ class RedisStyleLock:
         self.timeout = timeout
         self.blocking = blocking
         self.local = _Local() if thread_local else SimpleNamespace(token=None)
+        self._acquired = _Local()  # A shared `local` may have the next holder's token.
 
     def _open(self, token: object, *, is_held: bool = True) -> Lock:
         lock = self._make_lock()
@@ -79,7 +81,7 @@ class RedisStyleLock:
             timeout=UNSET if blocking_timeout is None else blocking_timeout,
         )
         if acquired:
-            self.local.token = token
+            self.local.token = self._acquired.token = token
         return acquired
 
     def do_release(self, expected_token: object) -> None:
@@ -121,16 +123,27 @@ class RedisStyleLock:
         return self._lock.remaining() != 0
 
     def __enter__(self) -> Self:
-        with _raise_as_redis_errors():
-            if not self.acquire():
+        if not self.acquire():
+            with _raise_as_redis_errors():
                 raise LockTimeout(
                     f"{self._lock!r} is held by another caller; try again later, or "
                     "pass a longer blocking_timeout"
                 )
         return self
 
+    def _undo_block(self) -> None:
+        """Release this thread's lock after an interrupt, unless that was done."""
+        if (token := self._acquired.token) is not None:
+            with suppress(MeshCacheError):
+                self.do_release(token)
+
+    @native.cleanup(_undo_block)
     def __exit__(self, *_: object) -> None:
-        self.release()
+        try:
+            self.release()
+        except MeshCacheError:
+            self._acquired.token = None
+            raise
 
 
 @contextmanager
