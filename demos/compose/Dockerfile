@@ -7,6 +7,7 @@ RUN pip wheel --no-deps --wheel-dir /wheels /src
 FROM python:3.13-slim
 COPY --from=build /wheels /wheels
 RUN pip install --no-cache-dir "$(ls /wheels/*)[cli]" celery django gunicorn
+RUN echo app:x:10001: >> /etc/group
 # A new volume gets the owner that its directory has in the image.
 RUN mkdir /cache /data && chown 10001:10001 /cache /data
 WORKDIR /app

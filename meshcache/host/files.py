@@ -6,8 +6,10 @@ the same place, so any release can tell whether another release's store is still
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
+import sys
 import time
 from contextlib import suppress
 from mmap import mmap
@@ -19,7 +21,13 @@ from meshcache.config.runtime_dir import is_secure
 from meshcache.host import discards
 from meshcache.host.lingering import find_expiry
 from meshcache.host.locks import GATE, Locks
-from meshcache.host.memory import is_this_boot, map_file, read_free_memory, reserve
+from meshcache.host.memory import (
+    is_this_boot,
+    make_reserver,
+    map_file,
+    read_free_memory,
+    reserve,
+)
 from meshcache.host.seals import has_seal
 from meshcache.store.layout import PAGE, RELEASED_LAYOUTS, SharedHeader
 
@@ -28,6 +36,7 @@ GATE_TIMEOUT: Final = 5.0
 BUSY_GATE_TIMEOUT: Final = 120.0
 """The same limit at startup, while a process may be copying or flushing a store."""
 
+_MADV_RANDOM: Final = 1
 _MODE: Final = stat.S_IRUSR | stat.S_IWUSR
 _OPEN: Final = os.O_RDWR | getattr(os, "O_NOFOLLOW", 0)
 _OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
@@ -43,11 +52,29 @@ def create(path: Path, size: int, reserved: int) -> mmap:
     fd = os.open(path, _OPEN | os.O_CREAT | os.O_EXCL, _MODE)
     try:
         os.fchmod(fd, _MODE)  # The umask may have removed bits.
-        reserve(fd, 0, reserved, read_free_memory(path.parent))
+        # Large writes would put large pages into a disk's cache; see `_map`.
+        if not (is_on_disk := _is_on_disk(fd)):
+            reserve(fd, 0, reserved, read_free_memory(path.parent))
         os.ftruncate(fd, size)
-        return map_file(fd, size)
+        memory = _map(fd, size)
+        if is_on_disk and not make_reserver(memory, path, warn=False)(0, reserved):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        return memory
     finally:
         os.close(fd)
+
+
+def _is_on_disk(fd: int) -> bool:
+    return sys.platform == "linux" and bool(os.major(os.fstat(fd).st_dev))
+
+
+def _map(fd: int, size: int) -> mmap:
+    """Map a file. On a disk, ask for small pages, since each is written back whole."""
+    memory = map_file(fd, size)
+    if _is_on_disk(fd):
+        with suppress(OSError):
+            memory.madvise(_MADV_RANDOM)
+    return memory
 
 
 def create_once(path: Path, size: int) -> None:
@@ -75,7 +102,7 @@ def map_existing(path: Path, size: int | None = None) -> mmap:
             raise ValueError(
                 f"{path.name} does not have the size that this release expects"
             )
-        return map_file(fd, found.st_size)
+        return _map(fd, found.st_size)
     finally:
         os.close(fd)
 
@@ -84,7 +111,7 @@ def acquire_gate(locks: Locks, busy_timeout: float = 0.0) -> bool:
     """Acquire the lock for entering and leaving a store; False on timeout.
 
     While the holder is running rather than paused, wait up to *busy_timeout* seconds.
-    One that waits for a disk, or is in another container, gets the time of a rebuild.
+    One whose state is unknown, as on macOS, gets the time of a rebuild.
     """
     start = active = monotonic()
     while not locks.try_lock(GATE):

@@ -58,7 +58,7 @@ from meshcache.store.shared import Shared
 from meshcache.store.store import Store
 from meshcache.store.stream import apply_blocks
 
-REBUILD_SECONDS: Final = 10.0
+REBUILD_SECONDS: Final = 15.0
 """Entries that are not copied by then are lost. gunicorn gives a worker 30 s."""
 
 _STEP_BYTES: Final = 1 << 20
@@ -81,12 +81,14 @@ class _Unusable(Exception):
 
 def reuse_files(folder: Path, size: Size, open_store: OpenStore) -> bool:
     """Prepare an unused store for opening, or else discard it and return False."""
-    entries = discards.count_entries(folder)
+    entries, was_whole = discards.count_entries(folder), (folder / "shared").exists()
     try:
         _reuse(folder, size, open_store)
     except _Unusable as error:
         reason = str(error)
     except DAMAGED as error:
+        if was_whole:
+            discards.remove_note(folder)  # That of a rebuild names another reason.
         is_refused = isinstance(error, OSError) and error.errno != errno.ENOENT
         reason = str(error) if is_refused else discards.DAMAGED
     else:
@@ -171,24 +173,23 @@ def _rebuild(
     Without a reboot the shared part stays, and with it the host's identity and history.
     """
     entries = sum(map(_count_entries, old.headers))
+    end = monotonic() + REBUILD_SECONDS
     with ExitStack() as stack:
         files = [stack.enter_context(p.open("r+b")) for p in list_segment_files(folder)]
         (folder / "shared").replace(folder / "shared.old")
-        discards.leave_note(
-            folder, entries, "a process was killed while it copied them"
-        )
-        stack.callback(discards.remove_note, folder)
+        discards.leave_note(folder, entries, "a process was ended while it copied them")
         if shift is not None:
             _remove_data(folder)
         memory, memories = create_files(folder, size, "shared.new")
         create_coherence(folder, 0, 0)
         new = open_store(memory, memories, folder)
         _prepare_target(old, new)
-        read, unread = _copy_entries(old, files, new, shift or 0.0)
+        read, unread = _copy_entries(old, files, new, shift or 0.0, end)
         if shift is None:
             old.shared.max_bytes = size.max_bytes
             old.shared.words[SharedHeader.SEGMENTS] = size.segments
             (folder / "shared.old").replace(folder / "shared.new")
+    discards.remove_note(folder)
     (folder / "shared.new").replace(folder / "shared")
     reason = f"they exceed max_bytes={show_size(size.max_bytes)} or the free space"
     if unread:
@@ -221,11 +222,10 @@ def _prepare_target(old: Store, new: Store) -> None:
 
 
 def _copy_entries(
-    old: Store, files: list[BinaryIO], new: Store, shift: float
+    old: Store, files: list[BinaryIO], new: Store, shift: float, end: float
 ) -> tuple[int, int]:
     """Return how many live entries were read, and for how many there was no time."""
     clock, read, unread = Clock(monotonic(), time_ns()), 0, 0
-    end = clock.now + REBUILD_SECONDS
     owned = pack(p for p, word in enumerate(old.shared.floors) if word < COPY)
     selection = Selection(owned, clock.now + shift, _STEP_BYTES)
     for segment, header, file in zip(old.segments, old.headers, files, strict=True):

@@ -17,6 +17,7 @@ from typing import Final
 
 from meshcache.clock import monotonic, time_ns
 from meshcache.config.units import show_size
+from meshcache.host.discards import warn_of_discard
 from meshcache.host.files import acquire_gate, create
 from meshcache.host.locks import GATE, PROCESSES_AT, SEGMENTS_AT
 from meshcache.host.memory import make_reserver
@@ -86,8 +87,8 @@ def resize_if_needed(handle: StoreHandle) -> None:
             rows = max(header[Words.LEASE_ROWS] for header in handle.store.headers)
             size = max(wanted, count * _SEGMENT_BYTES_MIN)
             layout = Layout.for_bytes(size, count, rows)
-            for number in range(count):
-                _replace(handle, handle.path, number, layout)
+            lost = sum(_replace(handle, handle.path, n, layout) for n in range(count))
+            warn_of_discard(handle.path, lost, "a resize had no time or room for them")
             _log.info("resized the store to %d bytes: %s", wanted, handle.path)
             shared.max_bytes = wanted
     except (OSError, LockUnavailable) as error:
@@ -101,8 +102,8 @@ def resize_if_needed(handle: StoreHandle) -> None:
         handle.locks.free(GATE)
 
 
-def _replace(handle: StoreHandle, path: Path, number: int, layout: Layout) -> None:
-    """Replace one segment with a new one of that layout."""
+def _replace(handle: StoreHandle, path: Path, number: int, layout: Layout) -> int:
+    """Replace a segment with one of that layout; return how many entries are lost."""
     store, fresh = handle.store, path / f"{number}.new"
     fresh.unlink(missing_ok=True)
     old = store.headers[number]
@@ -118,15 +119,16 @@ def _replace(handle: StoreHandle, path: Path, number: int, layout: Layout) -> No
     words[MAIN + Ring.ROOM] = room - words[SMALL + Ring.ROOM]
     write = handle.open(number, memory)[0].write
 
-    before = handle.memory(number)
+    before, lost = handle.memory(number), 0
 
     def move() -> None:
+        nonlocal lost
         # Reserve versions for the moved entries, so that concurrent marks and later
         # writes are above them.
         newest = max(old[Words.STAMPED], store.shared.words[SharedHeader.NEWEST_MARK])
         words[Words.STAMPED] = newest
         old[Words.STAMPED] = newest + _VERSIONS
-        _copy(handle, number, before, write, words)
+        lost = _copy(handle, number, before, write, words)
         words[Words.STAMPED] = max(words[Words.STAMPED], old[Words.STAMPED])
         words[Words.TOKENS] = old[Words.TOKENS]
         _drop_replicas(handle, number)
@@ -142,6 +144,7 @@ def _replace(handle: StoreHandle, path: Path, number: int, layout: Layout) -> No
     for pause in store.with_segment_lock(number, move):
         time.sleep(pause)
     store.follow_resizes()
+    return lost
 
 
 def _drop_replicas(handle: StoreHandle, number: int) -> None:
@@ -159,16 +162,17 @@ def _copy(
     memory: mmap,
     write: Callable[..., int],
     words: memoryview[int],
-) -> None:
-    """Copy a segment's live entries, the most valuable first."""
+) -> int:
+    """Copy a segment's live entries, the best first; return about how many are left."""
     store, turns = handle.store, handle.store.headers[number]
     began, wall = monotonic(), time_ns()
+    total, skipped = turns[Words.COUNTERS + Counted.ENTRIES], 0
     for copied, key in enumerate(rank_keys(Entries(store.shared, memory))):
         if not copied % _CLOCK_INTERVAL:
             # Show waiting writers that this process is not paused.
             turns[Words.TURNS] += 1
             if monotonic() > began + COPY_SECONDS:
-                return
+                return skipped + total - copied
         hashed = hash_of(key)
         found = store.gets[number](key, hashed, began)
         # Stop short of evicting, which would remove the best entries first.
@@ -179,10 +183,13 @@ def _copy(
         ):
             code = write(key, hashed, found.value, found.expires, began, wall)
             if code != Code.TOO_LARGE and code < Code.VERSION:
-                return  # No more memory is reserved.
+                return skipped + total - copied  # No more memory is reserved.
             if store.gets[number](key, hashed, began) is None:
                 # It was cleared between the read and the copy.
                 write(key, hashed, None, 0.0, began, wall)
+        else:
+            skipped += found is not None
+    return skipped
 
 
 # --- Report a store that is too small, and let one grow again after a shortage ------

@@ -484,26 +484,37 @@ def open_store(
         is_secure(path) or list_earlier_stores(path)
     ):
         raise StoreUnavailable("no process is using this store")
-    with _guard:
-        handle = _handles.get(path)
-        if handle is not None and Access.JOIN not in access:
-            raise StoreUnavailable("another node is using this store")
-        if handle is None or not handle.is_current:
-            try:
-                size = Size(max_bytes, segments, resize)
-                handle = _enter(path, _Request(access, size, greenlets, copy_bytes))
-            except ConfigError as error:
-                raise StoreUnavailable(str(error)) from error
-            except (OSError, ValueError, OverflowError) as error:
-                raise StoreUnavailable(f"{path}: {_describe_error(error)}") from error
-            _handles[path] = handle
-            if Access.CREATE not in access:
-                handle.min_linger = handle.store.shared.words[SharedHeader.LINGER]
-            handle.record_heartbeat(linger)
-            if server := identify_server():
-                handle.store.shared.words[SharedHeader.SERVER] = server
-        handle.users += 1
+    request = _Request(access, Size(max_bytes, segments, resize), greenlets, copy_bytes)
+    handle = None
+    try:
+        with _guard:
+            handle = _find_or_enter(path, request, linger)
+            handle.users += 1
+    except BaseException:  # An interrupt can arrive as the guard is released.
+        if handle is not None:
+            handle.leave()
+        raise
+    return handle
+
+
+def _find_or_enter(path: Path, request: _Request, linger: float) -> StoreHandle:
+    handle = _handles.get(path)
+    if handle is not None and Access.JOIN not in request.access:
+        raise StoreUnavailable("another node is using this store")
+    if handle is not None and handle.is_current:
         return handle
+    try:
+        handle = _handles[path] = _enter(path, request)
+    except ConfigError as error:
+        raise StoreUnavailable(str(error)) from error
+    except (OSError, ValueError, OverflowError) as error:
+        raise StoreUnavailable(f"{path}: {_describe_error(error)}") from error
+    if Access.CREATE not in request.access:
+        handle.min_linger = handle.store.shared.words[SharedHeader.LINGER]
+    handle.record_heartbeat(linger)
+    if server := identify_server():
+        handle.store.shared.words[SharedHeader.SERVER] = server
+    return handle
 
 
 def _check_platform() -> None:

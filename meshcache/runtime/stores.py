@@ -142,10 +142,14 @@ def open_host_store(config: Config, *, is_passive: bool = False) -> StoreHandle:
                     error,
                 )
         else:
-            if config.cluster == "default" and handle.path is not None:
-                register_project(handle.path, handle.store.shared.host)
-            _record_secret(config, handle)
-            handle.may_be_on_disk = bool(config.arena_dir or config.runtime_dir)
+            try:
+                handle.may_be_on_disk = bool(config.arena_dir or config.runtime_dir)
+                if config.cluster == "default" and handle.path is not None:
+                    register_project(handle.path, handle.store.shared.host)
+                _record_secret(config, handle)
+            except BaseException:
+                handle.leave()
+                raise
             return handle
     return open_private_store(
         config.max_bytes, greenlets=greenlets, copy_bytes=config.copy_bytes

@@ -4,7 +4,8 @@
 
 Two stores of the default size hold the same sessions. Each paced call goes to one of
 them at random: 85 % read a session, 10 % save one, and 5 % count. A run lasts 70 s, so
-that Linux writes the changed pages back twice. Bytes are those of /proc/self/io.
+that it includes Linux's writeback of the changed pages, every 30 s by default. Bytes
+are those of /proc/self/io.
 """
 
 from __future__ import annotations

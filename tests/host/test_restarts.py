@@ -406,3 +406,15 @@ def test_a_second_user_of_a_volume_is_warned(machine, caplog):
     machine.read()
 
     assert "does not share the cache" in caplog.text
+
+
+def test_a_reload_that_has_no_time_to_resize_counts_its_losses(
+    machine, monkeypatch, until
+):
+    machine.populate()
+    monkeypatch.setattr(founding, "_has_room", lambda *_: False)
+    monkeypatch.setattr("meshcache.host.resize.COPY_SECONDS", -1)
+    with machine.node(max_bytes="12MB") as node:
+        until(lambda: node.stats()["store"]["max_bytes"] == 12_000_000)
+
+    machine.expect_discard("a resize had no time")

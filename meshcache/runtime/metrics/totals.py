@@ -21,6 +21,7 @@ from meshcache.forks import call_after_fork
 from meshcache.host.counters import LOCK_BYTE, MAX_NAMES, CounterFile
 from meshcache.host.locks import SUPPORTED, ByteLock
 from meshcache.host.stores import StoreHandle
+from meshcache.interrupts import call_locked
 from meshcache.logs import Logger
 from meshcache.runtime.metrics.counters import ReadCounters
 from meshcache.runtime.metrics.figures import (
@@ -105,19 +106,18 @@ class TotalsPublisher:
         except Exception:  # noqa: BLE001 - must not end discovery or prevent a shutdown
             _log.debug("Cannot collect this process's counters", exc_info=True)
             return False
+
+        def add() -> bool:
+            self.file.metrics.add(_take_increase(metrics, self._published[0]))
+            self.file.caches.add(calls := _take_increase(caches, self._published[1]))
+            if calls:
+                self._used_at = monotonic()
+            return True
+
         with _guard:
-            if self._take_sample is None or not self._lock.try_lock():
+            if self._take_sample is None:
                 return False
-            try:
-                self.file.metrics.add(_take_increase(metrics, self._published[0]))
-                self.file.caches.add(
-                    calls := _take_increase(caches, self._published[1])
-                )
-                if calls:
-                    self._used_at = monotonic()
-            finally:
-                self._lock.free()
-        return True
+            return call_locked(self._lock.try_lock, self._lock.free, add, busy=False)
 
     def close(self) -> None:
         """Publish for the last time. Call it before leaving the store."""
