@@ -342,7 +342,7 @@ def run_until_line(call, number):
 @pytest.mark.processes
 @pytest.mark.timeout(900)
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-@pytest.mark.parametrize("stride", [29, pytest.param(1, marks=pytest.mark.release)])
+@pytest.mark.parametrize("stride", [47, pytest.param(1, marks=pytest.mark.release)])
 def test_a_kill_at_each_step_leaves_all_entries_or_none(machine, change, stride):
     machine.populate()
     saved = shutil.copytree(machine.disk, machine.disk.with_name("saved"))

@@ -273,6 +273,7 @@ def test_full_file_system_raises_and_a_later_open_succeeds(path, monkeypatch):
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(files, "reserve", full)
+    monkeypatch.setattr(memory, "_populate", full)
     with pytest.raises(
         StoreUnavailable, match=r"not enough shared memory .*lower max_bytes"
     ):
