@@ -238,8 +238,11 @@ class Mirror:
         With *is_cleared*, empty meshcache, and delete the matching keys that it accepts
         from Redis.
 
-        No mutex covers a pattern, so a writer can copy a key from Redis after meshcache
-        has deleted it. Each key of Redis is therefore deleted from both caches.
+        No mutex covers a pattern, so it takes three steps to keep the caches equal:
+
+        1. The keys that Redis lists are deleted from both, under their mutexes.
+        2. meshcache deletes the pattern, for the keys and loads that only it has.
+        3. Step 1 is repeated, for the keys that were written before step 2 ended.
         """
         self.monitor.start()
         counts: dict[Side, int] = {self.mesh: 0, self.redis: 0}
@@ -247,9 +250,8 @@ class Mirror:
 
         def attempt(side: Side, delete: Callable[[], int | None]) -> None:
             try:
-                if side not in errors:
-                    count = delete() or 0
-                    counts[side] += count
+                count = delete() or 0
+                counts[side] += count
             except FAILURES as error:
                 errors[side] = error
 
@@ -268,6 +270,7 @@ class Mirror:
 
         cache = self.mesh.cache
         delete = cache.clear if is_cleared else partial(delete_keys, cache, pattern)
+        attempt(self.redis, scan_redis)
         attempt(self.mesh, delete)
         attempt(self.redis, scan_redis)
         self._report_errors(errors)

@@ -156,7 +156,8 @@ def _check_site(mirror: Mirror, write: Print, *, force: bool) -> None:
 def find_processes(pair: Mirror | Shadow, write: Print) -> dict[Process, Stage]:
     """Return the site's processes and their stages.
 
-    One that would be an obstacle must report again first: it may have been killed.
+    One in another stage must report again first, because it may have been killed. One
+    outside the cluster gets the time to join.
     """
     monitor = pair.monitor
     ledger, has_explained = monitor.ledger, False
@@ -169,8 +170,8 @@ def find_processes(pair: Mirror | Shadow, write: Print) -> dict[Process, Stage]:
         for stage in sorted(Stage, key=lambda each: each is not monitor.stage):
             for process, seen in ledger.read_processes(stage).items():
                 processes[process] = stage
-                if stage is not monitor.stage or process.host_id not in hosts:
-                    is_certain &= seen > began
+                is_certain &= stage is monitor.stage or seen > began
+                is_certain &= process.host_id in hosts
         if is_certain or monotonic() > end:
             return processes
         if not has_explained:

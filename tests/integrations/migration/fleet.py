@@ -62,6 +62,7 @@ class Fleet:
             "secret": secrets.token_hex(24),
             "seeds": ",".join(self._addresses),
             "replicas": 1,
+            "linger": "10m",
         } | settings
         self.log = self.folder / "log"
         (self.folder / "versions").write_bytes(bytes(4096))

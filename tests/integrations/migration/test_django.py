@@ -25,7 +25,7 @@ from django.http import HttpResponse
 import meshcache
 from meshcache.exporters.prometheus import MeshCacheCollector
 from meshcache.integrations.django_checks import check_migrating_aliases
-from meshcache.integrations.migration import django_backend, monitor, sides
+from meshcache.integrations.migration import django_backend, mirror, monitor, sides
 from meshcache.integrations.migration.mirror import Mirror
 from meshcache.integrations.migration.sides import MeshSide
 from tests.integrations.test_differential import make_django_operation, run_operation
@@ -201,6 +201,22 @@ def test_the_writers_of_a_hot_key_do_not_all_poll_redis(site, raw, together):
     assert [*range(1, 41)] == sorted(counts)
     assert 40 == site.open("meshcache").get("hits")
     assert raw.info("commandstats")["cmdstat_evalsha"]["calls"] < 900
+
+
+def test_the_caches_stay_equal_during_a_delete_by_pattern(site, monkeypatch):
+    cache, delete_keys = site.deploy("redis-first"), mirror.delete_keys
+    cache.set_many({"price:1": 1, "kept": 1})
+
+    def check_between(*arguments):
+        delete_keys(*arguments)
+        manage("sync", "--check")
+        cache.set("price:2", 2)
+        return delete_keys(*arguments)
+
+    monkeypatch.setattr(mirror, "delete_keys", check_between)
+    cache.delete_pattern("price:*")
+
+    assert "1 equal" in manage("sync", "--check")
 
 
 def test_a_miss_does_not_fall_back_to_the_other_cache(site):

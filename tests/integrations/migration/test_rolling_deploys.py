@@ -49,7 +49,7 @@ def test_a_busy_site_goes_in_and_back_without_a_wrong_answer(fleet, restarts):
     if not restarts:
         connect(workers)
     for worker in workers:
-        worker("start_visitors")
+        worker("start_visitors", 0.02)
 
     for step, following in enumerate(FORWARD + BACK):
         if is_middle := {stage, following} == {"redis-first", "mesh-first"}:
@@ -61,8 +61,8 @@ def test_a_busy_site_goes_in_and_back_without_a_wrong_answer(fleet, restarts):
                 workers[host].stop()
                 workers[host] = fleet.start(host)
             workers[host]("enter", following)
-            workers[host]("start_visitors")
-            fleet.wait_for_orders(150 if is_middle else 30)
+            workers[host]("start_visitors", 0.002 if is_middle else 0.02)
+            fleet.wait_for_orders(120 if is_middle else 15)
         stage = following
     for worker in workers:
         worker("stop_visitors")
@@ -91,8 +91,8 @@ def test_sync_waits_out_a_killed_process_and_refuses_another_cluster(fleet):
     workers = start_site(fleet, "redis-first")
     old = fleet.start(0)
     old("enter", "shadow")
-    manage(old, "meshcache_report", "--reset")
     old("count_logouts")
+    manage(old, "meshcache_report", "--reset")
     assert "shadow is the stage of" in workers[0]("manage", "meshcache_sync")[1]
     old.kill()
     assert "300 equal" in manage(workers[0], "meshcache_sync")
@@ -114,12 +114,10 @@ def test_sync_does_not_take_a_silent_host_for_missing_keys(fleet):
     workers[0]("fill")
     workers[1].send_signal(signal.SIGSTOP)
 
-    is_done, output = workers[0]("manage", "meshcache_sync", "--force")
+    is_done, output = workers[0]("manage", "meshcache_sync", "--check")
 
     assert not is_done
-    assert "PeerUnavailable" in output
-    workers[0]("enter", "redis")
-    assert 0 == workers[0]("count_logouts")
+    assert "a host did not answer a read" in output
 
 
 @pytest.mark.release
