@@ -45,6 +45,7 @@ nav:
       - reference/errors.md
       - reference/metrics.md
       - reference/gateways.md
+      - reference/migration.md
       - reference/platforms.md
       - reference/glossary.md
   - Design:
