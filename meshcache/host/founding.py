@@ -15,7 +15,7 @@ import errno
 import os
 import random
 from array import array
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from mmap import mmap
 from pathlib import Path
@@ -222,7 +222,7 @@ def _prepare_target(old: Store, new: Store) -> None:
 
 
 def _copy_entries(
-    old: Store, files: list[BinaryIO], new: Store, shift: float, end: float
+    old: Store, files: Sequence[BinaryIO], new: Store, shift: float, end: float
 ) -> tuple[int, int]:
     """Return how many live entries were read, and for how many there was no time."""
     clock, read, unread = Clock(monotonic(), time_ns()), 0, 0
