@@ -5,6 +5,7 @@
 
 #include <Python.h>
 #include <errno.h>
+#include <fcntl.h>
 #include <stddef.h>
 #include <stdint.h>
 #include <string.h>
@@ -86,13 +87,32 @@ queue_take(queue *from, size_t size)
 
 /* --- sending: 0, or -1 and errno -------------------------------------------------- */
 
+/* On macOS, `send` waits in spite of MSG_DONTWAIT unless the socket is non-blocking. */
+static ssize_t
+send_bytes(int fd, const char *bytes, size_t size, int flags)
+{
+#ifdef __APPLE__
+    int mode = flags & MSG_DONTWAIT ? fcntl(fd, F_GETFL) : -1;
+    if (mode >= 0 && !(mode & O_NONBLOCK)) {
+        if (fcntl(fd, F_SETFL, mode | O_NONBLOCK) < 0)
+            return -1;
+        ssize_t sent = send(fd, bytes, size, flags);
+        int error = errno;
+        fcntl(fd, F_SETFL, mode);
+        errno = error;
+        return sent;
+    }
+#endif
+    return send(fd, bytes, size, flags);
+}
+
 static int
 channel_push(channel *self, int flags, const char *frame, size_t size)
 {
     (void)frame, (void)size;
     while (self->left.at < self->left.end) {
-        ssize_t sent = send(self->fd, self->left.start + self->left.at,
-                            self->left.end - self->left.at, flags | MSG_NOSIGNAL);
+        ssize_t sent = send_bytes(self->fd, self->left.start + self->left.at,
+                                  self->left.end - self->left.at, flags | MSG_NOSIGNAL);
         if (sent < 0)
             return -1;
         queue_take(&self->left, (size_t)sent);

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import socket as network
+import sys
 from _socket import socket as Socket  # noqa: N812 - not patched by gevent
 from contextlib import suppress
 from functools import lru_cache
@@ -36,6 +37,8 @@ _KEY_MISMATCH: Final = "certificate verify failed"
 _LENGTH: Final = Struct("<I")
 _HEAD: Final = _LENGTH.size
 _DONT_WAIT: Final = int(getattr(network, "MSG_DONTWAIT", 0))
+_SEND_WAITS: Final = sys.platform == "darwin"
+"""Whether `send` on a blocking socket waits in spite of `MSG_DONTWAIT`."""
 
 
 @final
@@ -94,7 +97,10 @@ class Channel:
 
     def flush(self, flags: int, /) -> None:
         """Send the buffered bytes."""
+        must_unblock = _SEND_WAITS and flags and self._socket.gettimeout() is None
         try:
+            if must_unblock:
+                self._socket.setblocking(False)
             while self._outgoing:
                 sent = self._socket.send(self._outgoing, _DONT_WAIT if flags else 0)
                 whole = sent == len(self._outgoing)
@@ -104,6 +110,8 @@ class Channel:
                 raise
         finally:
             self.unsent = len(self._outgoing)
+            if must_unblock:
+                self._socket.setblocking(True)
 
     # --- receiving ---------------------------------------------------------------
 

@@ -184,6 +184,8 @@ def test_the_stub_lists_every_name_of_the_extension(on_disk):
         for node in tree.body
         if isinstance(node, ast.FunctionDef | ast.ClassDef | ast.AnnAssign)
     }
+    if sys.platform != "linux":
+        named.remove("Desk")  # It needs epoll.
 
     assert {name for name in vars(on_disk) if not name.startswith("__")} == {
         name for name in named if not name.startswith("_")

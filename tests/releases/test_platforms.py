@@ -43,7 +43,7 @@ def test_a_missing_extension_is_logged_once_unless_it_is_turned_off(
     make_node().stop()
     make_node().stop()
 
-    assert warnings == caplog.text.count("compiled extension")
+    assert warnings == caplog.text.count("compiled extension is missing")
 
 
 @pytest.mark.parametrize("built", [True, False])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import signal
 import socket
@@ -18,6 +19,7 @@ import pytest
 from meshcache import native
 from meshcache.transport import channel as channels
 from meshcache.transport.channel import Channel, create_channel
+from meshcache.transport.identity import _list_libraries
 from meshcache.transport.tcp import connect
 
 KEY = b"k" * 32
@@ -145,8 +147,16 @@ def test_a_peer_that_sends_after_closing_tls_is_disconnected(make, sockets):
         end.take(0)
 
 
+def load_openssl():
+    """Return the library that compiled channels use, which may not be Python's."""
+    for name in _list_libraries():
+        with suppress(OSError):
+            if hasattr(library := ctypes.CDLL(name or None), "SSL_new"):
+                return library
+    return pytest.skip("there is no shared OpenSSL")
+
+
 def test_an_error_left_in_openssls_queue_does_not_break_a_connection(sockets):
-    import ctypes
 
     end = create_channel(sockets[0], KEY, 9, server=True)
     if isinstance(end, Channel):
@@ -157,7 +167,7 @@ def test_an_error_left_in_openssls_queue_does_not_break_a_connection(sockets):
     while not end.open:
         end.take(0)
     handshake.join()
-    openssl = ctypes.CDLL(ssl._ssl.__file__)
+    openssl = load_openssl()
     openssl.BIO_new_file(b"", b"r")  # Fails, and queues an error.
     assert openssl.ERR_peek_error()
     sockets[1].send(b"\x17")  # The first byte of a record.

@@ -572,6 +572,11 @@ def in_turn(node: Peer) -> Iterator[None]:
         thread.join()
 
 
+needs_byte_counts = pytest.mark.skipif(
+    not hasattr(socket, "TCP_INFO"), reason="only Linux reports a connection's bytes"
+)
+
+
 def flood(connection: socket.socket, send: Callable[[], None], node: Peer) -> None:
     """Send parts of one message, and never the last, until the node minds."""
 
@@ -590,6 +595,7 @@ def flood(connection: socket.socket, send: Callable[[], None], node: Peer) -> No
         thread.join()
 
 
+@needs_byte_counts
 def test_an_unauthenticated_peer_with_an_endless_message_is_disconnected(peer):
     bob = peer(insecure=True, **SMALL)
     with closing(greeted(bob.control, b"NULL")) as stranger:
@@ -597,6 +603,7 @@ def test_an_unauthenticated_peer_with_an_endless_message_is_disconnected(peer):
         flood(stranger, lambda: stranger.sendall(part(bytes(50_000), more=True)), bob)
 
 
+@needs_byte_counts
 def test_a_member_with_an_endless_message_is_disconnected(peer):
     bob = peer(secret=SECRET, **SMALL)
     with in_turn(bob):
@@ -609,6 +616,7 @@ def test_a_member_with_an_endless_message_is_disconnected(peer):
 
 
 @pytest.mark.slow
+@needs_byte_counts
 def test_a_peer_with_an_endless_reply_is_disconnected(peer):
     ann = peer(insecure=True, **SMALL)
     with socket.create_server(("127.0.0.1", 0)) as listening, in_turn(ann):
@@ -620,6 +628,7 @@ def test_a_peer_with_an_endless_reply_is_disconnected(peer):
         flood(stranger, lambda: stranger.sendall(part(bytes(50_000), more=True)), ann)
 
 
+@needs_byte_counts
 def test_unauthenticated_peers_share_a_buffer_of_sixteen_largest_messages(peer):
     ann, bob = peer(insecure=True, **SMALL), peer(insecure=True, **SMALL)
     largest = bob.transport.max_frame
@@ -637,6 +646,7 @@ def test_unauthenticated_peers_share_a_buffer_of_sixteen_largest_messages(peer):
     assert bob.count("endless") < MAX_PARTIAL_MESSAGES
 
 
+@needs_byte_counts
 def test_a_peer_cannot_send_a_value_before_it_authenticates(peer):
     bob = peer(secret=SECRET, handshake_timeout=60)
     with closing(greeted(bob.control, b"CURVE")) as stranger:
