@@ -4,9 +4,9 @@
     python demos/launch.py --nodes 8 --seconds 60
     python demos/launch.py --trace keys.txt.gz --no-kill --json
 
-It replays requests in each process, kills one process and then a whole host, and
-restarts them. The exit code is 0 if all checks pass, and 1 otherwise. Both hosts run on
-this machine, each with its own store.
+It replays requests in each process, invalidates a value, kills one process and then a
+whole host, and restarts them. The exit code is 0 if all checks pass, and 1 otherwise.
+Both hosts run on this machine, each with its own store and the other's backups.
 """
 
 # ruff: noqa: PLC0415 - what is imported late is found by _find_imports

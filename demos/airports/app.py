@@ -1,4 +1,4 @@
-"""The demo application: three memoized queries.
+"""The demo application: three memoized queries, and a flight status that changes.
 
 The launcher wraps each load in a context manager, so the summary reports the
 application's own count of loads rather than the cache's.
@@ -25,14 +25,16 @@ Loader = Callable[..., Any]
 Witness = Callable[[Request], AbstractContextManager[None]]
 """Entered around each load, on whatever thread runs it."""
 
-_TTL_S: Final = 300  # longer than a run, so expiry never causes a load
+_TTL_S: Final = 7200  # longer than a run, so expiry never causes a load
 
 
 @final
 class Application:
     """The memoized loaders of one process. Thread-safe."""
 
-    def __init__(self, node: meshcache.Node, database: Path, witness: Witness) -> None:
+    def __init__(
+        self, node: meshcache.Node, database: Path, status: Path, witness: Witness
+    ) -> None:
         self._queries = queries = Queries(database)
         cache = node.cache("airports", ttl=_TTL_S)
 
@@ -51,6 +53,11 @@ class Application:
             with witness(Request("country", (code,))):
                 return queries.country(code)
 
+        @cache.memoize(name="flight_status")
+        def flight_status() -> str:
+            return status.read_text()
+
+        self.flight_status = flight_status
         self.loaders: dict[str, Loader] = {
             "within": within,
             "nearest": nearest,

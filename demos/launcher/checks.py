@@ -37,9 +37,11 @@ class Promise(NamedTuple):
 def check(run: Summary) -> list[Promise]:
     """Return the result of every check that applies to a run."""
     promises = [_converged(run), _loaded_once(run), _answered(run), _in_time(run)]
+    promises += [_invalidated(run)]
     if run.kill:
         promises += [_costs_nothing(run)] if run.nodes > run.hosts else []
-        promises += [_noticed(run), _owned_again(run)] if run.hosts > 1 else []
+        if run.hosts > 1:
+            promises += [_noticed(run), _owned_again(run), _backed_up(run)]
         promises += [_rejoined(run)]
     return [*promises, _nobody_left(run)]
 
@@ -51,7 +53,7 @@ def broken(promises: list[Promise]) -> list[Promise]:
 
 def _converged(run: Summary) -> Promise:
     return _within(
-        f"all {run.nodes} processes agree on one table", run.converged_s, CONVERGE_S
+        f"all {run.nodes} processes find each other", run.converged_s, CONVERGE_S
     )
 
 
@@ -71,20 +73,20 @@ def _answered(run: Summary) -> Promise:
     detail = f"{run.failed:,} failed and {run.wrong:,} wrong of {run.requests:,}"
     if run.troubles:
         detail += f" ({run.troubles[-1]})"
-    return Promise("every answer comes, and is right", kept, detail)
+    return Promise("every read succeeds", kept, detail)
 
 
 def _in_time(run: Summary) -> Promise:
     limit = READ_S + run.slowest_load_s + _BUSY_S
     return Promise(
-        "no read outlasts a time-out and a load",
+        "slowest read",
         run.slowest_read_s <= limit,
         f"{run.slowest_read_s:.2f} s, allowed {limit:.2f} s",
     )
 
 
 def _costs_nothing(run: Summary) -> Promise:
-    name = "a killed process costs nothing"
+    name = "a killed process costs no key"
     if run.moved_by_process is None or run.loads_by_process is None:
         return Promise(name, kept=False, detail="not reached")
     kept = run.moved_by_process == run.loads_by_process == 0
@@ -95,12 +97,32 @@ def _costs_nothing(run: Summary) -> Promise:
     return Promise(name, kept, detail)
 
 
+def _invalidated(run: Summary) -> Promise:
+    name = "an invalidation reaches every host"
+    cached, fresh = run.cached_before_invalidation, run.fresh_after_invalidation
+    if cached is None or fresh is None:
+        return Promise(name, kept=False, detail="not reached")
+    detail = f"{fresh} of {run.nodes} processes read the new value"
+    if cached != run.nodes:
+        detail += f", but only {cached} had the old one"
+    return Promise(name, cached == fresh == run.nodes, detail)
+
+
+def _backed_up(run: Summary) -> Promise:
+    name = "a killed host costs no key"
+    keys, loads = run.keys_read_after_kill, run.loads_by_host
+    if keys is None or loads is None:
+        return Promise(name, kept=False, detail="not reached")
+    detail = f"{keys:,} keys read, {loads:,} loaded again"
+    return Promise(name, keys == run.distinct_keys and not loads, detail)
+
+
 def _noticed(run: Summary) -> Promise:
     return _within("a killed host is noticed by all", run.detected_s, DETECT_S)
 
 
 def _owned_again(run: Summary) -> Promise:
-    name = "its hash ranges are owned again"
+    name = "its partitions move to other hosts"
     if run.partitions_moved is None:
         return Promise(name, kept=False, detail="not reached")
     kept = run.partitions_moved > 0 and run.partitions_orphaned == 0
@@ -109,7 +131,7 @@ def _owned_again(run: Summary) -> Promise:
 
 
 def _rejoined(run: Summary) -> Promise:
-    return _within("started again, all rejoin", run.rejoined_s, REJOIN_S)
+    return _within("restarted processes rejoin", run.rejoined_s, REJOIN_S)
 
 
 def _nobody_left(run: Summary) -> Promise:
@@ -117,7 +139,7 @@ def _nobody_left(run: Summary) -> Promise:
     trouble += [f"{label} had to be killed" for label in run.forced]
     trouble += [f"process {pid} still runs" for pid in run.left_behind]
     return Promise(
-        "every process leaves when told",
+        "every process shuts down",
         not trouble,
         ", ".join(trouble) or "none left behind",
     )

@@ -19,6 +19,7 @@ from typing import IO, TYPE_CHECKING, Final, final
 
 from launcher.latency import Histogram
 from launcher.wire import (
+    Answer,
     Asked,
     Loaded,
     Message,
@@ -56,6 +57,7 @@ class Worker:
         self.progress = Progress()
         self.paused: int | None = None
         self.synced = False
+        self.answer: str | int | None = None
         self.ended = False
         self.dismissed = False
         self.last_words = ""
@@ -93,6 +95,8 @@ class Worker:
                 self.paused = position
             case Synced():
                 self.synced = True
+            case Answer(value):
+                self.answer = value
 
     def kill(self) -> None:
         """Kill the process with SIGKILL, as a crash would."""
@@ -170,6 +174,16 @@ class Fleet:
             self._tick(now)
             self._listen(min(deadline - now, _TICK_S))
         return True
+
+    def ask(
+        self, workers: Sequence[Worker], command: Message, timeout: float
+    ) -> list[str | int | None]:
+        """Return each worker's answer to a command; None if it gave none in time."""
+        for worker in workers:
+            worker.answer = None
+            worker.send(command)
+        self.wait(lambda: all(each.answer is not None for each in workers), timeout)
+        return [worker.answer for worker in workers]
 
     def latency(self) -> dict[str, Histogram]:
         """Return the latency of all reads so far, by the tier that answered."""

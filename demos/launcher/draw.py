@@ -43,9 +43,9 @@ _TIER_COLOURS: Final = {
 _TIER_MEANS: Final = {
     "near": "this process",
     "host": "this host",
-    "peer": "the owner",
+    "peer": "another host",
     "fill": "a load",
-    "local": "a load, no mesh",
+    "local": "an unshared load",
 }
 _STATE_STYLES: Final = {"alive": "green", "starting": "dim", "joining": "dim"}
 _BLANK: Final = "#303030"
@@ -58,15 +58,18 @@ _EIGHTHS: Final = " ▏▎▍▌▋▊▉█"
 _MS_FROM_US: Final = 1000.0
 
 
-def draw(snapshot: Snapshot, width: int, height: int) -> RenderableType:
+def draw(
+    snapshot: Snapshot, width: int, height: int, dashboard: str = ""
+) -> RenderableType:
     """Return the rendering for a terminal of the given size."""
     width = min(width - 1, _MAX_WIDTH)
-    room = height - _FIXED_LINES
+    command = Text.assemble(("dashboard: ", "dim"), dashboard)
+    room = height - _FIXED_LINES - len(command) // width
     members = min(len(snapshot.rows), max(room - _LEAST_EVENTS, 1))
     return Group(
         _title(snapshot, width),
+        command,
         _progress(snapshot, width),
-        Text(),
         _members(snapshot, members, width),
         Text(),
         *_mosaic(snapshot, width),
@@ -123,20 +126,20 @@ def _members(snapshot: Snapshot, most: int, width: int) -> Table:
     table.add_column(
         "member" if most >= len(snapshot.rows) else f"of {len(snapshot.rows)}"
     )
+    table.add_column("host", justify="right")
     table.add_column("node", style="dim")
     table.add_column("pid", justify="right", style="dim")
     table.add_column("state", min_width=11)
-    table.add_column("hash space")
-    table.add_column("hash ranges", justify="right")
+    table.add_column("share of keys")
     table.add_column("reads", justify="right")
     # The bars are as wide as the largest share, with room for it to grow on a death.
-    full = max(8, width - 70)
+    full = max(8, width - 63)
     largest = max((row.share for row in snapshot.rows), default=0.0)
     scale = max(largest, 1.35 / snapshot.nodes)
     for row in snapshot.rows[:most]:
         bar = _bar(row.share / scale, full, _colour(row.slot))
         share = Text.assemble(bar, f" {row.share:5.1%}")
-        table.add_row(*_named(row), share, f"{row.ranges:,}", f"{row.requests:,}")
+        table.add_row(*_named(row), share, f"{row.requests:,}")
     return table
 
 
@@ -144,6 +147,7 @@ def _named(row: Row) -> tuple[RenderableType, ...]:
     state = row.state.split()[0]
     return (
         Text.assemble(("● ", _colour(row.slot)), (row.label, "bold")),
+        str(row.host),
         row.node or "-",
         str(row.pid),
         Text(row.state, _STATE_STYLES.get(state, "bold red")),
@@ -154,9 +158,8 @@ def _mosaic(snapshot: Snapshot, width: int) -> list[Text]:
     # Two cells to a character: the upper half in one colour, the lower in another.
     total = len(snapshot.owners)
     cells = sample(snapshot.owners, 2 * _MOSAIC_ROWS * width)
-    every = f", one in {total // len(cells)} of" if total > len(cells) else ":"
-    title = f"owners in the order of the hash space{every} {total:,} partitions"
-    lines = [Text(title if total else "owners: no table yet", "dim")]
+    title = f"who owns the {total:,} partitions of the keys (a sample)"
+    lines = [Text(title if total else "the keys have no owners yet", "dim")]
     for row in range(_MOSAIC_ROWS):
         upper = cells[2 * row * width : (2 * row + 1) * width]
         lower = cells[(2 * row + 1) * width : (2 * row + 2) * width]
@@ -184,7 +187,7 @@ def _tiers(snapshot: Snapshot, width: int) -> Table:
             Text(tier, colour),
             _TIER_MEANS[tier],
             f"{reads:,}",
-            _bar(reads / total, max(8, width - 66), colour),
+            _bar(reads / total, max(8, width - 67), colour),
             f"{reads / total:.1%}",
             _duration(latency.get("p50")),
             _duration(latency.get("p99")),

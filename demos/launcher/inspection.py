@@ -30,6 +30,10 @@ class Tiers:
         assert len(moved) == 1, f"one read moved {moved}"
         return moved[0]
 
+    def skip_reads(self) -> None:
+        """Leave out the reads that were made while the replay was paused."""
+        self._counts = self._now()
+
     def _now(self) -> dict[str, int]:
         return dict(self._node.stats()["reads"])
 

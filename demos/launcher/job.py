@@ -23,7 +23,8 @@ __all__ = ["Job"]
 class Job:
     """Which cluster to join, which database to serve, which requests to ask.
 
-    `store` is the folder that the processes of one host share.
+    `store` is the folder that the processes of one host share, and `status` is the file
+    with the flight status.
     """
 
     cluster: str
@@ -33,6 +34,7 @@ class Job:
     store: str
     rate: int
     trace: str | None
+    status: str
 
     @classmethod
     def read(cls, text: str) -> Self:

@@ -7,10 +7,9 @@ owner of partition p.
 from __future__ import annotations
 
 from collections import Counter
-from itertools import groupby
 from typing import Final, NamedTuple
 
-__all__ = ["NOBODY", "Moved", "letter", "moved", "ranges", "sample", "translate"]
+__all__ = ["NOBODY", "Moved", "letter", "moved", "sample", "translate"]
 
 _FIRST: Final = 48
 NOBODY: Final = chr(_FIRST - 1)
@@ -46,11 +45,6 @@ def moved(before: str, after: str, gone: str) -> Moved:
         elif old != new:
             bystanders += 1
     return Moved(dict(to), bystanders)
-
-
-def ranges(owners: str) -> dict[str, int]:
-    """Return in how many unbroken hash ranges each owner's partitions lie."""
-    return dict(Counter(owner for owner, _ in groupby(owners)))
 
 
 def sample(owners: str, cells: int) -> str:

@@ -1,4 +1,4 @@
-"""The scenario: join, replay, kill a process, kill a host, restart.
+"""The scenario: join, replay, invalidate, kill a process, kill a host, restart.
 
 Each phase records its measurements and returns whether the run can continue. `checks`
 evaluates the resulting summary.
@@ -15,9 +15,11 @@ from launcher.checks import CONVERGE_S, DETECT_S, REJOIN_S
 from launcher.ownership import NOBODY, letter, moved, translate
 from launcher.snapshot import owner_map
 from launcher.summary import Summary, hits, latency_us, not_once
-from launcher.wire import Pause, Replay, Sync
+from launcher.wire import Invalidate, Pause, ReadAll, ReadStatus, Replay, Sync
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from launcher.control import Fleet, Worker
     from launcher.timeline import Timeline
 
@@ -49,7 +51,10 @@ class Plan:
 class Scenario:
     """One run of a fleet. Confined to the main thread."""
 
-    def __init__(self, plan: Plan, fleet: Fleet, timeline: Timeline) -> None:
+    def __init__(
+        self, plan: Plan, fleet: Fleet, timeline: Timeline, status: Path
+    ) -> None:
+        self._status = status
         self._plan = plan
         self._fleet = fleet
         self._timeline = timeline
@@ -68,6 +73,7 @@ class Scenario:
         for chapter in (
             self._start_workers,
             self._first_replay,
+            self._invalidate,
             *killing,
             self._finish,
         ):
@@ -106,10 +112,11 @@ class Scenario:
         took_s = time.monotonic() - last.started_s
         self._record(converged_s=took_s)
         self._timeline.log_event(
-            f"{self._plan.nodes} members agree on one table,"
-            f" {took_s:.2f} s after the last was started"
+            f"{self._plan.nodes} processes found each other,"
+            f" {took_s:.2f} s after the last one started"
         )
-        return True
+        # As behind a load balancer, requests begin once the hosts are ready.
+        return self._fleet.wait(self._has_backups, CONVERGE_S)
 
     def _first_replay(self) -> bool:
         until = _KILL_AT if self._plan.kill else 1.0
@@ -123,15 +130,32 @@ class Scenario:
             not_once=not_once(fleet.loaded, fleet.asked),
         )
         self._timeline.log_event(
-            f"replay held: {fleet.loaded.total():,} loads"
+            f"so far: {fleet.loaded.total():,} loads"
             f" of {len(fleet.asked):,} distinct keys"
         )
         return True
 
-    def _kill_process(self) -> bool:
+    def _invalidate(self) -> bool:
+        fleet, workers = self._fleet, self._fleet.living
+        self._status.write_text("on time")
+        fleet.ask(workers, ReadStatus(), _REST_S)
+        self._status.write_text("delayed")
+        cached = fleet.ask(workers, ReadStatus(), _REST_S).count("on time")
+        fleet.ask(workers[:1], Invalidate(), _REST_S)
+        fresh = fleet.ask(workers, ReadStatus(), _REST_S).count("delayed")
+        self._record(cached_before_invalidation=cached, fresh_after_invalidation=fresh)
+        log = self._timeline.log_event
+        log(f'a flight is delayed, but {cached} processes have "on time" cached')
+        log(f'w1 on host 1 invalidates it: {fresh} processes read "delayed" at once')
+        return not fleet.crashed
+
+    def _resume_workers(self) -> None:
         # No new keys are requested from here on, so any load is caused by a kill.
         for worker in self._fleet.living:
             worker.send(Replay(self._positions[worker.slot]))
+
+    def _kill_process(self) -> bool:
+        self._resume_workers()
         self._timeline.enter("replaying", (_KILL_AT, _KILL_AT), 1.0)
         if not self._pass_time(_UNDERWAY_S):
             return False
@@ -156,15 +180,18 @@ class Scenario:
         again = self._fleet.loaded.total() - (self._facts.loads_before_kill or 0)
         self._record(moved_by_process=gone, loads_by_process=again)
         self._timeline.log_event(
-            f"its host has gone on without it: {gone:,} partitions moved,"
-            f" {again:,} keys were loaded again"
+            f"its host keeps serving: {gone:,} partitions moved,"
+            f" {again:,} keys loaded again"
         )
         return True
 
     def _kill_host(self) -> bool:
         if self._hosts == 1:
             return True
-        host = self._hosts - 1
+        if not self._fleet.wait(self._has_backups, CONVERGE_S):
+            return False
+        self._timeline.log_event("every key has a backup on another host (replicas=1)")
+        host, loads = self._hosts - 1, self._fleet.loaded.total()
         victims = [w for w in self._fleet.living if w.slot % self._hosts == host]
         before = self._owners()
         self._timeline.enter("one host down", (_HOST_AT, _START_AT), self._part_s(1))
@@ -179,12 +206,29 @@ class Scenario:
         took_s = time.monotonic() - killed_s
         self._record(detected_s=took_s)
         self._timeline.log_event(
-            f"all survivors call it dead, {took_s:.2f} s after the kill"
+            f"the other processes noticed that after {took_s:.2f} s"
         )
         self._log_moves(before, letter(host))
         went_on = self._pass_time(killed_s + self._part_s(1) - time.monotonic())
         self._record(requests_while_down=self._survivors_asked(victims) - asked)
-        return went_on
+        return went_on and self._pause_workers() and self._read_all_keys(loads)
+
+    def _has_backups(self) -> bool:
+        return all(worker.progress.is_backed_up for worker in self._fleet.living)
+
+    def _read_all_keys(self, loads_before: int) -> bool:
+        """Count the lost keys, also among those that only killed workers had read."""
+        fleet, command = self._fleet, ReadAll([*self._positions.values()])
+        (keys,) = fleet.ask(fleet.living[:1], command, _REST_S + self._plan.seconds)
+        if keys is None or not self._pause_workers():
+            return False
+        loads = fleet.loaded.total() - loads_before
+        self._record(keys_read_after_kill=keys, loads_by_host=loads)
+        self._timeline.log_event(
+            f"the backups took over: {loads:,} of {keys:,} keys had to be loaded again"
+        )
+        self._resume_workers()
+        return True
 
     def _start_again(self) -> bool:
         self._timeline.enter("all back", (_START_AT, 1.0), self._part_s(2))
@@ -199,7 +243,7 @@ class Scenario:
             again = self._fleet.workers[victim.slot]
             again.send(Replay(self._positions[victim.slot]))
         self._timeline.log_event(
-            f"{self._plan.nodes} members agree again, {took_s:.2f} s later"
+            f"{self._plan.nodes} processes are together again, {took_s:.2f} s later"
         )
         until_s = worker.started_s + self._part_s(2)
         return self._pass_time(until_s - time.monotonic()) and self._pause_workers()
@@ -285,9 +329,9 @@ class Scenario:
             partitions_orphaned=after.count(NOBODY) + after.count(host),
             bystanders_moved=gone.bystanders,
         )
-        others = f"{gone.bystanders:,} others moved" if gone.bystanders else "no others"
+        others = f", and {gone.bystanders:,} between them" if gone.bystanders else ""
         self._timeline.log_event(
-            f"its {sum(gone.to.values()):,} partitions are owned again; {others}"
+            f"{sum(gone.to.values()):,} partitions moved to the other hosts{others}"
         )
 
     def _record(self, **facts: Any) -> None:

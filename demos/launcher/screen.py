@@ -38,8 +38,9 @@ class Screen(Protocol):
 class Terminal:
     """A display that is redrawn in place."""
 
-    def __init__(self, console: Console) -> None:
+    def __init__(self, console: Console, dashboard: str) -> None:
         self._console = console
+        self._dashboard = dashboard
         self._live = Live(console=console, auto_refresh=False, transient=False)
 
     def __enter__(self) -> Self:
@@ -54,7 +55,7 @@ class Terminal:
     def show(self, snapshot: Snapshot) -> None:
         """Replace the previous frame."""
         width, height = self._console.size
-        self._live.update(draw(snapshot, width, height), refresh=True)
+        self._live.update(draw(snapshot, width, height, self._dashboard), refresh=True)
 
     def log_event(self, event: Event) -> None:
         """Do nothing: the next frame lists the latest events."""
@@ -64,12 +65,14 @@ class Terminal:
 class Lines:
     """Prints a line for each event, and a progress line every two seconds."""
 
-    def __init__(self, console: Console) -> None:
+    def __init__(self, console: Console, dashboard: str) -> None:
         self._console = console
+        self._dashboard = dashboard
         self._next_s = 0.0
 
     def __enter__(self) -> Self:
         """Begin to print."""
+        self._print(0.0, f"dashboard: {self._dashboard}")
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -96,6 +99,6 @@ class Lines:
         self._console.print(line, highlight=False, markup=False, soft_wrap=True)
 
 
-def screen_on(console: Console) -> Screen:
-    """Return the screen that suits a console."""
-    return Terminal(console) if console.is_terminal else Lines(console)
+def screen_on(console: Console, dashboard: str) -> Screen:
+    """Return the screen that suits a console. *dashboard* is a command to show."""
+    return (Terminal if console.is_terminal else Lines)(console, dashboard)

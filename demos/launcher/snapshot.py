@@ -6,7 +6,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from launcher.ownership import letter, ranges, translate
+from launcher.ownership import letter, translate
 from launcher.summary import hits, latency_us
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ class Row:
     pid: int
     state: str
     share: float
-    ranges: int
+    host: int
     requests: int
 
 
@@ -62,10 +62,9 @@ class Snapshot:
         return sum(self.hits.values())
 
 
-def take_snapshot(fleet: Fleet, nodes: int) -> Snapshot:
+def take_snapshot(fleet: Fleet, nodes: int, hosts: int) -> Snapshot:
     """Return a snapshot of the fleet, without the scenario's phase and events."""
     owners, latency = owner_map(fleet), fleet.latency()
-    runs = ranges(owners)
     return Snapshot(
         nodes,
         rows=[
@@ -76,7 +75,7 @@ def take_snapshot(fleet: Fleet, nodes: int) -> Snapshot:
                 worker.process.pid,
                 _state(fleet, worker),
                 owners.count(letter(slot)) / len(owners) if owners else 0.0,
-                runs.get(letter(slot), 0),
+                slot % hosts + 1,
                 worker.progress.requests,
             )
             for slot, worker in sorted(fleet.workers.items())

@@ -39,6 +39,8 @@ class Summary:
     slowest_read_s: float = 0.0
     slowest_load_s: float = 0.0
     converged_s: float | None = None
+    cached_before_invalidation: int | None = None
+    fresh_after_invalidation: int | None = None
     kill: bool = True
     moved_by_process: int | None = None
     loads_by_process: int | None = None
@@ -47,6 +49,8 @@ class Summary:
     partitions_moved: int | None = None
     partitions_orphaned: int | None = None
     bystanders_moved: int | None = None
+    keys_read_after_kill: int | None = None
+    loads_by_host: int | None = None
     rejoined_s: float | None = None
     crashed: list[str] = field(default_factory=list)
     forced: list[str] = field(default_factory=list)

@@ -25,10 +25,11 @@ class Timeline:
     Confined to the main thread; the fleet calls `tick` whenever it waits.
     """
 
-    def __init__(self, fleet: Fleet, screen: Screen, nodes: int) -> None:
+    def __init__(self, fleet: Fleet, screen: Screen, nodes: int, hosts: int) -> None:
         self._fleet = fleet
         self._screen = screen
         self._nodes = nodes
+        self._hosts = hosts
         self._began_s = time.monotonic()
         self._events: list[Event] = []
         self._answered: deque[tuple[float, int]] = deque(maxlen=_RATE_TICKS)
@@ -52,7 +53,7 @@ class Timeline:
 
     def tick(self) -> None:
         """Update the screen."""
-        now = take_snapshot(self._fleet, self._nodes)
+        now = take_snapshot(self._fleet, self._nodes, self._hosts)
         elapsed_s = self._elapsed_s()
         self._answered.append((elapsed_s, now.requests))
         self._screen.show(

@@ -1,7 +1,8 @@
 """The messages between launcher and worker: one JSON object per line, over pipes.
 
-    launcher -> worker   Replay  Pause  Sync  Stop
+    launcher -> worker   Replay  Pause  Sync  ReadStatus  Invalidate  ReadAll  Stop
     worker -> launcher   Started  View  Progress  Asked  Loaded  Paused  Synced  Trouble
+                         Answer
 
 Messages that a worker sent before SIGKILL are still read, in order. End of file means
 that the other side has exited.
@@ -14,12 +15,16 @@ from dataclasses import asdict, dataclass, field
 from typing import Final, get_args
 
 __all__ = [
+    "Answer",
     "Asked",
+    "Invalidate",
     "Loaded",
     "Message",
     "Pause",
     "Paused",
     "Progress",
+    "ReadAll",
+    "ReadStatus",
     "Replay",
     "Started",
     "Stop",
@@ -47,6 +52,30 @@ class Pause:
 @dataclass(frozen=True, slots=True)
 class Sync:
     """Request a `Synced`, which follows all earlier messages."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReadStatus:
+    """Read the flight status through the cache. The `Answer` is that status."""
+
+
+@dataclass(frozen=True, slots=True)
+class Invalidate:
+    """Invalidate the flight status, and then send an `Answer`."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReadAll:
+    """Read each slot's stream up to its position. The `Answer` counts the keys."""
+
+    positions: list[int]
+
+
+@dataclass(frozen=True, slots=True)
+class Answer:
+    """The result of a command that is sent while the replay is paused."""
+
+    value: str | int
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +115,7 @@ class Progress:
     slowest_read_ns: int = 0
     slowest_load_ns: int = 0
     evicted: int = 0
+    is_backed_up: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,6 +155,9 @@ Message = (
     Replay
     | Pause
     | Sync
+    | ReadStatus
+    | Invalidate
+    | ReadAll
     | Stop
     | Started
     | View
@@ -134,6 +167,7 @@ Message = (
     | Paused
     | Synced
     | Trouble
+    | Answer
 )
 """Anything that goes over the pipe."""
 

@@ -13,6 +13,7 @@ import time
 import traceback
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from itertools import islice
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Final, final
 
@@ -22,11 +23,15 @@ import meshcache
 from launcher.inspection import Tiers, view_of
 from launcher.player import Player
 from launcher.wire import (
+    Answer,
     Asked,
+    Invalidate,
     Loaded,
     Message,
     Pause,
     Paused,
+    ReadAll,
+    ReadStatus,
     Replay,
     Started,
     Stop,
@@ -82,6 +87,7 @@ class Worker:
     """The node, the application on it, and the replay of requests against both."""
 
     def __init__(self, job: Job, sender: Sender) -> None:
+        self._job = job
         self._sender = sender
         self._slowest_load_ns = 0
         self._seen: View | None = None
@@ -90,11 +96,14 @@ class Worker:
             cluster=job.cluster,
             arena_dir=job.store,
             linger=0,
+            replicas=1,
             max_bytes=_MAX_BYTES,
             near_entries=_NEAR_ENTRIES,
         )
-        application = Application(self._node, Path(job.database), self._witness)
-        tiers = Tiers(self._node)
+        self._application = application = Application(
+            self._node, Path(job.database), Path(job.status), self._witness
+        )
+        self._tiers = tiers = Tiers(self._node)
         self._player = Player(application, job.stream(), tiers.last, job.rate)
 
     def run_commands(self) -> None:
@@ -105,6 +114,7 @@ class Worker:
         for line in sys.stdin:
             match decode(line):
                 case Replay(limit):
+                    self._tiers.skip_reads()
                     self._player.resume(limit)
                 case Pause():
                     self._player.pause()
@@ -112,12 +122,30 @@ class Worker:
                 case Sync():
                     self._report()
                     self._sender.send(Synced())
+                case ReadStatus():
+                    self._sender.send(Answer(self._application.flight_status()))
+                case Invalidate():
+                    self._application.flight_status.invalidate()
+                    self._sender.send(Answer("done"))
+                case ReadAll(positions):
+                    self._sender.send(Answer(self._read_all(positions)))
                 case Stop():
                     break
         self._player.pause()
         with suppress(BrokenPipeError):  # The launcher was killed.
             self._report()
         meshcache.stop()
+
+    def _read_all(self, positions: list[int]) -> int:
+        """Read every key that any worker has asked for; return their number."""
+        requests = {
+            request
+            for slot, position in enumerate(positions)
+            for request in islice(replace(self._job, slot=slot).stream()(), position)
+        }
+        for request in requests:
+            self._application.loaders[request.loader](*request.args)
+        return len(requests)
 
     @contextmanager
     def _witness(self, request: Request) -> Iterator[None]:
@@ -153,12 +181,14 @@ class Worker:
                 self._sender.send(Asked(keys))
             for text in texts:
                 self._sender.send(Trouble(text))
-            progress = player.progress()
+            progress, stats = player.progress(), self._node.stats()
+            is_behind = stats["engine"]["backup_lag_bytes"] > 0
             self._sender.send(
                 replace(
                     progress,
                     slowest_load_ns=self._slowest_load_ns,
-                    evicted=self._node.stats()["store"]["evicted_unexpired"],
+                    evicted=stats["store"]["evicted_unexpired"],
+                    is_backed_up=self._node.settled and not is_behind,
                 )
             )
 

@@ -25,6 +25,10 @@ GOOD = Summary(
     partitions_moved=4096,
     partitions_orphaned=0,
     bystanders_moved=0,
+    cached_before_invalidation=4,
+    fresh_after_invalidation=4,
+    keys_read_after_kill=120,
+    loads_by_host=0,
     rejoined_s=1.0,
 )
 
@@ -33,9 +37,8 @@ def names(run):
     return [promise.name for promise in broken(check(run))]
 
 
-@pytest.mark.parametrize("loads_after_kill", [0, 60])
-def test_good_run_passes_all_checks(loads_after_kill):
-    assert [] == names(replace(GOOD, loads=GOOD.loads + loads_after_kill))
+def test_good_run_passes_all_checks():
+    assert [] == names(GOOD)
 
 
 def test_run_without_a_kill_skips_the_failure_checks():
@@ -44,36 +47,42 @@ def test_run_without_a_kill_skips_the_failure_checks():
     )
 
     assert [] == names(run)
-    assert len(check(run)) == len(check(GOOD)) - 4
+    assert len(check(run)) == len(check(GOOD)) - 5
 
 
 @pytest.mark.parametrize(
     ("change", "name"),
     [
-        ({"converged_s": None}, "all 4 processes agree on one table"),
-        ({"converged_s": 20.1}, "all 4 processes agree on one table"),
+        ({"converged_s": None}, "all 4 processes find each other"),
+        ({"converged_s": 20.1}, "all 4 processes find each other"),
         ({"loads_before_kill": 121}, "every key is loaded once"),
         ({"loads_before_kill": 119}, "every key is loaded once"),
         ({"loads_before_kill": None}, "every key is loaded once"),
         ({"not_once": ["a x2", "b x0"]}, "every key is loaded once"),
         ({"loads_before_kill": 0, "distinct_keys": 0}, "every key is loaded once"),
-        ({"failed": 1}, "every answer comes, and is right"),
-        ({"wrong": 1}, "every answer comes, and is right"),
-        ({"requests": 0}, "every answer comes, and is right"),
-        ({"slowest_read_s": 1.6}, "no read outlasts a time-out and a load"),
-        ({"moved_by_process": 1}, "a killed process costs nothing"),
-        ({"loads_by_process": 1}, "a killed process costs nothing"),
-        ({"loads_by_process": None}, "a killed process costs nothing"),
+        ({"failed": 1}, "every read succeeds"),
+        ({"wrong": 1}, "every read succeeds"),
+        ({"requests": 0}, "every read succeeds"),
+        ({"slowest_read_s": 1.6}, "slowest read"),
+        ({"moved_by_process": 1}, "a killed process costs no key"),
+        ({"loads_by_process": 1}, "a killed process costs no key"),
+        ({"loads_by_process": None}, "a killed process costs no key"),
+        ({"fresh_after_invalidation": 3}, "an invalidation reaches every host"),
+        ({"fresh_after_invalidation": None}, "an invalidation reaches every host"),
+        ({"cached_before_invalidation": 3}, "an invalidation reaches every host"),
+        ({"loads_by_host": 1}, "a killed host costs no key"),
+        ({"loads_by_host": None}, "a killed host costs no key"),
+        ({"keys_read_after_kill": 119}, "a killed host costs no key"),
         ({"detected_s": None}, "a killed host is noticed by all"),
         ({"detected_s": 15.1}, "a killed host is noticed by all"),
-        ({"partitions_moved": None}, "its hash ranges are owned again"),
-        ({"partitions_moved": 0}, "its hash ranges are owned again"),
-        ({"partitions_orphaned": 1}, "its hash ranges are owned again"),
-        ({"rejoined_s": None}, "started again, all rejoin"),
-        ({"rejoined_s": 10.1}, "started again, all rejoin"),
-        ({"crashed": ["w1"]}, "every process leaves when told"),
-        ({"forced": ["w1"]}, "every process leaves when told"),
-        ({"left_behind": [4711]}, "every process leaves when told"),
+        ({"partitions_moved": None}, "its partitions move to other hosts"),
+        ({"partitions_moved": 0}, "its partitions move to other hosts"),
+        ({"partitions_orphaned": 1}, "its partitions move to other hosts"),
+        ({"rejoined_s": None}, "restarted processes rejoin"),
+        ({"rejoined_s": 10.1}, "restarted processes rejoin"),
+        ({"crashed": ["w1"]}, "every process shuts down"),
+        ({"forced": ["w1"]}, "every process shuts down"),
+        ({"left_behind": [4711]}, "every process shuts down"),
     ],
 )
 def test_failed_check_is_named(change, name):

@@ -10,7 +10,8 @@ from rich.console import Console
 
 def drawn(picture, width, height):
     console = Console(file=io.StringIO(), width=width, height=height)
-    console.print(draw(picture, width, height))
+    command = ".venv/bin/meshcache dashboard --cluster demo-1234567-ab12cd34"
+    console.print(draw(picture, width, height, command))
     return console.file.getvalue().splitlines()
 
 

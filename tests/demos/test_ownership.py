@@ -2,7 +2,7 @@ from __future__ import annotations
 
 from hypothesis import given
 from hypothesis import strategies as st
-from launcher.ownership import NOBODY, Moved, moved, ranges, sample, translate
+from launcher.ownership import NOBODY, Moved, moved, sample, translate
 
 OWNERS = st.text(alphabet="012", min_size=1, max_size=64)
 
@@ -17,15 +17,6 @@ def test_partitions_still_on_a_dead_host_are_not_counted():
 
 def test_a_partition_that_moved_between_survivors_is_a_bystander():
     assert Moved({"0": 1}, 1) == moved("0012", "0110", "2")
-
-
-def test_a_range_is_a_run_of_partitions_with_one_owner():
-    assert {"0": 2, "1": 1} == ranges("00110")
-
-
-@given(OWNERS)
-def test_ranges_cover_every_owner(owners):
-    assert set(owners) == set(ranges(owners))
 
 
 @given(OWNERS, st.integers(1, 100))

@@ -51,6 +51,8 @@ def test_demo_passes_its_checks_after_a_kill(environment):
     assert 0 < summary["detected_s"] < 15
     assert 0 < summary["rejoined_s"] < 10
     assert summary["requests_while_down"] > 0
+    assert 3 == summary["fresh_after_invalidation"]
+    assert summary["loads"] == summary["keys_read_after_kill"]
     assert [] == summary["left_behind"]
 
 
@@ -74,8 +76,9 @@ def test_demo_without_a_terminal_prints_lines_and_a_verdict(environment):
     ended = run(environment, "--nodes", "2", "--seconds", "2", "--no-kill")
 
     assert 0 == ended.returncode, ended.stderr
-    assert "2 members agree on one table" in ended.stdout
+    assert "2 processes found each other" in ended.stdout
     assert "every key is loaded once" in ended.stdout
+    assert "meshcache dashboard --cluster demo-" in ended.stdout
     assert "\x1b" not in ended.stdout
 
 
@@ -89,7 +92,7 @@ def test_interrupted_demo_ends_every_process(environment):
         text=True,
     ) as demo:
         for line in demo.stdout:
-            if "agree on one table" in line:
+            if "found each other" in line:
                 break
         workers = children(demo.pid)
         demo.send_signal(signal.SIGINT)
@@ -111,7 +114,7 @@ def test_killed_demo_leaves_no_worker_and_no_store(environment):
         text=True,
     ) as demo:
         for line in demo.stdout:
-            if "agree on one table" in line:
+            if "found each other" in line:
                 break
         workers = children(demo.pid)
         demo.kill()
