@@ -25,7 +25,7 @@ from meshcache.cli.options import (
     join_options,
     json_option,
 )
-from meshcache.cli.output import escape, print_records, print_table
+from meshcache.cli.output import escape, print_figures, print_records, print_table
 from meshcache.cli.session import open_observer
 from meshcache.hashing import PARTITIONS
 from meshcache.model import Member
@@ -182,9 +182,6 @@ def caches(*, as_json: bool, sort: str, **options: Any) -> None:
             rows.get(shorten_name(function), {})["split_by"] = names
         click.echo(json.dumps(rows, indent=2))
         return
-    table = Table("name", box=None, pad_edge=False)
-    for heading in ("hit %", *_CACHE_COLUMNS.values()):
-        table.add_column(heading, justify="right")
     lines = []
     for name, row in rows.items():
         hits = row["near_hits"] + row["host_hits"] + row["peer_hits"]
@@ -196,7 +193,7 @@ def caches(*, as_json: bool, sort: str, **options: Any) -> None:
                 *(f"{round(row[key], 2):,}" for key in _CACHE_COLUMNS),
             )
         )
-    print_table(table, lines)
+    print_figures(("name", "hit %", *_CACHE_COLUMNS.values()), lines)
     for function, names in splits.items():
         click.echo(f"Warning: {escape(describe_split(function, names))}")
     if splits:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import json
+import shutil
+import sys
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 import click
+from rich.cells import cell_len
 from rich.console import Console
 from rich.table import Table
 
@@ -14,6 +17,8 @@ from meshcache.model import Member
 
 _MAX_TABLE_WIDTH: Final = 10_000
 """Wider than any table, so that no name or number is truncated."""
+
+_COLUMN_GAP: Final = 2
 
 
 def escape(text: str, keep: str = "") -> str:
@@ -26,6 +31,33 @@ def print_table(table: Table, rows: Iterable[Iterable[object]]) -> None:
     for row in rows:
         table.add_row(*("-" if cell is None else escape(str(cell)) for cell in row))
     Console(width=_MAX_TABLE_WIDTH, markup=False, emoji=False).print(table)
+
+
+def print_figures(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
+    """Print rows of a name and its figures.
+
+    Columns that do not fit the terminal follow in further tables, with the names again.
+    """
+    limit = shutil.get_terminal_size().columns if sys.stdout.isatty() else sys.maxsize
+    columns = zip(headings, *rows, strict=True)
+    widths = [max(cell_len(escape(cell)) for cell in column) for column in columns]
+    # Very long names wrap, or each figure would get a table of its own.
+    name_width = min(widths[0], limit // 2)
+    groups, used = list[list[int]](), limit
+    for index in range(1, len(headings)):
+        if used + _COLUMN_GAP + widths[index] > limit:
+            groups.append([])
+            used = name_width
+        groups[-1].append(index)
+        used += _COLUMN_GAP + widths[index]
+    for group in groups:
+        if group is not groups[0]:
+            click.echo()
+        table = Table(box=None, pad_edge=False)
+        table.add_column(headings[0], max_width=name_width, overflow="fold")
+        for index in group:
+            table.add_column(headings[index], justify="right")
+        print_table(table, ([row[index] for index in (0, *group)] for row in rows))
 
 
 def print_records(

@@ -157,7 +157,6 @@ def load_openssl():
 
 
 def test_an_error_left_in_openssls_queue_does_not_break_a_connection(sockets):
-
     end = create_channel(sockets[0], KEY, 9, server=True)
     if isinstance(end, Channel):
         pytest.skip("needs compiled TLS")
