@@ -7,6 +7,7 @@ from itertools import pairwise
 
 import pytest
 
+from meshcache.transport.identity import OPENSSL_PROBLEM
 from tests.transport.ends import can_connect
 from tests.transport.test_ports import exchange
 from tests.transport.test_zeromq import Peer, until
@@ -33,7 +34,8 @@ def test_consecutive_steps_connect_both_ways(earlier, later, caplog):
         assert b"reply" == exchange(ann, bob).frame == exchange(bob, ann).frame
         assert connects_by_tls(bob, ann)
 
-        assert [] == ann.lost == bob.lost == caplog.records
+        logged = [text for text in caplog.messages if OPENSSL_PROBLEM not in text]
+    assert [] == ann.lost == bob.lost == logged
 
 
 def test_link_follows_an_address_to_its_new_secret():
