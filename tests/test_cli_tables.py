@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 
+import click
 import pytest
 
 from meshcache.cli import output
@@ -21,7 +22,7 @@ def test_every_figure_is_printed_within_the_terminal(
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     output.print_figures(HEADINGS, [[name, *FIGURES]])
 
-    printed = capsys.readouterr().out
+    printed = click.unstyle(capsys.readouterr().out)
     assert max(map(output.cell_len, printed.splitlines())) <= columns
     assert [word for word in printed.split() if "," in word] == FIGURES
 

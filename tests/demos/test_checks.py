@@ -59,7 +59,10 @@ def test_run_without_a_kill_skips_the_failure_checks():
         ({"loads_before_kill": 119}, "every key is loaded once"),
         ({"loads_before_kill": None}, "every key is loaded once"),
         ({"not_once": ["a x2", "b x0"]}, "every key is loaded once"),
-        ({"loads_before_kill": 0, "distinct_keys": 0}, "every key is loaded once"),
+        (
+            {"loads_before_kill": 0, "distinct_keys": 0, "keys_read_after_kill": 0},
+            "every key is loaded once",
+        ),
         ({"failed": 1}, "every read succeeds"),
         ({"wrong": 1}, "every read succeeds"),
         ({"requests": 0}, "every read succeeds"),
