@@ -112,7 +112,7 @@ def test_copies_take_memory_on_demand_and_only_what_the_store_cannot_need(
         join(store)
         free = store.count_unreserved()
         with monkeypatch.context() as patched:
-            patched.setattr(coherence, "_read_free_bytes", lambda _: free)
+            patched.setattr(coherence, "read_free_bytes", lambda _: free)
             put(store, b"c\0k", b"v")
         assert (get(store, b"c\0k"), store.copies.reserved_bytes) == (None, 0)
 
@@ -126,7 +126,7 @@ def test_copies_take_memory_on_demand_and_only_what_the_store_cannot_need(
 def test_a_process_keeps_its_own_copies_where_shared_memory_is_short(
     tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(coherence, "_read_free_bytes", lambda _: 16_000_000)
+    monkeypatch.setattr(coherence, "read_free_bytes", lambda _: 16_000_000)
     handle = open_store(tmp_path / "user" / "cluster", 16_000_000)
     try:
         put(join(handle.store), b"c\0k", b"value")
