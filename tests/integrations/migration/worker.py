@@ -7,6 +7,7 @@ in a journal.
 from __future__ import annotations
 
 import asyncio
+import faulthandler
 import fcntl
 import io
 import json
@@ -190,6 +191,7 @@ def serve(functions):
             name, *arguments = json.loads(line)
             print(json.dumps((globals() | functions)[name](*arguments)), flush=True)
     finally:
+        faulthandler.dump_traceback_later(40)  # The log then explains a slow exit.
         stop_visitors()
 
 
