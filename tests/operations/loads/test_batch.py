@@ -575,7 +575,8 @@ def test_memoize_many_overrides_stale_options(time, table, until):
 def test_memoize_many_honours_load_timeout(users):
     slow = Slow(lambda keys: {2: "row 2"})
     load_rows = users.memoize_many(name="rows", load_timeout=0.02)(slow)
-    first, _ = meanwhile(load_rows, [2])
+    # With the same timeout, the first lease could end and pass to the waiter.
+    first, _ = meanwhile(users.memoize_many(name="rows")(slow), [2])
     slow.begun.wait(10)
     try:
         with pytest.raises(LoadTimeout):
