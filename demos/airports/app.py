@@ -57,6 +57,10 @@ class Application:
         def flight_status() -> str:
             return status.read_text()
 
+        # Identify the functions' code at startup, or the first request would do it.
+        for function in (within, nearest, country, flight_status):
+            function.explain_identity()
+
         self.flight_status = flight_status
         self.loaders: dict[str, Loader] = {
             "within": within,

@@ -19,7 +19,7 @@ __all__ = [
 
 CONVERGE_S: Final = 20.0
 DETECT_S: Final = 15.0
-REJOIN_S: Final = 10.0
+REJOIN_S: Final = CONVERGE_S  # Both include the start of the processes.
 READ_S: Final = 1.0
 """The single timeout that a read may wait for when a peer fails."""
 

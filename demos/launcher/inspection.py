@@ -35,7 +35,9 @@ class Tiers:
         self._counts = self._now()
 
     def _now(self) -> dict[str, int]:
-        return dict(self._node.stats()["reads"])
+        # This is `stats()["reads"]`. The rest of `stats` is too slow for every read.
+        rows = self._node._totals.read().values()  # noqa: SLF001
+        return {tier: sum(row.get(tier, 0) for row in rows) for tier in TIERS}
 
 
 def view_of(node: meshcache.Node, known: View | None) -> View:

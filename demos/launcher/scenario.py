@@ -234,7 +234,9 @@ class Scenario:
         self._timeline.enter("all back", (_START_AT, 1.0), self._part_s(2))
         for victim in self._killed:
             worker = self._fleet.start(victim.slot)
-        self._timeline.log_event(f"{len(self._killed)} processes started again")
+        self._timeline.log_event(
+            f"restarted {', '.join(w.label for w in self._killed)}"
+        )
         if not self._fleet.wait(self._all_agree, REJOIN_S):
             return False
         took_s = time.monotonic() - worker.started_s
@@ -252,7 +254,7 @@ class Scenario:
         self._timeline.enter("done", (1.0, 1.0), 1.0)
         again = self._fleet.loaded.total() - (self._facts.loads_before_kill or 0)
         if self._plan.kill:
-            self._timeline.log_event(f"{again:,} keys were loaded again since the kill")
+            self._timeline.log_event(f"loads since the first kill: {again:,}")
         return True
 
     def _spend(self, phase: str, start: float, end: float) -> bool:

@@ -97,6 +97,19 @@ def test_the_page_works_with_the_keyboard(open_page, until):
     assert page.evaluate("document.activeElement.closest('#hosts') !== null")
 
 
+def test_the_status_names_the_host_of_dead_workers(open_page):
+    status = open_page().evaluate("""() => {
+        const death = { state: "dead", host: "web-7", changes: [[state.now, "dead"]] };
+        const members = state.members;
+        state.members = [...members, ...members.map(m => ({ ...m, ...death }))];
+        drawSummary();
+        state.members = members;
+        return document.querySelector("#news").textContent;
+    }""")
+
+    assert "; 2 members on web-7 died in the last minute" in status
+
+
 def test_the_page_fits_a_phone(open_page):
     page = open_page(viewport={"width": 360, "height": 740})
 

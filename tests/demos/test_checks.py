@@ -82,7 +82,7 @@ def test_run_without_a_kill_skips_the_failure_checks():
         ({"partitions_moved": 0}, "its partitions move to other hosts"),
         ({"partitions_orphaned": 1}, "its partitions move to other hosts"),
         ({"rejoined_s": None}, "restarted processes rejoin"),
-        ({"rejoined_s": 10.1}, "restarted processes rejoin"),
+        ({"rejoined_s": 20.1}, "restarted processes rejoin"),
         ({"crashed": ["w1"]}, "every process shuts down"),
         ({"forced": ["w1"]}, "every process shuts down"),
         ({"left_behind": [4711]}, "every process shuts down"),

@@ -49,10 +49,11 @@ def test_demo_passes_its_checks_after_a_kill(environment):
     assert set(summary["latency_us"]) <= TIERS
     assert 0 < summary["converged_s"] < 20
     assert 0 < summary["detected_s"] < 15
-    assert 0 < summary["rejoined_s"] < 10
+    assert 0 < summary["rejoined_s"] < 20
     assert summary["requests_while_down"] > 0
     assert 3 == summary["fresh_after_invalidation"]
-    assert summary["loads"] == summary["keys_read_after_kill"]
+    assert summary["distinct_keys"] == summary["keys_read_after_kill"]
+    assert 0 == summary["loads_by_host"]
     assert [] == summary["left_behind"]
 
 
