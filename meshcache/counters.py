@@ -3,7 +3,7 @@
 Each component declares its metrics in a dataclass. `node.stats()`, the exporters and
 docs/reference/metrics.md are generated from these declarations:
 
-    @dataclass(slots=True)
+    @dataclass(slots=True, repr=False, eq=False)
     class LoadCounters(Counters):
         begun: int = counter("loads begun")
         open: int = gauge("loads under way")

@@ -2,7 +2,8 @@
 
 The same code serves 64 clients from three hosts of two workers; each page reads the
 cache ten times. A host is a server on loopback with a store of its own. The two sides
-take turns, so that whatever else the machine does hits both.
+take turns, so that whatever else the machine does hits both, and are measured once
+their rates are steady.
 It starts all that it needs; `redis-server` must be installed.
 """
 
@@ -30,6 +31,9 @@ import meshcache
 
 HERE = Path(__file__).parent
 CLIENTS = 64
+MAX_WARM_UP_ROUNDS = 15
+STEADY_ROUNDS, STEADY_GROWTH = 3, 0.05
+"""The rate is steady once so many rounds have raised it by no more than this share."""
 SERVERS = {
     "django": "gunicorn --workers {workers} --worker-class gthread --threads 16 "
     "--keep-alive 60 --bind 127.0.0.1:{port} django_shop",
@@ -95,6 +99,16 @@ def wait_for_hosts(hosts: int, seeds: str, secret: str, place: str) -> None:
             time.sleep(0.1)
 
 
+def warm_up(ports: list[int], seconds: float) -> None:
+    """Visit a shop until its rate has stopped rising."""
+    rates: list[float] = []
+    for _ in range(MAX_WARM_UP_ROUNDS):
+        rates.append(visit(ports, CLIENTS, seconds).per_second)
+        earlier, latest = rates[:-STEADY_ROUNDS], rates[-STEADY_ROUNDS:]
+        if earlier and max(latest) <= (1 + STEADY_GROWTH) * max(earlier):
+            return
+
+
 def compare(shop: str, options: argparse.Namespace) -> dict[str, Visit]:
     """Serve *shop* on both sides; return how each did."""
     with ExitStack() as stack:
@@ -130,7 +144,7 @@ def compare(shop: str, options: argparse.Namespace) -> dict[str, Visit]:
         }
         wait_for_hosts(options.hosts, seed, secret, place)
         for each in ports.values():
-            visit(each, CLIENTS, options.seconds)  # warm
+            warm_up(each, options.seconds)
         seen: dict[str, list[Visit]] = {side: [] for side in ports}
         for _ in range(options.rounds):
             for side, each in ports.items():

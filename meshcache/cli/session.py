@@ -21,7 +21,7 @@ from meshcache.discovery.directory import Directory
 from meshcache.errors import ConfigError
 from meshcache.host.lingering import find_lingering
 from meshcache.nodes import Node, NodeState
-from meshcache.runtime.lifecycle import create_runner
+from meshcache.runtime.runners import create_runner
 from meshcache.runtime.stores import store_path
 
 _POLL_INTERVAL: Final = 0.02

@@ -18,7 +18,7 @@ class DefaultSize(int):
 
 
 # A base class of `Config`; see `membership`.
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, init=False, repr=False, eq=False)
 class Capacity(Membership):
     """Memory, timeouts and limits.
 

@@ -14,7 +14,7 @@ _ADVICE: Final = "Remove it."
 _INTERNAL_PACKAGES: Final = frozenset({"meshcache", "contextlib", "dataclasses"})
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, init=False, repr=False, eq=False)
 class Deprecated(Gateways):
     """Deprecated settings.
 

@@ -37,7 +37,7 @@ _FILE: Final = Unit("characters", _read_file, measure=len)
 
 
 # A base class of `Config`; see `membership`.
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, init=False, repr=False, eq=False)
 class Gateways(Transport):
     """Redis and Memcached gateways.
 

@@ -9,7 +9,7 @@ from meshcache.config.setting import SECONDS, count, seconds, setting
 
 
 # A base class of `Config`; see `membership`.
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, init=False, repr=False, eq=False)
 class Transport(Capacity):
     """Connections.
 

@@ -35,3 +35,6 @@ MAX_BACKUP_DELAY: Final = 2 * EARLIEST_VERDICT / 3
 
 MIN_DETECTION_ALLOWANCE: Final = 30.0
 """The least seconds that are allowed for membership to notice a death or a return."""
+
+FOUNDING_TIMEOUT: Final = 15.0
+"""Seconds of silence before starting a cluster. A resolver gives up after 10."""

@@ -25,7 +25,7 @@ from meshcache.wire.requests import Item, encode_reply
 
 
 @final
-@dataclass(slots=True)
+@dataclass(slots=True, repr=False, eq=False)
 class EngineCounters(Counters):
     """Requests, replication and invalidations between hosts."""
 

@@ -1,7 +1,7 @@
 """Deferred work: one heap for all timers, and joining concurrent calls.
 
-Timers cannot be cancelled. To postpone one, its action checks the time when it fires
-and schedules itself again.
+To postpone a timer, its action checks the time when it fires and schedules itself
+again. A timeout that is no longer needed is dropped, so that it wakes nobody.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from typing import Generic, TypeAlias, TypeVar, final
 
 Result = TypeVar("Result")
 Action: TypeAlias = Callable[[float], None]
+IsNeeded: TypeAlias = Callable[[], bool]
 
 
 @final
@@ -21,20 +22,25 @@ class Timers:
     __slots__ = ("_heap", "_sequence")
 
     def __init__(self) -> None:
-        self._heap: list[tuple[float, int, Action]] = []
+        self._heap: list[tuple[float, int, Action, IsNeeded | None]] = []
         self._sequence = 0
 
     def __len__(self) -> int:
         return len(self._heap)
 
-    def at(self, when: float, action: Action) -> None:
-        """Schedule *action* for the time *when*."""
+    def at(
+        self, when: float, action: Action, is_needed: IsNeeded | None = None
+    ) -> None:
+        """Schedule *action*. It may be dropped once *is_needed* returns False."""
         self._sequence += 1
-        heappush(self._heap, (when, self._sequence, action))
+        heappush(self._heap, (when, self._sequence, action, is_needed))
 
     def next_deadline(self) -> float | None:
         """Return when the next action is due."""
-        return self._heap[0][0] if self._heap else None
+        heap = self._heap
+        while heap and (is_needed := heap[0][3]) and not is_needed():
+            heappop(heap)
+        return heap[0][0] if heap else None
 
     def pop_due(self, now: float) -> Iterator[Action]:
         """Remove and yield the actions that are due by *now*."""

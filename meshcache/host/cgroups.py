@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+from functools import lru_cache
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -19,15 +21,19 @@ class Cgroup(NamedTuple):
 def list_cgroups(controller: str) -> list[Cgroup]:
     """Return this process's groups for a controller, and their parents."""
     try:
-        lines = MEMBERSHIPS.read_text().splitlines()
+        return _parse_memberships(MEMBERSHIPS.read_bytes(), MOUNT, controller)
     except OSError:
         return []
+
+
+@lru_cache(maxsize=4)
+def _parse_memberships(text: bytes, mount: Path, controller: str) -> list[Cgroup]:
     found: list[Cgroup] = []
-    for line in lines:
+    for line in os.fsdecode(text).splitlines():
         _, controllers, path = line.split(":", 2)
         if controllers and controller not in controllers.split(","):
             continue
-        base = MOUNT / controller if controllers else MOUNT
+        base = mount / controller if controllers else mount
         # Within a container the path is often that of the host, and the files are at
         # the root.
         folder = base / path.strip("/")

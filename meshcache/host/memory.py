@@ -27,7 +27,7 @@ _KEPT_FREE: Final = 10
 """The store leaves this fraction, 1/N, of a container's memory to the application."""
 
 _TIGHT_INTERVAL: Final = 1.0
-_AMPLE_INTERVAL: Final = 5.0
+_AMPLE_INTERVAL: Final = 15.0
 """Seconds between measurements of the free memory, by whether a full store fits."""
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")

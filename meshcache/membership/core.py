@@ -19,7 +19,7 @@ from meshcache.wire.outgoing import Reply, Route, Send
 
 
 @final
-@dataclass(slots=True)
+@dataclass(slots=True, repr=False, eq=False)
 class MembershipCounters(Counters):
     """Failure detection and gossip.
 
@@ -84,7 +84,9 @@ class Core:
     """The members, the gossip queue and the effects. Confined to the I/O thread.
 
     `now` is the time of the current input, and `out` collects its effects. `contested`
-    has the addresses that several members claim, which must be pinged.
+    has the addresses that several members claim, which must be pinged. `minor` has
+    the news to pass along the ring. Until `learns_until`, the members that this node
+    meets are news to nobody else.
     """
 
     settings: Settings
@@ -96,6 +98,8 @@ class Core:
     now: float = 0.0
     out: list[Effect] = field(default_factory=list)
     contested: list[str] = field(default_factory=list)
+    minor: list[Member] = field(default_factory=list)
+    learns_until: float = -NEVER
     contacts: dict[int, str] = field(default_factory=dict)
     gossip_at: float = NEVER
     gossiped_at: float = -NEVER
@@ -120,6 +124,28 @@ class Core:
         """Queue a member's record for gossip."""
         self.broadcasts.put(member)
         self.wake_gossip()
+
+    def spread_change(self, known: Member | None, member: Member) -> None:
+        """Tell others of a member's new record, at a cost that suits the news."""
+        has_joined = known is None and member.state is State.ALIVE
+        if has_joined and self.now < self.learns_until:
+            return
+        has_left = member.state is State.LEFT
+        if (has_joined or has_left) and self.moves_no_keys(known or member):
+            self.broadcasts.put(member)
+            self.minor.append(member)
+        else:
+            self.gossip_member(member)
+
+    def moves_no_keys(self, member: Member) -> bool:
+        """Return whether the hosts keep their weights with and without *member*."""
+        if not (member.weight or member.incarnation):
+            return True
+        return bool(member.store) and any(
+            other.store == member.store and other.node_id != member.node_id
+            for other in self.roster.members()
+            if other.state is State.ALIVE and other.weight >= max(member.weight, 1)
+        )
 
     def gossip_accusation(self, accusation: Accusation) -> None:
         """Queue an accusation for gossip."""

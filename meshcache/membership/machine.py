@@ -19,6 +19,12 @@ suspect can refute it in one round trip by raising its incarnation.
 members every `gossip_interval`. Every message carries its sender's record. A node that
 hears an outdated report of a suspect or dead member replies with what it knows.
 
+**Minor news.** Workers and jobs come and go all day, and move no keys. A node passes
+such news at once to its successor in the ring of ids, to which its probes keep a link,
+and otherwise only piggybacks it. That takes one message for each member. The probes
+carry it past a stalled member, and it goes on from there. A process that joins a
+running host asks two siblings for the members, and only then the other seeds.
+
 **Anti-entropy.** Acks carry a checksum of the live members. A mismatch starts a full
 exchange of lists (push/pull), at most once a second and with backoff; one also happens
 every `push_pull_interval`. A list has only live members, and its receiver replies with
@@ -38,7 +44,7 @@ advertise the same address, and probing decides.
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from heapq import nsmallest
 from typing import Final, final
 
@@ -59,7 +65,7 @@ from meshcache.membership.roster import MemberRecord, Roster
 from meshcache.membership.seeds import Seeds
 from meshcache.membership.settings import Settings
 from meshcache.membership.view import INCARNATION_MAX, View, supersedes
-from meshcache.model import Member, NodeId, State
+from meshcache.model import Member, NodeId, State, announces_serving
 from meshcache.wire.messages import (
     Ack,
     Control,
@@ -77,6 +83,13 @@ GOSSIP_PARTNERS: Final = 12
 LEAVE_ROUNDS: Final = 3
 """Rounds of leave announcements; each reaches `gossip_fanout` members."""
 
+SHORTCUT_SPACING: Final = 8
+"""In a large ring, one in so many nodes also passes minor news to a distant member."""
+
+FIRST_SIBLINGS: Final = 2
+LEARNING_SECONDS: Final = 2.0
+"""How long a process that joins a running host takes to hear of the members."""
+
 _SYNC_DELAY: Final = 1.0
 
 
@@ -90,6 +103,7 @@ class Swim:
         "_detector",
         "_leave_at",
         "_leave_rounds",
+        "_leave_seq",
         "_leave_targets",
         "_planned",
         "_push_pull_at",
@@ -97,6 +111,7 @@ class Swim:
         "_reconnect_at",
         "_running",
         "_seeds",
+        "_siblings",
         "_sync_at",
         "_sync_delay",
         "_synced",
@@ -128,6 +143,8 @@ class Swim:
         self._push_pull_at = self._reconnect_at = self._leave_at = NEVER
         self._leave_targets: list[str] = []
         self._leave_rounds = LEAVE_ROUNDS
+        self._leave_seq: int | None = None
+        self._siblings: Collection[str] = ()
 
     # --- state ------------------------------------------------------------------
 
@@ -209,10 +226,22 @@ class Swim:
         self._replace_seeds(seeds)
         return self._effects()
 
-    def seeds(self, addresses: Iterable[str], now: float) -> list[Effect]:
-        """Replace the seeds, and contact the new ones at once."""
+    def seeds(
+        self, addresses: Iterable[str], now: float, siblings: Collection[str] = ()
+    ) -> list[Effect]:
+        """Replace the seeds, and contact the new ones.
+
+        *siblings* are those that share this node's store, if its host is running.
+        """
+        core, first = self._core, []
         if self._is_active(now):
-            self._replace_seeds(addresses)
+            self._siblings = siblings
+            if siblings and core.learns_until == -NEVER and not core.roster.live():
+                core.learns_until, core.gossip_at = now + LEARNING_SECONDS, NEVER
+                first = core.rng.sample([*siblings], min(len(siblings), FIRST_SIBLINGS))
+            elif now < core.learns_until:
+                first = [*siblings]
+            self._replace_seeds(addresses, first)
         return self._effects()
 
     def receive(self, message: Control, route: Route, now: float) -> list[Effect]:
@@ -276,19 +305,31 @@ class Swim:
                 soonest = other
         return soonest
 
-    def leave(self, now: float) -> list[Effect]:
+    def leave(self, now: float, *, is_minor: bool = False) -> list[Effect]:
         """Announce a graceful leave; `left` becomes true when that is done.
 
-        A node that has not joined announces nothing, and can no longer join.
+        A node that has not joined announces nothing, and can no longer join. If the
+        leave *is_minor* news, a few members pass it on, and a script is done as soon as
+        one has confirmed it. A worker stays, so that its clients can turn to another.
         """
         if not self._running:
             self._core.roster.put(self.me._replace(state=State.LEFT), now)
         elif self._is_active(now):
             core = self._core
-            core.roster.put(self.me._replace(state=State.LEFT), now)
+            me = self.me._replace(state=State.LEFT)
+            if is_minor and me.weight and me.incarnation < INCARNATION_MAX:
+                # A member without weight gets a short tombstone.
+                me = me._replace(weight=0, incarnation=me.incarnation + 1)
+            core.roster.put(me, now)
             core.out.append(Changed(self.me, State.ALIVE))
-            self._leave_targets = [member.address for member in core.roster.live()]
-            core.rng.shuffle(self._leave_targets)
+            targets = [*core.roster.live()]
+            core.rng.shuffle(targets)
+            if is_minor:
+                # Its latest contacts know it, and have a link to it.
+                targets.sort(key=core.roster.last_contact, reverse=True)
+                targets.sort(key=lambda member: member.store != self.me.store)
+                self._leave_seq = core.next_seq()
+            self._leave_targets = [member.address for member in targets]
             self._announce_leave()
         return self._effects()
 
@@ -428,6 +469,11 @@ class Swim:
 
     def _on_ack(self, ack: Ack) -> None:
         core = self._core
+        if ack.seq == self._leave_seq and self.me in ack.updates:
+            self._leave_at += self._leave_rounds * self.settings.gossip_interval
+            self._leave_rounds, self._running = 0, announces_serving(self.me.node_id)
+        if ack.seq == self._leave_seq:
+            return
         contact = core.contacts.pop(ack.seq, None)
         if contact is not None and ack.subject == ack.sender.node_id:
             self._seeds.handle_ack(contact, core.now, ack.sender.node_id)
@@ -476,8 +522,18 @@ class Swim:
         for address in self._seeds.due(core.now, alone=not core.roster.live()):
             if self._find_live_at(address) or self._is_port_of_a_member(address):
                 continue  # Its watchers probe it.
+            if self._is_left_to_siblings(address):
+                self._seeds.handle_ack(address, core.now)
+                continue
             core.counters.seed_contacts += 1
             core.ping_address(address)
+
+    def _is_left_to_siblings(self, seed: str) -> bool:
+        """Return whether this node has just heard of other hosts without that seed."""
+        core = self._core
+        if core.now >= core.learns_until or seed in self._siblings:
+            return False
+        return any(m.weight and m.store != self.me.store for m in core.roster.alive())
 
     def _is_port_of_a_member(self, seed: str) -> bool:
         # A seed with another IP address may be a load balancer in front of many.
@@ -486,9 +542,11 @@ class Swim:
             return False
         return record.member.address.rpartition(":")[0] == seed.rpartition(":")[0]
 
-    def _replace_seeds(self, addresses: Iterable[str]) -> None:
+    def _replace_seeds(
+        self, addresses: Iterable[str], first: Collection[str] = ()
+    ) -> None:
         own = self.me.address
-        self._seeds.replace([a for a in addresses if a != own], self._core.now)
+        self._seeds.replace([a for a in addresses if a != own], self._core.now, first)
         self._contact_seeds()
 
     def _begin_push_pull(self) -> None:
@@ -526,14 +584,12 @@ class Swim:
         core.gossiped_at = core.now
         linked = core.roster.linked()
         well = [member for member in linked if member.state is State.ALIVE]
-        partners, me = max(GOSSIP_PARTNERS, settings.gossip_fanout), self.me.node_id
+        partners = max(GOSSIP_PARTNERS, settings.gossip_fanout)
         # On the small side of a split, all of its partners may be on the other side.
         lost = len(core.roster.live()) - len(well)
         is_cut_off = lost >= partners and not core.awareness.is_healthy
         if len(well) > 2 * partners and not is_cut_off:
-            well = nsmallest(
-                partners, well, lambda m: xxh3_64_intdigest(me + m.node_id)
-            )
+            well = self._choose_partners(well, partners)
         for member in core.rng.sample(well, min(settings.gossip_fanout, len(well))):
             if core.broadcasts:
                 self._send_gossip(member)
@@ -544,6 +600,23 @@ class Swim:
                 core.out.append(Send(member.address, Gossip(self.me, (member,))))
         waits = core.broadcasts and linked
         core.gossip_at = core.now + settings.gossip_interval if waits else NEVER
+
+    def _pass_minor_news(self) -> None:
+        core, me = self._core, self.me.node_id
+        news, core.minor = core.minor, []
+        if len(news) > self.settings.max_updates:
+            core.wake_gossip()
+            return
+        linked = core.roster.linked()
+        well = [m for m in linked if m.state is State.ALIVE and m not in news]
+        targets = nsmallest(1, well, lambda m: (m.node_id < me, m.node_id))
+        if len(well) > 2 * GOSSIP_PARTNERS and not me[1] % SHORTCUT_SPACING:
+            targets += self._choose_partners(well, 1)
+        core.out += [Send(m.address, Gossip(self.me, tuple(news))) for m in targets]
+
+    def _choose_partners(self, members: list[Member], count: int) -> list[Member]:
+        me = self.me.node_id
+        return nsmallest(count, members, lambda m: xxh3_64_intdigest(me + m.node_id))
 
     def _send_gossip(self, member: Member) -> None:
         core = self._core
@@ -572,7 +645,10 @@ class Swim:
         notified, later = self._leave_targets[:fanout], self._leave_targets[fanout:]
         self._leave_targets = later + notified
         for address in notified:
-            core.out.append(Send(address, Gossip(self.me, core.draw_updates())))
+            if self._leave_seq is None:
+                core.out.append(Send(address, Gossip(self.me, core.draw_updates())))
+            else:
+                core.send_ping(address, self._leave_seq, b"", 0, ())
         self._leave_at = core.now + self.settings.gossip_interval
 
     # --- anti-entropy -----------------------------------------------------------
@@ -629,6 +705,8 @@ class Swim:
         for address in dict.fromkeys(core.contested):
             self._admission.verify_address(address)
         core.contested.clear()
+        if core.minor:
+            self._pass_minor_news()
         effects, core.out = core.out, []
         return effects
 

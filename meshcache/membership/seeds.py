@@ -7,7 +7,7 @@ other. Retries back off up to `interval`, or up to one second while the node is 
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Final, final
 
 from meshcache.model import NodeId
@@ -39,11 +39,14 @@ class Seeds:
         self._deadline: float | None = None
         self.responders: dict[str, NodeId] = {}
 
-    def replace(self, addresses: Iterable[str], now: float) -> None:
-        """Replace the seeds. New ones are due at once."""
+    def replace(
+        self, addresses: Iterable[str], now: float, first: Collection[str] = ()
+    ) -> None:
+        """Replace the seeds. New ones are due at once, or just after the *first*."""
         known = self._next
         wanted = list(dict.fromkeys(addresses))[:MAX_SEEDS]
-        self._next = {address: known.get(address, now) for address in wanted}
+        later = now + _FIRST_RETRY if first else now
+        self._next = {a: known.get(a, now if a in first else later) for a in wanted}
         self._retry = {
             address: self._retry.get(address, _FIRST_RETRY) for address in wanted
         }

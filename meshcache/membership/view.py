@@ -95,7 +95,7 @@ class View:
         known = record.member if record else None
         core.counters.updates_merged += 1
         core.roster.put(member, core.now)
-        core.gossip_member(member)
+        core.spread_change(known, member)
         self._update_suspicion(known, member)
         if known is None:
             core.out.append(Changed(member, None))

@@ -10,6 +10,7 @@ from meshcache.clock import monotonic
 from meshcache.logs import Logger
 from meshcache.memoized.aliases import Aliases, list_aliases
 from meshcache.memoized.identity.splits import SplitMonitor
+from meshcache.model import Member
 from meshcache.operations.steps import run
 from meshcache.runtime.attached import Attached
 from meshcache.runtime.lifecycle import Lifecycle as Node
@@ -32,6 +33,7 @@ class FunctionMonitor:
         self._splits = SplitMonitor(node, runtime)
         self._runtime = runtime
         self._hosts = {runtime.me.host_id}
+        self._members: tuple[Member, ...] = ()
         self._interval = MAX_CHECK_INTERVAL
         self._check_at = monotonic() + MAX_CHECK_INTERVAL
         self._is_busy = False
@@ -46,7 +48,9 @@ class FunctionMonitor:
         if self._is_busy:
             return
         due, now = list_aliases(self._runtime), monotonic()
-        hosts = {each.host_id for each in self._runtime.members() if each.routable}
+        hosts, members = self._hosts, self._runtime.members()
+        if members is not self._members:
+            self._members, hosts = members, {m.host_id for m in members if m.routable}
         if hosts != self._hosts:
             self._hosts, self._interval, self._check_at = hosts, MIN_CHECK_INTERVAL, now
         if now >= self._check_at:

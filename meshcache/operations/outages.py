@@ -12,7 +12,7 @@ from collections.abc import Hashable, Iterable
 from typing import Final, final
 
 from meshcache.clock import NEVER, LocalDelay, monotonic
-from meshcache.engine.cluster.joining import FOUNDING_TIMEOUT
+from meshcache.config.timers import FOUNDING_TIMEOUT
 from meshcache.hashing import PARTITION_SHIFT
 from meshcache.logs import Logger
 from meshcache.operations.region import Region

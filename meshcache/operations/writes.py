@@ -23,7 +23,6 @@ from typing import Final, TypeAlias, TypeVar
 
 from meshcache.clock import monotonic, time_ns
 from meshcache.codec.counters import increment_counter
-from meshcache.engine.requests.waiting import is_unconditional
 from meshcache.errors import (
     NodeClosed,
     NotANumber,
@@ -76,6 +75,7 @@ from meshcache.store.changes import (
     Clock,
     WriteResult,
     apply_write,
+    is_unconditional,
 )
 from meshcache.store.coherence.readers import StaleCopies
 from meshcache.store.segment import LEFT, REMOVED

@@ -5,17 +5,17 @@ from __future__ import annotations
 import os
 import random
 from collections.abc import Callable, Iterable
-from functools import partial
-from typing import Any, Final, NamedTuple, Self, final
+from typing import Any, Final, Self, final
 
-from meshcache.clock import NEVER, monotonic
+from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.config import Config
 from meshcache.config.config import copy_config
 from meshcache.config.runtime_dir import list_directories
 from meshcache.discovery.directory import Directories, NodeRecord
+from meshcache.engine.cluster.cluster import is_dispensable
 from meshcache.engine.cluster.peers import Peer
 from meshcache.engine.cluster.upstreams import Upstream
-from meshcache.engine.effects import Outbid
+from meshcache.engine.effects import Effect, Outbid
 from meshcache.engine.engine import Engine
 from meshcache.engine.ops import Closed, HandOverOutbox
 from meshcache.engine.replication.progress import count_owned_entries
@@ -30,8 +30,15 @@ from meshcache.placement.forecast import have_room
 from meshcache.redaction import use_cluster_key
 from meshcache.runtime.discovery import DiscoveryThread
 from meshcache.runtime.draining import STALL_TIMEOUT, Drain, warn_of_stranded_entries
-from meshcache.runtime.driver import Driver, EventCallback
-from meshcache.runtime.runtime import DEADLINE_GRACE, Runtime, member_of
+from meshcache.runtime.driver import Driver
+from meshcache.runtime.runtime import (
+    DEADLINE_GRACE,
+    EventCallback,
+    Runner,
+    Runtime,
+    StoreChanged,
+    member_of,
+)
 from meshcache.runtime.servers import is_loading_worker
 from meshcache.runtime.sockets import close_inherited
 from meshcache.runtime.stores import open_host_store
@@ -67,16 +74,11 @@ machine.
 _log = Logger("meshcache.members")
 
 
-class StoreChanged(NamedTuple):
-    """The node must restart in another store; a private one if `alone`."""
-
-    alone: bool
-
-
 @final
-class ClusterRunner:
+class ClusterRunner(Runner):
     """The `Runner` of a cluster member. Thread-safe."""
 
+    has_sockets = True
     # The I/O thread creates these.
     runtime: Runtime
     _transport: ZmqTransport
@@ -91,7 +93,6 @@ class ClusterRunner:
         lazy: bool = False,
     ) -> None:
         self.on_housekeeping: Callable[[], None] = lambda: None
-        self.leave_timeout = NEVER
         self._config = config
         self._lazy = lazy
         self._serves = not lazy or is_loading_worker()
@@ -101,7 +102,8 @@ class ClusterRunner:
         self._started = False
         self._moving = False
         self._relieved = False
-        self._siblings_seen_at = self._started_at = monotonic()
+        self._started_at, self._unreached_at = monotonic(), NEVER
+        self._checked: tuple[Member, ...] = ()
         self._clock = WallClock()
         self._silent_since: dict[str, float] = {}
         self._silent: frozenset[str] = frozenset()
@@ -260,8 +262,13 @@ class ClusterRunner:
     ) -> None:
         known, sharing = tuple(addresses), tuple(siblings)
         self.runtime.changes.notify_all()
-        seeds = partial(Engine.update_seeds, resolved=self._discovery.resolved)
-        self._driver.post(lambda engine, now: seeds(engine, known, now, sharing))
+        resolved = self._discovery.resolved
+
+        def update(engine: Engine, now: float) -> list[Effect]:
+            self._transport.expect_free_ports()
+            return engine.update_seeds(known, now, sharing, resolved=resolved)
+
+        self._driver.post(update)
 
     def _report_death(self, record: NodeRecord) -> None:
         """Report a killed process of this machine to the engine."""
@@ -281,26 +288,33 @@ class ClusterRunner:
             self._driver.post(lambda engine, _now: engine.set_wall_offset(offset_ns))
         self._transport.update_server()
         self.on_housekeeping()
-        runtime.connections.sweep(runtime.upstreams.list_addresses())
-        self._transport.check_port_holder(has_siblings=bool(runtime.siblings))
-        if runtime.store.shared.host == runtime.me.store:
-            self._check_store(is_thorough=is_thorough)
+        members, is_waiting = runtime.members(), self._unreached_at != NEVER
+        is_blind = not self._config.directory  # No change makes a round thorough.
+        is_due = is_thorough or is_blind or is_waiting or self._silent_since
+        if is_due or members is not self._checked:
+            self._checked = members
+            runtime.connections.sweep(runtime.upstreams.list_addresses())
+            self._transport.check_port_holder(has_siblings=bool(runtime.siblings))
+            if runtime.store.shared.host == runtime.me.store:
+                self._check_store(is_thorough=is_thorough)
         return is_thorough and any(map(has_cap, runtime.store.headers))
 
     def _check_store(self, *, is_thorough: bool) -> None:
         """Restart the node if it can no longer use its store."""
         handle, runtime = self._handle, self.runtime
-        siblings = [m for m in runtime.members() if m.host_id == runtime.me.host_id]
+        siblings = [m for m in runtime.members() if m.store == runtime.me.store]
         is_lone = self._is_lone_host()
-        self._silent = self._find_silent() if is_lone else frozenset()
+        self._silent = self._find_silent(self._discovery.sharing if is_lone else set())
         if (
             is_lone
             or handle.founder
             or len(siblings) > 1
             or len(handle.processes()) == 1
         ):
-            self._siblings_seen_at = monotonic()
-        if monotonic() > self._siblings_seen_at + UNREACHABLE_TIMEOUT:
+            self._unreached_at = NEVER
+        else:
+            self._unreached_at = min(self._unreached_at, monotonic())
+        if monotonic() > self._unreached_at + UNREACHABLE_TIMEOUT:
             self._request_restart(
                 "the other processes that share the store of this host do not answer; "
                 "restarting with a store of its own. In a cluster of several hosts, "
@@ -326,10 +340,10 @@ class ClusterRunner:
         cursors = self.runtime.recovery.outbox.cursors.read().values()
         return all(c.absent and (not c.met_at or c.lost_at < since) for c in cursors)
 
-    def _find_silent(self) -> frozenset[str]:
+    def _find_silent(self, sharing: set[str]) -> frozenset[str]:
         """Return the nodes on this store that stay out of reach, as in a container."""
         now, known = monotonic(), self._silent_since
-        unmet = self._discovery.sharing - {m.address for m in self.runtime.members()}
+        unmet = sharing - {m.address for m in self.runtime.members()}
         self._silent_since = {address: known.get(address, now) for address in unmet}
         return frozenset(a for a in unmet if now > known.get(a, now) + SIBLING_TIMEOUT)
 
@@ -451,7 +465,11 @@ class ClusterRunner:
         if not last:
             self._meet_siblings(started + timeout)
             last = self._retire() and not self._relieved
-        self._driver.post(Engine.retire)
+        is_quiet = self.is_closing and not last  # Its leave follows, and says it all.
+        if not (
+            is_quiet and is_dispensable(runtime.me, self._list_staying(), time_ns())
+        ):
+            self._driver.post(Engine.retire)
         if not last:
             return 0
         drain = Drain(

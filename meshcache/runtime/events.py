@@ -26,7 +26,7 @@ Callback: TypeAlias = Callable[[Changed], object]
 _log = Logger("meshcache.events")
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, repr=False, eq=False)
 class EventCounters(Counters):
     """Membership events, delivered to the callbacks of `subscribe`."""
 

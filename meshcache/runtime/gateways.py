@@ -18,7 +18,7 @@ GROUP: Final = "meshcache.gateways"
 SETTINGS: Final = "redis", "memcached"
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, repr=False, eq=False)
 class ClientCounters(Counters):
     """Clients of Redis and Memcached that this process serves."""
 

@@ -11,7 +11,6 @@ import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from enum import Enum
-from functools import cache
 from pathlib import Path
 from typing import Any, ClassVar, Final, Self, Unpack, final
 from weakref import WeakSet
@@ -24,16 +23,12 @@ from meshcache.engine.effects import Changed, MakeReport
 from meshcache.engine.ops import ReportMade
 from meshcache.forks import delay_forks, watch_forks
 from meshcache.host.cpu import CpuMonitor
-from meshcache.host.locks import SUPPORTED
 from meshcache.logs import Logger, defer_logs, finish_logs, flush_logs
 from meshcache.redaction import hide_locals
 from meshcache.runtime.attached import Attached, Monitor
-from meshcache.runtime.cluster import ClusterRunner, StoreChanged
-from meshcache.runtime.driver import EventCallback
 from meshcache.runtime.events import Events
 from meshcache.runtime.gateways import Gateways
 from meshcache.runtime.loading.loaders import Loader
-from meshcache.runtime.local import LocalRunner
 from meshcache.runtime.metrics.counters import OTHERS, TIERS
 from meshcache.runtime.metrics.figures import compute_figures
 from meshcache.runtime.metrics.incidents import IncidentLog
@@ -48,7 +43,8 @@ from meshcache.runtime.metrics.totals import (
     replace_counters,
 )
 from meshcache.runtime.readiness import Readiness
-from meshcache.runtime.runtime import Runner, Runtime
+from meshcache.runtime.runners import create_runner
+from meshcache.runtime.runtime import EventCallback, Runner, Runtime, StoreChanged
 from meshcache.runtime.servers import (
     find_time_to_stop,
     follow_server,
@@ -63,55 +59,6 @@ from meshcache.store.accounts import Usage
 from meshcache.store.headroom import estimate_max_share
 from meshcache.transport.threads import CooperativeLock, allocate_lock, start_thread
 from meshcache.wire.messages import LoaderName, Publish
-
-# --- Choose the runner that this platform supports, and report what it lacks --------
-
-_PROCESS_LOCAL: Final = (
-    "This platform has no POSIX shared memory, so meshcache caches within this process "
-    "only: other processes see neither its values nor its invalidations, and seeds and "
-    "gateways are ignored. To share a cache, use Linux, WSL or a container."
-)
-_EXTENSION_MISSING: Final = (
-    "The compiled extension is missing, so meshcache runs in pure Python, which is "
-    "slower. Reinstall it with a C compiler and the Python headers, or set "
-    "MESHCACHE_NATIVE=no to accept this."
-)
-
-
-def create_runner(
-    config: Config,
-    on_event: Callable[[EventCallback | StoreChanged], None],
-    *,
-    lazy: bool = False,
-    is_passive: bool = False,
-) -> Runner:
-    """Start a cluster member, or a process-local node where there can be none."""
-    if not SUPPORTED:
-        _warn_once(_PROCESS_LOCAL)
-        return LocalRunner(config, on_event)
-    if describe_extension() == _EXTENSION_MISSING:
-        _warn_once(_EXTENSION_MISSING)
-    native.adopt_forks()
-    return ClusterRunner(config, on_event, lazy=lazy).start(is_passive=is_passive)
-
-
-def describe_extension() -> str | None:
-    """Return why the compiled extension is not in use, or None if it is."""
-    if native.built:
-        return None
-    if not SUPPORTED:
-        return "The compiled extension is not available on this platform."
-    if os.environ.get("MESHCACHE_NATIVE", "").strip().lower() in native.REFUSALS:
-        return "The compiled extension is turned off by MESHCACHE_NATIVE."
-    return _EXTENSION_MISSING
-
-
-@cache
-def _warn_once(message: str) -> None:
-    _log.warning(message)
-
-
-# --- Start, stop and fork a node, and keep its caches bound to it -------------------
 
 _log = Logger("meshcache.node")
 STOP_TIMEOUT: Final = 25.0
@@ -267,7 +214,7 @@ class Lifecycle:
 
     def _check_ready(self, runtime: Runtime) -> bool:
         runner = self._runner
-        is_apart = isinstance(runner, ClusterRunner) and runner.may_be_apart
+        is_apart = runner is not None and runner.may_be_apart
         return self._readiness.check(runtime, may_be_apart=is_apart)
 
     @defer_logs()
@@ -308,7 +255,7 @@ class Lifecycle:
         self._monitor = self.make_monitor(self, runtime) if self.make_monitor else None
         runner.on_housekeeping = self._do_housekeeping
         self._runner = runner
-        if isinstance(runner, ClusterRunner):
+        if runner.has_sockets:
             self._gateways.open(self, self.config)
         _running.add(self)
         _stop_before_exit()
@@ -330,7 +277,7 @@ class Lifecycle:
             self._early_drain.poll(self._drain_before_exit)
         runner = self._runner
         is_due = is_uwsgi_master() and not self._is_leaving
-        if is_due and isinstance(runner, ClusterRunner) and runner.has_successor:
+        if is_due and runner is not None and runner.has_successor:
             self._is_leaving = True
             start_thread("leave", delay_forks()(self.renew))
         if (publisher := self._publisher) is not None:
@@ -443,8 +390,7 @@ class Lifecycle:
     @defer_logs()
     def _report(self) -> None:
         """Build the report that a peer has requested, and pass it to the engine."""
-        with delay_forks():
-            from meshcache.runtime.metrics import environment, report  # noqa: PLC0415 - seldom
+        from meshcache.runtime.metrics import environment, report  # noqa: PLC0415 - see `runners`
 
         runtime, publisher = self._runtime, self._publisher
         if runtime is not None and publisher is not None:
@@ -484,7 +430,7 @@ class Lifecycle:
             return 0
         self._readiness.mark_draining()
         end = monotonic() + timeout
-        if stopping and isinstance(runner, ClusterRunner) and is_server_stopping():
+        if stopping and is_server_stopping():
             runner.await_workers(timeout / 2)
         return runner.drain(max(0.0, end - monotonic()), stopping=stopping)
 
@@ -506,6 +452,8 @@ class Lifecycle:
         flush_logs(min(LOG_TIMEOUT, timeout / 10))  # A handler may need the cache.
         drained_by = end - min(LEAVE_TIMEOUT, timeout / 2)
         self._early_drain.finish(drained_by - monotonic())
+        if (runner := self._runner) is not None:
+            runner.is_closing = True
         left = self._drain(max(0.0, drained_by - monotonic()), stopping=True)
         end = min(end, monotonic() + CLOSE_TIMEOUT)
         if self._publisher is not None:
@@ -537,7 +485,7 @@ class Lifecycle:
         if runner is not None and not has_waited and not is_server_stopping():
             runner.await_successor(SUCCESSOR_TIMEOUT)
         is_server = self._serves and self.starts_with_worker
-        if is_server and isinstance(runner, ClusterRunner):
+        if is_server and runner is not None:
             runner.await_new_host(max(0.0, end - STOP_TIMEOUT - monotonic()))
         return max(CLOSE_TIMEOUT, min(STOP_TIMEOUT, end - monotonic()))
 
@@ -637,7 +585,7 @@ def _stop_all() -> None:
 def _stop_after_job() -> None:
     """Announce the leave only once, because the next job waits for this exit."""
     for node in list(_running):
-        if isinstance(runner := node._runner, ClusterRunner):  # noqa: SLF001
+        if (runner := node._runner) is not None:  # noqa: SLF001
             runner.leave_timeout = JOB_LEAVE_TIMEOUT
     _stop_all()
 

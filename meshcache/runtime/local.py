@@ -28,10 +28,11 @@ from meshcache.engine.ops import Operation
 from meshcache.host.recovery import map_recovery
 from meshcache.host.stores import open_private_store
 from meshcache.logs import Logger
-from meshcache.runtime.driver import EventCallback, Post
 from meshcache.runtime.loading.loops import CHECK_INTERVAL, Loops
-from meshcache.runtime.runtime import Runtime, member_of
+from meshcache.runtime.runtime import EventCallback, Post, Runner, Runtime, member_of
 from meshcache.runtime.tickets import AsyncTicket, SyncTicket, Ticket
+from meshcache.transport.connections import Connections
+from meshcache.transport.keys import Keyring
 from meshcache.transport.threads import is_patched, start_thread
 from meshcache.transport.traffic import InvalidFrames, Traffic
 
@@ -42,7 +43,7 @@ _log = Logger("meshcache.driver", defer=True)
 
 
 @final
-class LocalRunner:
+class LocalRunner(Runner):
     """The `Runner` of a node that never joins a cluster. Thread-safe.
 
     Args:
@@ -52,6 +53,8 @@ class LocalRunner:
         timers: whether a thread runs the engine's timers. Without it, they run only
             when a test advances time.
     """
+
+    has_sockets = False
 
     def __init__(
         self,
@@ -77,7 +80,10 @@ class LocalRunner:
         self._driver = driver = _InlineDriver(
             engine, self._run_loader, self._handle_event
         )
-        self.runtime = Runtime(config, handle, engine, lambda _: driver)
+        unused = Connections(Keyring(None), 0, lambda _: b"", lambda: False)
+        self.runtime = Runtime(
+            config, handle, engine, lambda _: driver, connections=unused
+        )
         driver.post(lambda engine, at: engine.join((), at))
         driver.post(Engine.tick)
         self._join: Callable[[float], bool] = lambda _timeout: True
@@ -100,9 +106,6 @@ class LocalRunner:
             "transport": traffic.as_dict(),
             "garbage": InvalidFrames().as_dict(),
         }
-
-    def await_successor(self, timeout: float) -> None:
-        """Return at once: no other process can use this store."""
 
     def drain(self, timeout: float, *, stopping: bool = False) -> int:
         """Return 0: there is no other host."""

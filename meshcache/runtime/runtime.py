@@ -11,22 +11,22 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Final, Protocol, final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeAlias, final
 from uuid import uuid4
 
 from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.codec.blocks import Parts
 from meshcache.config import Config
-from meshcache.engine.cluster.upstreams import Upstreams
 from meshcache.engine.effects import (
     Changed,
     Complete,
     Effect,
+    MakeReport,
+    Outbid,
     RunLoader,
     Send,
     TableChanged,
 )
-from meshcache.engine.engine import Engine
 from meshcache.engine.ops import (
     Awaited,
     Broadcast,
@@ -38,13 +38,11 @@ from meshcache.engine.ops import (
     ProbeHost,
 )
 from meshcache.host.memory import identify_kernel
-from meshcache.host.stores import StoreHandle
 from meshcache.model import Member, State, host_id_of, make_location, make_node_id
 from meshcache.placement.table import Table
 from meshcache.runtime.batches import TagBatches
 from meshcache.runtime.client import Client, create_client
 from meshcache.runtime.detached import DetachedWrites
-from meshcache.runtime.driver import EventCallback, Post
 from meshcache.runtime.loading.background import Background
 from meshcache.runtime.loading.loaders import Loader, Loaders
 from meshcache.runtime.loading.loops import Loops
@@ -57,16 +55,29 @@ from meshcache.store.coherence.readers import Holders
 from meshcache.store.coherence.tables import Header
 from meshcache.store.near import Near
 from meshcache.store.outcomes import ABANDONED
-from meshcache.store.recovery.state import RecoveryState
 from meshcache.store.segment import Code
-from meshcache.transport.connections import Connections
-from meshcache.transport.keys import Keyring
 from meshcache.transport.threads import is_patched
 from meshcache.wire.fields import expiry_of
 from meshcache.wire.messages import Publish
 
+if TYPE_CHECKING:
+    from meshcache.engine.cluster.upstreams import Upstreams
+    from meshcache.engine.engine import Engine
+    from meshcache.host.stores import StoreHandle
+    from meshcache.store.recovery.state import RecoveryState
+    from meshcache.transport.connections import Connections
+
 DEADLINE_GRACE: Final = 5.0
 """Seconds past an operation's deadline after which the I/O thread is presumed dead."""
+
+EventCallback: TypeAlias = Changed | TableChanged | Publish | MakeReport | Outbid
+Post: TypeAlias = Callable[["Engine", float], list[Effect]]
+
+
+class StoreChanged(NamedTuple):
+    """The node must restart in another store; a private one if `alone`."""
+
+    alone: bool
 
 
 class EngineDriver(Protocol):
@@ -87,12 +98,35 @@ class Runner(Protocol):
     runtime: Runtime
     on_housekeeping: Callable[[], None]
     """Called periodically, if the store is shared with other processes."""
+    has_sockets: bool
+    is_closing: bool = False
+    """Whether `stop` follows the next `drain` at once."""
+    leave_timeout: float = NEVER
+
+    @property
+    def may_be_apart(self) -> bool:
+        """Whether this host is alone, perhaps only because DNS is behind."""
+        return False
+
+    @property
+    def has_successor(self) -> bool:
+        """Whether another node of this host owns partitions, and is not stopping."""
+        return False
+
+    def await_new_host(self, timeout: float) -> None:
+        """Wait until other hosts have room for the entries of a host that stops."""
+        return
+
+    def await_workers(self, timeout: float) -> None:
+        """Wait until the server's other workers stop."""
+        return
 
     def stats(self) -> dict[str, Any]:
         """Return the runtime's counters, and those of the transport."""
 
     def await_successor(self, timeout: float) -> None:
         """Keep serving until a process that replaces this one has joined."""
+        return
 
     def drain(self, timeout: float, *, stopping: bool = False) -> int:
         """Hand this host's partitions over; return how many were left."""
@@ -125,7 +159,7 @@ class Runtime:
         engine: the state machine, which only its driver may change.
         make_driver: returns that driver. It must call `run_loader` for the effects
             that start a loader, and `record_event` for membership and table changes.
-        connections: the callers' connections to other hosts; by default none is made.
+        connections: the callers' connections to other hosts.
         find_siblings: returns the value of `siblings`.
         is_looking_up: returns whether the first lookup of the seeds is running.
 
@@ -145,7 +179,7 @@ class Runtime:
         engine: Engine,
         make_driver: Callable[[Runtime], EngineDriver],
         *,
-        connections: Connections | None = None,
+        connections: Connections,
         find_siblings: Callable[[], frozenset[str] | None] = frozenset,
         is_looking_up: Callable[[], bool] = bool,
     ) -> None:
@@ -158,9 +192,7 @@ class Runtime:
         self.tags = self.store.shared.tags
         self.recovery: RecoveryState = engine.recovery
         self.upstreams: Upstreams = engine.upstreams
-        self.connections = connections or Connections(
-            Keyring(None), 0, lambda _: b"", lambda: False
-        )
+        self.connections = connections
         self.read_current: Final = engine.request_handler.read_current
         self.note_read: Final = engine.uses.noted.append
         self.near = Near(config.near_entries, config.near_bytes, self.note_read)
@@ -497,14 +529,14 @@ class Runtime:
 
     def catch_up(self) -> None:
         """Run the timers that are due after a test has moved the clock."""
-        self._driver.post(Engine.tick)
-        self._driver.post(Engine.tick)  # For timers that the first tick has set.
+        for _ in range(2):  # Again for timers that the first tick has set.
+            self._driver.post(lambda engine, now: engine.tick(now))
         self._query_engine(lambda _engine: 0)
 
     def end_probation(self) -> None:
         """Make a lazily started node take partitions; see `Probation`."""
         if self._engine.probation.weight or self._engine.probation.is_script:
-            self._driver.post(Engine.end_probation)
+            self._driver.post(lambda engine, now: engine.end_probation(now))
             self._query_engine(lambda _engine: 0)
 
     def _query_engine(self, read: Callable[[Engine], int]) -> int:

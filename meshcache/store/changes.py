@@ -211,3 +211,19 @@ def filter_fresh(entry: Entry | None, now: float) -> Entry | None:
         return None
     fresh = now < found.fresh_until(entry.expires)
     return entry if fresh and found.kind is Kind.VALUE else None
+
+
+def needs_stored_value(verb: Verb, item: Item) -> bool:
+    """Return whether the result of a write depends on the key's current value."""
+    return verb is not Verb.SET or item.when != When.ANYTHING
+
+
+def is_unconditional(verb: Verb, item: Item) -> bool:
+    """Return whether a write has the same effect whatever the key's current value."""
+    return verb in {Verb.SET, Verb.DELETE} and item.when == When.ANYTHING
+
+
+def may_arrive(store: Store, key: bytes, hashed: int, now: float) -> bool:
+    """Return whether a key of this host may still be at its previous owner."""
+    is_arriving = store.accepts_writes(hashed) and not store.holds(hashed)
+    return is_arriving and store.get(key, hashed, now) is None

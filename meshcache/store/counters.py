@@ -8,7 +8,7 @@ from typing import Final
 from meshcache.counters import Counters, counter, gauge
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, repr=False, eq=False)
 class SegmentCounters(Counters):
     """The counters in each segment's header, in this order."""
 

@@ -48,7 +48,7 @@ _SMALL_VALUE_BYTES, _WINDOW_DIVISOR = 256, 16
 """Values below this size decode quickly, so their window is this many times shorter."""
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, repr=False, eq=False)
 class NearCounters(Counters):
     """The near cache: a process's decoded objects."""
 

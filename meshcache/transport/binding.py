@@ -13,8 +13,6 @@ from _socket import socket as Socket  # noqa: N812 - not patched by gevent
 from contextlib import closing
 from typing import Any, Final, TypeAlias
 
-import zmq
-
 from meshcache.config.address import parse
 from meshcache.errors import ConfigError
 
@@ -53,18 +51,6 @@ def listen(host: str, port: int) -> Socket | None:
             return None
         raise
     return listener
-
-
-def bind(listener: zmq.Socket[bytes], host: str, port: int) -> bool:
-    """Bind to an IP address or name; return False if that fails. Port 0 is any."""
-    try:
-        # ZeroMQ takes a name here for a network interface, so it is looked up first.
-        found = resolve_address(host, port)[4][0]
-        bracketed = f"[{found}]" if ":" in str(found) else found
-        listener.bind(f"tcp://{bracketed}:{port or '*'}")
-    except (zmq.ZMQError, OSError):
-        return False
-    return True
 
 
 def resolve_address(host: str, port: int) -> AddressInfo:

@@ -6,23 +6,14 @@ certificate that every member presents. Members trust only that authority.
 Release 0.1 presents the authority's self-signed certificate itself, and OpenSSL accepts
 a self-signed certificate only if it is identical to a trusted one. The authority's
 encoding is therefore part of wire protocol 2. It is X.509 version 1 with two lengths in
-BER's long form, which `cryptography` cannot produce, so it is kept as a template.
+BER's long form, which `cryptography` cannot produce, so it is kept as a template. The
+member's is one too, because importing `cryptography.x509` would cost every process time
+and memory. A test compares it with what that module builds.
 """
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
-from hashlib import sha512
-from typing import Final, NamedTuple
-
-from cryptography import x509
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from cryptography.hazmat.primitives.serialization import (
-    Encoding,
-    NoEncryption,
-    PrivateFormat,
-    PublicFormat,
-)
+from typing import Any, Final, NamedTuple
 
 from meshcache.redaction import SecretBytes, hide_locals
 
@@ -35,6 +26,16 @@ _AUTHORITY_FIELDS: Final = bytes.fromhex(
     "30143112301006035504030c096d6573686361636865"  # subject CN=meshcache
     "302a 300506032b6570 032100"  # the public key follows
 )
+_MEMBER_HEADER: Final = bytes.fromhex("3081dd")
+_MEMBER_FIELDS: Final = bytes.fromhex(
+    "308190 a003020102 020102 300506032b6570"  # version 3, serial number 2, Ed25519
+    "30143112301006035504030c096d6573686361636865"  # issuer CN=meshcache
+    "3020 170d3730303130313030303030305a"  # valid from 1970
+    "180f39393939313233313233353935395a"  # until 9999
+    "301b3119301706035504030c106d6573686361636865206d656d626572"  # CN=meshcache member
+    "302a 300506032b6570 032100"  # the public key follows
+)
+_PRIVATE_KEY_HEADER: Final = bytes.fromhex("302e 020100 300506032b6570 04220420")
 _SIGNATURE_HEADER: Final = bytes.fromhex("300506032b6570 034100")
 
 
@@ -49,23 +50,30 @@ class TlsIdentity(NamedTuple):
 @hide_locals
 def derive_identity(cluster_key: bytes) -> TlsIdentity:
     """Return the identity that all members with *cluster_key* share."""
+    from hashlib import sha512  # noqa: PLC0415 - see `identity`
+
+    from cryptography.hazmat.primitives.asymmetric import ed25519  # noqa: PLC0415
+
     # CURVE uses the cluster key directly, so TLS gets keys of its own.
     seeds = sha512(b"meshcache tls " + cluster_key).digest()
-    authority = Ed25519PrivateKey.from_private_bytes(seeds[:32])
-    member = Ed25519PrivateKey.from_private_bytes(seeds[32:])
-    certificate = x509.CertificateBuilder(
-        issuer_name=x509.Name.from_rfc4514_string("CN=meshcache"),
-        subject_name=x509.Name.from_rfc4514_string("CN=meshcache member"),
-        public_key=member.public_key(),
-        serial_number=2,
-        not_valid_before=datetime(1970, 1, 1, tzinfo=UTC),
-        not_valid_after=datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC),
-    ).sign(authority, None)
-    public = authority.public_key().public_bytes(Encoding.Raw, PublicFormat.Raw)
-    fields = _AUTHORITY_FIELDS + public
-    private = member.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption())
+    authority = ed25519.Ed25519PrivateKey.from_private_bytes(seeds[:32])
+    member = ed25519.Ed25519PrivateKey.from_private_bytes(seeds[32:])
+
+    def certify(fields: bytes, subject: ed25519.Ed25519PrivateKey) -> bytes:
+        fields += _export_key(subject.public_key())
+        return fields + _SIGNATURE_HEADER + authority.sign(fields)
+
     return TlsIdentity(
-        certificate.public_bytes(Encoding.DER),
-        SecretBytes(private),
-        _AUTHORITY_HEADER + fields + _SIGNATURE_HEADER + authority.sign(fields),
+        _MEMBER_HEADER + certify(_MEMBER_FIELDS, member),
+        SecretBytes(_PRIVATE_KEY_HEADER + seeds[32:]),
+        _AUTHORITY_HEADER + certify(_AUTHORITY_FIELDS, authority),
     )
+
+
+def _export_key(key: Any) -> bytes:
+    if hasattr(key, "public_bytes_raw"):  # Since cryptography 40.
+        return bytes(key.public_bytes_raw())
+    from cryptography.hazmat.primitives import serialization  # noqa: PLC0415
+
+    raw = serialization.Encoding.Raw, serialization.PublicFormat.Raw
+    return bytes(key.public_bytes(*raw))

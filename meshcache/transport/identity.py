@@ -14,11 +14,10 @@ from typing import TYPE_CHECKING, Final
 
 from meshcache import native
 from meshcache.logs import Logger
+from meshcache.transport.certificates import TlsIdentity, derive_identity
 
 if TYPE_CHECKING:
     import ssl
-
-    from meshcache.transport.certificates import TlsIdentity
 
 SYSTEM_LIBRARIES: Final = (
     # macOS would look for a bare name in the working directory.
@@ -39,8 +38,6 @@ OPENSSL_REMEDY: Final = (
 @lru_cache(maxsize=16)
 def load_identity(key: bytes) -> TlsIdentity:
     """Return the certificates for a cluster key."""
-    from meshcache.transport.certificates import derive_identity  # noqa: PLC0415
-
     return derive_identity(key)
 
 

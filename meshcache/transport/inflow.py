@@ -17,10 +17,10 @@ from __future__ import annotations
 import _socket
 import errno
 import struct
-from collections.abc import Collection, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import dataclass
-from typing import Final, NamedTuple, TypeAlias, final
+from typing import Final, TypeAlias, final
 
 import zmq
 
@@ -54,11 +54,12 @@ _COUNTS: Final = struct.Struct("=120xQQ")
 """Of Linux's `tcp_info`: the bytes that the other end has acknowledged, and sent."""
 
 
-class _ByteCounts(NamedTuple):
-    """A connection's byte counts."""
+@final
+class _BorrowedSocket(_socket.socket):  # gevent patches `socket.socket`.
+    """A descriptor of libzmq, which may be closed or reused at any time."""
 
-    sent: int
-    received: int
+    __slots__ = ()
+    __del__ = _socket.socket.detach
 
 
 @final
@@ -76,6 +77,7 @@ class _Connection:
         partial: the bytes of a message that stayed incomplete between two checks.
     """
 
+    socket: _BorrowedSocket
     ports: Collection[int]
     authenticated: bool
     messages: int = 0
@@ -127,7 +129,11 @@ class Inflow:
 
     def connected(self, descriptor: int, port: int) -> None:
         """Record an outgoing connection to *port*."""
-        self._connections[descriptor] = _Connection({port}, authenticated=True)
+        with suppress(OSError):
+            socket = _BorrowedSocket(fileno=descriptor)
+            self._connections[descriptor] = _Connection(
+                socket, {port}, authenticated=True
+            )
 
     def close(self) -> None:
         """Close the monitor."""
@@ -165,25 +171,34 @@ class Inflow:
             accepted = monitors.next_accepted(monitor)
             if accepted is None:
                 self._traffic.refused_keys += 1
-            elif self._descriptors.are_scarce(HARD_RESERVE_DIVISOR):
-                _shut_down(accepted, self.ports)
             else:
-                self._connections[accepted] = _Connection(self.ports, not self._guarded)
-                self._busy = True
+                with suppress(OSError):
+                    self._accept(_BorrowedSocket(fileno=accepted))
+
+    def _accept(self, socket: _BorrowedSocket) -> None:
+        connection = _Connection(socket, self.ports, not self._guarded)
+        if self._descriptors.are_scarce(HARD_RESERVE_DIVISOR):
+            _shut_down(connection)
+        else:
+            self._connections[socket.fileno()] = connection
+            self._busy = True
 
     def _measure(self, descriptor: int, connection: _Connection) -> None:
         """Update a connection's counts, and close it if it is over its limit."""
-        flow = _read_byte_counts(descriptor, None)
-        if flow and flow.received > connection.since + _find_allowance(connection):
-            # It may have been reused. Only ask now, because that releases the GIL.
-            flow = _read_byte_counts(descriptor, connection.ports)
-        if flow is None:
+        try:
+            info = connection.socket.getsockopt(
+                _socket.IPPROTO_TCP, _INFO, _COUNTS.size
+            )
+            sent, received = _COUNTS.unpack(info)
+            if received > connection.since + _find_allowance(connection):
+                _check_ports(connection)  # Only now, because that releases the GIL.
+        except (OSError, struct.error):
             del self._connections[descriptor]
             return
-        connection.authenticated |= flow.sent > GREETING_BYTES
+        connection.authenticated |= sent > GREETING_BYTES
         # Wait for a second check, so a stalled thread can read complete messages.
         if connection.messages != connection.known:
-            connection.known, connection.since = connection.messages, flow.received
+            connection.known, connection.since = connection.messages, received
             connection.partial = 0
         else:
             connection.partial = connection.seen - connection.since
@@ -192,9 +207,9 @@ class Inflow:
                 self._close_flooding(descriptor)
         self._busy |= (
             not connection.authenticated
-            or flow.received > connection.seen + MAX_HANDSHAKE_BYTES
+            or received > connection.seen + MAX_HANDSHAKE_BYTES
         )
-        connection.seen = flow.received
+        connection.seen = received
 
     def _enforce_total_limit(self) -> None:
         """Close the connections with the largest partial messages until all fit."""
@@ -210,7 +225,7 @@ class Inflow:
         self._traffic.endless += 1
         connection = self._connections[descriptor]
         connection.partial = 0
-        _shut_down(descriptor, connection.ports)
+        _shut_down(connection)
 
 
 def _find_allowance(connection: _Connection) -> int:
@@ -218,44 +233,16 @@ def _find_allowance(connection: _Connection) -> int:
     return OVERHEAD_BYTES // 16 if connection.authenticated else MAX_HANDSHAKE_BYTES
 
 
-def _read_byte_counts(
-    descriptor: int, ports: Collection[int] | None
-) -> _ByteCounts | None:
-    """Return a connection's byte counts; None if it is closed or they are unknown."""
-    with (
-        suppress(OSError, struct.error),
-        _borrow_socket(descriptor, ports) as connection,
+def _shut_down(connection: _Connection) -> None:
+    with suppress(OSError):
+        _check_ports(connection)
+        connection.socket.shutdown(_socket.SHUT_RDWR)
+
+
+def _check_ports(connection: _Connection) -> None:
+    """Raise OSError if the descriptor has been closed, or reused for another file."""
+    socket, ports = _BorrowedSocket(fileno=connection.socket.fileno()), connection.ports
+    if socket.family not in {_socket.AF_INET, _socket.AF_INET6} or not (
+        socket.getsockname()[1] in ports or socket.getpeername()[1] in ports
     ):
-        info = connection.getsockopt(_socket.IPPROTO_TCP, _INFO, _COUNTS.size)
-        return _ByteCounts(*_COUNTS.unpack(info))
-    return None
-
-
-def _shut_down(descriptor: int, ports: Collection[int]) -> None:
-    """Shut down a connection, if one of its ends has one of *ports*."""
-    with suppress(OSError), _borrow_socket(descriptor, ports) as connection:
-        connection.shutdown(_socket.SHUT_RDWR)
-
-
-@contextmanager
-def _borrow_socket(
-    descriptor: int, ports: Collection[int] | None
-) -> Iterator[_socket.socket]:
-    """Wrap a descriptor without owning it. With *ports*, an end must have one.
-
-    Raises:
-        OSError: it has been closed, or reused for another file.
-    """
-    # Not `socket.socket`, which is a greenlet's if gevent has patched it.
-    connection = _socket.socket(fileno=descriptor)
-    try:
-        inet = connection.family in {_socket.AF_INET, _socket.AF_INET6}
-        if not inet or not (
-            ports is None
-            or connection.getsockname()[1] in ports
-            or connection.getpeername()[1] in ports
-        ):
-            raise OSError(errno.EBADF, "the descriptor is no longer a peer connection")
-        yield connection
-    finally:
-        connection.detach()
+        raise OSError(errno.EBADF, "the descriptor is no longer a peer connection")

@@ -1,8 +1,8 @@
 """The ports of a node: the host's two fixed ports, or a pair from the worker range.
 
 The workers of a host share their settings, so only one can bind the fixed ports. The
-others keep trying. The one that succeeds listens there in addition to its own pair and
-keeps its address, so a takeover changes nothing in membership.
+others try again when a sibling ends. The one that succeeds listens there in addition to
+its own pair and keeps its address, so a takeover changes nothing in membership.
 
 `SO_REUSEPORT` is not used: it would hand connections to a paused worker.
 """
@@ -14,13 +14,12 @@ from typing import Final, final
 
 import zmq
 
-from meshcache.clock import NEVER
+from meshcache.clock import NEVER, monotonic
 from meshcache.config import Address, Config
 from meshcache.config.address import parse
 from meshcache.errors import ConfigError
 from meshcache.logs import Logger
 from meshcache.transport.binding import (
-    bind,
     choose_wildcard,
     find_default_address,
     listen,
@@ -38,7 +37,8 @@ RANGE_SIZE: Final = 512
 """Ports in the worker range. A worker takes two."""
 
 TAKEOVER_INTERVAL: Final = 0.25
-"""Seconds between attempts to bind a fixed port that is in use."""
+MAX_TAKEOVER_INTERVAL: Final = 10.0
+"""Seconds between attempts to bind a fixed port: after a sibling ends, and later."""
 
 FOREIGN_HOLDER_DELAY: Final = 5.0
 """Seconds without a sibling before a fixed port that is in use causes a warning."""
@@ -56,6 +56,18 @@ def worker_ports(fixed_port: int) -> range:
     if first + RANGE_SIZE > _PORT_COUNT:
         first = fixed_port - RANGE_OFFSET
     return range(first, first + RANGE_SIZE, 2)
+
+
+def bind(listener: zmq.Socket[bytes], host: str, port: int) -> bool:
+    """Bind to an IP address or name; return False if that fails. Port 0 is any."""
+    try:
+        # ZeroMQ takes a name here for a network interface, so it is looked up first.
+        found = resolve_address(host, port)[4][0]
+        bracketed = f"[{found}]" if ":" in str(found) else found
+        listener.bind(f"tcp://{bracketed}:{port or '*'}")
+    except (zmq.ZMQError, OSError):
+        return False
+    return True
 
 
 @final
@@ -113,6 +125,7 @@ class Ports:
         loopback = "::1" if ":" in self._host else "127.0.0.1"
         self.local_host: Final = loopback if wanted.wildcard else self._host
         self.takeover_at = NEVER if config.observer else 0.0
+        self._expected_at = monotonic()
 
     @property
     def holds_control_port(self) -> bool:
@@ -145,7 +158,14 @@ class Ports:
         with suppress(OSError):  # Out of descriptors, for example. It is tried again.
             if holds_control and (port := self.missing_port) and self._bind_data(port):
                 self._held_data_port = port
-        self.takeover_at = now + TAKEOVER_INTERVAL if self.missing_port else NEVER
+        delay = min((now - self._expected_at) / 2, MAX_TAKEOVER_INTERVAL)
+        due = now + max(TAKEOVER_INTERVAL, delay)
+        self.takeover_at = due if self.missing_port else NEVER
+
+    def expect_release(self, now: float) -> None:
+        """Try the fixed ports again, because their holder may have ended."""
+        if self.takeover_at != NEVER:
+            self.takeover_at = self._expected_at = now
 
     def check_holder(self, now: float, *, has_siblings: bool) -> None:
         """Warn once if a fixed port stays in use although no sibling is running."""

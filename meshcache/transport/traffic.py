@@ -18,7 +18,7 @@ class Arrival(NamedTuple):
 
 
 @final
-@dataclass(slots=True)
+@dataclass(slots=True, repr=False, eq=False)
 class Traffic(Counters):
     """The transport's counters."""
 
@@ -46,7 +46,7 @@ class Traffic(Counters):
     discovery_failures: int = counter("failed look-ups of seeds or the directory")
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, repr=False, eq=False)
 class InvalidFrames(Counters):
     """Frames that were dropped, by reason."""
 

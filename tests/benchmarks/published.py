@@ -30,6 +30,7 @@ COMMANDS = {
     "gateways": "bench_gateways.py",
     "store": "bench_store.py --only sizes --megabytes 64 640",
     "identity": "bench_identity.py",
+    "footprint": "bench_footprint.py",
     "memory": "bench_memory.py",
     "hit_ratio": "bench_hit_ratio.py {traces}",
     "three_hosts": "bench_hit_ratio.py {traces} --hosts 3 --only multi3 sprite web07",

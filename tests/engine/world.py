@@ -63,6 +63,8 @@ from meshcache.store.recovery.state import RecoveryState
 from meshcache.testing.network import _DIRECT_LINE, Arrival, Conditions, Way
 from meshcache.testing.simulator import Seat, Simulator
 from meshcache.testing.timetravel import _exchange
+from meshcache.transport.connections import Connections
+from meshcache.transport.keys import Keyring
 from meshcache.transport.streams import POLL_INTERVAL, PeerRequest
 from meshcache.wire.fields import NO_EXPIRY
 from meshcache.wire.messages import Cancel, Item, Verb, When
@@ -410,8 +412,9 @@ class World:
     def runtime(self, seat: Seat) -> Runtime:
         if seat not in self._runtimes:
             handle, driver = self.places[seat.host], _Driver(self, seat)
+            unused = Connections(Keyring(None), 0, lambda _: b"", lambda: False)
             self._runtimes[seat] = Runtime(
-                self.config, handle, seat.machine, lambda _: driver
+                self.config, handle, seat.machine, lambda _: driver, connections=unused
             )
             self._runtimes[seat].connections.resume = _resume
         return self._runtimes[seat]

@@ -168,7 +168,11 @@ def test_a_crashed_member_of_a_cluster_restarts_with_another_size(
         first.stop()
         other.cache("sessions").delete_many(range(100))
 
-        found = machine.read(**settings | {"max_bytes": "48MB"})
+        # Without backups, its keys are misses until it has them back.
+        with machine.node(**settings | {"max_bytes": "48MB"}) as second:
+            second.wait_ready(1, 30)
+            until(lambda: second.settled)
+            found = second.cache("sessions").get_many(SESSIONS)
 
     assert {key: SESSIONS[key] for key in range(100, 300)} == found
 

@@ -155,7 +155,7 @@ def writing(monkeypatch):
 
 def end(steps, answer):
     with pytest.raises(StopIteration) as done:
-        steps.send(answer)
+        advance(steps, answer)
     return list(done.value.value)
 
 
@@ -171,7 +171,7 @@ def test_a_remote_write_takes_one_round_trip(writing):
 
 def test_only_the_writes_that_were_not_executed_are_sent_again(writing):
     steps, _ = writing(Verb.INCR, *ITEMS)
-    (part,) = steps.send([[went(AWAY), went(HIT), went(BUSY)]]).parts
+    (part,) = advance(steps, [[went(AWAY), went(HIT), went(BUSY)]]).parts
 
     assert (WRITE_WAIT, [*map(encode_change, ITEMS[::2])]) == (
         part.kind,
@@ -194,7 +194,7 @@ def test_an_idempotent_write_is_retried_and_its_outcome_stays_unknown(writing):
     steps, upstream = writing(Verb.SET, ITEMS[0])
     upstream.gone = True
     with time_travel() as time:
-        step = steps.send([None])
+        step = advance(steps, [None])
         assert isinstance(step, SelectUpstreams)
         time.advance(5)
         results = end(steps, Unresponsive(dict.fromkeys(step.hosts, "sibling:2")))

@@ -99,7 +99,9 @@ def describe_class(path, cls) -> Surface:
     surface = {path: traits}
     for name in filter(PUBLIC_MEMBER.fullmatch, names):
         member = getattr(cls, name, None)
-        is_method = inspect.isfunction(member) or inspect.ismethod(member)
+        is_method = inspect.isfunction(inspect.unwrap(member)) or inspect.ismethod(
+            member
+        )
         surface[f"{path}.{name}"] = describe_callable(member) if is_method else []
     return surface
 

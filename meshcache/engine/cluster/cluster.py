@@ -23,7 +23,7 @@ from meshcache.engine.tasks import Gather
 from meshcache.membership.core import Changed, Effect, Reached
 from meshcache.membership.machine import Swim
 from meshcache.membership.settings import Settings
-from meshcache.model import Member, State, announces_replicas
+from meshcache.model import Member, State, announces_replicas, announces_serving
 from meshcache.placement.placement import Placement
 from meshcache.wire.messages import (
     Ack,
@@ -38,6 +38,16 @@ from meshcache.wire.outgoing import Route, Send
 MAX_TOLD: Final = 128
 MAX_TOLD_SIBLINGS: Final = 16
 """The peers that learn directly that this node retires, and the records sent."""
+
+KNOWN_TO_ALL_NS: Final = 5 * 10**9
+"""The age from which every member has heard of a node."""
+
+
+def is_dispensable(me: Member, staying: list[Member], wall_ns: int) -> bool:
+    """Return whether no node would drop a host because *me* leaves it."""
+    old = (each for each in staying if each.epoch + KNOWN_TO_ALL_NS <= wall_ns)
+    has_owned = me.weight or me.incarnation
+    return not has_owned or any(m.weight and m.state is State.ALIVE for m in old)
 
 
 @final
@@ -106,7 +116,8 @@ class Cluster:
             *parts, joining=self.joining, probation=self.probation
         )
         self._tables = TableComparison(context, peers, self.router, self.calls)
-        self.router.hosts_met.connect(self.upstreams.connect_early)
+        if founder or announces_serving(context.me.node_id):  # A job needs few hosts.
+            self.router.hosts_met.connect(self.upstreams.connect_early)
         self.router.recomputed.connect(self.hosts.reconcile)
         self._register(dispatch)
         context.repeat(HEARTBEAT_INTERVAL, self._run_heartbeat)
@@ -138,8 +149,11 @@ class Cluster:
             self._tell_other_hosts(siblings)
 
     def _tell_other_hosts(self, siblings: list[Member]) -> None:
-        staying = sorted(siblings, key=lambda member: -member.weight)
-        gossip = Gossip(self.swim.me, tuple(staying[:MAX_TOLD_SIBLINGS]))
+        records = sorted(siblings, key=lambda member: -member.weight)
+        # Those that have just left have told only a few members.
+        left = (m for m in reversed(self.swim.members()) if m.state is State.LEFT)
+        records += (member for member in left if member.store == self.swim.me.store)
+        gossip = Gossip(self.swim.me, tuple(records[:MAX_TOLD_SIBLINGS]))
         others = [p.member for p in self.peers if p.member not in siblings]
         # Each costs a new link, and so descriptors, beside those of every host.
         hosts = self.peers.host_ids.keys() - {self._context.me.host_id}
@@ -163,9 +177,10 @@ class Cluster:
         siblings = [peer.member for peer in self.peers.list_on_host(me.host_id)]
         if not any(sibling.weight for sibling in siblings):
             self._store.stamps.reset_all()  # Writers do not wait for a host that left.
-        elif me.weight:
+        is_minor = is_dispensable(me, siblings, self._context.wall_ns)
+        if me.weight and siblings and not is_minor:
             self._tell_other_hosts(siblings)
-        self.apply(self.swim.leave(self._context.now))
+        self.apply(self.swim.leave(self._context.now, is_minor=is_minor))
 
     def lose_connection(self, address: str) -> None:
         """Handle a refused or broken connection: avoid its peer, and probe it."""

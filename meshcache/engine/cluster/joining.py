@@ -18,6 +18,7 @@ from typing import Final, final
 
 from meshcache.clock import NEVER
 from meshcache.config.address import parse
+from meshcache.config.timers import FOUNDING_TIMEOUT
 from meshcache.engine.cluster.peers import Peers
 from meshcache.engine.cluster.router import Router
 from meshcache.engine.context import Context
@@ -28,9 +29,6 @@ from meshcache.model import Member, announces_serving
 from meshcache.placement.forecast import have_room
 from meshcache.store.headroom import estimate_max_share
 from meshcache.store.store import Store
-
-FOUNDING_TIMEOUT: Final = 15.0
-"""Seconds of silence before starting a cluster. A resolver gives up after 10."""
 
 FOUNDER_HEAD_START: Final = 1.0
 """Seconds during which only the process that created the store may join its cluster."""

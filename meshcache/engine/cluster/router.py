@@ -64,7 +64,7 @@ class Router:
         self._peers = peers
         self._placement = placement
         self._swim = swim
-        self._stale = False
+        self._stale, self._is_new = False, self._ownership.opened
         self.table = placement.update([context.me])
         owners = self.table.host_ids
         self.routes = Routes(owners, owners, set(), context.me.host_id)
@@ -194,9 +194,22 @@ class Router:
             self.routes = Routes(
                 table.host_ids, before, reachable, self._context.me.host_id, routes.lost
             )
-            # Their old owners no longer send invalidations.
-            self.invalidate_near(self.routes.changed)
+            if not self._catch_up(table) or routes.reachable - reachable:
+                # Their old owners no longer send invalidations.
+                self.invalidate_near(self.routes.changed)
             self.hosts_met.emit(reachable - routes.reachable)
+
+    def _catch_up(self, table: Table) -> bool:
+        """Return whether a new process is only learning of the hosts in its store.
+
+        No partition has moved then, so its siblings keep their copies.
+        """
+        if not self._is_new:
+            return False
+        stores = {member.store for member in table.members}
+        listed = self._ownership.hosts().keys()
+        self._is_new = stores < listed
+        return stores <= listed
 
     def _find_usable_hosts(self) -> set[bytes]:
         """Return the other hosts that answer."""

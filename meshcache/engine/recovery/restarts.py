@@ -17,8 +17,8 @@ from enum import Enum
 from math import ceil
 from typing import Final, final
 
+from meshcache.config.timers import FOUNDING_TIMEOUT
 from meshcache.engine.cluster.cluster import Cluster
-from meshcache.engine.cluster.joining import FOUNDING_TIMEOUT
 from meshcache.engine.context import Context
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.recovery.pauses import (

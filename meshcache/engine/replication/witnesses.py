@@ -37,6 +37,8 @@ from meshcache.wire.replication import Acknowledged, AskWitness
 RENEWAL_INTERVAL: Final = CONFIRMATION_SECONDS / 3
 
 MAX_ASKED: Final = 4
+HEAD_START: Final = 0.03
+"""Seconds for which only the first witness is asked, unless it refuses sooner."""
 
 
 @final
@@ -141,7 +143,6 @@ class Witnesses:
         self._time_isolation()
         is_needed = self._ownership.needs_witness and not self.serves_alone
         asked = self._choose_witnesses() if is_needed else []
-        left = len(asked)
 
         def finish(*, is_confirmed: bool) -> None:
             if is_confirmed and table.unconfirmed_loss in {0, loss}:
@@ -153,18 +154,37 @@ class Witnesses:
             for each in waiting:
                 each()
 
+        if asked:
+            self._ask_in_turn(asked, digest_stores(hosts) if loss else 0, finish)
+        else:
+            finish(is_confirmed=not is_needed)
+
+    def _ask_in_turn(
+        self, peers: list[Peer], digest: int, finish: Callable[..., None]
+    ) -> None:
+        """Ask one witness, and the others if it is late or refuses."""
+        context, waiting = self._context, self._waiting
+        left, unasked = len(peers), iter(peers)
+        request = partial(AskWitness, store=context.me.store, hosts=digest)
+
+        def is_open() -> bool:
+            return self._waiting is waiting
+
         def on_answer(answer: Answer | Loss) -> None:
             nonlocal left
             left, is_confirmed = left - 1, isinstance(answer, Acknowledged)
-            if self._waiting is waiting and (is_confirmed or not left):
+            if is_open() and (is_confirmed or not left):
                 finish(is_confirmed=is_confirmed)
+            ask(MAX_ASKED)
 
-        if not asked:
-            finish(is_confirmed=not is_needed)
-        digest = digest_stores(hosts) if loss else 0
-        request = partial(AskWitness, store=context.me.store, hosts=digest)
-        for peer in asked:
-            self._cluster.calls.request(peer, request, on_answer, may_be_slow=True)
+        def ask(count: int) -> None:
+            for peer in islice(unasked, count if is_open() else 0):
+                self._cluster.calls.request(peer, request, on_answer, may_be_slow=True)
+
+        context.timers.at(
+            context.now + HEAD_START, lambda _now: ask(MAX_ASKED), is_open
+        )
+        ask(1)
 
     def _choose_witnesses(self) -> list[Peer]:
         """Return a few nodes of other hosts, and of as many hosts as possible."""

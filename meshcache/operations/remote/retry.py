@@ -22,19 +22,26 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Container, Iterable, Mapping, Sequence
-from typing import ClassVar, Final, Generic, NamedTuple, TypeAlias, TypeVar, cast
+from typing import (
+    TYPE_CHECKING,
+    ClassVar,
+    Final,
+    Generic,
+    NamedTuple,
+    TypeAlias,
+    TypeVar,
+    cast,
+)
 
 from meshcache.clock import NEVER, monotonic
 from meshcache.config import Config
 from meshcache.engine.cluster.peers import PATIENCE_SHARE
-from meshcache.engine.cluster.upstreams import Upstream
 from meshcache.engine.ops import (
     FetchArriving,
     Fetched,
     SelectUpstreams,
     Unresponsive,
 )
-from meshcache.engine.requests.waiting import may_arrive
 from meshcache.hashing import PARTITION_SHIFT
 from meshcache.model import State
 from meshcache.operations.lookups import Keys, KeysByHost, group_keys
@@ -42,6 +49,7 @@ from meshcache.operations.outages import OutageWait, Turns
 from meshcache.operations.steps import Replies, Steps
 from meshcache.runtime.client import Call
 from meshcache.runtime.runtime import Runtime
+from meshcache.store.changes import may_arrive
 from meshcache.transport.streams import PeerRequest
 from meshcache.wire.requests import (
     AWAY,
@@ -51,6 +59,9 @@ from meshcache.wire.requests import (
     WAITING_FORM,
     Item,
 )
+
+if TYPE_CHECKING:
+    from meshcache.engine.cluster.upstreams import Upstream
 
 Result = TypeVar("Result")
 

@@ -45,7 +45,7 @@ Job: TypeAlias = Callable[[], object]
 Task: TypeAlias = Callable[[], Coroutine[Any, Any, object]]
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, repr=False, eq=False)
 class RefreshCounters(Counters):
     """Background refreshes, including audits."""
 

@@ -45,7 +45,7 @@ _HOST_CAUSES: Final = frozenset({"owner", "reader", "backup"})
 _log = Logger("meshcache.slow")
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, repr=False, eq=False)
 class SlowCounters(Counters):
     """Calls that waited for 0.1 s or more, by what they waited for longest."""
 

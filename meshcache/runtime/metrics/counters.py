@@ -11,7 +11,7 @@ from meshcache.clock import monotonic
 from meshcache.counters import Counters, counter
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, repr=False, eq=False)
 class Tiers(Counters):
     """Reads, by the tier that answered."""
 
@@ -26,7 +26,7 @@ class Tiers(Counters):
     miss: int = counter("misses without a loader")
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, repr=False, eq=False)
 class Outcomes(Counters):
     """Loads, and unusual outcomes of reads and writes."""
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shutil
 from contextlib import suppress
-from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +19,9 @@ from meshcache.transport.keys import ClusterKey
 def describe_environment(config: Config, store: Path | None) -> dict[str, Any]:
     """Return the facts for a node's report. *store* is None for a private store."""
     release, capacity = "unknown", None
-    with suppress(PackageNotFoundError):
+    with suppress(ImportError, OSError), delay_forks():
+        from importlib.metadata import version  # noqa: PLC0415 - it is slow to import
+
         release = version("meshcache")
     if store is not None:
         with suppress(OSError):

@@ -27,7 +27,7 @@ COLUMNS: Final = (
 """The raw counts in a row of the host's file. Releases share it, and it is full."""
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, repr=False, eq=False)
 class CacheFigures(Counters):
     """The figures of one cache or memoized function."""
 

@@ -1,0 +1,46 @@
+"""A process that joins or leaves a running host disturbs nobody."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.engine.calls import KEYS, OLD, bind, call, count_messages
+
+pytestmark = pytest.mark.slow
+
+
+def test_a_recycled_worker_causes_a_few_messages_for_each_of_24_engines(world):
+    mesh = world(replicas=1)
+    mesh.start(24, hosts=3)
+    mesh.simulator.advance(8.0)
+    began = count_messages(mesh)
+    mesh.simulator.advance(6.0)
+    before = count_messages(mesh)
+    mesh.find_each_other = lambda: None  # Only the new worker looks for the others.
+
+    mesh.simulator.leave(21)
+    mesh.simulator.advance(1.0)
+    new, seats = mesh.add_worker("host-0"), mesh.simulator.running()
+    siblings = [seat.address for seat in seats if seat.host == new.host]
+    seeds = [*(seat.address for seat in seats[:3]), *siblings]
+    mesh._apply(new, new.machine.update_seeds(seeds, mesh._now(new), siblings))
+    mesh.simulator.advance(5.0)
+
+    assert mesh.settled()
+    caused = count_messages(mesh) - before - (before - began)
+    assert caused.total() <= 6 * 24
+
+
+def test_a_new_process_leaves_the_copies_of_its_host_alone(world):
+    mesh = world()
+    mesh.start(3, hosts=3)
+    mesh.simulator.advance(10.0)
+    call(mesh, "host-1", "aset_many", OLD)
+    for _ in range(3):
+        assert OLD == call(mesh, "host-0", "aget_many", KEYS)
+
+    new = mesh.add_worker("host-0")
+    mesh.simulator.advance(0.5)
+    mesh.simulator.partition([0, new.index], [1, 2])
+
+    assert OLD == mesh.do(new.index, bind(mesh, "aget_many", KEYS))
