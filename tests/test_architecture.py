@@ -61,6 +61,7 @@ def test_the_import_contracts_hold():
     assert 0 == result.returncode, result.stdout + result.stderr
 
 
+@pytest.mark.slow
 def test_no_function_exceeds_the_length_limit():
     long = [
         f"{path.relative_to(PACKAGE)}:{function.name}"
@@ -72,6 +73,7 @@ def test_no_function_exceeds_the_length_limit():
     assert [] == long
 
 
+@pytest.mark.slow
 def test_every_module_has_a_docstring():
     silent = [
         str(path.relative_to(PACKAGE))

@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 PRELUDE = """
 import os, sys
 os.environ.update(MESHCACHE_RUNTIME_DIR=sys.argv[1], MESHCACHE_LINGER="0")
@@ -60,7 +62,6 @@ print(has_engine())
     assert ["True"] == run(code)
 
 
-@pytest.mark.slow
 def test_a_running_node_imports_no_further_module_of_the_package(run):
     code = """
 import asyncio, tempfile, meshcache

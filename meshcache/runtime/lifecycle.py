@@ -553,9 +553,10 @@ class Lifecycle:
     def count_anew(self, regions: Iterable[Attached]) -> None:
         """Leave out of `stats` the counts that these caches had on earlier nodes."""
         with self._lock:
-            for region in regions:
-                self._totals.track(region.name, region.counters)
-                self._totals.exclude_past(region.counters)
+            # The regions of one function can share their counters.
+            for counters, name in {r.counters: r.name for r in regions}.items():
+                self._totals.track(name, counters)
+                self._totals.exclude_past(counters)
 
     def catch_up(self) -> None:
         """Run the timers that are due after a test has moved the clock."""

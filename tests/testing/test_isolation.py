@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from dataclasses import dataclass
 
 import pytest
 
@@ -303,3 +304,21 @@ def test_engine_calls_return_closed_after_the_block():
         assert isinstance(runtime.call(GetTables()), TableDigests)
 
     assert isinstance(runtime.call(GetTables()), Closed)
+
+
+@dataclass(frozen=True)
+class Query:
+    text: str
+
+
+def test_a_function_called_with_objects_is_counted_from_zero_in_the_next_test():
+    for _ in range(2):
+        with isolated() as node:
+            assert 0 == node.stats()["loads"]
+            count_letters(["tea"]), count_letters([Query("tea")])
+            assert 2 == node.stats()["loads"]
+
+
+@users.memoize_many
+def count_letters(queries):
+    return {query: len(str(query)) for query in queries}
