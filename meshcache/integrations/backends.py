@@ -19,6 +19,7 @@ from meshcache.errors import (
     SerializationError,
     ValueTooLarge,
 )
+from meshcache.integrations.stage_marks import check_stage
 from meshcache.logs import Logger
 
 __all__ = [
@@ -45,7 +46,9 @@ _FRAMEWORK_DEFAULTS: Final[Mapping[str, Any]] = {
 
 def create_cache(name: str, options: Mapping[str, Any]) -> Cache:
     """Return a cache with the frameworks' defaults, overridden by *options*."""
-    return Cache(name, **{**_FRAMEWORK_DEFAULTS, **options})
+    cache = Cache(name, **{**_FRAMEWORK_DEFAULTS, **options})
+    cache.region.check = check_stage
+    return cache
 
 
 @final

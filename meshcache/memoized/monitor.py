@@ -1,8 +1,8 @@
-"""The background work for the memoized functions of one running node."""
+"""The background work for the caches and memoized functions of one running node."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from functools import partial
 from typing import Final, final
 
@@ -11,6 +11,7 @@ from meshcache.logs import Logger
 from meshcache.memoized.aliases import Aliases, list_aliases
 from meshcache.memoized.identity.splits import SplitMonitor
 from meshcache.model import Member
+from meshcache.operations.region import Region
 from meshcache.operations.steps import run
 from meshcache.runtime.attached import Attached
 from meshcache.runtime.lifecycle import Lifecycle as Node
@@ -42,7 +43,7 @@ class FunctionMonitor:
         """Return the names that differ from a live worker's, by function."""
         return self._splits.describe()
 
-    def poll(self, regions: Iterable[Attached]) -> None:
+    def poll(self, regions: Sequence[Attached]) -> None:
         """Start the checks that are due, without waiting for them."""
         self._splits.poll(regions)
         if self._is_busy:
@@ -58,16 +59,22 @@ class FunctionMonitor:
             self._interval = min(4 * self._interval, MAX_CHECK_INTERVAL)
         else:
             due = [each for each in due if each.is_in_doubt]
-        if due:
+        new = [r for r in regions if isinstance(r, Region) and r.check]
+        new = new if new and self._runtime.settled else []
+        if due or new:
             self._is_busy = True
-            start_thread("aliases", partial(self._check_all, due))
+            start_thread("aliases", partial(self._check_all, due, new))
 
-    def _check_all(self, functions: list[Aliases]) -> None:
+    def _check_all(self, functions: list[Aliases], new: list[Region]) -> None:
         runtime = self._runtime
         try:
             for aliases in functions:
                 if not runtime.closed:
                     run(runtime, aliases.synchronize(runtime))
+            for region in new:
+                check, region.check = region.check, None
+                if check and not runtime.closed:
+                    check(region, runtime)
         except Exception:  # noqa: BLE001 - the node may be stopping
             _log.debug("cannot check how functions are called", exc_info=True)
         finally:

@@ -89,6 +89,7 @@ class Region:
     Attributes:
         identity: set for the region of a memoized function.
         rebuild: creates an equal region in another process.
+        check: runs once in the background, when its node has joined.
     """
 
     # native/near.h reads these two by their offsets.
@@ -128,6 +129,7 @@ class Region:
         self.counters = ReadCounters()
         self.identity: Prepared | None = None
         self.rebuild: Callable[[], Region] | None = None
+        self.check: Callable[[Region, Runtime], None] | None = None
         self.runtime: Runtime | None = None
         # The runtime's near entries, which a memoized call checks first.
         self.entries: dict[Hashable, NearEntry] = {}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable
+from collections.abc import Hashable, Sequence
 from typing import TYPE_CHECKING, Protocol
 
 from meshcache.runtime.metrics.counters import ReadCounters
@@ -34,7 +34,7 @@ class Attached(Protocol):
 class Monitor(Protocol):
     """Compares the memoized functions of a running node with other workers'."""
 
-    def poll(self, regions: Iterable[Attached]) -> None:
+    def poll(self, regions: Sequence[Attached]) -> None:
         """Start the comparisons that are due, without blocking."""
 
     def describe(self) -> dict[str, list[str]]:

@@ -21,7 +21,7 @@ from typing import Final, final
 from weakref import WeakKeyDictionary
 
 from meshcache.cache import Cache
-from meshcache.clock import monotonic
+from meshcache.clock import NEVER, monotonic
 from meshcache.errors import NodeClosed
 from meshcache.exporters.series import MIGRATIONS
 from meshcache.forks import watch_forks
@@ -35,6 +35,7 @@ from meshcache.integrations.migration.stages import (
     advance_state,
     find_mistake,
 )
+from meshcache.integrations.stage_marks import MARK_SECONDS, mark_stage, migrating
 from meshcache.logs import Logger
 from meshcache.runtime.runtime import Runtime
 from meshcache.transport.threads import CooperativeLock
@@ -55,6 +56,8 @@ class Monitor:
 
     def __init__(self, name: str, stage: Stage, ledger: Ledger, mesh: MeshSide) -> None:
         self.name, self.stage, self.ledger = name, stage, ledger
+        migrating.add(name)
+        self._mesh = mesh
         self._marks = mesh.open_sibling("migration", codec="msgpack")
         self._unanswered: WeakKeyDictionary[Cache, int] = WeakKeyDictionary()
         self.after_fork_in_child()
@@ -147,9 +150,13 @@ class Monitor:
         self._jobs.append((job, keys))
 
     def _run_jobs(self, stopping: threading.Event) -> None:
+        mark_at = NEVER if self.stage is Stage.MESH_FIRST else 0.0
         while not stopping.wait(JOB_INTERVAL):
             if self._runtime is None:
                 self._attempt(self._attach)
+            elif monotonic() >= mark_at:
+                mark_at = monotonic() + MARK_SECONDS / 2
+                self._attempt(self._mark_stage)
             while self._jobs and not stopping.is_set():
                 job, keys = self._jobs.popleft()
                 if self._attempt(job) is False:
@@ -160,6 +167,9 @@ class Monitor:
     def _attach(self) -> None:
         """Start the node, so that the reports can name its host."""
         self._runtime = self._marks.attach()
+
+    def _mark_stage(self) -> None:
+        mark_stage(self._mesh.cache.region, self._marks.attach(), self.stage)
 
     def _attempt(self, job: Callable[[], bool | None]) -> bool | None:
         try:
