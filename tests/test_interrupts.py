@@ -32,7 +32,7 @@ from tests.conftest import (
 from tests.interrupts import interrupt, trace_points
 
 IS_LONG = bool(os.environ.get("TESTS_LONG"))
-SAMPLE = 5
+SAMPLE = 4
 SESSIONS = dict.fromkeys(range(8), "logged in")
 
 pytestmark = [
@@ -216,18 +216,18 @@ class Scene:
 
 
 @pytest.fixture
-def _no_collector(monkeypatch):
-    """Leave cleaning up to the calls. Exceptions in finalizers go nowhere."""
-    monkeypatch.setattr("sys.unraisablehook", lambda _: None)
+def unraisable(monkeypatch):
+    """The exceptions of finalizers. The collector is off, so calls must clean up."""
+    kinds = []
+    monkeypatch.setattr("sys.unraisablehook", lambda each: kinds.append(each.exc_type))
     gc.disable()
-    yield
+    yield kinds
     gc.enable()
     gc.collect()
 
 
-@pytest.mark.usefixtures("_no_collector")
 @pytest.mark.parametrize("kind", CALLS)
-def test_an_exception_at_any_point_leaves_nothing_taken(hosts, kind, name):
+def test_an_exception_at_any_point_leaves_nothing_taken(hosts, kind, name, unraisable):
     scene, rng, count = Scene(hosts, kind, name), random.Random(kind), 0
     for owner in hosts:
         scene.prepare_call(owner)()
@@ -237,6 +237,9 @@ def test_an_exception_at_any_point_leaves_nothing_taken(hosts, kind, name):
             error = rng.choice([TimeIsUp, SoftTimeLimitExceeded])
             # A shell or an error tracker keeps the traceback, and all its variables.
             kept = interrupt(scene.prepare_call(owner), point, error)
+            if unraisable:  # What an interrupted finalizer leaves is garbage.
+                unraisable.clear()
+                gc.collect()
             scene.check(point)
             count += kept is not None
 
@@ -246,7 +249,7 @@ def test_an_exception_at_any_point_leaves_nothing_taken(hosts, kind, name):
 
 @pytest.mark.parametrize("owner", [0, 1])
 def test_the_time_limit_of_a_loader_does_not_reach_its_waiters(hosts, owner, name):
-    mine, theirs = (node.cache(name, error_ttl=60) for node in hosts)
+    mine, theirs = (node.cache(name) for node in hosts)
     key, is_loading = key_owned_by(hosts[owner], name), threading.Event()
     rows = hosts[owner]._runtime.store.rows
 

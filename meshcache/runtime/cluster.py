@@ -288,12 +288,12 @@ class ClusterRunner(Runner):
             self._driver.post(lambda engine, _now: engine.set_wall_offset(offset_ns))
         self._transport.update_server()
         self.on_housekeeping()
+        runtime.connections.sweep(runtime.upstreams.list_addresses())
         members, is_waiting = runtime.members(), self._unreached_at != NEVER
         is_blind = not self._config.directory  # No change makes a round thorough.
         is_due = is_thorough or is_blind or is_waiting or self._silent_since
         if is_due or members is not self._checked:
             self._checked = members
-            runtime.connections.sweep(runtime.upstreams.list_addresses())
             self._transport.check_port_holder(has_siblings=bool(runtime.siblings))
             if runtime.store.shared.host == runtime.me.store:
                 self._check_store(is_thorough=is_thorough)
