@@ -61,6 +61,12 @@ LOADING_TIMEOUT: Final = 15.0
 
 WORKER_POLL_INTERVAL: Final = 0.1
 
+OVERLAP_EXCESS: Final = 1.5
+"""How many times its share a host can hold while a join and a shutdown overlap."""
+
+EARLIER_MOVE_TIMEOUT: Final = 3.0
+"""Further seconds that a shutdown waits for a join, if an overlap would not fit."""
+
 SIBLING_TIMEOUT: Final = 3.0
 """Seconds that a lone host's readiness waits for a process that is out of reach."""
 
@@ -412,19 +418,28 @@ class ClusterRunner(Runner):
     def await_new_host(self, timeout: float) -> None:
         """Let a host's last process wait until other hosts have room for its entries.
 
-        A health check can pass a moment before the new host's node has joined.
+        A health check can pass a moment before the new host's node has joined. And if
+        the others are nearly full, they must pass its share on before they take more.
         """
         runtime, me = self.runtime, self.runtime.me
         is_last = self._config.seeds and me.weight and self._retire()
         if not is_last or self._relieved or not count_owned_entries(runtime.store):
             return
-        fits = estimate_max_share(runtime.store, monotonic()) / me.weight
+        share = estimate_max_share(runtime.store, monotonic())
 
-        def is_replaced() -> bool:
+        def fits_others(excess: float = 1.0) -> bool:
             others = [m for m in runtime.table.members if m.host_id != me.host_id]
-            return have_room(others, fits, self._config.replicas)
+            return have_room(others, share / me.weight / excess, self._config.replicas)
 
-        runtime.changes.wait_for(is_replaced, timeout)
+        end = monotonic() + timeout + EARLIER_MOVE_TIMEOUT
+        runtime.changes.wait_for(fits_others, timeout)
+        is_tight = share < 1 and not fits_others(OVERLAP_EXCESS)
+        while is_tight and fits_others() and monotonic() < end:
+            if runtime.complete or State.SUSPECT in {
+                m.state for m in runtime.members()
+            }:
+                return
+            runtime.changes.wait(WORKER_POLL_INTERVAL)
 
     @property
     def has_successor(self) -> bool:
