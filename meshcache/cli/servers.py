@@ -72,10 +72,11 @@ def _print_changes(running: Node, stop: Event) -> None:
     click.echo(
         f"node {describe_member(me)}, cluster {running.config.cluster!r}; Ctrl-C quits"
     )
-    known = {me.node_id: me.state}
+    known = {me.node_id: me.state} if me.weight else {}
     was = ""
     while not stop.is_set():
-        nodes = [member for member in running.members() if member.weight]
+        # A member gives up its weight when it leaves.
+        nodes = [m for m in running.members() if m.weight or m.node_id in known]
         for member in nodes:
             if known.get(member.node_id) is not member.state:
                 click.echo(
