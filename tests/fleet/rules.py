@@ -464,11 +464,15 @@ def check_stuck_workers(history: History) -> Violations:
 
 def check_progress(history: History) -> Violations:
     """Every call ends within its bound, apart from the pauses of its own worker."""
-    pauses = list_outages(history, "paused")
+    pauses, stuck = list_outages(history, "paused"), list_outages(history, "stuck")
     for call in history.calls:
         seconds = find_last_moment(history, call) - call.start
         is_pattern = call.kind in WRITES and WRITES[call.kind].scope == "pattern"
-        if seconds > (bound := PATTERN_SECONDS if is_pattern else CALL_SECONDS):
+        bound = PATTERN_SECONDS if is_pattern else CALL_SECONDS
+        # It is three calls. A stuck owner stays alive, so each can wait for its Python.
+        if call.kind == "nested" and any(overlaps(each, call) for each in stuck):
+            bound *= 3
+        if seconds > bound:
             own = (p for p in pauses if p.worker == call.worker and overlaps(p, call))
             if seconds - sum(pause.end - pause.start for pause in own) > bound:
                 yield "call outlasted its bound", describe(call)

@@ -61,6 +61,7 @@ def test_a_recycled_worker_causes_at_most_four_messages_for_each_member(workers)
     assert count_messages(simulator) - before - idle <= 4 * workers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_the_news_gets_past_stalled_members_and_nobody_is_declared_dead(seed):
     simulator = start(24, seed)
