@@ -12,6 +12,7 @@ import os
 import random
 import threading
 import time
+import traceback
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -20,8 +21,11 @@ import pytest
 
 import meshcache
 from meshcache import native
+from meshcache.clock import NEVER
 from meshcache.runtime.loading.chain import current_chain
 from meshcache.store.layout import ROW_WORDS, Row
+from meshcache.transport import pool as pools
+from meshcache.transport.keys import Keyring
 from tests.conftest import (
     PATIENCE,
     _standing_nodes,
@@ -37,7 +41,7 @@ SESSIONS = dict.fromkeys(range(8), "logged in")
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.timeout(900),
+    pytest.mark.timeout(900 if IS_LONG else 180),
     # The interpreter can raise between creating a coroutine and awaiting it.
     pytest.mark.filterwarnings("ignore:coroutine .* was never awaited"),
 ]
@@ -155,13 +159,23 @@ def list_taken(node):
             for address, peer in peers.items()
         ),
         "a shared connection": any(each._slots or each._watcher for each in shared),
-        "an attempt to connect": pool.dials,
+        "an attempt to connect": NEVER
+        in {d.starts_by for d in pool.dials.copy().values()},
         "a refresh": runtime.background._in_flight,
         "a detached write": runtime.detached._writes,
         "a batch of tags": runtime.tag_batches._newest,
         "a load's scope": current_chain(),
     }
     return [name for name, is_taken in taken.items() if is_taken]
+
+
+def repeat_call_soon(loop, report):
+    """Mend asyncio, which never wakes a task if the exception lands in `call_soon`."""
+    trace = getattr(report.get("exception"), "__traceback__", None)
+    for frame, _ in traceback.walk_tb(trace):
+        if frame.f_code.co_name == "call_soon":
+            lost = frame.f_locals
+            loop.call_soon(lost["callback"], *lost["args"], context=lost["context"])
 
 
 class Scene:
@@ -200,7 +214,9 @@ class Scene:
         target = self.function if self.kind in MEMOIZED else self.caches[0]
         if asyncio.iscoroutine(result := CALLS[self.kind](target, self.key)):
             # A loop only logs what a callback raises, so the call must still end.
-            asyncio.run(asyncio.wait_for(result, 3 * PATIENCE))
+            with asyncio.Runner() as runner:
+                runner.get_loop().set_exception_handler(repeat_call_soon)
+                runner.run(asyncio.wait_for(result, 3 * PATIENCE))
 
     def check(self, point):
         end = time.monotonic() + PATIENCE
@@ -265,3 +281,15 @@ def test_the_time_limit_of_a_loader_does_not_reach_its_waiters(hosts, owner, nam
 
         assert "loaded" == theirs.get_or_load(key, lambda: "loaded")
         assert isinstance(first.exception(), SoftTimeLimitExceeded)
+
+
+def test_an_attempt_to_connect_is_repeated_if_its_thread_never_runs(monkeypatch):
+    starts, pool = [], pools.Pool(Keyring(None), 0, lambda: False)
+    monkeypatch.setattr(pools, "start_detached", starts.append)
+    first = pool.grow("127.0.0.1:1")
+    assert first is pool.grow("127.0.0.1:1")
+
+    monkeypatch.setattr(pools, "monotonic", lambda: first.starts_by + 1)
+
+    assert first is not pool.grow("127.0.0.1:1")
+    assert 2 == len(starts)

@@ -29,6 +29,7 @@ TOTAL_BORROWED: Final = 64
 SHARED_IDLE_SECONDS: Final = 30.0
 """If that total limits the nodes, a shared connection is closed after this long."""
 
+START_TIMEOUT: Final = 5.0
 RECONNECT_DELAY: Final = 0.02
 """Seconds between a failed attempt to connect and the next."""
 
@@ -51,10 +52,13 @@ class Dial:
     Attributes:
         silence: seconds for which its handshake has waited for the node.
         error: why it has failed.
+        starts_by: when to give up on its thread. Python 3.11 can deliver a task's time
+            limit to a thread that the task is starting, which then never runs.
     """
 
     silence: float = 0.0
     error: OSError | None = None
+    starts_by: float = NEVER
 
 
 @dataclass(slots=True)
@@ -157,7 +161,9 @@ class Pool:
         Returns:
             the attempt that is in progress, which may be for another connection.
         """
-        node, new = self._get_node(address), Dial()
+        node, new = self._get_node(address), Dial(starts_by=monotonic() + START_TIMEOUT)
+        if monotonic() > self.dials.get(address, new).starts_by:
+            self.dials.pop(address, None)
         try:
             if (dial := self.dials.setdefault(address, new)) is not new:
                 return dial
@@ -184,6 +190,7 @@ class Pool:
             return self.closed
 
         try:
+            dial.starts_by = NEVER
             if self._lacks_descriptors():
                 self.sweep((address,))
             limits = self._max_frame, POLL_INTERVAL
