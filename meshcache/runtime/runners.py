@@ -1,6 +1,6 @@
 """Choose the runner that this platform supports, and import it when it is needed.
 
-The engine and its sockets are half of this package, and a command that uses no cache
+The engine and its sockets take long to import, and a command that uses no cache
 needs neither. They are imported when a node starts, or sooner if that could be too
 late: workers share what was imported before a fork, and a process that drops root may
 lose access to the files. A running node imports no further module of the package.
