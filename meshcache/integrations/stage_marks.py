@@ -9,13 +9,11 @@ from __future__ import annotations
 import logging
 from typing import Final
 
-from meshcache.codec.values import BytesCodec
 from meshcache.logs import Logger
 from meshcache.operations.reads import read
-from meshcache.operations.region import Region
+from meshcache.operations.region import Region, open_internal_region
 from meshcache.operations.steps import run
 from meshcache.operations.writes import write_one
-from meshcache.runtime.metrics.totals import IDENTITY_CACHE
 from meshcache.runtime.runtime import Runtime
 from meshcache.wire.messages import Item, Verb
 
@@ -29,24 +27,9 @@ migrating: Final[set[str]] = set()
 _log = Logger("meshcache.migration")
 
 
-def _open_marks(region: Region) -> Region:
-    """Return a region that is in no figures, and does not wait for a silent host."""
-    return Region(
-        IDENTITY_CACHE,
-        codec=BytesCodec(),
-        ttl=None,
-        near_ttl=0,
-        jitter=0,
-        copy=False,
-        node_source=region.node,
-        lenient=True,
-        outage_timeout=0,
-    )
-
-
 def mark_stage(region: Region, runtime: Runtime, stage: str) -> None:
     """Record for `MARK_SECONDS` that Redis answers for a cache."""
-    marks = _open_marks(region)
+    marks = open_internal_region(region.node)
     key, _ = marks.locate_key(runtime, f"stage:{region.name}")
     item = Item(key, stage.encode(), 1000 * MARK_SECONDS)
     run(runtime, write_one(marks, runtime, Verb.SET, item))
@@ -56,7 +39,10 @@ def check_stage(region: Region, runtime: Runtime) -> None:
     """Log an error if Redis answers for a cache that this process has in no stage."""
     if region.name in migrating:
         return
-    mark = run(runtime, read(_open_marks(region), runtime, f"stage:{region.name}"))
+    mark = run(
+        runtime,
+        read(open_internal_region(region.node), runtime, f"stage:{region.name}"),
+    )
     if mark is not None:
         _log.log(
             logging.ERROR,

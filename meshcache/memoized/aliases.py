@@ -27,7 +27,6 @@ from xxhash import xxh3_64_hexdigest
 
 from meshcache.clock import monotonic
 from meshcache.codec.forms import Form, TooManyKeys, split_key
-from meshcache.codec.values import BytesCodec
 from meshcache.errors import PeerUnavailable
 from meshcache.hashing import VARIANT_BYTES, strip_variant
 from meshcache.logs import Logger
@@ -35,7 +34,7 @@ from meshcache.memoized.arguments import Binder, Signature
 from meshcache.memoized.usage import Usage, decode_usage, get_place
 from meshcache.operations.invalidations import clear
 from meshcache.operations.outbox import abandon_writes
-from meshcache.operations.region import Region
+from meshcache.operations.region import Region, open_internal_region
 from meshcache.operations.remote.reads import read_one
 from meshcache.operations.steps import Steps
 from meshcache.operations.timing import Subject
@@ -329,18 +328,7 @@ class Aliases:
 
     @cached_property
     def _registry(self) -> Region:
-        """A region whose writes are not counted, and do not wait for a silent host."""
-        return Region(
-            IDENTITY_CACHE,
-            codec=BytesCodec(),
-            ttl=None,
-            near_ttl=None,
-            jitter=0,
-            copy=False,
-            node_source=lambda: self._region.node,
-            lenient=True,
-            outage_timeout=0,
-        )
+        return open_internal_region(lambda: self._region.node)
 
 
 _instances: Final[WeakSet[Aliases]] = WeakSet()

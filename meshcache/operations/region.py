@@ -45,6 +45,7 @@ from meshcache.runtime import default
 from meshcache.runtime.lifecycle import Lifecycle as Node
 from meshcache.runtime.loading.loaders import Loaded, Loader
 from meshcache.runtime.metrics.counters import ReadCounters
+from meshcache.runtime.metrics.totals import IDENTITY_CACHE
 from meshcache.runtime.runtime import Runtime
 from meshcache.store.near import NearEntry, NearShelf
 from meshcache.store.reserves import renew_reservations
@@ -529,6 +530,26 @@ def _checked_tag(tag: object) -> str:
     if not isinstance(tag, str) or not tag:
         raise ConfigError(f"tags: {tag!r} is not a valid tag; use a string")
     return tag
+
+
+def open_internal_region(
+    node_source: NodeSource, *, ttl: float | None = None, waits: bool = False
+) -> Region:
+    """Return a region for meshcache's own records, which are in no cache's figures.
+
+    Unless it *waits*, its calls give up on a silent host without an error.
+    """
+    return Region(
+        IDENTITY_CACHE,
+        codec=BytesCodec(),
+        ttl=ttl,
+        near_ttl=0,
+        jitter=0,
+        copy=False,
+        node_source=node_source,
+        lenient=not waits,
+        outage_timeout=None if waits else 0,
+    )
 
 
 def key_too_long(full: bytes, limit: int) -> ValueTooLarge:

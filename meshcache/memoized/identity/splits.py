@@ -16,17 +16,15 @@ from typing import Any, Final, NamedTuple, final
 from weakref import WeakKeyDictionary
 
 from meshcache.clock import monotonic
-from meshcache.codec.values import BytesCodec
 from meshcache.logs import Logger
 from meshcache.memoized.identity.fingerprint import Fingerprint, FunctionIdentity
 from meshcache.model import State
 from meshcache.operations.reads import read
-from meshcache.operations.region import Region
+from meshcache.operations.region import Region, open_internal_region
 from meshcache.operations.steps import run
 from meshcache.operations.writes import write_one
 from meshcache.runtime.attached import Attached
 from meshcache.runtime.lifecycle import Lifecycle as Node
-from meshcache.runtime.metrics.totals import IDENTITY_CACHE
 from meshcache.runtime.runtime import Runtime
 from meshcache.transport.keys import ClusterKey
 from meshcache.transport.threads import start_thread
@@ -171,16 +169,7 @@ class SplitMonitor:
 
     @cached_property
     def _registry(self) -> Region:
-        """A region that is not attached, so that its reads are not counted."""
-        return Region(
-            IDENTITY_CACHE,
-            codec=BytesCodec(),
-            ttl=RECORD_TTL,
-            near_ttl=0,
-            jitter=0,
-            copy=False,
-            node_source=self._node,
-        )
+        return open_internal_region(self._node, ttl=RECORD_TTL, waits=True)
 
     @cached_property
     def _secret(self) -> bytes:
