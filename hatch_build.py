@@ -75,8 +75,13 @@ def remove_old_build(root: Path) -> None:
     (root / FOLDER / f"_native{suffix}").unlink(missing_ok=True)
 
 
-def compile_extension(root: Path, build_dir: Path, *, inplace: bool) -> Path:
-    """Compile the extension into the checkout or *build_dir*; return its path."""
+def compile_extension(
+    root: Path, build_dir: Path, *, inplace: bool, optimization: str = "-O3"
+) -> Path:
+    """Compile the extension into the checkout or *build_dir*; return its path.
+
+    With the -O2 of Debian's Python, a read of 1 MB takes half as long again.
+    """
     # Imported here, so that a missing setuptools only skips the extension.
     from setuptools import Distribution, Extension  # noqa: PLC0415
     from setuptools.command.build_ext import build_ext  # noqa: PLC0415
@@ -85,8 +90,7 @@ def compile_extension(root: Path, build_dir: Path, *, inplace: bool) -> Path:
         NAME,
         [str(FOLDER / "module.c")],
         define_macros=[("MESHCACHE_SOURCE", f'"{source_digest(root / FOLDER)}"')],
-        # With the -O2 of Debian's Python, a read of 1 MB takes half as long again.
-        extra_compile_args=["-O3"],
+        extra_compile_args=[optimization],
     )
     command = build_ext(Distribution({"name": "meshcache", "ext_modules": [extension]}))
     command.build_temp = str(build_dir / "objects")

@@ -279,7 +279,7 @@ from hatch_build import FOLDER, compile_extension, source_digest
 
 root = Path(sys.argv[1])
 for name in ("xxh3.h", "module.c"):
-    made = compile_extension(root, root / "aside", inplace=True)
+    made = compile_extension(root, root / "aside", inplace=True, optimization="-O0")
     print(source_digest(root / FOLDER).encode() in made.read_bytes())
     with (root / FOLDER / name).open("a") as source:
         source.write("/* changed */")

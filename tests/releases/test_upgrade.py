@@ -38,7 +38,11 @@ def install(commit: str, folder: Path) -> Path:
         subprocess.run(["tar", "-x"], cwd=source, input=archive.stdout, check=True)
         options = "--quiet", "--no-deps", "--no-index", "--no-build-isolation"
         pip = sys.executable, "-m", "pip", "install", *options
-        subprocess.run([*pip, "--target", target, source], check=True)
+        # Optimizing takes nine tenths of a build, and these tests measure no speed.
+        if (hook := source / "hatch_build.py").exists():
+            hook.write_text(hook.read_text().replace('"-O3"', '"-O0"'))
+        environ = os.environ | {"CFLAGS": "-O0"}
+        subprocess.run([*pip, "--target", target, source], env=environ, check=True)
     return target
 
 
