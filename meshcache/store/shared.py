@@ -19,6 +19,7 @@ from __future__ import annotations
 from array import array
 from collections.abc import Iterable, Mapping
 from enum import IntEnum
+from functools import lru_cache
 from mmap import mmap
 from typing import Final, final
 
@@ -200,7 +201,7 @@ class Shared:
 
     def list_hosts(self) -> dict[int, int]:
         """Return the weights of the hosts that share the partitions, by store id."""
-        return {store: word & _WEIGHT for store, word in self.read_hosts().items()}
+        return _decode_weights(self.encode_hosts()).copy()
 
     def list_locations(self) -> dict[int, int]:
         """Return the `Member.location` of the same hosts."""
@@ -366,3 +367,9 @@ class Shared:
 
 
 assert Words.MAGIC == SharedHeader.MAGIC
+
+
+@lru_cache(8)
+def _decode_weights(hosts: bytes) -> dict[int, int]:
+    words = array("Q", hosts)
+    return {words[n]: words[n + 1] & _WEIGHT for n in range(0, len(words), 2)}

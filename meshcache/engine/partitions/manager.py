@@ -25,7 +25,7 @@ from meshcache.engine.partitions.sets import States
 from meshcache.hashing import PARTITIONS
 from meshcache.model import host_id_of, store_of
 from meshcache.placement.placement import Placement
-from meshcache.sets import both, members
+from meshcache.sets import both, members, without
 from meshcache.store.backups import BackupState, HostRow, Rejoin
 from meshcache.store.changes import Clock
 from meshcache.store.layout import (
@@ -314,8 +314,9 @@ class PartitionManager:
                 return word
             return apply_event(word, PartitionEvent.FORGET)
 
-        dormant = ledger.find_dormant()
-        known = [p for p in partitions if not dormant[p] and get_state(p) in _LEFTOVERS]
+        kept = States(self.store.shared.read_floors()).kept
+        awake = without(kept, ledger.find_dormant())
+        known = [p for p in partitions if awake[p] and get_state(p) in _LEFTOVERS]
         return self._transition(known, change)
 
     def drop_unpromoted(self, partitions: Iterable[int]) -> StoreSteps[list[int]]:
@@ -360,7 +361,9 @@ class PartitionManager:
             if new >= LEAVING_BIT and word != CLOSED != new:
                 return new
             if new < LEAVING_BIT <= word and (
-                new & ARRIVING_BIT or not self.is_unreplaced(partition)
+                word == CLOSED
+                or new & ARRIVING_BIT
+                or not self.is_unreplaced(partition)
             ):
                 self._ledger.begin_tenure(partition)
             self._ledger.clear_marks(partition)
@@ -403,6 +406,9 @@ class PartitionManager:
         empty = apply_event(CLOSED, PartitionEvent.OPEN, 0)
 
         def change(partition: int, word: int) -> int:
+            if word == CLOSED and partition in swept:
+                reset(partition)
+                return empty
             if word < LEAVING_BIT:
                 return word
             if self._ledger.is_dormant(partition):
@@ -412,7 +418,7 @@ class PartitionManager:
                 return word  # A sibling has just released or dropped it.
             if not self._ledger.is_orphaned(partition):
                 reset(partition)
-            return empty if word == CLOSED else floor_of(word)
+            return floor_of(word)
 
         return (yield from self._transition(partitions, change))
 
