@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
 from time import monotonic
 from typing import Any, NamedTuple
 from uuid import uuid4
@@ -21,7 +22,7 @@ from hypothesis import settings
 import meshcache
 from meshcache.logs import flush_logs
 from meshcache.transport.threads import STACK_NAME
-from tests.selection import mark_release_tests
+from tests.selection import has_only_slow_tests, mark_release_tests
 
 PATIENCE = 10.0
 """Seconds until `until` gives up. Nothing takes long; a loaded machine may."""
@@ -46,6 +47,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         default=1,
         help="run each test of simulated hosts with so many seeds",
     )
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Spare the quick run the import of files in which it would select no test."""
+    is_quick = config.option.markexpr == "not slow"
+    return (is_quick and has_only_slow_tests(collection_path)) or None
 
 
 def pytest_collection_modifyitems(

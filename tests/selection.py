@@ -1,7 +1,8 @@
-"""Give the marker `release` to the tests that `release_only.toml` lists."""
+"""Tell the quick tests, the slow ones and those of `release_only.toml` apart."""
 
 from __future__ import annotations
 
+import re
 import tomllib
 from collections import defaultdict
 from pathlib import Path
@@ -10,6 +11,15 @@ import pytest
 
 Table = dict[str, dict[str, list[str]]]
 """By file and function, the ids of the variants that run for every change."""
+
+_SLOW_MODULE = re.compile(
+    rb"^pytestmark = (\[[^]]*)?pytest\.mark\.slow\b", re.MULTILINE
+)
+
+
+def has_only_slow_tests(path: Path) -> bool:
+    """Return whether a file marks all of its tests as slow, without importing it."""
+    return path.match("test_*.py") and bool(_SLOW_MODULE.search(path.read_bytes()))
 
 
 def read_table() -> Table:

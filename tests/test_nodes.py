@@ -490,6 +490,7 @@ def test_a_forked_child_starts_its_own_node_at_first_use(node):
     assert "parent's" == cache.get("k")
 
 
+@pytest.mark.slow
 def test_one_process_can_run_many_nodes(make_node, cluster):
     nodes = [make_node(cluster=f"{cluster}-{n}") for n in range(3)]
     for n, node in enumerate(nodes):

@@ -249,6 +249,7 @@ def test_get_does_not_read_the_store_of_a_host_that_was_paused(member, monkeypat
     assert space.peek(b"paused") is keyspace.NEEDS_READ
 
 
+@pytest.mark.slow
 def test_an_owner_that_lacks_a_command_says_so(hosts, wire, port_of, key, monkeypatch):
     client = wire(port_of(hosts[0]))
     monkeypatch.setattr(Program, "decode", lambda _data: None)

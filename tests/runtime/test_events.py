@@ -37,6 +37,7 @@ def test_subscribers_are_called_in_order_on_their_own_thread(events):
     assert threading.get_ident() not in {thread for _, thread in told}
 
 
+@pytest.mark.slow
 def test_a_slow_subscriber_drops_the_oldest_events_without_blocking_others(
     events, until
 ):

@@ -73,6 +73,7 @@ def test_a_failure_to_create_the_engine_leaks_nothing(config, tmp_path, monkeypa
         thread.join(5)
 
 
+@pytest.mark.slow
 def test_a_start_that_times_out_is_rolled_back(config, tmp_path, monkeypatch, until):
     goes_on = threading.Event()
     engine = runners.Engine
@@ -138,6 +139,7 @@ def test_an_outbid_node_rejoins_as_a_new_member(make_node, until):
     assert "stored" == users.get("k")
 
 
+@pytest.mark.slow
 def test_both_nodes_log_an_unreachable_advertised_address(
     make_node, tmp_path, free_port, caplog, until
 ):

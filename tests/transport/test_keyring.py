@@ -64,6 +64,7 @@ def test_unknown_secret_is_refused(ours, theirs):
         assert [] == target.arrived
 
 
+@pytest.mark.slow
 def test_store_follows_the_secret_through_restarts(make_node):
     def count_start(settings):
         with make_node(linger=60, **settings) as node:

@@ -62,6 +62,7 @@ def test_only_the_first_call_after_a_quiet_time_needs_the_engine(
 
 
 @pytest.mark.parametrize("rounds", [0, 1])
+@pytest.mark.slow
 def test_a_host_that_misses_a_round_fails_the_call(world, by_engine, kind, rounds):
     mesh = fill(world(), 3, 3)
 
