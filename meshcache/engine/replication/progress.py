@@ -12,6 +12,7 @@ from meshcache.engine.context import Context
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.partitions.sets import States
 from meshcache.hashing import PARTITIONS
+from meshcache.sets import count_members
 from meshcache.store.store import Store
 
 AMPLE_SHARE: Final = 0.2
@@ -55,11 +56,12 @@ def update_progress(context: Context, manager: PartitionManager) -> None:
     shared, lag_bytes, lag_ms = store.shared, 0, 0
     incoming = ledger.incoming_bytes
     counters.handover_bytes_remaining = incoming if shared.is_handing_over else 0
-    served = counters.partitions_served = manager.ownership.find_served().count(1)
+    states = States(shared.read_floors())
+    served = counters.partitions_served = count_members(states.served)
     unprotected = max(served - store.backups.protected, 0)
     counters.partitions_unprotected = unprotected if context.config.replicas else 0
     if context.config.replicas and shared.host_count > 1:
-        held = States(store.shared.read_floors()).held.count(1)
+        held = count_members(states.held)
         finished = min(shared.backed_up, ledger.count_resumable())
         incomplete = max(held - finished, 0) // len(store.segments)
         is_due = any(shared.unsent) or manager.stream.is_push_due()
