@@ -12,7 +12,10 @@ from typing import Any, Final, NamedTuple
 __all__ = ["Write", "list_callers", "normalize_table", "parse_write", "render_sql"]
 
 _NAME: Final = r'"[^"]+"|`[^`]+`|\[[^\[\]]+\]|[\w$]+'
-_START: Final = re.compile(r"(?:\s|--[^\n]*\n|/\*.*?\*/)*+(\w+|--|/\*|\*/)", re.DOTALL)
+# Before 3.11.5, Python can lose its position after a group with a possessive `*+`.
+_START: Final = re.compile(
+    r"(?>(?:\s|--[^\n]*\n|/\*.*?\*/)*)(\w+|--|/\*|\*/)", re.DOTALL
+)
 """Finds the first keyword, or else a comment that is nested or does not end."""
 _VERBS: Final = frozenset(
     {"insert", "update", "delete", "replace", "merge", "truncate"}
