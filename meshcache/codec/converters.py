@@ -91,8 +91,9 @@ def enum_token(member: Enum) -> str | int:
 def enum_member(cls: type[Enum], token: object) -> Enum:
     """Return the member with this name or number, or raise ValueError."""
     if issubclass(cls, Flag):
-        if type(token) is int:
-            return cls(token)
+        # With the boundary CONFORM, a Flag drops the bits that it does not know.
+        if type(token) is int and getattr(flag := cls(token), "_value_", None) == token:
+            return flag
     elif type(token) is str and token in cls.__members__:
         return cls.__members__[token]
     raise ValueError(f"the enum {get_class_name(cls)} has no member {token!r}")

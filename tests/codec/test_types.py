@@ -4,6 +4,7 @@ import enum
 import sys
 from collections import OrderedDict
 from dataclasses import InitVar, dataclass, field
+from enum import CONFORM, Flag
 from functools import cached_property
 from types import ModuleType
 from typing import Generic, TypeVar
@@ -258,6 +259,15 @@ def test_invalid_flag_value_is_rejected(token):
 
     with pytest.raises(ValueError, match="Right"):
         known.from_payload(token)
+
+
+def test_a_flag_that_drops_unknown_bits_does_not_read_them_as_another_value():
+    lax = Flag("Lax", "READ WRITE", boundary=CONFORM)
+    known = find_converter(register(lax, name="lax"))
+
+    assert lax.READ is known.from_payload(1)
+    with pytest.raises(ValueError, match="no member 5"):
+        known.from_payload(5)
 
 
 def test_combined_flags_are_stored_by_number():
