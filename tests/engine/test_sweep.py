@@ -51,6 +51,10 @@ def test_an_unfinished_backup_does_not_overrule_what_a_new_host_has_claimed(worl
     perform(world, Run("shutdown", 5, "host-3", "restart_empty"))
 
 
+def test_a_new_host_takes_the_entries_of_a_stopping_one_whose_successor_died(world):
+    perform(world, Run("shutdown", 8, "host-2", "restart_empty"))
+
+
 def test_a_host_that_was_cut_off_in_a_handover_does_not_refute_what_it_lacks(world):
     perform(world, Run("restart", 9, "host-1", "cut_off"))
 
