@@ -53,7 +53,8 @@ def print_figures(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> Non
     for group in groups:
         if group is not groups[0]:
             click.echo()
-        table = Table(box=None, pad_edge=False)
+        # Rich 13 would add a padding on the left to `max_width`, although it omits it.
+        table = Table(box=None, padding=(0, _COLUMN_GAP, 0, 0), pad_edge=False)
         table.add_column(headings[0], max_width=name_width, overflow="fold")
         for index in group:
             table.add_column(headings[index], justify="right")
