@@ -661,6 +661,12 @@ class World:
         requested_at = latest.get((seat.name, _DIRECT_LINE + server.name), 0.0)
         latest[line] = max(latest.get(line, 0.0), requested_at)
         network.send(*line, Cancel(number), self.simulator.now)
+        if (conditions := network.conditions).reorder:  # The request may straggle.
+            self._later(
+                seat,
+                conditions.jitter + conditions.straggle,
+                lambda: network.send(*line, Cancel(number), self.simulator.now),
+            )
 
     def _handle_effect(self, seat: Seat, effect: Any, now: float) -> None:
         assert not isinstance(effect, RunLoader)
