@@ -92,7 +92,7 @@ def cut_off() -> None:
     simulator = cluster(80)
     simulator.advance(48.0)
     simulator.partition(range(4), range(4, 80))
-    simulator.advance(11.0)
+    simulator.advance(12.0)
     believed = Counter(
         simulator.believed(one, other) for one in range(4) for other in range(4, 80)
     )
