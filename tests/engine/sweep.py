@@ -40,6 +40,8 @@ from itertools import permutations, product
 from typing import NamedTuple
 from unittest.mock import patch
 
+import msgpack
+
 from meshcache.clock import NEVER
 from meshcache.codec.keys import full_key
 from meshcache.config.timers import EARLIEST_VERDICT
@@ -48,6 +50,7 @@ from meshcache.engine.partitions.sets import States
 from meshcache.errors import PeerUnavailable
 from meshcache.hashing import PARTITIONS, key_hash, partition_of
 from meshcache.sets import both
+from meshcache.store.partitions import State
 from meshcache.testing.invariants import InvariantBroken
 from meshcache.testing.network import Conditions
 from tests.engine.world import World, simulated_runtime
@@ -494,8 +497,20 @@ class Scene:
         """Check that two hosts have each value, so that the next failure is safe."""
         for key in self.keys:
             values = [*self.read_stores(key).values()]
-            if values and values != values[:1] * 2:
+            if values and values != values[:1] * 2 and not self.is_remnant(key):
                 raise InvariantBroken(f"unprotected: {key} is stored as {values}")
+
+    def is_remnant(self, key: Key) -> bool:
+        """Return whether a key is lost, but its backup has the last confirmed value.
+
+        The owner's log keeps the records of a broken handover, like evicted entries.
+        """
+        partition = partition_of(key_hash(full_key(b"sweep\0", key.name)[0]))
+        return key.may_be_lost and all(
+            self.mesh.places[host].store.shared.get_state(partition) is State.BACKUP
+            and value in map(msgpack.packb, key.current)
+            for host, value in self.read_stores(key).items()
+        )
 
 
 def flap(world, seed: int, *, is_busy: bool) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from itertools import islice
 from pathlib import Path
 
 import pytest
@@ -76,6 +77,19 @@ def test_a_merged_write_is_in_the_backup_when_its_sender_drops_it(world):
     assert len([*scene.play()]) > 1
 
     scene.suffer("host-2", "kill")
+
+
+@pytest.mark.release
+def test_a_delete_removes_what_a_backup_has_kept_of_a_lost_key(world):
+    scene = Scene(world, "empty_restart", 1)
+    assert 13 == len([*islice(scene.play(), 13)])
+    scene.suffer("host-2", "restart_empty")
+    remnants = [key for key in scene.keys if len(scene.read_stores(key)) == 1]
+    names = [key.name for key in remnants]
+    scene.mesh.do(0, lambda seat: scene.cache(seat).adelete_many(names))
+
+    assert remnants
+    assert not any(map(scene.read_stores, remnants))
 
 
 @pytest.mark.parametrize("seed", [1, 9, 15, 25, 31])
