@@ -54,7 +54,7 @@ CALLS = {
     not hasattr(native._compiled, "Desk"), reason="Python answers, when it can"
 )
 @pytest.mark.parametrize("call", CALLS)
-def test_a_call_is_served_while_another_thread_holds_the_gil(tmp_path, call):
+def test_a_call_is_served_while_another_thread_holds_the_gil(tmp_path, call, until):
     name = uuid4().hex
     place = {"cluster": name, "runtime_dir": str(tmp_path), "host_lane": False}
     # What this calls keeps the interpreter's lock until it returns.
@@ -70,6 +70,8 @@ def test_a_call_is_served_while_another_thread_holds_the_gil(tmp_path, call):
         ) as reader,
     ):
         node.wait_ready(peers=1, timeout=30)
+        # In a handover, the I/O thread could stop while it has a segment's lock.
+        until(lambda: node.settled, 30)
         cache = node.cache("c", ttl=None)
         key = next(
             str(number)
@@ -85,7 +87,7 @@ def test_a_call_is_served_while_another_thread_holds_the_gil(tmp_path, call):
             read(reader.stdout.fileno(), found, 1)
             return found.value
 
-        assert b"y" == answer(ctypes.CDLL(None).read)  # The hosts settle.
+        assert b"y" == answer(ctypes.CDLL(None).read)  # The reader connects.
         answers = [answer(still.read) for _ in range(5)]
         reader.stdin.close()
 
