@@ -56,6 +56,10 @@ def test_a_new_host_takes_the_entries_of_a_stopping_one_whose_successor_died(wor
     perform(world, Run("shutdown", 8, "host-2", "restart_empty"))
 
 
+def test_a_new_host_accepts_the_backups_of_a_source_that_died_in_a_backfill(world):
+    perform(world, Run("empty_restart", 16, "host-3", "kill"))
+
+
 def test_a_host_that_was_cut_off_in_a_handover_does_not_refute_what_it_lacks(world):
     perform(world, Run("restart", 9, "host-1", "cut_off"))
 
