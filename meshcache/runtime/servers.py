@@ -20,6 +20,8 @@ would cut that short:
 
 from __future__ import annotations
 
+import gc
+import operator
 import os
 import signal
 import sys
@@ -27,10 +29,10 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from enum import Enum, auto
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from types import FrameType, ModuleType
-from typing import Any, Final, NoReturn, TypeAlias, final
+from typing import Any, Final, NoReturn, TypeAlias, TypeVar, final
 
 from meshcache.forks import notice_fork
 from meshcache.logs import Logger
@@ -84,7 +86,26 @@ _KILL_MARGIN: Final = 2.0
 _log = Logger("meshcache.node")
 
 IsServing: TypeAlias = Callable[[], bool]
+_Result = TypeVar("_Result")
 _Stack: TypeAlias = list[tuple[str, FrameType]]
+
+
+def _read_frames(read: Callable[[], _Result]) -> _Result:
+    """Call a compiled function that creates frame objects, with no collection in it.
+
+    Python 3.11 can collect garbage in any allocation. In `sys._current_frames` that
+    can deadlock the process (CPython issue 106883). In `f_back` a finalizer can let
+    the frame's thread run on.
+    """
+    if sys.version_info >= (3, 12) or not gc.isenabled():
+        return read()
+    # No bytecode runs between these, so no fork or interrupt finds the collector off.
+    steps: list[Callable[[], Any]] = [gc.disable, read, gc.enable]
+    try:
+        result: _Result = [*map(operator.call, steps)][1]
+    finally:
+        gc.enable()  # An audit hook may raise.
+    return result
 
 
 def _list_calls(frame: FrameType | None) -> _Stack:
@@ -93,7 +114,7 @@ def _list_calls(frame: FrameType | None) -> _Stack:
     while frame is not None:
         name = f"{frame.f_globals.get('__name__')}.{frame.f_code.co_name}"
         calls.append((name, frame))
-        frame = frame.f_back
+        frame = _read_frames(partial(getattr, frame, "f_back"))
     return calls
 
 
@@ -102,7 +123,7 @@ def _list_own_calls() -> _Stack:
 
 
 def _list_main_calls() -> _Stack:
-    frames = sys._current_frames()  # noqa: SLF001
+    frames = _read_frames(sys._current_frames)  # noqa: SLF001
     return _list_calls(frames.get(threading.main_thread().ident or 0))
 
 
