@@ -94,8 +94,9 @@ def test_status_shows_each_node_and_its_share(meshcache):
     table, data = meshcache("status"), meshcache("status", "--json")
 
     assert 0 == table.returncode, table.stderr
-    members = json.loads(data.stdout)["members"]
-    assert ["alive", "alive"] == [m["state"] for m in members if m["role"] == "node"]
+    # The second command may list the first, which has just left.
+    members = [m for m in json.loads(data.stdout)["members"] if m["role"] == "node"]
+    assert ["alive", "alive"] == [m["state"] for m in members]
     assert 1 == pytest.approx(sum(m["share"] for m in members))
     assert 16384 == sum(m["partitions"] for m in members)
     for member in members:

@@ -22,6 +22,9 @@ hosts = [
 here, there = (meshcache.Cache("users", node=host.start()) for host in hosts)
 for host in hosts:
     host.wait_ready(peers=1)
+with gevent.Timeout(60):  # A load starts again if its key moves.
+    while not all(host.settled for host in hosts):
+        time.sleep(0.01)
 
 turns, loads = 0, []
 
