@@ -10,7 +10,6 @@ import os
 import shutil
 import subprocess
 import sys
-import tarfile
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
@@ -48,8 +47,7 @@ def source(tmp_path):
             [*pip, f"--no-binary={project}", "--dest", tmp_path, release], check=True
         )
         [archive] = tmp_path.glob("*.tar.gz")
-        with tarfile.open(archive) as packed:
-            packed.extractall(tmp_path, filter="data")
+        subprocess.run(["tar", "-xzf", archive, "-C", tmp_path], check=True)
         [folder] = (path for path in tmp_path.iterdir() if path.is_dir())
         return folder
 
