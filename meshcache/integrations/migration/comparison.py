@@ -188,9 +188,12 @@ class Comparison:
 
     def _judge(self, keys: Sequence[str]) -> dict[str, Outcome | None]:
         """Return the outcome of each key, after repairing it if that is wanted."""
-        mirror = self._mirror
+        mirror, began = self._mirror, monotonic()
         ours, theirs = mirror.first.read(keys), mirror.second.read(keys)
-        judge = partial(self._judge_key, monotonic())
+        now = monotonic()
+        # A slow read blurs the expiries. A sync is stricter than the check after it.
+        tolerance = TTL_TOLERANCE / 2 if self._repairs else TTL_TOLERANCE + now - began
+        judge = partial(self._judge_key, now, tolerance)
         outcomes = {key: judge(ours.get(key), theirs.get(key)) for key in keys}
         if self._repairs:
             new = {k: ours[k] for k in keys if outcomes[k] is Outcome.MISSING}
@@ -201,7 +204,7 @@ class Comparison:
         return outcomes
 
     def _judge_key(  # noqa: PLR0911 - one for each case
-        self, now: float, first: Entry | None, second: Entry | None
+        self, now: float, tolerance: float, first: Entry | None, second: Entry | None
     ) -> Outcome | None:
         mirror = self._mirror
         if second is None:
@@ -219,9 +222,8 @@ class Comparison:
             is_expiring = second[1] < now + TTL_TOLERANCE and not self._repairs
             return None if is_expiring else Outcome.LEFTOVER
         far = now + MAX_TTL / 2  # meshcache shortens TTLs of decades.
-        is_equal = abs(
-            min(first[1], far) - min(second[1], far)
-        ) <= TTL_TOLERANCE and self._are_equal(first[0], second[0])
+        gap = abs(min(first[1], far) - min(second[1], far))
+        is_equal = gap <= tolerance and self._are_equal(first[0], second[0])
         return Outcome.EQUAL if is_equal else Outcome.DIFFERENT
 
     def _are_equal(self, first: Any, second: Any) -> bool:

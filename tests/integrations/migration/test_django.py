@@ -30,7 +30,7 @@ from meshcache.exporters.prometheus import MeshCacheCollector
 from meshcache.integrations.django_checks import check_migrating_aliases
 from meshcache.integrations.migration import django_backend, mirror, monitor, sides
 from meshcache.integrations.migration.mirror import Mirror
-from meshcache.integrations.migration.sides import MeshSide
+from meshcache.integrations.migration.sides import MeshSide, RedisSide
 from tests.integrations.test_differential import make_django_operation, run_operation
 
 pytestmark = [
@@ -440,6 +440,31 @@ def test_the_report_names_large_values_missing_calls_and_the_size(site):
 
 
 # --- Sync ------------------------------------------------------------------------
+
+
+def test_sync_repairs_a_ttl_that_the_check_barely_accepts(site):
+    site.deploy("redis-first")
+    old, mesh = site.open("redis"), site.open("meshcache")
+    mesh.get("tea")  # Starts the node.
+    old.set("tea", 1, 5000)
+    mesh.set("tea", 1, 5001.8)
+
+    assert "1 with another value or TTL: copied" in manage("sync", "--force")
+
+
+def test_a_slow_read_does_not_make_ttls_differ(site, monkeypatch):
+    site.deploy("redis-first")
+    site.open("redis").set("tea", 1, 5000)
+    manage("sync", "--force")
+    add_prefix = RedisSide.add_prefix
+
+    def add_prefix_slowly(side, keys):
+        time.sleep(2.1)
+        return add_prefix(side, keys)
+
+    monkeypatch.setattr(RedisSide, "add_prefix", add_prefix_slowly)
+
+    assert "1 equal" in manage("sync", "--check")
 
 
 @pytest.mark.parametrize("old", [BUILTIN, JSON], ids=["Django", "JSON"])
