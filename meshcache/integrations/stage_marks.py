@@ -35,6 +35,13 @@ def mark_stage(region: Region, runtime: Runtime, stage: str) -> None:
     run(runtime, write_one(marks, runtime, Verb.SET, item))
 
 
+def remove_mark(region: Region, runtime: Runtime) -> None:
+    """Record that Redis no longer answers for a cache."""
+    marks = open_internal_region(region.node)
+    key, _ = marks.locate_key(runtime, f"stage:{region.name}")
+    run(runtime, write_one(marks, runtime, Verb.DELETE, Item(key, b"", 0)))
+
+
 def check_stage(region: Region, runtime: Runtime) -> None:
     """Log an error if Redis answers for a cache that this process has in no stage."""
     if region.name in migrating:

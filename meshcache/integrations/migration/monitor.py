@@ -35,7 +35,12 @@ from meshcache.integrations.migration.stages import (
     advance_state,
     find_mistake,
 )
-from meshcache.integrations.stage_marks import MARK_SECONDS, mark_stage, migrating
+from meshcache.integrations.stage_marks import (
+    MARK_SECONDS,
+    mark_stage,
+    migrating,
+    remove_mark,
+)
 from meshcache.logs import Logger
 from meshcache.runtime.runtime import Runtime
 from meshcache.transport.threads import CooperativeLock
@@ -150,13 +155,12 @@ class Monitor:
         self._jobs.append((job, keys))
 
     def _run_jobs(self, stopping: threading.Event) -> None:
-        mark_at = NEVER if self.stage is Stage.MESH_FIRST else 0.0
+        mark_at = 0.0
         while not stopping.wait(JOB_INTERVAL):
             if self._runtime is None:
                 self._attempt(self._attach)
             elif monotonic() >= mark_at:
-                mark_at = monotonic() + MARK_SECONDS / 2
-                self._attempt(self._mark_stage)
+                mark_at = self._update_mark()
             while self._jobs and not stopping.is_set():
                 job, keys = self._jobs.popleft()
                 if self._attempt(job) is False:
@@ -168,8 +172,16 @@ class Monitor:
         """Start the node, so that the reports can name its host."""
         self._runtime = self._marks.attach()
 
-    def _mark_stage(self) -> None:
-        mark_stage(self._mesh.cache.region, self._marks.attach(), self.stage)
+    def _update_mark(self) -> float:
+        """Tell plain backends whether Redis answers; return when to do that next."""
+        mesh, attach = self._mesh, self._marks.attach
+        if self.stage is not Stage.MESH_FIRST:
+            self._attempt(lambda: mark_stage(mesh.cache.region, attach(), self.stage))
+            return monotonic() + MARK_SECONDS / 2
+        if self._reply is None or self._reply.running != [Stage.MESH_FIRST]:
+            return 0.0
+        self._attempt(lambda: remove_mark(mesh.cache.region, attach()))
+        return NEVER
 
     def _attempt(self, job: Callable[[], bool | None]) -> bool | None:
         try:

@@ -658,16 +658,20 @@ def test_a_skipped_step_is_reported_and_costs_redis_nothing(
     manage("sync")
 
 
-@pytest.mark.parametrize("before", ["shadow", "redis-first", "mesh-first"])
+@pytest.mark.parametrize(
+    "before", ["shadow", "redis-first", "mesh-first", "redis-first mesh-first"]
+)
 def test_the_plain_backend_reports_that_mesh_first_was_skipped(
     site, caplog, until, before
 ):
-    (old := site.deploy(before)).get(SESSION)
-    for _ in range(2):  # The mark is made in the thread's second round.
-        done = threading.Event()
-        old._pair.monitor.submit(done.set, 1)
-        assert done.wait(10)
-        time.sleep(0.02)
+    for stage in before.split():
+        (old := site.deploy(stage)).get(SESSION)
+        old._pair.monitor.report()
+        for _ in range(2):  # The mark changes in the thread's second round.
+            done = threading.Event()
+            old._pair.monitor.submit(done.set, 1)
+            assert done.wait(10)
+            time.sleep(0.02)
     stage_marks.migrating.clear()  # As in another process.
 
     monitor.stop_monitors()
@@ -676,7 +680,7 @@ def test_the_plain_backend_reports_that_mesh_first_was_skipped(
     until(lambda: new._cache.region.check is None)
     until(lambda: not new._cache.region.node._monitor._is_busy)
 
-    assert (before != "mesh-first") == ("mesh-first was skipped" in caplog.text)
+    assert ("mesh-first" not in before) == ("mesh-first was skipped" in caplog.text)
 
 
 def test_a_skipped_sync_on_the_way_back_costs_meshcache_nothing(site, caplog, until):
