@@ -334,7 +334,7 @@ def test_lifespan_can_still_give_other_settings(shop, until):
         "    while not meshcache.nodes.running():\n"
         "        await asyncio.sleep(0.05)\n"
         "    node = meshcache.start(near_entries=7)\n"
-        "    print('nodes:', meshcache.nodes.running() == [node], flush=True)\n"
+        "    print(f'nodes: {meshcache.nodes.running() == [node]}', flush=True)\n"
     )
     shop.start(["uvicorn", "--port", str(shop.port), "late:asgi"])
 
