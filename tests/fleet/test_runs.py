@@ -59,16 +59,17 @@ def was_only_late(logs):
     return bool(violations) and all(map(LATENESS.match, violations))
 
 
-def test_a_fleet_keeps_its_promises_under_faults(tmp_path):
-    done = run_checker(tmp_path, "--seconds 20 --replicas 0-1 --parallel 2")
+@pytest.mark.parametrize("replicas", [pytest.param(0, marks=pytest.mark.release), 1])
+def test_a_fleet_keeps_its_promises_under_faults(tmp_path, replicas):
+    done = run_checker(tmp_path, f"--seconds 20 --replicas {replicas}")
 
     reports = [path.read_text()[:4000] for path in tmp_path.glob("*/report")]
     output = "\n".join([done.stdout, done.stderr, *reports])
-    assert 2 == done.stdout.count("KEPT") + len(reports), output
+    assert 1 == done.stdout.count("KEPT") + len(reports), output
     if was_only_late(tmp_path):
         raise TimeoutError(output)
     assert 0 == done.returncode, output
-    assert 2 == done.stdout.count("KEPT")
+    assert 1 == done.stdout.count("KEPT")
 
 
 @pytest.mark.release
