@@ -48,9 +48,6 @@ from meshcache.redaction import show_keys
 from meshcache.runtime.default import stop
 from meshcache.runtime.loading.chain import tag
 from meshcache.runtime.loading.context import carry_state
-from meshcache.runtime.runners import import_ahead
-
-import_ahead()
 
 _default_cache = Cache("memoize")
 memoize = _default_cache.memoize

@@ -12,8 +12,11 @@ import os
 import sys
 from collections.abc import Callable
 from functools import partial, wraps
+from hashlib import blake2b
 from traceback import clear_frames
 from typing import Any, Final, TypeVar, cast, final
+
+from meshcache.hashing import key_hash
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -47,8 +50,6 @@ def use_cluster_key(key: bytes) -> None:
 
 
 def _digest(data: bytes, secret: bytes | None = None) -> str:
-    from hashlib import blake2b  # noqa: PLC0415 - slow to import, and rarely needed
-
     key = secret or _secret
     return blake2b(data, key=key, digest_size=_DIGEST_BYTES, person=b"logs").hexdigest()
 
@@ -66,8 +67,6 @@ def redact_key(key: object) -> str:
     if _keys_shown:
         return _format_key(key)[:_MAX_SHOWN_CHARS]
     if type(key) is bytes and b"\0" in key:
-        from meshcache.hashing import key_hash  # noqa: PLC0415 - as above
-
         return f"#{redact_hash(key_hash(key))}"
     return f"#{_digest(_format_key(key).encode(errors='backslashreplace'))}"
 

@@ -98,12 +98,12 @@ with meshcache.Node(cluster="alone", runtime_dir=sys.argv[1]) as node:
     cache.set("a", 1)
     assert cache.get("a") == 1
     assert cache.get_or_load("b", lambda: 2) == 2
-heavy = {"asyncio", "cryptography", "ssl", "hashlib", "_hashlib", "encodings.idna"}
+heavy = {"asyncio", "ssl", "encodings.idna"}
 print(*sorted(heavy & set(sys.modules)))
 """
 
 
-def test_a_single_node_imports_no_asyncio_openssl_or_idna(tmp_path):
+def test_a_single_node_imports_no_asyncio_ssl_or_idna(tmp_path):
     done = subprocess.run(
         [sys.executable, "-c", USE, tmp_path],
         cwd=ROOT,

@@ -13,10 +13,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from time import perf_counter
 from types import GeneratorType
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast, final
+from typing import Any, Final, TypeAlias, cast, final
 
 from meshcache.clock import ChosenDelay, LocalDelay
 from meshcache.engine import ops
+from meshcache.engine.cluster.upstreams import Upstream
 from meshcache.hashing import partition_of
 from meshcache.model import host_id_of
 from meshcache.redaction import redact_hash
@@ -27,9 +28,6 @@ from meshcache.runtime.runtime import Runtime
 from meshcache.transport.streams import POLL_INTERVAL, PeerRequest
 from meshcache.wire import requests as kinds
 from meshcache.wire.messages import Verb
-
-if TYPE_CHECKING:
-    from meshcache.engine.cluster.upstreams import Upstream
 
 NOTABLE_SECONDS: Final = 0.002
 """A shorter step is added to the call's time, but is not examined."""

@@ -9,11 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import fields
-from typing import TYPE_CHECKING, Any, Literal, Protocol
+from typing import Any, Literal, Protocol
 
 from meshcache import clock, native
 from meshcache.config import Config
 from meshcache.engine.cluster.peers import MIN_CLOCK_RATE
+from meshcache.engine.engine import Engine
 from meshcache.results import ExecutedWrite, ReadResult, Tier
 from meshcache.runtime.detached import DetachedWrites
 from meshcache.store.changes import WriteResult
@@ -24,9 +25,6 @@ from meshcache.transport.streams import PeerRequest
 from meshcache.wire.messages import Item as Change
 from meshcache.wire.messages import Status
 from meshcache.wire.requests import MAX_STRINGS, Item
-
-if TYPE_CHECKING:
-    from meshcache.engine.engine import Engine
 
 
 class Call(Protocol):

@@ -29,6 +29,7 @@ from meshcache.runtime.attached import Attached, Monitor
 from meshcache.runtime.events import Events
 from meshcache.runtime.gateways import Gateways
 from meshcache.runtime.loading.loaders import Loader
+from meshcache.runtime.metrics import environment, report
 from meshcache.runtime.metrics.counters import OTHERS, TIERS
 from meshcache.runtime.metrics.figures import compute_figures
 from meshcache.runtime.metrics.incidents import IncidentLog
@@ -390,8 +391,6 @@ class Lifecycle:
     @defer_logs()
     def _report(self) -> None:
         """Build the report that a peer has requested, and pass it to the engine."""
-        from meshcache.runtime.metrics import environment, report  # noqa: PLC0415 - see `runners`
-
         runtime, publisher = self._runtime, self._publisher
         if runtime is not None and publisher is not None:
             publisher.publish()  # Before the pause, so that siblings report it too.

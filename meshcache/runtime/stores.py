@@ -8,6 +8,7 @@ import stat
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
+from hashlib import blake2b
 from pathlib import Path
 from typing import Final
 
@@ -40,8 +41,6 @@ _logged_reasons: set[str] = set()
 
 def _name_store(config: Config, secret: str) -> str:
     """Return the name of the store for a secret; different secrets share no store."""
-    from hashlib import blake2b  # noqa: PLC0415 - see `derive_key`
-
     # Paths appear in logs, so the name comes from the derived key.
     digest = blake2b(derive_key(secret, config.cluster), digest_size=8).hexdigest()
     return directory_path(f"{config.cluster}@{digest}", "/", os.environ).name

@@ -1,11 +1,12 @@
 """TLS 1.3 contexts that accept only peers with the cluster's key.
 
-`ssl` and `cryptography` take megabytes, so they are imported on the first connection
-to or from another host. Callers delay forks meanwhile.
+`ssl` is imported only for connections that are made in Python, because gevent must
+patch it before its import. Callers delay forks meanwhile.
 """
 
 from __future__ import annotations
 
+import _ssl
 import os
 import sys
 from base64 import b64encode
@@ -60,8 +61,6 @@ def _list_libraries() -> list[str]:
     Python's own comes first. If that is linked statically and hidden, as in uv's
     builds, the system's is loaded beside it. The two exchange no objects.
     """
-    import _ssl  # noqa: PLC0415
-
     return [getattr(_ssl, "__file__", ""), *SYSTEM_LIBRARIES]
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 import os
 import shutil
 import tempfile
@@ -20,8 +19,6 @@ from tests.fleet.history import read_history
 from tests.fleet.rules import OUTBOX_SECONDS, check, find_splits, list_reads
 
 WARM_UP_SECONDS = 3.0
-PRELOADED = "ssl", "meshcache.runtime.cluster", "meshcache.transport.certificates"
-"""What each node would import when it starts."""
 
 
 class Run(NamedTuple):
@@ -81,8 +78,6 @@ def drive_fleet(run, fleet, folder):
 
 
 def record_run(run, folder):
-    for module in PRELOADED:
-        importlib.import_module(module)
     fleet = Fleet(run, folder, has_firewall=enter_namespace())
     try:
         drive_fleet(run, fleet, folder)

@@ -35,9 +35,11 @@ def run(tmp_path, cluster, monkeypatch):
     monkeypatch.setenv("MESHCACHE_RUNTIME_DIR", str(tmp_path))
     monkeypatch.setenv("MESHCACHE_LINGER", "0")
 
-    def run(program, *arguments):
+    def run(program, *arguments, timeout=50):
         command = [sys.executable, "-W", "ignore", "-c", program, *arguments]
-        done = subprocess.run(command, capture_output=True, timeout=50, check=False)
+        done = subprocess.run(
+            command, capture_output=True, timeout=timeout, check=False
+        )
         assert 0 == done.returncode, done.stderr.decode()
 
     return run
@@ -98,6 +100,61 @@ thread.join()
 @pytest.mark.parametrize("step", ["key", "start", "context", "dialling", "accepting"])
 def test_fork_waits_for_a_thread_that_starts_a_node_or_is_in_openssl(run, step):
     run(TWO_HOSTS + FORK_IN_A_STEP, step)
+
+
+FORK_AT_EACH_STEP = """
+import concurrent.futures.thread, itertools  # Its fork handler takes a lock.
+
+cache, begun, handled = meshcache.Cache("teas"), threading.Event(), []
+os.register_at_fork(before=lambda: (handled.append(1), begun.set()))
+
+def use_cache():
+    return cache.get_or_load("sencha", lambda: 7) == 7
+
+def use_cache_in_child():
+    is_right = use_cache()
+    meshcache.stop()
+    return is_right
+
+def start_and_fork(step):
+    seen, children = set(), []
+    fork = threading.Thread(
+        target=lambda: children.append(check_child(os.fork, use_cache_in_child))
+    )
+
+    def trace(frame, *_):
+        if frame.f_globals.get("__name__", "").startswith("meshcache"):
+            seen.add(frame.f_code)
+        if len(seen) == step and not begun.is_set():
+            fork.start()
+            begun.wait()
+            fork.join(0.02)  # It forks now, unless this step delays forks.
+
+    begun.clear(), handled.clear()
+    sys.settrace(trace)
+    assert use_cache()
+    sys.settrace(None)
+    if begun.is_set():
+        fork.join()
+        assert (1, 1) == (len(handled), len(children)), step
+    meshcache.stop()
+    return 0 if begun.is_set() else 77
+
+# Each step is the first call of a function, in a process that has never had a node.
+for step in itertools.count(1, int(sys.argv[1])):
+    if not (process := os.fork()):
+        signal.alarm(40)
+        os._exit(start_and_fork(step))
+    if status := os.waitstatus_to_exitcode(os.waitpid(process, 0)[1]):
+        break
+assert (77, True) == (status, step > 100), (status, step)
+"""
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("stride", [12, pytest.param(1, marks=pytest.mark.release)])
+def test_a_fork_is_safe_at_each_step_of_the_first_start(run, stride):
+    run(TWO_HOSTS + FORK_AT_EACH_STEP, str(stride), timeout=50 + 800 / stride)
 
 
 SILENT_PEER = """

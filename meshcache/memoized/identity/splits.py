@@ -12,6 +12,7 @@ import json
 import sys
 from collections.abc import Iterable
 from functools import cached_property, partial
+from hashlib import blake2b
 from typing import Any, Final, NamedTuple, final
 from weakref import WeakKeyDictionary
 
@@ -177,8 +178,6 @@ class SplitMonitor:
 
     def _hash(self, data: bytes, size: int) -> str:
         """Hash with the cluster key, since the values may be secrets."""
-        from hashlib import blake2b  # noqa: PLC0415 - slow to import
-
         person = b"identities"
         return blake2b(
             data, digest_size=size, key=self._secret, person=person

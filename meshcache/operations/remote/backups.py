@@ -13,12 +13,13 @@ that no reader uses that backup (`engine.replication.terms`).
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Final, TypeAlias, cast
+from typing import Final, TypeAlias, cast
 
 from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.config.timers import MAX_BACKUP_DELAY
 from meshcache.engine import ops
 from meshcache.engine.cluster.peers import PATIENCE_SHARE, record_time, translate_time
+from meshcache.engine.cluster.upstreams import Upstream
 from meshcache.hashing import PARTITION_SHIFT
 from meshcache.model import State, host_id_of
 from meshcache.operations.lookups import Keys
@@ -41,9 +42,6 @@ from meshcache.wire import requests
 from meshcache.wire.messages import Item
 from meshcache.wire.replication import Writer
 from meshcache.wire.requests import AWAY, BUSY, HIT, LATE, MISS
-
-if TYPE_CHECKING:
-    from meshcache.engine.cluster.upstreams import Upstream
 
 MAX_RETRY_DELAY: Final = 0.01
 MAX_REFUSAL_DELAY: Final = 0.1

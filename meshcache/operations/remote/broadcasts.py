@@ -15,10 +15,11 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from meshcache.clock import monotonic, time_ns
 from meshcache.engine.cluster.peers import PATIENCE_SHARE
+from meshcache.engine.cluster.upstreams import Upstream
 from meshcache.engine.ops import (
     Broadcast,
     Closed,
@@ -34,15 +35,12 @@ from meshcache.runtime.batches import TagBatch
 from meshcache.runtime.runtime import Runtime
 from meshcache.sets import members
 from meshcache.store.closures import CLOSURE_SECONDS
+from meshcache.store.recovery.invalidator import LogEntry
 from meshcache.store.recovery.log import Progress
 from meshcache.store.store import TAG_BATCH, LockUnavailable
 from meshcache.transport.streams import PeerRequest
 from meshcache.wire.recovery import NO_TAGS, Invalidation, Scope, read_pattern
 from meshcache.wire.requests import HIT, INVALIDATE, decode_hosts, encode_invalidations
-
-if TYPE_CHECKING:
-    from meshcache.engine.cluster.upstreams import Upstream
-    from meshcache.store.recovery.invalidator import LogEntry
 
 MAX_BROADCAST_RECORDS: Final = 32
 

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar, final
+from typing import Final, TypeAlias, TypeVar, final
 
 from meshcache.clock import NEVER, monotonic
 from meshcache.codec.failure import Failure, decode_failure, encode_failure
+from meshcache.engine.cluster.upstreams import Upstream
 from meshcache.engine.ops import Selected, SelectLoader
 from meshcache.errors import SerializationError
 from meshcache.model import host_id_of
@@ -67,9 +68,6 @@ from meshcache.wire.requests import (
     encode_loader,
     encode_want,
 )
-
-if TYPE_CHECKING:
-    from meshcache.engine.cluster.upstreams import Upstream
 
 Other = TypeVar("Other")
 Acquired: TypeAlias = ReadResult | Granted | LoadFailed | TimedOut | OwnerChanged

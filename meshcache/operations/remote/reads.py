@@ -13,9 +13,10 @@ A read without a loader then waits out an outage, and is `UNANSWERED` if that la
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, TypeAlias, TypeVar, cast, final
+from typing import TypeAlias, TypeVar, cast, final
 
 from meshcache.clock import monotonic
+from meshcache.engine.cluster.upstreams import Upstream
 from meshcache.hashing import PARTITION_SHIFT
 from meshcache.model import store_of
 from meshcache.operations.lookups import Keys
@@ -38,9 +39,6 @@ from meshcache.store.generations import NearStamp
 from meshcache.store.record import Entry
 from meshcache.transport.streams import PeerRequest
 from meshcache.wire.requests import COPYING_FORM, HIT, MISS, READ, Item
-
-if TYPE_CHECKING:
-    from meshcache.engine.cluster.upstreams import Upstream
 
 Other = TypeVar("Other")
 

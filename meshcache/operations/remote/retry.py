@@ -23,7 +23,6 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import (
-    TYPE_CHECKING,
     ClassVar,
     Final,
     Generic,
@@ -36,6 +35,7 @@ from typing import (
 from meshcache.clock import NEVER, monotonic
 from meshcache.config import Config
 from meshcache.engine.cluster.peers import PATIENCE_SHARE
+from meshcache.engine.cluster.upstreams import Upstream
 from meshcache.engine.ops import (
     FetchArriving,
     Fetched,
@@ -59,9 +59,6 @@ from meshcache.wire.requests import (
     WAITING_FORM,
     Item,
 )
-
-if TYPE_CHECKING:
-    from meshcache.engine.cluster.upstreams import Upstream
 
 Result = TypeVar("Result")
 

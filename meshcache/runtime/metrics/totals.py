@@ -12,7 +12,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from time import thread_time
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, final
+from typing import Any, Final, NamedTuple, final
 from weakref import ref
 
 from meshcache.clock import monotonic
@@ -20,6 +20,7 @@ from meshcache.config import Config
 from meshcache.forks import call_after_fork
 from meshcache.host.counters import LOCK_BYTE, MAX_NAMES, CounterFile
 from meshcache.host.locks import SUPPORTED, ByteLock
+from meshcache.host.stores import StoreHandle
 from meshcache.interrupts import call_locked
 from meshcache.logs import Logger
 from meshcache.runtime.metrics.counters import ReadCounters
@@ -30,13 +31,11 @@ from meshcache.runtime.metrics.figures import (
     shorten_name,
 )
 from meshcache.runtime.metrics.sections import PROCESS_COUNTERS
+from meshcache.runtime.stores import store_path
 from meshcache.store.accounts import OTHER_NAME
 from meshcache.store.layout import LAYOUT
 from meshcache.store.store import Store
 from meshcache.transport.threads import pause
-
-if TYPE_CHECKING:
-    from meshcache.host.stores import StoreHandle
 
 IDENTITY_CACHE: Final = "meshcache.identities"
 """Workers compare their memoized functions in this cache. Figures leave it out."""
@@ -172,8 +171,6 @@ def _take_increase(
 
 def find_counter_file(config: Config) -> CounterFile | None:
     """Return the file that a node with these settings would share, if it exists."""
-    from meshcache.runtime.stores import store_path  # noqa: PLC0415 - see `runners`
-
     if not SUPPORTED or not config.host_lane:
         return None
     try:
