@@ -11,6 +11,7 @@ Constructing a node opens nothing. It runs from `start()` or its first use until
 from __future__ import annotations
 
 import json
+import os
 import time
 from collections.abc import AsyncIterator, Callable
 from functools import partial
@@ -20,7 +21,11 @@ from meshcache.cache import Cache, Options
 from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.codec.envelope import unwrap
 from meshcache.codec.keys import full_key
+from meshcache.config.address import parse
+from meshcache.config.environment import read_variable
+from meshcache.config.gateways import PRIVATE_ADDRESS, format_redis_url
 from meshcache.config.keywords import Keywords
+from meshcache.config.notices import log_notice
 from meshcache.engine.effects import Changed
 from meshcache.engine.ops import (
     Backups,
@@ -30,7 +35,7 @@ from meshcache.engine.ops import (
     Reports,
     TableDigests,
 )
-from meshcache.errors import NodeClosed, NotReady, SerializationError
+from meshcache.errors import ConfigError, NodeClosed, NotReady, SerializationError
 from meshcache.hashing import partition_of
 from meshcache.memoized.monitor import FunctionMonitor
 from meshcache.model import Member, NodeId, State
@@ -51,6 +56,7 @@ from meshcache.runtime.lifecycle import (
 )
 from meshcache.runtime.readiness import has_joined, is_settled
 from meshcache.runtime.runtime import Runtime
+from meshcache.runtime.servers import is_uwsgi_master
 
 __all__ = [
     "STOP_TIMEOUT",
@@ -119,6 +125,9 @@ class Node(Lifecycle):
 
     make_monitor = FunctionMonitor
 
+    _was_asked_for_redis = False
+    """Whether `start` got `redis`, which the isolated node of a test does not keep."""
+
     # --- the cluster -------------------------------------------------------------
 
     def _require_runtime(self) -> Runtime:
@@ -132,6 +141,44 @@ class Node(Lifecycle):
     def me(self) -> Member:
         """This node's own member record."""
         return self._require_runtime().me
+
+    @property
+    def redis_url(self) -> str:
+        """The URL of the Redis gateway, with its password, for clients in this process.
+
+        With `redis=0`, each process has a gateway of its own, which lasts until its
+        node stops. Reading the URL starts the node, so read it in each worker.
+
+        Raises:
+            ConfigError: the setting `redis` is missing.
+            NodeClosed: the node is stopped or disabled.
+        """
+        config = self.config
+        configured = parse(config.redis or PRIVATE_ADDRESS, any_port=True)
+        if config.redis is None and not (
+            self._was_asked_for_redis or read_variable(os.environ, "redis")
+        ):
+            raise ConfigError(
+                "this node has no Redis gateway; pass redis=0 to meshcache.start(), or "
+                "set MESHCACHE_REDIS=0"
+            )
+        self._require_runtime()
+        with self._lock:
+            if self._stopped:
+                raise NodeClosed(f"{self!r}: start it before asking for its gateway")
+            listener = self._gateways.ensure(self, "redis").address or configured
+        if configured.port:
+            log_notice(
+                f"redis_url has the port {configured.port}, which one worker of this "
+                "host holds, so calls fail for a moment whenever that worker exits; "
+                "set redis=0 to give each worker a gateway of its own"
+            )
+        elif is_uwsgi_master():
+            log_notice(
+                "redis_url was read in uWSGI's master, whose gateway closes once the "
+                "workers have started; set lazy-apps, or read it in a postfork hook"
+            )
+        return format_redis_url(config, listener)
 
     def members(self) -> list[Member]:
         """Return all known members in any state, including this node."""
@@ -353,7 +400,9 @@ def start(**settings: Unpack[Keywords]) -> Node:
     Raises:
         ConfigError: a setting is invalid, or differs from that of the running node.
     """
-    return _as_node(default.start(**settings))
+    started = _as_node(default.start(**settings))
+    started._was_asked_for_redis |= settings.get("redis") is not None  # noqa: SLF001
+    return started
 
 
 def node() -> Node:

@@ -5,12 +5,16 @@ from __future__ import annotations
 import os
 from dataclasses import dataclass
 from typing import Final
+from urllib.parse import quote
 
 from meshcache.config import address, units
 from meshcache.config.protocol import Transport
 from meshcache.config.setting import Unit, make_error, setting
 
 _LOOPBACK: Final = "127.0.0.1"
+
+PRIVATE_ADDRESS: Final = f"{_LOOPBACK}:0"
+"""The address of a gateway that only its own process knows."""
 
 
 def _read_listener(value: object) -> str:
@@ -42,7 +46,8 @@ class Gateways(Transport):
     """Redis and Memcached gateways.
 
     One process of a host listens on the port, and another takes over when it exits. If
-    you give only a port, the gateway listens on 127.0.0.1.
+    you give only a port, the gateway listens on 127.0.0.1. With port 0, each process
+    has a gateway of its own.
     """
 
     redis: str | None = setting(
@@ -50,8 +55,8 @@ class Gateways(Transport):
         unit=_LISTENER,
         none="none",
         meaning="The address on which to serve Redis clients.",
-        choose="Use 6379 for local clients. Redis Cluster needs the same port on "
-        "every host.",
+        choose="Use 0 and `Node.redis_url` for clients in your workers, and 6379 for "
+        "other local programs. Redis Cluster needs the same port on every host.",
     )
     memcached: str | None = setting(
         None,
@@ -93,6 +98,16 @@ class Gateways(Transport):
 def is_for_clients(cache: str) -> bool:
     """Return whether gateway clients can access the cache with this name."""
     return cache == "memcached" or cache.startswith("redis:")
+
+
+def format_redis_url(config: Gateways, listener: address.Address) -> str:
+    """Return the URL by which a client on this host reaches the Redis gateway."""
+    if listener.wildcard:
+        listener = listener._replace(host="::1" if ":" in listener.host else _LOOPBACK)
+    scheme = "redis" if config.gateway_cert is None else "rediss"
+    password = config.gateway_password
+    login = "" if password is None else f":{quote(password, safe='')}@"
+    return f"{scheme}://{login}{listener}"
 
 
 def check_gateways(config: Gateways, *, insecure: bool) -> None:

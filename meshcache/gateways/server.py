@@ -11,6 +11,7 @@ from time import sleep
 from typing import Final, Protocol, TypeAlias, final
 
 from meshcache.config.address import Address, parse
+from meshcache.config.gateways import PRIVATE_ADDRESS
 from meshcache.config.runtime_dir import list_directories
 from meshcache.errors import ConfigError
 from meshcache.gateways.connection import Clients, Connection, create_context
@@ -60,7 +61,7 @@ class Server:
         self, node: Node, setting: str, service: Callable[[Node, Clients], Service]
     ) -> None:
         config = node.config
-        address = parse(getattr(config, setting), any_port=True)
+        address = parse(getattr(config, setting) or PRIVATE_ADDRESS, any_port=True)
         folders = list_directories(config.cluster, config.runtime_dir, os.environ)
         self.setting: Final = setting
         self.address: Address | None = None

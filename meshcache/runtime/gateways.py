@@ -80,6 +80,14 @@ class Gateways:
             self.stop(0.0)
             raise
 
+    def ensure(self, node: object, setting: str) -> Gateway:
+        """Return a gateway. If none runs, start it, by default on a free port."""
+        for gateway in self._open:
+            if gateway.setting == setting:
+                return gateway
+        self._open.append(_load_gateway(setting, node))
+        return self._open[-1]
+
     def stop(self, timeout: float) -> bool:
         """Stop all gateways; return False on timeout."""
         end = monotonic() + timeout
