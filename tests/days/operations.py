@@ -17,6 +17,7 @@ import signal
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 from uuid import uuid4
@@ -313,14 +314,16 @@ class Operator:
         self._site.retire(*self._site.start((WebServer, self._centre.take_machine())))
 
     def job(self, host: int = 0) -> None:
-        """Invalidate in a command on a host, or in a container of its own."""
+        """Invalidate in two commands on a host, or in a container of their own."""
         self._refill()
         with ExitStack() as stack:
             machine = self._pick(host).machine
             if self._centre.has_containers:
                 machine = self._centre.take_machine(is_listed=False)
                 stack.callback(self._centre.release_machine, machine)
-            self._editor.remove_some(lambda calls: self._site.run_job(machine, calls))
+            run = partial(self._site.run_job, machine)
+            # The first command is as short as one can be: it makes one call.
+            self._editor.remove_some(lambda calls: run(calls[:1]) + run(calls[1:]))
         self._check_edits()
 
     def migrate(self) -> None:
@@ -329,8 +332,7 @@ class Operator:
             raise ValueError("a job cannot reach the stopped hosts of a cluster")
         self._refill()
         self._site.stop(*(servers := list(self._site.servers)))
-        machine = servers[0].machine
-        self._editor.remove_some(lambda calls: self._site.run_job(machine, calls))
+        self._editor.remove_some(partial(self._site.run_job, servers[0].machine))
         self._site.start_again(*servers)
         self._check_edits()
 

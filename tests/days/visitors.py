@@ -257,7 +257,7 @@ class Visitor:
 
     def remove_some(self, run_calls: RunCalls) -> None:
         """Log out and invalidate through a job, a task or pages."""
-        plans = [self._plan_logout(10), self._plan_delete(), self._plan_invalidation()]
+        plans = [self._plan_delete(), self._plan_logout(10), self._plan_invalidation()]
         plans += [self._plan_clear()] * self._chance.choice([0, 1])
         answers = run_calls([request for request, _ in plans])
         shelf = self._shelf

@@ -1,0 +1,44 @@
+"""No ordinary day of operations harms a visitor. See `python -m tests.days --help`."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from importlib.util import find_spec
+
+import pytest
+
+from tests.days.day import CHECKOUT, PREVIOUS_RELEASE
+from tests.processes.namespaces import why_not
+from tests.releases.test_upgrade import install_cached
+
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
+
+SAMPLE = [27, 36, 48]
+
+
+@pytest.fixture(autouse=True)
+def _require_lab():
+    if not all(map(find_spec, ("django", "gunicorn", "uvicorn", "celery"))):
+        pytest.skip("needs Django, gunicorn, uvicorn and Celery")
+    if reason := why_not():
+        pytest.skip(reason)
+
+
+def run_days(*options: object) -> int:
+    command = [sys.executable, "-m", "tests.days", *map(str, options)]
+    return subprocess.run(command, cwd=CHECKOUT, check=False).returncode
+
+
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("seed", SAMPLE)
+def test_a_day_harms_no_visitor(seed):
+    assert 0 == run_days("--seeds", seed)
+
+
+@pytest.mark.release
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("seeds", ["1-15", "16-30"])
+def test_many_days_harm_no_visitor(seeds, pytestconfig):
+    previous = install_cached(PREVIOUS_RELEASE, pytestconfig)
+    assert 0 == run_days("--seeds", seeds, "--parallel", 3, "--previous", previous)
