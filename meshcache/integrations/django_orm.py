@@ -4,8 +4,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import cache, partial, wraps
 from typing import Any, Final, NamedTuple, TypeVar, cast, final
 
@@ -14,7 +15,7 @@ from django.conf import settings
 from django.core.signals import request_started
 from django.db import DEFAULT_DB_ALIAS, close_old_connections, connections
 from django.db.backends.signals import connection_created
-from django.db.models import Model
+from django.db.models import Manager, Model, QuerySet
 from django.db.models.deletion import Collector
 from django.db.models.signals import class_prepared, post_save, pre_save
 from django.db.models.utils import make_model_tuple
@@ -206,14 +207,14 @@ class _Tracker:
 
     Attributes:
         old_calls: for each save in progress, the invalidations for the old row.
-        deleting: the tables whose next delete has had its rows recorded.
+        deletion: the ORM's delete that is running, if any.
     """
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
         self.transaction = Transaction()
         self.old_calls: dict[tuple[int, Dependency], list[Invalidation] | None] = {}
-        self.deleting: set[str] = set()
+        self.deletion: _Deletion | None = None
         # At the front, because `execute_wrapper` removes the last one when it exits.
         connection.execute_wrappers.insert(0, self)
         connection.commit = partial(self._commit, connection.commit)
@@ -222,40 +223,39 @@ class _Tracker:
         connection.set_autocommit = partial(self._switch, connection.set_autocommit)
 
     def __call__(self, execute: Callable[..., Any], sql: Any, *rest: Any) -> Any:
-        if isinstance(sql, str):
-            write = parse_write(sql)
-        else:
+        text = sql
+        if not isinstance(sql, str):
             with self._connection.wrap_database_errors:
-                write = parse_write(render_sql(sql, rest[-1]["cursor"].cursor))
+                text = render_sql(sql, rest[-1]["cursor"].cursor)
+        write = parse_write(text, self._connection.vendor)
         if not self._connection.autocommit:
             self.transaction.record_statement(is_write=write is not None)
         if write is None:
             return execute(sql, *rest)
-        self._record_write(write)
+        count = None
         try:
-            return execute(sql, *rest)
+            result = execute(sql, *rest)
+            if self.deletion is not None and ";" not in text:
+                count = _count_rows(write, rest[-1]["cursor"])
+            return result
         finally:
+            if count != 0:
+                self._record_write(write, count)
             self.apply_if_committed()
 
-    def _record_write(self, write: Write) -> None:
-        index = _index_tables()
+    def _record_write(self, write: Write, count: int | None) -> None:
+        index, deletion = _index_tables(), self.deletion
         for table in write.tables:
             for dependency in index.links.get(table, ()):
                 self.transaction.add(dependency)
             if write.verb not in {"insert", "update"}:
                 for dependency in index.on_delete.get(table, ()):
                     self.transaction.add(dependency)
-            if table in index.rows and not self._has_recorded_rows(table):
+            if deletion and write.verb == "delete" and deletion.count(table, count):
+                continue
+            if table in index.rows and not _is_saving():
                 for dependency in index.rows[table]:
                     self.transaction.add(dependency)
-
-    def _has_recorded_rows(self, table: str) -> bool:
-        callers = list_callers("django.db.models.")
-        if table in self.deleting and {"delete_batch", "raw_delete"} & {*callers}:
-            self.deleting.remove(table)  # The next delete may have other rows.
-            return True
-        executes = callers[:1] in (["execute_sql"], ["execute_returning_sql"])
-        return executes and "save_table" in callers
 
     def apply_if_committed(self) -> None:
         """Invalidate now, unless a transaction is open."""
@@ -264,7 +264,6 @@ class _Tracker:
 
     def _end_transaction(self) -> Transaction:
         ended, self.transaction = self.transaction, Transaction()
-        self.deleting.clear()
         return ended
 
     def _commit(self, commit: Callable[[], None]) -> None:
@@ -280,6 +279,8 @@ class _Tracker:
 
     def _roll_back(self, roll_back: Callable[[], None]) -> None:
         roll_back()
+        if self.deletion is not None:
+            self.deletion.counts.clear()
         self._end_transaction().discard()
 
     def _close(self, close: Callable[[], None]) -> None:
@@ -295,6 +296,19 @@ class _Tracker:
     ) -> None:
         set_autocommit(*args, **kwargs)
         self.apply_if_committed()  # SQLite and MySQL commit when it is turned on.
+
+
+def _count_rows(write: Write, cursor: Any) -> int | None:
+    """Return how many rows a statement has changed, if its cursor can tell."""
+    is_plain = write.verb in {"update", "delete"} and len(write.tables) == 1
+    is_counted = is_plain and cursor.description is None and cursor.rowcount >= 0
+    return cursor.rowcount if is_counted else None
+
+
+def _is_saving() -> bool:
+    callers = list_callers("django.db.models.")
+    executes = callers[:1] in (["execute_sql"], ["execute_returning_sql"])
+    return executes and "save_table" in callers
 
 
 def _track_connection(connection: Any, **_: Any) -> _Tracker:
@@ -338,7 +352,11 @@ def _find_calls(
             value = getattr(instance, name)
             value = instance.pk if value is None else value
             if value is not None:
-                yield from model._base_manager.using(using).filter(**{name: value})
+                manager, key = model._base_manager, {name: value}
+                rows = manager.using(using).filter(**key)
+                if not rows and type(manager) is not Manager:  # It may hide the row.
+                    rows = QuerySet(model, using=using).filter(**key)
+                yield from rows
 
     if not keys:  # Another model of the same table, as in a migration.
         return None
@@ -359,7 +377,6 @@ def _after_save(
     tracker = _track_alias(using)
     for dependency in _find_dependencies(sender):
         old = tracker.old_calls.pop((id(instance), dependency), None)
-        # If a row is not found, a manager may be hiding it.
         tracker.transaction.add(dependency, old if created else old or None)
         tracker.transaction.add(
             dependency, _find_calls(dependency, instance, using) or None
@@ -367,61 +384,102 @@ def _after_save(
     tracker.apply_if_committed()
 
 
+# --- deletes -------------------------------------------------------------------------
+
+
+@final
+class _Deletion:
+    """One delete of the ORM, with its cascades and the deletes of its receivers.
+
+    Its rows are read first, and its statements then run unchanged. They may remove
+    other rows than were read, for example after another transaction's commit. So they
+    are counted, and a difference invalidates all results.
+
+    Attributes:
+        counts: how many rows the statements have removed from each table.
+    """
+
+    def __init__(self, tracker: _Tracker, using: str) -> None:
+        self._tracker, self._using = tracker, using
+        self._models: dict[str, Any] = {}
+        self._filtered: set[str] = set()
+        self._keys: dict[str, set[Any]] = {}  # Of the rows whose calls are recorded.
+        self.counts: Counter[str] = Counter()
+
+    def record_rows(self, model: Any, rows: Any) -> None:
+        """Record the calls for some instances, or for the rows of a query set."""
+        table = normalize_table(model._meta.db_table)
+        self._models[table] = model
+        keys = self._keys.setdefault(table, set())
+        if isinstance(rows, QuerySet):
+            self._filtered.add(table)
+            found = QuerySet(model, using=self._using).filter(pk__in=rows.values("pk"))
+            rows = list(found.order_by()[: _MAX_DELETED_ROWS + 1])
+        rows = [row for row in rows if row.pk not in keys]
+        if len(keys) + len(rows) > _MAX_DELETED_ROWS:
+            return
+        for row in rows:
+            for dependency in _find_dependencies(model):
+                calls = _find_calls(dependency, row, self._using)
+                self._tracker.transaction.add(dependency, calls)
+            keys.add(row.pk)
+
+    def count(self, table: str, removed: int | None) -> bool:
+        """Count a statement's rows; return whether they may all have been read."""
+        if removed is None or table not in self._keys:
+            return False
+        self.counts[table] += removed
+        return self.counts[table] <= len(self._keys[table])
+
+    def check_counts(self) -> None:
+        """Invalidate all results for a table that has lost a row that was not read."""
+        for table, count in self.counts.items():
+            keys, is_exact = self._keys[table], False
+            if count == len(keys) and table not in self._filtered:
+                continue
+            if count <= len(keys):
+                with suppress(Exception), self.shield():
+                    rows = QuerySet(self._models[table], using=self._using)
+                    is_exact = count == len(keys) - rows.filter(pk__in=keys).count()
+            for dependency in () if is_exact else _index_tables().rows[table]:
+                self._tracker.transaction.add(dependency)
+
+    def shield(self) -> AbstractContextManager[Any]:
+        """Return a context whose failed read leaves the caller's transaction usable."""
+        connection = connections[self._using]
+        is_fragile = connection.vendor == "postgresql" and connection.in_atomic_block
+        return cast("Any", atomic(self._using) if is_fragile else nullcontext())
+
+
 def _wrap_deletes() -> None:
     """Record rows before Django deletes them.
 
-    A receiver of `pre_delete` would make Django load every row, however many there are.
+    A receiver of `pre_delete` would change the statements: Django would delete by
+    primary key, and so also the rows that have ceased to match meanwhile.
     """
     delete = Collector.delete
 
     @wraps(delete)
     def record_and_delete(collector: Any) -> Any:
-        using, queries = collector.using, collector.fast_deletes
-        models = {*collector.data, *(query.model for query in queries)}
-        if not (watched := set(filter(_needs_rows, models))):
-            return delete(collector)
-        tracker = _track_alias(using)
-        outer, tracker.deleting = tracker.deleting, set()  # A receiver may delete too.
+        queries = ((query.model, query) for query in collector.fast_deletes)
+        parts = [*collector.data.items(), *queries]
+        tracker = _track_alias(collector.using)
+        outer = tracker.deletion  # A receiver may delete too.
+        deletion = outer or _Deletion(tracker, collector.using)
         try:
-            with atomic(using, savepoint=False):
-                for model in watched.intersection(collector.data):
-                    _record_deleted(model, collector.data[model], using)
-                collector.fast_deletes = [
-                    _record_query(query, using) if query.model in watched else query
-                    for query in queries
-                ]
-                return delete(collector)
+            tracker.deletion = deletion
+            for model, rows in parts:
+                if any(each.arguments for each in _find_dependencies(model)):
+                    with suppress(Exception), deletion.shield():  # The count will tell.
+                        deletion.record_rows(model, rows)
+            return delete(collector)
         finally:
-            tracker.deleting = outer
+            tracker.deletion = outer
+            if outer is None:
+                deletion.check_counts()
+                tracker.apply_if_committed()
 
     Collector.delete = record_and_delete
-
-
-def _needs_rows(model: Any) -> bool:
-    return any(each.arguments is not None for each in _find_dependencies(model))
-
-
-def _record_query(query: Any, using: str) -> Any:
-    """Record the rows that a query set deletes, and return the one to run."""
-    rows = list(query.using(using)[: _MAX_DELETED_ROWS + 1])
-    _record_deleted(query.model, rows, using)
-    if len(rows) > _MAX_DELETED_ROWS:
-        return query
-    # Another transaction may add a matching row, which must not be deleted unrecorded.
-    return query.filter(pk__in=[row.pk for row in rows])
-
-
-def _record_deleted(model: Any, rows: Collection[Any], using: str) -> None:
-    tracker = _track_alias(using)
-    if rows:
-        tracker.deleting.add(normalize_table(model._meta.db_table))
-    for dependency in _find_dependencies(model):
-        if len(rows) > _MAX_DELETED_ROWS:
-            tracker.transaction.add(dependency)
-            continue
-        for row in rows:
-            calls = _find_calls(dependency, row, using)
-            tracker.transaction.add(dependency, calls or None)
 
 
 @around_loads

@@ -219,7 +219,7 @@ def _is_autocommit(connection: Connection) -> bool:
 
 
 def _before_statement(connection: Connection, _cursor: Any, sql: str, *_: Any) -> None:
-    write = parse_write(sql)
+    write = parse_write(sql, connection.dialect.name)
     if write is not None:
         transaction = _open_transaction(connection)
         transaction.record_statement(is_write=not _is_autocommit(connection))
@@ -230,11 +230,12 @@ def _before_statement(connection: Connection, _cursor: Any, sql: str, *_: Any) -
 
 
 def _after_statement(connection: Connection, _cursor: Any, sql: str, *_: Any) -> None:
-    if _is_autocommit(connection) and (write := parse_write(sql)):
+    dialect = connection.dialect
+    if _is_autocommit(connection) and (write := parse_write(sql, dialect.name)):
         statement = Transaction()
         for dependency in _iter_affected(write, use_row_events=False):
             statement.add(dependency)
-        _finish(connection.dialect, statement, lambda: None, commits=True)
+        _finish(dialect, statement, lambda: None, commits=True)
 
 
 def _before_end(connection: Connection, *two_phase: Any) -> None:

@@ -5,34 +5,36 @@ from __future__ import annotations
 import inspect
 import re
 import sys
+from functools import lru_cache
 from itertools import dropwhile, takewhile
 from traceback import walk_stack
 from typing import Any, Final, NamedTuple
 
+from meshcache.integrations.sql_text import Code, extract_code
+
 __all__ = ["Write", "list_callers", "normalize_table", "parse_write", "render_sql"]
 
-_NAME: Final = r'"[^"]+"|`[^`]+`|\[[^\[\]]+\]|[\w$]+'
-# Before 3.11.5, Python can lose its position after a group with a possessive `*+`.
-_START: Final = re.compile(
-    r"(?>(?:\s|--[^\n]*\n|/\*.*?\*/)*)(\w+|--|/\*|\*/)", re.DOTALL
-)
-"""Finds the first keyword, or else a comment that is nested or does not end."""
-_VERBS: Final = frozenset(
-    {"insert", "update", "delete", "replace", "merge", "truncate"}
-)
-_ONE_TABLE: Final = re.compile(
-    rf"(?:insert\s+into|update|delete\s+from)\s+(?:(?:{_NAME})\.)*({_NAME})"
+_VERBS: Final = ("insert", "update", "delete", "replace", "merge", "truncate")
+_WORDS: Final = {verb: re.compile(rf"{verb}\b") for verb in _VERBS}
+_MAX_CACHED_CHARS: Final = 8192
+_NAME: Final = r""""[^"\\]+"|`[^`]+`|\[[^\[\]]+\]|'\d+'|[\w$]+"""
+_ONE_TABLE: Final = (
+    r"(?P<verb>(?:insert|replace)(?=\s+into)|update|delete(?=\s+from))"
+    rf"\s+(?:(?:into|from)\s+)?(?:(?:{_NAME})\s*\.\s*)*(?P<table>{_NAME})"
     r"\s*(?:\(|$|\b(?:set|where|values|default)\b)"
 )
-_NESTED_WRITE: Final = re.compile(
-    r"(?:[()\n]|\*/)[ \t]*(?:insert|update|delete|merge)\b", re.IGNORECASE
+_PLAIN_START: Final = re.compile(rf"[\s(]*(?:select\b|{_ONE_TABLE})", re.IGNORECASE)
+"""The start of most statements, which all databases read in the same way."""
+_KEYWORD: Final = re.compile(r"[\s(]*(\w+)")
+_INNER_WRITE: Final = re.compile(
+    r"\b(?:for|key)\s+update\b"  # That locks the rows of a SELECT.
+    r"|(?<![.$])\b((?:insert|replace|merge)\s+(?:into|or)\b|(?:update|delete)\s+[\w\"'])"
 )
-_ANY_WRITE: Final = re.compile(rf"\b(?:{'|'.join(sorted(_VERBS))})\s", re.IGNORECASE)
-_INNER_WRITES: Final = {
-    "with": _NESTED_WRITE,
-    **dict.fromkeys(("do", "explain", "--", "/*", "*/"), _ANY_WRITE),
-}
-"""How to find a write within a statement that begins in another way."""
+_RUNS_INNER: Final = re.compile(
+    r"[\s(]*(?:with|begin|declare|analyze|explain\s*(?:\([^)]*)?\banaly[sz]e)\b"
+)
+"""The start of a statement that may run a write within it."""
+_CODE_NAME: Final = re.compile(r"""(?:update|into|from)\s+'\d+'|'\d+'|"\d+"|[\w$]+""")
 
 
 class Write(NamedTuple):
@@ -47,36 +49,75 @@ class Write(NamedTuple):
     tables: frozenset[str]
 
 
-def parse_write(sql: str) -> Write | None:
+def parse_write(sql: str, dialect: str = "") -> Write | None:
     """Return what the statements in *sql* write, or None if none is a write.
 
-    Databases differ in how they quote text, so any semicolon may begin a statement.
-    Unless each write plainly has one target, every name in *sql* counts as a table.
+    Unless a write plainly has one target, every name in it counts as a table.
+
+    Args:
+        sql: one statement or several.
+        dialect: the database's name, as the ORMs spell it. For an unknown one, all
+            that any known database would write counts.
     """
-    verbs, tables, searched = set(), set(), set()
-    is_plain = True
-    for statement in f"{sql}\n".split(";"):
-        if (start := _START.match(statement)) is None:
-            continue
-        verb = start[1].lower()
-        if verb in _VERBS:
-            verbs.add(verb)
-            if target := _ONE_TABLE.match(statement[start.start(1) :].lower()):
-                tables.add(target[1])
-            else:
-                is_plain = False
-        elif verb in _INNER_WRITES and verb not in searched:
-            searched.add(verb)
-            if _INNER_WRITES[verb].search(sql):
-                verbs.add(verb)
-                is_plain = False
-    if not verbs:
+    end = sql.find(";")
+    is_single = end in {-1, len(sql) - 1} or not _has_verb(sql[end:])
+    if is_single and (start := _PLAIN_START.match(sql)):
+        verb, table = start.groups()
+        return verb and Write(verb.lower(), frozenset([normalize_table(table)]))
+    is_short = len(sql) <= _MAX_CACHED_CHARS
+    return (_parse_cached if is_short else _parse_text)(sql, dialect)
+
+
+def _parse_text(sql: str, dialect: str) -> Write | None:
+    if not _has_verb(sql):
         return None
-    if not is_plain:
-        # A quotation mark inside a string literal must not hide the names after it.
-        tables.update(re.findall(_NAME, sql), re.findall(r"[\w$]+", sql))
-    verb = verbs.pop() if len(verbs) == 1 else ""
-    return Write(verb, frozenset(map(normalize_table, tables)))
+    writes = [
+        write
+        for code in extract_code(sql, dialect)
+        for statement in code.text.split(";")
+        if (write := _parse_statement(statement, code))
+    ]
+    if not writes:
+        return None
+    verbs = {write.verb for write in writes}
+    tables = frozenset().union(*(write.tables for write in writes))
+    return Write(verbs.pop() if len(verbs) == 1 else "", tables)
+
+
+_parse_cached: Final = lru_cache(maxsize=256)(_parse_text)
+
+
+def _has_verb(sql: str) -> bool:
+    lower = sql.lower()
+    return any(verb in lower and word.search(lower) for verb, word in _WORDS.items())
+
+
+def _parse_statement(statement: str, code: Code) -> Write | None:
+    """Return what one statement of *code* writes."""
+
+    def read_name(name: str) -> str:
+        if name[-1] not in "'\"":
+            return normalize_table(name)
+        number = int(name[:-1].rpartition(name[-1])[2])
+        return normalize_table(code.quoted[number].strip("'"))
+
+    if (keyword := _KEYWORD.match(statement)) is None:
+        return None
+    verb = keyword[1]
+    if verb == "do":  # Its code is a literal, and may run the text of another.
+        body = " ".join(code.quoted).lower()
+        names = re.findall(r'"[^"]+"', body) + re.findall(r"[\w$]+", body)
+        tables = frozenset(map(normalize_table, names))
+        return Write(verb, tables) if _has_verb(body) else None
+    if verb not in _VERBS and not (
+        _RUNS_INNER.match(statement) and any(_INNER_WRITE.findall(statement))
+    ):
+        return None
+    if (start := _PLAIN_START.match(statement)) and start["table"]:
+        return Write(verb, frozenset([read_name(start["table"])]))
+    # SQLite also takes a literal for the name of a table.
+    names = [name for name in _CODE_NAME.findall(statement) if name[0] != "'"]
+    return Write(verb, frozenset(map(read_name, names)))
 
 
 def render_sql(sql: Any, cursor: Any) -> str:

@@ -25,7 +25,7 @@ settings.configure(
 )
 django.setup()
 
-from django.db import connection, models, transaction
+from django.db import DataError, connection, models, transaction
 from django.test.utils import CaptureQueriesContext
 
 from meshcache.integrations.django import depends_on
@@ -67,6 +67,7 @@ WRITES = {
     "bytes": lambda cursor: cursor.execute(GROW.encode()),
     "set local": lambda cursor: cursor.execute(f"SET LOCAL lock_timeout = 900; {GROW}"),
     "after a read": lambda cursor: cursor.execute(f"SELECT ';'; -- a; b\n{GROW}"),
+    "after an escape": lambda cursor: cursor.execute(rf"SELECT E'\'', '\'; {GROW}"),
     "do": lambda cursor: cursor.execute(f"DO $$ BEGIN {GROW}; END $$"),
     "explain": lambda cursor: cursor.execute(f"EXPLAIN ANALYZE {GROW}"),
 }
@@ -88,6 +89,7 @@ def check_write(name, mode):
     before = describe(pk)
     with mode(), connection.cursor() as cursor:
         cursor.execute(sql.SQL("SET LOCAL lock_timeout = 900; SELECT * FROM pot"))
+        cursor.execute("/* a /* b */; UPDATE pot */ SELECT $a$; DELETE FROM pot$a$")
         assert before == describe.peek(pk), name
         WRITES[name](cursor)
         assert before != describe.uncached(pk) == describe(pk), name
@@ -100,8 +102,19 @@ def check_large_delete():
     with CaptureQueriesContext(connection) as queries:
         Pot.objects.all().delete()
     verbs = [query["sql"].split()[0] for query in queries]
-    assert ["BEGIN", "SELECT", "DELETE", "COMMIT"] == verbs
+    assert ["SELECT", "BEGIN", "DELETE", "COMMIT"] == verbs
     assert describe(pk) is None
+
+
+def check_failing_delete():
+    """The read before a delete must not replace its error with another."""
+    Pot.objects.create()
+    try:
+        with transaction.atomic():
+            Pot.objects.filter(size=models.F("size") / 0).delete()
+    except DataError:
+        return
+    raise AssertionError
 
 
 assert DRIVER == connection.Database.__name__
@@ -113,3 +126,4 @@ with isolated():
         check_write(write, nullcontext)
         check_write(write, transaction.atomic)
     check_large_delete()
+    check_failing_delete()

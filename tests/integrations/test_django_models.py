@@ -9,6 +9,7 @@ import sqlite3
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext, suppress
+from threading import Timer
 
 import pytest
 
@@ -283,7 +284,7 @@ def test_a_large_delete_takes_one_read_and_one_write():
         assert (500, {"shop.Tea": 500}) == Tea.objects.filter(price=9).delete()
 
     verbs = [query["sql"].split()[0] for query in queries]
-    assert ["BEGIN", "SELECT", "DELETE", "COMMIT"] == verbs
+    assert ["SELECT", "BEGIN", "DELETE", "COMMIT"] == verbs
     assert (MISSING, 2) == (price.peek("tea 499"), Tea.objects.count())
 
 
@@ -292,16 +293,35 @@ def test_a_delete_of_no_rows_keeps_all_results():
     assert 2.0 == price.peek("green")
 
 
-def test_a_delete_removes_only_the_rows_that_it_has_read():
+@pytest.mark.parametrize(
+    ("change", "left"), [("price = 2", []), ("price = 5 - price", ["green"])]
+)
+def test_a_delete_invalidates_the_rows_that_it_had_not_read(change, left):
     def change_first(execute, sql, *rest):
         if sql.startswith("DELETE"):  # As another transaction could.
-            connection.connection.execute("update shop_tea set price = 2")
+            connection.connection.execute(f"update shop_tea set {change}")
         return execute(sql, *rest)
 
     with connection.execute_wrapper(change_first):
         Tea.objects.filter(price=2).delete()
 
-    assert "black" == Tea.objects.get().name
+    assert left == [tea.name for tea in Tea.objects.all()]
+    assert MISSING is price.peek("black")
+
+
+def test_a_delete_waits_for_another_writer_of_sqlite():
+    other = sqlite3.connect(database["NAME"], check_same_thread=False)
+    other.execute("update shop_tea set price = 2 where name = 'green'")
+    (commit := Timer(0.2, other.commit)).start()
+
+    assert 1 == Tea.objects.filter(price=3).delete()[0]
+    commit.join(), other.close()
+
+
+def test_a_read_with_a_write_in_its_comment_keeps_all_results():
+    connection.cursor().execute("-- Teas; we update shop_tea\nselect 1 from shop_tea")
+
+    assert 2.0 == price.peek("green")
 
 
 def test_no_load_stores_uncommitted_data():

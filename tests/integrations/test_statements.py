@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+from sqlite3 import SQLITE_DELETE, SQLITE_INSERT, SQLITE_OK, SQLITE_UPDATE, connect
+
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from meshcache.integrations.statements import parse_write
 
@@ -56,6 +61,76 @@ def test_other_writes_include_their_table(sql):
 )
 def test_a_read_is_not_a_write(sql):
     assert parse_write(sql) is None
+
+
+@pytest.mark.parametrize(
+    ("dialect", "sql", "tables"),
+    [
+        ("mysql", "# it's; update other\nDELETE FROM tea", {"tea"}),
+        ("postgresql", "SELECT 1 # 2; DELETE FROM tea", {"tea"}),
+        ("mysql", "SELECT 1--2; DELETE FROM tea", {"tea"}),
+        ("sqlite", "SELECT 1--2; DELETE FROM tea", None),
+        ("mysql", r"SELECT 'it\'s; DELETE FROM tea'", None),
+        ("mysql", r"SELECT 'a\'; DELETE FROM tea", {"tea"}),  # NO_BACKSLASH_ESCAPES
+        ("mysql", "/*!50000 DELETE FROM tea */", {"tea"}),
+        ("postgresql", r"SELECT E'it\'s; DELETE FROM tea'", None),
+        ("postgresql", r"SELECT 'a\'; DELETE FROM tea WHERE a = '\'", {"tea"}),
+        ("postgresql", "SELECT $a$ $$; DELETE FROM tea $a$", None),
+        ("postgresql", "SELECT a$b$ FROM c; DELETE FROM tea -- $b$", {"tea"}),
+        ("postgresql", "/* /* */; DELETE FROM tea */ SELECT 1", None),
+        ("postgresql", "SELECT a['] ']; DELETE FROM tea", {"tea"}),
+        ("postgresql", "WITH a AS (SELECT 1 FOR\nNO KEY\nUPDATE OF b) TABLE a", None),
+        ("postgresql", "WITH a AS (SELECT replace(b, 'c', 'd')) TABLE a", None),
+        ("postgresql", "EXPLAIN UPDATE tea SET a = 1", None),
+        ("postgresql", 'UPDATE /* b */ "a;b"."Tea" SET a = 1', {"tea"}),
+        ("oracle", "SELECT q'[it's; DELETE FROM tea]' FROM dual", None),
+        ("sqlite", "UPDATE 'tea' SET a = 1", {"tea"}),
+    ],
+)
+def test_each_database_has_its_own_comments_and_quotes(dialect, sql, tables):
+    write = parse_write(sql, dialect)
+
+    assert tables == (write and write.tables)
+
+
+PIECES = [*";'\"`[]\\#()\n", "--", "/*", "*/", "$$", "update", "delete", "other"]
+NOISE = st.lists(st.sampled_from([*PIECES, "; DELETE FROM other;"])).map(" ".join)
+TEMPLATES = (
+    "{comment} SELECT {literal} AS {name} FROM tea {comment}",
+    "WITH {name} AS (SELECT {literal}) {comment} SELECT * FROM tea",
+    "{comment} UPDATE {comment} tea SET a = {literal}",
+    "WITH {name} AS (SELECT 1) {comment} DELETE FROM tea WHERE a = {literal}",
+    "INSERT OR IGNORE INTO {comment} [tea] SELECT {literal} AS {name}",
+)
+
+
+@given(st.lists(st.tuples(st.sampled_from(TEMPLATES), NOISE, st.booleans())))
+def test_the_same_tables_count_as_written_as_in_sqlite(parts):
+    statements = [
+        template.format(
+            comment=f"--{noise.replace(chr(10), '')}\n"
+            if is_line
+            else f"/* {noise.replace('*/', '')} */",
+            literal="'" + noise.replace("'", "''") + "'",
+            name='"a' + noise.replace('"', '""') + '"',
+        )
+        for template, noise, is_line in parts
+    ]
+    sql, written = ";".join(statements), set()
+
+    def note_write(action, table, *_):
+        if action in {SQLITE_DELETE, SQLITE_INSERT, SQLITE_UPDATE}:
+            written.add(table)
+        return SQLITE_OK
+
+    with closing(connect(":memory:")) as database:
+        database.executescript("CREATE TABLE tea (a); CREATE TABLE other (a)")
+        database.set_authorizer(note_write)
+        database.executescript(sql)
+
+    write = parse_write(sql, "sqlite")
+    assert written == ({"tea", "other"} & write.tables if write else set())
+    assert bool(written) == bool(write)
 
 
 def test_a_delete_after_an_insert_does_not_count_as_an_insert():
