@@ -19,6 +19,7 @@ from typing import Final, final
 
 from xxhash import xxh3_64_intdigest
 
+from meshcache import native
 from meshcache.host import cgroups
 from meshcache.logs import Logger
 from meshcache.store.store import Store
@@ -26,9 +27,8 @@ from meshcache.store.store import Store
 _KEPT_FREE: Final = 10
 """The store leaves this fraction, 1/N, of a container's memory to the application."""
 
-_TIGHT_INTERVAL: Final = 1.0
-_AMPLE_INTERVAL: Final = 15.0
-"""Seconds between measurements of the free memory, by whether a full store fits."""
+_ALLOWANCE_INTERVAL: Final = 10.0
+"""Seconds between the renewals of a `GrowthAllowance`."""
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 _PROCESS: Final = Path("/proc/self")
@@ -206,12 +206,17 @@ def _populate(memory: mmap.mmap, start: int, end: int) -> bool:
 
 
 def read_free_memory(store: Path) -> int:
-    """Return how many bytes the container may still use for the store in this folder.
+    """Return how many bytes the container may still use for the store in a folder."""
+    return _find_tightest_limit(store)[0]
+
+
+def _find_tightest_limit(store: Path) -> tuple[int, Path | None]:
+    """Return the free bytes, and the file with the usage of the cgroup that has them.
 
     A store that survives a restart of its container stays charged to the pod, whose
     cgroup a container cannot see. So a container counts all of the store as its own.
     """
-    least = _UNLIMITED
+    least, tightest = _UNLIMITED, None
     for folder, most, used in _limits():
         with suppress(OSError, ValueError):
             own = int((folder / most).read_text())  # It is "max" if there is none.
@@ -224,8 +229,9 @@ def read_free_memory(store: Path) -> int:
             is_container = folder in {cgroups.MOUNT, cgroups.MOUNT / "memory"}
             if is_container and "shmem" in sizes:
                 taken += max(0, _measure_store(store) - sizes["shmem"])
-            least = min(least, limit - limit // _KEPT_FREE - max(0, taken))
-    return max(0, least)
+            if (free := limit - limit // _KEPT_FREE - max(0, taken)) < least:
+                least, tightest = free, folder / used
+    return max(0, least), tightest
 
 
 @final
@@ -233,7 +239,9 @@ class GrowthAllowance:
     """Tells the compiled server how far it may grow the store in *folder* by itself.
 
     That server cannot work out the container's limit, and Python may be stuck when it
-    needs memory. It gets half of what is free, since the application may grow too.
+    needs memory. So Python tells it what is free now, and each time that the store is
+    about to grow, the server subtracts what the container has taken since. That counts
+    the store's own growth twice, which leaves half of the free memory to Python.
     """
 
     def __init__(self, store: Store, folder: Path | None) -> None:
@@ -249,10 +257,13 @@ class GrowthAllowance:
             now < self._due_at and self._segments is store.segments
         ):
             return
-        self._segments, allowed = store.segments, read_free_memory(self._folder) // 2
-        store.allow_growth(allowed)
-        is_tight = allowed < store.count_unreserved()
-        self._due_at = now + (_TIGHT_INTERVAL if is_tight else _AMPLE_INTERVAL)
+        self._segments, self._due_at = store.segments, now + _ALLOWANCE_INTERVAL
+        (free, usage), gauge = _find_tightest_limit(self._folder), (0, 0)
+        if usage is not None:
+            stat = usage.with_name("memory.stat")
+            gauge = native.open_gauge(os.fsencode(usage), os.fsencode(stat))
+            free = read_free_memory(self._folder)  # No growth may fall between the two.
+        store.allow_growth(free, *gauge)
 
 
 def _measure_store(store: Path) -> int:

@@ -13,6 +13,9 @@ class Segment:
     torn: int
     moved: bool
     max_reserved: int
+    gauge: int
+    gauged: int
+    sharers: int
     def __new__(
         cls,
         shared: WriteableBuffer,
@@ -176,3 +179,4 @@ def tls(
 def xxh3(data: ReadableBuffer, seed: int = 0, /) -> int: ...
 def announce_fork(is_forking: bool, /) -> None: ...
 def adopt_forks() -> None: ...
+def open_gauge(usage: bytes, stat: bytes, /) -> tuple[int, int]: ...

@@ -9,6 +9,7 @@
 #include <sys/mman.h>
 #include <unistd.h>
 
+#include "pressure.h"
 #include "segment.h"
 
 enum { RING_STEPS = 16, RING_STEP_MIN = 65536, RING_STEP_MAX = 2 << 20 };
@@ -33,6 +34,15 @@ memory_populate(uint8_t *start, size_t size)
     return filled == (ssize_t)size;
 }
 
+/* A segment's share of the memory that its container has taken since the allowance. */
+static uint64_t
+segment_count_taken(const segment *self)
+{
+    uint64_t held = gauge_read(load(&self->gauge)), before = load(&self->gauged);
+    uint64_t sharers = load(&self->sharers);
+    return held > before && sharers ? (held - before) / sharers : 0;
+}
+
 /* Grow the ring that the CODE of a write names, if any; return whether to repeat the write.
  * Requires the segment's lock. */
 static int
@@ -50,7 +60,8 @@ segment_grow(segment *self, uint64_t code)
     if (step < RING_STEP_MIN || reserved == (number == MAIN ? 0 : index_end(in->sets)))
         step = RING_STEP_MIN;
     step = smaller(step, size - reserved);
-    if (in->words[SMALL + ROOM] + in->words[MAIN + ROOM] + step > load(&self->max_reserved) ||
+    uint64_t wanted = in->words[SMALL + ROOM] + in->words[MAIN + ROOM] + step;
+    if (wanted + segment_count_taken(self) > load(&self->max_reserved) ||
         !memory_populate(in->units + UNIT * ring_first(in, number) + reserved, step))
         return 0;
     store(ring + ROOM, reserved + step);

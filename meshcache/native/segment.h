@@ -35,6 +35,7 @@ typedef struct {
     int abandoned;
     unsigned long holder;  /* The thread that has the lock from `enter`, or 0. */
     uint64_t max_reserved; /* See reservation.h. */
+    uint64_t gauge, gauged, sharers;
 } segment;
 
 static inline uint64_t
@@ -1047,6 +1048,9 @@ static PyMethodDef segment_methods[] = {
 static PyMemberDef segment_members[] = {
     {"torn", T_PYSSIZET, offsetof(segment, torn), READONLY, NULL},
     {"max_reserved", T_ULONGLONG, offsetof(segment, max_reserved), 0, NULL},
+    {"gauge", T_ULONGLONG, offsetof(segment, gauge), 0, NULL},
+    {"gauged", T_ULONGLONG, offsetof(segment, gauged), 0, NULL},
+    {"sharers", T_ULONGLONG, offsetof(segment, sharers), 0, NULL},
     {NULL, 0, 0, 0, NULL},
 };
 

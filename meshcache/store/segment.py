@@ -106,6 +106,8 @@ class Segment:
         get, get_left: those of `Entries`.
         words: the words of the header.
         max_reserved: the bytes up to which the compiled server may grow its rings.
+        gauge, gauged: see `native.open_gauge`. What the container takes beyond that
+            reading lowers the limit of each of the *sharers*, the store's segments.
     """
 
     __slots__ = (
@@ -119,10 +121,13 @@ class Segment:
         "_readers",
         "_shared",
         "_wake",
+        "gauge",
+        "gauged",
         "get",
         "get_left",
         "layout",
         "max_reserved",
+        "sharers",
         "words",
     )
 
@@ -144,7 +149,7 @@ class Segment:
         self._lock = lock
         self._inner = allocate_lock()
         self._abandoned = False
-        self._holder = self.max_reserved = 0
+        self._holder = self.max_reserved = self.gauge = self.gauged = self.sharers = 0
         self._wake = wake
         self.get: Final = entries.get
         self.get_left: Final = entries.get_left

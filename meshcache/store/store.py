@@ -456,11 +456,13 @@ class Store:
         rings = ((words, ring) for words in self.headers for ring in (SMALL, MAIN))
         return sum(w[ring + Ring.SIZE] - w[ring + Ring.ROOM] for w, ring in rings)
 
-    def allow_growth(self, free: int) -> None:
-        """Let the compiled server reserve so many more bytes by itself."""
+    def allow_growth(self, free: int, gauge: int, gauged: int) -> None:
+        """Let the compiled server reserve so many more bytes; see `Segment`."""
         share = free // len(self.segments)
         for segment, words in zip(self.segments, self.headers, strict=True):
             reserved = words[SMALL + Ring.ROOM] + words[MAIN + Ring.ROOM]
+            segment.gauge, segment.gauged = gauge, gauged
+            segment.sharers = len(self.segments)
             segment.max_reserved = min(reserved + share, ANY)
 
     def is_half_full(self) -> bool:

@@ -126,3 +126,35 @@ def test_a_running_node_recovers_by_itself(tmp_path, monkeypatch, caplog):
             assert time.monotonic() < deadline
             time.sleep(0.2)
     assert 1 == sum("cannot grow" in message for message in caplog.messages)
+
+
+@pytest.mark.slow
+def test_writes_of_another_host_stop_at_the_limit_right_after_the_application_grew(
+    tmp_path, monkeypatch, make_node
+):
+    line, folder, limit, usage = V1
+    group, mb = tmp_path / folder, 10**6
+    group.mkdir()
+    stat = f"inactive_file 1\ntotal_inactive_file {300 * mb}\n"
+    for name, text in {limit: 400 * mb, usage: 360 * mb, "memory.stat": stat}.items():
+        (group / name).write_text(str(text))
+    (tmp_path / "cgroup").write_text(line)
+    monkeypatch.setattr(cgroups, "MEMBERSHIPS", tmp_path / "cgroup")
+    monkeypatch.setattr(cgroups, "MOUNT", tmp_path)
+    settings = {"secret": "a secret for two hosts", "directory": False}
+    with Node(
+        cluster="pod", runtime_dir=tmp_path, seeds="127.0.0.1:1", **settings
+    ) as pod:
+        writer = make_node(
+            cluster="pod", seeds=pod.me.address, observer=True, **settings
+        )
+        cache = writer.wait_ready(peers=1, timeout=30).cache("pages")
+        cache.set_many(dict.fromkeys(range(200), b"small"))
+
+        # The application takes the place of the page cache, so the usage stays.
+        (group / "memory.stat").write_text("inactive_file 1\ntotal_inactive_file 0\n")
+        for key in range(1500):
+            cache.set(key, os.urandom(10_000))
+
+        assert cache.get(1499)
+        assert pod.stats()["caches"]["pages"]["entries"] < 800
