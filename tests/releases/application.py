@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
+from importlib import import_module
 from threading import Event
 from uuid import UUID
 
@@ -103,7 +104,10 @@ def is_settled(members):
 
 if __name__ == "__main__":
     logging.basicConfig(level=logging.WARNING)
-    node = meshcache.start(**json.loads(sys.argv[1]))
+    settings = json.loads(sys.argv[1])
+    if boot_id := settings.pop("boot_id", None):
+        import_module("meshcache.host.memory").identify_kernel = boot_id.encode
+    node = meshcache.start(**settings)
     for line in sys.stdin:
         print(json.dumps(eval(line), default=repr), flush=True)
     node.stop(30)

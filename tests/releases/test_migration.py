@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from meshcache.host.migration import supersede
+from meshcache.host.seals import has_seal
 from meshcache.store.layout import RELEASED_LAYOUTS
 from tests.releases import test_upgrade
 from tests.releases.test_upgrade import (
@@ -194,3 +195,25 @@ def test_a_rollback_does_not_reopen_a_superseded_store(start, old_layout, tmp_pa
     store = supersede(folder)
 
     assert store not in {0, start(old_layout, **joining)("node.me.store")}
+
+
+@pytest.mark.parametrize("is_upgrade", [True, False])
+def test_a_sealed_store_opens_in_the_other_release_after_a_reboot(
+    start, pytestconfig, tmp_path, is_upgrade
+):
+    sealing = test_upgrade.install_cached(test_upgrade.RELEASE_0_7, pytestconfig)
+    first, second = (sealing, CHECKOUT) if is_upgrade else (CHECKOUT, sealing)
+    before = start(first, boot_id="an earlier boot")
+    populate(before)
+    invalidate(before)
+    before("cache('counters').incr('visits', 41)")
+    before.stop()
+    (folder,) = tmp_path.glob("host/*/*.11")
+    assert has_seal(folder)
+
+    after = start(second)
+
+    expect_invalidated(after)
+    assert 42 == after("cache('counters').incr('visits')")
+    after("caches['kept'].invalidate_tags('kept')")
+    assert [None] * 60 == after("read('kept')")

@@ -15,7 +15,8 @@ import pytest
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 CHECKOUT = Path(__file__).parents[2]
-PREVIOUS = "c42d1e7"
+PREVIOUS = RELEASE_0_7 = "3e7dc1e"
+RELEASE_0_6 = "c42d1e7"
 RELEASE_0_5 = "0a93e55"
 RELEASE_0_4 = "a5599d5"
 RELEASE_0_3 = "f58f664"
@@ -62,7 +63,10 @@ def previous(pytestconfig):
 
 @pytest.fixture(
     scope="module",
-    params=[RELEASE_0_1, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, RELEASE_0_5, PREVIOUS],
+    params=[
+        *(RELEASE_0_1, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4),
+        *(RELEASE_0_5, RELEASE_0_6, PREVIOUS),
+    ],
 )
 def earlier(request, pytestconfig):
     """Each release whose stores the checkout can open."""
