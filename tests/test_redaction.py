@@ -52,9 +52,10 @@ def test_keys_are_shown_on_request(solo, name, request):
         solo.cache(name).incr(SECRET, initial=None)
 
 
+@pytest.mark.slow
 def test_another_process_cannot_recompute_the_hash():
-    program = Path(redaction.__file__).read_text() + f"print(redact_key({SECRET!r}))"
-    other = subprocess.check_output([sys.executable, "-Sc", program], text=True).strip()
+    program = f"from {redaction.__name__} import *; print(redact_key({SECRET!r}))"
+    other = subprocess.check_output([sys.executable, "-c", program], text=True).strip()
 
     assert redact_key(SECRET) == redact_key(SECRET) != redact_key("other")
     assert re.fullmatch("#[0-9a-f]{16}", other)

@@ -209,7 +209,10 @@ class History:
     def __init__(
         self, world, seed: int, *, hosts: int = 0, replicas: int = -1, waits=None
     ) -> None:
-        """Unless it *waits* (two of three seeds), `outage_timeout` is 0."""
+        """Unless it *waits* (two of three seeds), `outage_timeout` is 0.
+
+        With an odd seed, the callers use the Python client instead of the compiled one.
+        """
         self.waits = seed % 3 != 1 if waits is None else waits
         self.rng = rng = random.Random(f"{seed} history")
         self.replicas = int(seed % 4 != 3) if replicas < 0 else replicas
@@ -219,6 +222,7 @@ class History:
         if seed % 7 in {5, 6}:  # Few splits outlast the default.
             settings["witness_timeout"] = 2
         self.mesh = world(seed, skew=skew, replicas=self.replicas, **settings)
+        self.mesh.python_hosts = set(skew) if seed % 2 else set()
         self.simulator = self.mesh.simulator
         self.simulator.start(hosts + 1, hosts=hosts)  # One host has two workers.
         self.mesh.find_each_other()

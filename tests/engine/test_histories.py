@@ -9,6 +9,7 @@ from functools import partial
 
 import pytest
 
+from meshcache import native
 from meshcache.engine.cluster.upstreams import Upstreams
 from meshcache.engine.invalidation.backlog import Backlogs
 from meshcache.engine.recovery.pauses import PauseRecovery
@@ -34,10 +35,14 @@ def test_the_cluster_recovers_from_each_fault(world, fault):
     assert history.checked_reads > 100
 
 
-def test_histories_use_the_direct_requests_of_production(world):
-    history = History(world, 0)
+@pytest.mark.parametrize("seed", [0, 1])
+def test_histories_use_the_direct_requests_of_production(world, seed):
+    history = History(world, seed)
     history.work(5.0)
 
+    seats = history.simulator.running()
+    is_compiled = {history.mesh.runtime(seat).client is not None for seat in seats}
+    assert {native.built and not seed} == is_compiled
     kinds = {READ_COPY, WRITE, TAKE_COPY, FILL, DROP, INVALIDATE}
     assert history.mesh.requests.keys() >= kinds
 

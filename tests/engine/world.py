@@ -192,6 +192,7 @@ class World:
         revisions: the wire revisions of hosts that announce an earlier one.
         zones, machines: those of some hosts. By default a host shares neither.
         lazy_hosts: hosts whose nodes were started by the use of a cache.
+        python_hosts: hosts whose callers lack the compiled client.
         closed_ports: hosts whose data ports refuse connections.
         requests: how many direct requests of each kind were sent.
         incidents: what the nodes of each host have logged.
@@ -213,6 +214,7 @@ class World:
         self.zones: dict[str, str] = {}
         self.machines: dict[str, str] = {}
         self.lazy_hosts: set[str] = set()
+        self.python_hosts: set[str] = set()
         self.closed_ports: set[str] = set()
         self.requests: Counter[int] = Counter()
         self.incidents: dict[str, list[Incident]] = {}
@@ -417,6 +419,8 @@ class World:
                 self.config, handle, seat.machine, lambda _: driver, connections=unused
             )
             self._runtimes[seat].connections.resume = _resume
+            if seat.host in self.python_hosts:
+                self._runtimes[seat].client = None
         return self._runtimes[seat]
 
     def cache(self, seat: Seat, name: str, **options: Any) -> Cache:

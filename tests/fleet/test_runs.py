@@ -59,7 +59,7 @@ def was_only_late(logs):
     return bool(violations) and all(map(LATENESS.match, violations))
 
 
-@pytest.mark.parametrize("replicas", [pytest.param(0, marks=pytest.mark.release), 1])
+@pytest.mark.parametrize("replicas", [0, 1])
 def test_a_fleet_keeps_its_promises_under_faults(tmp_path, replicas):
     done = run_checker(tmp_path, f"--seconds 20 --replicas {replicas}")
 
