@@ -63,7 +63,9 @@ def parse_write(sql: str, dialect: str = "") -> Write | None:
     is_single = end in {-1, len(sql) - 1} or not _has_verb(sql[end:])
     if is_single and (start := _PLAIN_START.match(sql)):
         verb, table = start.groups()
-        return verb and Write(verb.lower(), frozenset([normalize_table(table)]))
+        if verb is None:
+            return None
+        return Write(verb.lower(), frozenset([normalize_table(table)]))
     is_short = len(sql) <= _MAX_CACHED_CHARS
     return (_parse_cached if is_short else _parse_text)(sql, dialect)
 
