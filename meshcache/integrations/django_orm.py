@@ -447,8 +447,9 @@ class _Deletion:
     def shield(self) -> AbstractContextManager[Any]:
         """Return a context whose failed read leaves the caller's transaction usable."""
         connection = connections[self._using]
-        is_fragile = connection.vendor == "postgresql" and connection.in_atomic_block
-        return cast("Any", atomic(self._using) if is_fragile else nullcontext())
+        if connection.vendor == "postgresql" and connection.in_atomic_block:
+            return cast("AbstractContextManager[Any]", atomic(self._using))
+        return nullcontext()
 
 
 def _wrap_deletes() -> None:
