@@ -1,4 +1,4 @@
-"""The timers that safety depends on, and the inequalities between them.
+"""The timers of safety, of a start and of a stop, and the inequalities between them.
 
 A host cannot know the settings of the others. So a timer on which another host relies
 is a constant, and the settings only move the timers above it:
@@ -9,6 +9,22 @@ is a constant, and the settings only move the timers above it:
 
 A timer that must outlast a verdict grows with the settings (`Settings.detection_time`).
 docs/explanation/protocol.md says what each inequality prevents.
+
+In a start or a stop, whoever waits for something waits longer than that can take:
+
+    a call for its restarting host    FOUNDING_TIMEOUT + OWNER_TIMEOUT < RESTART_TIMEOUT
+    a server for such a call          RESTART_TIMEOUT < SERVER_PATIENCE
+    a server for a worker's start     REBUILD_SECONDS + START_TIMEOUT < SERVER_PATIENCE
+    a stopping host for a new one     START_DELAY + FOUNDER_HEAD_START
+                                          < SUCCESSOR_TIMEOUT
+    a server for a stop               SUCCESSOR_TIMEOUT + STOP_TIMEOUT + KILL_MARGIN
+                                          <= SERVER_PATIENCE
+    a stop for its parts              JOIN_TIMEOUT + STALL_TIMEOUT + SWITCH_SECONDS
+                                          + CLOSE_TIMEOUT < STOP_TIMEOUT
+    a handover for a dead sibling     MIN_SUSPICION_SECONDS < STALL_TIMEOUT
+    a script for a handover           STALL_TIMEOUT < PROBATION_SECONDS
+
+All but `START_DELAY` are limits: a check ends each wait as soon as its cause is gone.
 """
 
 from __future__ import annotations
@@ -36,5 +52,102 @@ MAX_BACKUP_DELAY: Final = 2 * EARLIEST_VERDICT / 3
 MIN_DETECTION_ALLOWANCE: Final = 30.0
 """The least seconds that are allowed for membership to notice a death or a return."""
 
+SERVER_PATIENCE: Final = 30.0
+"""What gunicorn allows for a request, a worker's start and a stop; Kubernetes too."""
+
+# --- A start -------------------------------------------------------------------------
+
+START_DELAY: Final = 0.2
+"""From a worker's first sign of serving to its node's start; a lifespan comes first."""
+
+LONE_START_DELAY: Final = 2.0
+"""The same if the environment names no other host, so the settings may be in code."""
+
+WATCH_TIMEOUT: Final = 600.0
+"""A process that has not begun to serve after this is taken for a script."""
+
+REBUILD_SECONDS: Final = 15.0
+"""For copying a store after a reboot or to another size. The rest is lost."""
+
+START_TIMEOUT: Final = 10.0
+"""For a node's I/O thread to open its sockets."""
+
+FOUNDER_HEAD_START: Final = 1.0
+"""Only the process that has opened an unused store may join its cluster this early."""
+
+REFUSAL_WINDOW: Final = 1.5
+"""A connection to a seed that fails within this was refused; later, it timed out."""
+
 FOUNDING_TIMEOUT: Final = 15.0
-"""Seconds of silence before starting a cluster. A resolver gives up after 10."""
+"""The silence of the seeds before a host starts a cluster. A resolver needs 10."""
+
+PATIENT_TIMEOUT: Final = 10.0
+"""Calls with at least this `outage_timeout`, the default, also wait for a restart."""
+
+RESTART_TIMEOUT: Final = FOUNDING_TIMEOUT + 5.0
+"""For calls, while their restarted host decides whether its entries are valid."""
+
+GIVE_UP_SECONDS: Final = 2 * FOUNDING_TIMEOUT
+"""A restarted host discards its entries if the others still do not answer or agree."""
+
+STALE_ANSWER_TIMEOUT: Final = 40.0
+"""Until DNS is believed that a host is alone. Kubernetes caches an answer for 30."""
+
+SIBLING_TIMEOUT: Final = 3.0
+"""For a lone host's readiness, while one of its processes is out of reach."""
+
+READINESS_TIMEOUT: Final = 0.5
+"""For the first probe of a new worker on a ready host. Kubernetes allows a second."""
+
+UNREACHABLE_TIMEOUT: Final = 15.0
+"""Beside other hosts, a process then leaves a store whose processes it cannot reach.
+
+A handshake can take several seconds on a busy machine.
+"""
+
+PROBATION_SECONDS: Final = 10.0
+"""For how long a script must be needed, or not, before partitions move for that."""
+
+# --- A stop --------------------------------------------------------------------------
+
+EXIT_DELAY: Final = 1.0
+"""For a stopping server to exit, before the handover begins without it."""
+
+SUCCESSOR_TIMEOUT: Final = 3.0
+"""For a host's last process, until a new worker or a new host appears."""
+
+LOADING_TIMEOUT: Final = 15.0
+"""For a new worker that has appeared to load the application and start its node."""
+
+JOIN_TIMEOUT: Final = 3.0
+"""Further seconds for a new host that has appeared to take its share."""
+
+STOP_TIMEOUT: Final = 25.0
+"""For a shutdown. Only a handover that makes progress can use that long."""
+
+OWNER_TIMEOUT: Final = 2.0
+"""For a host that can take the entries, while there is none."""
+
+STALL_TIMEOUT: Final = 8.0
+"""For each request of a handover. A paused mover is replaced within that time."""
+
+SWITCH_SECONDS: Final = 3.0
+"""Kept for switching the owners, or half of a shutdown's time if that is less."""
+
+LEAVE_TIMEOUT: Final = 1.0
+"""Kept for announcing the leave."""
+
+JOB_LEAVE_TIMEOUT: Final = 0.02
+"""The same in the process of a single job, for which the next job waits."""
+
+CLOSE_TIMEOUT: Final = 5.0
+"""For all of a shutdown after its handover."""
+
+SOCKET_CLOSE_TIMEOUT: Final = 1.0
+"""For closing the sockets after the leave."""
+
+LOG_TIMEOUT: Final = 1.0
+"""For the log handlers, before and after a shutdown."""
+
+KILL_MARGIN: Final = 2.0
+"""By how much a handover must end before gunicorn's graceful timeout."""

@@ -27,6 +27,12 @@ UNSEALED: Final = (
     "the machine has rebooted, and a store outlasts that only if its last process "
     "exited normally and its host has never met another"
 )
+OTHER_RELEASE: Final = "it is of another release"
+OTHER_KEY: Final = (
+    "its cluster now runs with another secret, so it misses invalidations. To keep "
+    "the entries, rotate a secret with accepted_secrets. If these are two "
+    "applications, give each its own cluster name"
+)
 DAMAGED: Final = "its files are damaged or incomplete"
 
 NOTE_LIFETIME: Final = 30 * 86_400

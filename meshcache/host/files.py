@@ -148,9 +148,10 @@ def remove_store(path: Path) -> None:
         path.rmdir()
 
 
-def remove_if_unused(path: Path, now: float) -> bool:
+def remove_if_unused(path: Path, now: float, superseded: str = "") -> bool:
     """Remove a store that has no process and whose linger ended before *now*.
 
+    If it is *superseded*, for that reason, this process logs the warning.
     This process must not be using the store; see `open_locks`.
     """
     locks = open_locks(path)
@@ -167,8 +168,8 @@ def remove_if_unused(path: Path, now: float) -> bool:
                 return False
             reason = discards.EXPIRED if is_whole else discards.UNSEALED
         entries = discards.count_entries(path)
-        if now == NEVER:
-            discards.warn_of_discard(path, entries, "it is of another release")
+        if superseded:
+            discards.warn_of_discard(path, entries, superseded)
         elif not discards.leave_note(path, entries, reason):
             discards.warn_of_discard(path, entries, reason)
         remove_store(path)
@@ -190,4 +191,4 @@ def remove_other_layouts(path: Path) -> None:
             if other.stem == path.stem and is_other:
                 with suppress(OSError):
                     if is_secure(other):
-                        remove_if_unused(other, NEVER)
+                        remove_if_unused(other, NEVER, discards.OTHER_RELEASE)

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple, TypeAlias
 
 from meshcache.clock import monotonic, read_wall_time, time_ns
+from meshcache.config.timers import REBUILD_SECONDS
 from meshcache.config.units import show_size
 from meshcache.hashing import PARTITIONS
 from meshcache.host import discards
@@ -57,9 +58,6 @@ from meshcache.store.segment import format_segment
 from meshcache.store.shared import Shared
 from meshcache.store.store import Store
 from meshcache.store.stream import apply_blocks
-
-REBUILD_SECONDS: Final = 15.0
-"""Entries that are not copied by then are lost. gunicorn gives a worker 30 s."""
 
 _STEP_BYTES: Final = 1 << 20
 

@@ -22,6 +22,7 @@ import random
 import sys
 import time
 from array import array
+from collections.abc import Iterable
 from contextlib import suppress
 from enum import Flag, auto
 from mmap import mmap
@@ -30,7 +31,7 @@ from threading import RLock
 from typing import Final, NamedTuple, final
 
 from meshcache import native
-from meshcache.clock import monotonic, read_wall_time, time_ns
+from meshcache.clock import NEVER, monotonic, read_wall_time, time_ns
 from meshcache.config.runtime_dir import ensure_private_path, is_secure
 from meshcache.errors import ConfigError
 from meshcache.forks import call_after_fork
@@ -658,6 +659,14 @@ def remove_idle_stores(user: Path, *, now: float | None = None) -> list[Path]:
                 if remove_if_unused(path, time.time() if now is None else now):
                     removed.append(path)
     return removed
+
+
+def remove_superseded_stores(paths: Iterable[Path], reason: str) -> None:
+    """Remove those of some stores that no process uses, and warn of their entries."""
+    for path in paths:
+        with _guard, suppress(OSError, ValueError):
+            if path not in _handles:
+                remove_if_unused(path, NEVER, reason)
 
 
 def _describe_error(error: Exception) -> str:

@@ -365,6 +365,10 @@ class Swim:
             self._view.prove_dead(node_id, epoch)
         return self._effects()
 
+    def retry_seeds(self, node_id: NodeId, now: float) -> None:
+        """Contact the seeds again at which a node had answered that has left."""
+        self._seeds.retry(node_id, now)
+
     def expire_unlinked(self, node_id: NodeId, now: float) -> None:
         """Let the next tick declare a suspect dead, if its connection is lost."""
         suspicion = self._view.suspicions.get(node_id)
@@ -476,7 +480,8 @@ class Swim:
             return
         contact = core.contacts.pop(ack.seq, None)
         if contact is not None and ack.subject == ack.sender.node_id:
-            self._seeds.handle_ack(contact, core.now, ack.sender.node_id)
+            if ack.sender.state is State.ALIVE:  # Or a sibling will take its port.
+                self._seeds.handle_ack(contact, core.now, ack.sender.node_id)
             self._admission.handle_ack(contact)
             self._view.confirm_address(contact, ack.sender)
         self._detector.handle_ack(ack)

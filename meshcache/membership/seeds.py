@@ -72,6 +72,12 @@ class Seeds:
             self._retry[address] = self._interval
             self._plan(address, now, self._interval)
 
+    def retry(self, node: NodeId, now: float) -> None:
+        """Contact the addresses at which *node* had answered as if they were new."""
+        for address in [a for a, each in self.responders.items() if each == node]:
+            self._retry[address] = _FIRST_RETRY
+            self._plan(address, now, _FIRST_RETRY)
+
     def deadline(self) -> float | None:
         """Return when the next address is due."""
         return self._deadline

@@ -12,7 +12,11 @@ from collections.abc import Hashable, Iterable
 from typing import Final, final
 
 from meshcache.clock import NEVER, LocalDelay, monotonic
-from meshcache.config.timers import FOUNDING_TIMEOUT
+from meshcache.config.timers import (
+    FOUNDING_TIMEOUT,
+    PATIENT_TIMEOUT,
+    RESTART_TIMEOUT,
+)
 from meshcache.hashing import PARTITION_SHIFT
 from meshcache.logs import Logger
 from meshcache.operations.region import Region
@@ -95,6 +99,9 @@ class OutageWait:
             since = runtime.started_at  # It may never find another host.
         elif outage := self._find_outage():
             since = min(since, outage.began_at)
+        # The store may have the entry. Only a short timeout says that a miss is cheap.
+        if runtime.is_restart and self._timeout >= PATIENT_TIMEOUT:
+            return max(since + self._timeout, runtime.started_at + RESTART_TIMEOUT)
         return since + self._timeout
 
     def record_failure(self) -> None:

@@ -11,6 +11,14 @@ from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.config import Config
 from meshcache.config.config import copy_config
 from meshcache.config.runtime_dir import list_directories
+from meshcache.config.timers import (
+    LOADING_TIMEOUT,
+    SIBLING_TIMEOUT,
+    SOCKET_CLOSE_TIMEOUT,
+    STALL_TIMEOUT,
+    START_TIMEOUT,
+    UNREACHABLE_TIMEOUT,
+)
 from meshcache.discovery.directory import Directories, NodeRecord
 from meshcache.engine.cluster.cluster import is_dispensable
 from meshcache.engine.cluster.peers import Peer
@@ -29,7 +37,7 @@ from meshcache.model import Member, PortState, State
 from meshcache.placement.forecast import have_room
 from meshcache.redaction import use_cluster_key
 from meshcache.runtime.discovery import DiscoveryThread
-from meshcache.runtime.draining import STALL_TIMEOUT, Drain, warn_of_stranded_entries
+from meshcache.runtime.draining import Drain, warn_of_stranded_entries
 from meshcache.runtime.driver import Driver
 from meshcache.runtime.runtime import (
     DEADLINE_GRACE,
@@ -41,7 +49,7 @@ from meshcache.runtime.runtime import (
 )
 from meshcache.runtime.servers import is_loading_worker
 from meshcache.runtime.sockets import close_inherited
-from meshcache.runtime.stores import open_host_store
+from meshcache.runtime.stores import open_host_store, remove_stores_of_other_secrets
 from meshcache.runtime.tickets import ChangeNotifier, SyncTicket
 from meshcache.runtime.wallclock import WallClock
 from meshcache.store.headroom import estimate_max_share
@@ -49,33 +57,10 @@ from meshcache.transport.tcp import drop_inherited
 from meshcache.transport.threads import is_patched, start_detached, start_thread
 from meshcache.transport.zeromq import ZmqTransport
 
-START_TIMEOUT: Final = 10.0
-CLOSE_TIMEOUT: Final = 1.0
-"""Seconds for closing the sockets after the leave has been announced."""
-
 DRAIN_POLL_INTERVAL: Final = 0.02
 """Seconds between checks of how many partitions are left to hand over."""
 
-LOADING_TIMEOUT: Final = 15.0
-"""Seconds that a new worker may take to load the application and start its node."""
-
 WORKER_POLL_INTERVAL: Final = 0.1
-
-OVERLAP_EXCESS: Final = 1.5
-"""How many times its share a host can hold while a join and a shutdown overlap."""
-
-EARLIER_MOVE_TIMEOUT: Final = 3.0
-"""Further seconds that a shutdown waits for a join, if an overlap would not fit."""
-
-SIBLING_TIMEOUT: Final = 3.0
-"""Seconds that a lone host's readiness waits for a process that is out of reach."""
-
-UNREACHABLE_TIMEOUT: Final = 15.0
-"""Seconds after which a process leaves a store whose other processes are unreachable.
-
-That applies only beside other hosts. A handshake can take several seconds on a busy
-machine.
-"""
 
 _log = Logger("meshcache.members")
 
@@ -149,10 +134,10 @@ class ClusterRunner(Runner):
         except BaseException as error:
             self._startup = error  # An I/O thread that is still starting sees this.
             if hasattr(self, "_driver"):
-                self._driver.stop(CLOSE_TIMEOUT)
+                self._driver.stop(SOCKET_CLOSE_TIMEOUT)
             if hasattr(self, "_join"):
-                self._discovery.stop(CLOSE_TIMEOUT)
-                self._join(2 * CLOSE_TIMEOUT)
+                self._discovery.stop(SOCKET_CLOSE_TIMEOUT)
+                self._join(2 * SOCKET_CLOSE_TIMEOUT)
             handle.leave()
             raise
         return self
@@ -287,6 +272,7 @@ class ClusterRunner(Runner):
         if is_thorough:
             handle.record_heartbeat(self._config.linger)
             resize_if_needed(handle)
+            self._supersede_stores()
         runtime.store.follow_resizes()
         self._allowance.renew(monotonic())
         if self._clock.update(runtime.store):
@@ -304,6 +290,11 @@ class ClusterRunner(Runner):
             if runtime.store.shared.host == runtime.me.store:
                 self._check_store(is_thorough=is_thorough)
         return is_thorough and any(map(has_cap, runtime.store.headers))
+
+    def _supersede_stores(self) -> None:
+        """Remove the stores of other secrets, unless this script has only read."""
+        if self._handle.path and (self._serves or self._has_written()):
+            remove_stores_of_other_secrets(self._config.cluster, self._handle.path)
 
     def _check_store(self, *, is_thorough: bool) -> None:
         """Restart the node if it can no longer use its store."""
@@ -415,11 +406,11 @@ class ClusterRunner(Runner):
                 return
             runtime.changes.wait(WORKER_POLL_INTERVAL)
 
-    def await_new_host(self, timeout: float) -> None:
+    def await_new_host(self, timeout: float, join_timeout: float) -> None:
         """Let a host's last process wait until other hosts have room for its entries.
 
-        A health check can pass a moment before the new host's node has joined. And if
-        the others are nearly full, they must pass its share on before they take more.
+        A health check can pass a moment before the new host's node has joined. That
+        host takes its share first, because the others may lack room for both moves.
         """
         runtime, me = self.runtime, self.runtime.me
         is_last = self._config.seeds and me.weight and self._retire()
@@ -427,14 +418,13 @@ class ClusterRunner(Runner):
             return
         share = estimate_max_share(runtime.store, monotonic())
 
-        def fits_others(excess: float = 1.0) -> bool:
+        def fits_others() -> bool:
             others = [m for m in runtime.table.members if m.host_id != me.host_id]
-            return have_room(others, share / me.weight / excess, self._config.replicas)
+            return have_room(others, share / me.weight, self._config.replicas)
 
-        end = monotonic() + timeout + EARLIER_MOVE_TIMEOUT
+        end = monotonic() + timeout + join_timeout
         runtime.changes.wait_for(fits_others, timeout)
-        is_tight = share < 1 and not fits_others(OVERLAP_EXCESS)
-        while is_tight and fits_others() and monotonic() < end:
+        while fits_others() and monotonic() < end:
             if runtime.complete or State.SUSPECT in {
                 m.state for m in runtime.members()
             }:
@@ -537,16 +527,17 @@ class ClusterRunner(Runner):
 
     def stop(self, timeout: float) -> bool:
         """Announce the leave and stop the threads; return False on timeout."""
-        end = monotonic() + timeout + CLOSE_TIMEOUT
+        end = monotonic() + timeout + SOCKET_CLOSE_TIMEOUT
         if self.runtime.recovery.outbox.has_undelivered and self._retire():
             self._hand_over_outbox(timeout)
         else:
             self._warn_of_unreached_seeds()
-        left = max(0.0, end - CLOSE_TIMEOUT - monotonic())
+        left = max(0.0, end - SOCKET_CLOSE_TIMEOUT - monotonic())
         self._driver.stop(min(left, self.leave_timeout))
         self.runtime.close()
         looking = self._discovery.stop(timeout)
         ended = self._join(max(0.0, end - monotonic()))
+        self._supersede_stores()
         self._handle.leave()
         return ended and looking
 
@@ -555,14 +546,19 @@ class ClusterRunner(Runner):
         shared = self._handle.store.shared
         return max(*shared.removed, shared.tag_version, shared.clear_version)
 
+    def _has_written(self) -> bool:
+        return self._find_last_write() > self._first_write
+
     def _warn_of_unreached_seeds(self) -> None:
         if (
             not self._config.seeds
+            or self.is_worker  # Nobody could repeat the invalidations of a site.
             or self._has_met_member
             or self._discovery.lists_only_me
+            or len(self._handle.processes()) > 1  # These speak for the host.
         ):
             return
-        if self._find_last_write() > self._first_write:
+        if self._has_written():
             _log.warning(
                 "This process has reached none of its seeds, so other hosts lack "
                 "its writes and invalidations. If they restart with their stores, they "

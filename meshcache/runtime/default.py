@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import fields
 from typing import Any, Final, Unpack, final
@@ -18,12 +18,17 @@ from typing import Any, Final, Unpack, final
 from meshcache.config import Config, Keywords
 from meshcache.config.config import disabled, preset_values
 from meshcache.config.setting import Setting
+from meshcache.config.timers import (
+    LONE_START_DELAY,
+    START_DELAY,
+    STOP_TIMEOUT,
+    WATCH_TIMEOUT,
+)
 from meshcache.errors import ConfigError
 from meshcache.forks import watch_forks
 from meshcache.logs import Logger
 from meshcache.redaction import hide_locals
 from meshcache.runtime.attached import Attached
-from meshcache.runtime.lifecycle import STOP_TIMEOUT
 from meshcache.runtime.lifecycle import Lifecycle as Node
 from meshcache.runtime.loading.loaders import Loader
 from meshcache.runtime.servers import (
@@ -34,15 +39,6 @@ from meshcache.runtime.servers import (
 )
 from meshcache.transport.threads import CooperativeLock, start_greenlet
 from meshcache.wire.messages import LoaderName
-
-START_DELAY: Final = 0.2
-"""Seconds from the first sign of serving to the start. A lifespan may come first."""
-
-LONE_START_DELAY: Final = 2.0
-"""The same if the environment names no other host, so the settings may be in code."""
-
-WATCH_TIMEOUT: Final = 600.0
-"""Seconds after which a process that has not begun to serve is taken for a script."""
 
 _log = Logger("meshcache.node")
 
@@ -118,33 +114,45 @@ def start_with_worker() -> None:
 
 
 def _start_when_serving(is_serving: IsServing) -> None:
-    def wait_and_start() -> None:
-        waited = 0.0
-        while not _wait_until_steady(is_serving):
-            if waited > WATCH_TIMEOUT:
-                Node.starts_with_worker = False
-                return
-            interval = max(START_DELAY / 4, waited / 20)
-            time.sleep(interval)
-            waited += interval
-        try:
-            _start_unasked()
-        except ConfigError as error:  # The application may have the missing settings.
-            _log.info("the node will start on first use instead of now: %s", error)
-        if has_network_settings():
-            warn_of_abrupt_stop()
-
-    if not _default.is_watching:
-        Node.starts_with_worker = _default.is_watching = True
-        start_greenlet(wait_and_start)
+    if _default.is_watching:
+        return
+    Node.starts_with_worker = _default.is_watching = True
+    if is_serving is None and has_network_settings():
+        # Once this worker answers a health check, the host that it replaces may stop.
+        _start_in_worker()
+    else:
+        start_greenlet(lambda: _wait_and_start(is_serving or (lambda: True)))
 
 
-def _wait_until_steady(is_serving: IsServing) -> bool:
+def _wait_and_start(is_serving: Callable[[], bool]) -> None:
+    waited = 0.0
+    while not _wait_until_steady(is_serving):
+        if waited > WATCH_TIMEOUT:
+            Node.starts_with_worker = False
+            return
+        interval = max(START_DELAY / 4, waited / 20)
+        time.sleep(interval)
+        waited += interval
+    _start_in_worker()
+
+
+def _wait_until_steady(is_serving: Callable[[], bool]) -> bool:
     """Return whether the process serves now, and still does after the delay."""
     if not is_serving():
         return False
     time.sleep(START_DELAY if has_network_settings() else LONE_START_DELAY)
     return is_serving()
+
+
+def _start_in_worker() -> None:
+    try:
+        _start_unasked()
+    except ConfigError as error:  # The application may have the missing settings.
+        _log.info("the node will start on first use instead of now: %s", error)
+    except Exception:  # noqa: BLE001 - gunicorn would stop the whole server
+        _log.exception("the node could not start, and will try again on first use")
+    if has_network_settings():
+        warn_of_abrupt_stop()
 
 
 def _start_unasked() -> None:

@@ -24,6 +24,7 @@ from meshcache.clock import NEVER, monotonic
 from meshcache.config import Config, Seed
 from meshcache.config.address import parse
 from meshcache.config.seed import DNS
+from meshcache.config.timers import STALE_ANSWER_TIMEOUT
 from meshcache.discovery.directory import Directories, NodeRecord
 from meshcache.discovery.seeds import addresses_of
 from meshcache.errors import ConfigError
@@ -33,9 +34,6 @@ from meshcache.transport.threads import allocate_lock, start_thread
 
 LOOKUP_RETRY_DELAY: Final = 1.0
 """Seconds between lookups of the seeds while the answer is in doubt."""
-
-STALE_ANSWER_TIMEOUT: Final = 40.0
-"""Seconds until an answer is believed. Kubernetes' name server caches one for 30."""
 
 MAX_THOROUGH_INTERVAL: Final = 5.0
 QUIET_SHARE: Final = 0.5

@@ -5,23 +5,14 @@ from __future__ import annotations
 from typing import Final, final
 
 from meshcache.clock import monotonic
+from meshcache.config.timers import OWNER_TIMEOUT, STALL_TIMEOUT, SWITCH_SECONDS
 from meshcache.engine.replication.progress import count_owned_entries
 from meshcache.logs import Logger
 from meshcache.store.recovery.ledger import ReplicationState
 from meshcache.store.store import Store
 
-OWNER_TIMEOUT: Final = 2.0
-"""Seconds to wait for a host that can take the entries, while there is none."""
-
-STALL_TIMEOUT: Final = 8.0
-"""Seconds to wait for each request of another host. That is enough for a killed sibling
-to be declared dead, and for a paused mover to be replaced."""
-
 SWEEP_BYTES_PER_SECOND: Final = 100e6
 """The other hosts clear their stores first, so a large store waits longer."""
-
-SWITCH_SECONDS: Final = 3.0
-"""The time kept for switching owners, or half of the timeout if that is less."""
 
 _log = Logger("meshcache.node")
 

@@ -19,6 +19,16 @@ from meshcache import native
 from meshcache.clock import NEVER, monotonic
 from meshcache.config import Config, Keywords, disabled
 from meshcache.config.config import copy_config
+from meshcache.config.timers import (
+    CLOSE_TIMEOUT,
+    EXIT_DELAY,
+    JOB_LEAVE_TIMEOUT,
+    JOIN_TIMEOUT,
+    LEAVE_TIMEOUT,
+    LOG_TIMEOUT,
+    STOP_TIMEOUT,
+    SUCCESSOR_TIMEOUT,
+)
 from meshcache.engine.effects import Changed, MakeReport
 from meshcache.engine.ops import ReportMade
 from meshcache.forks import delay_forks, watch_forks
@@ -50,7 +60,9 @@ from meshcache.runtime.servers import (
     find_time_to_stop,
     follow_server,
     hold_off_sigterm,
+    is_mod_wsgi,
     is_server_stopping,
+    is_told_to_stop,
     is_uwsgi_master,
     is_worker,
     stop_with_uvicorn,
@@ -62,30 +74,8 @@ from meshcache.transport.threads import CooperativeLock, allocate_lock, start_th
 from meshcache.wire.messages import LoaderName, Publish
 
 _log = Logger("meshcache.node")
-STOP_TIMEOUT: Final = 25.0
-"""Seconds for a shutdown; gunicorn and Kubernetes allow 30. Only a handover that makes
-progress can use that long."""
-
-CLOSE_TIMEOUT: Final = 5.0
-"""The most that a shutdown takes after the handover."""
-
-SUCCESSOR_TIMEOUT: Final = 3.0
-"""Seconds that a host's last process waits at exit for a new worker or host."""
-
-EXIT_DELAY: Final = 1.0
-"""Seconds that a stopping server gets to exit before the handover begins without it."""
-
-LEAVE_TIMEOUT: Final = 1.0
-"""Seconds of a shutdown that are reserved for announcing the leave."""
-
-LOG_TIMEOUT: Final = 1.0
-"""Seconds that `stop` waits for log handlers, before and after its work."""
-
 WORKER_CHECK_SHARE: Final = 0.05
 """The checks of whether a script serves are this part of its node's age apart."""
-
-JOB_LEAVE_TIMEOUT: Final = 0.02
-"""Seconds that the process of a single job takes to announce its leave."""
 
 
 class NodeState(Enum):
@@ -194,6 +184,8 @@ class Lifecycle:
     def start_lazily(self, *, serves: bool = False) -> None:
         """Start this node unless it was stopped, as a cache or a worker would."""
         self._running(lazy=not serves)
+        if serves and (runner := self._runner) is not None:
+            runner.is_worker = True
 
     def _running(self, *, lazy: bool = False) -> Runtime | None:
         """Return the runtime, started if need be; None when disabled or stopped.
@@ -436,7 +428,9 @@ class Lifecycle:
     def _drain_before_exit(self, timeout: float) -> None:
         runner, end = self._runner, monotonic() + timeout
         if runner is not None and not runner.runtime.alone:
-            runner.await_successor(min(SUCCESSOR_TIMEOUT, timeout / 4))
+            patience = 0.0 if is_told_to_stop() else min(SUCCESSOR_TIMEOUT, timeout / 4)
+            runner.await_successor(patience)
+            runner.await_new_host(0.0, min(JOIN_TIMEOUT, timeout / 4))
             self._drain(max(EXIT_DELAY, end - monotonic()), stopping=True)
 
     @defer_logs()
@@ -477,20 +471,27 @@ class Lifecycle:
         flush_logs(min(LOG_TIMEOUT, end - monotonic()))
         return left
 
-    def await_successor(self) -> float:
-        """Give a replacement worker time to start; return the time left for `stop`."""
+    def await_successor(self, *, is_told: bool = False) -> float:
+        """Give a new worker or host time to start; return the time left for `stop`.
+
+        A worker that *is_told* to stop waits only for workers that have been started.
+        """
         runner, end = self._runner, monotonic() + SUCCESSOR_TIMEOUT + STOP_TIMEOUT
         has_waited = self._early_drain.finish(STOP_TIMEOUT)
+        if is_mod_wsgi():
+            return STOP_TIMEOUT
         if runner is not None and not has_waited and not is_server_stopping():
-            runner.await_successor(SUCCESSOR_TIMEOUT)
+            is_told = is_told or is_told_to_stop()
+            runner.await_successor(0.0 if is_told else SUCCESSOR_TIMEOUT)
         is_server = self._serves and self.starts_with_worker
         if is_server and runner is not None:
-            runner.await_new_host(max(0.0, end - STOP_TIMEOUT - monotonic()))
+            patience = max(0.0, end - STOP_TIMEOUT - monotonic())
+            runner.await_new_host(patience, JOIN_TIMEOUT)
         return max(CLOSE_TIMEOUT, min(STOP_TIMEOUT, end - monotonic()))
 
-    def stop_at_exit(self) -> None:
+    def stop_at_exit(self, *, is_told: bool = False) -> None:
         """Stop at process exit, after giving a replacement worker time to start."""
-        self.stop(self.await_successor())
+        self.stop(self.await_successor(is_told=is_told))
 
     def renew(self, timeout: float = STOP_TIMEOUT) -> None:
         """Stop this node, and let its next use start it again, as a new member."""
@@ -574,11 +575,11 @@ def running() -> list[Lifecycle]:
 
 
 @atexit.register
-def _stop_all() -> None:
+def _stop_all(*, is_told: bool = False) -> None:
     """Leave gracefully at exit, so that peers need not detect a failure."""
     for node in list(_running):
         with hold_off_sigterm():
-            node.stop_at_exit()
+            node.stop_at_exit(is_told=is_told)
     finish_logs()
 
 
@@ -596,11 +597,11 @@ def _stop_before_sigterm(is_fatal: bool) -> None:  # noqa: FBT001
     The application's handler may end the process at once, or let it go on using caches.
     """
     if is_fatal:
-        _stop_all()
+        _stop_all(is_told=True)
     for node in list(_running):
         if (runtime := node._runtime) is not None and not runtime.alone:  # noqa: SLF001
             with hold_off_sigterm():
-                node.renew(node.await_successor())
+                node.renew(node.await_successor(is_told=True))
 
 
 def _stop_before_exit() -> None:

@@ -7,16 +7,11 @@ pod, including one that has just started, so readiness is recorded in the host s
 
 from __future__ import annotations
 
-from typing import Final, final
+from typing import final
 
+from meshcache.config.timers import READINESS_TIMEOUT
 from meshcache.model import State
 from meshcache.runtime.runtime import Runtime
-
-JOIN_TIMEOUT: Final = 0.5
-"""Seconds that the first probe of a new worker on a ready host waits for it to join.
-
-Kubernetes fails a probe after one second by default.
-"""
 
 
 @final
@@ -36,7 +31,7 @@ class Readiness:
             return not self._draining
         shared = runtime.store.shared
         if shared.is_ready:
-            runtime.changes.wait_for(lambda: has_joined(runtime), JOIN_TIMEOUT)
+            runtime.changes.wait_for(lambda: has_joined(runtime), READINESS_TIMEOUT)
         elif not may_be_apart and has_joined(runtime) and runtime.complete:
             shared.mark_opened(ready=True)
         else:

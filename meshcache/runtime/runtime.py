@@ -102,6 +102,7 @@ class Runner(Protocol):
     is_closing: bool = False
     """Whether `stop` follows the next `drain` at once."""
     leave_timeout: float = NEVER
+    is_worker: bool = False
 
     @property
     def may_be_apart(self) -> bool:
@@ -113,7 +114,7 @@ class Runner(Protocol):
         """Whether another node of this host owns partitions, and is not stopping."""
         return False
 
-    def await_new_host(self, timeout: float) -> None:
+    def await_new_host(self, timeout: float, join_timeout: float) -> None:
         """Wait until other hosts have room for the entries of a host that stops."""
         return
 
@@ -169,6 +170,7 @@ class Runtime:
         upstreams: the node to read from on each other host.
         outages: the current one, for each `outage_timeout` that calls have.
         table_changed_at: when partitions last changed owners, which ends all outages.
+        is_restart: whether the node has started on a store with unchecked entries.
         client: the compiled client, if there is one and there are *connections*.
     """
 
@@ -210,6 +212,7 @@ class Runtime:
         self.retries: Final = RetryQueues()
         self.calls: Final = CallLog()
         self.started_at: Final = engine.started_at
+        self.is_restart: Final = bool(self.store.shared.is_restarting)
         self.upstreams.notify = self.notify
         self._loaders = Loaders(config, self.loops, self.notify)
         self._writes = self.store.writes

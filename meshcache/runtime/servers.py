@@ -15,6 +15,8 @@ would cut that short:
   handler of our own would be among those that uvicorn replaces.
 - Hypercorn terminates all its workers as soon as the first has exited.
 - uWSGI's master skips `atexit`, so its node leaves once a worker's has joined.
+- Apache kills its daemons 3 s after it has told them to stop, and only then starts new
+  ones. So they wait for nothing before their handover.
 - waitress does not handle SIGTERM, and RQ's jobs end with `os._exit`.
 """
 
@@ -34,6 +36,7 @@ from pathlib import Path
 from types import FrameType, ModuleType
 from typing import Any, Final, NoReturn, TypeAlias, TypeVar, final
 
+from meshcache.config.timers import KILL_MARGIN
 from meshcache.forks import notice_fork
 from meshcache.logs import Logger
 from meshcache.runtime.sockets import is_listening
@@ -78,14 +81,16 @@ _SERVERS: Final = {
     "waitress",
 }
 
-_NETWORK_VARIABLES: Final = {"MESHCACHE_SEEDS", "MESHCACHE_BIND", "MESHCACHE_PRESET"}
+_WSGI_WORKERS: Final = {
+    f"gunicorn.workers.{name}" for name in ("ggevent", "gthread", "sync")
+}
 
-_KILL_MARGIN: Final = 2.0
-"""Seconds by which a handover must end before gunicorn's graceful timeout."""
+_NETWORK_VARIABLES: Final = {"MESHCACHE_SEEDS", "MESHCACHE_BIND", "MESHCACHE_PRESET"}
 
 _log = Logger("meshcache.node")
 
-IsServing: TypeAlias = Callable[[], bool]
+IsServing: TypeAlias = Callable[[], bool] | None
+"""Whether a worker serves. None if it does next, and runs no lifespan before."""
 _Result = TypeVar("_Result")
 _Stack: TypeAlias = list[tuple[str, FrameType]]
 
@@ -137,11 +142,18 @@ def _find_phase(calls: _Stack, *, by_port: bool) -> _Phase:
         for phase, prefixes in _PHASES.items():
             if name.startswith(prefixes):
                 return phase
+    if is_mod_wsgi():
+        return _Phase.SERVING
     if _is_in(calls, "importlib.", "uwsgi_file_"):
         return _Phase.LOADING
     if (worker := _find_uwsgi_worker()) is not None:
         return _Phase.SERVING if worker else _Phase.SUPERVISING
     return _Phase.SERVING if by_port and is_listening() else _Phase.LOADING
+
+
+def is_mod_wsgi() -> bool:
+    """Return whether Apache runs this process. Only its workers load applications."""
+    return hasattr(sys.modules.get("mod_wsgi"), "process_group")
 
 
 def _find_uwsgi_worker() -> int | None:
@@ -221,9 +233,13 @@ def watch_server(on_worker: Callable[[IsServing], None], *, is_forked: bool) -> 
     if _is_in(calls, "waitress.runner."):
         _exit_on_sigterm()
     if (worker := _Gunicorn.find_worker(calls)) is not None:
-        _call_once_booted(worker, lambda: on_worker(lambda: True))
+        is_wsgi = type(worker).__module__ in _WSGI_WORKERS
+        _call_once_booted(worker, lambda: on_worker(None if is_wsgi else lambda: True))
     elif _find_uwsgi_worker() == 0:
         _call_after_uwsgi_fork(on_worker)
+    elif is_mod_wsgi():
+        if not is_forked:
+            on_worker(lambda: True)
     elif _may_become_worker(calls, is_forked=is_forked):
         on_worker(is_serving)
 
@@ -382,7 +398,7 @@ def is_uwsgi_master() -> bool:
 def find_time_to_stop() -> float | None:
     """Return the seconds that a server allows if it is stopping; else None."""
     if (worker := _Gunicorn.worker) is not None and not worker.alive:
-        return max(0.0, float(worker.cfg.graceful_timeout) - _KILL_MARGIN)
+        return max(0.0, float(worker.cfg.graceful_timeout) - KILL_MARGIN)
     # uvicorn and RQ each note the signal on the object whose method handles it.
     server = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
     notes = "_captured_signals", "_shutdown_requested_date"
@@ -390,6 +406,16 @@ def find_time_to_stop() -> float | None:
     if worker is None and "gunicorn.arbiter" in sys.modules:  # A preloading master.
         is_stopping |= _is_in(_list_main_calls(), "gunicorn.arbiter.stop")
     return float("inf") if is_stopping else None
+
+
+def is_told_to_stop() -> bool:
+    """Return whether this worker's server has told it to stop, and will not replace it.
+
+    For a reload, gunicorn starts the new workers first.
+    """
+    if (worker := _Gunicorn.worker) is not None and not worker.alive:
+        return bool(worker.nr < worker.max_requests)
+    return find_time_to_stop() is not None
 
 
 @contextmanager

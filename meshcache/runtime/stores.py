@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import stat
 import sys
 from collections.abc import Sequence
@@ -18,6 +19,7 @@ from meshcache.clock import read_wall_time
 from meshcache.config import Config
 from meshcache.config.capacity import DefaultSize
 from meshcache.config.runtime_dir import directory_path, is_secure
+from meshcache.host.discards import OTHER_KEY
 from meshcache.host.files import map_existing
 from meshcache.host.stores import (
     Access,
@@ -26,6 +28,7 @@ from meshcache.host.stores import (
     open_private_store,
     open_store,
     remove_idle_stores,
+    remove_superseded_stores,
 )
 from meshcache.logs import Logger
 from meshcache.redaction import hide_locals
@@ -189,6 +192,21 @@ def label_store(folder: Path, names: Sequence[str]) -> None:
             _write_label(other, "")
     if _read_label(folder) != names[0]:
         _write_label(folder, names[0])
+
+
+def remove_stores_of_other_secrets(cluster: str, folder: Path) -> None:
+    """Remove a cluster's unused stores but the one in *folder*.
+
+    They miss every invalidation from now on, so a rollback must not find them.
+    """
+    name = re.escape(directory_path(cluster, "/", os.environ).name)
+    pattern = re.compile(rf"{name}(%40[0-9a-f]{{16}}\+*)?\.[0-9]+")
+    with suppress(OSError):
+        names = filter(pattern.fullmatch, os.listdir(folder.parent))  # noqa: PTH208
+        others = (
+            each for each in map(folder.with_name, names) if each.stem != folder.stem
+        )
+        remove_superseded_stores(filter(is_secure, others), OTHER_KEY)
 
 
 def _list_labels(parent: Path) -> dict[Path, str]:

@@ -15,7 +15,7 @@ from typing import Final, final
 
 import zmq
 
-from meshcache.clock import monotonic
+from meshcache.clock import NEVER, monotonic
 from meshcache.logs import Logger
 from meshcache.transport import monitors
 from meshcache.transport.binding import is_greeted
@@ -32,6 +32,9 @@ MAX_QUEUE_AGE: Final = 1.0
 The newest control frame is sent at any age. It announces the sender as soon as a
 network split heals, and the receiver can tell whether its content is outdated.
 """
+
+MIN_REDIAL_INTERVAL: Final = 1.0
+"""Seconds between the attempts that skip ZeroMQ's backoff; more than a round trip."""
 
 _REFUSALS_BEFORE_WARNING: Final = (
     2  # The first may come from a process that is exiting.
@@ -59,6 +62,8 @@ class Link:
     failed: bool = False  # At least one attempt to connect has failed.
     established: bool = False  # At least one handshake has succeeded.
     tunnelled: bool = False  # TCP has never connected, and `Tunnels` reports losses.
+    is_open: bool = False  # TCP is connected.
+    redialled: float = -NEVER
     refusals: int = 0
     queue: deque[tuple[float, bytes]] = field(default_factory=deque)
 
@@ -109,15 +114,29 @@ class Links:
         link.keys_refused = (link.keys_refused + 1) % len(link.keys)
         if not link.keys_refused:
             return False  # ZeroMQ's next attempt starts another round.
+        if is_dialled := self._replace_sockets(link, link.keys[1]):
+            link.keys.rotate(-1)
+        return is_dialled
+
+    def _replace_sockets(self, link: Link, key: bytes | None) -> bool:
         try:
-            redialled = self._sockets.dial(link.endpoint, link.plane, link.keys[1])
+            dialled = self._sockets.dial(link.endpoint, link.plane, key)
         except (zmq.ZMQError, ValueError):
             return False
         self._close_sockets(link)
-        link.keys.rotate(-1)
-        link.socket, link.monitor = redialled
+        (link.socket, link.monitor), link.is_open = dialled, False
         self._register(link)
         return True
+
+    def redial(self, address: str) -> None:
+        """Try a lost link again at once, because a node has shown itself there."""
+        link = self.by_address.get(address)
+        if link is None or not link.lost or link.is_open or link.tunnelled:
+            return
+        is_due = monotonic() >= link.redialled + MIN_REDIAL_INTERVAL
+        if is_due and not monitors.has_event(link.monitor):
+            link.redialled = monotonic()
+            self._replace_sockets(link, link.keys[0])
 
     def send(self, link: Link, frame: bytes) -> None:
         """Send *frame*, or queue it until the link can take it."""
@@ -176,6 +195,7 @@ class Links:
     def _read_monitor(self, link: Link) -> None:
         while monitors.has_event(link.monitor):
             event, descriptor = monitors.next_event(link.monitor)
+            link.is_open = event in {monitors.Event.BEGUN, monitors.Event.MADE}
             if event is monitors.Event.BEGUN:
                 link.tunnelled = False
                 port = int(link.endpoint.rpartition(":")[2])

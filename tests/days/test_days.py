@@ -14,7 +14,7 @@ from tests.releases.test_upgrade import install_cached
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
-SAMPLE = [27, 36, 48]
+SAMPLE = [18, 36, 41]
 
 
 @pytest.fixture(autouse=True)

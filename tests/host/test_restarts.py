@@ -6,6 +6,7 @@ import errno
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -15,7 +16,8 @@ from uuid import uuid4
 
 import pytest
 
-from meshcache import Node, PeerUnavailable
+from meshcache import Cache, Node, PeerUnavailable
+from meshcache.engine.cluster import joining
 from meshcache.host import founding, memory, seals
 from meshcache.host.stores import remove_idle_stores
 from meshcache.runtime.stores import open_host_store
@@ -236,6 +238,72 @@ def test_a_host_that_has_met_another_starts_empty_after_a_reboot(machine):
     machine.reboot()
 
     assert {} == machine.read()
+
+
+LAN = {"secret": "s" * 20, "directory": False, "seeds": "127.0.0.1:1"}
+
+
+@pytest.mark.parametrize("is_older", [True, False])
+def test_a_rebooted_host_keeps_its_entries_only_beside_a_newer_one(
+    machine, tmp_path, free_port, until, is_older
+):
+    machine.populate(**LAN)
+    machine.reboot()
+    address = f"127.0.0.1:{free_port()}"
+    other = machine.node(**LAN | {"runtime_dir": tmp_path, "bind": address})
+    if is_older:
+        other.start().cache("sessions").clear()
+
+    # A lookup that fails keeps it from deciding before it has met the other host.
+    seeds = [lambda: [address] if other.state.name == "RUNNING" else 1 / 0]
+    with machine.node(**LAN | {"seeds": seeds}) as node, other:
+        until(lambda: node.wait_ready(1, 30).settled and other.settled, 30)
+        found = other.cache("sessions").get_many(SESSIONS)
+
+        assert is_older == node.stats()["engine"]["restarts_discarded"]
+    assert ({} if is_older else SESSIONS) == found
+
+
+def test_a_call_waits_for_a_restart_beside_a_silent_seed(machine):
+    machine.populate(**LAN)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        seed = f"127.0.0.1:{silent.getsockname()[1]}"
+
+        assert machine.read(**LAN | {"seeds": seed}) == SESSIONS
+
+
+def test_a_store_that_was_alone_does_not_wait_for_seeds_that_refuse(
+    machine, monkeypatch
+):
+    machine.populate(**LAN)
+    monkeypatch.setattr(joining, "FOUNDING_TIMEOUT", 600.0)
+    monkeypatch.setattr(joining.Joining, "_is_on_this_machine", lambda *_: False)
+
+    assert machine.read(**LAN) == SESSIONS
+
+
+@pytest.mark.parametrize("secrets", [(None, "b" * 20), ("a" * 20, None), "ab"])
+@pytest.mark.parametrize("is_script", [False, True])
+def test_the_rollback_of_a_secret_undoes_no_delete(machine, secrets, is_script):
+    old, new = ({"secret": each and each.ljust(20, "x")} for each in secrets)
+    machine.populate(**old)
+    machine.populate(cluster="shops", **old)
+    node = machine.node(**new)
+    Cache("sessions", node=node if is_script else node.start()).delete(1)
+    node.stop()
+
+    (warning,) = machine.take_warnings()
+    assert "another secret" in warning
+    assert {} == machine.read(**old)
+    assert machine.read(cluster="shops", **old) == SESSIONS
+
+
+def test_a_script_that_only_reads_with_another_secret_discards_nothing(machine):
+    machine.populate(secret="a" * 20)
+    Cache("sessions", node=(node := machine.node())).get(1)
+    node.stop()
+
+    assert machine.read(secret="a" * 20) == SESSIONS
 
 
 @pytest.mark.parametrize("name", ["shared", "2"])

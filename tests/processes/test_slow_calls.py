@@ -291,4 +291,4 @@ def test_the_log_and_the_commands_name_a_host_that_stays_silent(
 def test_the_warning_about_a_host_that_has_left_names_no_host(caplog):
     CallLog().add_slow(SlowCall(2.0, "read", "pages", None, "owner", None, None))
 
-    assert "for its key's owner, whose host is not known." in caplog.text
+    assert "for its key's owner, a host that was starting or has left" in caplog.text

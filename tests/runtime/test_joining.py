@@ -8,11 +8,12 @@ import subprocess
 import sys
 import time
 from contextlib import ExitStack
+from threading import Thread
 from uuid import uuid4
 
 import pytest
 
-from meshcache import Cache, Node, PeerUnavailable
+from meshcache import Cache, Node, PeerUnavailable, State
 from meshcache.engine.cluster import joining
 from meshcache.runtime import draining
 
@@ -27,7 +28,9 @@ def make_host(monkeypatch):
     nodes = []
 
     def make(**settings):
-        nodes.append(Node(directory=False, host_lane=False, **common, **settings))
+        nodes.append(
+            Node(**{"directory": False, "host_lane": False} | common | settings)
+        )
         return nodes[-1]
 
     yield make
@@ -66,6 +69,44 @@ def test_first_read_of_a_new_worker_waits_for_the_other_hosts(make_node, tmp_pat
     finally:
         for worker in workers:
             worker.stop(2.0)
+
+
+def test_a_host_connects_back_at_once_to_a_seed_that_was_down(make_host, free_port):
+    address, patient = f"127.0.0.1:{free_port()}", {"reconnect_min": 60}
+    old = make_host(seeds=address, reconnect_max=300, **patient).wait_ready()
+    new = make_host(seeds=old.me.address, bind=address).start()
+
+    assert old.wait_ready(peers=1, timeout=20)
+    assert new.wait_ready(peers=1, timeout=20)
+
+
+def test_a_new_host_finds_the_sibling_of_a_seed_that_is_leaving(
+    make_host, tmp_path, free_port
+):
+    address = f"127.0.0.1:{free_port()}"
+    shared = {"directory": True, "host_lane": True, "runtime_dir": tmp_path}
+    # A slow leave keeps the first worker on the seed's port for a while.
+    first = make_host(bind=address, gossip_interval=1.0, **shared).start()
+    second = make_host(bind=address, **shared).wait_ready(peers=1)
+    wait_until(lambda: len(first.members()) == 2)
+    (leave := Thread(target=first.stop)).start()
+    wait_until(lambda: any(m.state is State.LEFT for m in second.members()))
+
+    new = make_host(seeds=address, seed_interval=600).start()
+
+    leave.join()
+    wait_until(lambda: second.me.node_id in {m.node_id for m in new.members()})
+
+
+def test_a_short_command_beside_a_worker_does_not_warn_of_its_seeds(reload, caplog):
+    _, old, start_sibling = reload
+    start_sibling("import sys, meshcache; meshcache.start(); print(); sys.stdin.read()")
+    for _ in range(8):
+        old.renew()
+        Cache("c", node=old).delete_many(range(20))
+    old.stop()
+
+    assert "none of its seeds" not in caplog.text
 
 
 SLOW_WORKER = """

@@ -272,6 +272,9 @@ class Cluster:
             self.peers.drop(member)
             if member.state is State.DEAD and member.host_id not in self.peers.host_ids:
                 self.silences.record_failure(member.store, self._context.now)
+            if self.peers.host_ids.keys() <= {self._context.me.host_id}:
+                # It may have left before it had named its siblings.
+                self.swim.retry_seeds(member.node_id, self._context.now)
             self.member_gone.emit(member)
 
     def _drop_peer(self, peer: Peer, *, left: bool = False) -> None:

@@ -6,6 +6,7 @@ nothing, and confirms no write, until one of these is true:
 - It has met another host.
 - Its seeds are resolved, and each is this host, or a port of this machine that refuses
   connections. A refusal from elsewhere may come from a proxy that is still starting.
+- Its seeds all refuse, and its store was serving alone when its last process ended.
 - `FOUNDING_TIMEOUT` has passed. It then starts a cluster, and merges with any other
   that it finds later.
 """
@@ -14,11 +15,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, final
+from typing import final
 
 from meshcache.clock import NEVER
 from meshcache.config.address import parse
-from meshcache.config.timers import FOUNDING_TIMEOUT
+from meshcache.config.timers import (
+    FOUNDER_HEAD_START,
+    FOUNDING_TIMEOUT,
+    PROBATION_SECONDS,
+    REFUSAL_WINDOW,
+)
 from meshcache.engine.cluster.peers import Peers
 from meshcache.engine.cluster.router import Router
 from meshcache.engine.context import Context
@@ -29,11 +35,6 @@ from meshcache.model import Member, announces_serving
 from meshcache.placement.forecast import have_room
 from meshcache.store.headroom import estimate_max_share
 from meshcache.store.store import Store
-
-FOUNDER_HEAD_START: Final = 1.0
-"""Seconds during which only the process that created the store may join its cluster."""
-REFUSAL_WINDOW: Final = 1.5
-"""A connection that fails within these seconds was refused; later, it timed out."""
 
 
 @final
@@ -58,6 +59,10 @@ class Joining:
         self._context = context
         self._ownership = manager.ownership
         self._shared = manager.store.shared
+        stopped_at = self._shared.running_at_ms / 1000
+        missed_none = manager.outbox.find_latest_loss() <= stopped_at
+        # After a reboot, a stand-in that it met later could not bring it up to date.
+        self._was_alone = self.is_restarting and stopped_at > 0 and missed_none
         self._peers = peers
         self._router = router
         self._founder = founder
@@ -149,7 +154,8 @@ class Joining:
             return True
         self.is_refused = self._resolved and silent <= self._refused
         if not context.config.seeds or (
-            self.is_refused and all(map(self._is_on_this_machine, silent))
+            self.is_refused
+            and (self._was_alone or all(map(self._is_on_this_machine, silent)))
         ):
             return age >= timeout
         return context.count_waited(self._met_at) >= timeout or age >= FOUNDING_TIMEOUT
@@ -164,8 +170,6 @@ class Joining:
 # short job or a step of a deploy moves no data, unless the cluster has no other owner.
 #
 # The nodes of a host that has withdrawn withhold their weight in the same way.
-
-PROBATION_SECONDS: Final = 10.0
 
 
 @final

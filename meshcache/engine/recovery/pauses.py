@@ -13,7 +13,7 @@ Without that, it serves again after `Settings.detection_time`, as it would in a 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final, final
 
@@ -28,7 +28,6 @@ from meshcache.engine.partitions.ownership import digest_stores
 from meshcache.engine.tasks import Gather
 from meshcache.hashing import PARTITIONS
 from meshcache.model import host_id_of
-from meshcache.store.recovery.outbox import Outbox
 from meshcache.wire.outgoing import Route
 from meshcache.wire.recovery import CheckStanding, Standing
 
@@ -138,29 +137,24 @@ class PauseRecovery:
             serves=any(ownership.find_served()),
             running_ms=0 if self._store.shared.is_restarting else age(since),
             listed_ms=0 if cursor is None else age(cursor.met_at),
-            lost_ms=age(find_latest_loss(outbox)),
+            lost_ms=age(outbox.find_latest_loss()),
         )
         self._context.reply(route, standing)
-
-
-def find_latest_loss(outbox: Outbox) -> float:
-    """Return when this host last lost another one that has not come back."""
-    lost = (each.lost_at for each in outbox.cursors.read().values() if each.absent)
-    return max(filter(None, lost), default=-NEVER)
 
 
 def collect_standings(
     manager: PartitionManager,
     cluster: Cluster,
     done: Callable[[dict[int, Standing] | None], None],
+    unlisted: Collection[int] = (),
 ) -> None:
-    """Ask every other host for its standing.
+    """Ask every other host for its standing, and the *unlisted* ones that still serve.
 
     *done* gets the replies by store id, or None unless all of them have the same list
     of hosts, and this host has applied all of their invalidations.
     """
     hosts, me = manager.ownership.hosts(), manager.store.shared.host
-    digest, others = digest_stores(hosts), sorted(hosts.keys() - {me})
+    digest, others = digest_stores(hosts), sorted({*hosts, *unlisted} - {me})
     standings: dict[int, Standing] = {}
 
     def finish(confirmed: tuple[bool, ...]) -> None:
@@ -168,15 +162,19 @@ def collect_standings(
         done(standings if all(confirmed) and not is_behind else None)
 
     def on_answer(index: int, answer: Answer | Loss) -> None:
+        store = others[index]
+        if store not in hosts and not (isinstance(answer, Standing) and answer.serves):
+            gather.put(index, True)
+            return
         if isinstance(answer, Standing) and answer.informed and answer.hosts == digest:
-            standings[others[index]] = answer
-        gather.put(index, others[index] in standings)
+            standings[store] = answer
+        gather.put(index, store in standings)
 
     gather = Gather(len(others) + 1, False, finish)
     for index, store in enumerate(others):
         peer = cluster.peers.choose(host_id_of(store))
         if peer is None:
-            gather.put(index, False)
+            gather.put(index, store not in hosts)
         else:
             request, reply = partial(CheckStanding, store=me), partial(on_answer, index)
             cluster.calls.request(peer, request, reply, avoided_too=True)

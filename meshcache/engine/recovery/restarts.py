@@ -5,6 +5,7 @@ It keeps them if it can learn everything that was invalidated while it was stopp
 - from one host that it knew then, and that has been running since; or
 - from all hosts together, if none that may have run since then is missing.
 
+After a reboot it knows no host, and keeps them only beside hosts that are newer.
 Either way it first gets the other hosts' backlogs. If it discards, it joins like a new
 host but keeps its identity, so a host that crashes again and again always takes the
 same partitions.
@@ -17,20 +18,16 @@ from enum import Enum
 from math import ceil
 from typing import Final, final
 
-from meshcache.config.timers import FOUNDING_TIMEOUT
+from meshcache.config.timers import FOUNDING_TIMEOUT, GIVE_UP_SECONDS
 from meshcache.engine.cluster.cluster import Cluster
 from meshcache.engine.context import Context
 from meshcache.engine.partitions.manager import PartitionManager
 from meshcache.engine.recovery.pauses import (
     RETRY_DELAY,
     collect_standings,
-    find_latest_loss,
 )
-from meshcache.model import Member, State
+from meshcache.model import Member, State, announces_serving
 from meshcache.wire.recovery import Standing
-
-GIVE_UP_SECONDS: Final = 2 * FOUNDING_TIMEOUT
-"""Seconds after which a host discards if the others still do not answer or agree."""
 
 TAKEOVER_SECONDS: Final = 6.0
 """Seconds after a loss in which the lost host's partitions may still have no owner."""
@@ -73,6 +70,19 @@ def judge(
     return Verdict.DISCARD if any(each.serves for each in replies) else Verdict.WAIT
 
 
+def judge_reboot(standings: Mapping[int, Standing], age: float) -> Verdict:
+    """Decide for a store that was rebuilt *age* seconds ago, after a reboot.
+
+    The other hosts take it for a new one, and send it no earlier invalidation. So they
+    must all be newer still, and must not have taken over from another.
+    """
+    are_new = all(
+        0 < each.running_ms < min(1000 * age, each.lost_ms)
+        for each in standings.values()
+    )
+    return Verdict.KEEP if are_new else Verdict.DISCARD
+
+
 @final
 class RestartCheck:
     """Records that this host runs, and judges a restart. Confined to the I/O thread.
@@ -103,20 +113,29 @@ class RestartCheck:
             self._shared.running_at_ms = now_ms
         elif not self._is_asking:
             self._is_asking = True
-            collect_standings(self._manager, self._cluster, self._decide)
+            # A host that is stopping is off the list, but waits to hand over here.
+            known = self._outbox.cursors.read().keys()
+            stopping = {
+                member.store
+                for member in (peer.member for peer in self._cluster.peers)
+                if member.store in known or announces_serving(member.node_id)
+            }
+            collect_standings(self._manager, self._cluster, self._decide, stopping)
 
     def _decide(self, standings: dict[int, Standing] | None) -> None:
         context, stopped_at = self._context, self._shared.running_at_ms / 1000
         verdict, limit = Verdict.WAIT, GIVE_UP_SECONDS
         if not self._shared.is_restarting:
             verdict = Verdict.KEEP  # A sibling has decided.
+        elif standings and not stopped_at:
+            verdict = judge_reboot(standings, context.now - self._outbox.created_at)
         elif standings is not None:
             cursors = self._outbox.cursors.read().values()
             verdict = judge(
                 standings,
                 {cursor.store for cursor in cursors if cursor.lost_at > stopped_at},
                 context.now - stopped_at,
-                misses_host=find_latest_loss(self._outbox) > stopped_at,
+                misses_host=self._outbox.find_latest_loss() > stopped_at,
             )
             limit = FOUNDING_TIMEOUT
         if verdict is Verdict.KEEP:

@@ -40,6 +40,8 @@ DELAY_WINDOW: Final = 300.0
 """A host keeps others waiting if it has cost them that much within this window."""
 
 WARNING_INTERVAL: Final = 60.0
+_CPU_HINT: Final = ", and shows whether that host was short of CPU."
+_LOSS_HINT: Final = ". Check that hosts get SIGTERM, and time to stop."
 _HOST_CAUSES: Final = frozenset({"owner", "reader", "backup"})
 
 _log = Logger("meshcache.slow")
@@ -108,12 +110,14 @@ class CallLog:
         is_due = now >= self._warned_at + WARNING_INTERVAL
         if is_due and call.seconds >= DELAY_SECONDS and cause in _HOST_CAUSES:
             self._warned_at = now
-            host = f"host {call.host!r}" if call.host else "whose host is not known"
+            host, hint = f"host {call.host!r}", _CPU_HINT
+            if not call.host:
+                host, hint = "a host that was starting or has left since", _LOSS_HINT
             _log.warning(
                 "A call (%s in %r) waited %.1f s for its key's %s, %s. This is "
-                "logged at most once a minute; `meshcache status --slow` lists others, "
-                "and shows whether that host was short of CPU.",
-                *(call.operation, call.cache, call.seconds, cause, host),
+                "logged at most once a minute; `meshcache status --slow` lists "
+                "others%s",
+                *(call.operation, call.cache, call.seconds, cause, host, hint),
             )
 
     def list_slow(self) -> list[dict[str, Any]]:

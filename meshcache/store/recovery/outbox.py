@@ -322,6 +322,11 @@ class Outbox:
             if cursor.absent:
                 self.cursors.write(cursor._replace(absent=False, met_at=now, end=head))
 
+    def find_latest_loss(self) -> float:
+        """Return when this host last lost another one that has not come back."""
+        lost = (each.lost_at for each in self.cursors.read().values() if each.absent)
+        return max(filter(None, lost), default=-NEVER)
+
     def advance(self, sent: Cursor, position: int) -> StoreSteps[None]:
         """Record that a host has applied its backlog up to *position*."""
 

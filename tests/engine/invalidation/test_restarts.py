@@ -114,6 +114,22 @@ def test_a_crashed_host_returns_with_all_that_was_not_invalidated(world, replica
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("replicas", [0, 1])
+@pytest.mark.parametrize("delay", [0.0, 0.3])
+def test_a_host_that_has_just_restarted_takes_a_handover(world, replicas, delay):
+    fleet = lose_host(world, "host-1", hosts=2, replicas=replicas)
+    fleet.mesh.add_worker("host-1")
+    fleet.simulator.advance_until(fleet.simulator.agreed, within=5.0, every=0.001)
+    fleet.simulator.advance(delay)
+    fleet.shut_down("host-0")
+    fleet.settle()
+    fleet.mesh.do(fleet.mesh.node_on("host-1"), fleet._read)
+
+    assert (set(), []) == (fleet.list_revived(), fleet.list_lost())
+    assert {"new"} == {fleet.seen[-1][name] for name in REWRITTEN}
+
+
+@pytest.mark.slow
 def test_a_large_store_is_merged_in_several_claims(world, monkeypatch):
     monkeypatch.setattr(arrivals, "MAX_WAKING_ENTRIES", 10)
     fleet = lose_host(world, "host-2")
