@@ -28,7 +28,7 @@ from tests.hosts import name_server
 from tests.hosts.lab import PORT
 from tests.processes.namespaces import Network
 
-SITE = Path(__file__).with_name("site")
+SITE = Path(__file__).with_name("shop")
 PATIENCE = 90.0
 CONTAINER_ADDRESSES = 6
 MOUNTS = """set -e
