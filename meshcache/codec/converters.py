@@ -149,7 +149,7 @@ def make_record_converter(
         converter = _make_model_converter(cls, name, frozenset(fields), as_key=as_key)
     else:
         object.__new__(cls)
-        converter = _make_attribute_converter(cls, name, fields)
+        converter = make_attribute_converter(cls, name, fields)
     return converter if as_key else keep_attributes(converter)
 
 
@@ -200,9 +200,10 @@ def keep_attributes(converter: Converter) -> Converter:
     )
 
 
-def _make_attribute_converter(
+def make_attribute_converter(
     cls: type[Any], name: str, fields: tuple[str, ...]
 ) -> Converter:
+    """Return the converter for a class whose whole state is these attributes."""
     names, check = frozenset(fields), _make_state_check(cls, fields)
     hashing = getattr(cls.__hash__, "__code__", None)
     caches_hash = hashing is not None and "_attrs_cached_hash" in hashing.co_names

@@ -11,6 +11,7 @@ from reprlib import repr as repr_of
 from typing import TYPE_CHECKING, Any, Final, final
 
 from meshcache.codec.converters import list_record_fields
+from meshcache.codec.field_types import format_secret_registration
 from meshcache.codec.library import find_library_converter
 from meshcache.codec.retry import is_reproducible
 from meshcache.codec.types import NATIVE_TYPES, SENTINEL_TYPES, make_implicit_converter
@@ -75,6 +76,11 @@ def explain_unsupported(cls: type[Any]) -> tuple[str, str]:
 
 
 def _explain_by_name(cls: type[Any]) -> tuple[str, str] | None:
+    if line := format_secret_registration(cls):
+        return "which is a secret", (
+            "Leave it out or, if all processes of the cluster may read it, call at "
+            f"import time: {line}"
+        )
     for base in cls.__mro__:
         name = f"{base.__module__.partition('.')[0]}.{base.__name__}"
         if name in _REMEDIES:

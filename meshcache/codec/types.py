@@ -31,6 +31,10 @@ from meshcache.codec.converters import (
     make_subclass_converter,
 )
 from meshcache.codec.drivers import BYTEA, find_driver_converter
+from meshcache.codec.field_types import (
+    format_secret_registration,
+    make_field_type_converter,
+)
 from meshcache.codec.library import (
     find_library_converter,
     find_library_converter_by_name,
@@ -165,11 +169,13 @@ def _find_implicit(cls: type[Any]) -> Converter | None:
 
 
 def make_implicit_converter(cls: type[Any]) -> Converter | None:
-    """Return the converter for an Enum or of a subclass of a built-in class."""
-    if cls in SENTINEL_TYPES:
+    """Return the converter for an Enum, a field type or a built-in's subclass."""
+    if cls in SENTINEL_TYPES or format_secret_registration(cls):
         return None
     if issubclass(cls, Enum):
         return make_enum_converter(cls, get_class_name(cls))
+    if (converter := make_field_type_converter(cls)) is not None:
+        return converter
     converter = make_subclass_converter(cls, get_class_name(cls))
     return converter and keep_attributes(converter)
 
