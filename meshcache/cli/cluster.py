@@ -40,6 +40,14 @@ from meshcache.runtime.metrics.figures import (
 )
 from meshcache.runtime.metrics.replication import describe_progress, read_progress
 
+_HOST_COLUMNS: Final = (
+    *("host", "zone", "address", "state", "role", "workers", "partitions", "share"),
+)
+_WORKER_COLUMNS: Final = (
+    *("name", "address", "host", "zone", "state", "role", "started", "incarnation"),
+    *("partitions", "share"),
+)
+
 
 @click.command()
 @join_options
@@ -49,8 +57,11 @@ from meshcache.runtime.metrics.replication import describe_progress, read_progre
     is_flag=True,
     help="Show the members' slow calls instead, and what each waited for.",
 )
-def status(*, as_json: bool, slow: bool, **options: Any) -> None:
-    """Show the members of the cluster and their shares of the keys."""
+@click.option(
+    "--workers", is_flag=True, help="Show a row for each process instead of each host."
+)
+def status(*, as_json: bool, slow: bool, workers: bool, **options: Any) -> None:
+    """Show the hosts of the cluster and their shares of the keys."""
     with open_observer(**options, is_patient=slow) as observer:
         name, table = observer.config.cluster, observer.table()
         others = [m for m in observer.members() if m.node_id != observer.me.node_id]
@@ -79,15 +90,12 @@ def status(*, as_json: bool, slow: bool, **options: Any) -> None:
         health = {"broken_links": links, "withdrawn": withdrawn, "slowdowns": slowdowns}
         click.echo(json.dumps(summary | health | {"unprotected_share": unprotected}))
         return
-    headings = [*_build_row(others[0], 0)][1:]
-    if any(row["zone"] for row in rows):
-        headings.insert(headings.index("host") + 1, "zone")
-    shown = Table(
-        *headings, title=f"cluster {escape(name)}, nodes: {len(table.members)}"
-    )
-    for row in rows:
-        row["share"] = f"{row['share']:.1%}"
-    print_table(shown, ([row[heading] for heading in headings] for row in rows))
+    title = f"cluster {escape(name)}, nodes: {len(table.members)}"
+    if workers:
+        _print_rows(title, _WORKER_COLUMNS, rows)
+    else:
+        hosts = filter(None, map(_summarize_host, by_host.values()))
+        _print_rows(title, _HOST_COLUMNS, [*hosts])
     _print_replication(by_host.values(), unprotected)
     for warning in (
         *withdrawn,
@@ -98,6 +106,41 @@ def status(*, as_json: bool, slow: bool, **options: Any) -> None:
         click.echo(f"Warning: {escape(warning)}")
     if pure := ", ".join(row["name"] for row in rows if row["native"] is False):
         click.echo(f"Running in pure Python, without the compiled extension: {pure}")
+
+
+def _summarize_host(members: list[dict[str, Any]]) -> dict[str, Any] | None:
+    """Return a host's row, given its members' with the healthiest first.
+
+    The result is None for a command or a job that has come and gone.
+    """
+    running = [row for row in members if row["state"] in {"alive", "suspect"}]
+    if not running and all(row["role"] == "observer" for row in members):
+        return None
+    workers = [row for row in running if row["role"] == "node"]
+    suspects = sum(row["state"] == "suspect" for row in workers)
+    if running:
+        shown = min(workers or running, key=_rank_worker)
+    else:  # A crash matters more than the workers that were recycled before it.
+        shown = next(row for row in members if row["role"] == "node")
+    return shown | {
+        "zone": next((row["zone"] for row in members if row["zone"]), None),
+        "workers": f"{len(workers)} ({suspects} suspect)" if suspects else len(workers),
+        "partitions": sum(row["partitions"] for row in members),
+        "share": sum(row["share"] for row in members),
+    }
+
+
+def _rank_worker(row: dict[str, Any]) -> tuple[bool, int]:
+    """Put first the live worker with the lowest port, which is the one in `bind`."""
+    return row["state"] != "alive", int(row["address"].rpartition(":")[2])
+
+
+def _print_rows(title: str, columns: Iterable[str], rows: list[dict[str, Any]]) -> None:
+    has_zones = any(row["zone"] for row in rows)
+    headings = [name for name in columns if name != "zone" or has_zones]
+    shown = (row | {"share": f"{row['share']:.1%}"} for row in rows)
+    cells = ([row[name] for name in headings] for row in shown)
+    print_table(Table(*headings, title=title), cells)
 
 
 def _print_replication(

@@ -91,7 +91,7 @@ def meshcache(nodes, cluster, environment):
 
 
 def test_status_shows_each_node_and_its_share(meshcache):
-    table, data = meshcache("status"), meshcache("status", "--json")
+    table, data = meshcache("status", "--workers"), meshcache("status", "--json")
 
     assert 0 == table.returncode, table.stderr
     # The second command may list the first, which has just left.
@@ -104,6 +104,7 @@ def test_status_shows_each_node_and_its_share(meshcache):
         assert member["address"] in table.stdout
         assert member["zone"] == "[b]<i>:smile:"
         assert member["zone"] in table.stdout
+    assert "[b]<i>:smile:" in meshcache("status").stdout
 
 
 def test_the_dashboard_shows_the_members_until_it_is_stopped(
