@@ -34,6 +34,7 @@ from meshcache.integrations.responses.rules import (
     Scope,
     Send,
 )
+from meshcache.integrations.responses.status import CacheStatus
 from meshcache.nodes import start
 from meshcache.redaction import hide_locals
 from meshcache.runtime.default import stop_with_worker
@@ -121,17 +122,24 @@ class ResponseCache:
             if not isinstance(scope["headers"], list | tuple):
                 scope = {**scope, "headers": list(scope["headers"])}
             request = Request(scope, self._ignored)
+            status = CacheStatus(site.app, scope, send)
+            send = status.send
             if scope["method"] not in _SAFE_METHODS:
+                status.record_forward("method")
                 return await self._write_through(request, scope, receive, send)
             if request.has_credentials:
                 site.misses.record_credentials(request)
-            if (
-                scope["method"] == "GET"
-                and not request.needs_origin()
-                and (not request.has_credentials or has_opted_in_endpoints())
-                and (snapshot := await site.pages.take_snapshot(request.url_digest))
-            ):
-                return await Exchange(site, scope, request, snapshot, send).run(receive)
+            if scope["method"] != "GET":
+                status.record_forward("method")
+            elif request.needs_origin():
+                status.record_forward("request")
+            elif request.has_credentials and not has_opted_in_endpoints():
+                status.detail = request.describe_credentials()
+            elif snapshot := await site.pages.take_snapshot(request.url_digest):
+                exchange = Exchange(site, scope, request, snapshot, status)
+                return await exchange.run(receive)
+            else:
+                status.detail = "disabled"
         return await site.app(scope, receive, send)
 
     async def _record_lifespan_state(

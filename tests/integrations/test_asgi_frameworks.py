@@ -454,3 +454,82 @@ def test_a_litestar_header_parameter_is_part_of_the_key(get):
 
     assert ["a", "b", "a"] == [answer.text for answer in answers]
     assert "age" in answers[-1].headers
+
+
+def test_each_kind_of_route_reports_its_cache_status(app, get):
+    def identify(request: Request):
+        return None
+
+    @app.get("/plain")
+    @cached(60)
+    def plain():
+        return "page"
+
+    @app.get("/guarded", dependencies=[Depends(identify)])
+    @cached(60)
+    async def guarded():
+        return "page"
+
+    @app.get("/anonymous")
+    @cached(60, key=lambda: None)
+    async def anonymous():
+        return "page"
+
+    @app.get("/caller")
+    def caller():
+        return plain()
+
+    @litestar.get("/")
+    @cached(60)
+    async def index() -> str:
+        return "page"
+
+    def read_second_status(app, path):
+        get(app, path)
+        return get(app, path).headers.get("cache-status", "").partition("; ttl")[0]
+
+    assert "meshcache; hit" == read_second_status(app, "/plain")
+    assert "meshcache; fwd=bypass; detail=guard" == read_second_status(app, "/guarded")
+    assert "meshcache; fwd=bypass; detail=key" == read_second_status(app, "/anonymous")
+    assert "" == read_second_status(app, "/caller") == read_second_status(app, "/none")
+    other = litestar.Litestar([index], middleware=[ResponseCache], logging_config=None)
+    assert "meshcache; hit" == read_second_status(other, "/")
+
+
+def test_a_stale_page_reports_the_error_that_it_hides(get):
+    app = FastAPI(middleware=[Middleware(ResponseCache, stale_if_error=600)])
+    pages = iter(["old"])
+
+    @app.get("/")
+    @cached(60)
+    async def index():
+        return next(pages)
+
+    with time_travel() as time:
+        get(app)
+        time.advance(100)
+        response = get(app)
+
+    assert "old" == response.json()
+    assert "meshcache; fwd=stale; detail=error" == response.headers["cache-status"]
+
+
+def test_cached_above_the_route_is_logged_once(app, get, caplog):
+    source = "@cached(60)\n@app.get('/')\nasync def misplaced(): return 1"
+    exec(source, {"app": app, "cached": cached})  # At the top of a module.
+
+    assert [1, 1] == [get(app).json() for _ in range(2)]
+    assert 1 == caplog.text.count("put @cached below the route's decorator")
+
+
+def test_cached_without_the_middleware_is_logged_once(get, caplog, monkeypatch):
+    monkeypatch.setattr("meshcache.integrations.responses.exchange.Site.exists", False)
+    app = FastAPI()
+
+    @app.get("/")
+    @cached(60)
+    async def index():
+        return 1
+
+    assert [1, 1] == [get(app).json() for _ in range(2)]
+    assert 1 == caplog.text.count("add_middleware(ResponseCache)")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 
 import pytest
 
@@ -202,7 +203,10 @@ def test_unstorable_messages_pass_through(solo, name, runner, start, rest):
 
     cache = ResponseCache(app, name, node=solo)
 
-    assert messages == runner.run(call(cache)) == runner.run(call(cache))
+    for _ in range(2):
+        first, *others = runner.run(call(cache))
+        assert [b"cache-status"] == [name for name, _ in first.pop("headers")]
+        assert messages == [first, *others]
 
 
 @pytest.mark.parametrize(
@@ -247,3 +251,78 @@ def test_logins_and_headers_with_hits_get_no_warning(
         runner.run(site.get({header: str(number // 2)}))
 
     assert [] == caplog.messages
+
+
+# --- Cache-Status (RFC 9211) ---------------------------------------------------------
+
+
+def list_statuses(site):
+    headers = site.start["headers"]
+    return [value.decode() for name, value in headers if name == b"cache-status"]
+
+
+def test_a_cached_route_reports_misses_and_hits(origin, runner):
+    site, seen = origin({"cache-status": "inner; hit"}, ttl=60), []
+
+    for headers in ({}, {}, {"x-tenant": "other"}, {"if-none-match": "*"}):
+        runner.run(site.get(headers))
+        inner, ours = list_statuses(site)
+        seen.append(re.sub(r"ttl=[1-5]\d$", "ttl=N", ours))
+        assert "inner; hit" == inner
+
+    states = "fwd=uri-miss", "hit; ttl=N", "fwd=miss", "hit; ttl=N"
+    assert [f"meshcache; {state}" for state in states] == seen
+
+
+@pytest.mark.parametrize(
+    ("headers", "method", "state"),
+    [
+        ({"cookie": "a=b"}, "GET", "fwd=bypass; detail=cookie"),
+        ({"authorization": "x"}, "GET", "fwd=bypass; detail=authorization"),
+        ({"x-api-key\r\n": "x"}, "GET", "fwd=bypass; detail=credentials"),
+        ({"cache-control": "no-cache"}, "GET", "fwd=request"),
+        ({"cache-control": "max-age=0"}, "GET", "fwd=request"),
+        ({}, "HEAD", "fwd=method"),
+        ({}, "POST", "fwd=method"),
+    ],
+)
+@pytest.mark.parametrize("others_opt_in", [False, True])
+def test_a_cached_route_reports_why_it_passed_over_its_page(
+    origin, runner, monkeypatch, *, headers, method, state, others_opt_in
+):
+    name = "meshcache.integrations.asgi.has_opted_in_endpoints"
+    monkeypatch.setattr(name, lambda: others_opt_in)
+    site = origin(ttl=60)
+    runner.run(site.get())
+
+    runner.run(site.get(headers, method=method))
+
+    assert [f"meshcache; {state}"] == list_statuses(site)
+
+
+@pytest.mark.parametrize(
+    ("headers", "status", "detail"),
+    [
+        ({"set-cookie": "a=b"}, 200, "set-cookie"),
+        ({"cache-control": "private"}, 200, "private"),
+        ({"cache-control": "max-age=0"}, 200, "expired"),
+        ({}, 404, "status"),
+    ],
+)
+def test_a_cached_route_reports_why_it_stored_nothing(
+    origin, runner, headers, status, detail
+):
+    site = origin(headers, ttl=60)
+    site.status = status
+
+    runner.run(site.get())
+
+    assert [f"meshcache; fwd=uri-miss; detail={detail}"] == list_statuses(site)
+
+
+def test_a_route_without_the_decorator_gets_no_status(origin, runner):
+    site = origin(FRESH)
+
+    for _ in range(2):
+        assert 1 == runner.run(site.get())
+        assert [] == list_statuses(site)

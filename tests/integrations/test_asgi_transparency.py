@@ -37,7 +37,7 @@ pytestmark = pytest.mark.slow
 
 SEEDS = 300 if os.environ.get("TESTS_LONG") else 16
 USERS = "ada", "bob", "eve"
-CACHE_HEADERS = {"age", "etag", "cache-control"}
+CACHE_HEADERS = {"age", "etag", "cache-control", "cache-status"}
 
 
 class Shop:

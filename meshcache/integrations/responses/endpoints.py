@@ -16,6 +16,7 @@ from meshcache.errors import ConfigError
 from meshcache.integrations.responses.exchange import (
     Exchange,
     Permit,
+    Site,
     SkipEndpoint,
     current_exchange,
 )
@@ -119,14 +120,14 @@ class _Endpoint:
 
     def _wrap(self, function: Callable[..., Any]) -> Callable[..., Any]:
         async def call_async(*args: Any, **kwargs: Any) -> Any:
-            exchange = current_exchange.get()
+            exchange = self._find_exchange()
             permit = self._build_permit(exchange, args, kwargs) if exchange else None
             if exchange and permit and await exchange.find_page(permit):
                 return self._skip(exchange, args)
             return await function(*args, **kwargs)
 
         def call_sync(*args: Any, **kwargs: Any) -> Any:
-            exchange = current_exchange.get()
+            exchange = self._find_exchange()
             permit = self._build_permit(exchange, args, kwargs) if exchange else None
             if exchange and permit and self._find_from_thread(exchange, permit):
                 return self._skip(exchange, args)
@@ -135,6 +136,14 @@ class _Endpoint:
         if inspect.iscoroutinefunction(function):
             return wraps(function)(call_async)
         return wraps(function)(call_sync)
+
+    def _find_exchange(self) -> Exchange | None:
+        if not Site.exists:
+            self._warn_once(
+                "this process has no ResponseCache; add it with "
+                "app.add_middleware(ResponseCache)"
+            )
+        return current_exchange.get()
 
     def _build_permit(
         self, exchange: Exchange, args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -147,17 +156,21 @@ class _Endpoint:
             return None
         exchange.reached_endpoint = True
         obstacle, guard = route.obstacle, exchange.find_guard()
+        detail = "route"
         if self._is_generator:
             obstacle = "it is a generator; return a streaming response"
         elif guard and not obstacle and not self._opts_in:
+            detail = "guard"
             obstacle = (
                 f"{guard}; pass public=True to cached() if all callers get the same "
                 "page, or key= to store a page for each user"
             )
         if obstacle:
             self._warn_once(obstacle)
+            exchange.status.detail = detail
             return None
         if exchange.request.has_credentials and not self._opts_in:
+            exchange.status.detail = exchange.request.describe_credentials()
             return None
         user = b""
         if self._key is not None:
@@ -165,6 +178,7 @@ class _Endpoint:
             bound.apply_defaults()
             identity = self._key(**{n: bound.arguments[n] for n in self._key_names})
             if identity is None:
+                exchange.status.detail = "key"
                 return None
             user = encode_key(identity)
         return Permit(self._ttl, user, self._build_headers(private=bool(user or guard)))
@@ -184,6 +198,7 @@ class _Endpoint:
             lookup = _find_with_spare_thread(exchange, permit)
             return asyncio.run_coroutine_threadsafe(lookup, exchange.loop).result()
         self._warn_once("it is a plain function on the event loop; make it async")
+        exchange.status.detail = "route"
         return False
 
     def _skip(self, exchange: Exchange, args: tuple[Any, ...]) -> Any:

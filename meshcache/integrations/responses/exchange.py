@@ -18,7 +18,7 @@ from copy import copy
 from dataclasses import dataclass, field
 from functools import partial
 from http import HTTPStatus
-from typing import Final, NamedTuple, final
+from typing import ClassVar, Final, NamedTuple, final
 
 from meshcache.clock import application_time_ns
 from meshcache.integrations.responses.misses import MissMonitor
@@ -41,9 +41,11 @@ from meshcache.integrations.responses.rules import (
     build_page,
     build_reply,
     compute_lifetime,
+    find_refusal,
     list_values,
     normalize_headers,
 )
+from meshcache.integrations.responses.status import CacheStatus
 from meshcache.logs import Logger
 from meshcache.runtime.loading.chain import (
     current_chain,
@@ -90,6 +92,12 @@ class Site:
     lifespan_state: set[str] = field(default_factory=set)
     misses: MissMonitor = field(default_factory=MissMonitor)
 
+    exists: ClassVar[bool] = False
+    """Whether this process has created one."""
+
+    def __post_init__(self) -> None:
+        Site.exists = True
+
 
 @final
 class Exchange:
@@ -97,18 +105,25 @@ class Exchange:
 
     Attributes:
         reached_endpoint: whether the route's own `cached` endpoint has been called.
+        status: what the cache did; the response is sent through it.
     """
 
     def __init__(
-        self, site: Site, scope: Scope, request: Request, snapshot: Snapshot, send: Send
+        self,
+        site: Site,
+        scope: Scope,
+        request: Request,
+        snapshot: Snapshot,
+        status: CacheStatus,
     ) -> None:
         self.loop: Final = asyncio.get_running_loop()
         self.scope: Final = scope
         self.request: Final = request
+        self.status: Final = status
         self.reached_endpoint = False
         self._site = site
         self._snapshot = snapshot
-        self._send = send
+        self._send: Send = status.send
         self._unrouted_scope = _copy_scope(scope)
         self._began = _now()
         self._load = loading(current_chain(), cache=site.pages.name)
@@ -178,6 +193,7 @@ class Exchange:
         if self._lookup is not None:  # The route had no decorator until recently.
             return False
         self._permit = permit
+        self.status.record_forward("uri-miss" if self._is_new_url else "miss")
         self._session_was_read = self._is_session_read()
         record = await self._update_index(set(self.route.vary), permit.ttl)
         if record is not None:
@@ -207,6 +223,8 @@ class Exchange:
         if local is not None and self.request.accepts(local, _now()):
             self._hit = local
             return
+        if local is not None:
+            self.status.record_forward("request")
         decided = asyncio.Event()
 
         async def render() -> Page | None:
@@ -224,6 +242,7 @@ class Exchange:
                 if not decided.is_set():
                     self._hit = page
                 elif not self._rendered.is_set():  # `soft_timeout` has passed.
+                    self.status.record_forward("stale", "soft-timeout")
                     await self._reply(page)
                 return page
             finally:
@@ -241,7 +260,8 @@ class Exchange:
         scope["headers"] = [
             pair for pair in scope["headers"] if not pair[0].lower().startswith(b"if-")
         ]
-        replay = Exchange(self._site, scope, self.request, snapshot, _discard)
+        unseen = CacheStatus(self._site.app, scope, _discard)
+        replay = Exchange(self._site, scope, self.request, snapshot, unseen)
         replay._is_replay = True
         messages: asyncio.Queue[Message] = asyncio.Queue()
         messages.put_nowait({"type": "http.request", "body": b"", "more_body": False})
@@ -280,6 +300,7 @@ class Exchange:
             kind != "http.response.body"
             or len(self._body) + len(message.get("body", b"")) > MAX_BODY
         ):
+            self.status.detail = "body"
             await self._release()
             await self._send(message)
         else:
@@ -302,9 +323,15 @@ class Exchange:
             self._lifetime = compute_lifetime(headers, ttl, _now())
             if self._lifetime and (self._permit or self._is_unguarded()):
                 return
-            if self._permit is None and self._lookup is not None:
+            if self._permit is not None:
+                self.status.detail = find_refusal(headers) or "expired"
+            elif self._lookup is not None:
                 # The route no longer allows caching: stop making its requests wait.
                 await self._site.pages.invalidate_url(self._snapshot.url)
+        else:
+            self.status.detail = self.status.detail or (
+                "trailers" if status == HTTPStatus.OK else "status"
+            )
         await self._release(failed=status >= HTTPStatus.INTERNAL_SERVER_ERROR)
 
     def _is_unguarded(self) -> bool:
@@ -327,6 +354,7 @@ class Exchange:
         if session != self._unrouted_scope.get("session") or getattr(
             session, "modified", False
         ):
+            self.status.detail = "session"
             await self._release(more_body=False)
             return
         vary = list_values(headers, b"vary") | self.route.vary
@@ -362,6 +390,7 @@ class Exchange:
         was_hit, self._hit, self._failed = self._hit is not None, None, failed
         stale = await self._end_rendering()
         if failed and stale is not None and not was_hit:
+            self.status.record_forward("stale", "error")
             await self._reply(stale)
             return True
         if self._start is not None:
@@ -377,6 +406,7 @@ class Exchange:
         """Send *page* as the only response to this request."""
         if self._hit is not None:
             self._site.misses.record_hit(self.request)
+            self.status.record_hit(page, _now())
         send, self._send, self._hit = self._send, _discard, None
         if page.reads_session and hasattr(self.scope.get("session"), "mark_accessed"):
             self.scope["session"].mark_accessed()  # Its middleware then adds `Vary`.

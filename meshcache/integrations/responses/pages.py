@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple, final
 
 from meshcache.cache import Cache, Options
 from meshcache.clock import application_time_ns, monotonic
+from meshcache.config.notices import log_notice
 from meshcache.errors import ConfigError, MeshCacheError
 from meshcache.integrations.responses.rules import Page
 from meshcache.logs import Logger
@@ -75,6 +76,11 @@ class PageStore:
             raise ConfigError(
                 "the response cache does not support audit=; set it on the functions "
                 "that the endpoint calls"
+            )
+        for option in options.keys() & {"ttl", "none_ttl"}:
+            log_notice(
+                f"the {option} of ResponseCache has no effect; give each route its own "
+                "with @cached(ttl=...)"
             )
         self.name: Final = name
         self._pages = Cache(name, **options)

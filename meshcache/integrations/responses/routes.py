@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from types import CodeType
 from typing import Any, Final, NamedTuple, TypeAlias, final
 
+from meshcache.config.notices import log_notice
 from meshcache.integrations.responses.rules import App, Scope, is_incidental
 
 WRAPPER_ATTRIBUTE: Final = "_meshcache_cached"
@@ -95,6 +96,30 @@ def find_innermost_middleware(app: App) -> Any:
             found = layer
         layer = layer.app
     return None
+
+
+def is_cached_route(scope: Scope, app: App) -> bool:
+    """Return whether the endpoint that a request has reached is `cached`."""
+    handler = getattr(scope.get("route_handler"), "fn", None)
+    functions = _unwrap_endpoint(scope.get("endpoint") or handler or app)
+    if any(map(_is_cached_wrapper, functions)):
+        return True
+    if functions and inspect.isfunction(function := functions[-1]):
+        named = function.__globals__.get(function.__name__)
+        if _is_cached_wrapper(named) and function in _unwrap_endpoint(named):
+            log_notice(
+                f"responses of {function.__qualname__} are not cached: its route has "
+                "the undecorated function; put @cached below the route's decorator"
+            )
+    return False
+
+
+def _is_cached_wrapper(function: object) -> bool:
+    # `functools.wraps` copies the attribute to other decorators.
+    return (
+        inspect.isfunction(function)
+        and vars(function).get(WRAPPER_ATTRIBUTE) is function
+    )
 
 
 def _is_transparent(layer: Any) -> bool:
@@ -236,7 +261,7 @@ def _unwrap_endpoint(endpoint: Any) -> tuple[Any, ...]:
 def _inspect_code(route: Route) -> Route:
     """Add the guards and headers found in the endpoint's code and decorators."""
     *wrappers, function = route.functions
-    if any(getattr(each, WRAPPER_ATTRIBUTE, None) is not each for each in wrappers):
+    if not all(map(_is_cached_wrapper, wrappers)):
         route = route._replace(guard="it has another decorator")
     code = getattr(function, "__code__", None)
     if code is None or not route.sees_request:

@@ -136,6 +136,11 @@ class Request:
         """Return the names of the headers that count as credentials."""
         return set(filter(_is_credential, self._headers)).difference(self._ignored)
 
+    def describe_credentials(self) -> str:
+        """Return the kind of the request's credentials, in a word."""
+        names = (n for n in ("authorization", "cookie") if self.has_header(n.encode()))
+        return next(names, "credentials")
+
     def has_header(self, name: bytes) -> bool:
         """Whether the request has this header."""
         return name in self._headers
@@ -219,6 +224,19 @@ def _parse_date(value: bytes) -> float | None:
         return None
 
 
+def find_refusal(headers: Headers) -> str:
+    """Return what forbids storing a response, in a word; empty if nothing does (3)."""
+    directives = _parse_directives(_join_values(headers, b"cache-control"))
+    if forbidding := _NEVER_STORED.intersection(directives):
+        return min(forbidding).decode()
+    if _join_values(headers, b"set-cookie"):
+        return "set-cookie"
+    if b"*" in list_values(headers, b"vary"):
+        return "vary"
+    is_stream = _join_values(headers, b"content-type").startswith(b"text/event-stream")
+    return "stream" if is_stream else ""
+
+
 def compute_lifetime(headers: Headers, ttl: float | None, now: float) -> float:
     """Return a response's freshness lifetime, or 0 if it must not be stored (3, 4.2.1).
 
@@ -227,14 +245,9 @@ def compute_lifetime(headers: Headers, ttl: float | None, now: float) -> float:
         ttl: the TTL from `cached`, which the response's own headers can only shorten.
         now: the Unix time.
     """
-    directives = _parse_directives(_join_values(headers, b"cache-control"))
-    if (
-        not _NEVER_STORED.isdisjoint(directives)
-        or _join_values(headers, b"set-cookie")
-        or b"*" in list_values(headers, b"vary")
-        or _join_values(headers, b"content-type").startswith(b"text/event-stream")
-    ):
+    if find_refusal(headers):
         return 0.0
+    directives = _parse_directives(_join_values(headers, b"cache-control"))
     for name in (b"s-maxage", b"max-age"):
         if name in directives:
             seconds = _parse_seconds(directives[name])

@@ -1,0 +1,43 @@
+"""The header `Cache-Status` (RFC 9211), which tells what the cache did for a request.
+
+Clients see it, so its details are fixed words. The log has the full reasons.
+"""
+
+from __future__ import annotations
+
+from math import floor
+from typing import final
+
+from meshcache.integrations.responses.routes import is_cached_route
+from meshcache.integrations.responses.rules import App, Message, Page, Scope, Send
+
+
+@final
+class CacheStatus:
+    """The status of one request, which `send` adds to a `cached` route's response."""
+
+    __slots__ = ("_app", "_scope", "_send", "_state", "detail")
+
+    def __init__(self, app: App, scope: Scope, send: Send) -> None:
+        self._app, self._scope, self._send = app, scope, send
+        self._state = "fwd=bypass"
+        self.detail = ""
+
+    def record_forward(self, reason: str, detail: str = "") -> None:
+        """Note that the application answers, with one of the RFC's reasons."""
+        self._state, self.detail = f"fwd={reason}", detail
+
+    def record_hit(self, page: Page, now: float) -> None:
+        """Note that a stored page answers. A stale one has a negative `ttl`."""
+        ttl = floor(page.created + page.lifetime - now)
+        self._state, self.detail = f"hit; ttl={ttl}", ""
+
+    async def send(self, message: Message) -> None:
+        """Forward a message. The header is added last, and so is never stored."""
+        is_start = message["type"] == "http.response.start"
+        if is_start and is_cached_route(self._scope, self._app):
+            value = f"meshcache; {self._state}"
+            value += f"; detail={self.detail}" if self.detail else ""
+            headers = [*message.get("headers", ()), (b"cache-status", value.encode())]
+            message = {**message, "headers": headers}
+        await self._send(message)
