@@ -54,6 +54,10 @@ memoize = _default_cache.memoize
 """`Cache.memoize` of a cache named "memoize" on the default node."""
 memoize_many = _default_cache.memoize_many
 """`Cache.memoize_many`, on the default node."""
+invalidate_tags = _default_cache.invalidate_tags
+"""`Cache.invalidate_tags`, for the functions of `memoize` and `memoize_many`."""
+ainvalidate_tags = _default_cache.ainvalidate_tags
+"""The async form of `invalidate_tags`."""
 
 __all__ = [
     "MISSING",
@@ -90,9 +94,11 @@ __all__ = [
     "SerializationError",
     "State",
     "ValueTooLarge",
+    "ainvalidate_tags",
     "around_loads",
     "bypass",
     "carry_state",
+    "invalidate_tags",
     "memoize",
     "memoize_many",
     "node",

@@ -32,10 +32,21 @@ from meshcache.codec.keys import encode_key, full_key
 from meshcache.codec.values import Codec, codec
 from meshcache.config import units
 from meshcache.config.gateways import is_for_clients
+from meshcache.config.notices import log_notice
 from meshcache.errors import ConfigError, KeyMissing, NotANumber, ValueTooLarge
 from meshcache.memoized.batches import AsyncManyMemoized, ManyMemoized, memoized_many
 from meshcache.memoized.function import memoized
-from meshcache.memoized.handles import AsyncMemoized, Memoized
+from meshcache.memoized.handles import (
+    AsyncMemoized,
+    IgnoringFunction,
+    IgnoringOptions,
+    Memoized,
+)
+from meshcache.memoized.notices import (
+    SOFT_TIMEOUT_ADVICE,
+    report_unused_options,
+    watch_near_ttl,
+)
 from meshcache.model import MISSING, UNSET, Unset
 from meshcache.operations.entry import CacheEntry, read_entry
 from meshcache.operations.freshness import StorePolicy, TtlOf
@@ -105,6 +116,17 @@ class Memoizer(Protocol):
     ) -> AsyncMemoized[P, R]: ...
     @overload
     def __call__(self, function: Callable[P, R], /) -> Memoized[P, R]: ...
+
+
+class IgnoringMemoizer(Protocol):
+    """The decorator that `memoize(ignore=...)` returns."""
+
+    @overload
+    def __call__(
+        self, function: Callable[P, Coroutine[Any, Any, R]], /
+    ) -> IgnoringFunction[P, R, Coroutine[Any, Any, R]]: ...
+    @overload
+    def __call__(self, function: Callable[P, R], /) -> IgnoringFunction[P, R, R]: ...
 
 
 class ManyMemoizer(Protocol):
@@ -207,6 +229,7 @@ class Cache:
         )
         if (reserve := options.get("reserve")) is not None:
             declare_reservation(region.name, _checked_reserve(reserve))
+        watch_near_ttl(region)
         self.region: Final = region
         self._made_by: Final = partial(Cache, name, node=node, **options)
         region.rebuild = partial(_create_region, self._made_by)
@@ -799,6 +822,9 @@ class Cache:
         return await arun(runtime, load(self.region, runtime, request))
 
     def _make_policy(self, ttl: TtlOf, tags: Tags) -> StorePolicy:
+        freshness = self.region.freshness
+        if freshness.soft_timeout and not freshness.stale_if_error:
+            log_notice(f"cache {self.name!r}: {SOFT_TIMEOUT_ADVICE}")
         if ttl is UNSET and not tags:
             return self._plain
         if not callable(ttl):
@@ -907,6 +933,14 @@ class Cache:
         size: int | None = ...,
         _typed: bool = ...,  # noqa: FBT001
         /,
+        **options: Unpack[IgnoringOptions],
+    ) -> IgnoringMemoizer: ...
+    @overload
+    def memoize(
+        self,
+        size: int | None = ...,
+        _typed: bool = ...,  # noqa: FBT001
+        /,
         **options: Unpack[MemoizeOptions],
     ) -> Memoizer: ...
     def memoize(
@@ -943,7 +977,7 @@ class Cache:
         - `errors`, `error_ttl`: cache exceptions of these classes for this many
           seconds. A cached error never replaces a value.
         - `maxsize`, `typed`: accepted as by `lru_cache`, also by position. A maxsize of
-          0 stores nothing; other values have no effect.
+          0 stores nothing; other values have no effect, which is logged.
         - `cache_if`: a function of the result that returns whether to store it.
         - `load_timeout`: seconds to wait for another caller's load.
 
@@ -954,13 +988,18 @@ class Cache:
         Raises:
             ConfigError: the function cannot be memoized, or an option is invalid.
         """
-        region = self.region
+        region, size = self.region, None
         if isinstance(function, int):
-            function, options["maxsize"] = None, function
+            size = options["maxsize"] = function
+            function = None
         settings = settings_of(options, region.freshness, self._none_ttl)
-        if function is None:
-            return lambda loader: memoized(loader, region, settings)
-        return memoized(function, region, settings)
+
+        def decorate(loader: Callable[..., Any]) -> Any:
+            wrapper = memoized(loader, region, settings)
+            report_unused_options(loader, region, settings, options, size)
+            return wrapper
+
+        return decorate if function is None else decorate(function)
 
     @overload
     def memoize_many(
@@ -1001,9 +1040,13 @@ class Cache:
         region = self.region
         chosen = cast("MemoizeOptions", options)
         settings = settings_of(chosen, region.freshness, self._none_ttl)
-        if function is None:
-            return lambda loader: memoized_many(loader, region, settings)
-        return memoized_many(function, region, settings)
+
+        def decorate(loader: Callable[..., Any]) -> Any:
+            wrapper = memoized_many(loader, region, settings)
+            report_unused_options(loader, region, settings, options)
+            return wrapper
+
+        return decorate if function is None else decorate(function)
 
 
 def _create_region(create_cache: Callable[[], Cache]) -> Region:

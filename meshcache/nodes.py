@@ -21,11 +21,13 @@ from meshcache.cache import Cache, Options
 from meshcache.clock import NEVER, monotonic, time_ns
 from meshcache.codec.envelope import unwrap
 from meshcache.codec.keys import full_key
+from meshcache.config import Config
 from meshcache.config.address import parse
 from meshcache.config.environment import read_variable
 from meshcache.config.gateways import PRIVATE_ADDRESS, format_redis_url
 from meshcache.config.keywords import Keywords
 from meshcache.config.notices import log_notice
+from meshcache.config.timers import STOP_TIMEOUT
 from meshcache.engine.effects import Changed
 from meshcache.engine.ops import (
     Backups,
@@ -49,7 +51,6 @@ from meshcache.runtime import default
 from meshcache.runtime.attached import Attached
 from meshcache.runtime.events import MAX_QUEUED, Callback
 from meshcache.runtime.lifecycle import (
-    STOP_TIMEOUT,
     Lifecycle,
     NodeState,
     running,
@@ -109,6 +110,25 @@ class Explanation(_KeyFacts):
     copies: tuple[Member, ...] = ()
 
 
+_start_checks: Final[dict[str, Callable[[Config], None]]] = {}
+
+
+def check_started_nodes(name: str, check: Callable[[Config], None]) -> None:
+    """Pass the settings of each node to *check*: now if it runs, else when it starts.
+
+    It replaces an earlier check with this *name*, and must not use a cache.
+    """
+    _start_checks[name] = check
+    for each in running():
+        check(each.config)
+
+
+def _make_monitor(started: Lifecycle, runtime: Runtime) -> FunctionMonitor:
+    for check in [*_start_checks.values()]:
+        check(started.config)
+    return FunctionMonitor(started, runtime)
+
+
 @final
 class Node(Lifecycle):
     """One participant in a cluster. Thread-safe.
@@ -123,7 +143,7 @@ class Node(Lifecycle):
         ConfigError: a setting is unknown or out of its bounds.
     """
 
-    make_monitor = FunctionMonitor
+    make_monitor = staticmethod(_make_monitor)
 
     _was_asked_for_redis = False
     """Whether `start` got `redis`, which the isolated node of a test does not keep."""

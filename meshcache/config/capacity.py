@@ -10,6 +10,14 @@ from meshcache.config.setting import SECONDS, count, seconds, setting, size
 
 MAX_OUTAGE_TIMEOUT: Final = 600
 
+MAX_VALUE_SHARE: Final = 8
+"""By default, `max_bytes` is this many times `max_value_bytes`."""
+
+LARGE_VALUE_ADVICE: Final = (
+    "set max_bytes to eight times the value's size or more; the limit is an eighth of "
+    "that, unless you have set it"
+)
+
 
 class DefaultSize(int):
     """The `max_bytes` of a process that has not set it, and so resizes no store."""
@@ -40,7 +48,8 @@ class Capacity(Membership):
         "1KiB",
         "1GiB",
         "The largest encoded value that is cached.",
-        "Lower it to stop a few large values from evicting many small ones.",
+        "Lower it to stop a few large values from evicting many small ones. For "
+        "larger values, raise max_bytes instead.",
         none="an eighth of max_bytes, at most 1GiB",
     )
     linger: float = seconds(
@@ -189,3 +198,12 @@ class Capacity(Membership):
         "The maximum size of the values in one batch request or reply.",
         "Larger batches are split. A lower limit delays other requests less.",
     )
+
+
+def advise_large_value(config: Capacity) -> str:
+    """Return how to store a value that is over this node's `max_value_bytes`."""
+    if config.max_value_bytes < config.max_bytes // MAX_VALUE_SHARE:
+        return (
+            "increase that setting, and keep max_bytes at eight times as much or more"
+        )
+    return LARGE_VALUE_ADVICE

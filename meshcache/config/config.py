@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple, final
 
 from meshcache.config import address, secrets, seed, units
 from meshcache.config.address import Address
+from meshcache.config.capacity import MAX_VALUE_SHARE
 from meshcache.config.deprecated import Deprecated, warn_about_deprecated
 from meshcache.config.environment import (
     PREFIX,
@@ -26,6 +27,7 @@ from meshcache.config.environment import (
     warn_about_unknown,
 )
 from meshcache.config.gateways import check_gateways, read_secret
+from meshcache.config.notices import log_notice
 from meshcache.config.seed import Seed
 from meshcache.config.setting import (
     SECONDS,
@@ -39,6 +41,7 @@ from meshcache.config.setting import (
     size,
 )
 from meshcache.errors import ConfigError
+from meshcache.logs import defer_logs
 from meshcache.redaction import hide_locals
 
 __all__ = [
@@ -56,7 +59,8 @@ __all__ = [
 _SWITCHES: Final = ("disable", "native")
 """Variables that apply to the whole process, and so are not fields of `Config`."""
 _MIN_STORE_BYTES: Final = 2_000_000
-_MAX_VALUE_SHARE: Final = 8
+_SEGMENTS: Final = 4
+"""A store has at least this many segments, and a value must fit into one."""
 _MAX_VALUE_BYTES: Final = 2**30
 
 PRESETS: Final[Mapping[str, Mapping[str, Any]]] = MappingProxyType(
@@ -265,7 +269,7 @@ class Config(Deprecated):
     )
     per_worker: tuple[str, ...] = setting(
         (),
-        unit=Unit("names", _read_names, measure=len),
+        unit=Unit("names", _read_names, lambda names: ", ".join(names) or "none", len),
         high=100,
         meaning="Constants, settings and environment variables that do not count for "
         "the identity of memoized functions; separated by commas in the environment.",
@@ -365,7 +369,7 @@ class Config(Deprecated):
         if values["outage_timeout"] is None:
             values["outage_timeout"] = 10 * values["request_timeout"]
         if values["max_value_bytes"] is None:
-            share = values["max_bytes"] // _MAX_VALUE_SHARE
+            share = values["max_bytes"] // MAX_VALUE_SHARE
             values["max_value_bytes"] = min(share, _MAX_VALUE_BYTES)
         for name, value in values.items():
             object.__setattr__(self, name, value)
@@ -373,7 +377,9 @@ class Config(Deprecated):
         _check_ports(self)
         _check_exposure(self)
         check_gateways(self, insecure=self.insecure)
-        warn_about_deprecated(self)
+        with defer_logs():  # The default node is created under a lock.
+            _report_unused(self)
+            warn_about_deprecated(self)
 
     @classmethod
     @hide_locals
@@ -442,7 +448,9 @@ def default(name: str) -> str:
     """Return the default of a setting, formatted for display."""
     spec = Config.__dataclass_fields__[name]
     known = Setting.of(spec)
-    return known.none or known.show(known.read(name, spec.default))
+    if spec.default is None:
+        return known.none
+    return known.show(known.read(name, spec.default))
 
 
 @hide_locals
@@ -481,6 +489,24 @@ def _check_orders(config: Config) -> None:
                 f"must be {sign} {more}={right!r}, as {why}; lower {less} or raise "
                 f"{more}",
             )
+
+
+def _report_unused(config: Config) -> None:
+    """Log the settings that need another one to have an effect."""
+    if config.gateway_key and not config.gateway_cert:
+        log_notice(
+            "gateway_key has no effect without gateway_cert, so the gateways use no "
+            "TLS; set gateway_cert too"
+        )
+    usual = Config.__dataclass_fields__["witness_timeout"].default
+    if config.witness_timeout != usual and not (config.replicas or config.observer):
+        log_notice("witness_timeout has no effect without backups; set replicas=1 too")
+    if config.max_value_bytes > config.max_bytes // _SEGMENTS and not config.observer:
+        log_notice(
+            f"max_value_bytes={config.max_value_bytes} is more than a store of "
+            f"max_bytes={config.max_bytes} can take; set max_bytes to "
+            f"{MAX_VALUE_SHARE * config.max_value_bytes}"
+        )
 
 
 def _check_ports(config: Config) -> None:

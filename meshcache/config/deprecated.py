@@ -8,6 +8,7 @@ from dataclasses import dataclass, fields
 from typing import Final
 
 from meshcache.config.gateways import Gateways
+from meshcache.config.notices import log_notice
 from meshcache.config.setting import Setting, count, seconds, size
 
 _ADVICE: Final = "Remove it."
@@ -18,7 +19,7 @@ _INTERNAL_PACKAGES: Final = frozenset({"meshcache", "contextlib", "dataclasses"}
 class Deprecated(Gateways):
     """Deprecated settings.
 
-    These have no effect. Changing one gives a `DeprecationWarning`.
+    These have no effect. Changing one is logged, and gives a `DeprecationWarning`.
     """
 
     max_flights: int = count(
@@ -41,11 +42,13 @@ def warn_about_deprecated(config: Deprecated) -> None:
     for field in fields(Deprecated)[inherited:]:
         setting = Setting.of(field)
         if getattr(config, field.name) != setting.read(field.name, field.default):
-            warnings.warn(
+            message = (
                 f"The meshcache setting {field.name} (MESHCACHE_{field.name.upper()}) "
-                f"is deprecated and has no effect. {setting.meaning} {_ADVICE}",
-                DeprecationWarning,
-                stacklevel=_count_internal_frames(),
+                f"is deprecated and has no effect. {setting.meaning} {_ADVICE}"
+            )
+            log_notice(message)  # Python hides the warning by default.
+            warnings.warn(
+                message, DeprecationWarning, stacklevel=_count_internal_frames()
             )
 
 

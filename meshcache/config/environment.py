@@ -32,6 +32,15 @@ _LEFTOVERS: Final = {
 _CERTAIN_NOTE: Final = re.compile(r"\s#\s")
 _POSSIBLE_NOTE: Final = re.compile(r"\s#|^#")
 
+CACHE_OPTIONS: Final = frozenset(
+    {
+        *("ttl", "jitter", "codec", "copy", "compress", "stale", "stale_if_error"),
+        *("early", "soft_timeout", "wait_timeout", "none_ttl", "on_unreachable"),
+        *("wait_for_readers", "wait_for_backup", "audit", "reserve"),
+    }
+)
+"""The options of a cache that are not also settings. A test keeps them in step."""
+
 _log = Logger("meshcache.config", defer=True)
 
 
@@ -109,6 +118,8 @@ def suggest_name(name: str, known: Iterable[str]) -> str:
     """Return advice for an unknown *name*: the closest known one, if there is one."""
     from difflib import get_close_matches  # noqa: PLC0415 - only errors need it
 
+    if (option := name.upper().removeprefix(PREFIX).lower()) in CACHE_OPTIONS:
+        return f"{option} is an option of each cache, as in Cache(name, {option}=...)"
     # The common prefix would make any two variables look alike.
     names = {each.upper().removeprefix(PREFIX): each for each in known}
     if close := get_close_matches(name.upper().removeprefix(PREFIX), names, n=1):

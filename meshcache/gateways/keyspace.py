@@ -22,6 +22,7 @@ from meshcache.atomic.record import (
 from meshcache.cache import Cache
 from meshcache.clock import NEVER, ChosenDelay, monotonic, time_ns
 from meshcache.codec.envelope import MARK, Envelope
+from meshcache.config.capacity import LARGE_VALUE_ADVICE
 from meshcache.errors import (
     MeshCacheError,
     NodeClosed,
@@ -275,8 +276,8 @@ class Keyspace:
     def _size_error(self, full_key: bytes) -> ValueTooLarge:
         return ValueTooLarge(
             f"key {redact_key(full_key)} was not written: the value or transaction "
-            f"exceeds max_value_bytes={self._max_value_bytes}; raise that setting or "
-            "store less under one key"
+            f"exceeds max_value_bytes={self._max_value_bytes} or the room in the "
+            f"store; store less under one key, or {LARGE_VALUE_ADVICE}"
         )
 
     # --- atomic commands ---------------------------------------------------------

@@ -98,6 +98,26 @@ class Binder:
         names += sorted(kwargs.keys() - self.kept - self._ignored)
         return *args, *(kwargs[name] for name in names)
 
+    def add_ignored(
+        self, args: Bound, kwargs: dict[str, Any]
+    ) -> tuple[Bound, dict[str, Any]] | None:
+        """Return a call with stand-ins for the ignored arguments that it lacks.
+
+        The result is None if it lacks none.
+        """
+        filled, named = args, dict(kwargs)
+        for index, each in enumerate(self._parameters):
+            is_required = each.default is each.empty and each.kind not in _VARIADIC
+            is_given = each.kind in POSITIONAL and index < len(args)
+            if each.name not in self._ignored or not is_required or is_given:
+                continue
+            if each.kind is not each.POSITIONAL_ONLY:
+                named.setdefault(each.name, object())
+            elif index == len(filled):
+                filled += (object(),)
+        is_complete = len(filled) == len(args) and len(named) == len(kwargs)
+        return None if is_complete else (filled, named)
+
     def encode(self, bound: Bound) -> bytes:
         """Return the encoding of a canonical tuple.
 

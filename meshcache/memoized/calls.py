@@ -31,6 +31,7 @@ from meshcache.codec.types import CONTAINER_TYPES, NATIVE_TYPES
 from meshcache.errors import KeyRefused, ValueTooLarge
 from meshcache.hashing import VARIANT, strip_variant
 from meshcache.memoized.arguments import RECEIVER_NAMES, Binder, Bound
+from meshcache.memoized.notices import explain_invalid_key, is_invalid_key
 from meshcache.operations.loads.objects import contains_objects
 from meshcache.operations.lookups import PLAIN_TYPES, are_plain
 from meshcache.operations.options import Settings
@@ -93,6 +94,8 @@ class CallKeys:
     def __init__(self, function: Callable[..., Any], settings: Settings) -> None:
         self.binder: Final = Binder(function, settings.ignore)
         self._make_key = settings.key
+        if is_invalid_key(settings.key):
+            self._make_key = partial(_refuse_key, settings.key)
         self._is_wrapped = not _has_own_signature(function)
         self.needs_original_call: Final = self._is_wrapped or settings.key is not None
         kept = self.binder.kept
@@ -162,6 +165,22 @@ class CallKeys:
             near_key = (args,)
         return Call(args, kwargs, bound, canonical, spelling, near_key)
 
+    def identify_partial(self, args: Bound, kwargs: dict[str, Any]) -> list[Call]:
+        """Return the calls that these arguments mean if ignored ones may be left out.
+
+        Beneath a decorator there can be two, since that may supply them itself.
+        """
+        completed = self.binder.add_ignored(args, kwargs)
+        if completed is None:
+            return [self.identify(args, kwargs)]
+        try:
+            calls = [self.identify(args, kwargs)]
+        except TypeError:
+            return [self.identify(*completed)]
+        with suppress(Exception):  # `key=` may not take what the decorator supplies.
+            calls.append(self.identify(*completed))
+        return calls
+
     def _encode_if_shiftable(
         self, args: Bound, kwargs: dict[str, Any]
     ) -> Iterator[bytes]:
@@ -194,6 +213,10 @@ class CallKeys:
             return self.identify(args, kwargs).near_key == call.near_key
         except Exception:  # noqa: BLE001 - the mutated arguments have no key
             return False
+
+
+def _refuse_key(key: object, /, *_args: object, **_kwargs: object) -> object:
+    raise KeyRefused(explain_invalid_key(key))
 
 
 def has_object_arguments(arguments: Sequence[object]) -> bool:

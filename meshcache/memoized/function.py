@@ -30,6 +30,7 @@ from meshcache.memoized.names import (
     loader_name,
     should_unwrap,
 )
+from meshcache.memoized.notices import watch_near_ttl
 from meshcache.memoized.reloading import follow_cells, make_reloadable
 from meshcache.memoized.return_types import codec_for
 from meshcache.model import MISSING
@@ -43,7 +44,8 @@ from meshcache.operations.region import Region
 from meshcache.operations.steps import Steps, arun, run
 from meshcache.runtime.runtime import Runtime
 
-Operation: TypeAlias = Callable[[Runtime | None, Call], Steps[Any]]
+Operation: TypeAlias = Callable[..., Steps[Any]]
+"""Takes the runtime, followed by calls."""
 
 
 class RegionHandles:
@@ -127,6 +129,7 @@ class RegionRecipe(NamedTuple):
         region.identity, region.rebuild = identity, self.create
         if plain is not None:
             region.counters = plain.counters
+        watch_near_ttl(region)
         follow_cells(region)
         return region
 
@@ -166,53 +169,52 @@ class _CallHandles(RegionHandles):
 
     def __init__(self, memo: Memo) -> None:
         super().__init__(memo.region, memo.identity, memo.aliases)
-        self._memo = memo
+        self._memo, self._keys = memo, memo.keys
         self.uncached = memo.function
         self.key_for = memo.key_for
 
     def cache_parameters(self) -> dict[str, Any]:
         return {"maxsize": self.cache_info().maxsize, "typed": True}
 
-    def _plan(
-        self, operation: Operation, args: Bound, kwargs: dict[str, Any]
-    ) -> tuple[Runtime | None, Steps[Any]]:
+    def _run(self, operation: Operation, *calls: Call) -> Any:
         runtime = self._region.attached()
-        return runtime, operation(runtime, self._memo.keys.identify(args, kwargs))
+        return run(runtime, operation(runtime, *calls))
 
-    async def _arun(
-        self, operation: Operation, args: Bound, kwargs: dict[str, Any]
-    ) -> Any:
-        call = self._memo.keys.identify(args, kwargs)
-        await self._memo.prepare(call)
+    async def _arun(self, operation: Operation, *calls: Call) -> Any:
+        for call in calls:
+            await self._memo.prepare(call)
         runtime = self._region.attached()
-        return await arun(runtime, operation(runtime, call))
+        return await arun(runtime, operation(runtime, *calls))
 
     def _encode_call(self, runtime: Runtime | None, args: Bound) -> bytes:
-        return self._memo.locate(runtime, self._memo.keys.identify(args, {}))[0]
+        return self._memo.locate(runtime, self._keys.identify(args, {}))[0]
 
     def invalidate(self, /, *args: Any, **kwargs: Any) -> Any:
-        return run(*self._plan(self._memo.delete, args, kwargs))
+        return self._run(self._memo.delete, *self._keys.identify_partial(args, kwargs))
 
     async def ainvalidate(self, /, *args: Any, **kwargs: Any) -> Any:
-        return await self._arun(self._memo.delete, args, kwargs)
+        calls = self._keys.identify_partial(args, kwargs)
+        return await self._arun(self._memo.delete, *calls)
 
     def peek(self, /, *args: Any, **kwargs: Any) -> Any:
-        return run(*self._plan(self._memo.peek, args, kwargs))
+        return self._run(self._memo.peek, *self._keys.identify_partial(args, kwargs))
 
     async def apeek(self, /, *args: Any, **kwargs: Any) -> Any:
-        return await self._arun(self._memo.peek, args, kwargs)
+        calls = self._keys.identify_partial(args, kwargs)
+        return await self._arun(self._memo.peek, *calls)
 
     def set(self, value: Any, /, *args: Any, **kwargs: Any) -> None:
-        run(*self._plan(partial(self._memo.store, value), args, kwargs))
+        self._run(partial(self._memo.store, value), self._keys.identify(args, kwargs))
 
     async def aset(self, value: Any, /, *args: Any, **kwargs: Any) -> None:
-        await self._arun(partial(self._memo.store, value), args, kwargs)
+        call = self._keys.identify(args, kwargs)
+        await self._arun(partial(self._memo.store, value), call)
 
     def refresh(self, /, *args: Any, **kwargs: Any) -> Any:
-        return run(*self._plan(self._memo.refresh, args, kwargs))
+        return self._run(self._memo.refresh, self._keys.identify(args, kwargs))
 
     async def arefresh(self, /, *args: Any, **kwargs: Any) -> Any:
-        return await self._arun(self._memo.refresh, args, kwargs)
+        return await self._arun(self._memo.refresh, self._keys.identify(args, kwargs))
 
 
 def _collect_handles(memo: Memo) -> dict[str, Any]:

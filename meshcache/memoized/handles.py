@@ -6,13 +6,15 @@ They keep the function's parameters, so a type checker validates
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from typing import (
     Any,
     Concatenate,
+    Literal,
     NamedTuple,
     ParamSpec,
     Protocol,
+    Required,
     TypeAlias,
     TypedDict,
     TypeVar,
@@ -21,6 +23,8 @@ from typing import (
 
 from meshcache.memoized.identity.fingerprint import Identity
 from meshcache.model import Missing
+from meshcache.operations.options import Errors, ManyOptions
+from meshcache.operations.ttl import Seconds
 
 P = ParamSpec("P")
 Q = ParamSpec("Q")
@@ -67,13 +71,19 @@ class _Handles(Protocol[P, R_co, C_co]):
         """The undecorated function, which is unbound for a method."""
 
     def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> bool:
-        """Invalidate the result for these arguments; return whether it was cached."""
+        """Invalidate the result for these arguments; return whether it was cached.
+
+        Arguments in `ignore` can be left out. Pass those that follow them by keyword.
+        """
 
     async def ainvalidate(self, *args: P.args, **kwargs: P.kwargs) -> bool:
         """Invalidate the result for these arguments; see `invalidate`."""
 
     def peek(self, *args: P.args, **kwargs: P.kwargs) -> R_co | Missing:
-        """Return the cached result, or MISSING, without calling the function."""
+        """Return the cached result, or MISSING, without calling the function.
+
+        Arguments in `ignore` can be left out, as for `invalidate`.
+        """
 
     async def apeek(self, *args: P.args, **kwargs: P.kwargs) -> R_co | Missing:
         """Return the cached result, or MISSING; see `peek`."""
@@ -148,6 +158,67 @@ class MemoizedFunction(_Handles[P, R_co, C_co], Protocol[P, R_co, C_co]):
         owner: Any = None,
         /,
     ) -> BoundFunction[Q, R, C]: ...
+    @overload
+    def __get__(
+        self, instance: object, owner: Any = None, /
+    ) -> Callable[..., C_co]: ...
+
+
+# --- With `ignore=`. No type can express a signature without some of its parameters ---
+
+
+class IgnoringOptions(ManyOptions, total=False):
+    """`MemoizeOptions` that include `ignore`. A test keeps the two in step."""
+
+    ignore: Required[Iterable[str]]
+    key: Callable[..., object] | None
+    fill: Literal["owner", "caller"]
+    errors: Errors
+    error_ttl: Seconds | None
+    maxsize: int | None
+    typed: bool
+
+
+class _PartialHandles(Protocol[R_co]):
+    """The helper methods that do not need the ignored arguments."""
+
+    def invalidate(self, *args: Any, **kwargs: Any) -> bool: ...
+
+    async def ainvalidate(self, *args: Any, **kwargs: Any) -> bool: ...
+
+    def peek(self, *args: Any, **kwargs: Any) -> R_co | Missing: ...
+
+    async def apeek(self, *args: Any, **kwargs: Any) -> R_co | Missing: ...
+
+
+class IgnoringOnClass(
+    _PartialHandles[R_co], OnClass[P, R_co, C_co], Protocol[P, R_co, C_co]
+):
+    """An `OnClass` with ignored arguments."""
+
+
+class IgnoringBound(
+    _PartialHandles[R_co], BoundFunction[P, R_co, C_co], Protocol[P, R_co, C_co]
+):
+    """A `BoundFunction` with ignored arguments."""
+
+
+class IgnoringFunction(
+    _PartialHandles[R_co], MemoizedFunction[P, R_co, C_co], Protocol[P, R_co, C_co]
+):
+    """A `MemoizedFunction` with ignored arguments."""
+
+    @overload
+    def __get__(
+        self, instance: None, owner: type, /
+    ) -> IgnoringOnClass[P, R_co, C_co]: ...
+    @overload
+    def __get__(
+        self: IgnoringFunction[Concatenate[S, Q], R, C],
+        instance: S,
+        owner: Any = None,
+        /,
+    ) -> IgnoringBound[Q, R, C]: ...
     @overload
     def __get__(
         self, instance: object, owner: Any = None, /

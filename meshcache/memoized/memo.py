@@ -315,17 +315,20 @@ class Memo:
 
     # --- handles -----------------------------------------------------------------
 
-    def peek(self, runtime: Runtime | None, call: Call) -> Steps[Any]:
-        """Return the stored result, or MISSING."""
-        full, hashed = self.locate(runtime, call)
-        held = yield from look_up(self.region, runtime, call.near_key, full, hashed)
-        return MISSING if held is None or not held.fresh else held.value
+    def peek(self, runtime: Runtime | None, *calls: Call) -> Steps[Any]:
+        """Return the first stored result of *calls*, or MISSING."""
+        for call in calls:
+            full, hashed = self.locate(runtime, call)
+            held = yield from look_up(self.region, runtime, call.near_key, full, hashed)
+            if held is not None and held.fresh:
+                return held.value
+        return MISSING
 
-    def delete(self, runtime: Runtime | None, call: Call) -> Steps[bool]:
-        """Delete a call's result, however it was written; return whether it existed."""
-        full, _ = self.locate(runtime, call)
-        steps = delete_many(self.region, runtime, [full])
-        return bool((yield from self.aliases.delete_after(runtime, [full], steps)))
+    def delete(self, runtime: Runtime | None, *calls: Call) -> Steps[bool]:
+        """Delete results, however they were written; return whether one existed."""
+        keys = [*dict.fromkeys(self.locate(runtime, call)[0] for call in calls)]
+        steps = delete_many(self.region, runtime, keys)
+        return bool((yield from self.aliases.delete_after(runtime, keys, steps)))
 
     def store(self, value: Any, runtime: Runtime | None, call: Call) -> Steps[None]:
         """Store *value* as the result of *call*, overriding a load in progress."""

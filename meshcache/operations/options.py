@@ -9,6 +9,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypedDict
 from meshcache.codec.compression import Compression, parse_compression
 from meshcache.codec.values import Codec, codec
 from meshcache.config.capacity import MAX_OUTAGE_TIMEOUT
+from meshcache.config.keywords import Keywords
 from meshcache.errors import ConfigError
 from meshcache.model import UNSET, Unset
 from meshcache.operations.freshness import (
@@ -249,8 +250,27 @@ def check_option_names(options: dict[str, Any], known: type, whose: str) -> None
     """Raise if one of *options* is not among the fields of *known*."""
     names = known.__annotations__
     accepted = ", ".join(names)
-    if unknown := ", ".join(sorted(set(options) - set(names))):
-        raise ConfigError(f"{unknown}: no such option; {whose} accepts {accepted}")
+    if unknown := sorted(set(options) - set(names)):
+        advice = "".join(map(_advise_option, unknown))
+        raise ConfigError(
+            f"{', '.join(unknown)}: no such option; {advice}{whose} accepts {accepted}"
+        )
+
+
+def _advise_option(name: str) -> str:
+    """Return a clause that says where a misplaced option belongs, if it is known."""
+    if name in Options.__annotations__ or name == "node":
+        return f"{name} is an option of the cache, as in Cache(name, {name}=...); "
+    if name in MemoizeOptions.__annotations__:
+        return f"{name} is an option of memoize; "
+    if name in Keywords.__annotations__:
+        return (
+            f"{name} is a setting of the whole process, so pass it to "
+            f"meshcache.start() or set MESHCACHE_{name.upper()}; "
+        )
+    if name in {"timeout", "default_timeout", "expire", "expires", "expiration_time"}:
+        return "the time after which an entry expires is ttl; "
+    return ""
 
 
 def _checked_version(version: object) -> int:

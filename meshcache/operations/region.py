@@ -27,6 +27,7 @@ from meshcache.codec.values import (
     PickleCodec,
 )
 from meshcache.config import Config
+from meshcache.config.capacity import advise_large_value
 from meshcache.errors import (
     ConfigError,
     MeshCacheError,
@@ -350,10 +351,13 @@ class Region:
         self, runtime: Runtime | None, full: bytes, size: str
     ) -> ValueTooLarge:
         limit = MAX_EXPANDED if runtime is None else runtime.config.max_value_bytes
+        advice = "store a smaller value"
+        if limit < MAX_EXPANDED and runtime is not None:
+            advice = f"{advise_large_value(runtime.config)}; or {advice}"
         subject = f"the value of {redact_key(full)}" if full else "the value"
         return ValueTooLarge(
             f"{subject} in {self._label} takes {size} bytes, over "
-            f"max_value_bytes={limit}; increase that setting, or store a smaller value"
+            f"max_value_bytes={limit}; {advice}"
         )
 
     @property

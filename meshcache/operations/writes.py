@@ -23,6 +23,7 @@ from typing import Final, TypeAlias, TypeVar
 
 from meshcache.clock import monotonic, time_ns
 from meshcache.codec.counters import increment_counter
+from meshcache.config.capacity import LARGE_VALUE_ADVICE
 from meshcache.errors import (
     NodeClosed,
     NotANumber,
@@ -621,8 +622,8 @@ def check_result(item: Item, result: WriteResult | Unreached) -> WriteResult:
     if result.status is Status.TOO_LARGE:
         raise ValueTooLarge(
             f"the value of {redact_key(item.key)} takes {len(item.value)} bytes, over "
-            "its owner's max_value_bytes; increase that setting, or store a smaller "
-            "value"
+            "its owner's max_value_bytes or the room in its store; store a smaller "
+            f"value, or on every host {LARGE_VALUE_ADVICE}"
         )
     if result.status is Status.NOT_A_NUMBER:
         raise NotANumber(

@@ -1,5 +1,6 @@
 """The generated configuration reference."""
 
+import os
 import subprocess
 import sys
 from dataclasses import fields
@@ -7,8 +8,10 @@ from pathlib import Path
 
 import pytest
 
+import meshcache
 from meshcache.config import Config
 from meshcache.config.reference import reference
+from meshcache.config.setting import Setting
 
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs" / "reference" / "configuration.md"
@@ -40,3 +43,35 @@ def test_module_prints_the_reference_page():
     )
 
     assert reference() == found.stdout
+
+
+DESCRIBED_DEFAULTS = {
+    "an eighth of max_bytes, at most 1GiB": lambda config: config.max_bytes // 8,
+    "10 times request_timeout": lambda config: 10 * config.request_timeout,
+    "1s, or half of a heartbeat_timeout of up to 1s": lambda _: 1.0,
+}
+
+
+def test_each_default_is_what_a_running_node_uses(monkeypatch, tmp_path):
+    for variable in [name for name in os.environ if name.startswith("MESHCACHE_")]:
+        monkeypatch.delenv(variable)
+    rows = (line.split(" | ") for line in reference().splitlines())
+    printed = {row[0].strip("|` "): row[1] for row in rows if len(row) == 4}
+    # The one setting that keeps this node away from a real cluster named "default".
+    assert meshcache.Node().config.runtime_dir is None
+    del printed["runtime_dir"]
+
+    with meshcache.Node(runtime_dir=tmp_path) as node:
+        config = node._require_runtime().config
+
+    for name in printed.keys() & Config.__dataclass_fields__.keys():
+        text, used = printed[name], getattr(config, name)
+        setting = Setting.of(Config.__dataclass_fields__[name])
+        if text in DESCRIBED_DEFAULTS:
+            assert DESCRIBED_DEFAULTS[text](config) == used, name
+        elif used is None:
+            assert setting.none == text, name
+        elif used in ((), ""):
+            assert text in {"none", "''"}, name
+        else:
+            assert used == setting.read(name, text.replace(",", "")), name

@@ -104,6 +104,38 @@ def plain_function() -> None:
     users.memoize(ttl="60")  # type: ignore[call-overload]  # pyright: ignore[reportArgumentType, reportCallIssue]
 
 
+@users.memoize(ttl=60, ignore=["session"])
+def queried(session: object, user_id: int) -> User:
+    raise NotImplementedError
+
+
+@users.memoize(ttl=60, key=lambda user_id: user_id)
+def ignores_none(user_id: int) -> User:
+    raise NotImplementedError
+
+
+class Repository:
+    @users.memoize(ignore=["self", "session"])
+    async def find(self, session: object, user_id: int) -> User:
+        raise NotImplementedError
+
+
+async def ignored_arguments_can_be_left_out(repository: Repository) -> None:
+    assert_type(queried.invalidate(user_id=7), bool)
+    assert_type(queried.peek(user_id=7), User | Missing)
+    assert_type(await repository.find(None, 7), User)
+    assert_type(await repository.find.ainvalidate(user_id=7), bool)
+    assert_type(await Repository.find.apeek(user_id=7), User | Missing)
+    _plain: meshcache.Memoized[[object, int], User] = queried
+    meshcache.invalidate_tags("red", ["blue"])
+    await meshcache.ainvalidate_tags("red")
+
+    queried(user_id=7)  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue]
+    queried.refresh(user_id=7)  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue]
+    ignores_none.invalidate(user=7)  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue]
+    ignores_none.peek("7")  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+
+
 def a_lambda_and_a_class() -> None:
     assert_type(users.memoize(name="double")(lambda: 2)(), int)
     made = users.memoize(User)

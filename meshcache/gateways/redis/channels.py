@@ -10,6 +10,7 @@ from typing import Final, Protocol, final
 
 from meshcache.atomic.redis import resp
 from meshcache.clock import ChosenDelay, monotonic
+from meshcache.config.capacity import LARGE_VALUE_ADVICE
 from meshcache.engine.ops import GetTables, TableDigests
 from meshcache.errors import ValueTooLarge
 from meshcache.gateways.connection import MAX_OUTPUT_BYTES
@@ -156,7 +157,7 @@ class Publisher:
         if len(channel) + len(message) > 2 * config.max_value_bytes:  # A frame's size.
             raise ValueTooLarge(
                 "the message was not published: it is more than twice max_value_bytes="
-                f"{config.max_value_bytes}; raise that setting or send less"
+                f"{config.max_value_bytes}; send less, or {LARGE_VALUE_ADVICE}"
             )
         self._queue.append((channel, message))
         position = self._sent + len(self._queue)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple, final
 
+from meshcache.config.capacity import LARGE_VALUE_ADVICE
 from meshcache.gateways.parsing import (
     BATCH_BYTES,
     MAX_LINE_BYTES,
@@ -35,8 +36,8 @@ ARGUMENT_OVERHEAD: Final = 48
 """Bytes of memory that an argument takes in addition to its content."""
 
 _ARGUMENT_TOO_LARGE: Final = (
-    "ERR the command was not run: an argument exceeds max_value_bytes; raise that "
-    "setting or store less under one key"
+    "ERR the command was not run: an argument exceeds max_value_bytes; store less "
+    f"under one key, or {LARGE_VALUE_ADVICE}"
 )
 _REQUEST_TOO_LARGE: Final = (
     "ERR the command was not run: it exceeds {} bytes; split it into several"
